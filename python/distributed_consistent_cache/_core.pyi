@@ -964,6 +964,18 @@ class _ServerOps:
     def set_local_nodes(cache: Cache[Any], nodes: LocalNodes) -> None:
         """Sets the object that stops and starts the servers of a local cache."""
     @staticmethod
+    def connect_for_repair(urls: list[str], prefix: str, replicas: int | None = None) -> Cache[Any]:
+        """x"""
+    @staticmethod
+    def remove_server(cache: Cache[Any], server: int) -> None:
+        """x"""
+    @staticmethod
+    def peek(cache: Cache[Any]) -> list[ServerStatus]:
+        """x"""
+    @staticmethod
+    def rebalancing(cache: Cache[Any]) -> tuple[list[int], list[int]]:
+        """x"""
+    @staticmethod
     def remove_later_unless(cache: Cache[Any], key: str, known: int | None) -> None:
         """Removes a key as soon as its server can be reached, unless it has the
         timestamp `known` or is written after this call. Does nothing for nodes.

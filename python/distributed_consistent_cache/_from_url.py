@@ -17,7 +17,7 @@ from ._text import quoted
 _MEMORY_QUERY: Final = ("node_capacity", "nodes", "replicas", "default_ttl", "compression")
 _LOCAL_QUERY: Final = ("memory", "near", "prefix", "timeout", *_MEMORY_QUERY)
 
-_NODES_MAX: Final = 100
+NODES_MAX: Final = 100
 
 # In the query of any URL, which may be one of a list.
 _BYPASS: Final = re.compile(r"(?P<before>[?&])bypass=(?P<value>\w*)(?:(?P<more>&)|(?=[,;\s]|$))", re.IGNORECASE)
@@ -135,8 +135,8 @@ def node_count(nodes: Any) -> int | None:
         raise TypeError(f"nodes must be int, not {type(nodes).__name__}; nothing was started")
 
     count = operator.index(nodes)
-    if not 1 <= count <= _NODES_MAX:
-        raise ValueError(f"nodes must be from 1 to {_NODES_MAX}; nothing was started")
+    if not 1 <= count <= NODES_MAX:
+        raise ValueError(f"nodes must be from 1 to {NODES_MAX}; nothing was started")
     return count
 
 

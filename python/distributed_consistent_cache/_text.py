@@ -67,12 +67,9 @@ def print_error(error: Exception, *, as_json: bool) -> None:
 
 def tables(headers: Sequence[str], rows: Iterable[Sequence[str]], *, left: int = 1, width: int = WIDTH) -> str:
     """Format a table within `width`. A wider one is split into several, each repeating the first column."""
-    cell_width_max = width // 2 - 2
-    lines = [
-        [cell if len(cell) <= cell_width_max else f"{cell[: cell_width_max - 3]}..." for cell in line]
-        for line in (headers, *rows)
-    ]
-    widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
+    columns = [_shortened(column, width // 2 - 2) for column in zip(headers, *rows, strict=True)]
+    lines = list(zip(*columns, strict=True))
+    widths = [max(map(len, column)) for column in columns]
 
     parts = [[0]]
     for column in range(1, len(widths)):
@@ -86,6 +83,14 @@ def tables(headers: Sequence[str], rows: Iterable[Sequence[str]], *, left: int =
         left_aligned = sum(column < left for column in part)
         formatted.append(table(part_headers, part_rows, left=left_aligned))
     return "\n\n".join(formatted)
+
+
+def _shortened(cells: Sequence[str], width: int) -> Sequence[str]:
+    """Cut the ends of a column's long cells, or else their starts. Cells that differ must still differ afterwards."""
+    kept = width - 3
+    without_ends = [cell if len(cell) <= width else f"{cell[:kept]}..." for cell in cells]
+    without_starts = [cell if len(cell) <= width else f"...{cell[-kept:]}" for cell in cells]
+    return next(column for column in (without_ends, without_starts, cells) if len(set(column)) == len(set(cells)))
 
 
 def table(headers: Sequence[str], rows: Iterable[Sequence[str]], *, left: int = 1) -> str:

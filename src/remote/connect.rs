@@ -87,6 +87,29 @@ impl Default for Options {
 /// `connect_timeout` is shorter. It is enough for a TLS server 200 ms away.
 const ATTEMPT_MIN: Duration = Duration::from_secs(1);
 
+/// What a client connects for. The servers of a local cache keep running only for an application.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Purpose {
+    /// Uses the cache.
+    Application,
+    /// Only looks at the servers.
+    Monitoring,
+    /// Makes no calls, and only runs the background repair.
+    Repair,
+}
+
+impl Purpose {
+    /// The name of its connections in `CLIENT LIST`.
+    fn client_name(self) -> String {
+        let name = wire::Settings::default().name;
+        match self {
+            Self::Application => name,
+            Self::Monitoring => format!("{name}-monitor"),
+            Self::Repair => format!("{name}-repair"),
+        }
+    }
+}
+
 /// Where a deployment looks for its servers, and how it reaches them.
 struct EntryPoints<'a> {
     seeds: Seeds,
@@ -149,6 +172,7 @@ fn backends(
     replicas: u8,
     options: &Options,
     near_adaptive: bool,
+    purpose: Purpose,
 ) -> Result<SelectedBackend, Error> {
     let servers = targets.iter().filter_map(|target| {
         if let Target::Server(server) = target {
@@ -177,6 +201,7 @@ fn backends(
     let connect_timeout = options.connect_timeout.map_or(attempt, |limit| limit.min(attempt));
     let transport = || {
         let settings = wire::Settings {
+            name: purpose.client_name(),
             connect_timeout,
             accepts: Accepts::Deployment,
             ..wire::Settings::default()
@@ -271,6 +296,25 @@ impl Servers {
         near_adaptive: bool,
         should_continue: ShouldContinue<'_>,
     ) -> Result<Arc<Self>, Error> {
+        let purpose = if options.only_looks {
+            Purpose::Monitoring
+        } else {
+            Purpose::Application
+        };
+        Self::connect_for(purpose, targets, options, near_adaptive, should_continue)
+    }
+
+    /// Connects like [`Servers::connect_with`], and tells the servers the purpose.
+    ///
+    /// # Errors
+    /// Those of [`Servers::connect_while`].
+    pub fn connect_for(
+        purpose: Purpose,
+        targets: Vec<Target>,
+        options: Options,
+        near_adaptive: bool,
+        should_continue: ShouldContinue<'_>,
+    ) -> Result<Arc<Self>, Error> {
         let count = u8::try_from(targets.len()).unwrap_or(u8::MAX);
         let replicas = options.replicas.unwrap_or(count.clamp(1, 2));
         if !(1..=count).contains(&replicas) {
@@ -285,7 +329,7 @@ impl Servers {
         }
 
         let reporting = options.reporting.filter(|_| !options.only_looks);
-        let backend = backends(&targets, replicas, &options, near_adaptive)?;
+        let backend = backends(&targets, replicas, &options, near_adaptive, purpose)?;
         let servers = Arc::new(Self::new(backend, targets, options.default_ttl, reporting));
         let read_only = options.only_looks;
 
@@ -330,7 +374,8 @@ impl Servers {
             timeout: ATTEMPT_MIN,
             ..Options::default()
         };
-        let servers = Self::new(backends(targets, 1, &options, false)?, targets.to_vec(), None, None);
+        let backend = backends(targets, 1, &options, false, Purpose::Monitoring)?;
+        let servers = Self::new(backend, targets.to_vec(), None, None);
         block_on(servers.backend().heartbeat());
         servers.find_prefixes(should_continue)
     }

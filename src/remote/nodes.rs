@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use super::backend::{Backend, RepairReport, ServerState};
 use super::engine::Servers;
-use super::protocol::member::State;
+use super::protocol::member::{RebalanceRole, State};
 use super::protocol::request::{Request, Response};
 use super::protocol::transport::{ServerBatch, Transport};
 use dcc_core::model::error::Error;
@@ -43,6 +43,16 @@ impl Servers {
     /// The number of slices of the hash space.
     pub fn partitions(&self) -> u16 {
         self.backend().roster().partitions
+    }
+
+    /// The servers that are joining a fleet, and those that are leaving it. Both are empty once the keys have moved.
+    pub fn rebalancing(&self) -> (Vec<NodeId>, Vec<NodeId>) {
+        let roster = self.backend().roster();
+        let with_role = |role| {
+            let servers = roster.servers.iter().filter(|server| server.member.role == role);
+            servers.map(ServerState::id).collect()
+        };
+        (with_role(RebalanceRole::Joins), with_role(RebalanceRole::Leaves))
     }
 
     /// Reads a key from one server, and lends its value to `visit`. Bypasses the near cache, and repairs nothing.

@@ -108,7 +108,7 @@ def test_a_cluster_shows_its_primaries_and_refuses_membership_changes(three: lis
 @pytest.mark.parametrize("given", [1, 2])
 def test_command_does_not_create_a_missing_cache(three: list[servers.Server], given: int) -> None:
     urls = " ".join(server.url for server in three[::2][:given])
-    for action in (["status"], ["check"], ["repair"], ["add", three[1].url], ["remove", "0"]):
+    for action in (["status"], ["check"], ["repair"], ["repair", "--watch"], ["add", three[1].url], ["remove", "0"]):
         done = run(*action, "--server", urls, "--prefix", "absent:")
         assert (done.returncode, done.stdout) == (1, "")
         assert 'prefix "absent:"' in done.stderr
@@ -162,6 +162,62 @@ def test_check_lists_differing_keys_without_changes_and_repair_fixes_them(three:
     assert (done.returncode, done.stderr, fits(done.stdout)) == (0, "", True)
     assert "All servers are up and in sync." in done.stdout
     assert run("check", **where).returncode == 0
+
+
+@pytest.mark.parametrize("keys", [0, 50])
+def test_check_names_a_dead_server_and_advises_no_repair(three: list[servers.Server], keys: int) -> None:
+    with connect([server.url for server in three]) as cache:
+        cache.put_many({f"key {number}": number for number in range(keys)}, 1)
+        dead = next(server.id for server in cache.servers() if server.address == three[1].url)
+    three[1].kill()
+
+    done = run("check", "--server", urls_of(three))
+
+    assert (done.returncode, fits(done.stdout)) == (3, True)
+    assert f"Server {dead} is down. Start it" in done.stdout
+    assert "repair" not in done.stdout
+
+
+def test_status_is_unhealthy_while_keys_are_moving(three: list[servers.Server]) -> None:
+    with connect([server.url for server in three]) as cache:
+        cache.sync()
+        # The keys move 3 seconds later, and only if a client is left.
+        cache.remove_server(0)
+
+    done = run("status", "--server", urls_of(three))
+
+    assert (done.returncode, done.stdout.splitlines()[0].endswith("; keys are moving")) == (3, True)
+
+
+@pytest.mark.slow
+def test_repair_with_watch_refills_each_restarted_server(three: list[servers.Server], tmp_path: Path) -> None:
+    rows = {f"key {number}": number for number in range(300)}
+    with connect([server.url for server in three], prefix="shop:") as cache:
+        assert cache.put_many(rows, 1, write_quorum=2) == []
+
+    log = tmp_path / "log"
+    command = [*COMMAND, "repair", "--watch", "--json", "--server", three[0].url, "--prefix", "shop:"]
+
+    def last_states() -> list[str]:
+        lines = log.read_text().split("\n")[:-1]
+        return sorted(server["state"] for server in json.loads(lines[-1])["servers"]) if lines else []
+
+    with log.open("w") as output, subprocess.Popen(command, stdout=output, env=ENVIRONMENT) as watcher:
+        try:
+            wait_until(lambda: last_states() == ["live"] * 3)
+            for server in three:
+                server.kill()
+                wait_until(lambda: last_states() == ["down", "live", "live"])
+                server.start()
+                wait_until(lambda: last_states() == ["live"] * 3)
+
+            watcher.send_signal(signal.SIGINT)
+            assert watcher.wait(60) == 130
+        finally:
+            watcher.kill()
+
+    with connect([server.url for server in three], prefix="shop:") as cache:
+        assert len(cache.get_many(rows)) == len(rows)
 
 
 @pytest.mark.slow

@@ -27,8 +27,16 @@ def test_a_server_that_was_started_stays_until_it_is_stopped() -> None:
     said = json.loads(run("start", "shop", "--json").stdout)
     assert (said["name"], said["runs"], said["stays"], said["bytes_max"]) == ("shop", True, True, 64 << 20)
     stopped = run("stop", "shop")
-    assert (stopped.returncode, stopped.stdout, stopped.stderr) == (0, "The server is not running.\n", "")
-    assert run("status", "shop").returncode == 3
+    assert (stopped.returncode, stopped.stdout, stopped.stderr) == (0, "Stopped the local cache 'shop'.\n", "")
+    for action, code in (("status", 3), ("stop", 0)):
+        done = run(action, "shop")
+        assert (done.returncode, done.stdout) == (code, "The local cache 'shop' is not running.\n")
+
+
+def test_a_mistyped_name_is_reported_with_the_running_ones() -> None:
+    with open_local("shop"):
+        for action in ("status", "stop"):
+            assert run(action, "shpo").stdout == "There is no local cache named 'shpo'. Running: 'shop'.\n"
 
 
 def test_list_shows_running_servers_with_escaped_names() -> None:
@@ -48,4 +56,4 @@ def test_wrong_usage_and_impossible_requests_are_reported() -> None:
     assert run("start", "shop", "--memory", "much").returncode == 2
     assert run("stop").returncode == 2
     missing = run("stop", "absent")
-    assert (missing.returncode, missing.stdout) == (0, "The server is not running.\n")
+    assert (missing.returncode, missing.stdout) == (0, "There is no local cache named 'absent'.\n")

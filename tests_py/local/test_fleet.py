@@ -9,16 +9,18 @@ import signal
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import pytest
 
 from commands.in_process import dccache
 from distributed_consistent_cache import AsyncCache, Cache, CacheError, NodeDownError, NoLiveNodeError, _local
 from distributed_consistent_cache._cli.local import look
+from distributed_consistent_cache._local import supervisor
 from support import outside
 from support.connecting import TIMEOUT_SECONDS, open_local, open_url
 from support.helpers import wait_until
+
+from .processes import kill_and_wait_for_successor, of_nodes
 
 pytestmark = outside.needs("server")
 
@@ -32,11 +34,6 @@ def cache():
     with Cache.from_url(URL) as opened:
         opened.put_many(ROWS, 1)
         yield opened
-
-
-def of_nodes(field):
-    """A field of `dccache local status` for each node."""
-    return [node[field] for node in look(_local.folder_of("shop")).get("nodes", [])]
 
 
 def states(cache):
@@ -131,12 +128,12 @@ def test_crashed_server_is_restarted_but_failed_one_is_not(cache):
 @outside.needs("/proc")
 def test_failed_node_stays_down_when_the_supervisor_is_replaced(cache):
     cache.fail_node(0)
-    pid = of_nodes("pid")[1]
-    supervisor = int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
+    pids = of_nodes("pid")
 
-    os.kill(supervisor, signal.SIGKILL)
+    kill_and_wait_for_successor("supervisor.py")
 
-    wait_until(lambda: pid not in of_nodes("pid") and of_nodes("state") == ["failed", "up", "up"])
+    wait_until(lambda: supervisor.apply_faults(_local.folder_of("shop")))
+    assert (of_nodes("pid"), of_nodes("state")) == (pids, ["failed", "up", "up"])
     cache.recover_node(0)
     assert of_nodes("state") == ["up"] * 3
 

@@ -41,8 +41,10 @@ def test_server_is_private_to_its_user_and_persists_nothing(temporary: Path) -> 
         "keeper",
         "layout",
         "log",
+        "pid-00",
         "settings",
         "socket",
+        "supervisor",
         "users",
     }
 

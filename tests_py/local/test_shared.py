@@ -20,6 +20,8 @@ from support import outside
 from support.connecting import open_local
 from support.helpers import wait_until
 
+from .processes import kill_supervisor_and_watchdog
+
 pytestmark = outside.needs("server")
 
 
@@ -31,12 +33,6 @@ def pid_of_server(name: str) -> int:
     """The process of a server; 0 if none answers."""
     told = supervisor.send_command(socket_of(name), "INFO server") or ""
     return next((int(line.split(":")[1]) for line in told.splitlines() if line.startswith("process_id:")), 0)
-
-
-def pid_of_keeper(name: str) -> int:
-    """Whose child the server is."""
-    status = Path(f"/proc/{pid_of_server(name)}/stat").read_text()
-    return int(status.rpartition(")")[2].split()[1])
 
 
 def put(cache: "Cache[object]", key: str, value: object) -> bool:
@@ -148,15 +144,17 @@ def test_crashed_server_restarts_with_its_memory_limit() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux ends a server with its keeper")
 @outside.needs("/proc")
 def test_a_client_restarts_the_server_and_its_supervisor() -> None:
     with Cache.local("shop") as cache:
         cache.put("key", 1)
-        os.kill(pid_of_keeper("shop"), signal.SIGKILL)
-        wait_until(lambda: not put(cache, "key", 2))
+        before = pid_of_server("shop")
+        kill_supervisor_and_watchdog()
+        os.kill(before, signal.SIGKILL)
+
+        wait_until(lambda: pid_of_server("shop") not in (0, before))
         wait_until(lambda: put(cache, "key", 3))
-        assert pid_of_keeper("shop") > 1
+        assert supervisor.is_supervised(_local.folder_of("shop"))
 
 
 @pytest.mark.slow

@@ -3,7 +3,7 @@
     status       the state and the configuration problems of each server
     add, remove  change the membership, then rebalance
     check        compare the replicas of all keys
-    repair       reconcile the replicas
+    repair       reconcile the replicas; with --watch, keep doing so
 
 On a single server, Sentinel or a Cluster, the client writes each entry to one primary. There, `status` lists the
 primaries, and `check` and `repair` have no replicas to work on.
@@ -21,9 +21,10 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final, TypeAlias
 
-from .. import Cache, CacheError, ServerStatus, _core
+from .. import Cache, CacheError, _core
 from .._options import is_local_url, local_name, trim
 from .._text import duration, escape_strings, pluralize, print_error, quoted, server_fields, size, tables, wrapped
+from . import watch
 from .progress import Progress
 
 # The result of an action, and the function that formats it as text. Its `is_healthy` field decides the exit code.
@@ -56,6 +57,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
             subparser.add_argument("url", metavar="URL", help="the new server; it uses the same login as the others")
         if action == "remove":
             subparser.add_argument("server", metavar="ID", type=_server_id, help="the server's id in `status`")
+        if action == "repair":
+            subparser.add_argument(
+                "--watch",
+                action="store_true",
+                help="keep running: repair each server as soon as it returns, and print a line when a state changes",
+            )
 
         subparser.add_argument(
             "--server",
@@ -71,7 +78,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
     parser.epilog = (
         "Sentinel and Cluster manage their own members and replicas: `add` and `remove` are refused there, and `check` "
-        "and `repair` reach only the primaries. Exit code: 0 if healthy, 3 if a server is not live or replicas "
+        "and `repair` reach only the primaries. Exit code: 0 if healthy, 3 if a server is not live, keys are moving or replicas "
         "differ, 1 if no server answers or there is no such cache, 2 for wrong usage, 130 if interrupted."
     )
 
@@ -105,7 +112,7 @@ def server_url(location: str) -> str:
     running = layout.running(folder)
     if running is None:
         raise CacheError(f"no local cache named {quoted(name)} is running: see `dccache local list`")
-    return ",".join(supervisor.NodeFiles(folder, node).url for node in range(running.nodes))
+    return ",".join(node.url for node in supervisor.nodes_of(folder, running.nodes))
 
 
 def start_server_command(arguments: argparse.Namespace) -> list[str]:
@@ -132,6 +139,8 @@ def run(arguments: argparse.Namespace) -> int:
         with _core.look_at_servers(urls, prefix=prefix) as cache:
             if arguments.action in LOOKS:
                 return _report(arguments, *LOOKS[arguments.action](arguments, cache))
+        if getattr(arguments, "watch", False):
+            watch.run(urls, prefix, as_json=arguments.json)
         with Cache.connect(urls, prefix=prefix, decode="plain") as cache:
             return _report(arguments, *CHANGES[arguments.action](arguments, cache))
     except ValueError as error:
@@ -150,9 +159,7 @@ def _report(arguments: argparse.Namespace, result: dict[str, Any], format_text: 
 
 
 def _status(_: argparse.Namespace, cache: Cache[Any]) -> Said:
-    servers = [server_fields(server) for server in cache.servers()]
-    is_healthy = all(server["state"] == "live" for server in servers)
-    return {"well": is_healthy, "replicas": cache.replicas, "servers": servers}, status_text
+    return watch.fleet_status(cache), status_text
 
 
 # The released name.
@@ -180,7 +187,7 @@ def status_text(said: dict[str, Any]) -> str:
     ]
 
     lines = [
-        _headline(len(servers), said["replicas"], not_live),
+        _headline(len(servers), said["replicas"], not_live) + ("; keys are moving" if said.get("rebalancing") else ""),
         "",
         tables(
             ["server", "state", "round trip", "used", "limit", "policy", "evictions", "missed", "version"], rows, left=2
@@ -210,12 +217,11 @@ def _or_dash(value: float | None, format_value: Callable[[float], str]) -> str:
 def _check(arguments: argparse.Namespace, cache: Cache[Any]) -> Said:
     found = _with_progress(arguments, lambda progress: _core.check_servers(cache, progress=progress))
     keys = found["agree"] + found["missing"] + found["older"] + found["unknown"]
-    result = {"well": keys == found["agree"], "keys": keys, **found}
+    down = [server.id for server in cache.servers() if server.state == "down"]
+    # No other server lists the keys whose replicas are all down, so the counts do not show that some were left out.
+    result = {"well": keys == found["agree"] and not down, "keys": keys, "down": down, **found}
 
-    if cache.replicas > 1 or not result["well"]:
-        return result, check_text
-    # No other server lists the keys of one that is down, so the counts do not show that some were left out.
-    return result | {"well": all(server.state != "down" for server in cache.servers())}, _unreplicated_text
+    return result, _unreplicated_text if cache.replicas == 1 and keys == found["agree"] else check_text
 
 
 def _unreplicated_text(result: dict[str, Any]) -> str:
@@ -232,7 +238,14 @@ def check_text(said: dict[str, Any]) -> str:
     counts = [f"{said[kind]:>{width},} {text}" for kind, text in KINDS.items() if said[kind]]
     rows = [[sample["key"], sample["is"], ", ".join(map(str, sample["on"]))] for sample in said["named"]]
     samples = tables(["sample key", "replicas", "on servers"], rows, left=3)
-    return "\n".join([f"{said['keys']:,} keys:", *counts, "", samples, "", HOW_TO_MEND])
+    advice = _advice_for_down(said["down"]) if said.get("down") else HOW_TO_MEND
+    return "\n".join([f"{said['keys']:,} keys:", *counts, *(["", samples] if rows else []), "", advice])
+
+
+def _advice_for_down(servers: list[int]) -> str:
+    names = ", ".join(map(str, servers))
+    subject = f"Server {names} is down. Start it" if len(servers) == 1 else f"Servers {names} are down. Start each"
+    return wrapped(f"{subject}, or take it out with `dccache fleet remove ID`. Then check again.")
 
 
 KINDS: Final[Mapping[str, str]] = {
@@ -263,18 +276,15 @@ def _add(arguments: argparse.Namespace, cache: Cache[Any]) -> Said:
 
 
 def _remove(arguments: argparse.Namespace, cache: Cache[Any]) -> Said:
-    _refuse_local_node(cache.servers(), arguments.server)
-    cache.remove_server(arguments.server)
-    return _rebalance(arguments, cache)
-
-
-def _refuse_local_node(servers: list[ServerStatus], node: int) -> None:
-    """Apply the rule of `Cache.local`, which a client that connects to the sockets does not know."""
-    address = next((server.address for server in servers if server.id == node), "")
+    address = next((server.address for server in cache.servers() if server.id == arguments.server), "")
     if address.startswith("unix://") and sys.platform != "win32":
-        from .._local.nodes import check_removal
+        from .._local import resize, start
 
-        check_removal(Path(address.removeprefix("unix://")).parent, servers, node)
+        # A node of a local cache must leave all prefixes, and its server must stop.
+        resize.remove(Path(address.removeprefix("unix://")).parent, start, cache, arguments.server)
+    else:
+        cache.remove_server(arguments.server)
+    return _rebalance(arguments, cache)
 
 
 def _rebalance(arguments: argparse.Namespace, cache: Cache[Any]) -> Said:

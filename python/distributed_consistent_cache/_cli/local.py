@@ -16,12 +16,13 @@ from pathlib import Path
 from typing import Any, Final, TypeAlias
 
 from .. import Cache, CacheError
+from .._core import _label
 from .._options import local_name
-from .._text import duration, escape_strings, print_error, size, tables
+from .._text import duration, escape_strings, print_error, quoted, size, tables, wrapped
 
 if sys.platform != "win32":
     from .. import _local
-    from .._local import layout, supervisor
+    from .._local import health, layout, supervisor
 
 # The result of an action: as JSON, as text, and its exit code.
 Said: TypeAlias = tuple[dict[str, Any], str, int]
@@ -35,7 +36,13 @@ EXIT_NOT_SO: Final = 3
 SECONDS_TO_END: Final = 0.25
 
 # JSON keeps the released states. The table uses the terms of `dccache fleet status`.
-_STATE_LABELS: Final = {"up": "live", "down": "down", "failed": "down (fail_node)", "cut off": "unreachable"}
+_STATE_LABELS: Final = {"down": "down", "failed": "down (fail_node)", "cut off": "unreachable"}
+
+NOT_IN_SYNC: Final = "Not all replicas are in sync. Wait for exit code 0 before you stop another server."
+NOT_REPAIRED: Final = (
+    "The supervisor is gone, or is from an earlier release, so only clients repair. Run `dccache fleet repair --server "
+    "local://NAME`."
+)
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -64,8 +71,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         subparser.set_defaults(parser=subparser)
 
     parser.epilog = (
-        "Exit code: 0 on success, 3 if `status` finds a server down or `stop` finds it in use, 1 on failure, "
-        "2 for wrong usage, 130 if interrupted."
+        "Exit code: 0 on success, 3 if `status` finds a server down or not in sync, or `stop` finds it in use, "
+        "1 on failure, 2 for wrong usage, 130 if interrupted."
     )
 
 
@@ -98,7 +105,7 @@ def look(folder: Path) -> dict[str, Any]:
     if running is None:
         return result
 
-    nodes = [supervisor.NodeFiles(folder, node) for node in range(running.nodes)]
+    nodes = supervisor.nodes_of(folder, running.nodes)
     infos = [_info(node.socket) for node in nodes]
     live_infos = [info for info in infos if info]
     if not live_infos and not supervisor.is_running(folder):
@@ -114,8 +121,18 @@ def look(folder: Path) -> dict[str, Any]:
         "bytes_max": sum(int(info["maxmemory"]) for info in live_infos),
         "evicted": sum(int(info["evicted_keys"]) for info in live_infos),
         "replicas": running.replicas,
-        "nodes": [_node_status(number, node, infos[number]) for number, node in enumerate(nodes)],
+        "nodes": list(map(_node_status, nodes, infos)),
     }
+
+
+def _with_health(cache: dict[str, Any]) -> dict[str, Any]:
+    """Add `well` to the result of `look`, and to each node its `sync` state. This scans the servers for prefixes."""
+    if not cache["runs"]:
+        return cache | {"well": False}
+
+    states = health.worst_states([node["url"] for node in cache["nodes"]])
+    nodes = [node | {"sync": states[node["url"]] if node["state"] == "up" else "down"} for node in cache["nodes"]]
+    return cache | {"nodes": nodes, "well": all(node["sync"] == "live" for node in nodes)}
 
 
 def _info(socket: Path) -> dict[str, str]:
@@ -127,17 +144,21 @@ def _version(info: dict[str, str]) -> str:
     return f"{info.get('server_name', 'redis')} {info.get('valkey_version') or info.get('redis_version')}"
 
 
-def _node_status(number: int, node: "supervisor.NodeFiles", info: dict[str, str]) -> dict[str, Any]:
+def _node_status(node: "supervisor.NodeFiles", info: dict[str, str]) -> dict[str, Any]:
     if info:
-        return {"id": number, "state": "up", "pid": int(info["process_id"]), "url": node.url}
+        return {"id": node.number, "state": "up", "pid": int(info["process_id"]), "url": node.url}
 
     states = {supervisor.KILLED: "failed", supervisor.CUT_OFF: "cut off"}
-    return {"id": number, "state": states.get(node.fault() or "", "down"), "pid": None, "url": node.url}
+    return {"id": node.number, "state": states.get(node.fault() or "", "down"), "pid": None, "url": node.url}
+
+
+def _running_caches() -> list[dict[str, Any]]:
+    folders = sorted(_local.home().glob(f"*/{supervisor.SETTINGS}"))
+    return [cache for cache in (look(path.parent) for path in folders) if cache["runs"]]
 
 
 def _list(_: argparse.Namespace) -> Said:
-    folders = sorted(_local.home().glob(f"*/{supervisor.SETTINGS}"))
-    servers = [server for server in (look(path.parent) for path in folders) if server["runs"]]
+    servers = list(map(_with_health, _running_caches()))
     return {"servers": servers}, list_text(escape_strings(servers)), 0
 
 
@@ -156,25 +177,38 @@ def list_text(servers: list[dict[str, Any]]) -> str:
             f"{server['evicted']:,}",
             duration(server["seconds"]),
             "yes" if server["stays"] else "no",
-            _nodes_up(server),
+            _live_nodes(server),
         ]
         for server in servers
     ]
     return tables(headers, rows)
 
 
-def _nodes_up(cache: dict[str, Any]) -> str:
-    states = [node["state"] for node in cache["nodes"]]
-    return f"{states.count('up')}/{len(states)}"
+def _live_nodes(cache: dict[str, Any]) -> str:
+    states = [node["sync"] for node in cache["nodes"]]
+    return f"{states.count('live')}/{len(states)}"
+
+
+def _not_running(name: str) -> str:
+    """Say whether a cache has stopped, or the name is unknown."""
+    if (_local.folder_of(name) / supervisor.SETTINGS).exists():
+        return wrapped(f"The local cache {quoted(name)} is not running.")
+
+    names = ", ".join(quoted(cache["name"]) for cache in _running_caches())
+    return wrapped(f"There is no local cache named {quoted(name)}." + (f" Running: {names}." if names else ""))
 
 
 def _status(arguments: argparse.Namespace) -> Said:
-    server = look(_local.folder_of(arguments.name))
+    folder = _local.folder_of(arguments.name)
+    server = _with_health(look(folder))
     if not server["runs"]:
-        return server | {"name": arguments.name}, "The server is not running. Cache.local starts it.", EXIT_NOT_SO
+        return server | {"name": arguments.name}, _not_running(arguments.name), EXIT_NOT_SO
 
-    is_up = all(node["state"] == "up" for node in server["nodes"])
-    return server, _status_text(escape_strings(server)), 0 if is_up else EXIT_NOT_SO
+    text = _status_text(escape_strings(server))
+    if any(node["state"] == "up" and node["sync"] != "live" for node in server["nodes"]):
+        is_repaired = supervisor.is_held_exclusively(folder / supervisor.SUPERVISOR_LOCK)
+        text += f"\n\n{wrapped(NOT_IN_SYNC if is_repaired else NOT_REPAIRED)}"
+    return server, text, 0 if server["well"] else EXIT_NOT_SO
 
 
 def _status_text(cache: dict[str, Any]) -> str:
@@ -182,7 +216,10 @@ def _status_text(cache: dict[str, Any]) -> str:
     if [node["state"] for node in cache["nodes"]] == ["up"]:
         return "\n".join([*lines, cache["url"]])
 
-    rows = [[str(node["id"]), _STATE_LABELS[node["state"]], str(node["pid"] or "-")] for node in cache["nodes"]]
+    rows = [
+        [str(node["id"]), _STATE_LABELS.get(node["state"]) or _label(node["sync"]), str(node["pid"] or "-")]
+        for node in cache["nodes"]
+    ]
     nodes = tables(["node", "state", "pid"], rows, left=2)
     return "\n".join([*lines, f"replicas: {cache['replicas']}", *cache["url"].split(","), "", nodes])
 
@@ -200,6 +237,7 @@ def _start(arguments: argparse.Namespace) -> Said:
 
 def _stop(arguments: argparse.Namespace) -> Said:
     folder = _local.folder_of(arguments.name)
+    was_running = layout.running(folder) is not None
     if (folder / supervisor.SETTINGS).exists():
         with layout.change_lock(folder):
             _local.update_settings(folder, stays=False)
@@ -212,7 +250,10 @@ def _stop(arguments: argparse.Namespace) -> Said:
             f"The server is in use. It stops {supervisor.IDLE_SECONDS:g} seconds after its last user.",
             EXIT_NOT_SO,
         )
-    return server | {"name": arguments.name}, "The server is not running.", 0
+
+    # Exit code 0 also if nothing ran, so that a script can stop a cache without asking first.
+    text = wrapped(f"Stopped the local cache {quoted(arguments.name)}.") if was_running else _not_running(arguments.name)
+    return server | {"name": arguments.name, "stopped": was_running}, text, 0
 
 
 ACTIONS: Final[Mapping[str, Callable[[argparse.Namespace], Said]]] = {

@@ -19,8 +19,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     http_client.add_arguments(parser)
     parser.add_argument("--json", action="store_true", help="print one JSON object and nothing else")
     parser.epilog = (
-        "Exit code: 0 if every node or server answers, 3 if one is down, 1 if no cache answers, 2 for wrong usage, "
-        "130 if interrupted."
+        "Exit code: 0 if every node or server is live, 3 if one is down or catching up, 1 if no cache answers, "
+        "2 for wrong usage, 130 if interrupted."
     )
 
 
@@ -28,7 +28,7 @@ def run(arguments: argparse.Namespace) -> int:
     """Fetch and print the status."""
 
     def exit_code(stats: dict[str, Any]) -> int:
-        return 0 if all(node["live"] for node in stats["nodes"]) else EXIT_NODE_DOWN
+        return 0 if all(node["live"] and node["state"] == "live" for node in stats["nodes"]) else EXIT_NODE_DOWN
 
     return http_client.ask(arguments, "/api/stats.json", summary, exit_code)
 

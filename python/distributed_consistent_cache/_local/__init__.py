@@ -13,7 +13,6 @@ import contextlib
 import fcntl
 import hashlib
 import importlib.util
-import json
 import logging
 import operator
 import os
@@ -102,12 +101,13 @@ def connect(name: str, bytes_max: int | None, options: dict[str, Any]) -> Cache[
     except OSError as error:
         raise _error(str(error)) from error
 
-    files = [supervisor.NodeFiles(user.folder, node) for node in range(user.layout.nodes)]
+    files = supervisor.nodes_of(user.folder, user.layout.nodes)
     if all(node.fault() for node in files):
         # The caller may want to recover them.
         options["connect_timeout"] = None
 
-    cache = Cache.connect([node.url for node in files], replicas=user.layout.replicas, **options)
+    replicas = min(user.layout.replicas, len(files))
+    cache = Cache.connect([node.url for node in files], replicas=replicas, **options)
     # The cache holds the callback, and so the locks, until it is closed or collected.
     cache.on_event(user)
     _ServerOps.set_local_nodes(cache, LocalNodes(user.folder, start))
@@ -147,10 +147,15 @@ def _expected_layout(name: str, nodes: int | None) -> Layout:
     # `_open` reports a folder that is unusable.
     with contextlib.suppress(OSError):
         running = layout.running(folder_of(name))
-        if running is not None and nodes in {None, running.nodes}:
+        if running is not None and (nodes is None or _has_nodes(folder_of(name), running, nodes)):
             return running
 
     return Layout() if nodes is None else Layout(nodes, min(DEFAULT_REPLICAS, nodes))
+
+
+def _has_nodes(folder: Path, running: Layout, nodes: int) -> bool:
+    """Return whether a cache was started with this number of nodes, or has been resized to it."""
+    return nodes in {running.nodes, len(supervisor.members_of(folder, running.nodes).staying)}
 
 
 def _open(name: str, nodes: int | None, replicas: int | None, bytes_max: int | None) -> "User":
@@ -168,7 +173,7 @@ def _open(name: str, nodes: int | None, replicas: int | None, bytes_max: int | N
         nodes = nodes or 1
         user.layout = layout.current(folder) or Layout(nodes, min(replicas or DEFAULT_REPLICAS, nodes))
 
-        if user.layout.nodes != len(supervisor.nodes_of(folder)):
+        if user.layout.nodes != layout.stored(folder).nodes:
             # The last limit was meant for another number of servers.
             update_settings(folder, bytes_max=supervisor.BYTES_MAX)
         update_settings(folder, name=name, **({} if bytes_max is None else {"bytes_max": bytes_max}))
@@ -186,7 +191,7 @@ def _stop_other_layout(name: str, nodes: int, replicas: int | None) -> None:
     """Stop idle servers of another layout, which would soon end anyway. Raises CacheError if they are in use."""
     folder = folder_of(name)
     running = layout.current(folder)
-    if running is None or running == Layout(nodes, replicas or running.replicas):
+    if running is None or (_has_nodes(folder, running, nodes) and replicas in {None, running.replicas}):
         return
 
     if supervisor.settings(folder).get("stays") is True or not stop(folder, CLOSING_SECONDS):
@@ -201,8 +206,8 @@ def _apply_limits(folder: Path, bytes_max: int | None) -> None:
     for node in supervisor.nodes_of(folder):
         socket = node.hidden_socket if node.fault() else node.socket
         if bytes_max is not None:
-            supervisor.send_command(socket, f"CONFIG SET maxmemory {bytes_max}")
-        supervisor.limit_clients(socket, supervisor.memory_limit(folder))
+            supervisor.send_command(socket, f"CONFIG SET maxmemory {node.memory_limit()}")
+        supervisor.limit_clients(socket, node.memory_limit())
 
 
 class User:
@@ -261,17 +266,13 @@ class User:
 def update_settings(folder: Path, **changes: Any) -> None:
     """Change the settings that apply whenever the server starts. See `supervisor.settings`."""
     before = supervisor.settings(folder)
-    if before | changes == before:
-        return
-
-    with tempfile.NamedTemporaryFile("w", dir=folder, encoding="utf-8", delete=False) as file:
-        json.dump(before | changes, file)
-    Path(file.name).replace(folder / supervisor.SETTINGS)
+    if before | changes != before:
+        layout.replace_json(folder / supervisor.SETTINGS, before | changes)
 
 
 def start(folder: Path) -> None:
-    """Start the servers unless they are running. Raises `CacheError` if they cannot be started."""
-    if not supervisor.is_running(folder):
+    """Start the servers and their supervisor unless they are running. Raises `CacheError` if that fails."""
+    if not (supervisor.is_running(folder) and supervisor.is_supervised(folder)):
         _supervise(folder)
 
 
@@ -286,23 +287,24 @@ def stop(folder: Path, wait_seconds: float = 0.0) -> bool:
             return False
         sleep(0.02)
 
-    # The supervisor checks for users again.
+    # Until the supervisor has ended, a new user would make it restart the old servers.
+    deadline = time.monotonic() + TIMEOUT_SECONDS
+    while _request_stop(folder) and time.monotonic() < deadline:
+        if not layout.is_locked(folder / supervisor.RUNNING_LOCK):
+            return True
+        sleep(0.01)
+    return False
+
+
+def _request_stop(folder: Path) -> bool:
+    """Tell the supervisor to stop, or else its servers. Returns False if it refuses, because it has found a user."""
     reply = supervisor.send_command(folder / supervisor.CONTROL, "STOP", seconds=TIMEOUT_SECONDS)
-    if reply == "+OK":
-        return False
     if reply is None:
         # It is from an earlier release, or its servers have outlived it.
         for node in supervisor.nodes_of(folder):
             for socket in (node.socket, node.hidden_socket):
                 supervisor.send_command(socket, "SHUTDOWN NOSAVE")
-
-    # Until the supervisor has ended, a new user would make it restart the old servers.
-    deadline = time.monotonic() + TIMEOUT_SECONDS
-    while layout.is_locked(folder / supervisor.SUPERVISOR_LOCK):
-        if time.monotonic() > deadline:
-            return False
-        sleep(0.01)
-    return True
+    return reply != "+OK"
 
 
 def _has_users(folder: Path) -> bool:

@@ -1,16 +1,18 @@
 """The numbers of nodes and replicas of a local cache, on which all its processes must agree.
 
-Invariant: the layout file is written only under the change lock, and only while no process holds its shared lock.
+Invariant: the layout file is written only under the change lock, and only while no process holds its shared lock. It
+keeps the numbers with which the cache was started, so that the same URL opens it after `add_node` and `remove_node`.
 """
 
 import contextlib
 import fcntl
 import json
 import os
+import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from .._core import CacheError
 from .._green import sleep
@@ -34,7 +36,7 @@ class Layout(NamedTuple):
 
 @contextlib.contextmanager
 def change_lock(folder: Path) -> Iterator[None]:
-    """Keep all other threads and processes from opening or stopping the cache, and from changing its faults."""
+    """Keep all other threads and processes from opening or stopping the cache, and from changing its nodes."""
     lock = supervisor.open_lock(folder / supervisor.CHANGE_LOCK)
     _open_change_locks.add(lock)
     try:
@@ -80,20 +82,35 @@ def is_locked(path: Path) -> bool:
 def current(folder: Path) -> Layout | None:
     """Return the layout of a cache that is running or open, or None. The caller holds the change lock."""
     if is_locked(folder / supervisor.LAYOUT):
-        return _read(folder)
+        return stored(folder)
 
     # An earlier release runs one server, and knows no layout.
     return Layout() if supervisor.is_ready(folder / supervisor.SOCKET) else None
 
 
-def _read(folder: Path) -> Layout:
-    stored = supervisor.read_json(folder / supervisor.LAYOUT)
-    return Layout(stored.get("nodes", 1), stored.get("replicas", 1))
+def stored(folder: Path) -> Layout:
+    """Return the layout of the cache that runs in a folder, or that last ran there."""
+    numbers = supervisor.read_json(folder / supervisor.LAYOUT)
+    return Layout(numbers.get("nodes", 1), numbers.get("replicas", 1))
+
+
+def store_members(folder: Path, members: supervisor.Members) -> None:
+    """Change the members of a running cache. The caller holds the change lock."""
+    fields = {"staying": sorted(members.staying), "leaving": members.leaving, "capacities": members.capacities}
+    replace_json(folder / supervisor.MEMBERS, {"started_nodes": stored(folder).nodes, **fields})
+
+
+def replace_json(path: Path, fields: dict[str, Any]) -> None:
+    """Replace a file atomically."""
+    with tempfile.NamedTemporaryFile("w", dir=path.parent, encoding="utf-8", delete=False) as file:
+        json.dump(fields, file)
+    Path(file.name).replace(path)
 
 
 def hold(folder: Path, layout: Layout) -> int:
     """Return a shared lock on the layout file. The first holder stores its layout, and starts without faults."""
     if not is_locked(folder / supervisor.LAYOUT):
+        (folder / supervisor.MEMBERS).unlink(missing_ok=True)
         (folder / supervisor.LAYOUT).write_text(json.dumps(layout._asdict()), encoding="utf-8")
         for node in supervisor.nodes_of(folder):
             node.set_fault(None)

@@ -1,4 +1,4 @@
-"""`fail_node` and `recover_node` of a local cache. The native methods call the cache's `LocalNodes`.
+"""Failing, recovering, adding and removing the nodes of a local cache. The native methods call its `LocalNodes`.
 
 Only the supervisor signals the servers. A client writes the node's fault file, and waits until that has been applied.
 """
@@ -9,9 +9,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
-from .._core import Cache, CacheError, ServerStatus, _ServerOps
+from .._core import Cache, CacheError, _ServerOps
 from .._green import sleep
-from . import supervisor
+from . import resize, supervisor
 from .layout import change_lock
 from .supervisor import CUT_OFF, KILLED, NodeFiles
 
@@ -49,9 +49,13 @@ class LocalNodes:
             with contextlib.suppress(OSError):
                 files.recovery_file.touch()
 
-    def check_removal(self, servers: list[ServerStatus], node: int) -> None:
-        """Refuse `Cache.remove_server` for a node of this local fleet."""
-        check_removal(self._folder, servers, node)
+    def add(self, cache: Cache[Any], capacity: int | None) -> int:
+        """Implement `Cache.add_node`."""
+        return resize.add(self._folder, self._start, cache, capacity)
+
+    def remove(self, cache: Cache[Any], node: int) -> None:
+        """Implement `Cache.remove_node` and `Cache.remove_server`."""
+        resize.remove(self._folder, self._start, cache, node)
 
     def _wait_for_other_clients(self, cache: Cache[Any], failing: NodeFiles) -> None:
         """Let other clients find the recently recovered nodes, or a rolling restart would leave them no replica."""
@@ -109,21 +113,6 @@ class LocalNodes:
         raise CacheError(
             "the servers' supervisor does not answer, or is from an earlier release; nothing was done. Close the cache "
             "in all processes, and run `dccache local stop NAME`"
-        )
-
-
-def check_removal(folder: Path, servers: list[ServerStatus], node: int) -> None:
-    """Raise CacheError if a server is a node of the local fleet in `folder`.
-
-    Each prefix has its own member list, so the server could not be stopped. A single server may be replaced by
-    others, as in earlier releases.
-    """
-    urls = [files.url for files in supervisor.nodes_of(folder)]
-    is_supervised = any(server.id == node and server.address in urls for server in servers)
-    if is_supervised and len(urls) > 1:
-        raise CacheError(
-            f"a local cache keeps the {len(urls)} nodes that it has started; nothing was done. Stop this one with "
-            f"fail_node({node}), or close the cache in all processes and open it with fewer nodes"
         )
 
 

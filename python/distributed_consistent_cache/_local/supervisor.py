@@ -1,15 +1,19 @@
 """The supervisor of a `Cache.local`: starts its servers, restarts one that dies, and stops them after 10 idle seconds.
 
 It is a separate process because the servers must outlive their first user. It runs as a script, with only the standard
-library. File locks show who is alive, because the system releases them however a process ends:
+library, and workers of earlier releases start it by this file's name. It and its child, `watchdog.py`, replace each
+other. File locks show who is alive, because the system releases them however a process ends:
 
-  `users`    a shared lock, held by every process that has the cache open
-  `keeper`   an exclusive lock, held by the supervisor and inherited by the servers
-  `layout`   the numbers of nodes and replicas, valid while any of these processes holds its shared lock
+  `users`       a shared lock, held by every process that has the cache open
+  `supervisor`  an exclusive lock, held by the supervisor
+  `pid-NN`      an exclusive lock, held by the server whose process id is in the file
+  `keeper`      a shared lock, held by the supervisor, the watchdog and the servers. A supervisor of an earlier release
+                needs it exclusively, so the two kinds never run together
+  `layout`      the numbers of nodes and replicas, valid while any of these processes holds its shared lock
 
 `fail_node` leaves a fault file, which tells a failed server from a crashed one and survives the supervisor.
 
-Invariant: a node has at most one server. On Linux, killing the supervisor also kills the servers.
+Invariant: a node has at most one server. The servers outlive a supervisor that dies, and the next one adopts them.
 """
 
 import contextlib
@@ -22,19 +26,21 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 # The files in a server's folder. Processes of different releases share them, so their names must not change.
 USERS_LOCK: Final = "users"
-SUPERVISOR_LOCK: Final = "keeper"
+RUNNING_LOCK: Final = "keeper"
+SUPERVISOR_LOCK: Final = "supervisor"
 SETTINGS: Final = "settings"
 SOCKET: Final = "socket"
 LOG: Final = "log"
 LAYOUT: Final = "layout"
+# The nodes after `add_node` or `remove_node`.
+MEMBERS: Final = "members"
 CHANGE_LOCK: Final = "change"
-# The supervisor's socket. It answers any line once the servers match the fault files. STOP ends it, if it is unused.
+# The supervisor's socket. It answers any line once the servers match the files. STOP ends it, if it is unused.
 CONTROL: Final = "ctl"
 
 # The contents of a fault file.
@@ -115,6 +121,19 @@ def open_lock(path: Path) -> int:
     return os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
 
 
+def is_held_exclusively(path: Path) -> bool:
+    """Return whether a process has an exclusive lock on a file. Creates no file, and two checks cannot collide."""
+    try:
+        with path.open("rb") as file:
+            if not try_lock(file.fileno(), fcntl.LOCK_SH):
+                return True
+            # Closing is not enough if another thread has just forked.
+            fcntl.flock(file, fcntl.LOCK_UN)
+    except FileNotFoundError:
+        pass
+    return False
+
+
 def read_json(path: Path) -> dict[str, Any]:
     """Read a JSON object. It is empty if the file is missing or damaged."""
     with contextlib.suppress(OSError, ValueError):
@@ -129,25 +148,58 @@ def settings(folder: Path) -> dict[str, Any]:
     return read_json(folder / SETTINGS)
 
 
-def memory_limit(folder: Path) -> int:
-    """Return the bytes that a server may use, according to its settings."""
-    return int(settings(folder).get("bytes_max", BYTES_MAX))
+class Members(NamedTuple):
+    """The numbers of the nodes that have a server."""
+
+    staying: list[int]
+    # Their servers run until their keys have moved.
+    leaving: list[int]
+    # The memory of nodes that were added with their own, by their numbers as text.
+    capacities: dict[str, int]
+    # Whether `add_node` or `remove_node` has been called.
+    is_resized: bool
+
+    @property
+    def running(self) -> list[int]:
+        """The staying and the leaving nodes."""
+        return sorted(self.staying + self.leaving)
+
+
+def members_of(folder: Path, started_nodes: int | None = None) -> Members:
+    """Return the members of the cache that runs in a folder, or that last ran there.
+
+    started_nodes: the `nodes` of its layout, if the caller knows better than the layout file.
+    """
+    started_nodes = started_nodes or read_json(folder / LAYOUT).get("nodes", 1)
+    stored = read_json(folder / MEMBERS)
+
+    # After a crash, an earlier release may have started another layout without deleting the file.
+    if stored.get("started_nodes") != started_nodes:
+        return Members(list(range(started_nodes)), [], {}, is_resized=False)
+    return Members(stored["staying"], stored["leaving"], stored["capacities"], is_resized=True)
 
 
 class NodeFiles:
     """The files of one node. The name of a socket has at most six characters, because its path is limited."""
 
     def __init__(self, folder: Path, node: int) -> None:
-        """node: its id. A fleet numbers its servers in the order of their sockets' names."""
+        """node: its number. A new fleet gives its servers their ids in the order of their sockets' names."""
         self.folder = folder
+        self.number = node
         # Earlier releases know only the first socket, and find the rest of a fleet through it.
         self.socket = folder / (f"srv-{node:02}" if node else SOCKET)
         self.url = f"unix://{self.socket}"
         # Where the socket is while the node is cut off.
         self.hidden_socket = folder / f"off-{node:02}"
+        self.pid_file = folder / f"pid-{node:02}"
         self.fault_file = folder / f"fault-{node:02}"
         # Its mtime is when `recover_node` last brought the node back.
         self.recovery_file = folder / f"recovered-{node:02}"
+
+    def memory_limit(self) -> int:
+        """Return the bytes that its server may use."""
+        capacity = members_of(self.folder).capacities.get(str(self.number))
+        return capacity or int(settings(self.folder).get("bytes_max", BYTES_MAX))
 
     def fault(self) -> str | None:
         """Return KILLED or CUT_OFF from `fail_node` until `recover_node`, and otherwise None."""
@@ -167,13 +219,13 @@ class NodeFiles:
         temporary.replace(self.fault_file)
 
 
-def nodes_of(folder: Path) -> list[NodeFiles]:
-    """Return the nodes of the cache that runs in a folder, or that last ran there."""
-    return [NodeFiles(folder, node) for node in range(read_json(folder / LAYOUT).get("nodes", 1))]
+def nodes_of(folder: Path, started_nodes: int | None = None) -> list[NodeFiles]:
+    """Return the files of the running nodes of `members_of`."""
+    return [NodeFiles(folder, node) for node in members_of(folder, started_nodes).running]
 
 
 def apply_faults(folder: Path) -> bool:
-    """Wait until the supervisor has acted on the fault files. Returns False if no supervisor answers."""
+    """Wait until the supervisor has acted on the fault files and the members. Returns False if no supervisor answers."""
     return send_command(folder / CONTROL, "APPLY", seconds=START_TIMEOUT_SECONDS) == "+OK"
 
 
@@ -183,56 +235,141 @@ def is_running(folder: Path) -> bool:
     return any(is_ready(node.socket) for node in healthy) if healthy else apply_faults(folder)
 
 
-class Server:
-    """The server process of one node."""
+def is_supervised(folder: Path) -> bool:
+    """Return whether a supervisor of this release or of an earlier one is alive."""
+    return is_held_exclusively(folder / SUPERVISOR_LOCK) or is_held_exclusively(folder / RUNNING_LOCK)
 
-    def __init__(self, files: NodeFiles, program: str, locks: list[int]) -> None:
-        """Start the process, which inherits `locks`."""
-        self.files = files
-        self.socket = files.socket
-        self.socket_id: tuple[int, int] | None = None
 
-        location = ["--port", "0", "--unixsocket", str(self.socket), "--unixsocketperm", "700"]
-        memory = ["--maxmemory", str(memory_limit(files.folder)), "--maxmemory-policy", "allkeys-lru"]
-        storage = ["--dir", str(files.folder), "--save", "", "--appendonly", "no"]
+def is_kept_or_connected(folder: Path) -> bool:
+    """Return whether the settings keep the servers running, or a cache is connected to one."""
+    return settings(folder).get("stays") is True or any(count_clients(node.socket) for node in nodes_of(folder))
 
-        with (files.folder / LOG).open("ab") as log:
+
+class Child:
+    """A process that this one has started. It writes to the folder's log."""
+
+    def __init__(self, folder: Path, command: list[str], locks: list[int], pid_file: int | None = None) -> None:
+        """Start the process, which inherits `locks`. It writes its id to `pid_file` before the program runs."""
+
+        def write_pid() -> None:
+            if pid_file is not None:
+                os.write(pid_file, str(os.getpid()).encode())
+
+        with (folder / LOG).open("ab") as log:
             if log.tell() > LOG_BYTES_MAX:
                 log.truncate(0)
 
-            # The pipe becomes readable when the server exits.
-            self.exit_pipe, server_end = os.pipe()
+            # The pipe becomes readable when the process exits.
+            self.exit_pipe, child_end = os.pipe()
             try:
                 self.process = subprocess.Popen(
-                    [program, *location, *memory, *storage, "--daemonize", "no"],
+                    command,
                     stdin=subprocess.DEVNULL,
                     stdout=log,
                     stderr=log,
-                    pass_fds=(*locks, server_end),
-                    preexec_fn=_dies_with_parent(),  # noqa: PLW1509 - this process has one thread
+                    pass_fds=(*locks, child_end),
+                    preexec_fn=write_pid,  # noqa: PLW1509 - this process has one thread
                 )
-            except OSError:
+            except (OSError, subprocess.SubprocessError):
                 os.close(self.exit_pipe)
                 raise
             finally:
-                os.close(server_end)
+                os.close(child_end)
+
+    def has_exited(self) -> bool:
+        """Return whether the process has ended, or is ending."""
+        return bool(select.select([self.exit_pipe], [], [], 0)[0])
+
+    def kill(self) -> None:
+        """End the process, and wait for that."""
+        self.process.kill()
+        self.process.wait()
+        os.close(self.exit_pipe)
+
+
+class Adopted:
+    """A server that another process has started. The lock on its pid file proves that the id is still its own."""
+
+    def __init__(self, lock: int, pid: int) -> None:
+        """lock: the open pid file, which this object closes."""
+        self.lock = lock
+        self.pid = pid
+
+    @classmethod
+    def find(cls, files: NodeFiles) -> "Adopted | None":
+        """Return the running server of a node, if it has one."""
+        try:
+            lock = os.open(files.pid_file, os.O_RDONLY | os.O_CLOEXEC)
+        except OSError:
+            return None
+
+        pid = os.read(lock, 32)
+        if pid.isdigit() and not try_lock(lock, fcntl.LOCK_SH):
+            return cls(lock, int(pid))
+        os.close(lock)
+        return None
+
+    def has_exited(self) -> bool:
+        """Return whether the process has ended."""
+        return try_lock(self.lock, fcntl.LOCK_SH)
+
+    def kill(self) -> None:
+        """End the process, and wait for that."""
+        if not self.has_exited():
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(self.pid, signal.SIGKILL)
+
+        deadline = time.monotonic() + START_TIMEOUT_SECONDS
+        while not self.has_exited() and time.monotonic() < deadline:
+            time.sleep(0.002)
+        os.close(self.lock)
+
+
+class Server:
+    """The server of one node."""
+
+    def __init__(self, files: NodeFiles, process: Child | Adopted) -> None:
+        """Call `wait_until_ready` next."""
+        self.files = files
+        self.process = process
+        self.socket = files.hidden_socket if files.hidden_socket.exists() else files.socket
+        # An adopted server has its socket already, and keeps running even if it does not answer now.
+        self.socket_id = file_id(self.socket) if isinstance(process, Adopted) else None
+
+    @classmethod
+    def start(cls, files: NodeFiles, program: str, locks: list[int]) -> "Server":
+        """Start a process, which inherits `locks`."""
+        location = ["--port", "0", "--unixsocket", str(files.socket), "--unixsocketperm", "700"]
+        memory = ["--maxmemory", str(files.memory_limit()), "--maxmemory-policy", "allkeys-lru"]
+        storage = ["--dir", str(files.folder), "--save", "", "--appendonly", "no"]
+        command = [program, *location, *memory, *storage, "--daemonize", "no"]
+
+        # These files must belong to this process alone, for a supervisor that adopts it.
+        for path in (files.socket, files.hidden_socket, files.pid_file):
+            path.unlink(missing_ok=True)
+
+        pid_file = open_lock(files.pid_file)
+        try:
+            fcntl.flock(pid_file, fcntl.LOCK_EX)
+            return cls(files, Child(files.folder, command, [*locks, pid_file], pid_file))
+        finally:
+            os.close(pid_file)
 
     def wait_until_ready(self, deadline: float) -> bool:
-        """Wait until the new server accepts commands, and configure it. Returns False if it never does."""
-        while not is_ready(self.socket):
-            if self.process.poll() is not None or time.monotonic() > deadline:
+        """Wait until a new server accepts commands, and configure it. Returns False if it never does."""
+        while self.socket_id is None and not is_ready(self.socket):
+            if self.process.has_exited() or time.monotonic() > deadline:
                 return False
             time.sleep(0.005)
 
         # An option on the command line would stop a server that does not know it from starting.
-        limit_clients(self.socket, memory_limit(self.files.folder))
+        limit_clients(self.socket, self.files.memory_limit())
         self.socket_id = file_id(self.socket)
         return True
 
     def is_lost(self) -> bool:
         """Return whether it has exited, or clients cannot find it because its socket file was deleted or replaced."""
-        has_exited = bool(select.select([self.exit_pipe], [], [], 0)[0])
-        return has_exited or file_id(self.socket) != self.socket_id
+        return self.process.has_exited() or file_id(self.socket) != self.socket_id
 
     def set_reachable(self, *, is_reachable: bool) -> None:
         """Cut the server off from its clients, or undo that. Unlike SIGSTOP, this makes no call wait for a timeout."""
@@ -248,18 +385,16 @@ class Server:
     def kill(self) -> None:
         """End the process. It has nothing to persist."""
         self.process.kill()
-        self.process.wait()
-        os.close(self.exit_pipe)
 
 
 class Supervisor:
     """Supervises the servers of one folder."""
 
-    def __init__(self, folder: Path, program: str, lock: int) -> None:
-        """lock: the supervisor's lock, which the caller has taken. Starts nothing."""
+    def __init__(self, folder: Path, program: str, running_lock: int) -> None:
+        """The caller has taken `running_lock` and the supervisor's lock. Starts nothing."""
         self.folder = folder
         self.program = program
-        self.lock = lock
+        self.running_lock = running_lock
         self.users = open_lock(folder / USERS_LOCK)
         self.last_users_mtime = 0
         self.last_used = self.last_touched = time.monotonic()
@@ -267,27 +402,76 @@ class Supervisor:
         self.layout_lock = open_lock(folder / LAYOUT)
         fcntl.flock(self.layout_lock, fcntl.LOCK_SH)
         self.nodes = nodes_of(folder)
-        self.servers: dict[NodeFiles, Server] = {}
-        # The earliest time at which each node's server may start again.
-        self.next_start = dict.fromkeys(self.nodes, 0.0)
+        # By node number.
+        self.servers: dict[int, Server] = {}
+        # The earliest time at which a node's server may start again.
+        self.next_start: dict[int, float] = {}
+
+        self.watchdog: Child | None = None
+        self.next_watchdog_start = 0.0
 
         self._listen()
 
     def run(self) -> int:
-        """Keep the servers running until they are unused. Returns the exit code: 1 if one does not start at first."""
-        try:
-            if not self._start_missing():
-                return 1
+        """Keep the servers running until they are unused. Returns the exit code: 1 if one does not start at first.
+
+        After an unexpected exception they keep running, as after any other death of this process.
+        """
+        self._adopt()
+        has_entries = bool(self.servers)
+        is_started = self._start_missing() or has_entries
+
+        if is_started:
+            self._keep_watchdog()
             while self._step():
+                self._keep_watchdog()
                 self._touch_files()
-            return 0
-        finally:
-            for server in self.servers.values():
+
+        self._stop()
+        return 0 if is_started else 1
+
+    def _adopt(self) -> None:
+        """Take over the servers of a supervisor that has died. `_reconcile` stops those that are no longer members."""
+        deadline = time.monotonic() + START_TIMEOUT_SECONDS
+        for path in self.folder.glob("pid-[0-9][0-9]"):
+            files = NodeFiles(self.folder, int(path.name.removeprefix("pid-")))
+            process = Adopted.find(files)
+            if process is None:
+                continue
+
+            server = Server(files, process)
+            if server.wait_until_ready(deadline):
+                self.servers[files.number] = server
+            else:
                 server.kill()
 
-            # A new user waits for the `users` lock, and must then find the layout free.
-            self.control.close()
-            os.close(self.layout_lock)
+    def _keep_watchdog(self) -> None:
+        if self.watchdog is not None and self.watchdog.has_exited():
+            self.watchdog.kill()
+            self.watchdog = None
+        if self.watchdog is not None or time.monotonic() < self.next_watchdog_start:
+            return
+
+        self.next_watchdog_start = time.monotonic() + RESTART_INTERVAL_SECONDS
+        script = Path(__file__).with_name("watchdog.py")
+        arguments = [str(self.folder), self.program, str(os.getpid()), str(self.running_lock)]
+        with contextlib.suppress(OSError):
+            command = [sys.executable, "-I", "-S", str(script), *arguments]
+            self.watchdog = Child(self.folder, command, [self.running_lock, self.layout_lock])
+
+    def _stop(self) -> None:
+        # First, or it would start another supervisor.
+        if self.watchdog is not None:
+            self.watchdog.kill()
+        for server in self.servers.values():
+            server.kill()
+
+        if self._has_folder() and not self._is_used():
+            (self.folder / MEMBERS).unlink(missing_ok=True)
+
+        # A new user waits for the `users` lock, and must then find the layout free.
+        self.control.close()
+        os.close(self.layout_lock)
 
     def _listen(self) -> None:
         path = self.folder / CONTROL
@@ -300,13 +484,14 @@ class Supervisor:
 
     def _step(self) -> bool:
         """Wait for a command, a server's exit or a timer, and react. Returns whether to keep running."""
-        restarts = [self.next_start[node] - time.monotonic() for node in self._missing_nodes()]
+        restarts = [self.next_start.get(node.number, 0.0) - time.monotonic() for node in self._missing_nodes()]
         seconds = max(0.0, min([POLL_SECONDS, *restarts]))
-        exit_pipes = [server.exit_pipe for server in self.servers.values()]
+        # The exit of an adopted server is noticed by the timer.
+        processes = [self.watchdog, *(server.process for server in self.servers.values())]
+        exit_pipes = [process.exit_pipe for process in processes if isinstance(process, Child)]
         readable = select.select([self.control.fileno(), *exit_pipes], [], [], seconds)[0]
 
-        if file_id(self.folder / SUPERVISOR_LOCK) != file_id(self.lock):
-            # The folder was deleted. A new one may exist, with other servers.
+        if not self._has_folder():
             return False
 
         if self.control.fileno() in readable:
@@ -316,6 +501,10 @@ class Supervisor:
             self.control.close()
             self._listen()
         return self._reconcile() and self._was_used_recently()
+
+    def _has_folder(self) -> bool:
+        """Return False if the folder was deleted. A new one may exist, with other servers."""
+        return file_id(self.folder / RUNNING_LOCK) == file_id(self.running_lock)
 
     def _handle_command(self) -> bool:
         """Answer one client of the control socket. Returns whether to keep running."""
@@ -333,14 +522,20 @@ class Supervisor:
         return keeps_running
 
     def _reconcile(self) -> bool:
-        """Make the servers match the fault files. Returns whether to keep running."""
-        for node, server in list(self.servers.items()):
-            fault = node.fault()
-            if fault == KILLED:
-                # It has not crashed, so `recover_node` need not wait.
-                self.next_start[node] = 0.0
+        """Make the servers match the members and the fault files. Returns whether to keep running."""
+        # Without the layout file, the members are unknown. A user writes it again.
+        if read_json(self.folder / LAYOUT):
+            self.nodes = nodes_of(self.folder)
+        members = {node.number for node in self.nodes}
 
-            if fault == KILLED or server.is_lost():
+        for node, server in list(self.servers.items()):
+            fault = server.files.fault()
+            is_unwanted = fault == KILLED or node not in members
+            if is_unwanted:
+                # It has not crashed, so `recover_node` and `add_node` need not wait.
+                self.next_start.pop(node, None)
+
+            if is_unwanted or server.is_lost():
                 self.servers.pop(node).kill()
             else:
                 server.set_reachable(is_reachable=fault is None)
@@ -352,17 +547,17 @@ class Supervisor:
         return self._start_missing() or bool(self.servers)
 
     def _missing_nodes(self) -> list[NodeFiles]:
-        return [node for node in self.nodes if node not in self.servers and node.fault() is None]
+        return [node for node in self.nodes if node.number not in self.servers and node.fault() is None]
 
     def _start_missing(self) -> bool:
         """Start the servers that are due, all at once. Returns False if one does not start."""
         now = time.monotonic()
-        due = [node for node in self._missing_nodes() if self.next_start[node] <= now]
+        due = {node.number: node for node in self._missing_nodes() if self.next_start.get(node.number, 0.0) <= now}
 
-        for node in due:
+        for node, files in due.items():
             self.next_start[node] = now + RESTART_INTERVAL_SECONDS
-            with contextlib.suppress(OSError):
-                self.servers[node] = Server(node, self.program, [self.lock, self.layout_lock])
+            with contextlib.suppress(OSError, subprocess.SubprocessError):
+                self.servers[node] = Server.start(files, self.program, [self.running_lock, self.layout_lock])
 
         for node in due:
             if node in self.servers and not self.servers[node].wait_until_ready(now + START_TIMEOUT_SECONDS):
@@ -400,14 +595,14 @@ class Supervisor:
         """
         if not try_lock(self.users, fcntl.LOCK_EX):
             return True
-        if settings(self.folder).get("stays") is True or any(count_clients(node.socket) for node in self.servers):
+        if is_kept_or_connected(self.folder):
             fcntl.flock(self.users, fcntl.LOCK_UN)
             return True
         return False
 
 
 def count_clients(path: Path) -> int:
-    """Count the caches that are connected to a server. Monitoring connections, such as this one, do not count."""
+    """Count the caches that are connected to a server. Connections for monitoring and repair do not count."""
     # Each cache has one connection with this name, and may have another that receives invalidations.
     return (send_command(path, "CLIENT LIST") or "").count(" name=dccache ")
 
@@ -421,36 +616,22 @@ def file_id(file: int | Path) -> tuple[int, int] | None:
     return status.st_dev, status.st_ino
 
 
-def _dies_with_parent() -> Callable[[], None] | None:
-    """Return a function that makes a child be killed when this process dies, or None where that is unsupported."""
-    if sys.platform != "linux":
-        return None
-    try:
-        import ctypes
-
-        library = ctypes.CDLL(None)
-    except (ImportError, OSError):
-        return None
-
-    pr_set_pdeathsig = 1
-    return lambda: library.prctl(pr_set_pdeathsig, signal.SIGKILL, 0, 0, 0)
-
-
 def main(folder: Path, program: str) -> int:
     """Start a supervisor in the background. Returns the exit code once its servers are ready or one has failed."""
+    running_lock = open_lock(folder / RUNNING_LOCK)
     lock = open_lock(folder / SUPERVISOR_LOCK)
-    while not try_lock(lock, fcntl.LOCK_EX):
+    while not (try_lock(running_lock, fcntl.LOCK_SH) and try_lock(lock, fcntl.LOCK_EX)):
+        fcntl.flock(running_lock, fcntl.LOCK_UN)
         # Another supervisor is starting the servers, or has started them.
-        if is_running(folder):
+        if is_running(folder) and is_supervised(folder):
             return 0
         time.sleep(0.005)
 
     child = os.fork()
     if child == 0:
-        # Unblock signals that the parent process had blocked. SIGTERM then stops the server too.
+        # Unblock signals that the parent process had blocked.
         signal.pthread_sigmask(signal.SIG_SETMASK, [])
-        signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
-        return Supervisor(folder, program, lock).run()
+        return Supervisor(folder, program, running_lock).run()
 
     while not apply_faults(folder):
         if os.waitpid(child, os.WNOHANG) != (0, 0):

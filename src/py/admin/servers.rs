@@ -17,9 +17,13 @@ use dcc_core::model::tokens;
 use dcc_core::store::{ShouldContinue, Store};
 use dcc_core::system::block_on::block_on;
 use dcc_remote::client::check::Copies;
+use dcc_remote::connect::Purpose;
 use dcc_remote::engine::Servers;
 use dcc_remote::reports::hidden_keys::HiddenKind;
 use dcc_remote::targets::parse_urls;
+
+/// No caller waits for a repair, so it can be patient with a busy server. It stays well below the repair lease.
+const REPAIR_TIMEOUT_SECONDS: f64 = 1.0;
 
 /// Connects read-only: it creates no cache where none exists, and runs no
 /// background repair.
@@ -30,7 +34,37 @@ use dcc_remote::targets::parse_urls;
 #[pyo3(signature = (urls, *, prefix))]
 pub(crate) fn look_at_servers(py: Python<'_>, urls: &Bound<'_, PyAny>, prefix: &Bound<'_, PyAny>) -> PyResult<Cache> {
     let plain = "plain".into_pyobject(py)?.into_any();
+    connect(py, urls, tool_arguments(prefix, &plain, Purpose::Monitoring))
+}
+
+/// A client without a near cache or a report, whose connections do not keep the servers of a local cache running.
+pub(crate) fn connect_for_repair(
+    urls: &Bound<'_, PyAny>,
+    prefix: &Bound<'_, PyAny>,
+    replicas: Option<&Bound<'_, PyAny>>,
+) -> PyResult<Cache> {
+    let py = urls.py();
+    let plain = "plain".into_pyobject(py)?.into_any();
+    let timeout = REPAIR_TIMEOUT_SECONDS.into_pyobject(py)?.into_any();
+    let none = || Given(Some(py.None().into_bound(py)));
+
     let arguments = Arguments {
+        replicas,
+        timeout: Some(&timeout),
+        near: none(),
+        report_interval: none(),
+        ..tool_arguments(prefix, &plain, Purpose::Repair)
+    };
+    connect(py, urls, arguments)
+}
+
+/// The arguments of a client that reads no values.
+fn tool_arguments<'a, 'py>(
+    prefix: &'a Bound<'py, PyAny>,
+    decode: &'a Bound<'py, PyAny>,
+    purpose: Purpose,
+) -> Arguments<'a, 'py> {
+    Arguments {
         replicas: None,
         prefix: Some(prefix),
         near: Given(None),
@@ -44,7 +78,7 @@ pub(crate) fn look_at_servers(py: Python<'_>, urls: &Bound<'_, PyAny>, prefix: &
         remember_removes: None,
         default_ttl: None,
         serializer: None,
-        decode: Some(&plain),
+        decode: Some(decode),
         compression: Given(None),
         signing_key: Given(None),
         unsigned: None,
@@ -55,9 +89,8 @@ pub(crate) fn look_at_servers(py: Python<'_>, urls: &Bound<'_, PyAny>, prefix: &
         guard_sets: None,
         report_interval: Given(None),
         report_keys: None,
-        read_only: true,
-    };
-    connect(py, urls, arguments)
+        purpose,
+    }
 }
 
 /// Scans the servers for caches, and returns their prefixes.

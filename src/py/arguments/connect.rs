@@ -26,7 +26,7 @@ use dcc_core::model::lifetime::Ttl;
 use dcc_core::system::warn_once::log_once;
 use dcc_core::values::ValueCodec;
 use dcc_remote::backend::OnDataLoss;
-use dcc_remote::connect::Options;
+use dcc_remote::connect::{Options, Purpose};
 use dcc_remote::engine::Servers;
 use dcc_remote::near;
 use dcc_remote::reports::publisher::Reporting;
@@ -71,8 +71,7 @@ pub(crate) struct Arguments<'a, 'py> {
     pub(crate) guard_sets: Option<&'a Bound<'py, PyAny>>,
     pub(crate) report_interval: Given<'py>,
     pub(crate) report_keys: Option<&'a Bound<'py, PyAny>>,
-    /// See [`Options::only_looks`].
-    pub(crate) read_only: bool,
+    pub(crate) purpose: Purpose,
 }
 
 pub(crate) fn connect(py: Python<'_>, urls: &Bound<'_, PyAny>, arguments: Arguments<'_, '_>) -> PyResult<Cache> {
@@ -85,6 +84,7 @@ pub(crate) fn connect(py: Python<'_>, urls: &Bound<'_, PyAny>, arguments: Argume
     let keeps_tombstones = arguments.remember_removes.is_some();
     let unsigned = arguments.unsigned;
     let credentials = arguments.credentials;
+    let purpose = arguments.purpose;
 
     // `Cache.local` checks its options with an invalid URL, so a bad option is reported first.
     let targets = urls
@@ -113,7 +113,7 @@ pub(crate) fn connect(py: Python<'_>, urls: &Bound<'_, PyAny>, arguments: Argume
     }
 
     let servers = connect_interruptibly(py, move |should_continue| {
-        Servers::connect_with(targets, options, near_adaptive, should_continue)
+        Servers::connect_for(purpose, targets, options, near_adaptive, should_continue)
     })?;
     let servers = servers.map_err(raise)?;
     if keeps_tombstones {
@@ -170,7 +170,7 @@ fn local_memory(memory: &Bound<'_, PyAny>) -> PyResult<u64> {
 }
 
 /// A server's memory for a `node_capacity`. It accepts what in-process nodes accept, so that only the URL has to change.
-fn local_capacity(capacity: &Bound<'_, PyAny>) -> PyResult<u64> {
+pub(crate) fn local_capacity(capacity: &Bound<'_, PyAny>) -> PyResult<u64> {
     let bytes = convert::size("node_capacity", capacity)?;
     Config::new(1, None)
         .and_then(|config| config.node_bytes(bytes))
@@ -254,7 +254,7 @@ fn parse_options(servers: usize, targets: &[Target], arguments: Arguments<'_, '_
     let reporting = parse_reporting(&arguments)?;
 
     let mut options = Options {
-        only_looks: arguments.read_only,
+        only_looks: arguments.purpose == Purpose::Monitoring,
         clock,
         near,
         reporting,

@@ -22,6 +22,7 @@ use dcc_core::system::stack;
 use dcc_core::values::ValueCodec;
 use dcc_embedded::cluster::Cluster;
 use dcc_embedded::runtime::embedded::Embedded;
+use dcc_remote::connect::Purpose;
 
 /// Whether an argument is a URL or a list of them. Its text stays out of the error, because it may hold a password.
 fn may_be_urls(argument: &Bound<'_, PyAny>) -> bool {
@@ -256,7 +257,7 @@ impl Cache {
             report_interval,
             report_keys,
             guard_sets,
-            read_only: false,
+            purpose: Purpose::Application,
         };
         connect(py, urls, arguments)
     }

@@ -4,6 +4,7 @@ use pyo3::prelude::*;
 use pyo3::types::{PyList, PyString};
 
 use crate::admin::node::NodeHandle;
+use crate::arguments::connect::local_capacity;
 use crate::arguments::convert::{self, Given};
 use crate::engine::Engine;
 use crate::errors::{node_needs_url, not_a_local_server, raise, with_note};
@@ -100,24 +101,39 @@ impl Cache {
     /// Raises ValueError above 100 nodes. Ctrl-C stops the wait: the node
     /// stays and gets the rest through gossip, and a note says so.
     ///
-    /// On servers it takes a URL and calls `add_server`.
+    /// On `Cache.local` it starts a server, for all processes and prefixes,
+    /// and takes at least 3 seconds. If a node is down, the keys move after
+    /// its recovery. On any servers, a URL as the argument calls `add_server`.
     #[pyo3(signature = (capacity=None))]
-    fn add_node(&self, py: Python<'_>, capacity: Option<&Bound<'_, PyAny>>) -> PyResult<NodeId> {
-        if let Engine::Servers(_) = self.engine()? {
+    fn add_node(slf: &Bound<'_, Self>, capacity: Option<&Bound<'_, PyAny>>) -> PyResult<NodeId> {
+        let py = slf.py();
+        let cache = slf.get();
+
+        if let Engine::Servers(_) = cache.engine()? {
             // A closed cache raises `ClosedError` first.
-            self.on_servers()?;
+            cache.on_servers()?;
+
+            let is_url = |given: &Bound<'_, PyAny>| given.extract::<String>().is_ok_and(|text| text.contains(':'));
+            if let Some(nodes) = cache.local_nodes.get()
+                && !capacity.is_some_and(is_url)
+            {
+                // An error for a wrong type must name this argument.
+                let to_bytes = |given| convert::size("capacity", given).and_then(|_| local_capacity(given));
+                let bytes = capacity.map(to_bytes).transpose()?;
+                return nodes.bind(py).run_method("add", (slf, bytes))?.extract();
+            }
 
             let url = capacity.ok_or_else(node_needs_url)?;
             let url = url
                 .cast::<PyString>()
                 .map_err(|_| convert::wrong_type("url", "str", url))?;
-            return self.add_server(py, url.to_str()?);
+            return cache.add_server(py, url.to_str()?);
         }
 
         let capacity = capacity
             .map(|capacity| convert::size("capacity", capacity))
             .transpose()?;
-        let cluster = self.cluster()?;
+        let cluster = cache.cluster()?;
 
         let (result, interrupt) = with_signals(py, |should_continue| cluster.add_node_while(capacity, should_continue));
         let node = result.map_err(raise)?;
@@ -128,12 +144,13 @@ impl Cache {
     /// Removes a node permanently. A live node first transfers the entries
     /// that the others lack. Raises ValueError if there is no such node or
     /// it is the last. On servers it calls `remove_server`.
-    fn remove_node(&self, py: Python<'_>, node: &Bound<'_, PyAny>) -> PyResult<()> {
-        if let Engine::Servers(_) = self.engine()? {
-            return self.remove_server(py, node);
+    fn remove_node(slf: &Bound<'_, Self>, node: &Bound<'_, PyAny>) -> PyResult<()> {
+        let py = slf.py();
+        if let Engine::Servers(_) = slf.get().engine()? {
+            return Self::remove_server(slf, node);
         }
 
-        let cluster = self.cluster()?;
+        let cluster = slf.get().cluster()?;
         let node = convert::node(cluster, node)?;
         let (result, interrupt) = with_signals(py, |should_continue| cluster.remove_node_while(node, should_continue));
 
@@ -227,19 +244,22 @@ impl Cache {
     /// Removes a server, even one that is down. Its keys are rebalanced in
     /// the background, or with `sync`.
     ///
+    /// On `Cache.local` it waits for that, at least 3 seconds, and stops the
+    /// server. If another node is down, both happen after its recovery.
+    ///
     /// server: its id in `servers()`.
     ///
-    /// Raises ValueError if there is no such server or it is the last,
-    /// CacheError for one of several nodes that `Cache.local` has started, and
+    /// Raises ValueError if there is no such server or it is the last, and
     /// otherwise as `add_server` does.
-    fn remove_server(&self, py: Python<'_>, server: &Bound<'_, PyAny>) -> PyResult<()> {
+    fn remove_server(slf: &Bound<'_, Self>, server: &Bound<'_, PyAny>) -> PyResult<()> {
+        let py = slf.py();
         let server = convert::int_in_range("server", server, 0..=255, "the id of a server")? as NodeId;
-        let servers = self.on_servers()?;
+        let servers = slf.get().on_servers()?;
 
-        if let Some(nodes) = self.local_nodes.get() {
-            nodes.bind(py).run_method("check_removal", (self.servers()?, server))?;
+        match slf.get().local_nodes.get() {
+            Some(nodes) => nodes.bind(py).run_method("remove", (slf, server)).map(drop),
+            None => py.without_gil(|| servers.remove(server)).map_err(raise),
         }
-        py.without_gil(|| servers.remove(server)).map_err(raise)
     }
 
     /// Returns a handle that acts like a client connected to one node. On

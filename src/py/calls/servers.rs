@@ -2,11 +2,15 @@
 
 use pyo3::prelude::*;
 
+use crate::admin::servers::connect_for_repair;
 use crate::arguments::convert;
 use crate::engine::Engine;
+use crate::errors::raise;
 use crate::handle::Cache;
 use crate::runtime::native::WithoutGil;
 use crate::runtime::requests::{self, ContextRequests};
+use crate::views::reports::ServerStatus;
+use dcc_core::model::ids::NodeId;
 use dcc_core::model::version::Timestamp;
 
 /// The operations that deal with unreachable servers.
@@ -63,6 +67,41 @@ impl ServerOps {
     #[staticmethod]
     fn set_local_nodes(cache: &Cache, nodes: Py<PyAny>) {
         cache.local_nodes.get_or_init(|| nodes);
+    }
+
+    /// Returns a client that only repairs, and does not keep the servers of a
+    /// local cache running.
+    #[staticmethod]
+    #[pyo3(signature = (urls, prefix, replicas=None))]
+    fn connect_for_repair(
+        urls: &Bound<'_, PyAny>,
+        prefix: &Bound<'_, PyAny>,
+        replicas: Option<&Bound<'_, PyAny>>,
+    ) -> PyResult<Cache> {
+        connect_for_repair(urls, prefix, replicas)
+    }
+
+    /// Removes a server from the member list, and stops no local server.
+    #[staticmethod]
+    fn remove_server(cache: &Cache, py: Python<'_>, server: NodeId) -> PyResult<()> {
+        let servers = cache.on_servers()?;
+        py.without_gil(|| servers.remove(server)).map_err(raise)
+    }
+
+    /// Like `Cache.servers`, but an idle client stays idle.
+    #[staticmethod]
+    fn peek(cache: &Cache) -> PyResult<Vec<ServerStatus>> {
+        let statuses = cache.on_servers()?.status();
+        Ok(statuses.into_iter().map(ServerStatus::from).collect())
+    }
+
+    /// Returns the ids of the servers that are joining, and of those that are
+    /// leaving.
+    #[staticmethod]
+    fn rebalancing(cache: &Cache) -> PyResult<(Vec<usize>, Vec<usize>)> {
+        let (joining, leaving) = cache.on_servers()?.rebalancing();
+        let ints = |ids: Vec<NodeId>| ids.into_iter().map(usize::from).collect();
+        Ok((ints(joining), ints(leaving)))
     }
 
     /// Removes a key as soon as its server can be reached, unless it has the
