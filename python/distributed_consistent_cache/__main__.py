@@ -1,7 +1,7 @@
 """The command line: `python -m distributed_consistent_cache <command>`, or `dccache <command>`.
 
-A command is a module in `_cli/` with `HELP` (one line), `add_arguments(parser)` and `run(arguments) -> exit code`. To
-add one, write the module and list it in `COMMANDS`.
+A command is a module or an object in `_cli/` with `HELP` (one line), `add_arguments(parser)` and
+`run(arguments) -> exit code`. To add one, write it and list it in `COMMANDS`.
 """
 
 import argparse
@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final, NoReturn, Protocol, TextIO
 
 from . import __version__, _core, _text
-from ._cli import bench, demo, explain, fleet, local, metrics, report, simulate, snapshot, status, top
+from ._cli import bench, demo, entries, explain, fleet, local, metrics, report, simulate, snapshot, status, top
 
 
 class Command(Protocol):
@@ -35,6 +35,9 @@ COMMANDS: Final[Mapping[str, Command]] = {
     "bench": bench,
     "simulate": simulate,
     "snapshot": snapshot,
+    "get": entries.GET,
+    "put": entries.PUT,
+    "remove": entries.REMOVE,
     "fleet": fleet,
     "local": local,
     "report": report,

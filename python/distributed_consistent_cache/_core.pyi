@@ -965,16 +965,20 @@ class _ServerOps:
         """Sets the object that stops and starts the servers of a local cache."""
     @staticmethod
     def connect_for_repair(urls: list[str], prefix: str, replicas: int | None = None) -> Cache[Any]:
-        """x"""
+        """Returns a client that only repairs, and does not keep the servers of a
+        local cache running.
+        """
     @staticmethod
     def remove_server(cache: Cache[Any], server: int) -> None:
-        """x"""
+        """Removes a server from the member list, and stops no local server."""
     @staticmethod
     def peek(cache: Cache[Any]) -> list[ServerStatus]:
-        """x"""
+        """Like `Cache.servers`, but an idle client stays idle."""
     @staticmethod
     def rebalancing(cache: Cache[Any]) -> tuple[list[int], list[int]]:
-        """x"""
+        """Returns the ids of the servers that are joining, and of those that are
+        leaving.
+        """
     @staticmethod
     def remove_later_unless(cache: Cache[Any], key: str, known: int | None) -> None:
         """Removes a key as soon as its server can be reached, unless it has the
@@ -2035,7 +2039,9 @@ class Cache(Generic[_Value]):
         Raises ValueError above 100 nodes. Ctrl-C stops the wait: the node
         stays and gets the rest through gossip, and a note says so.
 
-        On servers it takes a URL and calls `add_server`.
+        On `Cache.local` it starts a server, for all processes and prefixes,
+        and takes at least 3 seconds. If a node is down, the keys move after
+        its recovery. On any servers, a URL as the argument calls `add_server`.
         """
     def remove_node(self, node: _Int) -> None:
         """Removes a node permanently. A live node first transfers the entries
@@ -2082,10 +2088,12 @@ class Cache(Generic[_Value]):
         """Removes a server, even one that is down. Its keys are rebalanced in
         the background, or with `sync`.
 
+        On `Cache.local` it waits for that, at least 3 seconds, and stops the
+        server. If another node is down, both happen after its recovery.
+
         server: its id in `servers()`.
 
-        Raises ValueError if there is no such server or it is the last,
-        CacheError for one of several nodes that `Cache.local` has started, and
+        Raises ValueError if there is no such server or it is the last, and
         otherwise as `add_server` does.
         """
     def node(self, node: _Int) -> Node[_Value]:

@@ -36,6 +36,12 @@ every module was a hit, in its newest version
 all nodes are live
 nothing was evicted
 no node is above its capacity
+a remove with an older timestamp is rejected
+get now returns (None, -1)
+a late write of the removed version is rejected
+the least recently used entry was evicted
+an older entry that was read all along is still there
+every text was read back unchanged
 """
 
 

@@ -20,7 +20,8 @@ from typing import Any
 import pytest
 
 from commands.in_process import dccache
-from distributed_consistent_cache import Cache
+from distributed_consistent_cache import Cache, _core, _text
+from support.connecting import open_cache
 from support.servers import free_port
 
 COMMAND = [sys.executable, "-m", "distributed_consistent_cache"]
@@ -77,6 +78,29 @@ def test_explain_command_agrees_with_the_method(key: str, cache: Cache, url: str
     said = json.loads(run("explain", "--json", "--url", url, "--", key).stdout)
     assert (said["key"], said["hit"], said["reason"]) == (key, explained.hit, explained.reason)
     assert [owner["node"] for owner in said["owners"]] == [owner.node for owner in explained.owners]
+
+
+def test_status_exits_with_3_until_a_returned_server_is_in_sync(start_server: Any) -> None:
+    started = [start_server() for _ in range(2)]
+    urls = [server.url for server in started]
+    open_cache(urls).close()
+    started[1].kill()
+    started[1].start()
+
+    # An observer repairs nothing.
+    with _core.look_at_servers(urls, prefix="dcc:") as observer:
+        done = run("status", url=observer.serve(port=0).url)
+
+    assert (done.returncode, "catching up" in done.stdout) == (3, True)
+
+
+@pytest.mark.parametrize("pattern", ["{}", "{}" + "x" * 50, "x" * 50 + "{}", "x" * 50 + "{}" + "x" * 50])
+def test_table_keeps_different_addresses_apart(pattern: str) -> None:
+    rows = [["0", f"unix:///{pattern.format(name)}"] for name in ("socket", "srv-01")]
+
+    first, second = _text.tables(["server", "address"], rows).splitlines()[-2:]
+
+    assert first != second
 
 
 def test_metrics_are_those_that_prometheus_scrapes(url: str) -> None:

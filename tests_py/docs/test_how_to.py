@@ -44,6 +44,7 @@ def test_the_example_pytest_file_passes(tmp_path: Path) -> None:
     [
         ("building", None),
         pytest.param("commands", "Local servers", marks=outside.needs("server")),
+        pytest.param("commands", "Entries", marks=outside.needs("server")),
         pytest.param("testing", None, marks=pytest.mark.slow),
     ],
 )

@@ -17,5 +17,5 @@ def temporary(monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPath
     monkeypatch.setenv("TMPDIR", str(folder))
     monkeypatch.setattr(tempfile, "tempdir", None)
     yield folder
-    # A keeper whose folder is gone ends its server.
-    shutil.rmtree(folder)
+    # A supervisor whose folder is gone ends its servers. During a slow deletion, it would create files again.
+    shutil.rmtree(folder.rename(f"{folder}-deleted"))

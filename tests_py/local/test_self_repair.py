@@ -206,7 +206,9 @@ def test_worker_of_the_previous_release_follows_added_and_removed_nodes():
 
 
 def run_previous_release(code):
-    opening = "from distributed_consistent_cache import Cache; cache = Cache.from_url('local://shop?nodes=3&timeout=20')"
+    opening = (
+        "from distributed_consistent_cache import Cache; cache = Cache.from_url('local://shop?nodes=3&timeout=20')"
+    )
     environment = os.environ | {"PYTHONPATH": str(outside.PREVIOUS_RELEASE)}
     command = [sys.executable, "-c", f"{opening}; {code}"]
     return subprocess.check_output(command, env=environment, text=True, timeout=120).strip()

@@ -37,6 +37,8 @@ REPLICAS: Final = 3
 # About three times what a node needs, even while another node is down, so that nothing is evicted.
 NODE_CAPACITY: Final = "4MiB"
 FAILING_NODE: Final = 2
+# Too small for the index of even a library without its tests.
+SMALL_CAPACITY: Final = "64KiB"
 TOUCHED_FILES: Final = 100
 TOUCHED_FUNCTION: Final = "touched_by_the_demo"
 # Installed packages are not part of the standard library.
@@ -113,6 +115,9 @@ class _Demo:
         modules, known = self.touch(modules, cold.known)
         self.recover(modules, known)
         self.check_nodes()
+        self.remove(known)
+        self.evict(known)
+        self.compress(modules)
 
         heading("A fleet of three servers, shared by four processes")
         demo_servers.tell(known, self.folder, self.claim)
@@ -211,6 +216,54 @@ class _Demo:
         self.claim(all(node.state == "live" for node in nodes), "all nodes are live")
         self.claim(all(node.evictions == 0 for node in nodes), "nothing was evicted")
         self.claim(all(node.bytes_used <= node.bytes_max for node in nodes), "no node is above its capacity")
+
+    def remove(self, known: Known) -> None:
+        """Remove an entry. Its tombstone must reject a late write, and admit a newer one."""
+        # The newest, because a file's time may be 0, and no timestamp is lower.
+        key, (index, timestamp) = max(known.items(), key=lambda item: item[1][1])
+        heading("An entry is removed")
+
+        self.claim(not self.cache.remove(key, timestamp - 1), "a remove with an older timestamp is rejected")
+        self.claim(self.cache.remove(key, timestamp + 1), "a remove with a newer timestamp succeeds")
+        self.claim(self.cache.get(key) == (None, -1), "get now returns (None, -1)")
+        self.claim(not self.cache.put(key, index, timestamp), "a late write of the removed version is rejected")
+        self.claim(self.cache.put(key, index, timestamp + 2), "a newer write is stored")
+
+    def evict(self, known: Known) -> None:
+        """Overfill a small node while one entry is in use."""
+        heading(f"The index is copied to one node of {SMALL_CAPACITY}, which is too small")
+        # Small entries, so that none takes most of the node.
+        entries = [(key, entry) for key, entry in known.items() if len(pickle.dumps(entry)) < 4096]
+        (used, _), (unused, _), *_ = entries
+
+        with Cache(1, 1, SMALL_CAPACITY) as small:
+            while not small.stats().evictions:
+                for key, (index, timestamp) in entries:
+                    small.put(key, index, timestamp)
+                    small.get(used)
+                # A library may be so small that it fits.
+                entries = [(f"{key}+", entry) for key, entry in entries]
+
+            (node,) = small.nodes()
+            print(f"  It keeps {node.entries:,} entries, and has evicted {node.evictions:,}.")
+            self.claim(small.get(unused) == (None, -1), "the least recently used entry was evicted")
+            self.claim(small.get(used) == known[used], "an older entry that was read all along is still there")
+            self.claim(node.bytes_used <= node.bytes_max, "the node stayed within its capacity")
+
+    def compress(self, modules: Sequence[Module]) -> None:
+        """Store the text of some files, which compresses well."""
+        sources = {module.key: module.path.read_bytes() for module in modules[:: len(modules) // 50 or 1]}
+        heading(f"The source text of {len(sources)} modules is stored, with compression")
+
+        with Cache(1, 1, "64MiB", compression="zstd") as cache:
+            cache.put_many(sources)
+            stats = cache.value_stats()
+            print(f"  zstd made {_text.size(stats.bytes_out)} of {_text.size(stats.bytes_in)}.")
+            self.claim(stats.ratio > 1, f"the compression ratio is {stats.ratio:.1f}")
+            self.claim(
+                all(cache.get(key)[0] == source for key, source in sources.items()),
+                "every text was read back unchanged",
+            )
 
     def look_up(self, modules: Sequence[Module], label: str) -> Pass:
         """Get the index of every module: from the cache if the file is unchanged, or else parse and store it."""

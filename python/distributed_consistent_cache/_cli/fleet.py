@@ -78,8 +78,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
     parser.epilog = (
         "Sentinel and Cluster manage their own members and replicas: `add` and `remove` are refused there, and `check` "
-        "and `repair` reach only the primaries. Exit code: 0 if healthy, 3 if a server is not live, keys are moving or replicas "
-        "differ, 1 if no server answers or there is no such cache, 2 for wrong usage, 130 if interrupted."
+        "and `repair` reach only the primaries. Exit code: 0 if healthy, 3 if a server is not live, keys are moving "
+        "or replicas differ, 1 if no server answers or there is no such cache, 2 for wrong usage, 130 if interrupted."
     )
 
 

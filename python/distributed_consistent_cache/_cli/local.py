@@ -252,7 +252,9 @@ def _stop(arguments: argparse.Namespace) -> Said:
         )
 
     # Exit code 0 also if nothing ran, so that a script can stop a cache without asking first.
-    text = wrapped(f"Stopped the local cache {quoted(arguments.name)}.") if was_running else _not_running(arguments.name)
+    text = (
+        wrapped(f"Stopped the local cache {quoted(arguments.name)}.") if was_running else _not_running(arguments.name)
+    )
     return server | {"name": arguments.name, "stopped": was_running}, text, 0
 
 

@@ -225,7 +225,7 @@ def nodes_of(folder: Path, started_nodes: int | None = None) -> list[NodeFiles]:
 
 
 def apply_faults(folder: Path) -> bool:
-    """Wait until the supervisor has acted on the fault files and the members. Returns False if no supervisor answers."""
+    """Wait until the servers match the fault files and the members. Returns False if no supervisor answers."""
     return send_command(folder / CONTROL, "APPLY", seconds=START_TIMEOUT_SECONDS) == "+OK"
 
 

@@ -1,0 +1,205 @@
+"""The commands `get`, `put` and `remove`: one call on a cache's servers, for trying them from a shell.
+
+Invariant: `get` runs a pickle only if it is signed with the given key, comes from `local://`, or `--unsigned` is given.
+Otherwise it reads only plain data, as with `decode="plain"`.
+"""
+
+import argparse
+import ast
+import json
+import os
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple
+
+from .. import Cache, CacheError, SerializationError, _core
+from .._options import is_local_url
+from .._text import escape_text, print_error
+from .fleet import EXIT_FAILED, PREFIX_VARIABLE, SERVERS_VARIABLE, server_url, start_server_command
+
+KEY_VARIABLE: Final = "DCCACHE_SIGNING_KEY"
+
+EXIT_NO_EFFECT: Final = 3
+
+# A single call has no later one that would find a slow server again.
+TIMEOUT_SECONDS: Final = 2.0
+
+
+class Outcome(NamedTuple):
+    """The result of a call."""
+
+    succeeded: bool
+    fields: dict[str, Any]
+    text: str
+
+
+@dataclass
+class EntryCommand:
+    """A command that makes one call with a key."""
+
+    HELP: str
+    add_own_arguments: Callable[[argparse.ArgumentParser], None]
+    call: Callable[[Cache[Any], argparse.Namespace], Outcome]
+    # When the exit code is 3.
+    no_effect: str
+    # Whether it starts a new cache on servers that have none with the prefix.
+    creates_cache: bool = False
+
+    def add_arguments(self, parser: argparse.ArgumentParser, /) -> None:
+        """Declare the command's options."""
+        parser.add_argument("key", metavar="KEY", help="the key")
+        self.add_own_arguments(parser)
+        parser.add_argument(
+            "--server",
+            action="append",
+            dest="servers",
+            metavar="URL",
+            help="a server of the cache, as for Cache.connect, or a running local://NAME; may be repeated (default: "
+            f"the list of URLs in ${SERVERS_VARIABLE})",
+        )
+        parser.add_argument("--prefix", help=f"the cache's key prefix (default: ${PREFIX_VARIABLE}, or dcc:)")
+        parser.add_argument("--json", action="store_true", help="print one JSON object and nothing else")
+
+        parser.set_defaults(parser=parser)
+        parser.epilog = (
+            f"If the cache signs its values, put its key in ${KEY_VARIABLE}. Exit code: 0 on success, 3 if "
+            f"{self.no_effect}, 1 on failure, 2 for wrong usage, 130 if interrupted."
+        )
+
+    def run(self, arguments: argparse.Namespace, /) -> int:
+        """Make the call and print its result."""
+        parser: argparse.ArgumentParser = arguments.parser
+        try:
+            arguments.key.encode()
+        except UnicodeEncodeError:
+            parser.error("KEY is not valid Unicode")
+
+        try:
+            with _open(arguments, creates_cache=self.creates_cache) as cache:
+                outcome = self.call(cache, arguments)
+        except CacheError as error:
+            print_error(error, as_json=arguments.json)
+            return EXIT_FAILED
+        except (ValueError, OverflowError) as error:
+            parser.error(str(error))
+
+        print(json.dumps(outcome.fields) if arguments.json else escape_text(outcome.text))
+        return 0 if outcome.succeeded else EXIT_NO_EFFECT
+
+
+def _open(arguments: argparse.Namespace, *, creates_cache: bool) -> Cache[Any]:
+    locations = start_server_command(arguments)
+    urls = [server_url(location) for location in locations]
+    prefix = os.environ.get(PREFIX_VARIABLE, "dcc:") if arguments.prefix is None else arguments.prefix
+    if not creates_cache:
+        # This fails if the cache does not exist.
+        _core.look_at_servers(urls, prefix=prefix).close()
+
+    signing_key = os.environ.get(KEY_VARIABLE) or None
+    is_local = len(locations) == 1 and is_local_url(locations[0])
+    is_unsigned = getattr(arguments, "unsigned", False)
+    may_unpickle = (is_local or is_unsigned or signing_key is not None) and not getattr(arguments, "plain", True)
+
+    options: dict[str, Any] = {
+        "prefix": prefix,
+        "decode": "pickle" if may_unpickle else "plain",
+        "signing_key": signing_key,
+        "unsigned": is_unsigned,
+        "timeout": TIMEOUT_SECONDS,
+        "near": None,
+        "report_interval": None,
+    }
+    # A local cache knows the replicas for a new prefix.
+    return Cache.from_url(locations[0], **options) if is_local else Cache.connect(urls, **options)
+
+
+def _add_get_arguments(parser: argparse.ArgumentParser) -> None:
+    trust = parser.add_mutually_exclusive_group()
+    trust.add_argument(
+        "--plain",
+        action="store_true",
+        help="read only built-in types, which runs no code (the default, except for local:// or with a signing key)",
+    )
+    trust.add_argument(
+        "--unsigned",
+        action="store_true",
+        help="unpickle unsigned values: anyone who can write to the servers can then run code in this process",
+    )
+
+
+def _get(cache: Cache[Any], arguments: argparse.Namespace) -> Outcome:
+    try:
+        value, timestamp = cache.get(arguments.key)
+    except SerializationError as error:
+        advice = (
+            f"For a signed value, set {KEY_VARIABLE}. For other objects from servers that you trust, pass --unsigned"
+        )
+        raise SerializationError(f"{error}. {advice}") from error
+
+    is_hit = timestamp >= 0
+    shown = _shown(value)
+    fields = {"hit": is_hit, "value": _as_json(value), "repr": shown, "timestamp": timestamp}
+    return Outcome(is_hit, fields, f"({shown}, {timestamp})")
+
+
+def _shown(value: Any) -> str:
+    try:
+        return repr(value)
+    except Exception:  # noqa: BLE001 - such as an int with too many digits, or a class's own code
+        return f"<{type(value).__name__}>"
+
+
+def _as_json(value: Any) -> Any:
+    """Return the value if JSON can hold it, and otherwise None."""
+    try:
+        json.dumps(value, allow_nan=False)
+    except (TypeError, ValueError, RecursionError):
+        return None
+    return value
+
+
+def _add_timestamp_argument(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--timestamp",
+        type=int,
+        metavar="N",
+        help="0 to 2**63-1 in any unit; higher is newer (default: the cache's clock, in microseconds since 1970)",
+    )
+
+
+def _add_put_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("value", metavar="VALUE", help="the value, stored as a str")
+    _add_timestamp_argument(parser)
+    parser.add_argument("--ttl", type=float, metavar="SECONDS", help="when the value expires (default: never)")
+    parser.add_argument("--literal", action="store_true", help="read VALUE as a Python literal, such as 42 or [1, 2]")
+
+
+def _put(cache: Cache[Any], arguments: argparse.Namespace) -> Outcome:
+    value = _literal(arguments.value) if arguments.literal else arguments.value
+    is_stored = cache.put(arguments.key, value, arguments.timestamp, ttl=arguments.ttl)
+
+    text = "Stored." if is_stored else "Not stored: a newer write of the key is known."
+    return Outcome(is_stored, {"stored": is_stored}, text)
+
+
+def _literal(text: str) -> Any:
+    try:
+        return ast.literal_eval(text)
+    except (SyntaxError, ValueError, TypeError, MemoryError, RecursionError):
+        raise ValueError("VALUE is not a Python literal; nothing was stored. For text, omit --literal") from None
+
+
+def _remove(cache: Cache[Any], arguments: argparse.Namespace) -> Outcome:
+    is_removed = cache.remove(arguments.key, arguments.timestamp)
+
+    text = "Removed." if is_removed else "Not removed: the key has no value, or a newer one."
+    return Outcome(is_removed, {"removed": is_removed}, text)
+
+
+GET: Final = EntryCommand("print a key's value and timestamp", _add_get_arguments, _get, "the key has no value")
+PUT: Final = EntryCommand(
+    "store a value, unless a newer write is known", _add_put_arguments, _put, "a newer one is known", creates_cache=True
+)
+REMOVE: Final = EntryCommand(
+    "remove a key, unless its value is newer", _add_timestamp_argument, _remove, "no value was removed"
+)
