@@ -100,6 +100,35 @@ def _record_nested(path, facts):
         _write_json(path, facts | {"dumps": [server_dump.dump(server) for server in started]})
 
 
+def _record_hidden(path):
+    """Record four checkpoints, the group key of a tag's clear, and the lease of a refresh."""
+    from support.helpers import wait_until
+
+    from . import server_dump
+
+    with server_dump.running(1) as (server,), server_dump.connect([server]) as cache:
+
+        def only_record(pattern):
+            (name,) = server.ask("KEYS", pattern)
+            return {"name": name.decode(), "record": server.ask("GET", name).hex()}
+
+        def checkpoints():
+            # Only writes cause them.
+            cache.put("written", 1)
+            fields = server_dump.dump(server)["keys"].get(server_dump.METADATA_KEY, {}).get("hash", {})
+            return {name: bytes.fromhex(text).decode() for name, text in fields.items() if "checkpoint" in name}
+
+        cache.clear_tag("products")
+        records = {"group_key": only_record("*:clears:*")}
+
+        # A value with less than `stale` left counts as stale. A factory that holds a server refreshes in the caller.
+        cache.set("price", "old", ttl=600)
+        records["refresh_lease"] = cache.get_or_compute("price", lambda: only_record("*:refresh:*"), ttl=60, stale=3600)
+
+        wait_until(lambda: len(checkpoints()) == 4)
+        _write_json(path, records | {"checkpoints": checkpoints()})
+
+
 def _write_json(path, data):
     path.write_text(json.dumps(data, indent=1, ensure_ascii=False) + "\n", encoding="utf-8")
 
@@ -119,6 +148,8 @@ def main(release):
     if hasattr(Cache, "add_tags"):
         for name, facts in COMPARED_SERVERS.items():
             _record_nested(folder / f"nested-{name}.json", facts)
+    if hasattr(Cache, "fresh"):
+        _record_hidden(folder / "hidden-records.json")
 
 
 if __name__ == "__main__":
