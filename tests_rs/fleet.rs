@@ -63,7 +63,7 @@ pub(crate) fn put(
     block_on(client.write(Write::put(key(name), at(timestamp), value), &WriteOptions::default()))
 }
 
-fn remove(client: &Client<Fleet<Direct>>, name: &str, timestamp: u64) -> Result<WriteOutcome, Error> {
+pub(crate) fn remove(client: &Client<Fleet<Direct>>, name: &str, timestamp: u64) -> Result<WriteOutcome, Error> {
     block_on(client.write(Write::remove(key(name), at(timestamp)), &WriteOptions::default()))
 }
 

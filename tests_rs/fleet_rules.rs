@@ -15,8 +15,9 @@ use distributed_consistent_cache::remote::protocol::record::Header;
 use distributed_consistent_cache::remote::protocol::request::{LeaseKind, Request};
 use distributed_consistent_cache::remote::protocol::transport::Transport;
 use distributed_consistent_cache::simulation::servers::direct::Direct;
+use distributed_consistent_cache::simulation::servers::fleet::{Fault, RestartData, Scenario};
 use distributed_consistent_cache::simulation::servers::model::Memory;
-use distributed_consistent_cache::simulation::servers::{Workload, fleet};
+use distributed_consistent_cache::simulation::servers::{Call, Workload, fleet};
 use distributed_consistent_cache::system::block_on::block_on;
 use distributed_consistent_cache::{Error, near};
 
@@ -489,4 +490,27 @@ fn resync_does_not_push_records_into_a_server_that_evicts() {
             (State::Live, None)
         );
     }
+}
+
+/// The newer put's only holder restarts empty between the write and its hint. That hint then deletes the older put.
+#[test]
+fn oracle_counts_a_write_that_has_left_only_a_hint() {
+    let put = |timestamp| Call::Put {
+        key: b"key".to_vec(),
+        value: None,
+        timestamp: Some(timestamp),
+        ttl_ms: None,
+        if_absent: false,
+    };
+    let mut scenario = Scenario::new(1, 2, 2, &[0, 0], 10).expect("valid");
+    scenario.fault(3_300_000, Fault::Partition(0, 0, true));
+    scenario.call(3_310_000, 0, put(9));
+    scenario.fault(3_350_000, Fault::Stop(1));
+    scenario.fault(3_360_000, Fault::Start(1, RestartData::Empty));
+    scenario.call(3_600_000, 1, put(5));
+    scenario.fault(3_610_000, Fault::Die(0));
+    scenario.run_until(5_000_000);
+
+    assert_eq!(scenario.settle().err(), None);
+    assert!(scenario.values(&["key".to_owned()].into()).is_empty());
 }

@@ -137,7 +137,8 @@ fn ask(chance: &mut Rng) -> Request<'static> {
             topology.number += chance.below(20) as u32;
             Request::StoreTopology(topology.to_text())
         }
-        7 if chance.permille(500) => Request::Hints(member_id),
+        7 if chance.permille(250) => Request::Hints(member_id),
+        7 if chance.permille(400) => Request::Hint(member_id, key.into()),
         7 => {
             let kind = if chance.permille(500) {
                 LeaseKind::Repair

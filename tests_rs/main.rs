@@ -39,6 +39,8 @@ mod scans;
 mod servers;
 mod signing;
 mod snapshot;
+#[cfg(feature = "fleet")]
+mod stand_ins;
 mod timestamp_ties;
 mod typed_values;
 mod values;

@@ -31,6 +31,7 @@ use dcc_core::model::error::Error;
 use dcc_core::model::ids::{NodeId, PartitionId};
 use dcc_core::model::key::Key;
 use dcc_core::model::lifetime::Lifetime;
+use dcc_core::model::node_set::NodeSet;
 use dcc_core::model::write::Write;
 use dcc_core::system::lock::RawLock;
 use dcc_resp::wire::ConnectionError;
@@ -240,6 +241,10 @@ impl Backend for SelectedBackend {
         chosen!(self, backend => backend.owners_of(partition))
     }
 
+    fn read_owners(&self, key: Key<'_>) -> NodeSet {
+        chosen!(self, backend => backend.read_owners(key))
+    }
+
     fn first_owner(&self, key: Key<'_>) -> NodeId {
         chosen!(self, backend => backend.first_owner(key))
     }
@@ -299,6 +304,10 @@ impl Backend for SelectedBackend {
 
     async fn inspect(&self, keys: &[Key<'_>]) -> Vec<Vec<Replica>> {
         chosen!(self, backend => backend.inspect(keys).await)
+    }
+
+    async fn inspect_with_stand_ins(&self, keys: &[Key<'_>]) -> Vec<Vec<Replica>> {
+        chosen!(self, backend => backend.inspect_with_stand_ins(keys).await)
     }
 
     async fn write_many(&self, writes: &[Write<'_>], options: &WriteOptions) -> Vec<Result<WriteOutcome, Error>> {

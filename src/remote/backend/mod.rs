@@ -33,6 +33,7 @@ use dcc_core::model::generation_key;
 use dcc_core::model::ids::{NodeId, PartitionId};
 use dcc_core::model::key::Key;
 use dcc_core::model::lifetime::Lifetime;
+use dcc_core::model::node_set::NodeSet;
 use dcc_core::model::version::Timestamp;
 use dcc_core::model::write::Write;
 use leases::{LeaseOutcome, LeaseRequest, Renewal};
@@ -88,6 +89,11 @@ pub trait Backend {
     /// The servers that hold a partition, in the order in which reads try them.
     fn owners_of(&self, partition: PartitionId) -> Vec<NodeId>;
 
+    /// The servers that a read of this key depends on: its owners, except those that are slow.
+    fn read_owners(&self, key: Key<'_>) -> NodeSet {
+        self.owners_of(self.partition_of(key)).into_iter().collect()
+    }
+
     /// The server that a read of this key tries first. Statistics count the call there.
     fn first_owner(&self, key: Key<'_>) -> NodeId;
 
@@ -127,6 +133,11 @@ pub trait Backend {
     /// What every replica of each key holds. Changes nothing. Inspecting several keys does not count as their use.
     fn inspect(&self, keys: &[Key<'_>]) -> impl Future<Output = Vec<Vec<Replica>>>;
 
+    /// [`Backend::inspect`], which also lists a stand-in that holds a write for a key's replicas.
+    fn inspect_with_stand_ins(&self, keys: &[Key<'_>]) -> impl Future<Output = Vec<Vec<Replica>>> {
+        self.inspect(keys)
+    }
+
     /// Applies puts and removes, each independently, with one message per server.
     ///
     /// # Errors
@@ -139,7 +150,7 @@ pub trait Backend {
     ) -> impl Future<Output = Vec<Result<WriteOutcome, Error>>>;
 
     /// [`Backend::write_many`] for a backend that cannot delete generation keys along with its writes, and reports them
-    /// instead.
+    /// instead. Only these writes may go to a stand-in, because their caller keeps them in the journal.
     fn write_and_find_dependents(
         &self,
         writes: &[Write<'_>],

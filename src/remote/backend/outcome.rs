@@ -3,7 +3,7 @@
 use super::leases::{Guard, TtlExtension};
 use crate::protocol::member::State;
 use crate::protocol::record::{ForeignData, Header, Record};
-use crate::protocol::request::Response;
+use crate::protocol::request::{Request, Response};
 use dcc_core::model::config::Quorum;
 use dcc_core::model::error::{Error, quote_key};
 use dcc_core::model::ids::NodeId;
@@ -20,6 +20,16 @@ pub enum Fetch {
     Value,
     /// Only the header. The record comes back with an empty value.
     Header,
+}
+
+impl Fetch {
+    /// The request that fetches this much of a key's record.
+    pub(crate) fn request(self, key: Key<'_>) -> Request<'_> {
+        match self {
+            Self::Value => Request::Read(key.bytes().into()),
+            Self::Header => Request::Head(key.bytes().into()),
+        }
+    }
 }
 
 /// The result of reading a key.
@@ -189,6 +199,8 @@ pub struct WriteOutcome {
     pub was_numbered: bool,
     /// How many servers hold the write.
     pub reached: u8,
+    /// No replica was reachable, and a stand-in holds it.
+    pub is_on_stand_in: bool,
 }
 
 impl WriteOutcome {
@@ -200,6 +212,7 @@ impl WriteOutcome {
             was_live,
             was_numbered: false,
             reached: 0,
+            is_on_stand_in: false,
         }
     }
 }

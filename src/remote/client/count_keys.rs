@@ -191,8 +191,8 @@ impl<B: Backend> Client<B> {
     async fn count_page(&self, server: NodeId, keys: &[Key<'_>], idle_times: &[Option<u64>], count: &mut ServerCount) {
         let replicas_by_key = match *keys {
             // A backend takes the inspection of a single key for a call, which counts as a use.
-            [only] => self.backend.inspect(&[only, only]).await,
-            _ => self.backend.inspect(keys).await,
+            [only] => self.backend.inspect_with_stand_ins(&[only, only]).await,
+            _ => self.backend.inspect_with_stand_ins(keys).await,
         };
         let now_ms = self.backend.now_ms();
 

@@ -250,7 +250,10 @@ impl<B: Backend> Client<B> {
         if !unconfirmed.is_empty() {
             let keys: Vec<_> = unconfirmed.iter().map(|&index| used[index].0).collect();
             let read_us = self.backend.now_us();
-            for (index, replicas) in unconfirmed.into_iter().zip(self.backend.inspect(&keys).await) {
+            for (index, replicas) in unconfirmed
+                .into_iter()
+                .zip(self.backend.inspect_with_stand_ins(&keys).await)
+            {
                 let (key, seen) = used[index];
                 generations[index] = generations[index].filter(|_| self.is_newest_value(key, seen, &replicas, read_us));
             }
@@ -260,8 +263,14 @@ impl<B: Backend> Client<B> {
         Ok(pairs.map(|(name, timestamp)| Some((name, timestamp?))).collect())
     }
 
-    /// Whether a key's newest record is the value with this timestamp. It may have expired.
+    /// Whether a key's newest record is the value with this timestamp. It may have expired. A stand-in cannot confirm
+    /// that, because other clients may still reach the replicas.
     fn is_newest_value(&self, key: Key<'_>, seen: Option<Timestamp>, replicas: &[Replica], read_us: u64) -> bool {
+        let owners = self.backend.owners_of(self.backend.partition_of(key));
+        if !replicas.iter().all(|replica| owners.contains(&replica.server)) {
+            return false;
+        }
+
         Replica::newest(replicas).is_some_and(|held| {
             Some(held.version.timestamp) == seen
                 && !held.is_remove()

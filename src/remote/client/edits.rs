@@ -294,6 +294,7 @@ impl<B: Backend> Client<B> {
                         was_live: true,
                         was_numbered: false,
                         reached: 1,
+                        is_on_stand_in: false,
                     }
                 });
                 vec![outcome]

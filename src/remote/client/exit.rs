@@ -27,7 +27,7 @@ impl<B: Backend> Client<B> {
     /// Whether an invalidation is still being retried.
     pub fn has_pending(&self) -> bool {
         let shared = self.backend.shared();
-        shared.journal.has_work() && !shared.is_closed()
+        shared.journal.has_undelivered() && !shared.is_closed()
     }
 
     /// Waits until the background work has delivered the pending invalidations. Returns false after `timeout`.
@@ -41,7 +41,7 @@ impl<B: Backend> Client<B> {
             backend.shared().request_heartbeat();
             backend.transport().sleep(STEP_MS).await;
         }
-        !backend.shared().journal.has_work()
+        !backend.shared().journal.has_undelivered()
     }
 
     /// Delivers the pending invalidations, and lets replicas confirm the others. If time runs out, it logs an error and
@@ -76,7 +76,7 @@ impl<B: Backend> Client<B> {
     async fn retry_until(&self, until_us: u64) -> bool {
         let backend = &self.backend;
         let journal = &self.backend.shared().journal;
-        while journal.has_work() {
+        while journal.has_undelivered() {
             if backend.now_us() >= until_us {
                 journal.give_up();
                 log::error!(target: LOG_TARGET,
@@ -124,7 +124,7 @@ impl<B: Backend> Client<B> {
             let roster = backend.roster();
             let is_confirmed = self.wait_for_replicas(&roster, &mut written).await
                 && roster.confirmed().count() >= primaries
-                && !shared.journal.has_work();
+                && !shared.journal.has_undelivered();
             let is_timed_out = backend.now_us() >= until_us;
 
             if is_timed_out && !is_confirmed {

@@ -16,7 +16,8 @@
 //! 2. It has read the same version from the servers itself. This rule is for servers without a working listener.
 //! 3. The key's server does not answer, and the entry is a computed result or a generation key within `staleness`.
 //!
-//! A read waits only for the barriers of its own keys, so a silent shard delays no other.
+//! A read waits only for the barriers of its own keys, so a silent shard delays no other. It leaves out a fleet's slow
+//! replica, because a write reaches the quick ones too before it returns.
 
 use std::sync::Arc;
 
@@ -273,9 +274,7 @@ impl<B: Backend> Client<B> {
         if backend.replicas() == 1 {
             return keys.iter().map(|&key| backend.first_owner(key)).collect();
         }
-        keys.iter()
-            .flat_map(|&key| backend.owners_of(backend.partition_of(key)))
-            .collect()
+        keys.iter().flat_map(|&key| backend.read_owners(key)).collect()
     }
 
     fn were_owners_asked(&self, request: &FreshRequest, keys: &[Key<'_>]) -> bool {

@@ -18,13 +18,18 @@ use dcc_core::model::version::{Kind, Timestamp, Version};
 use dcc_core::store::RejectReason;
 
 impl<B: Backend> Client<B> {
-    /// What every replica of a key holds.
+    /// What every replica of a key holds, and a stand-in for them.
     ///
     /// # Errors
     /// [`Error::Closed`].
     pub async fn inspect(&self, key: Key<'_>) -> Result<Vec<Replica>, Error> {
         self.backend.ready().await?;
-        Ok(self.backend.inspect(&[key]).await.pop().unwrap_or_default())
+        Ok(self
+            .backend
+            .inspect_with_stand_ins(&[key])
+            .await
+            .pop()
+            .unwrap_or_default())
     }
 
     /// The newest timestamp that any replica has for a key, including a tombstone's.

@@ -4,7 +4,7 @@
 //! value*, such as a session, a counter or a lock. For that, a false miss is a fault too.
 //!
 //! 1. Every put and remove enters the journal (`recovery/journal.rs`). One that failed is retried until it arrives,
-//!    also at exit (`exit.rs`).
+//!    also at exit (`exit.rs`). So is one that a fleet's stand-in took, except at exit.
 //! 2. Heartbeats show when a server has restarted or failed over (`recovery/history.rs`). Each client then replays what
 //!    the server may lack: its journal from the replica's offset, the last checkpoint, or the start of an empty server.
 //! 3. A retry or replay writes its value over an older value, or removes an older one if it has no value. It leaves a
@@ -135,7 +135,12 @@ impl<B: Backend> Client<B> {
         if is_acknowledged {
             self.retry_effects_of_replaced(write, invalidation, options);
             let journal = &self.backend.shared().journal;
-            journal.note_acknowledged(write.key.bytes(), invalidation, kept(), losses, self.backend.now_us());
+            let now_us = self.backend.now_us();
+            if result.as_ref().is_ok_and(|outcome| outcome.is_on_stand_in) {
+                journal.note_on_stand_in(write.key.bytes(), invalidation, kept(), now_us);
+            } else {
+                journal.note_acknowledged(write.key.bytes(), invalidation, kept(), losses, now_us);
+            }
         }
     }
 

@@ -101,7 +101,10 @@ impl<B: Backend> Client<B> {
 
         let mut own_timestamps = vec![None; keys.len()];
         if !removes_current {
-            for (own, replicas) in own_timestamps.iter_mut().zip(self.backend.inspect(keys).await) {
+            for (own, replicas) in own_timestamps
+                .iter_mut()
+                .zip(self.backend.inspect_with_stand_ins(keys).await)
+            {
                 let newest = replicas
                     .iter()
                     .filter_map(|replica| replica.header())

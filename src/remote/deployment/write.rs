@@ -92,6 +92,7 @@ impl PendingWrite<'_> {
                     was_live: !stored.is_miss_at(now_ms),
                     was_numbered: false,
                     reached: 1,
+                    is_on_stand_in: false,
                 }));
             }
             PutResult::Before(stored) => stored,
@@ -123,6 +124,7 @@ impl PendingWrite<'_> {
             was_live,
             was_numbered,
             reached: 1,
+            is_on_stand_in: false,
         }))
     }
 }

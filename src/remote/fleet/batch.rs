@@ -76,6 +76,8 @@ impl<T: Transport> Fleet<T> {
             self.transport.execute(batches).await
         };
 
+        self.latencies.note(&batches);
+
         let mut replies = Vec::with_capacity(batches.len());
         for (batch, indexes) in batches.into_iter().zip(indexes) {
             let from = batch.server;

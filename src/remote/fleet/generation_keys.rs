@@ -26,7 +26,11 @@ struct GenerationKeyLookup {
 /// Whether an owner has accepted a write.
 pub(super) enum Acceptance {
     Rejected,
-    Accepted { replaced: Option<Header> },
+    Accepted {
+        replaced: Option<Header>,
+    },
+    /// It is unknown what the write replaces on the owners.
+    OnStandIn,
 }
 
 /// The search for the generation keys of a batch of writes.
@@ -45,10 +49,11 @@ impl GenerationKeySearch {
     pub(super) fn finish(self, acceptance: impl Fn(usize) -> Acceptance) -> PendingDependents {
         let mut dependents = PendingDependents::default();
         for lookup in self.0 {
-            let Acceptance::Accepted { replaced } = acceptance(lookup.write_index) else {
-                continue;
+            let was_result = match acceptance(lookup.write_index) {
+                Acceptance::Rejected => continue,
+                Acceptance::Accepted { replaced } => replaced.is_some_and(|header| header.version.lifetime.is_result()),
+                Acceptance::OnStandIn => true,
             };
-            let was_result = replaced.is_some_and(|header| header.version.lifetime.is_result());
 
             // A silent owner may have the only replica. Assuming so for every put would double the hints of an outage.
             if lookup.is_found || lookup.unanswered > 0 && (lookup.is_remove || was_result) {

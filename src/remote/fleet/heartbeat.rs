@@ -64,6 +64,7 @@ impl<T: Transport> Fleet<T> {
 
         let batches = self.transport.execute(batches).await;
         let received_us = self.transport.now_us();
+        self.latencies.note(&batches);
         let mut replies: Vec<_> = batches
             .iter()
             .map(|batch| (batch.server, heartbeat_of(batch, received_us)))

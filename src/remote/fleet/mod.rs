@@ -5,6 +5,7 @@
 //!   read.rs, write.rs, operations.rs     calls        heartbeat.rs, repair.rs, reconcile.rs     every second
 //!   view.rs          the membership record (topology.rs, membership.rs, discovery.rs) and each member's last heartbeat
 //!   recency.rs       keeps keys in use on all replicas; eviction_order.rs keeps their order through a repair
+//!   stand_ins.rs     other servers take the place of unreachable owners; latency.rs finds the slow ones
 //!   batch.rs         one message per server
 //! ```
 
@@ -14,12 +15,14 @@ mod eviction_order;
 mod generation_keys;
 mod heartbeat;
 mod history;
+mod latency;
 mod membership;
 mod operations;
 mod read;
 mod recency;
 mod reconcile;
 mod repair;
+mod stand_ins;
 pub mod topology;
 pub mod view;
 mod write;
@@ -35,16 +38,19 @@ use super::backend::{
     WriteOutcome,
 };
 use super::protocol::edit::Edited;
-use super::protocol::member::MemberId;
+use super::protocol::member::{MemberId, State};
 use super::protocol::record::{Header, Record};
 use super::protocol::request::{Request, Response};
 use super::protocol::transport::Transport;
 use dcc_core::model::config::Quorum;
 use dcc_core::model::error::Error;
+use dcc_core::model::hash::KeyHash;
 use dcc_core::model::ids::{NodeId, PartitionId};
 use dcc_core::model::key::Key;
+use dcc_core::model::node_set::NodeSet;
 use dcc_core::model::write::Write;
 use discovery::ForeignRecord;
+use latency::Latencies;
 use recency::Turnover;
 use repair::RepairState;
 use topology::Topology;
@@ -63,6 +69,7 @@ pub struct Fleet<T> {
     unused: ArcSwap<Vec<String>>,
     repair: RepairState,
     turnover: Turnover,
+    latencies: Latencies,
     /// How many values a repair copies at once. Adapts to their size.
     values_per_copy: AtomicUsize,
 }
@@ -83,6 +90,7 @@ impl<T: Transport> Fleet<T> {
             unused: ArcSwap::default(),
             repair: RepairState::default(),
             turnover: Turnover::default(),
+            latencies: Latencies::default(),
             values_per_copy: AtomicUsize::new(1),
         }
     }
@@ -104,6 +112,13 @@ impl<T: Transport> Fleet<T> {
     /// The current view of the servers.
     pub fn view(&self) -> Arc<View> {
         self.view.load_full()
+    }
+
+    /// The owners of a key that reads leave out, because an in-sync one is much quicker.
+    fn slow_owners(&self, hash: KeyHash, view: &View) -> NodeSet {
+        let in_sync = view.present_owners(hash).filter(|&id| view.state(id) == State::Live);
+        self.latencies
+            .slow_among(view.owners(hash).collect(), in_sync.collect())
     }
 
     fn ticket(&self) -> u64 {
@@ -149,6 +164,12 @@ impl<T: Transport> Backend for Fleet<T> {
         self.view().owners_of(partition).collect()
     }
 
+    fn read_owners(&self, key: Key<'_>) -> NodeSet {
+        let view = self.view.load();
+        let owners: NodeSet = view.owners(key.hash()).collect();
+        owners.difference(self.slow_owners(key.hash(), &view))
+    }
+
     fn first_owner(&self, key: Key<'_>) -> NodeId {
         self.view.load().owners(key.hash()).next().unwrap_or_default()
     }
@@ -177,6 +198,10 @@ impl<T: Transport> Backend for Fleet<T> {
 
     fn inspect(&self, keys: &[Key<'_>]) -> impl Future<Output = Vec<Vec<Replica>>> {
         self.inspect_replicas(keys)
+    }
+
+    fn inspect_with_stand_ins(&self, keys: &[Key<'_>]) -> impl Future<Output = Vec<Vec<Replica>>> {
+        self.inspect_replicas_and_stand_ins(keys)
     }
 
     fn write_many(

@@ -1,12 +1,17 @@
 //! Replicated reads, batched into one message per server.
 //!
 //! ```text
+//!   before:  the key's stand-ins, if no owner is in sync
 //!   round 1: the first in-sync owner, and with it the owners whose state is unknown or that need a resync
 //!            | the in-sync owner has a value or a tombstone: the newest response wins
 //!            v it has no record, or did not respond
 //!   round 2: all other owners that are up
 //!            the newest response wins if an in-sync owner has a record, or if no in-sync owner responded
+//!   after:   the key's stand-ins, if all owners have just failed
 //! ```
+//!
+//! Both rounds leave out an owner that is slow, as long as the quick ones meet the quorum. Stand-ins come first because
+//! handoff moves records from them to the owners: in the other order, a read could find a record on neither.
 //!
 //! Invariant: the result is not older than the record of any in-sync owner that was asked, nor than a tombstone on any
 //! owner that was asked. An uncertain read is a miss. Read repair updates outdated owners without delaying the caller.
@@ -17,6 +22,7 @@ use smallvec::SmallVec;
 
 use super::Fleet;
 use super::batch::{FanOut, ReplicaReply};
+use super::stand_ins::{StandInReport, is_sloppy};
 use super::view::View;
 use crate::backend::{Backend, Fetch, Lookup, ReadOutcome, foreign_key};
 use crate::protocol::member::State;
@@ -33,46 +39,62 @@ use dcc_core::telemetry::counters::Miss;
 /// The state of one key's read.
 struct PendingRead<'k> {
     key: Key<'k>,
-    /// Only the header is needed.
-    is_head: bool,
+    fetch: Fetch,
     owners: SmallVec<[NodeId; 8]>,
     /// The owners on the present ring. The others are still receiving the key from a rebalance.
     present: NodeSet,
+    slow: NodeSet,
     asked: NodeSet,
     /// In-sync owners that responded, and those of them that have a record.
     live: NodeSet,
     live_with_record: NodeSet,
     /// Other owners that responded.
     others: NodeSet,
-    /// One of those responded on a connection that no heartbeat has used.
+    /// Those of them that are only lagging.
+    lagging: NodeSet,
+    /// One of the others responded on a connection that no heartbeat has used.
     has_unheard: bool,
     newest: Option<Record<'static>>,
     /// The owners that have `newest`.
     holders: NodeSet,
     foreign: Option<NodeId>,
+    stand_ins: Option<Box<StandInReport>>,
 }
 
 impl<'k> PendingRead<'k> {
-    fn new(key: Key<'k>, is_head: bool, view: &View) -> Self {
+    fn new(key: Key<'k>, fetch: Fetch, slow: NodeSet, view: &View) -> Self {
         Self {
             key,
-            is_head,
+            fetch,
+            slow,
             owners: view.owners(key.hash()).collect(),
             present: view.present_owners(key.hash()).collect(),
             asked: NodeSet::new(),
             live: NodeSet::new(),
             live_with_record: NodeSet::new(),
             others: NodeSet::new(),
+            lagging: NodeSet::new(),
             has_unheard: false,
             newest: None,
             holders: NodeSet::new(),
             foreign: None,
+            stand_ins: None,
         }
     }
 
-    /// Whether enough in-sync owners responded, and one of them has a record.
+    /// How many responses count for a quorum. A lagging owner has lost no write that it acknowledged, so majorities still
+    /// overlap.
+    fn reached(&self) -> usize {
+        self.live.len() + self.lagging.len()
+    }
+
+    /// Whether enough owners responded, and an in-sync one has a record.
     fn has_enough(&self, required: usize) -> bool {
-        self.live.len() >= required && !self.live_with_record.is_empty()
+        self.reached() >= required && !self.live_with_record.is_empty()
+    }
+
+    fn is_unanswered(&self) -> bool {
+        self.live.is_empty() && self.others.is_empty() && self.foreign.is_none()
     }
 
     /// Whether a server failed to respond, so that the read fell back to others.
@@ -89,25 +111,22 @@ impl<'k> PendingRead<'k> {
 
         let state = |id: &NodeId| view.state(*id);
         let is_live = |id: &&NodeId| state(id) == State::Live && self.present.contains(**id);
-        let mut live = self.owners.iter().filter(is_live).take(required).copied().peekable();
-        let targets: SmallVec<[NodeId; 8]> = if is_first && live.peek().is_some() {
+        let is_quick = |id: &&NodeId| !self.slow.contains(**id);
+        let live = self.owners.iter().filter(is_live).filter(is_quick).take(required);
+        let targets: SmallVec<[NodeId; 8]> = if is_first && live.clone().count() == required {
             // A server that lost its data may have held hints saying that the in-sync owner missed a write.
             let unknown = |id: &&NodeId| matches!(state(id), State::Unheard | State::Cold);
-            live.chain(self.owners.iter().filter(unknown).copied()).collect()
+            live.chain(self.owners.iter().filter(unknown)).copied().collect()
         } else {
             let is_unasked = |id: &&NodeId| state(id) > State::Down && !self.asked.contains(**id);
-            self.owners.iter().filter(is_unasked).copied().collect()
+            let is_worth_asking = |id: &&NodeId| self.live.len() < required || is_quick(id);
+            let unasked = self.owners.iter().filter(is_unasked);
+            unasked.filter(is_worth_asking).copied().collect()
         };
 
         for server in targets {
             self.asked.insert(server);
-            let key = Cow::Borrowed(self.key.bytes());
-            let request = if self.is_head {
-                Request::Head(key)
-            } else {
-                Request::Read(key)
-            };
-            fan_out.add(server, index, request);
+            fan_out.add(server, index, self.fetch.request(self.key));
         }
     }
 
@@ -126,6 +145,9 @@ impl<'k> PendingRead<'k> {
         let is_live = reply.state == State::Live && self.present.contains(reply.from);
         let responders = if is_live { &mut self.live } else { &mut self.others };
         responders.insert(reply.from);
+        if reply.state == State::Behind && self.present.contains(reply.from) {
+            self.lagging.insert(reply.from);
+        }
         self.has_unheard |= reply.state == State::Unheard;
 
         let Some(record) = record.filter(|record| !record.header.is_placeholder()) else {
@@ -145,13 +167,33 @@ impl<'k> PendingRead<'k> {
         self.holders.insert(reply.from);
     }
 
+    /// Takes a stand-in's record if it is the newest. Returns whether it did.
+    fn adopt_stand_in(&mut self) -> bool {
+        let known = self.newest.as_ref().map(|newest| newest.header.version);
+        let is_newer = |(_, record): &mut (NodeId, Record<'_>)| Some(record.header.version) > known;
+        let Some(report) = &mut self.stand_ins else {
+            return false;
+        };
+        let Some((_, record)) = report.newest.take_if(is_newer) else {
+            return false;
+        };
+
+        self.newest = Some(record);
+        true
+    }
+
     /// Whether `newest` is trusted. If not, it counts only if it is a tombstone.
     fn is_trusted(&self) -> bool {
-        self.live.is_empty() || !self.live_with_record.is_empty()
+        let is_superseded = match (&self.stand_ins, &self.newest) {
+            (Some(report), Some(newest)) => report.supersedes(newest.header),
+            _ => false,
+        };
+        !is_superseded && (self.live.is_empty() || !self.live_with_record.is_empty())
     }
 
     /// The newest record, if it is trusted or a tombstone.
-    fn newest(self) -> Option<Record<'static>> {
+    fn newest(mut self) -> Option<Record<'static>> {
+        self.adopt_stand_in();
         let is_trusted = self.is_trusted();
         self.newest.filter(|newest| is_trusted || newest.header.is_remove())
     }
@@ -188,11 +230,10 @@ impl<T: Transport> Fleet<T> {
     ) -> Vec<Result<ReadOutcome, Error>> {
         let view = self.view();
         let is_head = fetch == Fetch::Header;
+        let quorum = quorum.unwrap_or(self.shared.settings.read_quorum);
+        let accepts_stand_in = is_sloppy(quorum);
         // `None` stands for all owners that can be reached.
-        let quorum = quorum
-            .unwrap_or(self.shared.settings.read_quorum)
-            .required(view.topology.replicas)
-            .map(usize::from);
+        let quorum = quorum.required(view.topology.replicas).map(usize::from);
 
         // Only scans read the headers of many keys.
         let is_scan = is_head && keys.len() > 1;
@@ -212,8 +253,8 @@ impl<T: Transport> Fleet<T> {
         self.shared.counts.add_retries(failovers as u64);
 
         let now_ms = self.now_ms();
-        let outcomes = reads.into_iter().map(|read| {
-            let reached = read.live.len();
+        let outcomes = reads.into_iter().map(|mut read| {
+            let reached = read.reached();
             if let Some(server) = read.foreign {
                 return Err(foreign_key(server, read.key));
             }
@@ -221,10 +262,12 @@ impl<T: Transport> Fleet<T> {
                 return Err(Error::Quorum { required, reached });
             }
 
+            let is_in_sync = !read.live.is_empty();
+            let is_from_stand_in = (accepts_stand_in || reached > 0) && read.adopt_stand_in();
             let lookup = read.finish(now_ms, &view);
             // A miss says something about the key only if an in-sync owner answered.
             Ok(ReadOutcome {
-                is_cacheable: reached > 0 || matches!(lookup, Lookup::Hit(_)),
+                is_cacheable: !is_from_stand_in && (is_in_sync || matches!(lookup, Lookup::Hit(_))),
                 lookup,
             })
         });
@@ -237,7 +280,7 @@ impl<T: Transport> Fleet<T> {
         reads.into_iter().map(PendingRead::newest).collect()
     }
 
-    /// Reads all keys in at most two rounds, until `required` in-sync owners have responded.
+    /// Reads all keys until `required` owners have responded, and asks the stand-ins of those that need it.
     async fn query_owners<'k>(
         &self,
         keys: &[Key<'k>],
@@ -246,8 +289,13 @@ impl<T: Transport> Fleet<T> {
         required: usize,
         view: &View,
     ) -> Vec<PendingRead<'k>> {
-        let is_head = fetch == Fetch::Header;
-        let mut reads: Vec<_> = keys.iter().map(|key| PendingRead::new(*key, is_head, view)).collect();
+        let new_read = |&key: &Key<'k>| PendingRead::new(key, fetch, self.slow_owners(key.hash(), view), view);
+        let mut reads: Vec<_> = keys.iter().map(new_read).collect();
+
+        let lacks_live_owner = |read: &PendingRead<'_>| !read.present.iter().any(|id| view.state(id) == State::Live);
+        if reads.iter().any(lacks_live_owner) {
+            Box::pin(self.query_stand_ins(&mut reads, lacks_live_owner, is_scan, view)).await;
+        }
 
         for _ in 0..2 {
             let mut fan_out = FanOut::new(is_scan);
@@ -262,7 +310,37 @@ impl<T: Transport> Fleet<T> {
                 reads[reply.index].on_reply(reply);
             }
         }
+
+        let has_just_failed = |read: &PendingRead<'_>| read.is_unanswered() && read.stand_ins.is_none();
+        if reads.iter().any(has_just_failed) {
+            Box::pin(self.query_stand_ins(&mut reads, has_just_failed, is_scan, &self.view())).await;
+        }
         reads
+    }
+
+    /// Gives the reads that `is_selected` accepts the report of their stand-ins, if they have any.
+    async fn query_stand_ins(
+        &self,
+        reads: &mut [PendingRead<'_>],
+        is_selected: impl Fn(&PendingRead<'_>) -> bool,
+        is_scan: bool,
+        view: &View,
+    ) {
+        let mut selected = Vec::new();
+        let mut asked = Vec::new();
+        for read in reads.iter_mut().filter(|read| is_selected(read)) {
+            let stand_ins = view.stand_ins_to_read(read.key.hash());
+            if !stand_ins.is_empty() {
+                asked.push((read.key, stand_ins));
+                selected.push(read);
+            }
+        }
+
+        let Some(first) = selected.first() else { return };
+        let reports = self.ask_stand_ins(&asked, first.fetch, is_scan, view).await;
+        for (read, report) in selected.into_iter().zip(reports) {
+            read.stand_ins = Some(Box::new(report));
+        }
     }
 
     /// Sends the newest record to in-sync owners that responded with an older one or with none.

@@ -79,9 +79,10 @@ impl<T: Transport> Fleet<T> {
             let mut keys_by_server = BTreeMap::<_, Vec<_>>::new();
             for used in trip {
                 let hash = KeyHash::of(&used.name);
+                let slow = self.slow_owners(hash, &view);
                 let served_by = view
                     .present_owners(hash)
-                    .find(|&id| used.is_served && view.state(id) == State::Live);
+                    .find(|&id| used.is_served && view.state(id) == State::Live && !slow.contains(id));
                 for server in view.owners(hash).filter(|&id| Some(id) != served_by) {
                     keys_by_server.entry(server).or_default().push(&*used.name);
                 }

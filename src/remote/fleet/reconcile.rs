@@ -16,8 +16,9 @@ use std::sync::atomic::Ordering;
 
 use super::Fleet;
 use super::batch::{FanOut, ReplicaReply};
+use super::stand_ins::StandInReport;
 use super::view::View;
-use crate::backend::Backend;
+use crate::backend::{Backend, Fetch, WriteOptions};
 use crate::protocol::eviction::{KeyUsage, UsageMetric};
 use crate::protocol::member::State;
 use crate::protocol::record::{Header, Record};
@@ -25,7 +26,9 @@ use crate::protocol::request::{Memory, PutRequest, PutResult, Request, Response}
 use crate::protocol::transport::Transport;
 use dcc_core::model::hash::KeyHash;
 use dcc_core::model::ids::NodeId;
+use dcc_core::model::key::Key;
 use dcc_core::model::node_set::NodeSet;
+use dcc_core::model::write::Write;
 
 /// Limits of one batch, in keys and (approximately) in value bytes. The values pass through this process, and other
 /// clients of the servers wait behind them.
@@ -88,6 +91,8 @@ struct Reconciliation {
     /// The server that had the key, or a hint for it.
     found_on: Option<NodeId>,
     admission: Admission,
+    /// What the stand-ins that have lost their hints know about the key.
+    stand_ins: StandInReport,
     record: Option<Record<'static>>,
     /// The record's place in the eviction order, on the holder that ranks it highest.
     usage: Option<(UsageMetric, u64)>,
@@ -142,7 +147,7 @@ impl Reconciliation {
 
     /// Whether the value may have been invalidated by a write that has since expired or been evicted: an in-sync owner
     /// has no record, and every holder may have old data. A tombstone is gone only if it was old enough, or its server
-    /// evicts.
+    /// evicts. A stand-in that has lost its hints takes the place of that owner.
     fn is_deleted(&self, view: &View, now_ms: u64) -> bool {
         let is_old = self
             .newest
@@ -154,10 +159,24 @@ impl Reconciliation {
             held.is_none() && is_present_owner(id) && !view.may_be_stale(id) && may_have_dropped(id)
         };
 
+        let is_forgotten = self
+            .newest
+            .is_some_and(|newest| self.stand_ins.may_have_forgotten(newest));
+
         self.newest.is_some_and(|newest| !newest.is_remove())
             && !self.was_missed
-            && self.headers.iter().any(is_trusted_miss)
+            && (is_forgotten || self.headers.iter().any(is_trusted_miss))
             && self.holders().all(|id| view.may_be_stale(id))
+    }
+
+    /// Whether the key was found on a server that does not own it, and an owner holds an older computed result.
+    fn replaces_result_from_stand_in(&self) -> bool {
+        let newest = self.newest.map(|newest| newest.version);
+        let is_older_result = |held: Header| held.version.lifetime.is_result() && Some(held.version) < newest;
+        let is_outdated =
+            |&(id, held): &(NodeId, Option<Header>)| self.owners.contains(id) && held.is_some_and(is_older_result);
+
+        self.found_on.is_some_and(|id| !self.owners.contains(id)) && self.headers.iter().any(is_outdated)
     }
 
     /// Whether a server that holds `held` is to be sent the newest record.
@@ -287,12 +306,14 @@ impl<T: Transport> Fleet<T> {
                 was_missed,
                 found_on,
                 admission,
+                stand_ins: StandInReport::default(),
                 record: None,
                 usage: None,
                 result,
             });
         }
 
+        self.add_stand_in_reports(&mut items, &view).await;
         for reply in self.execute(fan_out).await {
             items[reply.index].on_head_reply(&reply);
         }
@@ -314,6 +335,7 @@ impl<T: Transport> Fleet<T> {
             rest = later;
         }
 
+        self.invalidate_replaced_results(&items).await;
         self.delete_strays(&items, found_on, &view).await;
         items
             .into_iter()
@@ -322,6 +344,39 @@ impl<T: Transport> Fleet<T> {
                 ..item.result
             })
             .collect()
+    }
+
+    /// Asks the stand-ins that have lost their hints about each key.
+    async fn add_stand_in_reports(&self, items: &mut [Reconciliation], view: &View) {
+        let keys = items.iter().map(|item| Key::stored(&item.key));
+        let asked: Vec<_> = keys
+            .map(|key| (key, view.stand_ins_without_hints(key.hash())))
+            .collect();
+        if asked.iter().all(|(_, stand_ins)| stand_ins.is_empty()) {
+            return;
+        }
+
+        let reports = self.ask_stand_ins(&asked, Fetch::Header, true, view).await;
+        for (item, report) in items.iter_mut().zip(reports) {
+            item.stand_ins = report;
+        }
+    }
+
+    /// Invalidates the dependents of the results that a stand-in's writes have replaced. Clients that could reach the
+    /// owners may have used those results after the write.
+    async fn invalidate_replaced_results(&self, items: &[Reconciliation]) {
+        let replaced = items.iter().filter(|item| item.replaces_result_from_stand_in());
+        let names: Vec<_> = replaced
+            .map(|item| self.generation_key(Key::stored(&item.key)))
+            .collect();
+        if names.is_empty() {
+            return;
+        }
+
+        let timestamp = self.next_timestamp();
+        let remove = |name| Write::remove(Key::stored(name), timestamp).by_clock(true);
+        let removes: Vec<_> = names.iter().map(Vec::as_slice).map(remove).collect();
+        Box::pin(self.write_replicas(&removes, &WriteOptions::default(), None)).await;
     }
 
     /// Reads the records that replicas lack, and repairs those replicas.

@@ -11,6 +11,7 @@
 //! Invariant: a server is marked in sync only if it was compared with every server that may have had data for it, and
 //! has lost nothing since. The repairing client may die at any step: the next one starts again.
 
+use std::collections::HashSet;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 
@@ -26,7 +27,7 @@ use crate::backend::{Backend, HEARTBEAT_AGE_MAX_MS, RepairReport};
 use crate::protocol::member::{MemberId, State};
 use crate::protocol::request::{HINTS_MAX, LeaseKind, Request, Response, ResyncTarget};
 use crate::protocol::transport::{ServerBatch, Transport};
-use dcc_core::model::hash::{KeyHash, point};
+use dcc_core::model::hash::{KeyFingerprint, KeyHash, point};
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::node_set::NodeSet;
 
@@ -49,6 +50,30 @@ const LRU_TICK_MS: u64 = 1_100;
 
 /// How many sorted keys are reconciled between two looks at the servers' memory.
 const ORDERED_KEYS: usize = 500;
+
+/// A scan remembers this many keys, in 34 MiB. It compares any further ones once for each server that holds them.
+const COMPARED_KEYS_MAX: usize = 1_800_000;
+
+/// The keys that a scan has compared on all their owners.
+#[derive(Default)]
+struct Compared(HashSet<KeyFingerprint>);
+
+impl Compared {
+    /// Records a key, and returns whether it needs a comparison. It always does on a server that does not own it.
+    fn is_new(&mut self, key: &[u8], found_on: NodeId, view: &View) -> bool {
+        let owners: NodeSet = view.owners(KeyHash::of(key)).collect();
+        if owners.len() == 1 || !owners.contains(found_on) {
+            return true;
+        }
+
+        let fingerprint = KeyFingerprint::of(key);
+        if self.0.len() < COMPARED_KEYS_MAX {
+            self.0.insert(fingerprint)
+        } else {
+            !self.0.contains(&fingerprint)
+        }
+    }
+}
 
 /// What the background repair remembers between two ticks.
 #[derive(Default)]
@@ -322,11 +347,13 @@ impl<T: Transport> Fleet<T> {
             self.transport.sleep(LRU_TICK_MS).await;
         }
 
+        let mut compared = Compared::default();
         while let Some((id, mut keys)) = scan.next_page(self).await {
             self.renew_repair_lease().await;
             match &mut order {
                 CopyOrder::AsScanned(admission) => {
-                    keys.retain(|key| matters(id, key));
+                    let view = self.view();
+                    keys.retain(|key| matters(id, key) && compared.is_new(key, id, &view));
                     self.reconcile_page(id, keys, *admission, repaired).await;
                 }
                 CopyOrder::OldestFirst(backlog) => {
@@ -395,15 +422,18 @@ impl<T: Transport> Fleet<T> {
         admission: Admission,
         repaired: &mut RepairReport,
     ) {
+        let mut compared = Compared::default();
         for part in keys.chunks(ORDERED_KEYS) {
             self.renew_leases(backlog).await;
             // A server that has filled up meanwhile gets no more old records.
             self.heartbeat().await;
 
             for server in part.iter().map(|key| key.found_on).collect::<NodeSet>() {
+                let view = self.view();
                 let page = part.iter().filter(|key| key.matters && key.found_on == server);
-                self.reconcile_page(server, page.map(|key| key.name.clone()).collect(), admission, repaired)
-                    .await;
+                let new = page.filter(|key| compared.is_new(&key.name, server, &view));
+                let names = new.map(|key| key.name.clone()).collect();
+                self.reconcile_page(server, names, admission, repaired).await;
             }
         }
     }
@@ -501,9 +531,28 @@ impl<T: Transport> Fleet<T> {
     /// While only the scrub is due, an idle client rarely asks for a lease that another one holds.
     fn wants_repair_lease(&self) -> bool {
         let view = self.view();
+        if self.yields_repair_lease(&view) {
+            return false;
+        }
+
         let is_in_sync = |member: &MemberState| member.state == State::Live && member.heartbeat.missed.is_empty();
         let needs_repair = situation(&view) != 0 || !view.members().iter().all(is_in_sync);
         needs_repair || self.repair.has_lease.load(Relaxed) || !self.shared.activity.skips_checks()
+    }
+
+    /// Whether this client lets its lease expire, because it can repair nothing and cannot reach every server. Another
+    /// client may reach them all.
+    fn yields_repair_lease(&self, view: &View) -> bool {
+        let now_us = self.transport.now_us();
+        let age_ms = now_us.saturating_sub(self.repair.leased_us.load(Relaxed)) / 1000;
+        if !self.repair.has_lease.load(Relaxed) || age_ms > LEASE_MS + HEARTBEAT_AGE_MAX_MS {
+            return false;
+        }
+
+        let has_hints = |holder| self.hinted_members(view, holder).next().is_some();
+        let situation = situation(view);
+        let has_new_situation = situation != 0 && situation != self.repair.stuck_situation.load(Relaxed);
+        !view.members().iter().all(is_up) && !view.up().any(has_hints) && !has_new_situation
     }
 
     /// Sends one request to one server. Returns `None` if it does not respond.

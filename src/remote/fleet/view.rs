@@ -16,7 +16,7 @@ use crate::backend::{Roster, ServerState};
 use crate::protocol::eviction::UsageMetric;
 use crate::protocol::member::{MemberId, State};
 use crate::protocol::record::Header;
-use crate::protocol::request::{Heartbeat, Memory, Response};
+use crate::protocol::request::{Heartbeat, Memory, MissedWrites, Response};
 use crate::protocol::transport::BatchReply;
 use dcc_core::model::hash::KeyHash;
 use dcc_core::model::ids::{NodeId, PartitionId};
@@ -142,6 +142,11 @@ impl View {
             .copied()
     }
 
+    /// All servers of the present ring, in their order of preference for a key. Its owners come first.
+    pub(super) fn preference_list(&self, hash: KeyHash) -> &[NodeId] {
+        self.present.preference_list(hash.partition(self.topology.partitions))
+    }
+
     /// All servers.
     pub fn members(&self) -> &[MemberState] {
         &self.members
@@ -264,6 +269,13 @@ impl View {
                 .filter(move |missed| Some(missed.member_id) == member_id && missed.keys != Some(0));
             reports.map(|missed| (reporter.member_id.id, missed.keys))
         })
+    }
+
+    /// The missed writes of server `id` that the server `reporter` reports, if there are any.
+    pub(super) fn missed_on(&self, reporter: NodeId, id: NodeId) -> Option<&MissedWrites> {
+        let reports = &self.member(reporter)?.heartbeat.missed;
+        let report = reports.iter().find(|missed| missed.member_id.id == id)?;
+        (self.topology.member_id(id) == Some(report.member_id)).then_some(report)
     }
 
     /// Whether a reply changes the view: it came on a new connection, or a server that was up did not respond.

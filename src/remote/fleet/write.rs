@@ -5,10 +5,12 @@
 //!     | all accepted: done                  | a newer version exists: done, the write lost
 //!     v some accepted, others did not respond
 //!   Put again to those that accepted, naming the silent ones, until every owner that missed it has a hint.
+//!
+//!   If no owner is reachable: put to a stand-in, naming all owners.
 //! ```
 //!
-//! Invariant: when a write is acknowledged, each owner has it, has a newer version, or is named in a hint on the owners
-//! that have it. A write that no owner accepted leaves no hint.
+//! Invariant: when a write is acknowledged, each owner has it, has a newer version, or is named in a hint on the servers
+//! that have it. A write that no server accepted leaves no hint.
 //!
 //! The second round comes a timeout later, when an owner may have taken a newer write and evicted it. It must not
 //! restore the first header, which can be a fill's guard. So a value is not stored again. A tombstone is, with a new
@@ -22,6 +24,7 @@ use super::Fleet;
 use super::batch::{FanOut, ReplicaReply};
 use super::generation_keys::{Acceptance, GenerationKeySearch};
 use super::reconcile::{Admission, newest};
+use super::stand_ins::may_stand_in;
 use super::view::View;
 use crate::backend::leases::Guard;
 use crate::backend::writes::{self, RETRIES_MAX};
@@ -30,6 +33,7 @@ use crate::protocol::member::{MemberId, State};
 use crate::protocol::record::{Header, Record};
 use crate::protocol::request::{PutRequest, PutResult, Request, Response};
 use crate::protocol::transport::Transport;
+use dcc_core::model::config::Quorum;
 use dcc_core::model::error::Error;
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::node_set::NodeSet;
@@ -44,6 +48,8 @@ enum Stage {
     Replicate,
     /// To the owners that accepted it, to store hints for those that missed it.
     Hint,
+    /// To a stand-in, because no owner is reachable.
+    StandIn,
 }
 
 /// The state of one write.
@@ -61,6 +67,9 @@ struct PendingWrite<'a> {
     /// A clear is newer than the write, or a guard failed. Owners that accepted the write must delete it.
     is_cancelled: bool,
     stage: Stage,
+    may_stand_in: bool,
+    /// The stand-ins that did not accept it.
+    failed_stand_ins: NodeSet,
     accepted: NodeSet,
     missed: NodeSet,
     /// The owners in `missed` that a hint names.
@@ -95,6 +104,8 @@ impl<'a> PendingWrite<'a> {
                 Stage::Replicate
             },
             guard,
+            may_stand_in: false,
+            failed_stand_ins: NodeSet::new(),
             accepted: NodeSet::new(),
             missed: NodeSet::new(),
             hinted: NodeSet::new(),
@@ -135,14 +146,25 @@ impl<'a> PendingWrite<'a> {
         }
 
         let is_up = |id: &NodeId| view.state(*id) > State::Down;
+        if self.may_stand_in && self.accepted.is_empty() && !owners.iter().any(is_up) {
+            self.stage = Stage::StandIn;
+        }
+
         let up = owners.iter().copied().filter(is_up);
         let mut targets: SmallVec<[NodeId; 8]> = match self.stage {
             Stage::Decide if self.guard.is_some() => up.filter(|&id| self.guard_of(id).is_some()).collect(),
             Stage::Decide => view.coordinator(owners.iter().copied()).into_iter().collect(),
             Stage::Replicate => up.filter(|&id| !self.accepted.contains(id)).collect(),
             Stage::Hint => self.accepted.iter().collect(),
+            Stage::StandIn => {
+                let stand_in = view.next_stand_in(self.write.key.hash(), self.failed_stand_ins);
+                stand_in.into_iter().collect()
+            }
         };
-        if self.stage != Stage::Decide {
+        if self.stage == Stage::StandIn {
+            self.missed = owners.iter().copied().collect();
+            self.hinted = self.missed;
+        } else if self.stage != Stage::Decide {
             let down = owners.iter().copied().filter(|id| !is_up(id));
             self.missed = down.chain(self.missed).collect();
             self.hinted = self.missed;
@@ -150,6 +172,10 @@ impl<'a> PendingWrite<'a> {
 
         // With no owner left to write to, only hints may remain.
         if targets.is_empty() {
+            if self.stage == Stage::StandIn {
+                self.result = Some(Err(self.rejection_error(options, None)));
+                return;
+            }
             if self.accepted.is_empty() {
                 self.result = Some(Err(Error::NoLiveNode));
                 return;
@@ -291,13 +317,16 @@ impl<'a> PendingWrite<'a> {
                 self.tries += 1;
                 self.accepted = NodeSet::new();
                 self.is_cancelled = false;
-                if self.stage != Stage::Decide {
+                if self.stage == Stage::Hint {
                     self.stage = Stage::Replicate;
                 }
                 return;
             }
             self.newer = Some(newer);
             self.reject(!newer.is_miss_at(self.now_ms));
+        } else if self.accepted.is_empty() && ahead.is_none() && self.needs_stand_in() {
+            self.failed_stand_ins = self.failed_stand_ins.union(self.missed);
+            self.stage = Stage::StandIn;
         } else if self.accepted.is_empty() {
             self.result = Some(Err(self.rejection_error(options, ahead)));
         } else if self.stage == Stage::Decide || ahead.is_some() {
@@ -309,13 +338,28 @@ impl<'a> PendingWrite<'a> {
         }
     }
 
+    /// Whether a write that no server has accepted goes on to a stand-in. An owner that rejects it is still reachable.
+    fn needs_stand_in(&self) -> bool {
+        self.may_stand_in && (self.stage == Stage::StandIn || self.rejection.is_none())
+    }
+
     fn reject(&mut self, was_live: bool) {
         self.result = Some(Ok(WriteOutcome::rejected(self.write.version, was_live)));
+    }
+
+    fn seeks_stand_in(&self) -> bool {
+        self.stage == Stage::StandIn && self.result.is_none()
+    }
+
+    fn is_acknowledged(&self) -> bool {
+        matches!(self.result, Some(Ok(outcome)) if outcome.newest)
     }
 
     fn acceptance(&self) -> Acceptance {
         if self.accepted.is_empty() {
             Acceptance::Rejected
+        } else if self.stage == Stage::StandIn {
+            Acceptance::OnStandIn
         } else {
             Acceptance::Accepted { replaced: self.before }
         }
@@ -330,6 +374,7 @@ impl<'a> PendingWrite<'a> {
             was_live,
             was_numbered,
             reached: self.accepted.len() as u8,
+            is_on_stand_in: self.stage == Stage::StandIn,
         }
     }
 
@@ -364,7 +409,7 @@ impl<'a> PendingWrite<'a> {
 
 impl<T: Transport> Fleet<T> {
     /// Sends each write to all its owners, and leaves hints for those that miss it. With `dependents`, the first round
-    /// also looks for their generation keys.
+    /// also looks for their generation keys, and a write may go to a stand-in.
     pub(super) async fn write_replicas(
         &self,
         writes: &[Write<'_>],
@@ -372,9 +417,11 @@ impl<T: Transport> Fleet<T> {
         dependents: Option<&mut PendingDependents>,
     ) -> Vec<Result<WriteOutcome, Error>> {
         let now_ms = self.now_ms();
+        let quorum = options.quorum.unwrap_or(self.shared.settings.write_quorum);
         let mut batch = Vec::with_capacity(writes.len());
         for (index, &write) in writes.iter().enumerate() {
             let mut pending = PendingWrite::new(write, options.guards.get(index).cloned(), now_ms);
+            pending.may_stand_in = dependents.is_some() && may_stand_in(&write, options, quorum);
 
             // Such a timestamp came from a wrong clock that has since been corrected. The caller detects that and
             // retries.
@@ -416,6 +463,12 @@ impl<T: Transport> Fleet<T> {
                     pending.written_ms = pending.written_ms.max(self.repeated_tombstone_ms());
                 }
             }
+
+            // One heartbeat finds all servers that are down. Trying each as a stand-in would take a timeout each.
+            if batch.iter().any(PendingWrite::seeks_stand_in) {
+                self.shared.request_heartbeat();
+                let _ = Box::pin(self.refresh_if_stale()).await;
+            }
         }
 
         let retries = |pending: &PendingWrite<'_>| u64::from(pending.tries) + u64::from(pending.silent);
@@ -424,6 +477,7 @@ impl<T: Transport> Fleet<T> {
             *dependents = search.finish(|index| batch[index].acceptance());
         }
         self.undo_cancelled(&batch);
+        self.delete_from_stand_ins(&batch);
 
         // If one owner accepted a write that another knows to be outdated, bring all of them to the newest version.
         let split: Vec<_> = batch
@@ -435,12 +489,11 @@ impl<T: Transport> Fleet<T> {
             Box::pin(self.reconcile(split, None, Admission::IfRoom)).await;
         }
 
-        self.check_quorum(batch, options)
+        self.check_quorum(batch, quorum)
     }
 
     /// The results of finished writes. One that too few owners have accepted is an error.
-    fn check_quorum(&self, batch: Vec<PendingWrite<'_>>, options: &WriteOptions) -> Vec<Result<WriteOutcome, Error>> {
-        let quorum = options.quorum.unwrap_or(self.shared.settings.write_quorum);
+    fn check_quorum(&self, batch: Vec<PendingWrite<'_>>, quorum: Quorum) -> Vec<Result<WriteOutcome, Error>> {
         let required = quorum.required(self.view().topology.replicas).unwrap_or(1);
         let quorum_error = |reached: u8| Error::Quorum {
             required: required.into(),
@@ -453,6 +506,21 @@ impl<T: Transport> Fleet<T> {
             None => Err(quorum_error(0)),
         });
         results.collect()
+    }
+
+    /// Deletes what these writes have replaced from the stand-ins that have not handed it back yet. They would serve it
+    /// again if the new holders failed.
+    fn delete_from_stand_ins(&self, batch: &[PendingWrite<'_>]) {
+        let view = self.view();
+        let mut fan_out = FanOut::default();
+        for pending in batch.iter().filter(|pending| pending.is_acknowledged()) {
+            let key = pending.write.key;
+            let stand_ins = view.stand_ins_for(key.hash(), view.present_owners(key.hash()).collect());
+            for server in stand_ins.difference(pending.accepted).iter() {
+                fan_out.add(server, 0, Request::DeleteUpTo(key.bytes().into(), pending.header()));
+            }
+        }
+        self.send_no_reply(fan_out);
     }
 
     /// Deletes cancelled writes from the owners that accepted them because they had missed a clear or an invalidation.

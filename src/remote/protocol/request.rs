@@ -40,6 +40,20 @@ pub type MetadataKey = u16;
 /// A key and the header of the write that a server missed.
 pub type Hint = (Vec<u8>, Header);
 
+/// What a server knows about a member's missed writes of one key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HintState {
+    /// It knows of none.
+    Absent,
+    /// The header of the newest.
+    Missed(Header),
+    /// Its hints for the member have overflowed or were evicted.
+    Lost {
+        /// The write time of the first of those hints.
+        since_ms: u64,
+    },
+}
+
 /// A request to one server. Each variant names its usual response. Any may also get [`Response::Failed`], and in a
 /// cluster any that names a key may get a redirect.
 #[derive(Clone, Debug)]
@@ -120,6 +134,8 @@ pub enum Request<'a> {
     Heartbeat(Arc<[MemberId]>),
     /// Fleet: some of the hints for a member. [`Response::Hints`].
     Hints(MemberId),
+    /// Fleet: the hint of one key for a member. [`Response::Hint`].
+    Hint(MemberId, Bytes<'a>),
     /// Fleet: deletes delivered hints, unless they have been replaced by newer ones. [`Response::Done`].
     DeleteHints(MemberId, Vec<Hint>),
     /// Fleet: starts a full resync under a ticket. Writes missed from now on get new hints. [`Response::Done`].
@@ -219,6 +235,8 @@ pub enum Response {
     Keys(Vec<Vec<u8>>, u64),
     /// Some hints.
     Hints(Vec<Hint>),
+    /// The hint of one key.
+    Hint(HintState),
     /// The text of the membership record, if there is one.
     Topology(Option<Arc<str>>),
     /// The stored clear record.
@@ -323,6 +341,7 @@ impl Request<'_> {
                 | Self::Topology
                 | Self::Heartbeat(_)
                 | Self::Hints(_)
+                | Self::Hint(..)
                 | Self::Hello
                 | Self::Time
                 | Self::Memory
@@ -386,6 +405,7 @@ impl Request<'_> {
             Self::Sweep(keys) => Request::Sweep(keys),
             Self::Heartbeat(member_ids) => Request::Heartbeat(member_ids),
             Self::Hints(member_id) => Request::Hints(member_id),
+            Self::Hint(member_id, key) => Request::Hint(member_id, own(key)),
             Self::DeleteHints(member_id, hints) => Request::DeleteHints(member_id, hints),
             Self::BeginResync(target, ticket) => Request::BeginResync(target, ticket),
             Self::EndResync(target, ticket) => Request::EndResync(target, ticket),

@@ -46,6 +46,8 @@ pub(crate) enum Script {
     Increment,
     /// Sets the place of records in the eviction order.
     SetUsage,
+    /// Reads the hint of one key for one member.
+    Hint,
 }
 
 /// The text of each script, as it is sent to a server.
@@ -54,7 +56,7 @@ pub(crate) fn texts() -> impl Iterator<Item = String> {
     SOURCES.into_iter().map(move |source| assembler.assemble(source))
 }
 
-const SOURCES: [&str; 16] = [
+const SOURCES: [&str; 17] = [
     include_str!("scripts/put.lua"),
     include_str!("scripts/forget.lua"),
     include_str!("scripts/heartbeat.lua"),
@@ -71,6 +73,7 @@ const SOURCES: [&str; 16] = [
     include_str!("scripts/touch.lua"),
     include_str!("scripts/increment.lua"),
     include_str!("scripts/set_usage.lua"),
+    include_str!("scripts/hint.lua"),
 ];
 
 const LIBRARY: [&str; 8] = [

@@ -3,6 +3,7 @@
 //! ```text
 //!   acknowledged  ->  recent   --- the server may have lost writes --->  pending  ->  repeated  ->  recent
 //!   failed        ---------------------------------------------------->  pending
+//!   on a stand-in ---------------------------------------------------->  pending, but no exit waits for it
 //! ```
 //!
 //! `client/recovery.rs` repeats the pending ones. Repeating one only replaces or removes what is older, which is always
@@ -47,6 +48,8 @@ pub enum RepeatReason {
     Lost,
     /// It was acknowledged, and a server has lost all its keys. A key that is absent needs no tombstone.
     Emptied,
+    /// A stand-in has acknowledged it, and may fail before the replicas are back.
+    OnStandIn,
 }
 
 /// An invalidation that the servers may lack.
@@ -120,6 +123,8 @@ struct Entries {
     /// Increments get no entries of their own, which would soon push out the removes.
     sums: BTreeMap<Box<[u8]>, Sum>,
     bytes: usize,
+    /// The part of `bytes` that the pending ones take.
+    pending_bytes: usize,
     /// When the newest entry was acknowledged that was dropped for room.
     dropped_until_us: u64,
     /// A write was acknowledged since the replicas were last asked to confirm.
@@ -168,14 +173,17 @@ impl Entries {
         let is_same_kind =
             |known: &PendingInvalidation| discriminant(&known.invalidation) == discriminant(&new.invalidation);
         self.remove_pending(key, |known| {
-            let is_weaker = known.invalidation == new.invalidation && known.reason == RepeatReason::Emptied;
+            let is_weaker = known.invalidation == new.invalidation
+                && matches!(known.reason, RepeatReason::Emptied | RepeatReason::OnStandIn);
             is_same_kind(known) && known.invalidation < new.invalidation || is_weaker
         });
         self.is_given_up = false;
 
         let invalidations = self.pending.entry(key.into()).or_default();
         if !invalidations.iter().any(is_same_kind) {
-            self.bytes += entry_bytes(key, &new.kept);
+            let bytes = entry_bytes(key, &new.kept);
+            self.bytes += bytes;
+            self.pending_bytes += bytes;
             invalidations.reserve_exact(1);
             invalidations.push(new);
         }
@@ -196,7 +204,15 @@ impl Entries {
         }
 
         self.bytes -= freed;
+        self.pending_bytes -= freed;
         freed > 0
+    }
+
+    fn has_undelivered(&self) -> bool {
+        let mut pending = self.pending.values().flatten();
+        self.clear_since_us.is_some()
+            || self.epoch_cause.is_some()
+            || pending.any(|pending| pending.reason != RepeatReason::OnStandIn)
     }
 
     fn evict_to_limit(&mut self) {
@@ -258,10 +274,15 @@ impl Journal {
         self.has_work.load(Ordering::Acquire)
     }
 
-    /// Whether there is work since [`Journal::give_up`]. An ending process comes by several times, and should wait only
+    /// Whether there is work that no server would do if this process ended.
+    pub(crate) fn has_undelivered(&self) -> bool {
+        self.has_work() && self.entries.lock().has_undelivered()
+    }
+
+    /// Whether there is such work since [`Journal::give_up`]. An ending process comes by several times, and should wait only
     /// once.
     pub(crate) fn has_new_work(&self) -> bool {
-        self.has_work() && !self.entries.lock().is_given_up
+        self.has_undelivered() && !self.entries.lock().is_given_up
     }
 
     /// Records that the pending work could not be delivered in time. It stays pending.
@@ -292,6 +313,29 @@ impl Journal {
             } else {
                 entries.push_pending(key, PendingInvalidation::replay(invalidation, kept, RepeatReason::Lost));
                 entries.evict_to_limit();
+            }
+        });
+    }
+
+    /// Records a write that a stand-in has acknowledged. Such writes leave half of the journal to those that fail, and
+    /// beyond that rely on the stand-in's hints.
+    pub(crate) fn note_on_stand_in(&self, key: &[u8], invalidation: Invalidation, kept: KeptRecord, at_us: u64) {
+        self.change(|entries| {
+            entries.remove_pending(key, |pending| invalidation.replaces(pending.invalidation));
+
+            if entries.pending_bytes < JOURNAL_BYTES_MAX / 2 {
+                entries.push_pending(
+                    key,
+                    PendingInvalidation::replay(invalidation, kept, RepeatReason::OnStandIn),
+                );
+                entries.evict_to_limit();
+            } else {
+                entries.push_recent(AcknowledgedWrite {
+                    key: key.into(),
+                    invalidation,
+                    kept,
+                    at_us,
+                });
             }
         });
     }

@@ -15,7 +15,8 @@ use crate::protocol::keyspace::Keyspace;
 use crate::protocol::member::{MemberId, Rank};
 use crate::protocol::record::{HEADER_BYTES, Header, Record};
 use crate::protocol::request::{
-    ClearState, ClusterNode, Heartbeat, Hello, Memory, MissedWrites, PutResult, Request, Response, SlotReport, Sweep,
+    ClearState, ClusterNode, Heartbeat, Hello, HintState, Memory, MissedWrites, PutResult, Request, Response,
+    SlotReport, Sweep,
 };
 use crate::protocol::slot::SLOTS;
 use dcc_core::model::hash::digest;
@@ -158,8 +159,14 @@ impl Decoder<'_> {
             )
             | (Request::Purge(..) | Request::SetSweep(..) | Request::ProbeWrite(_) | Request::SetHistory(..), _)
             | (Request::SetEpoch(..) | Request::AdvanceWatermark(_) | Request::SetCheckpoint(..), _) => Response::Done,
-            (Request::Heartbeat(member_ids), Reply::List(fields)) => {
-                Response::Heartbeat(Box::new(heartbeat(member_ids, fields, self.info)?))
+            (Request::Heartbeat(_), Reply::List(fields)) => {
+                Response::Heartbeat(Box::new(heartbeat(fields, self.info)?))
+            }
+            (Request::Hint(..), Reply::Number(since_ms)) => Response::Hint(HintState::Lost {
+                since_ms: since_ms.try_into().ok()?,
+            }),
+            (Request::Hint(..), reply) => {
+                Response::Hint(Header::parse(reply.bytes()?).map_or(HintState::Absent, HintState::Missed))
             }
             (Request::Scan(..), Reply::List(page)) => keys(keyspace, page)?,
             (Request::Hints(_), Reply::List(hints)) => Response::Hints(hint_pairs(keyspace, hints)),
@@ -419,11 +426,7 @@ fn hint_pairs<'a>(keyspace: &Keyspace, hints: impl Iterator<Item = Reply<'a>>) -
 }
 
 /// The result of the heartbeat script: see `heartbeat.lua`.
-fn heartbeat<'a>(
-    member_ids: &[MemberId],
-    mut fields: impl Iterator<Item = Reply<'a>>,
-    info: &ServerInfo,
-) -> Option<Heartbeat> {
+fn heartbeat<'a>(mut fields: impl Iterator<Item = Reply<'a>>, info: &ServerInfo) -> Option<Heartbeat> {
     let time_us = time_us(&mut fields)?;
     let topology = fields.next()?;
 
@@ -455,7 +458,8 @@ fn heartbeat<'a>(
 
     let mut missed = Vec::new();
     let mut caught_up = Vec::new();
-    for &member_id in member_ids {
+    while let Some(member) = fields.next() {
+        let member_id: MemberId = from_utf8(member.bytes()?).ok()?.parse().ok()?;
         let keys = number(&fields.next()?);
         if keys != Some(0) {
             missed.push(MissedWrites { member_id, keys });

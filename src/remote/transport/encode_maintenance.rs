@@ -144,6 +144,12 @@ impl Encoder<'_> {
                 let command = self.out.command(b"HRANDFIELD", 3).argument(&keyspace.hints(*member_id));
                 command.number(HINTS_PER_PAGE).argument(b"WITHVALUES");
             }
+            Request::Hint(member_id, key) => {
+                let keys = [&keyspace.metadata(0)[..], &keyspace.hints(*member_id)];
+                self.call_script(Script::Hint, &keys, 2)
+                    .argument(member_id.to_string().as_bytes())
+                    .argument_of(&keyspace.name_parts(key));
+            }
             Request::DeleteHints(member_id, hints) => {
                 let keys = [&keyspace.metadata(0)[..], &keyspace.hints(*member_id)];
                 let command = self.call_script(Script::Delivered, &keys, 1 + 2 * hints.len());

@@ -24,6 +24,8 @@ pub struct Direct {
     pub servers: Rc<RefCell<Vec<Server>>>,
     /// The time, in microseconds since the start.
     pub now_us: Rc<Cell<u64>>,
+    /// The servers that this client cannot reach.
+    pub cut_off_from: Rc<RefCell<Vec<usize>>>,
     last_ticket: Rc<Cell<u64>>,
     /// The server that will go down, and after how many more messages.
     failing: Rc<Cell<Option<(usize, u64)>>>,
@@ -57,6 +59,7 @@ impl Direct {
     pub fn another_client(&self) -> Self {
         Self {
             members: Rc::default(),
+            cut_off_from: Rc::default(),
             ..self.clone()
         }
     }
@@ -89,6 +92,9 @@ impl Direct {
 
     fn answer(&self, batch: &ServerBatch<'_>) -> Result<BatchReply, TransportError> {
         let index = *self.members.borrow().get(&batch.server).ok_or(TransportError::Down)?;
+        if self.cut_off_from.borrow().contains(&index) {
+            return Err(TransportError::Down);
+        }
         let mut servers = self.servers.borrow_mut();
 
         if let Some((failing, messages)) = self.failing.get().filter(|(failing, _)| *failing == index) {

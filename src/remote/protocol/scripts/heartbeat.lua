@@ -1,6 +1,6 @@
 -- A fleet member's state: its time, the first line of its membership record, its sync state, its clear record, its memory (used
--- bytes, limit and policy; '' if INFO is refused), and for each member the number of hints, or -1 if hints were lost,
--- and when it last caught up.
+-- bytes, limit and policy; '' if INFO is refused), and three fields for each member that has ever missed a write: its id,
+-- the number of its hints or -1 if hints were lost, and when it last caught up.
 --
 --   KEYS  the metadata key, the membership record, the hints of each member         ARGV  the member ids
 
@@ -8,7 +8,12 @@ local now = redis.call('TIME')
 local first = redis.call('GETRANGE', KEYS[2], '0', '$RANK_END_OFFSET')
 local memory = redis.pcall('INFO', 'memory')
 local function said(what) return type(memory) == 'string' and memory:match(what) or '' end
-local known = redis.call('HMGET', KEYS[1], 'filled', 'cleared', 'promoted')
+
+local fields, known, is_named = redis.call('HGETALL', KEYS[1]), {}, {}
+for place = 1, #fields, 2 do
+  known[fields[place]] = fields[place + 1]
+  is_named[fields[place]:match('%d+%.%d+') or ''] = true
+end
 
 -- A demoted server keeps its connections and answers reads. Without this, only a client that writes would notice.
 local replication = redis.pcall('INFO', 'replication')
@@ -18,19 +23,34 @@ if role == 'slave' or role == 'replica' then return redis.error_reply('READONLY 
 -- A server that was promoted since its last resync may have older data, even under the same run_id.
 local promoted = type(replication) == 'string' and replication:match('master_replid2:(%x+).-second_repl_offset:%d')
 if promoted then promoted = promoted .. ' ' .. replication:match('second_repl_offset:(%d+)') end
-if promoted and promoted ~= known[3] then
-  known[1] = false
+if promoted and promoted ~= known.promoted then
+  known.filled = nil
   if type(redis.pcall('HDEL', KEYS[1], 'filled', 'life')) == 'number' then redis.pcall('HSET', KEYS[1], 'promoted', promoted) end
 end
 
 local answer = {
-  now[1], now[2], first, known[1] or '', known[2] or '',
+  now[1], now[2], first, known.filled or '', known.cleared or '',
   said('used_memory:(%d+)'), said('maxmemory:(%d+)'), said('maxmemory_policy:([%w-]+)'),
 }
+
+-- Only the hints that the metadata key expects are counted one by one, so that a large fleet costs no more commands than a small one.
+local lengths, found = {}, 0
 for place, member in ipairs(ARGV) do
-  local count, all = missed(KEYS[1], member)
-  local hints = redis.call('HLEN', KEYS[2 + place])
-  answer[#answer + 1] = (all or hints ~= count) and -1 or count
-  answer[#answer + 1] = redis.call('HGET', KEYS[1], 'caught up ' .. member) or ''
+  if is_named[member] and (known['hints ' .. member] or '0') ~= '0' then
+    lengths[place] = redis.call('HLEN', KEYS[2 + place])
+    found = found + math.min(lengths[place], 1)
+  end
+end
+-- Other hints exist if the metadata key was evicted.
+local has_others = ARGV[1] and redis.call('EXISTS', unpack(KEYS, 3)) > found
+
+for place, member in ipairs(ARGV) do
+  local length = lengths[place] or has_others and redis.call('HLEN', KEYS[2 + place]) or 0
+  if is_named[member] or length > 0 then
+    local count = tonumber(known['hints ' .. member] or 0)
+    answer[#answer + 1] = member
+    answer[#answer + 1] = (known['all ' .. member] or length ~= count) and -1 or count
+    answer[#answer + 1] = known['caught up ' .. member] or ''
+  end
 end
 return answer

@@ -85,12 +85,13 @@ impl CallObserver for Nodes {
         match (&started.key, &ended.result, ended.version) {
             (None, Ok(_), _) => oracle.acknowledge_clear(&network, started.began_us),
             (Some(key), Ok(true), Some(version)) if started.change == Change::Fill => {
-                oracle.acknowledge(&network, key, None, version, None);
+                oracle.acknowledge(&network, key, &owners(process, key), None, version, None);
             }
             (Some(key), Ok(true), Some(version)) => {
-                let has_reached_all = usize::from(ended.reached) >= owners(process, key).len();
+                let owners = owners(process, key);
+                let has_reached_all = usize::from(ended.reached) >= owners.len();
                 let began_us = has_reached_all.then_some(started.began_us);
-                oracle.acknowledge(&network, key, Some(&started.value), version, began_us);
+                oracle.acknowledge(&network, key, &owners, Some(&started.value), version, began_us);
             }
             (Some(key), Err(_), Some(version)) if started.change == Change::Remove || key == GENERATION_KEY => {
                 oracle.record_failure(key, version)

@@ -87,6 +87,7 @@ impl Network<Nodes> {
                 for _ in 0..times {
                     server.evict(&mut self.events.rng);
                 }
+                oracle.evicted_us.insert(node, now_us);
                 self.counts.evictions += u64::from(times);
             }
             Fault::Flush(_) => {

@@ -34,6 +34,8 @@ struct AcknowledgedWrite {
     holders: Vec<usize>,
     /// Another server still held an older version then.
     has_older_copy: bool,
+    /// No owner held it then, so one of the holders is a stand-in.
+    is_on_stand_in: bool,
 }
 
 /// A clear that was acknowledged.
@@ -67,6 +69,8 @@ pub(super) struct Oracle {
     late_arrivals_us: BTreeMap<(Vec<u8>, Version), u64>,
     /// Until when a server was full and evicted.
     pub(super) evicting_us: BTreeMap<usize, u64>,
+    /// When a server last evicted any key, which may have been its hints.
+    pub(super) evicted_us: BTreeMap<usize, u64>,
     /// When the membership record last changed.
     pub(super) membership_changed_us: u64,
     /// When a running server was last flushed.
@@ -140,6 +144,7 @@ impl Oracle {
         &mut self,
         network: &Network,
         key: &[u8],
+        owners: &[usize],
         value: Option<&[u8]>,
         version: Version,
         began_us: Option<u64>,
@@ -151,12 +156,12 @@ impl Oracle {
         }
 
         let written = |server: &Server| {
-            server
-                .held(key, now_us)
-                .filter(|record| record.header.version == version)
-                .map(|record| record.header.written_ms)
+            let held = server.held(key, now_us).map(|record| record.header);
+            let mut headers = held.into_iter().chain(server.hints_of(key));
+            Some(headers.find(|header| header.version == version)?.written_ms)
         };
-        // If no server holds it any more, its write time is 0, which exempts it from the checks.
+        // A write that has left only a hint still deletes older ones. If it has left nothing, its write time is 0, which
+        // exempts it from the checks.
         let written_ms = network.nodes.all.iter().filter_map(written).max().unwrap_or(0);
 
         let is_holder =
@@ -164,6 +169,7 @@ impl Oracle {
         let holders: Vec<usize> = (0..network.nodes.all.len()).filter(is_holder).collect();
         let has_older_copy =
             (0..network.nodes.all.len()).any(|server| !is_holder(&server) && record(network, server, key).is_some());
+        let is_on_stand_in = !owners.iter().any(|owner| holders.contains(owner));
         self.acknowledged
             .entry(key.to_vec())
             .or_default()
@@ -174,6 +180,7 @@ impl Oracle {
                 at_us,
                 holders,
                 has_older_copy,
+                is_on_stand_in,
             });
     }
 
@@ -244,6 +251,14 @@ impl Oracle {
 
     fn may_lack(&self, server: usize, write: &AcknowledgedWrite) -> bool {
         !write.holders.contains(&server) || !self.has_kept(server, write.at_us)
+    }
+
+    /// Whether a holder of a write answers for it: as an owner, or as a stand-in whose handoff nothing has undone.
+    fn is_responsible(&self, holder: usize, write: &AcknowledgedWrite, owners: &[usize]) -> bool {
+        let is_stand_in = write.is_on_stand_in
+            && self.membership_changed_us < write.at_us
+            && owners.iter().all(|&owner| self.has_kept(owner, write.at_us));
+        self.has_kept(holder, write.at_us) && (owners.contains(&holder) || is_stand_in)
     }
 
     /// Whether a client has reached a server without any fault from `since_us` on.
@@ -348,8 +363,14 @@ impl Oracle {
         let last_clear_ms = last_clear(network).map_or(0, |clear| clear.written_ms);
         let is_after_clear = |write: &&AcknowledgedWrite| write.written_ms > last_clear_ms;
         let newer = self.writes_of(key).filter(is_after_clear).find(|write| {
+            // Readers find a stand-in by its hints, and after the handoff only the owners have the write.
+            let is_found_on = |&server: &usize| {
+                let has_hints = self.evicted_us.get(&server).is_none_or(|&at_us| at_us < write.at_us);
+                let is_held = record(network, server, key).is_some_and(|held| held.header.version >= write.version);
+                owners.contains(&server) || has_hints && (is_held || owners.iter().all(|&owner| is_reachable(owner)))
+            };
             let can_serve = |server: &usize| {
-                owners.contains(server) && self.has_kept(*server, write.at_us) && is_reachable(*server)
+                self.is_responsible(*server, write, owners) && is_reachable(*server) && is_found_on(server)
             };
             let is_put_later = ended_us.is_none_or(|ended_us| ended_us > write.at_us);
             write.version > version
@@ -427,10 +448,8 @@ impl Oracle {
             .filter(is_after_clear)
             .max_by_key(|write| write.version);
         let survives = |write: &&AcknowledgedWrite| {
-            write
-                .holders
-                .iter()
-                .any(|&holder| owners.contains(&holder) && self.has_kept(holder, write.at_us))
+            let mut holders = write.holders.iter();
+            holders.any(|&holder| self.is_responsible(holder, write, owners))
         };
 
         // A client that did not know of the clear may have overwritten it with a write that then counts as cleared.

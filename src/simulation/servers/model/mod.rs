@@ -22,7 +22,8 @@ use dcc_remote::protocol::durability::{EpochReport, Persistence, Promotion, Repl
 use dcc_remote::protocol::member::{MemberId, Rank};
 use dcc_remote::protocol::record::{Header, Record};
 use dcc_remote::protocol::request::{
-    ClearState, Heartbeat, Hint, LeaseKind, MetadataKey, MissedWrites, Request, Response, ResyncTarget, Sweep,
+    ClearState, Heartbeat, Hint, HintState, LeaseKind, MetadataKey, MissedWrites, Request, Response, ResyncTarget,
+    Sweep,
 };
 
 /// The limit on keys or hints in one response. It is small, so that many events fall between two responses.
@@ -44,6 +45,8 @@ struct Metadata {
     /// The promotion that the last heartbeat found.
     promoted_from: Option<Promotion>,
     caught_up: BTreeMap<MemberId, u64>,
+    /// For each member, the write time of its first hint.
+    hinted_since_ms: BTreeMap<MemberId, u64>,
     /// For each member: the expected number of hints and, if it needs a full resync, the resync's ticket or `LOST`.
     missed: BTreeMap<MemberId, (u64, Option<u64>)>,
 }
@@ -146,6 +149,11 @@ impl Server {
         self.memory.records.get(key).filter(is_kept).map(|(record, _)| record)
     }
 
+    /// The headers in its hints for a key.
+    pub fn hints_of(&self, key: &[u8]) -> impl Iterator<Item = Header> {
+        self.memory.hints.values().filter_map(|hints| hints.get(key)).copied()
+    }
+
     /// The keys that have a record.
     pub fn keys(&self) -> impl Iterator<Item = &Vec<u8>> {
         self.memory.records.keys()
@@ -245,6 +253,7 @@ impl Server {
             Request::Time => Response::Time(self.clock_us(now_us)),
             Request::Scan(from, _) => self.scan(from),
             Request::Hints(member_id) => self.page_of_hints(member_id),
+            Request::Hint(member_id, key) => Response::Hint(self.hint(member_id, &key)),
             Request::DeleteHints(member_id, hints) => {
                 self.remove_delivered_hints(member_id, hints, self.clock_us(now_us) / 1000)
             }
@@ -277,6 +286,24 @@ impl Server {
         let hints = self.memory.hints.get(&member_id).into_iter().flatten();
         let page = hints.take(KEYS_MAX).map(|(key, header)| (key.clone(), *header));
         Response::Hints(page.collect())
+    }
+
+    /// The model of `hint.lua`.
+    fn hint(&self, member_id: MemberId, key: &[u8]) -> HintState {
+        let hints = self.memory.hints.get(&member_id);
+        if let Some(&header) = hints.and_then(|hints| hints.get(key)) {
+            return HintState::Missed(header);
+        }
+        let Some(metadata) = &self.memory.metadata else {
+            return HintState::Absent;
+        };
+
+        let (count, resync) = metadata.missed.get(&member_id).copied().unwrap_or_default();
+        let is_lost = resync.is_some() || count != hints.map_or(0, BTreeMap::len) as u64;
+        match metadata.hinted_since_ms.get(&member_id) {
+            Some(&since_ms) if is_lost => HintState::Lost { since_ms },
+            _ => HintState::Absent,
+        }
     }
 
     /// The requests that are not about records or hints. Those about roles and slots are for the deployment simulator to answer.

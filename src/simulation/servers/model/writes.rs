@@ -173,6 +173,11 @@ impl Server {
         let metadata = self.memory.metadata.get_or_insert_default();
         let (count, resync) = metadata.missed.entry(member_id).or_default();
         let hints = self.memory.hints.entry(member_id).or_default();
+        let since_ms = metadata.hinted_since_ms.entry(member_id).or_insert(header.written_ms);
+        if *count == 0 && resync.is_none() {
+            *since_ms = header.written_ms;
+        }
+
         if *count != hints.len() as u64 {
             *resync = Some(LOST);
         }

@@ -1,15 +1,19 @@
 -- Hinted handoff in a fleet. For each member that missed writes, a server has a hash of keys and headers: the hints.
--- Its metadata key has their number, so that an eviction of the hints is noticed.
+-- Its metadata key has their number, so that an eviction of the hints is noticed, and the write time of the first.
 
--- The expected number of hints for a member, and the state of its full resync if it needs one.
+-- The expected number of hints for a member, the state of its full resync if it needs one, and the write time of its first hint.
 local function missed(metadata, member)
-  local known = redis.call('HMGET', metadata, 'hints ' .. member, 'all ' .. member)
-  return tonumber(known[1] or 0), known[2]
+  local known = redis.call('HMGET', metadata, 'hints ' .. member, 'all ' .. member, 'since ' .. member)
+  return tonumber(known[1] or 0), known[2], known[3]
 end
 
 -- Records that a member missed a write. With too many hints, the member needs a full resync instead.
 local function store_hint(metadata, hints, member, key, header, cleared)
-  local count, all = missed(metadata, member)
+  local count, all, since_ms = missed(metadata, member)
+  if not since_ms or count == 0 and not all then
+    local first_ms = written_ms(header)
+    redis.call('HSET', metadata, 'since ' .. member, string.format('%.0f', first_ms))
+  end
   -- The hints were evicted, so it is unknown which keys the member missed.
   if redis.call('HLEN', hints) ~= count then all = 'lost' end
   if all ~= 'lost' then

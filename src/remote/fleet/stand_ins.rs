@@ -1,0 +1,246 @@
+//! Stand-ins (rule 25): while no owner of a key is reachable, the next server on its preference list takes its plain
+//! puts and removes, with a hint for each owner. This is Dynamo's sloppy quorum, narrowed to that one case. `write.rs`
+//! sends such writes, `read.rs` and `reconcile.rs` ask here, and hinted handoff returns the keys.
+//!
+//! A stand-in also holds records that say nothing about the key: a rebalance leaves them behind, and so does a handoff to
+//! only some of the owners. Later writes have passed those by.
+//!
+//! Invariant: a stand-in's record counts only while every owner is known to have missed it.
+
+use std::borrow::Cow;
+
+use super::Fleet;
+use super::batch::FanOut;
+use super::reconcile::newest;
+use super::view::View;
+use crate::backend::{Backend, Fetch, HEARTBEAT_MS, Replica, ReplicaContent, WriteOptions};
+use crate::protocol::member::State;
+use crate::protocol::record::{Header, Record};
+use crate::protocol::request::{HintState, Request, Response};
+use crate::protocol::transport::Transport;
+use dcc_core::model::config::Quorum;
+use dcc_core::model::generation_key::is_generation_key;
+use dcc_core::model::hash::KeyHash;
+use dcc_core::model::ids::NodeId;
+use dcc_core::model::key::Key;
+use dcc_core::model::node_set::NodeSet;
+use dcc_core::model::write::{Condition, Write};
+
+/// Concurrent writes reach a stand-in out of order, so one can be dated this long before the first hint.
+const REORDERED_MS: u64 = HEARTBEAT_MS;
+
+/// Whether a stand-in may take the place of replicas under this quorum.
+pub(super) const fn is_sloppy(quorum: Quorum) -> bool {
+    matches!(quorum, Quorum::One | Quorum::All)
+}
+
+/// Whether a stand-in may take this write. It cannot decide a condition, because it does not know what the owners hold.
+pub(super) fn may_stand_in(write: &Write<'_>, options: &WriteOptions, quorum: Quorum) -> bool {
+    let is_plain = write.only == Condition::Always && options.guards.is_empty();
+    let is_repeat = options.as_copy || options.since_ms.is_some();
+    let is_computed = write.version.lifetime.is_result() || is_generation_key(write.key.bytes());
+
+    is_sloppy(quorum) && is_plain && !is_repeat && (write.value.is_none() || !is_computed)
+}
+
+/// What the stand-ins of one key know about it.
+#[derive(Debug, Default)]
+pub(super) struct StandInReport {
+    /// The newest record that counts, and its server.
+    pub(super) newest: Option<(NodeId, Record<'static>)>,
+    /// The newest write that a hint names. Its record may have been evicted.
+    hinted: Option<Header>,
+    /// A stand-in may have dropped any write from this time on, together with its hint.
+    forgotten_since_ms: Option<u64>,
+}
+
+impl StandInReport {
+    /// Whether a write that a stand-in took may have replaced the record with this header.
+    pub(super) fn supersedes(&self, header: Header) -> bool {
+        let is_outranked = self.hinted.is_some_and(|hinted| hinted.version > header.version);
+        is_outranked || self.may_have_forgotten(header)
+    }
+
+    /// Whether such a write may have left neither a record nor a hint.
+    pub(super) fn may_have_forgotten(&self, header: Header) -> bool {
+        self.newest.is_none() && self.forgotten_since_ms > Some(header.written_ms)
+    }
+
+    fn add(&mut self, answer: Answer, key: Key<'_>, view: &View, now_ms: u64) {
+        for state in &answer.hints {
+            if let HintState::Missed(header) = *state
+                && !view.is_cleared(&header)
+            {
+                self.hinted = newest(self.hinted, header);
+            }
+        }
+
+        if let Some(since_ms) = answer.lost_since_ms()
+            && (view.is_evicting(answer.server) || since_ms + view.topology.tombstone_ms <= now_ms)
+        {
+            self.forgotten_since_ms = self.forgotten_since_ms.max(Some(since_ms));
+        }
+
+        let known = self.newest.as_ref().map(|(_, record)| record.header.version);
+        if let Some(record) = answer.record
+            && counts(record.header, key, &answer.hints)
+            && Some(record.header.version) > known
+        {
+            self.newest = Some((answer.server, record));
+        }
+    }
+}
+
+/// Whether a stand-in's record counts, given its hints for each owner.
+fn counts(header: Header, key: Key<'_>, hints: &[HintState]) -> bool {
+    let is_computed = header.version.lifetime.is_result() || is_generation_key(key.bytes());
+    let is_missed = |state: &HintState| match *state {
+        HintState::Missed(hinted) => hinted.version <= header.version,
+        HintState::Lost { since_ms } => since_ms <= header.written_ms + REORDERED_MS,
+        HintState::Absent => false,
+    };
+
+    !header.is_placeholder() && (header.is_remove() || !is_computed) && hints.iter().all(is_missed)
+}
+
+/// One stand-in's answer about one key.
+struct Answer {
+    key_index: usize,
+    server: NodeId,
+    /// One for each owner on the present ring.
+    hints: Vec<HintState>,
+    record: Option<Record<'static>>,
+}
+
+impl Answer {
+    /// Since when all owners have missed writes, if the hints for all of them were lost.
+    fn lost_since_ms(&self) -> Option<u64> {
+        self.hints.iter().try_fold(0, |latest_ms: u64, state| match *state {
+            HintState::Lost { since_ms } => Some(latest_ms.max(since_ms)),
+            _ => None,
+        })
+    }
+}
+
+impl View {
+    /// The servers that could stand in for a key's owners now, in the order in which writes try them.
+    pub(super) fn stand_ins(&self, hash: KeyHash) -> impl Iterator<Item = NodeId> + '_ {
+        let owners: NodeSet = self.owners(hash).collect();
+        let is_eligible = move |&id: &NodeId| !owners.contains(id) && self.state(id) > State::Down;
+        self.preference_list(hash).iter().copied().filter(is_eligible)
+    }
+
+    /// The stand-in that takes a write after those in `failed`. One that is leaving would take its hints along.
+    pub(super) fn next_stand_in(&self, hash: KeyHash, failed: NodeSet) -> Option<NodeId> {
+        self.stand_ins(hash)
+            .find(|&id| !failed.contains(id) && self.topology.keeps(id))
+    }
+
+    /// The stand-ins that report missed writes of all these owners of a key.
+    pub(super) fn stand_ins_for(&self, hash: KeyHash, owners: NodeSet) -> NodeSet {
+        // The usual case needs no look at the other servers.
+        if owners.iter().any(|id| self.state(id) == State::Live) {
+            return NodeSet::new();
+        }
+
+        let reports_all = |&server: &NodeId| owners.iter().all(|owner| self.missed_on(server, owner).is_some());
+        self.stand_ins(hash).filter(reports_all).collect()
+    }
+
+    /// The stand-ins that may know of a newer write than the reachable owners of a key.
+    pub(super) fn stand_ins_to_read(&self, hash: KeyHash) -> NodeSet {
+        let owners: NodeSet = self.present_owners(hash).collect();
+        let heard: NodeSet = owners.iter().filter(|&id| self.state(id) > State::Unheard).collect();
+        if !heard.is_empty() {
+            return self.stand_ins_for(hash, heard);
+        }
+
+        // This one may have taken a write since its last heartbeat.
+        let current = self.next_stand_in(hash, NodeSet::new());
+        current.into_iter().chain(self.stand_ins_for(hash, owners)).collect()
+    }
+
+    /// The stand-ins that have lost their hints for all owners of a key.
+    pub(super) fn stand_ins_without_hints(&self, hash: KeyHash) -> NodeSet {
+        let owners: NodeSet = self.present_owners(hash).collect();
+        let has_lost = |server, owner| {
+            self.missed_on(server, owner)
+                .is_some_and(|missed| missed.keys.is_none())
+        };
+        let has_lost_all = |&server: &NodeId| owners.iter().all(|owner| has_lost(server, owner));
+        self.stand_ins_for(hash, owners).iter().filter(has_lost_all).collect()
+    }
+}
+
+impl<T: Transport> Fleet<T> {
+    /// Asks these stand-ins about each key, in one round trip. Returns a report for each key.
+    pub(super) async fn ask_stand_ins(
+        &self,
+        asked: &[(Key<'_>, NodeSet)],
+        fetch: Fetch,
+        is_background: bool,
+        view: &View,
+    ) -> Vec<StandInReport> {
+        let mut fan_out = FanOut::new(is_background);
+        let mut answers = Vec::new();
+        for (key_index, &(key, servers)) in asked.iter().enumerate() {
+            for server in servers.iter() {
+                // The hints come first, so that a concurrent write cannot make them newer than the record.
+                let owners = view.present_owners(key.hash());
+                for member_id in owners.filter_map(|id| view.topology.member_id(id)) {
+                    let request = Request::Hint(member_id, Cow::Borrowed(key.bytes()));
+                    fan_out.add(server, answers.len(), request);
+                }
+                fan_out.add(server, answers.len(), fetch.request(key));
+
+                answers.push(Answer {
+                    key_index,
+                    server,
+                    hints: Vec::new(),
+                    record: None,
+                });
+            }
+        }
+
+        for reply in self.execute(fan_out).await {
+            let answer = &mut answers[reply.index];
+            match reply.response {
+                Some(Response::Hint(state)) => answer.hints.push(state),
+                Some(Response::Record(record)) => answer.record = record,
+                Some(Response::Head(header)) => answer.record = header.map(Record::without_value),
+                _ => answer.hints.push(HintState::Absent),
+            }
+        }
+
+        let now_ms = self.now_ms();
+        let current = self.view();
+        let mut reports: Vec<_> = asked.iter().map(|_| StandInReport::default()).collect();
+        for answer in answers {
+            let (key, _) = asked[answer.key_index];
+            reports[answer.key_index].add(answer, key, &current, now_ms);
+        }
+        reports
+    }
+
+    /// What the owners of each key hold, followed by the stand-in with the newest record, if there is one.
+    pub(super) async fn inspect_replicas_and_stand_ins(&self, keys: &[Key<'_>]) -> Vec<Vec<Replica>> {
+        let view = self.view();
+        let stand_ins_of = |&key: &Key<'_>| view.stand_ins_to_read(key.hash());
+        if keys.iter().all(|key| stand_ins_of(key).is_empty()) {
+            return self.inspect_replicas(keys).await;
+        }
+
+        let asked: Vec<_> = keys.iter().map(|key| (*key, stand_ins_of(key))).collect();
+        let reports = Box::pin(self.ask_stand_ins(&asked, Fetch::Header, keys.len() > 1, &view)).await;
+        let mut replicas_by_key = self.inspect_replicas(keys).await;
+
+        for (replicas, report) in replicas_by_key.iter_mut().zip(reports) {
+            replicas.extend(report.newest.map(|(server, record)| Replica {
+                server,
+                state: view.state(server),
+                content: ReplicaContent::Record(record.header),
+            }));
+        }
+        replicas_by_key
+    }
+}

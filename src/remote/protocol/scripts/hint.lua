@@ -1,0 +1,11 @@
+-- What this server knows about a member's missed writes of one key: the header of its hint, or else the write time of the first hint
+-- if the member's hints were lost. Returns '' if the member has missed no write of the key, or if that time is unknown.
+--
+--   KEYS  the metadata key, the member's hints         ARGV  the member id, the key
+
+local hint = redis.call('HGET', KEYS[2], ARGV[2])
+if hint then return hint end
+
+local count, all, since_ms = missed(KEYS[1], ARGV[1])
+local is_lost = all or redis.call('HLEN', KEYS[2]) ~= count
+return is_lost and tonumber(since_ms) or ''

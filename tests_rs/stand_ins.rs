@@ -1,0 +1,368 @@
+//! Stand-ins and clients that are cut off (rules 12, 17 and 25 of `src/remote/fleet/rules.md`), on modelled servers.
+
+use std::time::Duration;
+
+use distributed_consistent_cache::Error;
+use distributed_consistent_cache::model::config::Quorum;
+use distributed_consistent_cache::model::generation_key;
+use distributed_consistent_cache::model::key::Key;
+use distributed_consistent_cache::model::lifetime::Lifetime;
+use distributed_consistent_cache::model::value::Value;
+use distributed_consistent_cache::model::write::{Condition, Write};
+use distributed_consistent_cache::remote::backend::{Backend, Lookup, WriteOptions};
+use distributed_consistent_cache::remote::client::Client;
+use distributed_consistent_cache::remote::fleet::Fleet;
+use distributed_consistent_cache::remote::protocol::member::State;
+use distributed_consistent_cache::remote::protocol::request::{PutRequest, Request};
+use distributed_consistent_cache::remote::protocol::transport::Transport;
+use distributed_consistent_cache::simulation::servers::direct::Direct;
+use distributed_consistent_cache::system::block_on::block_on;
+use distributed_consistent_cache::telemetry::counters::Miss;
+
+use crate::fleet::{at, connect, get, key, put, remove, second};
+
+type FleetClient = Client<Fleet<Direct>>;
+
+/// Four servers with "old" under "key". The reader has no journal of the writer's calls.
+struct Setup {
+    servers: Direct,
+    writer: FleetClient,
+    reader: FleetClient,
+    owners: Vec<usize>,
+}
+
+impl Setup {
+    fn new(replicas: u8) -> Self {
+        let servers = Direct::new(4);
+        let writer = connect(&servers, replicas);
+        let reader = connect(&servers, replicas);
+        put(&writer, "key", "old", 5).expect("written");
+
+        let owners = owners_of(&writer, key("key"));
+        Self {
+            servers,
+            writer,
+            reader,
+            owners,
+        }
+    }
+
+    /// Stops or continues servers, and lets both clients notice.
+    fn set_up(&self, servers: &[usize], is_up: bool) {
+        for &server in servers {
+            self.servers.servers.borrow_mut()[server].is_up = is_up;
+        }
+        block_on(self.writer.backend.heartbeat());
+        block_on(self.reader.backend.heartbeat());
+    }
+
+    fn holders(&self) -> Vec<usize> {
+        let servers = self.servers.servers.borrow();
+        let holds = |&server: &usize| servers[server].held(b"key", self.servers.now_us()).is_some();
+        (0..servers.len()).filter(holds).collect()
+    }
+
+    fn stand_in(&self) -> usize {
+        let mut holders = self.holders().into_iter();
+        holders
+            .find(|server| !self.owners.contains(server))
+            .expect("a stand-in")
+    }
+
+    fn evict(&self, server: usize) {
+        let now_us = self.servers.now_us();
+        let server = &mut self.servers.servers.borrow_mut()[server];
+        let header = server.held(b"key", now_us).expect("held").header;
+        server.answer(Request::DeleteUpTo(b"key".into(), header), now_us);
+    }
+
+    /// Has the stand-in of "key" take more writes than its hints can hold.
+    fn overflow_hints(&self) {
+        let partition = self.writer.backend.partition_of(key("key"));
+        let names = (0..).map(|number| format!("other:{number}"));
+        let neighbours = names.filter(|name| self.writer.backend.partition_of(key(name)) == partition);
+        for name in neighbours.take(101) {
+            put(&self.writer, &name, "other", 1).expect("written");
+        }
+    }
+
+    fn repair(&self) {
+        (0..6).for_each(|_| second(&self.reader));
+    }
+}
+
+fn owners_of(client: &FleetClient, key: Key<'_>) -> Vec<usize> {
+    let owners = client.backend.owners_of(client.backend.partition_of(key));
+    owners.into_iter().map(usize::from).collect()
+}
+
+fn write(client: &FleetClient, write: Write<'_>, quorum: Quorum) -> Result<bool, Error> {
+    let options = WriteOptions {
+        quorum: Some(quorum),
+        ..WriteOptions::default()
+    };
+    block_on(client.write(write, &options)).map(|outcome| outcome.newest)
+}
+
+fn read(client: &FleetClient, quorum: Quorum) -> Result<Option<Vec<u8>>, Error> {
+    let mut lookups = block_on(client.read_many(&[key("key")], Some(quorum))).expect("open");
+    Ok(match lookups.remove(0)? {
+        Lookup::Hit(record) => Some(record.value.into_owned()),
+        Lookup::Miss(_) => None,
+    })
+}
+
+fn new_put(name: &str) -> Write<'_> {
+    Write::put(key(name), at(6), Value::new(b"new").expect("valid"))
+}
+
+#[test]
+fn stand_in_takes_a_put_serves_it_and_hands_it_back() {
+    for replicas in 1..4 {
+        let setup = Setup::new(replicas);
+        setup.set_up(&setup.owners, false);
+        assert!(put(&setup.writer, "key", "new", 6).expect("written").newest);
+        assert_eq!(get(&setup.reader, "key").as_deref(), Ok("new"));
+
+        setup.set_up(&setup.owners, true);
+        assert_eq!(get(&setup.reader, "key").as_deref(), Ok("new"), "before the handoff");
+        setup.repair();
+        assert_eq!(get(&setup.reader, "key").as_deref(), Ok("new"));
+
+        let mut owners = setup.owners.clone();
+        owners.sort_unstable();
+        assert_eq!(setup.holders(), owners);
+    }
+}
+
+#[test]
+fn put_finds_the_last_live_server_before_any_heartbeat() {
+    for last in 0..4 {
+        let setup = Setup::new(1);
+        for server in (0..4).filter(|&server| server != last) {
+            setup.servers.servers.borrow_mut()[server].is_up = false;
+        }
+        assert!(put(&setup.writer, "key", "new", 6).expect("written").newest);
+        assert_eq!(get(&setup.writer, "key").as_deref(), Ok("new"));
+    }
+}
+
+#[test]
+fn removed_value_stays_away_even_if_the_stand_in_evicts_its_tombstone() {
+    for is_evicted in [false, true] {
+        let setup = Setup::new(1);
+        setup.set_up(&setup.owners, false);
+        remove(&setup.writer, "key", 6).expect("written");
+        if is_evicted {
+            setup.evict(setup.stand_in());
+        }
+
+        setup.set_up(&setup.owners, true);
+        assert!(get(&setup.reader, "key").is_err(), "before the handoff");
+        setup.repair();
+        assert!(get(&setup.reader, "key").is_err());
+    }
+}
+
+#[test]
+fn stand_in_serves_and_hands_back_after_its_hints_overflow() {
+    let setup = Setup::new(1);
+    setup.set_up(&setup.owners, false);
+    put(&setup.writer, "key", "new", 6).expect("written");
+    setup.overflow_hints();
+    assert_eq!(get(&setup.reader, "key").as_deref(), Ok("new"));
+
+    setup.set_up(&setup.owners, true);
+    assert_eq!(get(&setup.reader, "key").as_deref(), Ok("new"));
+    setup.repair();
+    assert_eq!(get(&setup.reader, "key").as_deref(), Ok("new"));
+    assert_eq!(setup.holders(), setup.owners);
+}
+
+#[test]
+fn removed_value_stays_away_if_a_full_stand_in_has_neither_tombstone_nor_hint() {
+    let setup = Setup::new(1);
+    block_on(setup.servers.sleep(1_000));
+    setup.set_up(&setup.owners, false);
+    remove(&setup.writer, "key", 6).expect("written");
+    let stand_in = setup.stand_in();
+    setup.overflow_hints();
+    setup.servers.servers.borrow_mut()[stand_in].is_evicting = true;
+    setup.evict(stand_in);
+
+    setup.set_up(&setup.owners, true);
+    assert_eq!(get(&setup.reader, "key"), Err(Miss::Superseded));
+    setup.repair();
+    assert_eq!(get(&setup.reader, "key"), Err(Miss::NeverSeen));
+}
+
+#[test]
+fn untouched_value_survives_an_overflow_of_hints_while_the_stand_in_has_room() {
+    let setup = Setup::new(1);
+    block_on(setup.servers.sleep(1_000));
+    setup.set_up(&setup.owners, false);
+    setup.overflow_hints();
+
+    setup.set_up(&setup.owners, true);
+    setup.repair();
+    assert_eq!(get(&setup.reader, "key").as_deref(), Ok("old"));
+}
+
+#[test]
+fn record_that_a_former_owner_still_holds_is_not_served() {
+    for overflows in [false, true] {
+        let setup = Setup::new(1);
+        let now_us = setup.servers.now_us();
+        let held = setup.servers.servers.borrow()[setup.owners[0]]
+            .held(b"key", now_us)
+            .cloned();
+        let copy = PutRequest::copy(b"key".into(), held.expect("held"), None, None);
+        for server in setup.servers.servers.borrow_mut().iter_mut() {
+            server.answer(Request::Put(copy.clone()), now_us);
+        }
+        block_on(setup.servers.sleep(2_000));
+        remove(&setup.writer, "key", 6).expect("written");
+
+        setup.set_up(&setup.owners, false);
+        if overflows {
+            setup.overflow_hints();
+        }
+        assert_eq!(get(&setup.reader, "key"), Err(Miss::ServerDown));
+    }
+}
+
+#[test]
+fn stand_in_does_not_serve_what_an_owner_has_replaced_before_the_handoff() {
+    let setup = Setup::new(1);
+    setup.set_up(&setup.owners, false);
+    put(&setup.writer, "key", "new", 6).expect("written");
+    setup.set_up(&setup.owners, true);
+    remove(&setup.writer, "key", 7).expect("written");
+
+    setup.set_up(&setup.owners, false);
+    assert_eq!(get(&setup.reader, "key"), Err(Miss::ServerDown));
+}
+
+#[test]
+fn stand_in_stops_serving_once_one_owner_has_the_key() {
+    let setup = Setup::new(2);
+    setup.set_up(&setup.owners, false);
+    put(&setup.writer, "key", "new", 6).expect("written");
+    setup.set_up(&setup.owners[..1], true);
+    setup.repair();
+    block_on(setup.writer.backend.heartbeat());
+    remove(&setup.writer, "key", 7).expect("written");
+
+    setup.set_up(&setup.owners, false);
+    assert_eq!(get(&setup.reader, "key"), Err(Miss::ServerDown));
+}
+
+#[test]
+fn writer_repeats_its_remove_if_the_stand_in_fails_too() {
+    let setup = Setup::new(1);
+    setup.set_up(&setup.owners, false);
+    remove(&setup.writer, "key", 6).expect("written");
+    assert!(!setup.writer.has_pending(), "an exit does not wait for the owner");
+
+    setup.set_up(&[setup.stand_in()], false);
+    setup.set_up(&setup.owners, true);
+    block_on(setup.writer.recover());
+    assert_eq!(get(&setup.reader, "key"), Err(Miss::Removed));
+}
+
+#[test]
+fn strict_quorums_do_not_use_a_stand_in() {
+    let setup = Setup::new(1);
+    setup.set_up(&setup.owners, false);
+    for quorum in [Quorum::Majority, Quorum::Count(1)] {
+        let written = write(&setup.writer, new_put("key"), quorum);
+        assert!(matches!(written, Err(Error::NoLiveNode)), "{written:?}");
+    }
+
+    assert!(write(&setup.writer, new_put("key"), Quorum::All).expect("written"));
+    assert_eq!(read(&setup.reader, Quorum::All).expect("read"), Some(b"new".to_vec()));
+    for quorum in [Quorum::Majority, Quorum::Count(1)] {
+        assert_eq!(read(&setup.reader, quorum).expect("a miss"), None);
+    }
+}
+
+#[test]
+fn conditions_results_and_generation_keys_do_not_use_a_stand_in() {
+    let setup = Setup::new(1);
+    let tag = "dcc:tag:products";
+    setup.set_up(&setup.owners, false);
+    setup.set_up(&owners_of(&setup.writer, key(tag)), false);
+
+    let writes = [
+        new_put("key").only(Condition::IfAbsent),
+        new_put("key").only(Condition::IfNothingSince(at(5))),
+        result_of("key"),
+        new_put(tag),
+    ];
+    for strict in writes {
+        let written = write(&setup.writer, strict, Quorum::One);
+        assert!(matches!(written, Err(Error::NoLiveNode)), "{written:?}");
+    }
+}
+
+fn result_of(name: &str) -> Write<'_> {
+    let lifetime = Lifetime::new(1 << 42, Some(Duration::from_secs(60))).marked_as_result();
+    Write::put_expiring(key(name), at(6), Value::new(b"result").expect("valid"), lifetime)
+}
+
+#[test]
+fn handoff_invalidates_what_has_used_a_replaced_result_meanwhile() {
+    let setup = Setup::new(1);
+    write(&setup.reader, result_of("key"), Quorum::One).expect("written");
+    setup
+        .writer
+        .backend
+        .transport()
+        .cut_off_from
+        .replace(setup.owners.clone());
+    remove(&setup.writer, "key", 7).expect("written");
+
+    let name = generation_key::of_key(key("key"), 0);
+    let timestamp = setup.reader.backend.next_timestamp().get() + 1_000;
+    let generation = Write::put(Key::stored(&name), at(timestamp), Value::new(b"").expect("valid"));
+    assert!(write(&setup.reader, generation, Quorum::One).expect("written"));
+
+    setup.repair();
+    let lookup = block_on(setup.reader.read(Key::stored(&name))).expect("open");
+    assert_eq!(lookup, Lookup::Miss(Miss::Removed));
+}
+
+#[test]
+fn lagging_servers_count_for_a_read_quorum_and_cold_ones_do_not() {
+    let setup = Setup::new(3);
+    let others = &setup.owners[1..];
+    setup.writer.backend.transport().cut_off_from.replace(others.to_vec());
+    write(&setup.writer, new_put("key"), Quorum::Majority).expect_err("one of three");
+
+    block_on(setup.reader.backend.heartbeat());
+    assert_eq!(setup.reader.backend.view().state(others[0] as u8), State::Behind);
+    assert_eq!(
+        read(&setup.reader, Quorum::Count(3)).expect("read"),
+        Some(b"new".to_vec())
+    );
+
+    setup.servers.restart(others[0], |_| {});
+    block_on(setup.reader.backend.heartbeat());
+    read(&setup.reader, Quorum::Count(3)).expect_err("one is cold");
+}
+
+#[test]
+fn client_that_is_cut_off_leaves_the_repair_to_one_that_is_not() {
+    let setup = Setup::new(2);
+    // The lease is on server 0, which both clients reach.
+    let missed = *setup.owners.iter().max().expect("two owners");
+    second(&setup.writer);
+    setup.writer.backend.transport().cut_off_from.replace(vec![missed]);
+    put(&setup.writer, "key", "new", 6).expect("written");
+
+    for _ in 0..4 {
+        second(&setup.writer);
+        second(&setup.reader);
+    }
+    assert_eq!(setup.reader.backend.view().state(missed as u8), State::Live);
+}
