@@ -31,7 +31,7 @@ endif
 IN_PARALLEL := --no-print-directory --jobs=3 PARALLEL=1
 .PHONY: help demo test check test-full test-free-threaded lint bench bench-nodes bench-threads beside simulate faults collide \
   mutants fuzz docs wheel release-check constraints clean tools lint-python clippy lint-rust develop \
-  bench-docs bench-replication test-package test-timing test-left-out cross-check sanitize
+  bench-docs bench-replication bench-fleet test-package test-timing test-left-out cross-check sanitize
 
 help:
 	@sed -n -E 's/^([a-z-]+):.* ## (.*)/\1|\2/p' Makefile | awk -F '|' '{ printf "make %-19s %s\n", $$1, $$2 }'
@@ -88,6 +88,8 @@ bench-threads: $(VENV)/build-tools ## measure how reads scale with threads on fr
 	@tools/bench threads $(BENCH)
 bench-replication: $(VENV)/installed ## measure what a full cache loses when nodes fail; BENCH=TRACE_FILE for a real trace
 	@$(WITH_SERVER) $(BIN)/python benches/replication.py $(BENCH)
+bench-fleet: $(VENV)/installed ## measure how an idle client and a resync grow with a fleet, up to 100 servers
+	@$(WITH_SERVER) $(BIN)/python benches/fleet_costs.py $(BENCH)
 beside: $(VENV)/installed ## compare with lru_cache, cachetools, diskcache and Redis clients, also under load
 	@$(WITH_SERVER) tools/bench beside $(BENCH)
 
