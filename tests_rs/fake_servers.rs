@@ -13,10 +13,10 @@ use crate::servers::free_port;
 use crate::wire::{LONG, SHORT, ask, ask_until_there, commands, refused, server};
 
 /// The replies to the handshake of a server that allows neither CLIENT, INFO nor CONFIG GET.
-const GREETING: &str = "%2\r\n+server\r\n+valkey\r\n+version\r\n+9.1.2\r\n-ERR no\r\n-NOPERM no\r\n-ERR no\r\n-ERR no\r\n-ERR no\r\n-NOPERM no\r\n+PONG\r\n";
+pub(crate) const GREETING: &str = "%2\r\n+server\r\n+valkey\r\n+version\r\n+9.1.2\r\n-ERR no\r\n-NOPERM no\r\n-ERR no\r\n-ERR no\r\n-ERR no\r\n-NOPERM no\r\n+PONG\r\n";
 
 /// Starts a fake server and returns its URL. `talk` gets each connection and its number, on its own thread.
-fn fake(talk: impl Fn(usize, TcpStream) + Send + Sync + 'static) -> String {
+pub(crate) fn fake(talk: impl Fn(usize, TcpStream) + Send + Sync + 'static) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let url = format!("valkey://{}", listener.local_addr().expect("an address"));
     let talk = Arc::new(talk);
@@ -31,14 +31,14 @@ fn fake(talk: impl Fn(usize, TcpStream) + Send + Sync + 'static) -> String {
 }
 
 /// Blocks until bytes arrive, and returns them.
-fn receive(stream: &mut TcpStream) -> Vec<u8> {
+pub(crate) fn receive(stream: &mut TcpStream) -> Vec<u8> {
     let mut received = vec![0; 65_536];
     let len = stream.read(&mut received).unwrap_or(0);
     received.truncate(len);
     received
 }
 
-fn send(stream: &mut TcpStream, words: &[u8]) {
+pub(crate) fn send(stream: &mut TcpStream, words: &[u8]) {
     // The client may have closed the connection.
     let _ = stream.write_all(words);
 }

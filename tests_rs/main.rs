@@ -2,6 +2,8 @@
 
 #[expect(unsafe_code, reason = "an allocator that counts")]
 mod allocator;
+#[cfg(all(feature = "fleet", unix))]
+mod busy_client;
 mod clears;
 mod clocks;
 mod compression;

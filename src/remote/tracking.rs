@@ -374,12 +374,12 @@ impl Listener {
 
     /// Sends a command, waits for its reply, and returns the handshake of the connection that carried it.
     fn request(&self, commands: &Commands) -> Result<Arc<ServerInfo>, ConnectionError> {
-        let deadline = Instant::now() + self.near.settings().staleness / 2;
-        let sent = self.server.send(commands, deadline)?;
+        let timeout = self.near.settings().staleness / 2;
+        let sent = self.server.send_with_timeout(commands, timeout)?;
         let connection = Arc::clone(sent.facts());
 
         let mut refused = None;
-        self.server.receive(sent, deadline, &mut |_, reply| {
+        self.server.wait(sent, &mut |_, reply| {
             if let Reply::Error(error) = reply {
                 // A server that cannot write answers PING with that error, but still sends invalidations.
                 refused = Some(ServerError::of(error)).filter(|error| error.kind.effect() != ErrorEffect::Writes);

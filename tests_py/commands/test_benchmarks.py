@@ -58,6 +58,17 @@ def test_a_whole_request_has_latency_and_cpu_for_each_side():
     assert "measured round trip" in round_trip[0]
 
 
+@pytest.mark.timing
+@outside.needs("server")
+@outside.needs("redis")
+def test_the_busy_client_benchmark_has_a_row_for_each_side():
+    command = [sys.executable, RUN.with_name("busy.py"), "--threads", "8", "--runs", "1", "--seconds", "0.2"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=170, check=True)
+
+    rows = [line.split() for line in done.stdout.splitlines()[-2:]]
+    assert [(row[0], *row[-2:]) for row in rows] == [("this", "0", "0"), ("redis-py,", "0", "0")]
+
+
 @pytest.mark.parametrize("view", ["read", "visit", "edit"])
 def test_a_view_of_the_benchmark_fails_if_the_cache_has_lost_its_entries(view):
     empty_cache = SimpleNamespace(get=lambda _key: None, delete=lambda _key: False)

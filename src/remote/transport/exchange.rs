@@ -11,7 +11,7 @@ use std::cell::Cell;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use smallvec::SmallVec;
 
@@ -22,13 +22,14 @@ use super::failure::{Failure, transport_error};
 use super::in_flight::InFlight;
 use super::peers::{BatchKind, Peer};
 use super::plan::{Encoding, Plan, PutReply};
+use super::silence::STALL_MAX;
 use super::{RespTransport, run_of};
 use crate::protocol::record::HEADER_BYTES;
 use crate::protocol::request::{Request, Response};
 use crate::protocol::script::texts;
 use crate::protocol::transport::{BatchReply, ServerBatch, TransportError};
 use dcc_resp::codec::{Commands, Reply};
-use dcc_resp::wire::{EventLoop, STEP_BYTES, Server, ServerError, ServerErrorKind, ServerInfo};
+use dcc_resp::wire::{EventLoop, Server, ServerError, ServerErrorKind, ServerInfo};
 
 thread_local! {
     /// This thread's encoding buffer, kept for its capacity. Calls from inside C's `exit` find it destroyed.
@@ -101,7 +102,7 @@ impl ReplySummary {
 
 impl Exchange {
     /// Sends the batch, or its first part.
-    pub(super) fn start(transport: &RespTransport, batch: &ServerBatch<'_>, deadline: Instant) -> Self {
+    pub(super) fn start(transport: &RespTransport, batch: &ServerBatch<'_>) -> Self {
         let mut exchange = Self {
             began: Instant::now(),
             kind: transport.kind_of(batch),
@@ -133,7 +134,7 @@ impl Exchange {
         }
 
         match exchange.answer_denied(transport, batch) {
-            Ok(()) => exchange.send(transport, batch, false, deadline),
+            Ok(()) => exchange.send(transport, batch, false),
             Err(error) => exchange.pipeline = Err(error),
         }
         exchange
@@ -184,7 +185,7 @@ impl Exchange {
     }
 
     /// Sends the next requests that have no response, after the scripts if `loads_scripts`.
-    fn send(&mut self, transport: &RespTransport, batch: &ServerBatch<'_>, loads_scripts: bool, deadline: Instant) {
+    fn send(&mut self, transport: &RespTransport, batch: &ServerBatch<'_>, loads_scripts: bool) {
         self.sent.clear();
         for (index, response) in self.responses.iter().enumerate() {
             let is_due = response.is_none() && !matches!(self.plan.encoding(index), Encoding::Deferred { .. });
@@ -193,7 +194,7 @@ impl Exchange {
             }
         }
 
-        self.pipeline = self.start_pipeline(transport, batch, loads_scripts, deadline);
+        self.pipeline = self.start_pipeline(transport, batch, loads_scripts);
     }
 
     fn start_pipeline(
@@ -201,7 +202,6 @@ impl Exchange {
         transport: &RespTransport,
         batch: &ServerBatch<'_>,
         loads_scripts: bool,
-        deadline: Instant,
     ) -> Result<Pipeline, TransportError> {
         let peer = transport
             .peers
@@ -209,15 +209,14 @@ impl Exchange {
             .filter(|_| !transport.is_cut_off.load(Ordering::Relaxed));
         let peer = peer.ok_or(TransportError::Down)?;
 
-        let (scripts, deadline) = match transport.scripts.get() {
-            Some(scripts) => (&scripts[..], deadline),
-            None if peer.is_sentinel => (&[][..], deadline),
+        let scripts = match transport.scripts.get() {
+            Some(scripts) => &scripts[..],
+            None if peer.is_sentinel => &[],
             // A task does not wait for the first connection. The background heartbeat makes it.
             None if EventLoop::current().is_some() => return Err(TransportError::Down),
             None => {
                 let info = peer.main.ensure_connected().map_err(transport_error)?;
-                let scripts = transport.scripts.get_or_init(|| info.scripts.clone());
-                (&scripts[..], Instant::now() + transport.timeout)
+                transport.scripts.get_or_init(|| info.scripts.clone())
             }
         };
 
@@ -248,13 +247,7 @@ impl Exchange {
         };
         encoder.encode(batch, &self.sent, &mut commands);
 
-        // The time that it took to copy a large value is not the server's.
-        let deadline = if bytes.bytes().len() > STEP_BYTES {
-            Instant::now() + transport.timeout
-        } else {
-            deadline
-        };
-        let in_flight = InFlight::send(&server, &bytes, deadline, transport.timeout_of(self.kind));
+        let in_flight = InFlight::send(&server, &bytes, transport.timeout_of(self.kind));
         bytes.clear();
         let _ = COMMANDS.try_with(|buffer| buffer.set(bytes));
 
@@ -272,15 +265,15 @@ impl Exchange {
         &mut self,
         transport: &RespTransport,
         batch: &ServerBatch<'_>,
-        mut deadline: Instant,
     ) -> Result<BatchReply, TransportError> {
         let mut link = 0;
+        let mut progressed_at = self.began;
         loop {
             let missing_before = self.missing();
             let mut loads_scripts = false;
             let mut is_replanned = false;
 
-            match self.receive(transport, batch, deadline).await {
+            match self.receive(transport, batch, progressed_at).await {
                 Ok((info, summary)) => {
                     link = link_of(transport, batch, self.kind, info);
                     loads_scripts = summary.lacks_script;
@@ -320,9 +313,9 @@ impl Exchange {
                 return Err(TransportError::Silent);
             }
             if self.missing() < missing_before || self.window == 1 || is_replanned || loads_scripts {
-                deadline = Instant::now() + transport.timeout;
+                progressed_at = Instant::now();
             }
-            self.send(transport, batch, loads_scripts, deadline);
+            self.send(transport, batch, loads_scripts);
         }
     }
 
@@ -349,19 +342,29 @@ impl Exchange {
         self.responses.iter().filter(|response| response.is_none()).count()
     }
 
+    /// For how long after the last progress a lost connection allows another try.
+    fn retry_time(&self, transport: &RespTransport) -> Duration {
+        let timeout = transport.timeout_of(self.kind);
+        // A busy process may notice the first loss late.
+        if self.failed_tries == 0 {
+            timeout.max(STALL_MAX)
+        } else {
+            timeout
+        }
+    }
+
     /// Waits for the replies of the current pipeline and stores their responses.
     async fn receive(
         &mut self,
         transport: &RespTransport,
         batch: &ServerBatch<'_>,
-        deadline: Instant,
+        progressed_at: Instant,
     ) -> Result<(Arc<ServerInfo>, ReplySummary), Failure> {
         let pipeline = std::mem::replace(&mut self.pipeline, Err(TransportError::Down));
         let pipeline = pipeline.map_err(Failure::Final)?;
         let peer = &*pipeline.peer;
         let commands = &pipeline.commands;
-        let deadline = deadline + transport.timeout_of(self.kind).saturating_sub(transport.timeout);
-        let until = pipeline.in_flight.until(deadline);
+        let until = pipeline.in_flight.until(progressed_at + self.retry_time(transport));
 
         let mut summary = ReplySummary::default();
         let read = |index: usize, reply: Reply<'_>, info: &ServerInfo| {
@@ -395,7 +398,7 @@ impl Exchange {
             self.decode_reply(&decoder, peer, &batch.requests, carried.clone(), reply, &mut summary);
         };
 
-        let received = pipeline.in_flight.receive(&pipeline.server, deadline, read).await;
+        let received = pipeline.in_flight.receive(&pipeline.server, read).await;
         if let Err(error) = &received {
             self.plan.note_failure(&error.why, &peer.profile);
         }

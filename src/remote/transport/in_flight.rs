@@ -21,15 +21,10 @@ pub(super) enum InFlight {
 
 impl InFlight {
     /// Sends commands over the current event loop's connection, or over the shared one if no task is running.
-    pub(super) fn send(
-        server: &Arc<Server>,
-        commands: &Commands,
-        deadline: Instant,
-        timeout: Duration,
-    ) -> Result<Self, ConnectionError> {
+    pub(super) fn send(server: &Arc<Server>, commands: &Commands, timeout: Duration) -> Result<Self, ConnectionError> {
         match EventLoop::current() {
             Some(event_loop) => event_loop.send(server, commands, timeout).map(Self::ByLoop),
-            None => server.send(commands, deadline).map(Self::ByThread),
+            None => server.send_with_timeout(commands, timeout).map(Self::ByThread),
         }
     }
 
@@ -46,13 +41,12 @@ impl InFlight {
     pub(super) async fn receive(
         self,
         server: &Server,
-        deadline: Instant,
         mut visit: impl FnMut(usize, Reply<'_>, &ServerInfo),
     ) -> Result<Arc<ServerInfo>, ReceiveError> {
         match self {
             Self::ByThread(sent) => {
                 let info = Arc::clone(sent.facts());
-                let received = server.receive(sent, deadline, &mut |index, reply| visit(index, reply, &info));
+                let received = server.wait(sent, &mut |index, reply| visit(index, reply, &info));
                 received
                     .map(|()| info)
                     .map_err(|why| ReceiveError { why, was_sent: true })

@@ -7,9 +7,9 @@
 //!   silence.rs    how long a server has been silent    stalls.rs              what that means for a batch
 //! ```
 //!
-//! Invariant: missing connections open in parallel, and all batches are sent before any reply is awaited. A call that
-//! makes no progress ends within two timeouts, plus the time to connect once. Only a write that waits for its first
-//! reply takes longer: see `stalls.rs`.
+//! Invariant: missing connections open in parallel, and all batches are sent before any reply is awaited. Each server's
+//! timeout counts from the write to it. A call that makes no progress ends within two timeouts, plus the time to connect
+//! once. Only a write that waits for its first reply takes longer: see `stalls.rs`.
 
 pub(crate) mod barriers;
 mod decode;
@@ -50,10 +50,6 @@ use denials::Denials;
 use exchange::Exchange;
 use peers::Peers;
 pub use silence::Availability;
-
-/// After waiting in vain for one server, a call gives each other server this fraction of the timeout. Their replies
-/// have usually arrived by then.
-const GRACE_DIVISOR: u32 = 4;
 
 /// A thread sleeps in steps of this length, so that it can be cancelled.
 const SLEEP_STEP: Duration = Duration::from_millis(50);
@@ -198,33 +194,14 @@ pub(super) fn run_of(info: &ServerInfo) -> u64 {
 impl Transport for RespTransport {
     async fn execute<'a>(&'a self, mut batches: Vec<ServerBatch<'a>>) -> Vec<ServerBatch<'a>> {
         self.start_connecting(&batches);
-        let mut deadline = Instant::now() + self.timeout;
-        let with_grace = |deadline: Instant| {
-            let grace_end = Instant::now() + self.timeout / GRACE_DIVISOR;
-            deadline.max(grace_end.min(deadline + self.timeout))
-        };
 
         // On the heap, because every layer above copies this future.
-        let mut exchanges = Vec::with_capacity(batches.len());
-        for batch in &batches {
-            // The time that one server took to connect, or to accept a long message, is not taken from the others.
-            if !exchanges.is_empty() {
-                deadline = Instant::now() + self.timeout;
-            }
-            exchanges.push(Exchange::start(self, batch, deadline));
-        }
-        if batches.len() > 1 || Instant::now() + self.timeout / 2 > deadline {
-            deadline = Instant::now() + self.timeout;
-        }
+        let mut exchanges: Vec<_> = batches.iter().map(|batch| Exchange::start(self, batch)).collect();
 
         for (batch, exchange) in batches.iter_mut().zip(&mut exchanges) {
-            batch.reply = exchange.finish(self, batch, with_grace(deadline)).await;
+            batch.reply = exchange.finish(self, batch).await;
             if batch.reply.is_err() {
                 self.note_failure(batch, exchange.kind, exchange.began.elapsed());
-            }
-            // Nor is the time that a long reply took.
-            if matches!(&batch.reply, Ok(reply) if u128::from(reply.took_us) > self.timeout.as_micros()) {
-                deadline = Instant::now() + self.timeout;
             }
         }
 
@@ -236,10 +213,9 @@ impl Transport for RespTransport {
 
     fn send_no_reply(&self, batches: Vec<ServerBatch<'_>>) {
         self.start_connecting(&batches);
-        let deadline = Instant::now() + self.timeout;
 
         for batch in &batches {
-            let mut exchange = Exchange::start(self, batch, deadline);
+            let mut exchange = Exchange::start(self, batch);
             // The next reader of the connection discards the replies, unless a denial among them must be remembered.
             if batch.requests.iter().all(Denials::may_cover)
                 && EventLoop::current().is_none()
@@ -248,7 +224,7 @@ impl Transport for RespTransport {
                     .get(batch.server)
                     .is_some_and(|peer| peer.denials.denies_writes())
             {
-                drop(block_on(exchange.finish(self, batch, deadline)));
+                drop(block_on(exchange.finish(self, batch)));
             }
         }
     }

@@ -11,15 +11,17 @@ use std::time::{Duration, Instant};
 
 use socket2::SockAddr;
 
+use super::connect_deadline::ConnectDeadline;
 use super::connection_error::{CONNECT_SILENT, ConnectionError};
 use super::endpoint::Address;
+use super::progress::OVERTIME_MAX;
 use dcc_core::system::signals::spawn;
 
 /// The longest head start of an address before the next one is tried too. RFC 8305 recommends this value.
 const HEAD_START_MAX: Duration = Duration::from_millis(250);
 
 /// The socket addresses of a server, in the resolver's order. The system's resolver has no timeout, so it runs on a thread.
-pub(super) fn resolve(address: &Address, deadline: Instant) -> io::Result<Vec<SockAddr>> {
+pub(super) fn resolve(address: &Address, deadline: ConnectDeadline) -> io::Result<Vec<SockAddr>> {
     let (host, port) = match address {
         Address::Unix(path) => return Ok(vec![SockAddr::unix(path)?]),
         Address::Tcp { host, port } => (host.clone(), *port),
@@ -29,7 +31,9 @@ pub(super) fn resolve(address: &Address, deadline: Instant) -> io::Result<Vec<So
     }
 
     let (sender, resolved) = channel();
+    let (starting, started) = channel::<()>();
     let look_up = move || {
+        drop(starting);
         let addresses = (host.as_str(), port).to_socket_addrs();
         let addresses = addresses.map(|addresses| addresses.map(SockAddr::from).collect());
         // The caller may have given up.
@@ -37,9 +41,10 @@ pub(super) fn resolve(address: &Address, deadline: Instant) -> io::Result<Vec<So
     };
     spawn("cache-resolve", look_up)?;
 
-    let remaining = deadline.saturating_duration_since(Instant::now());
+    // The time until the thread runs is not the resolver's.
+    let _ = started.recv_timeout(OVERTIME_MAX);
     resolved
-        .recv_timeout(remaining)
+        .recv_timeout(deadline.step_timeout())
         .map_err(|_| io::Error::other("its name was not resolved in time"))?
 }
 

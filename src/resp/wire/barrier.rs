@@ -104,7 +104,7 @@ impl PushBarrier {
         progress.unanswered += 1;
         drop(progress);
 
-        let Ok(request) = self.connection.send(&self.ping, now + self.timeout) else {
+        let Ok(request) = self.connection.send(&self.ping, self.timeout) else {
             self.close();
             return false;
         };

@@ -8,6 +8,7 @@ use socket2::SockAddr;
 
 use super::addresses::{connect_error, first_usable, resolve};
 use super::certificates::{configure, explain_tls_error};
+use super::connect_deadline::ConnectDeadline;
 use super::connection_error::{ConnectionError, TLS_SILENT};
 use super::endpoint::Endpoint;
 use super::handshake::Handshake;
@@ -42,21 +43,23 @@ pub(super) fn open(
     permissions: &Arc<Permissions>,
     timeout: Duration,
 ) -> Result<NewConnection, ConnectionError> {
-    let deadline = Instant::now() + timeout;
+    let deadline = ConnectDeadline::after(timeout);
     let version = endpoint.credentials_version();
     let attempt = |deadline| open_any_address(endpoint, settings, permissions, deadline);
 
     let opened = match (attempt(deadline), &endpoint.provider) {
         (Err(ConnectionError::Refused(error)), Some(provider)) if error.kind.is_authentication() => {
             if provider.0.version() == version {
-                provider.0.refresh(deadline);
+                provider.0.refresh(deadline.at);
             }
             if provider.0.version() == version {
                 return Err(ConnectionError::Refused(error));
             }
-            attempt(Instant::now() + timeout)
+            attempt(ConnectDeadline::after(timeout))
         }
-        (Err(ConnectionError::Down(_)), _) if suspension::overslept(deadline) => attempt(Instant::now() + timeout),
+        (Err(ConnectionError::Down(_)), _) if suspension::overslept(deadline.at) => {
+            attempt(ConnectDeadline::after(timeout))
+        }
         (result, _) => result,
     }?;
 
@@ -79,7 +82,7 @@ fn open_any_address(
     endpoint: &Endpoint,
     settings: &Settings,
     permissions: &Arc<Permissions>,
-    deadline: Instant,
+    deadline: ConnectDeadline,
 ) -> Result<NewConnection, ConnectionError> {
     let addresses = resolve(&endpoint.address, deadline).map_err(|error| connect_error(&error))?;
     if let [only] = &addresses[..] {
@@ -89,7 +92,7 @@ fn open_any_address(
     let endpoint = endpoint.clone();
     let settings = settings.clone();
     let permissions = Arc::clone(permissions);
-    first_usable(addresses, deadline, move |address| {
+    first_usable(addresses, deadline.at, move |address| {
         open_at(address, &endpoint, &settings, &permissions, deadline)
     })
 }
@@ -99,7 +102,7 @@ fn open_at(
     endpoint: &Endpoint,
     settings: &Settings,
     permissions: &Permissions,
-    deadline: Instant,
+    deadline: ConnectDeadline,
 ) -> Result<NewConnection, ConnectionError> {
     let log_in = |trims: bool, deadline| {
         let stream = open_stream(address, endpoint, deadline)?;
@@ -128,9 +131,9 @@ fn open_at(
 
     let attempt = || {
         let trims = permissions.wants_trimmed_login();
-        let timeout = deadline.saturating_duration_since(Instant::now());
+        let timeout = deadline.step_timeout();
         match log_in(trims, deadline) {
-            Err(error) if may_accept_other_form(endpoint, &error) => log_in(!trims, Instant::now() + timeout),
+            Err(error) if may_accept_other_form(endpoint, &error) => log_in(!trims, deadline.at_least(timeout)),
             result => result,
         }
     };
@@ -138,7 +141,7 @@ fn open_at(
     let mut pauses = RETRY_PAUSES.into_iter();
     loop {
         match (attempt(), pauses.next()) {
-            (Err(ConnectionError::Lost(_)), Some(pause)) if Instant::now() + pause < deadline => {
+            (Err(ConnectionError::Lost(_)), Some(pause)) if Instant::now() + pause < deadline.at => {
                 std::thread::sleep(pause)
             }
             (result, _) => return result.map_err(|error| error.before_sending()),
@@ -146,8 +149,8 @@ fn open_at(
     }
 }
 
-fn open_stream(address: &SockAddr, endpoint: &Endpoint, deadline: Instant) -> Result<Stream, ConnectionError> {
-    let connect = || Socket::open(address, deadline).map_err(|error| connect_error(&error));
+fn open_stream(address: &SockAddr, endpoint: &Endpoint, deadline: ConnectDeadline) -> Result<Stream, ConnectionError> {
+    let connect = || Socket::open(address, deadline.step_timeout()).map_err(|error| connect_error(&error));
     let Some(options) = &endpoint.tls else {
         return Ok(Stream {
             socket: connect()?,

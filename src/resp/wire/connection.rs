@@ -7,9 +7,9 @@
 //! ```
 //!
 //! Invariants: a reply reaches only the caller that asked for it. A timeout or a malformed reply ends the connection for all
-//! callers, so no reply is ever skipped. No lock is held while a thread waits for the network.
+//! callers, so no reply is ever skipped. Only the threads at the socket, the reader and the writer, can find that the server is
+//! silent. No lock is held while a thread waits for the network.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Waker;
@@ -17,23 +17,26 @@ use std::time::{Duration, Instant};
 
 use super::connect::NewConnection;
 use super::connection_error::ConnectionError;
+use super::connection_state::State;
 use super::endpoint::Endpoint;
+use super::grace::Grace;
 use super::handshake::auth_commands;
-use super::pending::{OnReply, PendingRequest};
+use super::pending::{OnReply, PendingRequest, Wait};
+use super::progress::{OVERTIME_MAX, Progress};
 use super::push_rate::{PAUSE, PushRate};
 use super::reader::{OwnRequest, Reader};
-use super::settings::{OnPush, STEP_BYTES, ServerInfo, extra_timeouts};
+use super::settings::{OnPush, PROGRESS_BYTES, STEP_BYTES, ServerInfo, extra_timeouts};
 use super::stream::Stream;
 use super::suspension;
 use crate::codec::Commands;
 use dcc_core::system::lock::{Condvar, Mutex};
 use dcc_core::system::parker::Parker;
 
-/// Requests up to this length are queued for the current writer. Longer ones wait for their turn, to avoid a copy.
+/// Requests up to this length are queued for the current writer. Longer ones first wait for their turn, to avoid a copy.
 const QUEUED_BYTES_MAX: usize = 32 * 1024;
 
-/// A thread that wakes this late was not scheduled, so it cannot blame the server.
-const LATE_WAKEUP: Duration = Duration::from_millis(10);
+/// While nothing arrives, the reader checks the other callers' deadlines this often.
+const DEADLINE_CHECK_EVERY: Duration = Duration::from_millis(50);
 
 /// After this idle time, the connection is checked before use: the server may have closed it.
 const IDLE_CHECK_AFTER: Duration = Duration::from_millis(10);
@@ -48,34 +51,11 @@ pub(super) struct Connection {
     opened_at: Instant,
     /// The time of the last request, in milliseconds since `opened_at`.
     last_used_ms: AtomicU64,
-    /// A long transfer extends all deadlines to this time, in milliseconds since `opened_at`.
-    extended_until_ms: AtomicU64,
+    progress: Progress,
     /// The version of the credentials that were sent last.
     credentials_version: AtomicU64,
     /// [`suspension::last_resume`] when it was opened.
     pub(super) last_resume: u64,
-}
-
-struct State {
-    /// `None` while a thread is reading.
-    reader: Option<Reader>,
-    /// Requests that the reader has not yet seen.
-    sent: VecDeque<Arc<PendingRequest>>,
-    /// Commands queued for the current writer.
-    outbox: Vec<u8>,
-    is_writing: bool,
-    /// The writer has returned, and the next thread in `receive` must write the outbox.
-    needs_writer: bool,
-    /// The number of threads that wait for their turn to write.
-    waiting_writers: usize,
-    /// The number of requests that were sent or queued.
-    request_count: u64,
-    /// The number of requests passed to the socket, now and before the last write began.
-    written_requests: u64,
-    previously_written: u64,
-    close_reason: Option<ConnectionError>,
-    /// Ends the listener's pause.
-    paused_listener: Option<Waker>,
 }
 
 impl Connection {
@@ -86,29 +66,16 @@ impl Connection {
             info,
             credentials_version,
         } = opened;
-        let state = State {
-            reader: Some(Reader::new(inbox)),
-            sent: VecDeque::new(),
-            outbox: Vec::new(),
-            is_writing: false,
-            needs_writer: false,
-            waiting_writers: 0,
-            request_count: 0,
-            written_requests: 0,
-            previously_written: 0,
-            close_reason: None,
-            paused_listener: None,
-        };
-
+        let opened_at = Instant::now();
         Self {
             stream,
             info: Arc::new(info),
             on_push,
-            state: Mutex::new(state),
+            state: Mutex::new(State::new(Reader::new(inbox))),
             writer_available: Condvar::default(),
-            opened_at: Instant::now(),
+            opened_at,
             last_used_ms: AtomicU64::new(0),
-            extended_until_ms: AtomicU64::new(0),
+            progress: Progress::new(opened_at),
             credentials_version: AtomicU64::new(credentials_version),
             last_resume: suspension::last_resume(),
         }
@@ -221,37 +188,37 @@ impl Connection {
     }
 
     /// Sends `AUTH` if the credentials have changed. Its reply is discarded, and the next command notices a broken connection.
-    pub(super) fn reauthenticate(&self, endpoint: &Endpoint, deadline: Instant) {
+    pub(super) fn reauthenticate(&self, endpoint: &Endpoint, timeout: Duration) {
         let version = endpoint.credentials_version();
         // The version is stored after sending, so that no other thread's command overtakes the AUTH.
         if self.credentials_version.load(Ordering::Acquire) != version
             && let Some(login) = endpoint.credentials()
-            && self.send(&auth_commands(&login), deadline).is_ok()
+            && self.send(&auth_commands(&login), timeout).is_ok()
         {
             self.credentials_version.store(version, Ordering::Release);
         }
     }
 
-    /// Sends commands.
+    /// Sends commands. The socket may stay full for `timeout`.
     ///
     /// # Errors
     /// If no byte was sent, so that the commands can be retried on another connection.
-    pub(super) fn send(&self, commands: &Commands, deadline: Instant) -> Result<Arc<PendingRequest>, ConnectionError> {
+    pub(super) fn send(&self, commands: &Commands, timeout: Duration) -> Result<Arc<PendingRequest>, ConnectionError> {
         let bytes = commands.bytes();
         let mut state = self.state.lock();
+        let mut waiting_since = None;
 
         while state.is_writing && state.close_reason.is_none() {
-            if bytes.len() <= QUEUED_BYTES_MAX {
-                state.outbox.extend_from_slice(bytes);
-                return Ok(state.register_request(commands.len()));
+            // On a busy connection the turn may never come, so a long request is queued too after a while.
+            let remaining = if bytes.len() <= QUEUED_BYTES_MAX {
+                Duration::ZERO
+            } else {
+                timeout.saturating_sub(waiting_since.get_or_insert_with(Instant::now).elapsed())
+            };
+            if remaining.is_zero() {
+                return Ok(state.queue(commands));
             }
 
-            let remaining = self.time_left(deadline);
-            if remaining.is_zero() {
-                return Err(ConnectionError::Down(
-                    "timed out waiting for other requests to be sent".into(),
-                ));
-            }
             state.waiting_writers += 1;
             self.writer_available.wait_for(&mut state, remaining);
             state.waiting_writers -= 1;
@@ -265,27 +232,21 @@ impl Connection {
         state.begin_writing();
         drop(state);
 
-        if !self.write(bytes, deadline) {
+        if !self.write(bytes, timeout) {
             return Err(self.close_reason().unwrap_or(ConnectionError::Timeout).before_sending());
         }
-        self.flush_outbox(deadline);
+        pending.note_written(Instant::now());
+        self.flush_outbox(timeout);
         Ok(pending)
     }
 
     /// Writes as the current writer. A failure ends the connection. Returns false if no byte was sent.
-    fn write(&self, bytes: &[u8], mut deadline: Instant) -> bool {
-        let is_long = bytes.len() > STEP_BYTES;
-        let timeout = if is_long {
-            deadline.saturating_duration_since(Instant::now())
-        } else {
-            Duration::ZERO
-        };
-
+    fn write(&self, bytes: &[u8], timeout: Duration) -> bool {
         for (step, chunk) in bytes.chunks(STEP_BYTES).enumerate() {
             if step > 0 {
-                deadline = self.extend_deadline(deadline, timeout);
+                self.progress.note_transfer(Instant::now());
             }
-            let Err(partial) = self.stream.write(chunk, deadline) else {
+            let Err(partial) = self.stream.write(chunk, timeout) else {
                 continue;
             };
 
@@ -298,33 +259,15 @@ impl Connection {
             return may_have_been_sent;
         }
 
-        if is_long {
-            let timeouts = extra_timeouts(bytes.len()).saturating_add(1);
-            self.extend_deadline(deadline, timeout.saturating_mul(timeouts));
+        if bytes.len() > STEP_BYTES {
+            let extra_time = timeout.saturating_mul(extra_timeouts(bytes.len()));
+            self.progress.note_transfer(Instant::now() + extra_time);
         }
         true
     }
 
-    /// Restarts the timeout of this call, and of those queued behind it, while a long transfer makes progress.
-    fn extend_deadline(&self, deadline: Instant, timeout: Duration) -> Instant {
-        let until = deadline.max(Instant::now() + timeout);
-        let until_ms = u64::try_from(until.saturating_duration_since(self.opened_at).as_millis()).unwrap_or(u64::MAX);
-        self.extended_until_ms.fetch_max(until_ms, Ordering::Relaxed);
-        until
-    }
-
-    /// `deadline`, extended by any long transfer.
-    fn effective_deadline(&self, deadline: Instant) -> Instant {
-        deadline.max(self.opened_at + Duration::from_millis(self.extended_until_ms.load(Ordering::Relaxed)))
-    }
-
-    fn time_left(&self, deadline: Instant) -> Duration {
-        self.effective_deadline(deadline)
-            .saturating_duration_since(Instant::now())
-    }
-
     /// Writes what other threads have queued, and gives up the writer's turn.
-    fn flush_outbox(&self, deadline: Instant) {
+    fn flush_outbox(&self, timeout: Duration) {
         let mut batch = Vec::new();
         let mut has_written = false;
         loop {
@@ -349,30 +292,39 @@ impl Connection {
             }
 
             std::mem::swap(&mut state.outbox, &mut batch);
+            let requests = std::mem::take(&mut state.queued);
             state.begin_writing();
             drop(state);
 
-            self.write(&batch, deadline);
+            self.write(&batch, timeout);
+            let written_at = Instant::now();
+            for request in requests {
+                request.note_written(written_at);
+            }
+
             batch.clear();
             batch.shrink_to(QUEUED_BYTES_MAX);
             has_written = true;
         }
     }
 
-    /// Waits for the replies to a request that was sent at `sent_at`, and lends each of them.
+    /// Waits for the replies to a request, and lends each of them. The server may be silent for `timeout`.
     pub(super) fn receive(
         &self,
         pending: &Arc<PendingRequest>,
-        sent_at: Instant,
-        mut deadline: Instant,
+        timeout: Duration,
         on_reply: OnReply<'_>,
     ) -> Result<(), ConnectionError> {
-        let mut was_late = false;
+        let since = Instant::now();
+        let wait = Wait { since, timeout };
+        pending.begin_wait(wait);
+        let mut overdue_since = None;
+
         loop {
             let mut state = self.state.lock();
             if std::mem::take(&mut state.needs_writer) {
                 drop(state);
-                self.flush_outbox(deadline);
+                self.flush_outbox(timeout);
                 continue;
             }
 
@@ -380,15 +332,22 @@ impl Connection {
                 break;
             }
             if let Some(error) = &state.close_reason {
-                return Err(if pending.number < state.written_requests {
-                    error.after_sending()
-                } else {
-                    error.before_sending()
-                });
+                return Err(state.error_for(pending, error));
             }
             if let Some(reader) = state.reader.take() {
                 drop(state);
-                return self.read(reader, pending, sent_at, deadline, on_reply);
+                return self.read(reader, pending, wait, on_reply);
+            }
+
+            // The reader ends the connection at the limit. If it does not even run, this call fails alone.
+            let now = Instant::now();
+            let limit = self.progress.limit(pending).unwrap_or(now);
+            overdue_since = (now >= limit).then(|| overdue_since.unwrap_or(now));
+            let remaining = overdue_since
+                .map_or(limit, |since| since + OVERTIME_MAX)
+                .saturating_duration_since(now);
+            if remaining.is_zero() {
+                return Err(ConnectionError::Lost("the thread that reads it is blocked".into()));
             }
 
             // Under the lock, so that the current reader sees this waiter before it returns.
@@ -398,22 +357,9 @@ impl Connection {
             }
             drop(state);
 
-            let remaining = self.time_left(deadline);
-            if remaining.is_zero() {
-                let error = ConnectionError::timed_out(self.effective_deadline(deadline));
-                self.close(error.clone());
-                return Err(error);
-            }
-
-            let parked_at = Instant::now();
             parker.park_timeout(remaining);
             // Deregister even after a timeout: a running thread must not be handed the writer's turn.
             drop(pending.take_waker());
-            if !was_late && parked_at.elapsed() > remaining + LATE_WAKEUP {
-                // The reader may have been delayed too, and may be about to deliver the reply.
-                was_late = true;
-                deadline = Instant::now() + deadline.saturating_duration_since(sent_at);
-            }
         }
 
         pending.deliver_replies(on_reply);
@@ -425,8 +371,7 @@ impl Connection {
         &self,
         reader: Reader,
         request: &Arc<PendingRequest>,
-        sent_at: Instant,
-        mut deadline: Instant,
+        wait: Wait,
         on_reply: OnReply<'_>,
     ) -> Result<(), ConnectionError> {
         let mut guard = ReaderGuard {
@@ -445,49 +390,83 @@ impl Connection {
             on_reply,
         };
 
-        let timeout = deadline.saturating_duration_since(sent_at);
-        let mut received = 0;
-        let mut read = || -> Result<(), ConnectionError> {
-            loop {
-                self.dispatch_replies(reader, &mut own)?;
-                if own.delivered == request.replies {
-                    return Ok(());
-                }
-                received += self.fill(reader, self.effective_deadline(deadline))?;
-                if received >= STEP_BYTES {
-                    deadline = self.extend_deadline(deadline, timeout);
-                    received = 0;
-                }
-            }
-        };
-
-        let error = match read() {
-            Ok(()) => return Ok(()),
-            Err(ConnectionError::Timeout) => ConnectionError::timed_out(self.effective_deadline(deadline)),
-            Err(error) => error,
+        let Err(error) = self.read_replies(reader, &mut own, wait) else {
+            return Ok(());
         };
         self.close(error.clone());
-        match error {
-            // The failure came after this request's last reply.
-            _ if own.delivered == request.replies => Ok(()),
-            ConnectionError::Timeout => Err(error),
-            error => Err(self.close_reason().unwrap_or(error).after_sending()),
+
+        // The failure may have come after this request's last reply.
+        if own.delivered == request.replies {
+            return Ok(());
+        }
+        let state = self.state.lock();
+        Err(state.error_for(request, state.close_reason.as_ref().unwrap_or(&error)))
+    }
+
+    /// Reads until the reader's own request is complete, or any caller's request has timed out.
+    fn read_replies(&self, reader: &mut Reader, own: &mut OwnRequest<'_>, wait: Wait) -> Result<(), ConnectionError> {
+        let mut grace = None;
+        let mut earliest_deadline = None;
+        loop {
+            self.dispatch_replies(reader, own)?;
+            if own.delivered == own.request.replies {
+                return Ok(());
+            }
+
+            let now = Instant::now();
+            let grace = grace.get_or_insert_with(|| Grace::new(now, wait.timeout));
+            let next_check = now + DEADLINE_CHECK_EVERY;
+            let deadline = earliest_deadline.take().or_else(|| self.progress.deadline(own.request));
+            let until = deadline.map_or(next_check, |deadline| grace.postpone(deadline).clamp(now, next_check));
+            match self.fill(reader, until) {
+                Ok(_) => continue,
+                Err(ConnectionError::Timeout) => {}
+                Err(error) => return Err(error),
+            }
+
+            grace.note_wakeup(until, Instant::now());
+            earliest_deadline = self.earliest_deadline(reader);
+            if let Some(deadline) = earliest_deadline.filter(|&deadline| grace.postpone(deadline) <= until) {
+                // A caller that has waited for another server first is late too, but was not suspended.
+                let was_suspended = self.last_resume != suspension::last_resume();
+                let due_at = if was_suspended {
+                    deadline
+                } else {
+                    deadline.max(wait.since)
+                };
+                return Err(ConnectionError::timed_out(due_at));
+            }
         }
     }
 
-    fn dispatch_replies(&self, reader: &mut Reader, own: &mut OwnRequest<'_>) -> Result<usize, ConnectionError> {
-        reader.dispatch_replies(own, self.on_push.as_ref(), || {
-            std::mem::take(&mut self.state.lock().sent)
-        })
+    fn earliest_deadline(&self, reader: &Reader) -> Option<Instant> {
+        let state = self.state.lock();
+        let requests = reader.sent().chain(&state.sent);
+        requests.filter_map(|request| self.progress.deadline(request)).min()
+    }
+
+    fn dispatch_replies(&self, reader: &mut Reader, own: &mut OwnRequest<'_>) -> Result<(), ConnectionError> {
+        let take_new_requests = || std::mem::take(&mut self.state.lock().sent);
+        if reader.dispatch_replies(own, self.on_push.as_ref(), take_new_requests)? > 0 {
+            self.progress.note_answer(Instant::now());
+        }
+        Ok(())
     }
 
     /// Waits for more bytes, and returns their number.
     fn fill(&self, reader: &mut Reader, deadline: Instant) -> Result<usize, ConnectionError> {
-        match reader.inbox.fill(&self.stream, deadline) {
-            Ok(0) => Err(ConnectionError::Lost("the server closed it".into())),
-            Ok(bytes) => Ok(bytes),
-            Err(error) => Err(ConnectionError::from_io(&error)),
+        let bytes = match reader.inbox.fill(&self.stream, deadline) {
+            Ok(0) => return Err(ConnectionError::Lost("the server closed it".into())),
+            Ok(bytes) => bytes,
+            Err(error) => return Err(ConnectionError::from_io(&error)),
+        };
+
+        if reader.inbox.has_completed(STEP_BYTES, bytes) {
+            self.progress.note_transfer(Instant::now());
+        } else if reader.inbox.has_completed(PROGRESS_BYTES, bytes) {
+            self.progress.note_answer(Instant::now());
         }
+        Ok(bytes)
     }
 
     /// Hands the reader's turn to a waiting thread.
@@ -529,40 +508,5 @@ impl Drop for ReaderGuard<'_> {
         if let Some(reader) = self.reader.take() {
             self.connection.release_reader(reader);
         }
-    }
-}
-
-impl State {
-    fn register_request(&mut self, replies: usize) -> Arc<PendingRequest> {
-        let pending = Arc::new(PendingRequest::new(self.request_count, replies));
-        self.request_count += 1;
-        if replies > 0 {
-            self.sent.push_back(Arc::clone(&pending));
-        }
-        if let Some(listener) = self.paused_listener.take() {
-            listener.wake();
-        }
-        pending
-    }
-
-    /// Marks all requests so far, including the outbox, as passed to the socket.
-    const fn begin_writing(&mut self) {
-        self.previously_written = self.written_requests;
-        self.written_requests = self.request_count;
-    }
-
-    /// The threads that wait for the reader, in request order.
-    fn take_wakers(&self) -> impl Iterator<Item = Waker> {
-        let before = self.reader.iter().flat_map(Reader::sent);
-        before.chain(&self.sent).filter_map(|pending| pending.take_waker())
-    }
-
-    /// Drops all pending requests, and returns the threads to wake.
-    fn drop_requests(&mut self) -> Vec<Waker> {
-        let wakers = self.take_wakers().collect();
-        self.reader = None;
-        self.sent.clear();
-        self.outbox = Vec::new();
-        wakers
     }
 }

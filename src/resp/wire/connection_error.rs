@@ -82,7 +82,7 @@ impl ConnectionError {
     /// This error as seen by another call whose commands were already sent.
     pub(super) fn after_sending(&self) -> Self {
         match self {
-            Self::Timeout => Self::Lost("it did not answer another call in time".into()),
+            Self::Timeout => Self::Timeout,
             Self::Refused(reason) => Self::Lost(reason.to_string().into()),
             Self::Down(reason) | Self::Lost(reason) => Self::Lost(Arc::clone(reason)),
         }

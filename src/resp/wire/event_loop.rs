@@ -38,7 +38,7 @@ use dcc_core::system::signals::spawn;
 /// Another thread has finished connecting, or has woken a task.
 const OPENED: Token = Token(0);
 
-/// The most events per poll. The rest follow in the next one.
+/// The most events per poll. A full poll is followed by another.
 const EVENTS_MAX: usize = 64;
 
 thread_local! {
@@ -296,7 +296,7 @@ impl EventLoop {
                 connection.read(now);
             }
             if event.is_writable {
-                connection.write(now, true);
+                connection.write(true);
             }
         }
     }
@@ -305,6 +305,11 @@ impl EventLoop {
     /// until it must be called again if nothing arrives.
     pub fn write(&self) -> Option<Duration> {
         let now = Instant::now();
+        if self.inner.has_overdue_connection(now) {
+            // The replies may have arrived while the loop was running tasks.
+            self.read();
+        }
+
         let registrations: Vec<_> = {
             let connections = self.inner.connections.lock();
             connections
@@ -323,7 +328,7 @@ impl EventLoop {
             },
         ) in registrations
         {
-            connection.write(now, false);
+            connection.write(false);
             let deadline = connection.check_timeout(now);
             next_deadline = [next_deadline, deadline].into_iter().flatten().min();
 
@@ -335,24 +340,34 @@ impl EventLoop {
             }
         }
 
-        next_deadline.map(|next_deadline| next_deadline.saturating_duration_since(now))
+        next_deadline.map(|next_deadline| next_deadline.saturating_duration_since(Instant::now()))
     }
 }
 
 impl Inner {
+    fn has_overdue_connection(&self, now: Instant) -> bool {
+        let connections = self.connections.lock();
+        let mut deadlines = connections.values().filter_map(|entry| entry.connection.deadline());
+        deadlines.any(|deadline| deadline <= now)
+    }
+
     fn poll_events(&self) -> Vec<ReadinessEvent> {
         let (poll, events) = &mut *self.poll.lock();
-        // If a signal interrupts the poll, the descriptor stays readable.
-        if poll.poll(events, Some(Duration::ZERO)).is_err() {
-            return Vec::new();
-        }
-
         let to_readiness = |event: &Event| ReadinessEvent {
             token: event.token(),
             is_readable: event.is_readable() || event.is_read_closed() || event.is_error(),
             is_writable: event.is_writable(),
         };
-        events.iter().map(to_readiness).collect()
+
+        // If a signal interrupts the poll, the descriptor stays readable.
+        let mut ready = Vec::new();
+        while poll.poll(events, Some(Duration::ZERO)).is_ok() {
+            ready.extend(events.iter().map(to_readiness));
+            if events.iter().count() < EVENTS_MAX {
+                break;
+            }
+        }
+        ready
     }
 
     /// Registers newly opened connections with the poller.

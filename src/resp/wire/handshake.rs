@@ -8,6 +8,7 @@ use std::io::ErrorKind;
 use std::time::Instant;
 
 use super::certificates::explain_tls_error;
+use super::connect_deadline::ConnectDeadline;
 use super::connection_error::{ConnectionError, NO_REPLY};
 use super::credentials::Credentials;
 use super::inbox::Inbox;
@@ -84,16 +85,18 @@ impl Handshake<'_> {
         &self,
         stream: &Stream,
         inbox: &mut Inbox,
-        deadline: Instant,
+        deadline: ConnectDeadline,
     ) -> Result<ServerInfo, ConnectionError> {
         let began_us = steady_now_us();
         let mut info = ServerInfo::default();
-        let mut exchange = |Pipeline { commands, steps }, deadline| {
+        let mut exchange = |Pipeline { commands, steps }, deadline: ConnectDeadline| {
             stream
-                .write(commands.bytes(), deadline)
+                .write(commands.bytes(), deadline.step_timeout())
                 .map_err(|partial| ConnectionError::from_io(&partial.error))?;
+
+            let reply_deadline = deadline.for_reply();
             for step in steps {
-                let reply = next_reply(stream, inbox, self.login, deadline)?;
+                let reply = next_reply(stream, inbox, self.login, reply_deadline)?;
                 self.record_permission(step, reply);
                 apply_reply(step, reply, self.settings.accepts, began_us, &mut info)
                     .map_err(|error| self.explain_for_login(error))?;
@@ -109,7 +112,7 @@ impl Handshake<'_> {
             let mut second = Pipeline::default();
             second.add_size_limits();
             // A distant server may have needed nearly all the time for the first round trip.
-            exchange(second, deadline.max(Instant::now() + self.settings.connect_timeout / 2))?;
+            exchange(second, deadline.at_least(self.settings.connect_timeout / 2))?;
         }
 
         if self.settings.run != 0 && info.run() != 0 && info.run() != self.settings.run {

@@ -24,6 +24,8 @@ pub(super) struct Inbox {
     start: usize,
     end: usize,
     scanner: Scanner,
+    /// The number of bytes read so far.
+    received: u64,
 }
 
 impl Inbox {
@@ -33,6 +35,7 @@ impl Inbox {
             start: 0,
             end: 0,
             scanner: Scanner::new(reply_bytes_max),
+            received: 0,
         }
     }
 
@@ -60,7 +63,13 @@ impl Inbox {
         self.reserve();
         let read = stream.read(&mut self.buffer[self.end..], deadline)?;
         self.end += read;
+        self.received += read as u64;
         Ok(read)
+    }
+
+    /// Whether the last `read` bytes have completed another `step` bytes of the stream.
+    pub(super) const fn has_completed(&self, step: usize, read: usize) -> bool {
+        self.received % (step as u64) < read as u64
     }
 
     fn reserve(&mut self) {

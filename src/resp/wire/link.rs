@@ -46,6 +46,9 @@ const PAUSE_MAX_REJECTED: Duration = Duration::from_secs(1);
 /// even with a second login and a distant server.
 const WAIT_FACTOR: u32 = 4;
 
+/// That wait is counted in steps of at most this length. Time in which the process did not run counts as one step.
+const WAIT_STEP: Duration = Duration::from_millis(250);
+
 /// What a forked child shares with its parent.
 pub(super) struct ServerConfig {
     pub(super) endpoint: Endpoint,
@@ -120,23 +123,27 @@ impl Link {
     ) -> Result<(Arc<Connection>, bool), ConnectionError> {
         let last_resume = suspension::last_resume();
         let mut state = self.state.lock();
-        let mut waiting_since = None;
+        let mut has_waited = false;
+        let mut remaining = limit;
 
         loop {
             match &state.phase {
                 Phase::Live(connection) if connection.last_resume >= last_resume => {
-                    return Ok((Arc::clone(connection), waiting_since.is_some()));
+                    return Ok((Arc::clone(connection), has_waited));
                 }
                 Phase::Down { reason, .. } => return Err(reason.before_sending()),
                 // A connection from before a suspension is replaced. It closes when its last caller is done.
                 Phase::Live(_) | Phase::Idle => break,
                 Phase::Connecting => {
-                    let waited = waiting_since.get_or_insert_with(Instant::now).elapsed();
-                    let remaining = limit.saturating_sub(waited);
                     if remaining.is_zero() {
                         return Err(ConnectionError::Down(CONNECT_SILENT.into()));
                     }
-                    self.changed.wait_for(&mut state, remaining);
+
+                    let step = remaining.min(WAIT_STEP);
+                    let began = Instant::now();
+                    self.changed.wait_for(&mut state, step);
+                    remaining -= began.elapsed().min(step);
+                    has_waited = true;
                 }
             }
         }

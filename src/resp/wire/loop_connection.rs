@@ -1,7 +1,8 @@
 //! An event loop's own connection to a server. Tasks queue commands, and the loop's next turn writes them together.
 //!
 //! Invariants: only `open` blocks, on a thread of its own. A reply reaches only the task that asked for it. If the server stays
-//! silent for a call's timeout while a reply is due, the connection ends for all tasks.
+//! silent for a call's timeout while a reply is due, the connection ends for all tasks. Its silence is timed from the
+//! socket calls themselves, so the time in which the loop was blocked does not count.
 
 use std::collections::VecDeque;
 use std::io::ErrorKind;
@@ -15,7 +16,7 @@ use super::handshake::auth_commands;
 use super::pending::PendingRequest;
 use super::reader::{OwnRequest, Reader};
 use super::server::Server;
-use super::settings::{STEP_BYTES, ServerInfo, Settings, extra_timeouts};
+use super::settings::{PROGRESS_BYTES, STEP_BYTES, ServerInfo, Settings, extra_timeouts};
 use super::stream::Stream;
 use super::suspension;
 use crate::codec::Commands;
@@ -134,7 +135,8 @@ impl LoopConnection {
             }
             Err(error) => {
                 // A quick refusal, such as at maxclients, is no reason to end a working shared connection.
-                self.trip_breaker(&error, began.elapsed() >= timeout);
+                let is_refusal = matches!(error, ConnectionError::Refused(_));
+                self.trip_breaker(&error, !is_refusal && began.elapsed() >= timeout);
                 self.close(error.before_sending());
             }
         }
@@ -220,7 +222,7 @@ impl LoopConnection {
     }
 
     /// Writes as much as the socket accepts. `is_writable` reports that it is writable again.
-    pub(super) fn write(&self, now: Instant, is_writable: bool) {
+    pub(super) fn write(&self, is_writable: bool) {
         loop {
             let mut state = self.state.lock();
             let Some(stream) = state.stream() else { return };
@@ -239,22 +241,29 @@ impl LoopConnection {
 
             if outgoing.bytes.is_empty() {
                 state.written_requests = state.request_count;
-                state.stalled_since.get_or_insert(now);
             }
             drop(state);
 
             let len = outgoing.bytes.len().max(outbox.len());
             let is_new = !outbox.is_empty();
-            if let Err(error) = outgoing.resume(&stream, outbox, now) {
+            if let Err(error) = outgoing.resume(&stream, outbox) {
                 return self.close_broken(error);
             }
 
             let mut state = self.state.lock();
-            // Encrypting and writing a long request take time, so `now` has passed.
-            if len > STEP_BYTES && outgoing.bytes.is_empty() {
-                state.stalled_since = Some(Instant::now() + self.timeout.saturating_mul(extra_timeouts(len)));
-            } else if len > STEP_BYTES && is_new || outgoing.written - outgoing.written_at_last_progress >= STEP_BYTES {
-                state.stalled_since = Some(Instant::now());
+            let now = Instant::now();
+            let is_done = outgoing.bytes.is_empty();
+            let has_advanced = is_done || outgoing.written - outgoing.written_at_last_progress >= PROGRESS_BYTES;
+            if len > STEP_BYTES && is_done {
+                state.stalled_since = Some(now + self.timeout.saturating_mul(extra_timeouts(len)));
+            } else if has_advanced && (len > STEP_BYTES || !is_new) {
+                state.stalled_since = Some(now);
+            } else {
+                // A short request fits into the socket's buffer even if the server is silent.
+                state.stalled_since.get_or_insert(now);
+            }
+
+            if has_advanced {
                 outgoing.written_at_last_progress = outgoing.written;
             }
             state.outgoing = outgoing;
@@ -289,13 +298,10 @@ impl LoopConnection {
         let result = read();
 
         let mut state = self.state.lock();
-        if replies > 0 || received >= STEP_BYTES {
-            let is_reply_due = reader.sent().next().is_some()
-                || state
-                    .sent
-                    .front()
-                    .is_some_and(|sent| sent.number < state.written_requests);
-            state.stalled_since = is_reply_due.then(|| if received >= STEP_BYTES { Instant::now() } else { now });
+        if replies > 0 || reader.inbox.has_completed(PROGRESS_BYTES, received) {
+            let oldest = reader.sent().chain(&state.sent).next();
+            let is_reply_due = oldest.is_some_and(|oldest| oldest.number < state.written_requests);
+            state.stalled_since = is_reply_due.then(Instant::now);
         }
         state.reader = Some(reader);
         drop(state);
@@ -305,9 +311,15 @@ impl LoopConnection {
         }
     }
 
-    /// Ends the connection if it has timed out. Otherwise returns its deadline, if a reply is due.
+    /// When it times out, if a reply is due.
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        Some(self.state.lock().stalled_since? + self.timeout)
+    }
+
+    /// Ends the connection if it had timed out at `now`. Otherwise returns its deadline, if a reply is due. The caller must
+    /// have handled the socket's events since `now`.
     pub(super) fn check_timeout(&self, now: Instant) -> Option<Instant> {
-        let deadline = self.state.lock().stalled_since? + self.timeout;
+        let deadline = self.deadline()?;
         if now < deadline {
             return Some(deadline);
         }
@@ -365,14 +377,14 @@ impl LoopConnection {
 
 impl OutgoingWrite {
     /// Continues the write in progress, or starts one with `outbox`.
-    fn resume(&mut self, stream: &Stream, outbox: Vec<u8>, now: Instant) -> Result<(), ConnectionError> {
+    fn resume(&mut self, stream: &Stream, outbox: Vec<u8>) -> Result<(), ConnectionError> {
         if self.bytes.is_empty() {
             self.bytes = stream
                 .encrypt(outbox)
                 .map_err(|error| ConnectionError::from_io(&error))?;
         }
 
-        match stream.socket.write(&self.bytes[self.written..], now) {
+        match stream.socket.write(&self.bytes[self.written..], Duration::ZERO) {
             Ok(()) => *self = Self::default(),
             Err(partial) if partial.error.kind() == ErrorKind::TimedOut => {
                 self.written += partial.written;

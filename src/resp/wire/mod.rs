@@ -1,30 +1,36 @@
 //! Connections to Valkey and Redis servers. This layer does not know what the commands mean.
 //!
 //! ```text
-//!   threads  A  B  C ..        `send` writes at once; in `receive`, one waiting thread reads for all
-//!             \ | /                    (connection.rs, reader.rs, pending.rs, push_rate.rs)
+//!   threads  A  B  C ..        `send` writes at once; in `wait`, one waiting thread reads for all
+//!             \ | /                    (connection.rs, connection_state.rs, reader.rs, pending.rs, push_rate.rs;
+//!               |                       timeouts: progress.rs, grace.rs)
 //!            Server            one shared connection per process, a circuit breaker, a probe thread
 //!               |                      (link.rs, probe.rs, suspension.rs, size_limit.rs)
 //!        TCP or a Unix socket, TLS, the handshake       (connect.rs, addresses.rs, socket.rs, tls.rs, certificates.rs,
-//!               |                                        common_name.rs, system_cas.rs, handshake.rs, permissions.rs)
+//!               |                                        common_name.rs, system_cas.rs, handshake.rs, permissions.rs,
+//!               |                                        connect_deadline.rs)
 //!        EventLoop             a non-blocking connection of its own    (event_loop.rs, loop_connection.rs, timers.rs)
 //!             / | \
 //!   tasks    A  B  C ..        their commands are written together in the loop's next turn
 //! ```
 //!
-//! Invariants: every wait ends by its deadline, or soon after a long transfer has stalled. A reply reaches only the caller that
-//! asked for it, also after a timeout and in a forked child. An uncontended call costs one write and one read on its own thread.
+//! Invariants: every wait has a deadline. A timeout proves that the server was silent, however busy this process is. A reply reaches
+//! only the caller that asked for it, also after a timeout and in a forked child. An uncontended call costs one write and one read
+//! on its own thread.
 
 mod addresses;
 mod barrier;
 mod certificates;
 mod common_name;
 mod connect;
+mod connect_deadline;
 mod connection;
 mod connection_error;
+mod connection_state;
 mod credentials;
 mod endpoint;
 mod event_loop;
+mod grace;
 mod handshake;
 mod inbox;
 mod inherited;
@@ -33,6 +39,7 @@ mod loop_connection;
 mod pending;
 mod permissions;
 mod probe;
+mod progress;
 mod push_rate;
 mod reader;
 mod server;

@@ -4,7 +4,9 @@
 //!   a waiter:    complete? if not, sleep         one atomic check, so that no wake-up is lost
 //! ```
 
+use std::sync::OnceLock;
 use std::task::Waker;
+use std::time::{Duration, Instant};
 
 use crate::codec::{Reply, Scanner};
 use dcc_core::system::lock::Mutex;
@@ -18,7 +20,17 @@ pub(super) struct PendingRequest {
     pub(super) number: u64,
     /// The number of commands in it, and so of replies.
     pub(super) replies: usize,
+    written_at: OnceLock<Instant>,
+    wait: OnceLock<Wait>,
     buffered: Mutex<Buffered>,
+}
+
+/// A thread's wait for the replies.
+#[derive(Clone, Copy)]
+pub(super) struct Wait {
+    pub(super) since: Instant,
+    /// How long the server may be silent.
+    pub(super) timeout: Duration,
 }
 
 #[derive(Default)]
@@ -36,11 +48,31 @@ impl PendingRequest {
         Self {
             number,
             replies,
+            written_at: OnceLock::new(),
+            wait: OnceLock::new(),
             buffered: Mutex::new(Buffered {
                 is_complete: replies == 0,
                 ..Buffered::default()
             }),
         }
+    }
+
+    /// Records that the socket has accepted all of it.
+    pub(super) fn note_written(&self, at: Instant) {
+        self.written_at.get_or_init(|| at);
+    }
+
+    pub(super) fn written_at(&self) -> Option<Instant> {
+        self.written_at.get().copied()
+    }
+
+    /// Records that a thread waits for the replies.
+    pub(super) fn begin_wait(&self, wait: Wait) {
+        self.wait.get_or_init(|| wait);
+    }
+
+    pub(super) fn wait(&self) -> Option<Wait> {
+        self.wait.get().copied()
     }
 
     /// Stores a reply for the sender, and wakes the sender after the last one.

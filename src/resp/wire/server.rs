@@ -1,4 +1,4 @@
-//! One server, shared by all threads of a process: `send` puts commands on their way, `receive` waits for the replies.
+//! One server, shared by all threads of a process: `send` puts commands on their way, `wait` waits for the replies.
 //!
 //! Invariant: a forked child opens its own connection. It uses none of its parent's state, takes none of its locks, and frees
 //! nothing that another thread may have been changing.
@@ -30,16 +30,15 @@ const ERROR_REPORTED_FOR: Duration = Duration::from_secs(60);
 /// One Valkey or Redis server, shared by all threads of a process. It connects at the first call.
 ///
 /// ```no_run
-/// # use std::time::{Duration, Instant};
+/// # use std::time::Duration;
 /// # use dcc_resp::codec::{Commands, Reply};
 /// # use dcc_resp::wire::{Server, Settings};
 /// let server = Server::new("valkey://10.0.0.1".parse()?, Settings::default());
 /// let mut commands = Commands::default();
 /// commands.command(b"GET", 1).argument(b"user:1");
 ///
-/// let deadline = Instant::now() + Duration::from_millis(250);
-/// let sent = server.send(&commands, deadline)?;
-/// server.receive(sent, deadline, &mut |_, reply| assert_eq!(reply, Reply::Bytes(b"Ada")))?;
+/// let sent = server.send_with_timeout(&commands, Duration::from_millis(250))?;
+/// server.wait(sent, &mut |_, reply| assert_eq!(reply, Reply::Bytes(b"Ada")))?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 pub struct Server {
@@ -56,14 +55,16 @@ struct ProcessState {
 }
 
 /// Commands that were sent. If it is dropped, their replies are discarded.
-#[must_use = "pass it to Server::receive"]
+#[must_use = "pass it to Server::wait"]
 pub struct Sent {
     generation: u32,
     connection: Arc<Connection>,
     request: Arc<PendingRequest>,
+    /// When the call began, and when it had a connection.
+    began: Instant,
     sent_at: Instant,
-    /// The call's deadline, postponed by the time spent connecting; `None` if there was a connection.
-    postponed: Option<Instant>,
+    /// How long the server may be silent.
+    timeout: Duration,
     /// Set if the request has a connection of its own.
     trial: Option<Box<SentTrial>>,
 }
@@ -148,19 +149,24 @@ impl Server {
         self.process().link.trip_breaker(error, false);
     }
 
-    /// Sends commands without waiting for their replies.
-    ///
-    /// If there is no connection, connecting may take [`Settings::connect_timeout`], and that time is added to `deadline`,
-    /// here and in [`Server::receive`]. A caller that goes on to other servers must give them a fresh deadline.
+    /// [`Server::send_with_timeout`], with the time until `deadline` as the timeout.
     ///
     /// # Errors
     /// [`ConnectionError::Down`] and [`ConnectionError::Refused`]: nothing was sent.
     pub fn send(&self, commands: &Commands, deadline: Instant) -> Result<Sent, ConnectionError> {
+        self.send_with_timeout(commands, deadline.saturating_duration_since(Instant::now()))
+    }
+
+    /// Sends commands without waiting for their replies. Once they are written, the server may be silent for `timeout`.
+    /// If there is no connection, connecting may take [`Settings::connect_timeout`] in addition.
+    ///
+    /// # Errors
+    /// [`ConnectionError::Down`] and [`ConnectionError::Refused`]: nothing was sent.
+    pub fn send_with_timeout(&self, commands: &Commands, timeout: Duration) -> Result<Sent, ConnectionError> {
         let process = self.process();
         let began = Instant::now();
         let connect_timeout = self.config.settings.connect_timeout;
         let mut sent_at = began;
-        let mut postponed = None;
         let mut is_retry = false;
 
         loop {
@@ -181,27 +187,26 @@ impl Server {
 
             if has_waited {
                 sent_at = Instant::now();
-                postponed = Some(sent_at + deadline.saturating_duration_since(began));
             }
-            let deadline = postponed.unwrap_or(deadline);
 
             connection.check_if_idle(sent_at);
-            connection.reauthenticate(&self.config.endpoint, deadline);
-            match connection.send(commands, deadline) {
+            connection.reauthenticate(&self.config.endpoint, timeout);
+            match connection.send(commands, timeout) {
                 Ok(request) => {
                     return Ok(Sent {
                         generation: process.generation,
                         connection,
                         request,
+                        began,
                         sent_at,
-                        postponed,
+                        timeout,
                         trial,
                     });
                 }
                 Err(error) => {
                     process.link.handle_closed(&connection);
                     // The server had closed this connection earlier, so a new one may work.
-                    if is_retry || Instant::now() >= deadline {
+                    if is_retry || error.is_timeout() {
                         return Err(error);
                     }
                     is_retry = true;
@@ -210,25 +215,33 @@ impl Server {
         }
     }
 
+    /// [`Server::wait`], with the time from the start of the call until `deadline` as the timeout.
+    ///
+    /// # Errors
+    /// If not all replies arrived.
+    pub fn receive(&self, mut sent: Sent, deadline: Instant, on_reply: OnReply<'_>) -> Result<(), ConnectionError> {
+        sent.timeout = deadline.saturating_duration_since(sent.began);
+        self.wait(sent, on_reply)
+    }
+
     /// Waits for the replies, and lends each to `on_reply` with its index, in order. The calling thread may be reading for all
     /// threads, so `on_reply` must be quick, must not block and must not use this server.
     ///
     /// # Errors
     /// If not all replies arrived; `on_reply` may have seen some. The connection has ended, for other threads too, unless the
-    /// error is [`ServerErrorKind::TooLarge`].
-    pub fn receive(&self, sent: Sent, deadline: Instant, on_reply: OnReply<'_>) -> Result<(), ConnectionError> {
+    /// error is [`ServerErrorKind::TooLarge`] or another thread's `on_reply` blocks.
+    pub fn wait(&self, sent: Sent, on_reply: OnReply<'_>) -> Result<(), ConnectionError> {
         if sent.generation != generation() {
             return Err(ConnectionError::Lost(
                 "the process forked before the reply arrived".into(),
             ));
         }
 
-        let deadline = sent.postponed.map_or(deadline, |postponed| postponed.max(deadline));
         if let Some(trial) = &sent.trial {
-            return self.receive_trial(&sent, &trial.size, deadline, on_reply);
+            return self.receive_trial(&sent, &trial.size, on_reply);
         }
 
-        let received = sent.connection.receive(&sent.request, sent.sent_at, deadline, on_reply);
+        let received = sent.connection.receive(&sent.request, sent.timeout, on_reply);
         if received.is_err() {
             self.process().link.handle_closed(&sent.connection);
         } else if sent.request.number.is_multiple_of(SAMPLE_EVERY) {
@@ -239,17 +252,11 @@ impl Server {
     }
 
     #[cold]
-    fn receive_trial(
-        &self,
-        sent: &Sent,
-        trial: &SizeTrial,
-        deadline: Instant,
-        on_reply: OnReply<'_>,
-    ) -> Result<(), ConnectionError> {
+    fn receive_trial(&self, sent: &Sent, trial: &SizeTrial, on_reply: OnReply<'_>) -> Result<(), ConnectionError> {
         let mut is_rejected = false;
         let received = sent
             .connection
-            .receive(&sent.request, sent.sent_at, deadline, &mut |index, reply| {
+            .receive(&sent.request, sent.timeout, &mut |index, reply| {
                 is_rejected |= SizeTrial::is_rejection(reply);
                 on_reply(index, reply);
             });
@@ -274,7 +281,7 @@ impl Server {
         let process = self.process();
         let connect_timeout = self.config.settings.connect_timeout;
         let (connection, _) = process.link.connection()?;
-        connection.reauthenticate(&self.config.endpoint, until.max(Instant::now() + connect_timeout));
+        connection.reauthenticate(&self.config.endpoint, connect_timeout);
 
         let result = connection.listen(until);
         if result.is_err() {

@@ -9,9 +9,13 @@ use super::server_error::ServerError;
 use crate::codec::{List, REPLY_BYTES_MAX};
 use dcc_core::model::hash::digest;
 
-/// Each time this many bytes of a long request or reply are transferred, the call's timeout starts again. So a large value may
-/// take long, and a stalled transfer is still detected.
+/// A long request or reply is transferred in steps of this many bytes, each with a deadline of its own. So a large value may take
+/// long, and a stalled transfer is still detected.
 pub const STEP_BYTES: usize = 256 * 1024;
+
+/// This many bytes show that the server is not silent. It is the smallest socket buffer in use, so a server that had to wait
+/// for a busy client has always transferred as much.
+pub(super) const PROGRESS_BYTES: usize = 8 * 1024;
 
 /// How many more timeouts the reply to a request of this length may take: one for each 16 MiB. The server may have to copy the
 /// request for its replicas or for a script, and to evict for it.

@@ -17,6 +17,7 @@ use socket2::{SockAddr, Socket as RawSocket, TcpKeepalive, Type};
 use windows_sys::Win32::Networking::WinSock::{POLLRDNORM, POLLWRNORM, SOCKET, WSAPOLLFD, WSAPoll};
 
 use super::inherited::Registration;
+use super::settings::PROGRESS_BYTES;
 
 /// TCP keepalive starts after this idle time. Some firewalls drop idle connections after a minute.
 const KEEPALIVE: Duration = Duration::from_secs(30);
@@ -26,6 +27,9 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The shortest wait, so that a thread that is late still reads what has arrived.
 const WAIT_MIN: Duration = Duration::from_millis(1);
+
+/// After progress, a write waits for at least this fraction of its timeout. The thread may have spent the rest without a core.
+const GRACE_DIVISOR: u32 = 4;
 
 /// A closed peer must cause an error, not SIGPIPE.
 #[cfg(any(target_os = "linux", target_os = "android"))]
@@ -53,10 +57,13 @@ pub(super) struct PartialWrite {
 }
 
 impl Socket {
-    pub(super) fn open(address: &SockAddr, deadline: Instant) -> io::Result<Self> {
+    pub(super) fn open(address: &SockAddr, timeout: Duration) -> io::Result<Self> {
         let raw = RawSocket::new(address.domain(), Type::STREAM, None)?;
-        let timeout = deadline.saturating_duration_since(Instant::now()).max(WAIT_MIN);
-        raw.connect_timeout(address, timeout)?;
+        match raw.connect_timeout(address, timeout.max(WAIT_MIN)) {
+            // A thread that was not scheduled can time out without a look at the socket.
+            Err(error) if error.kind() == ErrorKind::TimedOut && raw.peer_addr().is_ok() => {}
+            result => result?,
+        }
 
         if !address.is_unix() {
             let keepalive = TcpKeepalive::new()
@@ -78,8 +85,8 @@ impl Socket {
         })
     }
 
-    /// Reads available bytes, or waits for some. Returns 0 at the end of the connection. Available bytes are read even
-    /// after the deadline, because this process may have been stopped.
+    /// Reads available bytes, or waits for some. Returns 0 at the end of the connection. A timeout proves that nothing
+    /// had arrived by the deadline, however late this thread runs.
     pub(super) fn read(&self, buffer: &mut [u8], deadline: Instant) -> io::Result<usize> {
         use std::io::Read;
         loop {
@@ -90,30 +97,50 @@ impl Socket {
                 .set(deadline, |timeout| self.raw.set_read_timeout(Some(timeout)))?;
 
             match (&self.raw).read(buffer) {
-                Err(error) if is_retryable(&error) && !self.has_no_input() => {}
-                Err(error) if is_retryable(&error) => check_deadline(deadline)?,
+                Err(error) if is_retryable(&error) => {}
                 result => return result,
+            }
+
+            // In this order, because the thread may lose its core between the two.
+            if Instant::now() >= deadline && self.has_no_input() {
+                return Err(ErrorKind::TimedOut.into());
             }
         }
     }
 
-    pub(super) fn write(&self, bytes: &[u8], deadline: Instant) -> Result<(), PartialWrite> {
+    /// Writes all bytes. A timeout proves that the socket was still full after that time, however late this thread runs.
+    pub(super) fn write(&self, bytes: &[u8], timeout: Duration) -> Result<(), PartialWrite> {
+        if bytes.is_empty() {
+            return Ok(());
+        }
+
+        let mut tried_at = Instant::now();
+        let mut deadline = tried_at + timeout;
         let mut written = 0;
         let mut write = || {
-            while written < bytes.len() {
+            loop {
                 #[cfg(windows)]
                 self.wait_for(POLLWRNORM, deadline)?;
                 #[cfg(unix)]
                 self.write_timeout
                     .set(deadline, |timeout| self.raw.set_write_timeout(Some(timeout)))?;
 
-                match self.raw.send_with_flags(&bytes[written..], NO_SIGNAL) {
-                    Ok(len) => written += len,
-                    Err(error) if is_retryable(&error) => check_deadline(deadline)?,
-                    Err(error) => return Err(error),
+                let len = match self.raw.send_with_flags(&bytes[written..], NO_SIGNAL) {
+                    Ok(len) => len,
+                    Err(error) if !is_retryable(&error) => return Err(error),
+                    Err(_) if tried_at >= deadline => return Err(ErrorKind::TimedOut.into()),
+                    Err(_) => 0,
+                };
+                written += len;
+                if written == bytes.len() {
+                    return Ok(());
+                }
+
+                tried_at = Instant::now();
+                if len >= PROGRESS_BYTES {
+                    deadline = deadline.max(tried_at + timeout / GRACE_DIVISOR);
                 }
             }
-            Ok(())
         };
         write().map_err(|error| PartialWrite { written, error })
     }
@@ -208,12 +235,4 @@ fn is_retryable(error: &io::Error) -> bool {
         error.kind(),
         ErrorKind::WouldBlock | ErrorKind::TimedOut | ErrorKind::Interrupted
     )
-}
-
-fn check_deadline(deadline: Instant) -> io::Result<()> {
-    if Instant::now() < deadline {
-        Ok(())
-    } else {
-        Err(ErrorKind::TimedOut.into())
-    }
 }

@@ -1,7 +1,7 @@
 //! A connection's byte stream, with or without TLS.
 
 use std::io;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::socket::{PartialWrite, Socket};
 use super::tls::Session;
@@ -21,10 +21,10 @@ impl Stream {
         }
     }
 
-    pub(super) fn write(&self, bytes: &[u8], deadline: Instant) -> Result<(), PartialWrite> {
+    pub(super) fn write(&self, bytes: &[u8], timeout: Duration) -> Result<(), PartialWrite> {
         match &self.session {
-            Some(session) => session.write(&self.socket, bytes, deadline),
-            None => self.socket.write(bytes, deadline),
+            Some(session) => session.write(&self.socket, bytes, timeout),
+            None => self.socket.write(bytes, timeout),
         }
     }
 

@@ -7,11 +7,12 @@
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection};
 
+use super::connect_deadline::ConnectDeadline;
 use super::socket::{PartialWrite, Socket};
 use dcc_core::system::lock::Mutex;
 
@@ -39,7 +40,7 @@ impl Session {
         config: Arc<ClientConfig>,
         name: ServerName<'static>,
         socket: &Socket,
-        deadline: Instant,
+        deadline: ConnectDeadline,
     ) -> io::Result<Self> {
         let tls = ClientConnection::new(config, name).map_err(|error| io::Error::new(ErrorKind::InvalidData, error))?;
         let mut inner = Inner {
@@ -49,21 +50,29 @@ impl Session {
             end: 0,
         };
 
+        let mut reply_deadline = deadline.at;
         loop {
             let records = inner.take_records()?;
-            socket.write(&records, deadline).map_err(|partial| partial.error)?;
+            if !records.is_empty() {
+                socket
+                    .write(&records, deadline.step_timeout())
+                    .map_err(|partial| partial.error)?;
+                reply_deadline = deadline.for_reply();
+            }
             if !inner.tls.is_handshaking() {
                 return Ok(Self(Mutex::new(inner)));
             }
 
             if inner.start == inner.end {
-                inner.end = socket.read(&mut inner.incoming, deadline)?;
+                inner.end = socket.read(&mut inner.incoming, reply_deadline)?;
                 inner.start = 0;
             }
             let processed = inner.process();
             if processed.is_err() {
                 // Send the alert, if the socket still works.
-                let _ = inner.take_records().map(|records| socket.write(&records, deadline));
+                let _ = inner
+                    .take_records()
+                    .map(|records| socket.write(&records, deadline.step_timeout()));
             }
             processed?;
         }
@@ -92,14 +101,14 @@ impl Session {
         }
     }
 
-    pub(super) fn write(&self, socket: &Socket, plaintext: &[u8], deadline: Instant) -> Result<(), PartialWrite> {
+    pub(super) fn write(&self, socket: &Socket, plaintext: &[u8], timeout: Duration) -> Result<(), PartialWrite> {
         let mut written = 0;
         while written < plaintext.len() {
             let (len, records) = self
                 .encrypt_chunk(&plaintext[written..])
                 .map_err(|error| PartialWrite { written, error })?;
             // Some records may have been sent. The count only tells whether any were.
-            socket.write(&records, deadline).map_err(|partial| PartialWrite {
+            socket.write(&records, timeout).map_err(|partial| PartialWrite {
                 written: written + partial.written,
                 error: partial.error,
             })?;
