@@ -60,7 +60,7 @@ def test_a_whole_request_has_latency_and_cpu_for_each_side():
 
 @pytest.mark.timing
 @outside.needs("server")
-@outside.needs("redis")
+@outside.needs("django_redis")
 def test_the_busy_client_benchmark_has_a_row_for_each_side():
     command = [sys.executable, RUN.with_name("busy.py"), "--threads", "8", "--runs", "1", "--seconds", "0.2"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=170, check=True)
