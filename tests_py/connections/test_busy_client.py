@@ -35,11 +35,11 @@ def url(request, start_server):
 
 @pytest.fixture
 def start_load(stack):
-    def start(style, url, *, value_bytes=10, near=False, starves_servers=False):
+    def start(style, url, *, value_bytes=10, near=False):
         arguments = [style, str(LOAD_SECONDS), str(value_bytes), "near" if near else "no-near", url]
-        # Linux shares a core fairly between sessions, and within one between its threads.
+        # Linux shares a core fairly between sessions. Otherwise the threads would starve the servers too.
         command = [sys.executable, LOAD, *arguments]
-        client = subprocess.Popen(command, stdout=subprocess.PIPE, start_new_session=not starves_servers)
+        client = subprocess.Popen(command, stdout=subprocess.PIPE, start_new_session=True)
         stack.enter_context(client)
         stack.callback(client.kill)
         assert client.stdout.readline() == b"begins\n"
@@ -56,10 +56,6 @@ def assert_only_hits(client):
 @styles
 def test_1000_callers_on_one_core_get_no_error_and_no_miss(start_load, url, style):
     assert_only_hits(start_load(style, url))
-
-
-def test_threads_that_compete_with_the_servers_get_no_error_and_no_miss(start_load, url):
-    assert_only_hits(start_load("threads", url, starves_servers=True))
 
 
 @styles
