@@ -1279,6 +1279,7 @@ class Cache(Generic[_Value]):
         replicas: _Int | None = None,
         node_capacity: _Int | str = "1MiB",
         *,
+        node_entries: _Int | None = None,
         write_quorum: _Quorum = "all",
         read_quorum: _Quorum = "one",
         gossip_interval: _Seconds | None = 0.1,
@@ -2308,6 +2309,7 @@ class Cache(Generic[_Value]):
         report_interval: _Seconds | None = 10.0,
         report_keys: bool = True,
         guard_sets: bool = False,
+        node_entries: None = None,
     ) -> Cache[Any]:
         """Connect to running Valkey or Redis servers. All processes that connect
         with the same prefix share one cache.
@@ -3360,6 +3362,9 @@ class SnapshotInfo:
     @property
     def replicas(self) -> int:
         """The saved cache's replicas per entry."""
+    @property
+    def node_entries(self) -> int | None:
+        """The most entries of each node, or None."""
     @property
     def node_capacity(self) -> int:
         """The capacity of each node, in bytes."""

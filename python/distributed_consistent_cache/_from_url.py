@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import logging
 import operator
 import re
 from typing import Any, Final
@@ -13,8 +14,10 @@ from ._core import Cache
 from ._options import check_encoding, is_local_url, local_name, parse_options, trim
 from ._text import quoted
 
+_LOG: Final = logging.getLogger("distributed_consistent_cache")
+
 # The options that the query of a URL may set. `Cache.connect` parses the URLs of servers itself.
-_MEMORY_QUERY: Final = ("node_capacity", "nodes", "replicas", "default_ttl", "compression")
+_MEMORY_QUERY: Final = ("node_capacity", "node_entries", "nodes", "replicas", "default_ttl", "compression")
 _LOCAL_QUERY: Final = ("memory", "near", "prefix", "timeout", *_MEMORY_QUERY)
 
 NODES_MAX: Final = 100
@@ -27,7 +30,7 @@ def from_url(url: str, **options: Any) -> Cache[Any]:
     """Open the cache that a URL names, so that one setting chooses it.
 
         memory://                      in this process: one node of 64 MiB
-        memory://?node_capacity=1GiB   also nodes and replicas
+        memory://?node_capacity=1GiB   also node_entries, nodes and replicas
         local://name?memory=1GiB       `local`; also near, prefix, timeout
         local://name?nodes=5           five servers; also replicas
         redis://host:6379/0            any URL or list of URLs of `connect`
@@ -37,7 +40,8 @@ def from_url(url: str, **options: Any) -> Cache[Any]:
 
     options: keyword arguments of `Cache`, `local` or `connect`. Those that
     apply only to another kind of URL are ignored. local:// takes nodes only
-    from its query, and then also uses replicas and node_capacity.
+    from its query, and then also uses replicas and node_capacity. Servers
+    refuse node_entries, and log a warning if they ignore node_capacity.
 
     bypass=True, as an option or in any query, puts all callers of this
     cache in a `bypass` block.
@@ -97,8 +101,18 @@ def _open(url: str, options: dict[str, Any]) -> Cache[Any]:
 
     if scheme.lower() == "local":
         usable = server_options - {"replicas"} | {"memory"} | local_fleet_options(url)
-        return Cache.local(local_name(url), **local_options(url, _select(options, usable)))
-    return Cache.connect(url, **_select(options, server_options))
+        return Cache.local(local_name(url), **local_options(url, usable_options(options, usable)))
+    return Cache.connect(url, **usable_options(options, server_options))
+
+
+def usable_options(options: dict[str, Any], usable: Any) -> dict[str, Any]:
+    """Return the options whose names are in `usable`. Logs a warning if that drops a `node_capacity`."""
+    if options.get("node_capacity") is not None and "node_capacity" not in usable:
+        _LOG.warning(
+            "node_capacity is ignored, because these servers have their own limit: "
+            "set memory on local://, or maxmemory on other servers"
+        )
+    return _select(options, usable)
 
 
 def local_query(url: str) -> dict[str, Any]:

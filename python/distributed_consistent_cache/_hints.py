@@ -18,7 +18,7 @@ _HINTS: Final = {
     "nx": "To store only if the key has no value, call add()",
     "xx": "To store only if the key has a value, call replace()",
     "timestamp": "For a write with a timestamp, call put()",
-    "maxsize": "The cache bounds its own size: see node_capacity",
+    "maxsize": "The cache bounds its own size: see node_capacity and node_entries",
     **dict.fromkeys(("key_builder", "make_name", "key_prefix"), "To choose the key, pass key= or version= to memoize"),
     **dict.fromkeys(("args_to_ignore", "exclude"), "To leave arguments out of the key, pass ignore= to memoize"),
 }

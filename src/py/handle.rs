@@ -49,6 +49,11 @@ use dcc_remote::engine::Servers;
 /// powers of 1024, and so are K, M, G and T, as in container tools. kB, MB,
 /// GB and TB are powers of 1000.
 ///
+/// node_entries: the most entries of each node, from 1; None for no such
+/// limit. A node evicts when it reaches this or node_capacity. Tombstones do
+/// not count, but the generation key of a tag, a namespace or a memoized
+/// function does.
+///
 /// write_quorum, read_quorum: how many owners must store a write, or are
 /// asked by a read: "one", "majority", "all", or an int from 1 to
 /// `replicas`. "all" means every reachable replica, so it succeeds with one

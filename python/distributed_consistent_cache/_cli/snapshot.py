@@ -101,6 +101,7 @@ def summary(info: _core.SnapshotInfo) -> str:
         ["nodes", str(info.nodes)],
         ["replicas", str(info.replicas)],
         ["node capacity", _text.size(info.node_capacity)],
+        ["node entries", "any number" if info.node_entries is None else f"{info.node_entries:,}"],
         ["write quorum", info.write_quorum],
         ["read quorum", info.read_quorum],
         ["gossip", gossip],
@@ -121,7 +122,7 @@ def _utc_time(microseconds: int) -> str:
 def as_json(info: _core.SnapshotInfo) -> dict[str, Any]:
     """Return the metadata as plain types: seconds, bytes, and microseconds since 1970 for `saved_at`."""
     names = (
-        "format saved_at entries removes blocks record_bytes file_bytes nodes replicas node_capacity write_quorum "
-        "read_quorum gossip_interval compression default_ttl"
+        "format saved_at entries removes blocks record_bytes file_bytes nodes replicas node_capacity node_entries "
+        "write_quorum read_quorum gossip_interval compression default_ttl"
     )
     return {name: getattr(info, name) for name in names.split()}

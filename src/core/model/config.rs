@@ -1,6 +1,7 @@
 //! The cache's configuration. It is validated on construction, so no other code checks it again.
 
 use std::fmt;
+use std::num::NonZeroU32;
 use std::time::Duration;
 
 use crate::model::error::Error;
@@ -13,6 +14,9 @@ pub const NODE_BYTES_MIN: u64 = 16 * 1024;
 
 /// The maximum capacity of a node, in bytes: 1 TiB.
 pub const NODE_BYTES_MAX: u64 = 1 << 40;
+
+/// Why servers refuse the option `node_entries`.
+pub const NO_ENTRY_LIMIT_ON_SERVERS: &str = "node_entries applies only to nodes in this process, because a server limits its bytes and not its number of entries";
 
 /// How many replicas must reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -133,6 +137,7 @@ pub struct Config {
     nodes: u8,
     replicas: u8,
     node_bytes: u64,
+    node_entries: Option<NonZeroU32>,
     write_quorum: Quorum,
     read_quorum: Quorum,
     gossip_interval: Option<Duration>,
@@ -155,6 +160,7 @@ impl Config {
             nodes: node_count as u8,
             replicas: replicas as u8,
             node_bytes: 1 << 20,
+            node_entries: None,
             write_quorum: Quorum::All,
             read_quorum: Quorum::One,
             gossip_interval: Some(Duration::from_millis(100)),
@@ -171,6 +177,12 @@ impl Config {
     pub fn node_bytes(mut self, bytes: u64) -> Result<Self, Error> {
         self.node_bytes = check_node_bytes("node_capacity", bytes)?;
         Ok(self)
+    }
+
+    /// Also limits each node to this many entries. Tombstones do not count. Defaults to `None`: only bytes are limited.
+    pub const fn node_entries(mut self, entries: Option<NonZeroU32>) -> Self {
+        self.node_entries = entries;
+        self
     }
 
     /// How many replicas must acknowledge a write. Defaults to [`Quorum::All`]: every reachable replica, even if only
@@ -276,6 +288,11 @@ impl Config {
     /// The capacity of each node, in bytes.
     pub const fn bytes_of_a_node(&self) -> u64 {
         self.node_bytes
+    }
+
+    /// The most entries of each node, if their number is limited.
+    pub const fn entries_of_a_node(&self) -> Option<NonZeroU32> {
+        self.node_entries
     }
 
     /// The write quorum.

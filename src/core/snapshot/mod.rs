@@ -22,6 +22,7 @@ pub mod verify;
 pub mod writer;
 
 use std::io;
+use std::num::NonZeroU32;
 use std::path::Path;
 use std::time::Duration;
 
@@ -38,7 +39,8 @@ pub const FORMAT: u16 = 1;
 /// Bytes before the header's body: magic, format version, length of the body.
 pub const PREFIX_BYTES: usize = 12;
 
-/// The size of the header's body in this format. A longer body has extra fields, which may be ignored.
+/// The least size of the header's body. A longer body has extra fields, which a reader may ignore. The first of them is
+/// the entry limit of a node, in 4 bytes.
 const BODY_BYTES: usize = 40;
 
 /// The longest body of a header.
@@ -108,9 +110,13 @@ impl Header {
         let interval_ns = config.interval().map_or(0, |interval| interval.as_nanos() as u64);
         let ttl_ns = config.ttl().map_or(0, |ttl| ttl.as_nanos() as u64);
 
+        let extra_fields = config
+            .entries_of_a_node()
+            .map_or(Vec::new(), |entries| entries.get().to_le_bytes().to_vec());
+
         let mut bytes = MAGIC.to_vec();
         bytes.extend(FORMAT.to_le_bytes());
-        bytes.extend((BODY_BYTES as u16).to_le_bytes());
+        bytes.extend(((BODY_BYTES + extra_fields.len()) as u16).to_le_bytes());
 
         bytes.extend(self.saved_at_us.to_le_bytes());
         bytes.extend(config.bytes_of_a_node().to_le_bytes());
@@ -126,8 +132,7 @@ impl Header {
         });
         bytes.push(0);
         bytes.extend(ttl_ns.to_le_bytes());
-        // Reserved for fields of later releases.
-        bytes.resize(PREFIX_BYTES + BODY_BYTES, 0);
+        bytes.extend(extra_fields);
 
         bytes.extend(xxh3_64(&bytes).to_le_bytes());
         bytes
@@ -223,6 +228,7 @@ fn decode_config(body: &[u8]) -> Result<Config, Error> {
 
     Config::new(nodes, Some(replicas))?
         .node_bytes(read_u64(body, 8))?
+        .node_entries(NonZeroU32::new(read_u32(body, BODY_BYTES)))
         .gossip_interval(duration_at(16))?
         .write_quorum(decode_quorum(body[26], body[27])?)?
         .read_quorum(decode_quorum(body[28], body[29])?)?

@@ -76,8 +76,13 @@ impl<R: Runtime> Cluster<R> {
             let payload_bytes = (stored.key_bytes + stored.value_bytes) as f64 / stored.entries as f64;
             entry_bytes(0, payload_bytes.round() as usize) as f64
         };
-        let distinct_bytes =
-            gauges.keys as f64 * bytes_per_entry * stored.bytes_max as f64 / (stored.bytes_used.max(1)) as f64;
+        let entries_max = self
+            .config
+            .entries_of_a_node()
+            .map_or(f64::INFINITY, |entries| f64::from(entries.get()));
+        let growth_by_count = entries_max * self.view().live().len().max(1) as f64 / stored.entries.max(1) as f64;
+        let growth_by_bytes = stored.bytes_max as f64 / stored.bytes_used.max(1) as f64;
+        let distinct_bytes = gauges.keys as f64 * bytes_per_entry * growth_by_bytes.min(growth_by_count);
 
         // Smaller nodes have fewer partitions, but their vectors take a larger part of them.
         let partitions = |times: f64| {

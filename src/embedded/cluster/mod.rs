@@ -143,7 +143,7 @@ impl<R: Runtime> Cluster<R> {
         let counters = Counters::new(config.bytes_of_a_node().saturating_mul(config.nodes().into()));
         let start = |node| {
             let incarnation = runtime.start(node, config.bytes_of_a_node(), partitions);
-            set_removal_log(&runtime, Peer { node, incarnation }, &counters);
+            configure_node(&runtime, Peer { node, incarnation }, &config, &counters);
             incarnation
         };
 
@@ -194,7 +194,7 @@ impl<R: Runtime> Cluster<R> {
     fn start(&self, node: NodeId, bytes_max: u64, partitions: u16) -> Incarnation {
         let incarnation = self.runtime.start(node, bytes_max, partitions);
         let peer = Peer { node, incarnation };
-        set_removal_log(&self.runtime, peer, &self.counters);
+        configure_node(&self.runtime, peer, &self.config, &self.counters);
 
         if let Some(cleared) = self.last_clear() {
             // The new incarnation is not published yet, so it gets no write before this.
@@ -317,13 +317,17 @@ impl<R: Runtime> Cluster<R> {
     }
 }
 
-fn set_removal_log(runtime: &impl Runtime, node: Peer, counters: &Counters) {
-    if counters::ON {
-        // A node that has just failed needs no log.
-        let _ = runtime.visit(node, Wait::Blocking, &mut |node| {
-            node.set_removal_log(counters.removal_log())
-        });
-    }
+/// Gives a new incarnation its entry limit and its removal log.
+fn configure_node(runtime: &impl Runtime, node: Peer, config: &Config, counters: &Counters) {
+    // A node that has just failed needs neither.
+    let _ = runtime.visit(node, Wait::Blocking, &mut |node| {
+        if let Some(entries_max) = config.entries_of_a_node() {
+            node.set_entries_max(entries_max);
+        }
+        if counters::ON {
+            node.set_removal_log(counters.removal_log());
+        }
+    });
 }
 
 /// Waits for a membership change to be published, which takes up to a millisecond with many partitions.

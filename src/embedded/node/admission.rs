@@ -76,13 +76,12 @@ impl Node {
             _ => UseTime::MIN,
         };
 
+        if !self.make_room_in_count(evicts_before) {
+            return false;
+        }
         while !self.fits_below(self.bytes_for_entries(), index, bytes, expires) {
-            if self.reclaim_first() {
-                continue;
-            }
-            match self.memory.oldest(State::Live) {
-                Some(slot_id) if self.memory.last_use(slot_id) < evicts_before => self.evict(slot_id),
-                _ => return false,
+            if !self.reclaim_first() && !self.evict_oldest(evicts_before) {
+                return false;
             }
         }
         true

@@ -14,6 +14,7 @@ use super::payload::Payload;
 use super::slot::{SLOT_BYTES, SlotId, State};
 use super::{Node, expiry};
 use crate::protocol::Peer;
+use crate::protocol::recency::UseTime;
 use crate::protocol::version_vector::{Incarnation, VersionVector};
 use dcc_core::model::error::{self, Error};
 use dcc_core::model::hash::KeyHash;
@@ -120,6 +121,30 @@ impl Node {
     pub(super) fn fits_below(&self, bytes_max: usize, index: PartitionIndex, bytes: usize, expires: bool) -> bool {
         let growth = self.memory.growth_bytes(&self.partitions[index].table, expires);
         self.memory.bytes_used() + bytes + growth <= bytes_max
+    }
+
+    /// Whether the node has as many live entries as it may have.
+    #[inline]
+    pub(super) const fn is_at_entry_limit(&self) -> bool {
+        self.memory.count(State::Live) >= self.entries_max.get() as usize
+    }
+
+    /// Frees an expired entry or else the least recently used, if one more would exceed the entry limit. False if that
+    /// entry was not used before `evicts_before`, and so stays.
+    #[inline]
+    pub(super) fn make_room_in_count(&mut self, evicts_before: UseTime) -> bool {
+        !self.is_at_entry_limit() || self.reclaim_first() || self.evict_oldest(evicts_before)
+    }
+
+    /// Evicts the least recently used entry, if it was used before this time.
+    pub(super) fn evict_oldest(&mut self, used_before: UseTime) -> bool {
+        let oldest = self.memory.oldest(State::Live);
+        let Some(slot_id) = oldest.filter(|&slot_id| self.memory.last_use(slot_id) < used_before) else {
+            return false;
+        };
+
+        self.evict(slot_id);
+        true
     }
 
     /// Frees expired entries, then evicts in LRU order, until `bytes` fit. When no entry is left, it drops markers.

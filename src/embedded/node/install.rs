@@ -12,6 +12,7 @@ use super::slot::{Entry, SLOT_BYTES, SlotId, State};
 use super::{Node, entry_bytes};
 use crate::protocol::WriteReply;
 use crate::protocol::item::{Content, Item};
+use crate::protocol::recency::UseTime;
 use crate::protocol::version_vector::Dot;
 use dcc_core::model::error::{Error, Need};
 use dcc_core::model::hybrid_clock::is_past_clock_timestamp;
@@ -181,7 +182,7 @@ impl Node {
         let has_memory = reservation == Reservation::Made || self.reserve(index, slot_id, key, version, content);
 
         if let Some(slot_id) = slot_id {
-            if has_memory && self.fits_at(slot_id, bytes, expires) {
+            if has_memory && self.can_overwrite(slot_id, content, bytes, expires) {
                 self.remove_from_tally(index, slot_id);
                 self.memory.replace(slot_id, partition_id, entry);
                 self.memory.unreserve();
@@ -198,6 +199,9 @@ impl Node {
             return false;
         }
         let fits = match (admission, content) {
+            (Admission::Write, Content::Live(_)) => {
+                self.make_room_in_count(UseTime::MAX) && self.make_room(index, bytes, expires)
+            }
             (Admission::Write, _) => self.make_room(index, bytes, expires),
             (_, Content::Live(_)) => self.make_room_for_repair(index, bytes, expires, admission),
             _ => self.make_room_for_marker(index, bytes, admission),
@@ -208,7 +212,7 @@ impl Node {
         self.memory.unreserve();
 
         if is_inserted {
-            self.touches.inserted_bytes = self.touches.inserted_bytes.saturating_add(SLOT_BYTES + bytes);
+            self.touches.record_insert(SLOT_BYTES + bytes);
             self.add_to_tally(index, item.dot, content);
             debug_assert!(
                 self.memory.bytes_used() <= self.bytes_max,
@@ -217,6 +221,13 @@ impl Node {
             self.trim_markers();
         }
         is_inserted
+    }
+
+    /// Whether an item can take the slot's place without an eviction. A value in place of a marker is one more entry.
+    #[inline]
+    fn can_overwrite(&self, slot_id: SlotId, content: Content<'_>, bytes: usize, expires: bool) -> bool {
+        let exceeds_count = self.is_at_entry_limit() && content.is_live() && self.memory.state(slot_id) != State::Live;
+        !exceeds_count && self.fits_at(slot_id, bytes, expires)
     }
 
     /// Whether a payload of this many bytes fits in place of the slot's current one.
@@ -239,7 +250,8 @@ impl Node {
     ) -> bool {
         let parts = Parts::new(key.bytes(), version.lifetime, content.value_bytes());
         let expires = version.lifetime.expires() && content.is_live();
-        let slot_id = slot_id.filter(|&slot_id| self.fits_at(slot_id, Payload::bytes_for(parts.len()), expires));
+        let slot_id =
+            slot_id.filter(|&slot_id| self.can_overwrite(slot_id, content, Payload::bytes_for(parts.len()), expires));
         self.memory.reserve(&self.partitions[index].table, slot_id, &parts)
     }
 

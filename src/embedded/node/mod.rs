@@ -35,6 +35,7 @@ mod table;
 mod tally;
 mod touches;
 
+use std::num::NonZeroU32;
 use std::sync::Arc;
 
 use crate::protocol::Peer;
@@ -72,6 +73,8 @@ const NOT_HELD: u16 = u16::MAX;
 pub struct Node {
     peer: Peer,
     bytes_max: usize,
+    /// The most live entries. Markers do not count.
+    entries_max: NonZeroU32,
     memory: Memory,
     /// The index in `partitions` of each partition of the ring.
     partition_indexes: Vec<u16>,
@@ -117,6 +120,7 @@ impl Node {
         let mut node = Self {
             peer,
             bytes_max,
+            entries_max: NonZeroU32::MAX,
             memory,
             partition_indexes,
             partitions: Vec::new(),
@@ -139,6 +143,11 @@ impl Node {
         // This marks the node's own earlier incarnations as ended.
         node.record_incarnation(peer);
         node
+    }
+
+    /// Limits the number of live entries of a node that is still empty.
+    pub const fn set_entries_max(&mut self, entries_max: NonZeroU32) {
+        self.entries_max = entries_max;
     }
 
     /// Sets the log in which the node records why it drops keys.
@@ -324,6 +333,10 @@ impl Node {
         assert!(
             self.memory.bytes_used() <= self.bytes_max,
             "the node exceeds its capacity"
+        );
+        assert!(
+            self.memory.count(State::Live) <= self.entries_max.get() as usize,
+            "the node exceeds its entry limit"
         );
         assert!(
             self.memory.marker_bytes() <= self.marker_bytes_max(),

@@ -28,9 +28,20 @@ pub(super) struct TouchProgress {
     reported_upto: UseTime,
     pass: Option<Pass>,
     /// Bytes inserted since the last pass started.
-    pub(super) inserted_bytes: usize,
+    inserted_bytes: usize,
+    /// The number of those inserts.
+    inserts: u32,
     /// The node's count of hits when the last pass started.
     hits_at_start: u64,
+}
+
+impl TouchProgress {
+    /// Counts a new entry or marker towards the next pass.
+    #[inline]
+    pub(super) const fn record_insert(&mut self, bytes: usize) {
+        self.inserted_bytes = self.inserted_bytes.saturating_add(bytes);
+        self.inserts = self.inserts.saturating_add(1);
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -45,7 +56,8 @@ impl Node {
     #[inline]
     pub(super) fn are_touches_due(&self) -> bool {
         let progress = &self.touches;
-        let has_aged = progress.inserted_bytes >= self.bytes_max / PASSES_PER_TURNOVER;
+        let has_aged = progress.inserted_bytes >= self.bytes_max / PASSES_PER_TURNOVER
+            || progress.inserts > self.entries_max.get() / PASSES_PER_TURNOVER as u32;
         progress.pass.is_some() || (has_aged && progress.hits_at_start != self.stats.hits && self.has_peers())
     }
 
@@ -65,6 +77,7 @@ impl Node {
             resume_before: UseTime::MAX,
         });
         progress.inserted_bytes = 0;
+        progress.inserts = 0;
         progress.hits_at_start = self.stats.hits;
     }
 

@@ -130,6 +130,9 @@ pub(crate) fn load<'py>(
         .max(1);
     set("replicas", replicas.into_pyobject(py)?.into_any())?;
     set("node_capacity", config.bytes_of_a_node().into_pyobject(py)?.into_any())?;
+    if let Some(entries) = config.entries_of_a_node() {
+        set("node_entries", entries.into_pyobject(py)?.into_any())?;
+    }
 
     let owners = match override_of("replicas")? {
         // None stands for three, or as many as there are nodes.
@@ -351,6 +354,8 @@ pub(crate) struct SnapshotInfo {
     replicas: u8,
     /// The capacity of each node, in bytes.
     node_capacity: u64,
+    /// The most entries of each node, or None.
+    node_entries: Option<u32>,
     /// The saved cache's write_quorum.
     write_quorum: String,
     /// The saved cache's read_quorum.
@@ -383,6 +388,7 @@ impl From<Info> for SnapshotInfo {
             nodes: config.nodes(),
             replicas: config.replicas(),
             node_capacity: config.bytes_of_a_node(),
+            node_entries: config.entries_of_a_node().map(u32::from),
             write_quorum: quorum_text(config.writes()),
             read_quorum: quorum_text(config.reads()),
             gossip_interval: config.interval().as_ref().map(Duration::as_secs_f64),

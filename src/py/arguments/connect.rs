@@ -23,7 +23,6 @@ use crate::runtime::unwinding::Run;
 use dcc_core::model::config::{Compression, Config, NODE_BYTES_MAX, Quorum};
 use dcc_core::model::error::Error;
 use dcc_core::model::lifetime::Ttl;
-use dcc_core::system::warn_once::log_once;
 use dcc_core::values::ValueCodec;
 use dcc_remote::backend::OnDataLoss;
 use dcc_remote::connect::{Options, Purpose};
@@ -31,6 +30,8 @@ use dcc_remote::engine::Servers;
 use dcc_remote::near;
 use dcc_remote::reports::publisher::Reporting;
 use dcc_remote::targets::{Target, parse_urls};
+
+const LOG_TARGET: &str = "distributed_consistent_cache";
 
 /// An empty server uses 1 to 2 MiB, and each connected process adds to that.
 const LOCAL_BYTES_MIN: u64 = 8 << 20;
@@ -150,9 +151,16 @@ pub(crate) fn connect_locally<'py>(
         && let Some(capacity) = options.get_item("node_capacity")?
     {
         options.del_item("node_capacity")?;
-        let node_capacity = Some(&capacity).filter(|capacity| bytes.is_none() && !capacity.is_none());
+        let node_capacity = Some(&capacity);
         parse_settings!(optional: node_capacity);
-        bytes = node_capacity.map(local_capacity).transpose()?.or(bytes);
+
+        match (node_capacity, bytes) {
+            (Some(capacity), None) => bytes = Some(local_capacity(capacity)?),
+            (Some(_), Some(_)) => {
+                log::warn!(target: LOG_TARGET, "node_capacity is ignored, because memory is given too: remove one of them")
+            }
+            (None, _) => {}
+        }
     }
 
     py.import("distributed_consistent_cache._local")?
@@ -177,10 +185,7 @@ pub(crate) fn local_capacity(capacity: &Bound<'_, PyAny>) -> PyResult<u64> {
         .map_err(raise)?;
 
     if bytes < LOCAL_BYTES_MIN {
-        log_once(
-            log::Level::Warn,
-            "node_capacity is too small for a server, so each gets 8 MiB: pass at least that",
-        );
+        log::warn!(target: LOG_TARGET, "node_capacity is too small for a server, so each gets 8 MiB: pass at least that");
     }
 
     Ok(bytes.max(LOCAL_BYTES_MIN))

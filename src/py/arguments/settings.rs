@@ -38,7 +38,7 @@ impl Syntax {
         Some(match name {
             "allow_remote" | "copy" | "fresh_requests" | "guard_sets" | "inherit" | "near_adaptive" | "report_keys"
             | "unsigned" => Self::Flag,
-            "nodes" | "port" | "replicas" => Self::Count,
+            "node_entries" | "nodes" | "port" | "replicas" => Self::Count,
             "jitter" | "refresh_ahead" | "verify" => Self::Fraction,
             "connect_timeout" | "negative_ttl" | "remember_removes" | "staleness" | "timeout" | "ttl" => Self::Seconds,
             "default_ttl" | "gossip_interval" | "near_ttl" | "report_interval" | "stale" => Self::SecondsOrOff,

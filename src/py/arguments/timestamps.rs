@@ -24,6 +24,9 @@ use dcc_core::system::block_on::block_on;
 /// A clock that is further ahead than this causes a warning.
 const AHEAD_MIN: Duration = Duration::from_secs(60);
 
+/// The lowest timestamp that is taken for a time, and not for a TTL: September 2001 in seconds, or a TTL of 31 years.
+const TIME_IN_SECONDS_MIN: u64 = 1_000_000_000;
+
 /// A clock for tests that moves only when it is advanced.
 ///
 /// ManualClock()
@@ -211,7 +214,8 @@ fn warn_rejected(
         RejectReason::Older | RejectReason::ByClockAhead(_) => return Ok(()),
         RejectReason::Tied => format!(
             "the put of {name} was rejected, because the key has a different value with the same timestamp {attempted}; nothing \
-             changed. The third argument of put is a timestamp: for a TTL, use set(key, value, ttl) or put(key, value, ttl=..)"
+             changed. {}",
+            advice_for_tie(attempted)
         ),
         RejectReason::ByOtherUnit(known) => format!(
             "the write of {name} with the clock's timestamp {attempted} (microseconds since 1970) was refused: {} has {}, of \
@@ -239,6 +243,21 @@ fn warn_rejected(
         warn(py, &message)
     } else {
         Ok(())
+    }
+}
+
+/// What to do about a put that lost a tie. A small timestamp is a version number, or a TTL in the wrong place.
+fn advice_for_tie(timestamp: Timestamp) -> &'static str {
+    match timestamp.get() {
+        ..TIME_IN_SECONDS_MIN => {
+            "Give each update a higher timestamp. The third argument of put is a timestamp: for a TTL, use \
+             set(key, value, ttl) or put(key, value, ttl=..)"
+        }
+        TIME_IN_SECONDS_MIN..hybrid_clock::CLOCK_TIMESTAMP_MIN_US => {
+            "Updates within one second or millisecond tie: use a finer timestamp, such as cache.now() in microseconds, or \
+             pass none"
+        }
+        _ => "Give each update a higher timestamp, such as a new cache.now(), or pass none",
     }
 }
 

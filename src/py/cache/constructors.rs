@@ -1,8 +1,9 @@
 //! The ways to make a `Cache`: nodes in this process, servers, and a local server.
 
+use std::num::NonZeroU32;
 use std::sync::Arc;
 
-use pyo3::exceptions::PyTypeError;
+use pyo3::exceptions::{PyTypeError, PyValueError};
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyList, PyString, PyTuple};
 
@@ -14,7 +15,7 @@ use crate::engine::Engine;
 use crate::errors::raise;
 use crate::handle::Cache;
 use crate::pickle::format::Format;
-use dcc_core::model::config::Config;
+use dcc_core::model::config::{Config, NO_ENTRY_LIMIT_ON_SERVERS};
 use dcc_core::model::error::Need;
 use dcc_core::model::lifetime::Ttl;
 use dcc_core::system::out_of_memory;
@@ -37,9 +38,9 @@ fn may_be_urls(argument: &Bound<'_, PyAny>) -> bool {
 #[pymethods]
 impl Cache {
     #[new]
-    #[pyo3(signature = (nodes=None, replicas=None, node_capacity=None, *, write_quorum=None, read_quorum=None, gossip_interval=Given(None), serializer=None, decode=None, compression=Given(None), signing_key=Given(None), default_ttl=None, clock=None, copy=None, guard_sets=None))]
+    #[pyo3(signature = (nodes=None, replicas=None, node_capacity=None, *, node_entries=None, write_quorum=None, read_quorum=None, gossip_interval=Given(None), serializer=None, decode=None, compression=Given(None), signing_key=Given(None), default_ttl=None, clock=None, copy=None, guard_sets=None))]
     #[pyo3(
-        text_signature = "(nodes=3, replicas=None, node_capacity=\"1MiB\", *, write_quorum=\"all\", read_quorum=\"one\", gossip_interval=0.1, serializer=\"pickle\", decode=\"pickle\", compression=\"lz4\", signing_key=None, default_ttl=None, clock=None, copy=True, guard_sets=False)"
+        text_signature = "(nodes=3, replicas=None, node_capacity=\"1MiB\", *, node_entries=None, write_quorum=\"all\", read_quorum=\"one\", gossip_interval=0.1, serializer=\"pickle\", decode=\"pickle\", compression=\"lz4\", signing_key=None, default_ttl=None, clock=None, copy=True, guard_sets=False)"
     )]
     #[expect(
         clippy::too_many_arguments,
@@ -50,6 +51,7 @@ impl Cache {
         nodes: Option<&Bound<'_, PyAny>>,
         replicas: Option<&Bound<'_, PyAny>>,
         node_capacity: Option<&Bound<'_, PyAny>>,
+        node_entries: Option<&Bound<'_, PyAny>>,
         write_quorum: Option<&Bound<'_, PyAny>>,
         read_quorum: Option<&Bound<'_, PyAny>>,
         gossip_interval: Given<'_>,
@@ -69,7 +71,7 @@ impl Cache {
             ));
         }
 
-        parse_settings!(optional: nodes, replicas, node_capacity, write_quorum, read_quorum);
+        parse_settings!(optional: nodes, replicas, node_capacity, node_entries, write_quorum, read_quorum);
         parse_settings!(optional: serializer, decode, default_ttl, copy, guard_sets);
         parse_settings!(nullable: gossip_interval, compression);
 
@@ -83,6 +85,11 @@ impl Cache {
         if let Some(capacity) = node_capacity {
             let bytes = convert::size("node_capacity", capacity)?;
             config = config.node_bytes(bytes).map_err(raise)?;
+        }
+        if let Some(entries) = node_entries {
+            let range = 1..=u64::from(u32::MAX);
+            let entries = convert::int_in_range("node_entries", entries, range, "from 1 to 4294967295, or None")?;
+            config = config.node_entries(NonZeroU32::new(entries as u32));
         }
         if let Some(quorum) = write_quorum {
             let quorum = convert::quorum("write_quorum", quorum, replicas)?;
@@ -182,6 +189,8 @@ impl Cache {
     /// default_ttl, serializer, decode, compression, signing_key, clock, copy,
     /// guard_sets: see the class; "zstd-dict" means "zstd" here.
     ///
+    /// node_entries: must be None, because a server limits only its bytes.
+    ///
     /// Unpickling a value from a network can run arbitrary code. So pass
     /// signing_key, decode="plain", a serializer or unsigned=True, unless all
     /// URLs are Unix sockets.
@@ -191,9 +200,9 @@ impl Cache {
     /// Unless connect_timeout is None, it also raises what `credentials`
     /// raises. In all these cases nothing was written.
     #[staticmethod]
-    #[pyo3(signature = (urls, *, replicas=None, prefix=None, near=Given(None), staleness=None, near_ttl=None, near_adaptive=None, timeout=None, connect_timeout=Given(None), write_quorum=None, read_quorum=None, remember_removes=None, default_ttl=None, serializer=None, decode=None, compression=Given(None), signing_key=Given(None), unsigned=None, clock=None, credentials=None, on_data_loss=None, copy=None, report_interval=Given(None), report_keys=None, guard_sets=None))]
+    #[pyo3(signature = (urls, *, replicas=None, prefix=None, near=Given(None), staleness=None, near_ttl=None, near_adaptive=None, timeout=None, connect_timeout=Given(None), write_quorum=None, read_quorum=None, remember_removes=None, default_ttl=None, serializer=None, decode=None, compression=Given(None), signing_key=Given(None), unsigned=None, clock=None, credentials=None, on_data_loss=None, copy=None, report_interval=Given(None), report_keys=None, guard_sets=None, node_entries=None))]
     #[pyo3(
-        text_signature = "(urls, *, replicas=None, prefix=\"dcc:\", near=\"64MiB\", staleness=2.0, near_ttl=None, near_adaptive=True, timeout=0.25, connect_timeout=5.0, write_quorum=\"one\", read_quorum=\"one\", remember_removes=3600.0, default_ttl=None, serializer=\"pickle\", decode=\"pickle\", compression=\"lz4\", signing_key=None, unsigned=False, clock=None, credentials=None, on_data_loss=\"replay\", copy=True, report_interval=10.0, report_keys=True, guard_sets=False)"
+        text_signature = "(urls, *, replicas=None, prefix=\"dcc:\", near=\"64MiB\", staleness=2.0, near_ttl=None, near_adaptive=True, timeout=0.25, connect_timeout=5.0, write_quorum=\"one\", read_quorum=\"one\", remember_removes=3600.0, default_ttl=None, serializer=\"pickle\", decode=\"pickle\", compression=\"lz4\", signing_key=None, unsigned=False, clock=None, credentials=None, on_data_loss=\"replay\", copy=True, report_interval=10.0, report_keys=True, guard_sets=False, node_entries=None)"
     )]
     #[expect(
         clippy::too_many_arguments,
@@ -226,11 +235,19 @@ impl Cache {
         report_interval: Given<'_>,
         report_keys: Option<&Bound<'_, PyAny>>,
         guard_sets: Option<&Bound<'_, PyAny>>,
+        node_entries: Option<&Bound<'_, PyAny>>,
     ) -> PyResult<Self> {
         parse_settings!(optional: replicas, staleness, near_ttl, near_adaptive, timeout, write_quorum, read_quorum);
         parse_settings!(optional: remember_removes, default_ttl, serializer, decode, unsigned, on_data_loss);
-        parse_settings!(optional: copy, report_keys, guard_sets);
+        parse_settings!(optional: copy, report_keys, guard_sets, node_entries);
         parse_settings!(nullable: near, connect_timeout, compression, report_interval);
+
+        if node_entries.is_some() {
+            return Err(PyValueError::new_err(format!(
+                "{NO_ENTRY_LIMIT_ON_SERVERS}; no cache was opened. Remove it, and set memory on local:// or maxmemory \
+                 on other servers"
+            )));
+        }
 
         let arguments = Arguments {
             replicas,
@@ -280,7 +297,7 @@ impl Cache {
     /// servers, 1 to 100. Several form a fleet with `replicas` replicas, 2 by
     /// default. Without `nodes`, it joins the servers that are running, or
     /// starts one. With `nodes`, `node_capacity` stands for `memory`, and is
-    /// rounded up to 8 MiB.
+    /// rounded up to 8 MiB with a warning in the log.
     ///
     /// Returns a Cache. Raises CacheError, with advice, if no server can be
     /// started or the cache is in use with other nodes or replicas, and

@@ -8,6 +8,7 @@ use std::time::Duration;
 use percent_encoding::percent_decode_str;
 
 use super::endpoint::{Address, TlsOptions, Verification};
+use dcc_core::model::config::NO_ENTRY_LIMIT_ON_SERVERS;
 use dcc_core::model::text::{parse_bool, trim};
 
 /// Options that have an effect.
@@ -97,6 +98,9 @@ impl Query {
         for option in text.split('&').filter(|option| !option.is_empty()) {
             let (name, value) = option.split_once('=').unwrap_or((option, ""));
             let name = &*name.to_ascii_lowercase();
+            if name == "node_entries" {
+                return Err(NO_ENTRY_LIMIT_ON_SERVERS.to_owned());
+            }
             if !is_known(name) {
                 return Err(format!(
                     "it has an unknown query option; supported are {}",

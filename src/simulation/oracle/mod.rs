@@ -10,6 +10,7 @@ mod final_check;
 mod node_check;
 
 use std::cmp::Ordering;
+use std::num::NonZeroU32;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{self, AtomicBool};
@@ -142,6 +143,8 @@ const ROUNDING_US: u64 = 2_000;
 pub(crate) struct Oracle {
     /// Set to cancel the run.
     is_cancelled: Arc<AtomicBool>,
+    /// The entry limit of each node.
+    entries_max: Option<NonZeroU32>,
     key_index: HashTable<(u64, KeyIndex)>,
     keys: Vec<Vec<u8>>,
     hashes: Vec<KeyHash>,
@@ -177,8 +180,9 @@ fn tail_hash(key: &[u8]) -> u64 {
 
 impl Oracle {
     /// An oracle for a cluster with this many partitions.
-    pub(crate) fn new(partitions: u16) -> Self {
+    pub(crate) fn new(partitions: u16, entries_max: Option<NonZeroU32>) -> Self {
         Self {
+            entries_max,
             partition_keys: vec![Vec::new(); usize::from(partitions)],
             ..Self::default()
         }

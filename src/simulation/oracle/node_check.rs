@@ -110,7 +110,10 @@ impl Oracle {
     }
 
     fn check_memory(&mut self, peer: Peer, stats: &NodeStats) {
-        if stats.bytes_used > stats.bytes_max {
+        let has_too_many = self
+            .entries_max
+            .is_some_and(|entries_max| stats.entries > u64::from(entries_max.get()));
+        if stats.bytes_used > stats.bytes_max || has_too_many {
             self.fail("I1", || format!("{peer:?} uses too much: {stats:?}"));
         }
         if stats.marker_bytes > stats.bytes_max / 8 {

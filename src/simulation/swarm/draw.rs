@@ -14,7 +14,11 @@ use crate::world::Fault;
 use dcc_core::model::config::{Config, Quorum};
 use dcc_core::model::error::Error;
 use dcc_embedded::runtime::simulated::{NetworkFaults, Rng};
+use std::num::NonZeroU32;
 use std::sync::Arc;
+
+/// The random stream of the entry limit.
+const ENTRY_LIMIT_STREAM: u64 = 0xE171;
 
 /// The trial of a seed, within the caller's options.
 ///
@@ -169,6 +173,12 @@ fn add_rare_features(trial: &mut Trial, options: Options) -> Result<(), Error> {
         } else {
             add_flapping_node(trial, &mut overflow_rng)?;
         }
+    }
+
+    let mut limit_rng = Rng::new(trial.seed ^ ENTRY_LIMIT_STREAM);
+    if limit_rng.permille(125) && !trial.is_planned && trial.preloaded_keys == 0 {
+        let entries = NonZeroU32::new(1 + limit_rng.below(trial.keys) as u32);
+        trial.config = trial.config.clone().node_entries(entries);
     }
     Ok(())
 }

@@ -46,9 +46,10 @@ fn every_seed_that_ever_failed_passes() {
             panic!("seed {seed}: {violation}");
         }
 
-        // Most of these seeds found their bug in a run without TTLs.
+        // Most of these seeds found their bug in a run without TTLs, and all without an entry limit.
         let mut without_ttls = trial(seed, Options::default()).expect("valid");
         without_ttls.ttls = None;
+        without_ttls.config = without_ttls.config.node_entries(None);
         if let Err(violation) = run_with(&without_ttls) {
             panic!("seed {seed} without TTLs: {violation}");
         }

@@ -165,7 +165,7 @@ impl<'w> World<'w> {
     pub fn new(seed: u64, config: Config, network_faults: NetworkFaults, gossip_us: u64) -> Self {
         let nodes = config.nodes();
         let cluster = Cluster::new(config, Embedded::in_virtual_time(EPOCH_MS));
-        let oracle = Oracle::new(cluster.view().partitions());
+        let oracle = Oracle::new(cluster.view().partitions(), cluster.config().entries_of_a_node());
         let mut world = Self {
             cluster: Arc::new(cluster),
             network: SimulatedNetwork::new(seed, network_faults),

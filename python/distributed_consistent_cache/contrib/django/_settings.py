@@ -19,7 +19,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import SystemCheckError
 
 from ... import Cache, _core
-from ..._from_url import local_fleet_options, local_options, node_count
+from ..._from_url import local_fleet_options, local_options, node_count, usable_options
 from ..._options import local_name, parse_options
 from ..._text import quoted
 from ..._transactions.tracked import parse_lag
@@ -151,7 +151,7 @@ def _resolve(location: str | list[str], raw_options: Mapping[str, Any], name: st
 
     # Options for another kind of LOCATION are left out, so that an environment variable alone can switch.
     usable = _OPTIONS[kind] | (local_fleet_options(str(location)) if kind == "host" else set())
-    options = {option: value for option, value in translation.options.items() if option in usable}
+    options = usable_options(translation.options, usable)
 
     if kind == "servers":
         location = translation.urls
