@@ -48,6 +48,10 @@ impl<R: Runtime> Cluster<R> {
             return vec![ReadResult::Closed; keys.len()];
         }
 
+        if self.routes().is_mirrored() {
+            return self.read_in_order(keys, quorum, wait, visit);
+        }
+
         self.update_time_if_no_ticker();
         let epoch = self.routes().epoch();
         let quorum = quorum.unwrap_or(self.config().reads());
@@ -94,6 +98,28 @@ impl<R: Runtime> Cluster<R> {
             answers[index] = self.finish_read(get, first, key, true, wait, &mut |read, value| {
                 visit(index, read, value)
             });
+        }
+        answers
+    }
+
+    /// Reads keys one by one, because nodes that share one LRU order would record the order of their groups. The keys
+    /// after a busy node count as busy too.
+    fn read_in_order(
+        &self,
+        keys: &[Key<'_>],
+        quorum: Option<Quorum>,
+        wait: Wait,
+        visit: &mut dyn FnMut(usize, Read, BorrowedValue<'_>),
+    ) -> Vec<ReadResult> {
+        let mut answers = vec![ReadResult::Busy; keys.len()];
+        let now_ms = || self.runtime().now_ms();
+
+        for (index, (&key, answer)) in keys.iter().zip(&mut answers).enumerate() {
+            let visit_key = |read, value: BorrowedValue<'_>| visit(index, read, value);
+            *answer = self.read_as_of(key, true, quorum, wait, now_ms, visit_key);
+            if *answer == ReadResult::Busy {
+                break;
+            }
         }
         answers
     }

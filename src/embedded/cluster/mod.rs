@@ -32,6 +32,7 @@ pub mod get;
 mod guarded_set;
 mod membership;
 mod metadata_overflow;
+mod mirrored_lru;
 mod observe;
 pub mod put;
 mod reading;
@@ -107,6 +108,8 @@ pub struct Cluster<R: Runtime> {
     rounds: AtomicU64,
     /// The number of calls that are pulling missed writes now.
     pulling: AtomicU64,
+    /// The use time up to which writes have sent all reads to all nodes.
+    mirrored_upto: AtomicU64,
     closed: AtomicBool,
     background: Mutex<Vec<BackgroundThread>>,
     train_if_due: OnceLock<Training<R>>,
@@ -159,6 +162,7 @@ impl<R: Runtime> Cluster<R> {
             membership_lock: Mutex::new(()),
             rounds: AtomicU64::new(0),
             pulling: AtomicU64::new(0),
+            mirrored_upto: AtomicU64::new(0),
             closed: AtomicBool::new(false),
             background: Mutex::default(),
             train_if_due: OnceLock::new(),

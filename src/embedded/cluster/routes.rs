@@ -30,6 +30,7 @@ pub struct Routes {
     entry_bytes_max: AtomicU64,
     any_cut: AtomicBool,
     any_serving: AtomicBool,
+    is_mirrored: AtomicBool,
     /// The former owners that still serve each partition: a bit set of two words per partition.
     serving: Box<[AtomicU64]>,
     /// The current incarnation of each node.
@@ -55,6 +56,7 @@ impl Routes {
             entry_bytes_max: AtomicU64::new(0),
             any_cut: AtomicBool::new(false),
             any_serving: AtomicBool::new(false),
+            is_mirrored: AtomicBool::new(false),
             serving: words(2 * partitions, 0),
             incarnations: words(nodes, NO_OWNER),
             orphaned: words(partitions.div_ceil(64), 0),
@@ -77,6 +79,9 @@ impl Routes {
             }
         }
         self.entry_bytes_max.store(view.entry_bytes_max(), Ordering::SeqCst);
+
+        let is_mirrored = (2..=usize::from(self.replicas)).contains(&view.live().len());
+        self.is_mirrored.store(is_mirrored, Ordering::SeqCst);
 
         let mut any_cut = false;
         for node in 0..NODES_MAX {
@@ -170,6 +175,12 @@ impl Routes {
         Some(decode_peer(
             self.incarnations[usize::from(node)].load(Ordering::Acquire),
         ))
+    }
+
+    /// Whether several nodes are live, and each of them owns every key.
+    #[inline]
+    pub(super) fn is_mirrored(&self) -> bool {
+        self.is_mirrored.load(Ordering::Relaxed)
     }
 
     /// Whether a network partition separates two nodes.

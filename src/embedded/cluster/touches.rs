@@ -29,20 +29,25 @@ impl<R: Runtime> Cluster<R> {
             return false;
         };
 
+        self.restore_evicted(&view, node, &self.deliver_touches(&view, node, &batch));
+        has_more
+    }
+
+    /// Replicates the entries again that a node has read and another replica has evicted.
+    pub(super) fn restore_evicted(&self, view: &View, node: NodeId, evicted: &[Touch]) {
         let mut reissued_in = BTreeSet::new();
-        for touch in self.deliver_touches(&view, node, &batch) {
-            self.replicate_again(reader, touch);
+        for &touch in evicted {
+            self.replicate_again(view.peer(node), touch);
             reissued_in.insert(touch.hash.partition(view.partitions()));
         }
 
         for partition in reissued_in {
             if view.read_targets(partition).next() != Some(node) {
                 // The first may only complete a round that gossip began before the reissue.
-                self.run_stability_round(&view, partition);
-                self.run_stability_round(&view, partition);
+                self.run_stability_round(view, partition);
+                self.run_stability_round(view, partition);
             }
         }
-        has_more
     }
 
     /// Lets each pair of a partition's replicas compare their version vectors.

@@ -36,6 +36,8 @@ pub struct PendingWrite<'a> {
     pending: Step<'a>,
     restarts: u32,
     has_deferred_touches: bool,
+    /// The nodes know the reads that decide what it evicts.
+    has_mirrored_reads: bool,
     /// It stores a computed value, which leaves the results that depend on its key valid.
     is_fill: bool,
 }
@@ -113,6 +115,7 @@ impl<R: Runtime> Cluster<R> {
             pending: Step::Done,
             restarts: 0,
             has_deferred_touches: false,
+            has_mirrored_reads: false,
             is_fill: false,
         })
     }
@@ -195,6 +198,13 @@ impl<R: Runtime> Cluster<R> {
     /// [`Error::NoLiveNode`] and [`Error::Quorum`].
     #[inline]
     pub fn advance(&self, writing: &mut PendingWrite<'_>, wait: Wait) -> Result<Progress<Outcome>, Error> {
+        if !writing.has_mirrored_reads {
+            if let Progress::Busy = self.mirror_reads_before(writing.put.write(), writing.put.partition(), wait) {
+                return Ok(Progress::Busy);
+            }
+            writing.has_mirrored_reads = true;
+        }
+
         let mut membership_guard = None;
         if let Step::Send(to, request) = &writing.pending {
             match (*to, self.runtime.send(*to, request, wait)) {

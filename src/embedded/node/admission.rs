@@ -80,7 +80,7 @@ impl Node {
             return false;
         }
         while !self.fits_below(self.bytes_for_entries(), index, bytes, expires) {
-            if !self.reclaim_first() && !self.evict_oldest(evicts_before) {
+            if !self.free_spare() && !self.evict_oldest(evicts_before) {
                 return false;
             }
         }
@@ -91,7 +91,7 @@ impl Node {
     /// have.
     pub(super) fn make_room_for_marker(&mut self, index: PartitionIndex, bytes: usize, admission: Admission) -> bool {
         while !self.fits_below(self.bytes_max.midpoint(self.soft_limit_bytes()), index, bytes, false) {
-            if self.reclaim_first() {
+            if self.free_spare() {
                 continue;
             }
             // The least recently used entry may have come with the same batch.

@@ -112,6 +112,7 @@ impl Node {
         }
 
         self.drop_stable_ghosts(usize::MAX);
+        self.trim_markers();
         self.enforce_capacity();
     }
 

@@ -1,8 +1,8 @@
 //! LRU eviction, and the markers that it leaves. Used by the write path, and whenever metadata grows.
 //! ```text
-//!   a new entry does not fit  ->  free expired entries, then evict in LRU order, then drop markers
+//!   a new entry does not fit  ->  free expired entries and excess markers, then evict in LRU order, then drop markers
 //!                                      |
-//!                           stable?  no trace  :  a marker stays  ->  too many: drop stable ones, then the oldest
+//!                           stable?  no trace  :  a marker stays  ->  too many: drop stable ones; others use free space
 //! ```
 //! Invariant: an evicted entry leaves a marker if an older version may still arrive. If the marker must be dropped too,
 //! the node records the loss.
@@ -22,7 +22,7 @@ use dcc_core::model::key::Key;
 use dcc_core::model::write::Write;
 use dcc_core::telemetry::counters::RemovalReason;
 
-/// Markers may take an eighth of a node's memory.
+/// Markers may take an eighth of a node's memory. Unstable ones may also take what is free.
 const MARKER_SHARE_DIVISOR: usize = 8;
 
 /// When metadata takes more than a quarter of a node's memory, entries are evicted to keep one stability round.
@@ -35,7 +35,11 @@ const RESERVE_BYTES: usize = 112;
 /// How many markers are searched for a stable one before an unstable one is dropped.
 const MARKER_SEARCH_MAX: usize = 64;
 
-/// The most expired entries freed in one gossip round: a tenth of a millisecond of work.
+/// How many unstable markers of each kind one trim passes over. So at most about one in this many excess markers is
+/// stable.
+const TRIM_SKIPS_MAX: usize = 16;
+
+/// The most expired entries, or markers of one kind, that are freed at once: a tenth of a millisecond of work.
 const RECLAIMED_MAX: usize = 1024;
 
 /// The bytes that an entry takes in a node: a 48-byte slot, and one allocation for key and value, rounded up to 16.
@@ -123,6 +127,31 @@ impl Node {
         self.memory.bytes_used() + bytes + growth <= bytes_max
     }
 
+    /// Whether a write may evict an entry whose last use is `time` or later.
+    #[inline]
+    pub(crate) fn may_evict_from(&self, write: &Write<'_>, time: UseTime) -> bool {
+        let Some(index) = self.index_of(self.partition_of(write.key)) else {
+            return false;
+        };
+        let growth = self
+            .memory
+            .growth_bytes(&self.partitions[index].table, write.version.lifetime.expires());
+        let bytes = Payload::bytes_for(write.key.bytes().len() + write.value_bytes()) + growth;
+
+        let missing_bytes = (self.memory.bytes_used() + bytes).saturating_sub(self.bytes_for_entries());
+        let mut missing_bytes = missing_bytes.max(usize::from(self.is_at_entry_limit()));
+        let mut victim = self.memory.oldest(State::Live);
+
+        while let Some(slot_id) = victim.filter(|_| missing_bytes > 0) {
+            if self.memory.last_use(slot_id) >= time {
+                return true;
+            }
+            missing_bytes = missing_bytes.saturating_sub(self.memory.slot(slot_id).payload_bytes());
+            victim = self.memory.next_newer(slot_id);
+        }
+        false
+    }
+
     /// Whether the node has as many live entries as it may have.
     #[inline]
     pub(super) const fn is_at_entry_limit(&self) -> bool {
@@ -150,7 +179,7 @@ impl Node {
     /// Frees expired entries, then evicts in LRU order, until `bytes` fit. When no entry is left, it drops markers.
     pub(super) fn make_room(&mut self, index: PartitionIndex, bytes: usize, expires: bool) -> bool {
         while !self.fits_below(self.bytes_for_entries(), index, bytes, expires) {
-            if self.reclaim_first() {
+            if self.free_spare() {
                 continue;
             }
             match self.memory.oldest(State::Live) {
@@ -230,10 +259,41 @@ impl Node {
         was_live
     }
 
-    /// Keeps markers within their memory budget.
+    /// Frees something that goes before any live entry: an expired entry, or a marker above the budget.
+    #[inline]
+    pub(super) fn free_spare(&mut self) -> bool {
+        self.reclaim_first() || (self.has_excess_markers() && self.drop_marker())
+    }
+
+    #[inline]
+    const fn has_excess_markers(&self) -> bool {
+        self.memory.marker_bytes() > self.bytes_max / MARKER_SHARE_DIVISOR
+    }
+
+    /// Drops stable markers while there are too many. Unstable ones stay until their space is needed, because losing
+    /// one makes every value with a lower timestamp suspect (rule 7).
     #[inline]
     pub(super) fn trim_markers(&mut self) {
-        while self.memory.marker_bytes() > self.marker_bytes_max() && self.drop_marker() {}
+        if self.has_excess_markers() {
+            self.trim_markers_in(State::Evicted);
+            self.trim_markers_in(State::Removed);
+        }
+    }
+
+    fn trim_markers_in(&mut self, state: State) {
+        let mut skips_left = TRIM_SKIPS_MAX.min(self.memory.count(state));
+
+        for _ in 0..RECLAIMED_MAX {
+            match self.memory.oldest(state).filter(|_| self.has_excess_markers()) {
+                Some(slot_id) if self.is_slot_stable(slot_id) => self.drop_stable(slot_id),
+                // Otherwise it would shield the stable markers behind it.
+                Some(slot_id) if skips_left > 0 => {
+                    self.memory.make_newest(slot_id, state);
+                    skips_left -= 1;
+                }
+                _ => return,
+            }
+        }
     }
 
     /// Drops the oldest stable marker. If there is none, drops the oldest marker and records the loss.
@@ -297,7 +357,7 @@ impl Node {
     }
 
     /// Restores the memory bound after version vectors grew beyond the reserve. Frees, in this order: stability rounds,
-    /// expired entries, other entries, markers, and the state kept about peers. With much metadata, one stability round
+    /// expired entries, excess markers, entries, other markers, and the state kept about peers. With much metadata, one stability round
     /// is kept: it closes ended incarnations, and without it the shortage would last. If the node is still too large,
     /// this incarnation ends after its reply.
     #[inline(always)]
@@ -332,7 +392,7 @@ impl Node {
         }
 
         while self.memory.bytes_used() > self.bytes_max {
-            if self.reclaim_first() {
+            if self.free_spare() {
                 continue;
             }
             match self.memory.oldest(State::Live) {
@@ -393,10 +453,6 @@ impl Node {
     pub(super) fn bytes_lent(&self) -> usize {
         let free_bytes = self.soft_limit_bytes().saturating_sub(self.memory.bytes_used());
         free_bytes.min(self.lent_kib as usize * 1024)
-    }
-
-    pub(super) const fn marker_bytes_max(&self) -> usize {
-        self.bytes_max / MARKER_SHARE_DIVISOR
     }
 }
 

@@ -54,6 +54,10 @@ impl Node {
         if let Some(slot_id) = slot_id
             && let Some(reply) = self.check_overwrite(index, slot_id, before, write)
         {
+            // A put of the stored value changes nothing, but it is a use.
+            if matches!(reply, WriteReply::Same { .. }) && before.is_live() && write.only != Condition::Copy {
+                self.memory.promote(slot_id);
+            }
             return Ok(reply);
         }
         self.check_fits(write)?;

@@ -6,16 +6,44 @@
 //! ```
 //! Invariant: the order is exact. Every use moves its entry, with no sampling and no second chance.
 
-use super::memory::{Memory, slot_in};
+use super::allocators::SlotPage;
+use super::memory::{List, Memory, slot_in};
 use super::slot::{Entry, NONE, Slot, SlotId, State, USE_OFFSET_MAX, UseKind};
 use crate::protocol::recency::UseTime;
+
+/// Moves a slot to the front of its list.
+// Through a `Memory`, the address and the length of the pages would be loaded again after each store.
+#[inline(always)]
+fn move_to_front<'p>(pages: &'p mut [SlotPage], list: &mut List, slot_id: SlotId) -> &'p mut Slot {
+    let Slot { newer, older, .. } = *slot_in(pages, slot_id);
+    if newer == NONE {
+        return slot_in(pages, slot_id);
+    }
+
+    slot_in(pages, newer).older = older;
+    match older {
+        NONE => list.oldest = newer,
+        older => slot_in(pages, older).newer = newer,
+    }
+
+    let front = std::mem::replace(&mut list.newest, slot_id);
+    slot_in(pages, front).newer = slot_id;
+
+    let slot = slot_in(pages, slot_id);
+    slot.newer = NONE;
+    slot.older = front;
+    slot
+}
 
 impl Memory {
     /// Records a read: moves a live entry to the front, and returns its slot.
     #[inline(always)]
     pub(super) fn promote(&mut self, slot_id: SlotId) -> &Slot {
         let offset = self.next_use_offset();
-        let slot = self.move_to_front(slot_id);
+        let slot = move_to_front(&mut self.pages, &mut self.lists[State::Live as usize], slot_id);
+
+        let last_use = UseTime(self.use_base.0 + u64::from(slot.use_offset()));
+        self.promoted_from = self.promoted_from.min(last_use);
         slot.set_use(offset, UseKind::Read);
         slot
     }
@@ -24,33 +52,14 @@ impl Memory {
     pub(super) fn touch(&mut self, slot_id: SlotId, time: UseTime) {
         if self.last_use(slot_id) < time {
             self.record_remote_use(slot_id, time);
-            self.move_to_front(slot_id);
+            self.make_newest(slot_id, State::Live);
         }
     }
 
-    #[inline(always)]
-    fn move_to_front(&mut self, slot_id: SlotId) -> &mut Slot {
-        // Through `self`, the address and the length of the pages would be loaded again after each store.
-        let pages = self.pages.as_mut_slice();
-        let list = &mut self.lists[State::Live as usize];
-        let Slot { newer, older, .. } = *slot_in(pages, slot_id);
-        if newer == NONE {
-            return slot_in(pages, slot_id);
-        }
-
-        slot_in(pages, newer).older = older;
-        match older {
-            NONE => list.oldest = newer,
-            older => slot_in(pages, older).newer = newer,
-        }
-
-        let front = std::mem::replace(&mut list.newest, slot_id);
-        slot_in(pages, front).newer = slot_id;
-
-        let slot = slot_in(pages, slot_id);
-        slot.newer = NONE;
-        slot.older = front;
-        slot
+    /// Moves a slot to the front of its list, and leaves its last use as it is.
+    #[inline]
+    pub(super) fn make_newest(&mut self, slot_id: SlotId, state: State) {
+        move_to_front(&mut self.pages, &mut self.lists[state as usize], slot_id);
     }
 
     /// Sets the last use of a slot that was just written.

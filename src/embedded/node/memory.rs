@@ -70,6 +70,8 @@ pub(super) struct Memory {
     pub(super) use_clock: UseTime,
     /// Slots count their last use from this time.
     pub(super) use_base: UseTime,
+    /// The earliest last use that a read has replaced, since the runtime last took this.
+    pub(super) promoted_from: UseTime,
 }
 
 impl Memory {
@@ -87,6 +89,7 @@ impl Memory {
             now_ms: 0,
             use_clock: UseTime::MIN,
             use_base: UseTime::MIN,
+            promoted_from: UseTime::MAX,
         }
     }
 

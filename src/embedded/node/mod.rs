@@ -189,6 +189,12 @@ impl Node {
         self.memory.use_clock
     }
 
+    /// The earliest last use that a read has replaced since the previous call; [`UseTime::MAX`] if there was no read.
+    #[inline]
+    pub(crate) const fn take_promoted_from(&mut self) -> UseTime {
+        std::mem::replace(&mut self.memory.promoted_from, UseTime::MAX)
+    }
+
     /// The latest time passed to [`Node::set_time`]; 0 before the first call.
     #[inline]
     pub const fn now_ms(&self) -> u64 {
@@ -337,10 +343,6 @@ impl Node {
         assert!(
             self.memory.count(State::Live) <= self.entries_max.get() as usize,
             "the node exceeds its entry limit"
-        );
-        assert!(
-            self.memory.marker_bytes() <= self.marker_bytes_max(),
-            "markers are over their budget"
         );
 
         for (index, partition) in self.partitions.iter().enumerate() {

@@ -44,6 +44,13 @@ impl TouchProgress {
     }
 }
 
+/// Reads of one node, the most recent first.
+pub(crate) struct TouchBatch {
+    pub(crate) touches: Vec<Touch>,
+    /// The next batch starts with the entries that were used before this time. `None` after the last batch.
+    pub(crate) resume_before: Option<UseTime>,
+}
+
 #[derive(Clone, Copy)]
 struct Pass {
     started: UseTime,
@@ -87,32 +94,58 @@ impl Node {
             self.restart_touches(UseTime::MAX);
         }
 
-        let mut batch = Vec::new();
-        let Some(mut pass) = self.touches.pass.take() else {
-            return batch;
+        let Some(pass) = self.touches.pass else {
+            return Vec::new();
         };
 
-        let mut next = self
-            .memory
-            .newest_before(pass.resume_before)
-            .filter(|_| self.has_peers());
+        let batch = self.reads_between(self.touches.reported_upto, pass.resume_before);
+        self.touches.pass = batch.resume_before.map(|resume_before| Pass { resume_before, ..pass });
+        if self.touches.pass.is_none() {
+            self.touches.reported_upto = pass.started;
+        }
+        batch.touches
+    }
+
+    /// Counts all reads so far as reported, unless a pass is under way. The caller reports them.
+    pub(crate) const fn skip_pass(&mut self) {
+        if self.touches.pass.is_none() {
+            self.touches = TouchProgress {
+                reported_upto: self.memory.use_clock,
+                pass: None,
+                inserted_bytes: 0,
+                inserts: 0,
+                hits_at_start: self.stats.hits,
+            };
+        }
+    }
+
+    /// One batch of the entries whose last use was a read on this node, between two times.
+    pub(crate) fn reads_between(&self, after: UseTime, before: UseTime) -> TouchBatch {
+        let mut touches = Vec::new();
+        let mut resume_before = before;
+        let mut next = self.memory.newest_before(before).filter(|_| self.has_peers());
         let mut steps = 0;
-        while let Some(slot_id) = next.filter(|&slot_id| self.memory.last_use(slot_id) > self.touches.reported_upto) {
-            if steps == BATCH_STEPS_MAX || batch.len() == BATCH_TOUCHES_MAX {
-                self.touches.pass = Some(pass);
-                return batch;
+
+        while let Some(slot_id) = next.filter(|&slot_id| self.memory.last_use(slot_id) > after) {
+            if steps == BATCH_STEPS_MAX || touches.len() == BATCH_TOUCHES_MAX {
+                return TouchBatch {
+                    touches,
+                    resume_before: Some(resume_before),
+                };
             }
             if self.memory.slot(slot_id).has_use_kind(UseKind::Read) {
-                batch.push(self.touch_of(slot_id));
+                touches.push(self.touch_of(slot_id));
             }
 
-            pass.resume_before = self.memory.last_use(slot_id);
+            resume_before = self.memory.last_use(slot_id);
             next = self.memory.next_older(slot_id);
             steps += 1;
         }
 
-        self.touches.reported_upto = pass.started;
-        batch
+        TouchBatch {
+            touches,
+            resume_before: None,
+        }
     }
 
     /// Whether the current pass has more batches.

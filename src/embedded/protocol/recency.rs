@@ -1,5 +1,7 @@
 //! Recency between nodes: last-use times that all nodes can compare, and the touches that carry them to replicas.
 
+use std::sync::atomic::{AtomicU64, Ordering};
+
 use super::version_vector::Dot;
 use dcc_core::model::hash::KeyHash;
 
@@ -18,6 +20,38 @@ impl UseTime {
     #[inline]
     pub const fn next(self) -> Self {
         Self(self.0 + 1)
+    }
+}
+
+/// A time before which no replica's last use is outdated: an entry that seems older has not been read elsewhere since.
+#[derive(Debug)]
+pub struct ReadHorizon(AtomicU64);
+
+impl Default for ReadHorizon {
+    fn default() -> Self {
+        Self(AtomicU64::new(UseTime::MAX.0))
+    }
+}
+
+impl ReadHorizon {
+    /// The time; [`UseTime::MAX`] if every read has been reported.
+    #[inline]
+    pub fn get(&self) -> UseTime {
+        UseTime(self.0.load(Ordering::Relaxed))
+    }
+
+    /// Records a read of an entry whose last use was `time`.
+    #[inline]
+    pub fn lower_to(&self, time: UseTime) {
+        // Most reads do not lower it, and a load is cheaper.
+        if time < self.get() {
+            self.0.fetch_min(time.0, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns the time and resets it. The caller then reports all reads.
+    pub fn take(&self) -> UseTime {
+        UseTime(self.0.swap(UseTime::MAX.0, Ordering::Relaxed))
     }
 }
 

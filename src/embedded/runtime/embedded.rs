@@ -13,7 +13,7 @@ use dcc_core::system::read_mostly::ReadMostly;
 use super::timeline::Timeline;
 use super::{ReadError, Runtime, SendError, Wait};
 use crate::node::{Node, Visitor};
-use crate::protocol::recency::UseTime;
+use crate::protocol::recency::{ReadHorizon, UseTime};
 use crate::protocol::version_vector::Incarnation;
 use crate::protocol::{Peer, Reply, Request};
 use dcc_core::model::hybrid_clock::{self, ManualClock};
@@ -29,6 +29,7 @@ pub struct Embedded {
     /// The time passed to nodes; 0 while no entry has a TTL.
     node_time_ms: AtomicU64,
     use_clock: Box<UseClock>,
+    read_horizon: ReadHorizon,
     timeline: Timeline,
     clock: TimeSource,
     /// The bytes that each node lends: see [`Node::lend`].
@@ -70,6 +71,7 @@ impl Default for Embedded {
             incarnations: AtomicU64::new(0),
             node_time_ms: AtomicU64::new(0),
             use_clock: Box::default(),
+            read_horizon: ReadHorizon::default(),
             timeline: Timeline::new(),
             clock: TimeSource::Process,
             lent_bytes: AtomicUsize::new(0),
@@ -99,6 +101,7 @@ impl Embedded {
         let result = call(node);
         if node.use_clock() != before {
             self.use_clock.0.store(node.use_clock().0, Ordering::Relaxed);
+            self.read_horizon.lower_to(node.take_promoted_from());
         }
         result
     }
@@ -269,6 +272,11 @@ impl Runtime for Embedded {
             let use_clock = UseTime(self.use_clock.0.load(Ordering::Relaxed));
             self.timeline.record(now_ms, use_clock);
         }
+    }
+
+    #[inline]
+    fn read_horizon(&self) -> Option<&ReadHorizon> {
+        Some(&self.read_horizon)
     }
 
     fn time_ms_of(&self, used: UseTime) -> Option<u64> {

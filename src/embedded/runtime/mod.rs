@@ -9,7 +9,7 @@ pub mod simulated;
 mod timeline;
 
 use crate::node::{Node, Visitor};
-use crate::protocol::recency::UseTime;
+use crate::protocol::recency::{ReadHorizon, UseTime};
 use crate::protocol::version_vector::Incarnation;
 use crate::protocol::{Peer, Reply, Request};
 use dcc_core::model::error::Error;
@@ -108,6 +108,11 @@ pub trait Runtime: Send + Sync {
 
     /// Sets the time that each node receives with its next message.
     fn set_time(&self, now_ms: u64);
+
+    /// The horizon that the nodes' reads lower, if the runtime keeps track of that.
+    fn read_horizon(&self) -> Option<&ReadHorizon> {
+        None
+    }
 
     /// When a use took place, in milliseconds since 1970, if the runtime keeps track of that.
     fn time_ms_of(&self, _used: UseTime) -> Option<u64> {

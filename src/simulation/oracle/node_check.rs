@@ -116,11 +116,6 @@ impl Oracle {
         if stats.bytes_used > stats.bytes_max || has_too_many {
             self.fail("I1", || format!("{peer:?} uses too much: {stats:?}"));
         }
-        if stats.marker_bytes > stats.bytes_max / 8 {
-            self.fail("I12", || {
-                format!("node {} has {} bytes of markers", peer.node, stats.marker_bytes)
-            });
-        }
     }
 
     /// Inspects all partitions. Returns how many of the vanished entries may have expired.

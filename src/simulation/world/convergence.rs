@@ -96,6 +96,15 @@ impl World<'_> {
             }
         }
 
+        // Only unstable markers may exceed the budget, and none is left.
+        for (member, stats) in self.cluster.nodes() {
+            if stats.marker_bytes > stats.bytes_max / 8 {
+                self.oracle.fail("I12", || {
+                    format!("{member:?} has {} bytes of markers", stats.marker_bytes)
+                });
+            }
+        }
+
         let quorum = self.cluster.config().writes();
         if quorum != Quorum::All {
             self.write_for_idle_check(1, quorum);
