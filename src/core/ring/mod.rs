@@ -8,7 +8,7 @@
 //! ```
 //! The hash space is split into equal partitions, and each has a preference list: an order of all nodes. The first
 //! `replicas` live nodes on it own the partition; the others are its fallbacks. `preference.rs` builds the lists, and
-//! `placement.rs` fits them to the members.
+//! `placement.rs` fits them to the members. In a process, `slicing.rs` makes caches of different sizes agree.
 //!
 //! Invariant: the same members give the same lists in every process and on every machine. No node owns much more than
 //! its share; adding or removing a node moves little more than that node's replicas; and a failure moves nothing
@@ -19,66 +19,13 @@
 
 mod placement;
 mod preference;
+mod slicing;
 
 use crate::model::ids::NodeId;
 use crate::model::node_set::NodeSet;
+use preference::SliceCount;
 
-/// The number of partitions for `nodes` nodes of `node_bytes` bytes with `replicas` replicas. It is fixed when the
-/// cache is created, and does not change with the membership.
-///
-/// It is a multiple of `nodes`, so that equal nodes get equal shares, if they can afford one partition each. Many
-/// partitions keep shares even after membership changes; few keep the version vectors small. So it is the target that
-/// the constants below set, capped by the version vectors that a node has room for.
-pub fn partition_count(nodes: u8, replicas: u8, node_bytes: u64) -> u16 {
-    assert!(
-        nodes > 0 && replicas > 0,
-        "a cache has at least one node and one replica"
-    );
-    let nodes = u64::from(nodes);
-    let replicas = u64::from(replicas);
-
-    let vector_bytes = VECTOR_BYTES + REPLICA_BYTES * replicas.saturating_sub(3);
-    let vectors_fitting = node_bytes / VECTOR_PART_MAX / vector_bytes;
-    let vectors_max = (node_bytes / 100 * VECTOR_PERCENT_MAX / VECTOR_BYTES).min(vectors_fitting);
-    let small_node_vectors = SMALL_NODE_VECTORS.min(vectors_fitting);
-
-    let affordable = (vectors_max / replicas).max((small_node_vectors / replicas).min(4));
-    let target = PARTITIONS_PER_NODE.max(PARTITIONS_MIN.div_ceil(nodes));
-    let per_node = target.min(affordable).min(PARTITIONS_MAX / nodes);
-    if per_node == 0 {
-        // Small nodes that each hold nearly everything: fewer partitions than nodes.
-        return (vectors_max.max(small_node_vectors) * nodes / replicas).clamp(1, nodes) as u16;
-    }
-    (nodes * per_node) as u16
-}
-
-/// 16 per node: one partition more or less than the mean is 6 % of a node's share.
-const PARTITIONS_PER_NODE: u64 = 16;
-
-/// At least 64 in total, so that a cache that starts with one to three nodes can grow to ten with 6 or 7 on each.
-const PARTITIONS_MIN: u64 = 64;
-
-/// Partition numbers fit into 11 bits.
-const PARTITIONS_MAX: u64 = 2000;
-
-/// A node's overhead for one partition with three replicas: version vectors and the head of a small table, about 150
-/// bytes.
-const VECTOR_BYTES: u64 = 150;
-
-/// The overhead for each further holder: 16 bytes for its current incarnation and 8 for the ended ones, in both the
-/// seen and the stable vector.
-const REPLICA_BYTES: u64 = 48;
-
-/// A node holds `partitions * replicas / nodes` version vectors; with three incarnations in each they take at most 3 %
-/// of its bytes.
-const VECTOR_PERCENT_MAX: u64 = 3;
-
-/// With one incarnation per replica in each, the version vectors take at most an eighth of a node.
-const VECTOR_PART_MAX: u64 = 8;
-
-/// In a node below 60 KB, 3 % is less than 12 version vectors. It keeps up to 12 anyway, for 4 partitions of 3
-/// replicas: with fewer partitions, one more or less would be a quarter of the node.
-const SMALL_NODE_VECTORS: u64 = 12;
+pub use slicing::{Slicing, partition_count};
 
 /// Which nodes hold which partition.
 ///
@@ -114,6 +61,25 @@ impl Ring {
     /// If there are no partitions, replicas or members, if an id is above [`Ring::ID_MAX`] or there twice, or if a
     /// weight is 0.
     pub fn new(partitions: u16, replicas: u8, members: &[(NodeId, u64)]) -> Ring {
+        // A fleet's keys are stored by this placement, so it must never change.
+        Self::build(partitions, replicas, members, &|_| partitions.into())
+    }
+
+    /// Like [`Ring::new`], but a key's list does not depend on the number of partitions, as long as there are enough.
+    ///
+    /// # Panics
+    /// As [`Ring::new`] does, and if the number of partitions is not a power of two.
+    pub fn nested(slicing: Slicing, members: &[(NodeId, u64)]) -> Ring {
+        assert!(
+            slicing.partitions.is_power_of_two(),
+            "nested partitions are a power of two"
+        );
+        Self::build(slicing.partitions, slicing.replicas, members, &|nodes| {
+            slicing.slices(nodes)
+        })
+    }
+
+    fn build(partitions: u16, replicas: u8, members: &[(NodeId, u64)], slices: SliceCount<'_>) -> Ring {
         assert!(
             partitions > 0 && replicas > 0 && !members.is_empty(),
             "a ring needs partitions, replicas and members"
@@ -126,7 +92,7 @@ impl Ring {
             assert!(ids.insert(node), "node {node} is there twice");
         }
 
-        let lists = placement::place(usize::from(partitions), usize::from(replicas), members);
+        let lists = placement::place(usize::from(partitions), usize::from(replicas), members, slices);
         let ring = Ring {
             replicas: usize::from(replicas),
             members: ids,

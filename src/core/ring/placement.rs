@@ -12,22 +12,33 @@
 //! share rounded up, if that is more), and at least 9/10, rounded down. When one of equal nodes joins or leaves, almost
 //! only its own replicas move (`src/core/tests/placement.rs` measures this for all N).
 
-use super::preference::{PreferenceLists, partition_order};
+use super::preference::{PreferenceLists, SliceCount, partition_order};
 use crate::model::ids::NodeId;
 use crate::model::node_set::NodeSet;
 
 /// The preference lists of all partitions, one after the other. The first `replicas` nodes on each own the partition.
-pub(super) fn place(partitions: usize, replicas: usize, members: &[(NodeId, u64)]) -> Vec<NodeId> {
-    let owner_count = replicas.min(members.len());
-    let shares = Shares::new(partitions, owner_count, members);
-
+pub(super) fn place(
+    partitions: usize,
+    replicas: usize,
+    members: &[(NodeId, u64)],
+    slices: SliceCount<'_>,
+) -> Vec<NodeId> {
     // Include absent nodes, so that no node's position depends on which others have left.
-    let all_nodes = PreferenceLists::build(partitions, replicas, shares.ids());
+    let ids = members
+        .iter()
+        .map(|&(node, _)| usize::from(node) + 1)
+        .max()
+        .unwrap_or(0);
+    let all_nodes = PreferenceLists::build(slices, replicas, ids);
+
+    let owner_count = replicas.min(members.len());
+    let shares = Shares::new(slices(ids), owner_count, members);
     let mut lists = apply_load_bounds(&all_nodes, owner_count, &shares);
 
     balance_replicas(&mut lists, &shares);
-    balance_primaries(&mut lists, &Shares::new(partitions, 1, members));
-    lists.shuffle_secondaries();
+    balance_primaries(&mut lists, &Shares::new(slices(ids), 1, members));
+    lists.shuffle_secondaries(slices);
+    lists.split(partitions);
     lists.into_nodes()
 }
 

@@ -15,6 +15,9 @@ use crate::model::hash::point;
 use crate::model::ids::NodeId;
 use crate::model::node_set::NodeSet;
 
+/// The number of lists for a number of nodes. Each result divides the next.
+pub(super) type SliceCount<'a> = &'a dyn Fn(usize) -> usize;
+
 pub(super) struct PreferenceLists {
     /// The lists, concatenated with a stride of `stride`.
     nodes: Vec<NodeId>,
@@ -40,8 +43,8 @@ struct Transfer {
 
 impl PreferenceLists {
     /// The lists after inserting the nodes below `ids`, in order.
-    pub(super) fn build(partitions: usize, replicas: usize, ids: usize) -> Self {
-        let nodes = vec![0; partitions * ids];
+    pub(super) fn build(slices: SliceCount<'_>, replicas: usize, ids: usize) -> Self {
+        let nodes = vec![0; slices(1) * ids];
         let mut lists = Self {
             nodes,
             stride: ids,
@@ -51,9 +54,25 @@ impl PreferenceLists {
             primaries: vec![0; ids],
         };
         for node in 0..ids as NodeId {
+            let partitions = slices(usize::from(node) + 1);
+            lists.split(partitions);
             lists.insert_node(node, partitions, replicas);
         }
         lists
+    }
+
+    /// Splits each partition into equal parts with the same list, so that there are `partitions`. No key moves.
+    pub(super) fn split(&mut self, partitions: usize) {
+        let parts = partitions / self.partitions();
+        if parts == 1 {
+            return;
+        }
+
+        let lists = self.nodes.chunks_exact(self.stride);
+        self.nodes = lists.flat_map(|list| list.repeat(parts)).collect();
+        for count in self.held.iter_mut().chain(&mut self.primaries) {
+            *count *= parts as u32;
+        }
     }
 
     /// Wraps existing lists of `length` nodes each, of which the first `owner_count` are owners.
@@ -255,10 +274,13 @@ impl PreferenceLists {
     }
 
     /// Orders the owners after the primary by hash, so that a failed node's primary role spreads over many nodes.
-    pub(super) fn shuffle_secondaries(&mut self) {
-        for partition in 0..self.partitions() {
+    pub(super) fn shuffle_secondaries(&mut self, slices: SliceCount<'_>) {
+        let partitions = self.partitions();
+        for partition in 0..partitions {
             let owner_count = self.owner_count;
-            let rank = |node: &NodeId| point(&[partition as u64, u64::from(*node)]);
+            // A node's rank is that on the slice where it was inserted, so a later split keeps the order.
+            let slice = |node: NodeId| partition * slices(usize::from(node) + 1) / partitions;
+            let rank = |&node: &NodeId| point(&[slice(node) as u64, u64::from(node)]);
             self.list_mut(partition)[1..owner_count].sort_by_cached_key(rank);
         }
     }

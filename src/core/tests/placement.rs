@@ -4,11 +4,11 @@
 //! The tests cover 1 to 100 nodes with 1, 2, 3, 5 or all replicas. They measure the balance, the movement after a
 //! membership change, and the load after a failure.
 //!
-//! Loads are counted in partitions. Nodes have 1 MiB, unless a test says otherwise.
+//! Loads are counted in partitions. These are the rings of a fleet; `nested_placement.rs` tests those of a process.
 
 use dcc_core::model::hash::KeyHash;
 use dcc_core::model::node_set::NodeSet;
-use dcc_core::ring::{Ring, partition_count};
+use dcc_core::ring::Ring;
 
 const MIB: u64 = 1 << 20;
 
@@ -27,6 +27,17 @@ fn replicas_of(nodes: u8) -> impl Iterator<Item = u8> {
         .into_iter()
         .filter(move |&replicas| replicas < nodes)
         .chain([nodes])
+}
+
+/// 16 partitions for each node and at least 64 in all, but one for each node if there are many replicas.
+fn partitions_for(nodes: u8, replicas: u8) -> u16 {
+    let nodes = u16::from(nodes);
+    let per_node = if replicas > 12 {
+        1
+    } else {
+        64_u16.div_ceil(nodes).max(16)
+    };
+    nodes * per_node
 }
 
 fn ids(nodes: u8) -> NodeSet {
@@ -109,64 +120,12 @@ fn check_removal(before: &Ring, nodes: u8, removed: u8) {
 }
 
 #[test]
-fn partition_count_is_high_enough_for_balance_and_low_enough_to_fit() {
-    let check = |nodes, replicas, node_bytes, partitions| {
-        assert_eq!(
-            partition_count(nodes, replicas, node_bytes),
-            partitions,
-            "{nodes} x {replicas} x {node_bytes}"
-        );
-    };
-    check(1, 1, MIB, 64);
-    check(3, 3, MIB, 66);
-    check(5, 3, MIB, 80);
-    check(10, 3, MIB, 160);
-    check(100, 3, MIB, 1600);
-    check(100, 20, MIB, 600);
-    check(100, 50, MIB, 100);
-    check(100, 100, MIB, 27);
-    check(5, 3, 64 << 10, 20);
-    check(5, 3, 16 << 10, 20);
-    check(5, 1, 16 << 10, 20);
-    check(100, 20, 16 << 10, 10);
-    check(100, 100, 16 << 10, 1);
-    check(100, 1, u64::MAX, 1600);
-}
-
-#[test]
-fn version_vectors_take_at_most_three_percent_of_a_mebibyte_or_an_eighth_with_many_replicas() {
-    for nodes in 1..=100u8 {
-        for replicas in 1..=nodes {
-            let partitions = u64::from(partition_count(nodes, replicas, MIB));
-            let vectors = partitions * u64::from(replicas) / u64::from(nodes);
-            let full = vectors * (150 + 48 * u64::from(replicas).saturating_sub(3));
-            assert!(
-                vectors * 150 <= 31_457 && full <= 131_072,
-                "{nodes} nodes, {replicas} replicas"
-            );
-            assert!((27..=2000).contains(&partitions), "{nodes} nodes, {replicas} replicas");
-            // If each node holds nearly everything, there can be fewer partitions than nodes.
-            assert!(partitions % u64::from(nodes) == 0 || partitions < u64::from(nodes) && replicas > 50);
-        }
-    }
-}
-
-#[test]
 fn no_node_holds_much_more_than_its_share() {
     for nodes in 2..=100 {
         for replicas in replicas_of(nodes) {
-            let ring = ring(partition_count(nodes, replicas, MIB), replicas, ids(nodes));
+            let ring = ring(partitions_for(nodes, replicas), replicas, ids(nodes));
             check_balance(&ring);
             let (replica_loads, primaries) = loads(&ring, ring.members());
-            if ring.partitions() < u16::from(nodes) {
-                // If each node holds nearly everything, there are too few partitions for each node to be a primary.
-                assert!(
-                    primaries.iter().all(|&count| count <= 1),
-                    "{nodes} nodes, {replicas} replicas"
-                );
-                continue;
-            }
-
             assert!(fullest_over_mean(&primaries, usize::from(nodes)) <= FULLEST_MAX);
             // Consecutively numbered nodes hold exactly the same number of replicas.
             assert_eq!(
@@ -182,7 +141,7 @@ fn no_node_holds_much_more_than_its_share() {
 fn adding_or_removing_a_node_moves_little_more_than_its_own_replicas() {
     for nodes in 2..=100 {
         for replicas in replicas_of(nodes) {
-            let before = ring(partition_count(nodes, replicas, MIB), replicas, ids(nodes));
+            let before = ring(partitions_for(nodes, replicas), replicas, ids(nodes));
             if nodes < 100 {
                 let after = ring(before.partitions(), replicas, ids(nodes + 1));
                 let moved = moved(&before, &after, nodes);
@@ -207,7 +166,7 @@ fn adding_or_removing_a_node_moves_little_more_than_its_own_replicas() {
 fn removing_any_node_moves_little_more_than_its_own_replicas() {
     for nodes in 2..=100 {
         for replicas in replicas_of(nodes) {
-            let before = ring(partition_count(nodes, replicas, MIB), replicas, ids(nodes));
+            let before = ring(partitions_for(nodes, replicas), replicas, ids(nodes));
             (0..nodes).for_each(|removed| check_removal(&before, nodes, removed));
         }
     }
@@ -216,7 +175,7 @@ fn removing_any_node_moves_little_more_than_its_own_replicas() {
 #[test]
 fn cache_that_grows_from_three_nodes_to_ten_stays_balanced() {
     for replicas in [1, 2, 3] {
-        let partitions = partition_count(3, replicas, MIB);
+        let partitions = partitions_for(3, replicas);
         for nodes in 3..=10 {
             let ring = ring(partitions, replicas, ids(nodes));
             let (replica_loads, primaries) = loads(&ring, ring.members());
@@ -249,7 +208,7 @@ fn every_node_owns_everything_if_there_are_fewer_nodes_than_replicas() {
 #[test]
 fn gaps_in_node_ids_add_some_movement_but_keep_the_balance() {
     let check = |nodes: u8, below: u8, replicas: u8, moved_mean_max: f64| {
-        let partitions = partition_count(nodes, replicas, MIB);
+        let partitions = partitions_for(nodes, replicas);
         let mut members = ids(nodes);
         let mut before = ring(partitions, replicas, members);
         let mut rng_state = 1u64;
@@ -291,7 +250,7 @@ fn gaps_in_node_ids_add_some_movement_but_keep_the_balance() {
 #[test]
 fn owners_are_distinct_and_as_many_as_possible() {
     for (nodes, replicas) in [(1, 1), (2, 2), (3, 2), (5, 3), (7, 7)] {
-        let ring = ring(partition_count(nodes, replicas, MIB), replicas, ids(nodes));
+        let ring = ring(partitions_for(nodes, replicas), replicas, ids(nodes));
         for down in 0..1u8 << nodes {
             let live: NodeSet = ids(nodes).iter().filter(|&node| down >> node & 1 == 0).collect();
             for partition in 0..ring.partitions() {
@@ -309,7 +268,7 @@ fn owners_are_distinct_and_as_many_as_possible() {
 
 #[test]
 fn node_failure_moves_nothing_between_healthy_nodes() {
-    let ring = ring(partition_count(9, 3, MIB), 3, ids(9));
+    let ring = ring(partitions_for(9, 3), 3, ids(9));
     for down in 0..1u16 << 9 {
         let live: NodeSet = ids(9).iter().filter(|&node| down >> node & 1 == 0).collect();
         for failing in live {
@@ -331,7 +290,7 @@ fn node_failure_moves_nothing_between_healthy_nodes() {
 fn load_of_a_failed_node_is_spread_over_many_nodes() {
     for nodes in 5..=100 {
         for replicas in replicas_of(nodes).filter(|&replicas| replicas <= 5 && replicas < nodes) {
-            let ring = ring(partition_count(nodes, replicas, MIB), replicas, ids(nodes));
+            let ring = ring(partitions_for(nodes, replicas), replicas, ids(nodes));
             for failed in 0..nodes {
                 let (replica_loads, primaries) = loads(&ring, without(nodes, failed));
                 let others = usize::from(nodes) - 1;
@@ -353,7 +312,7 @@ fn load_of_a_failed_node_is_spread_over_many_nodes() {
 fn node_with_twice_the_weight_holds_about_twice_as_much() {
     let check = |weights: &[u64], replicas: u8| {
         let members: Vec<_> = (0..).zip(weights.iter().copied()).collect();
-        let partitions = partition_count(weights.len() as u8, replicas, MIB);
+        let partitions = partitions_for(weights.len() as u8, replicas);
         let ring = weighted(partitions, replicas, &members);
         let (replica_loads, primaries) = loads(&ring, ring.members());
         let total: f64 = weights.iter().map(|&weight| weight as f64).sum();
@@ -435,10 +394,10 @@ fn key_hashes_are_stable_across_releases() {
     check("the quick brown fox", 0x5a67_c9be_74a0_c988);
 }
 
-/// 5 nodes of 1 MiB, 3 replicas. The first owner is the primary.
+/// 80 partitions, 5 nodes, 3 replicas. The first owner is the primary.
 #[test]
 fn key_owners_are_stable_across_releases() {
-    let ring = ring(partition_count(5, 3, MIB), 3, ids(5));
+    let ring = ring(partitions_for(5, 3), 3, ids(5));
     let check = |key: &str, partition: u16, owners: [u8; 3], fallbacks: [u8; 2]| {
         assert_eq!(
             KeyHash::of(key.as_bytes()).partition(ring.partitions()),

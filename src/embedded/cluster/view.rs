@@ -19,7 +19,7 @@ use dcc_core::model::config::Config;
 use dcc_core::model::error::Error;
 use dcc_core::model::ids::{NODES_MAX, NodeId, PartitionId};
 use dcc_core::model::node_set::NodeSet;
-use dcc_core::ring::Ring;
+use dcc_core::ring::{Ring, Slicing};
 
 /// The state of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,6 +68,7 @@ pub struct View {
     replicas: u8,
     partitions: u16,
     ring: Arc<Ring>,
+    slicing: Slicing,
     members: Vec<Option<Member>>,
     live: NodeSet,
     /// For each node ever seen: its current incarnation; if that has ended, the smallest number a later one may have.
@@ -108,11 +109,17 @@ impl View {
         let mut members: Vec<_> = incarnations.iter().enumerate().map(member).collect();
         members.resize(usize::from(NODES_MAX), None);
 
+        let slicing = Slicing {
+            partitions,
+            replicas: config.replicas(),
+            node_bytes: bytes_max,
+        };
         let mut view = Self {
             epoch: 0,
+            slicing,
             replicas: config.replicas(),
             partitions,
-            ring: Arc::new(Ring::new(partitions, config.replicas(), &weights(&members))),
+            ring: Arc::new(Ring::nested(slicing, &weights(&members))),
             members,
             live: NodeSet::new(),
             incarnations: Vec::new(),
@@ -140,7 +147,7 @@ impl View {
 
         change(&mut view.members);
         if weights(&view.members) != weights(&self.members) {
-            view.ring = Arc::new(Ring::new(self.partitions, self.replicas, &weights(&view.members)));
+            view.ring = Arc::new(Ring::nested(self.slicing, &weights(&view.members)));
         }
 
         view.assign_owners();
