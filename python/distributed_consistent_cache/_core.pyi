@@ -1208,6 +1208,11 @@ class Cache(Generic[_Value]):
     powers of 1024, and so are K, M, G and T, as in container tools. kB, MB,
     GB and TB are powers of 1000.
 
+    node_entries: the most entries of each node, from 1; None for no such
+    limit. A node evicts when it reaches this or node_capacity. Tombstones do
+    not count, but the generation key of a tag, a namespace or a memoized
+    function does.
+
     write_quorum, read_quorum: how many owners must store a write, or are
     asked by a read: "one", "majority", "all", or an int from 1 to
     `replicas`. "all" means every reachable replica, so it succeeds with one
@@ -1560,7 +1565,7 @@ class Cache(Generic[_Value]):
         """Open the cache that a URL names, so that one setting chooses it.
 
             memory://                      in this process: one node of 64 MiB
-            memory://?node_capacity=1GiB   also nodes and replicas
+            memory://?node_capacity=1GiB   also node_entries, nodes and replicas
             local://name?memory=1GiB       `local`; also near, prefix, timeout
             local://name?nodes=5           five servers; also replicas
             redis://host:6379/0            any URL or list of URLs of `connect`
@@ -1570,7 +1575,8 @@ class Cache(Generic[_Value]):
 
         options: keyword arguments of `Cache`, `local` or `connect`. Those that
         apply only to another kind of URL are ignored. local:// takes nodes only
-        from its query, and then also uses replicas and node_capacity.
+        from its query, and then also uses replicas and node_capacity. Servers
+        refuse node_entries, and log a warning if they ignore node_capacity.
 
         bypass=True, as an option or in any query, puts all callers of this
         cache in a `bypass` block.
@@ -2371,6 +2377,8 @@ class Cache(Generic[_Value]):
         default_ttl, serializer, decode, compression, signing_key, clock, copy,
         guard_sets: see the class; "zstd-dict" means "zstd" here.
 
+        node_entries: must be None, because a server limits only its bytes.
+
         Unpickling a value from a network can run arbitrary code. So pass
         signing_key, decode="plain", a serializer or unsigned=True, unless all
         URLs are Unix sockets.
@@ -2401,7 +2409,7 @@ class Cache(Generic[_Value]):
         servers, 1 to 100. Several form a fleet with `replicas` replicas, 2 by
         default. Without `nodes`, it joins the servers that are running, or
         starts one. With `nodes`, `node_capacity` stands for `memory`, and is
-        rounded up to 8 MiB.
+        rounded up to 8 MiB with a warning in the log.
 
         Returns a Cache. Raises CacheError, with advice, if no server can be
         started or the cache is in use with other nodes or replicas, and

@@ -147,14 +147,18 @@ def test_too_large_a_value_names_both_sizes_and_evicts_nothing() -> None:
 
 def test_the_smallest_node_sets_how_large_a_value_may_be() -> None:
     cache = Cache(2, 2, "256KiB", gossip_interval=None, compression=None)
-    value = bytes(100_000)
-    assert cache.put("key", value) is True
     small = cache.add_node("64KiB")
-    with pytest.raises(ValueTooLargeError, match="smallest of its nodes"):
-        cache.put("key", value)
-    assert cache.get("key")[0] == value
+    key = next(key for key in map(str, range(1000)) if small in cache.owners(key))
     cache.remove_node(small)
-    assert cache.put("key", value) is True
+
+    value = bytes(100_000)
+    assert cache.put(key, value) is True
+    assert cache.add_node("64KiB") == small
+    with pytest.raises(ValueTooLargeError, match="smallest of its nodes"):
+        cache.put(key, value)
+    assert cache.get(key)[0] == value
+    cache.remove_node(small)
+    assert cache.put(key, value) is True
 
 
 def test_node_with_a_custom_capacity_holds_its_share() -> None:

@@ -31,7 +31,7 @@ def test_tombstones_do_not_count_and_still_reject_older_puts():
             cache.remove(f"gone:{number}", 5)
 
         assert not cache.put("gone:0", "old", 4)
-        assert sorted(cache.keys()) == ["row:0", "row:1"]
+        assert sorted(cache) == ["row:0", "row:1"]
 
 
 def test_overwrite_evicts_nothing_but_a_value_in_place_of_a_tombstone_does():
@@ -40,10 +40,10 @@ def test_overwrite_evicts_nothing_but_a_value_in_place_of_a_tombstone_does():
         fill(cache, 2)
 
         cache.put("row:1", "new" * 100, 2)
-        assert sorted(cache.keys()) == ["row:0", "row:1"]
+        assert sorted(cache) == ["row:0", "row:1"]
 
         cache.put("gone", "back", 2)
-        assert sorted(cache.keys()) == ["gone", "row:1"]
+        assert sorted(cache) == ["gone", "row:1"]
 
 
 def test_expired_entry_goes_before_the_least_recently_used():
@@ -54,7 +54,7 @@ def test_expired_entry_goes_before_the_least_recently_used():
         clock.advance(2)
         cache.put("new", 3)
 
-        assert sorted(cache.keys()) == ["new", "oldest"]
+        assert sorted(cache) == ["new", "oldest"]
 
 
 def test_byte_limit_still_applies():
@@ -100,7 +100,7 @@ def test_snapshot_keeps_the_limit_unless_it_is_overridden(tmp_path):
         fill(unlimited, 10)
         assert (len(same), len(unlimited)) == (3, 10)
     with Cache.load(path, node_entries=2) as smaller:
-        assert sorted(smaller.keys()) == ["row:1", "row:2"]
+        assert sorted(smaller) == ["row:1", "row:2"]
 
 
 def test_advice_scales_the_entry_limit():

@@ -33,7 +33,7 @@ class Lru:
         assert self.cache.get(key)[0] == self.use(key)
 
     def get_value(self, key, _):
-        assert self.cache.get_value(key, copy=False) == self.use(key)
+        assert self.cache.get_value(key) == self.use(key)
 
     def get_from_all(self, key, _):
         assert self.cache.get(key, read_quorum="all")[0] == self.use(key)
@@ -82,7 +82,7 @@ class Lru:
     def get_or_compute(self, key, _):
         if self.use(key) is None:
             self.store(key, self.make_value())
-        assert self.cache.get_or_compute(key, lambda: self.values[key]) == self.values[key]
+        assert self.cache.get_or_compute(key, lambda: self.values[key], ttl=3600) == self.values[key]
 
     def remove(self, key, _):
         assert self.cache.delete(key) == (self.values.pop(key, None) is not None)
@@ -116,7 +116,7 @@ def test_every_node_holds_what_one_lru_would(nodes, size, gossip_interval):
 def test_byte_limit_evicts_as_one_lru():
     rng = random.Random(1)
     with Cache(3, 3, "128KiB", compression=None) as cache:
-        Lru(cache, 3, lambda: rng.randbytes(26_000)).run(CALLS, rng, 1000)
+        Lru(cache, 3, lambda: rng.randbytes(33_000)).run(CALLS, rng, 1000)
 
 
 def test_remaining_nodes_are_one_lru_after_a_failure():
@@ -131,6 +131,15 @@ def test_remaining_nodes_are_one_lru_after_a_failure():
         lru.run(CALLS, rng, 200)
 
 
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_large_batch_is_used_in_its_order(nodes):
+    keys = [f"row:{number}" for number in range(1000)]
+    with Cache(nodes, node_entries=100) as cache:
+        cache.put_many(dict.fromkeys(keys, "compressible" * 100))
+
+        assert set(cache) == set(keys[-100:])
+
+
 def test_thousands_of_pending_reads_decide_the_next_eviction():
     keys = [f"row:{number}" for number in range(3000)]
     with Cache(node_entries=len(keys)) as cache:
@@ -138,5 +147,5 @@ def test_thousands_of_pending_reads_decide_the_next_eviction():
         cache.get_many(keys[:-1])
         cache.put("new", 0, 1)
 
-        assert set(cache.keys()) == {*keys[:-1], "new"}
+        assert set(cache) == {*keys[:-1], "new"}
         assert cache.stats().evictions == 3

@@ -1,4 +1,4 @@
-"""A key lives in the same place in every process, on every machine and in every release."""
+"""A key lives in the same place in every process and on every machine, and one more node moves few keys."""
 
 import struct
 
@@ -24,17 +24,17 @@ HASHES = {
 
 # Of 5 nodes of 1 MiB with 3 replicas, in the order in which they are asked.
 OWNERS = {
-    "": [2, 3, 4],
-    "a": [0, 2, 3],
-    "user:1": [0, 2, 4],
-    "0123456789abcdef": [0, 4, 2],
-    "grüße, 世界 🦀": [4, 1, 2],
-    "user:2": [0, 3, 4],
-    "session:9f8e": [3, 4, 2],
-    "the quick brown fox": [1, 0, 2],
+    "": [2, 3, 1],
+    "a": [1, 0, 4],
+    "user:1": [1, 0, 3],
+    "0123456789abcdef": [0, 2, 1],
+    "grüße, 世界 🦀": [0, 3, 4],
+    "user:2": [4, 3, 2],
+    "session:9f8e": [1, 4, 3],
+    "the quick brown fox": [4, 3, 1],
 }
 
-PARTITIONS = {"": 4, "a": 38, "user:1": 35, "0123456789abcdef": 33, "session:9f8e": 78}
+PARTITIONS = {"": 3, "a": 31, "user:1": 28, "0123456789abcdef": 26, "session:9f8e": 63}
 
 
 @pytest.mark.parametrize("key", HASHES)
@@ -45,16 +45,16 @@ def test_a_key_has_its_known_hash(key: str) -> None:
 @pytest.mark.parametrize("key", OWNERS)
 def test_a_key_has_its_known_owners(key: str) -> None:
     cache = Cache(5, 3, "1MiB", gossip_interval=None)
-    assert cache.partitions == 80
+    assert cache.partitions == 64
     assert cache.owners(key) == OWNERS[key]
 
 
 @pytest.mark.parametrize("key", PARTITIONS)
 def test_partitions_are_equal_slices_of_the_hashes(key: str) -> None:
     # Keys of one slice have the same owners.
-    assert key_hash(key) * 80 >> 64 == PARTITIONS[key]
+    assert key_hash(key) * 64 >> 64 == PARTITIONS[key]
     cache = Cache(5, 3, "1MiB", gossip_interval=None)
-    of_slice = [other for other in map(str, range(3000)) if key_hash(other) * 80 >> 64 == PARTITIONS[key]]
+    of_slice = [other for other in map(str, range(3000)) if key_hash(other) * 64 >> 64 == PARTITIONS[key]]
     assert of_slice
     assert all(cache.owners(other) == cache.owners(key) for other in of_slice)
 
@@ -104,6 +104,19 @@ def test_long_keys_are_hashed_to_their_end(length: int) -> None:
     key = "x" * (length - 1) + "y"
     assert key_hash(key) == siphash_1_3(key.encode(), KEY)
     assert key_hash(key) != key_hash("x" * length)
+
+
+@pytest.mark.parametrize("replicas", [1, 3])
+@pytest.mark.parametrize("nodes", [3, 6, 12, 16])
+def test_one_more_node_moves_about_its_share_however_the_cache_got_it(nodes: int, replicas: int) -> None:
+    keys = [f"key {number}" for number in range(3000)]
+    grown = Cache(nodes, replicas, gossip_interval=None)
+    larger = Cache(nodes + 1, replicas, gossip_interval=None)
+    moved = sum(len(set(larger.owners(key)) - set(grown.owners(key))) for key in keys)
+    assert 0.5 < moved / (len(keys) * replicas / (nodes + 1)) < 1.2
+
+    grown.add_node()
+    assert all(grown.owners(key) == larger.owners(key) for key in keys)
 
 
 def test_placement_is_independent_of_process_and_history(run_program: RunProgram) -> None:

@@ -20,6 +20,7 @@ from support.connecting import open_local, open_url
         lambda _: Cache.from_url("local://shop", node_entries=5),
         lambda _: Cache.from_url("local://shop?nodes=3&node_entries=5"),
     ],
+    ids=["connect", "option", "query", "local", "local fleet", "local option", "local query"],
 )
 def test_servers_refuse_the_limit_with_the_reason(open_cache, tmp_path):
     with pytest.raises(ValueError, match=r"node_entries.*a server limits its bytes"):
@@ -48,6 +49,7 @@ def test_server_warns_that_it_ignores_node_capacity(start_server, caplog):
         (lambda: open_url("local://limits", node_capacity="16MiB"), "ignored"),
         (lambda: open_local("limits", nodes=1, memory="8MiB", node_capacity="16MiB"), "ignored"),
     ],
+    ids=["too small", "without nodes", "with memory"],
 )
 def test_local_servers_warn_of_a_node_capacity_that_they_raise_or_ignore(open_cache, expected, caplog):
     open_cache().close()

@@ -57,9 +57,8 @@ fn partitions_affordable(nodes: u64, replicas: u64, node_bytes: u64) -> u64 {
     let vector_bytes = VECTOR_BYTES + REPLICA_BYTES * replicas.saturating_sub(3);
     let vectors_fitting = node_bytes / VECTOR_PART_MAX / vector_bytes;
     let vectors_max = (node_bytes / 100 * VECTOR_PERCENT_MAX / VECTOR_BYTES).min(vectors_fitting);
-    let small_node_vectors = SMALL_NODE_VECTORS
-        .min(SMALL_NODE_PARTITIONS * replicas)
-        .min(vectors_fitting);
+    let small_node_vectors = (SMALL_NODE_PARTITIONS * replicas).clamp(SMALL_NODE_VECTORS / 2, SMALL_NODE_VECTORS);
+    let small_node_vectors = small_node_vectors.min(vectors_fitting);
 
     let partitions = vectors_max.max(small_node_vectors) * nodes / replicas;
     1 << partitions.max(1).ilog2()
@@ -92,9 +91,9 @@ const VECTOR_PERCENT_MAX: u64 = 3;
 /// With one incarnation per replica in each, the version vectors take at most an eighth of a node.
 const VECTOR_PART_MAX: u64 = 8;
 
-/// In a node below 60 KB, 3 % is less than 12 version vectors. It keeps up to 12 anyway, and so at least 6 after
-/// rounding to a power of two: with fewer, one more or less would be a large part of the node.
+/// In a node below 60 KB, 3 % is less than 12 version vectors. It may keep 6 to 12 anyway, and so at least 3 after
+/// rounding to a power of two: with fewer, one more would be over a third of its share.
 const SMALL_NODE_VECTORS: u64 = 12;
 
-/// A small node adds at most this many partitions to the cache, and so at least 3.5 after rounding.
-const SMALL_NODE_PARTITIONS: u64 = 7;
+/// Within that range, a small node adds this many partitions to the cache.
+const SMALL_NODE_PARTITIONS: u64 = 4;

@@ -19,6 +19,11 @@ use dcc_core::model::ids::{NodeId, PartitionId};
 use dcc_core::model::write::Write;
 
 impl<R: Runtime> Cluster<R> {
+    /// Whether every live node owns every key, so that the cache has one LRU order.
+    pub fn is_one_lru(&self) -> bool {
+        self.view().live().len() <= usize::from(self.routes.replicas())
+    }
+
     /// Sends all reads to all nodes, if a write could otherwise evict an entry that was read on another node.
     #[inline]
     pub(super) fn mirror_reads_before(&self, write: &Write<'_>, partition: PartitionId, wait: Wait) -> Progress<()> {

@@ -5,6 +5,7 @@ use std::time::Instant;
 use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyIterator, PyList, PyMapping, PyString, PyTuple};
+use rayon::prelude::*;
 
 use super::batches::{
     BATCH_KEYS, BatchEnd, BulkState, EntryResult, GIL_HOLD_MAX, PARALLEL_FROM, check_outcomes, outcomes_of,
@@ -29,9 +30,10 @@ use dcc_core::model::lifetime::{Lifetime, Ttl};
 use dcc_core::model::value::Value;
 use dcc_core::model::version::Timestamp;
 use dcc_core::model::write::{Condition, Write};
-use dcc_core::store::Outcome;
 use dcc_core::store::retry::{Attempt, Written};
+use dcc_core::store::{Outcome, Store};
 use dcc_core::system::block_on::block_on;
+use dcc_core::system::workers;
 use dcc_core::values::ValueCodec;
 use dcc_remote::engine::Servers;
 
@@ -168,7 +170,7 @@ pub(crate) fn put_many<'py>(
         let keys: Vec<_> = batch.iter().map(|item| item.key.clone()).collect();
 
         let (outcomes, warned) = match cache.engine {
-            Engine::Nodes(_) => write_to_nodes(py, cache, &puts, quorum)?,
+            Engine::Nodes(cluster) => write_to_nodes(py, cache, &puts, quorum, cluster.is_one_lru())?,
             Engine::Servers(servers) => {
                 let results = wait_for(py, || write_to_servers(servers, cache.codec, &puts, quorum))?;
                 outcomes_of(py, cache.store(), &keys, results)
@@ -181,12 +183,13 @@ pub(crate) fn put_many<'py>(
     }
 }
 
-/// Writes a batch on all cores. Returns its outcomes, and the first warning that is an error.
+/// Writes a batch on all cores, or in order if the nodes are one LRU. Returns its outcomes, and the first warning that is an error.
 fn write_to_nodes(
     py: Python<'_>,
     cache: Handle<'_>,
     puts: &[BorrowedItem<'_>],
     quorum: Option<Quorum>,
+    is_one_lru: bool,
 ) -> PyResult<(Vec<EntryResult>, PyResult<()>)> {
     let codec = cache.codec;
     let store = cache.store();
@@ -199,6 +202,9 @@ fn write_to_nodes(
     };
 
     let mut outcomes = wait_for(py, || {
+        if is_one_lru && puts.len() >= PARALLEL_FROM {
+            return write_in_order(store, codec, puts, quorum);
+        }
         run_in_parallel(
             puts,
             |put| put.key.hash(),
@@ -229,6 +235,31 @@ fn write_to_nodes(
     }
 
     Ok((outcomes, warned))
+}
+
+/// Packs a batch on all cores, and writes it in order until one write fails.
+fn write_in_order(
+    store: &dyn Store,
+    codec: &ValueCodec,
+    puts: &[BorrowedItem<'_>],
+    quorum: Option<Quorum>,
+) -> Vec<EntryResult> {
+    // Each value needs its own buffer until all are written.
+    let mut buffers = vec![Vec::new(); puts.len()];
+    let pairs = puts.par_iter().zip(buffers.par_iter_mut());
+    let packing = pairs.map(|(put, buffer)| codec.pack(put.stamp.put(put.key, put.value(buffer)?)));
+    let packed: Vec<_> = workers::run_parallel(move || packing.collect());
+
+    let mut outcomes: Vec<EntryResult> = Vec::with_capacity(puts.len());
+    for packed in packed {
+        outcomes.push(Some(packed.and_then(|packed| store.write(packed.write(), quorum))));
+        if let Some(Some(Err(_))) = outcomes.last() {
+            break;
+        }
+    }
+
+    outcomes.resize_with(puts.len(), || None);
+    outcomes
 }
 
 /// Writes a batch with one message per server. The results end with the first value that cannot be assembled or packed.
