@@ -55,7 +55,7 @@ impl Node {
             && let Some(reply) = self.check_overwrite(index, slot_id, before, write)
         {
             // A put of the stored value changes nothing, but it is a use.
-            if matches!(reply, WriteReply::Same { .. }) && before.is_live() && write.only != Condition::Copy {
+            if matches!(reply, WriteReply::Same { .. }) && before.is_live() {
                 self.memory.promote(slot_id);
             }
             return Ok(reply);
