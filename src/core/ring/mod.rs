@@ -23,6 +23,7 @@ mod slicing;
 
 use crate::model::ids::NodeId;
 use crate::model::node_set::NodeSet;
+use placement::Balancing;
 use preference::SliceCount;
 
 pub use slicing::{Slicing, partition_count};
@@ -62,7 +63,13 @@ impl Ring {
     /// weight is 0.
     pub fn new(partitions: u16, replicas: u8, members: &[(NodeId, u64)]) -> Ring {
         // A fleet's keys are stored by this placement, so it must never change.
-        Self::build(partitions, replicas, members, &|_| partitions.into())
+        Self::build(
+            partitions,
+            replicas,
+            members,
+            &|_| partitions.into(),
+            Balancing::AtTheEnd,
+        )
     }
 
     /// Like [`Ring::new`], but a key's list does not depend on the number of partitions, as long as there are enough.
@@ -74,12 +81,23 @@ impl Ring {
             slicing.partitions.is_power_of_two(),
             "nested partitions are a power of two"
         );
-        Self::build(slicing.partitions, slicing.replicas, members, &|nodes| {
-            slicing.slices(nodes)
-        })
+        let slices = |nodes| slicing.slices(nodes);
+        Self::build(
+            slicing.partitions,
+            slicing.replicas,
+            members,
+            &slices,
+            Balancing::AfterEachNode,
+        )
     }
 
-    fn build(partitions: u16, replicas: u8, members: &[(NodeId, u64)], slices: SliceCount<'_>) -> Ring {
+    fn build(
+        partitions: u16,
+        replicas: u8,
+        members: &[(NodeId, u64)],
+        slices: SliceCount<'_>,
+        balancing: Balancing,
+    ) -> Ring {
         assert!(
             partitions > 0 && replicas > 0 && !members.is_empty(),
             "a ring needs partitions, replicas and members"
@@ -92,7 +110,13 @@ impl Ring {
             assert!(ids.insert(node), "node {node} is there twice");
         }
 
-        let lists = placement::place(usize::from(partitions), usize::from(replicas), members, slices);
+        let lists = placement::place(
+            usize::from(partitions),
+            usize::from(replicas),
+            members,
+            slices,
+            balancing,
+        );
         let ring = Ring {
             replicas: usize::from(replicas),
             members: ids,

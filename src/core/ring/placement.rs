@@ -16,12 +16,22 @@ use super::preference::{PreferenceLists, SliceCount, partition_order};
 use crate::model::ids::NodeId;
 use crate::model::node_set::NodeSet;
 
+/// When the primaries are balanced.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Balancing {
+    /// Once, as on a fleet. The corrections for N + 1 nodes may differ from those for N.
+    AtTheEnd,
+    /// The lists for N + 1 nodes keep the corrections for N, so fewer primaries move.
+    AfterEachNode,
+}
+
 /// The preference lists of all partitions, one after the other. The first `replicas` nodes on each own the partition.
 pub(super) fn place(
     partitions: usize,
     replicas: usize,
     members: &[(NodeId, u64)],
     slices: SliceCount<'_>,
+    balancing: Balancing,
 ) -> Vec<NodeId> {
     // Include absent nodes, so that no node's position depends on which others have left.
     let ids = members
@@ -29,7 +39,12 @@ pub(super) fn place(
         .map(|&(node, _)| usize::from(node) + 1)
         .max()
         .unwrap_or(0);
-    let all_nodes = PreferenceLists::build(slices, replicas, ids);
+    let all_nodes = PreferenceLists::build(slices, replicas, ids, |lists, nodes| {
+        if balancing == Balancing::AfterEachNode {
+            let equal: Vec<_> = (0..nodes).map(|node| (node, 1)).collect();
+            balance_primaries(lists, &Shares::new(lists.partitions(), 1, &equal));
+        }
+    });
 
     let owner_count = replicas.min(members.len());
     let shares = Shares::new(slices(ids), owner_count, members);

@@ -42,8 +42,13 @@ struct Transfer {
 }
 
 impl PreferenceLists {
-    /// The lists after inserting the nodes below `ids`, in order.
-    pub(super) fn build(slices: SliceCount<'_>, replicas: usize, ids: usize) -> Self {
+    /// The lists after inserting the nodes below `ids`, in order. `after_insert` gets the lists and their length.
+    pub(super) fn build(
+        slices: SliceCount<'_>,
+        replicas: usize,
+        ids: usize,
+        after_insert: impl Fn(&mut Self, NodeId),
+    ) -> Self {
         let nodes = vec![0; slices(1) * ids];
         let mut lists = Self {
             nodes,
@@ -57,6 +62,7 @@ impl PreferenceLists {
             let partitions = slices(usize::from(node) + 1);
             lists.split(partitions);
             lists.insert_node(node, partitions, replicas);
+            after_insert(&mut lists, node + 1);
         }
         lists
     }
