@@ -18,6 +18,7 @@ nav:
       - building.md
       - tutorial.md
       - architecture.md
+      - requirements.md
       - comparison.md
   - Guides:
       - values.md

@@ -1,0 +1,1 @@
+"""One test module for each requirement of docs/requirements.md, written as a new user would."""

@@ -1,0 +1,60 @@
+"""`put`, `get` and `remove` take and give timestamps, and the write with the highest one wins.
+
+This is the same on servers. Of two writes with equal timestamps, a remove wins, and otherwise the same put everywhere.
+"""
+
+import itertools
+
+import pytest
+
+from .deployments import MISS
+
+
+def test_get_returns_the_value_and_its_timestamp_or_a_miss(cache):
+    assert cache.get("key") == (None, -1)
+
+    assert cache.put("key", "value", 7)
+    assert cache.get("key") == ("value", 7)
+
+    assert cache.remove("key", 8)
+    assert cache.get("key") == (None, -1)
+
+
+def test_last_write_wins_in_any_order_of_arrival(cache):
+    for order in itertools.permutations([1, 2, 3]):
+        key = f"key:{order}"
+        for position, timestamp in enumerate(order):
+            is_newest = timestamp == max(order[: position + 1])
+            assert cache.put(key, f"version {timestamp}", timestamp) == is_newest
+
+        assert cache.get(key) == ("version 3", 3)
+
+
+def test_remove_takes_part_in_that_order(cache):
+    cache.put("key", "value", 5)
+
+    assert not cache.remove("key", 4)
+    assert cache.get("key") == ("value", 5)
+
+    assert cache.remove("key", 6)
+    assert not cache.put("key", "late", 5)
+    assert cache.get("key") == MISS
+
+    assert cache.put("key", "new", 7)
+    assert cache.get("key") == ("new", 7)
+
+
+def test_remove_that_arrives_first_rejects_the_older_put(cache):
+    cache.remove("key", 2)
+
+    assert not cache.put("key", "late", 1)
+    assert cache.get("key") == MISS
+
+
+@pytest.mark.filterwarnings("ignore::distributed_consistent_cache.TimestampWarning")
+def test_tie_has_the_same_winner_in_both_orders(cache):
+    for key, values in {"one": "ab", "other": "ba"}.items():
+        for value in values:
+            cache.put(key, value, 1)
+
+    assert cache.get("one") == cache.get("other") != MISS
