@@ -39,9 +39,11 @@ pub const FORMAT: u16 = 1;
 /// Bytes before the header's body: magic, format version, length of the body.
 pub const PREFIX_BYTES: usize = 12;
 
-/// The least size of the header's body. A longer body has extra fields, which a reader may ignore. The first of them is
-/// the entry limit of a node, in 4 bytes.
+/// The least size of the header's body. A longer body has extra fields, which a reader may ignore.
 const BODY_BYTES: usize = 40;
+
+/// Begins the extra field that holds the entry limit of a node, in 4 more bytes.
+const NODE_ENTRIES_TAG: [u8; 4] = *b"NENT";
 
 /// The longest body of a header.
 const BODY_BYTES_MAX: usize = u16::MAX as usize;
@@ -110,9 +112,9 @@ impl Header {
         let interval_ns = config.interval().map_or(0, |interval| interval.as_nanos() as u64);
         let ttl_ns = config.ttl().map_or(0, |ttl| ttl.as_nanos() as u64);
 
-        let extra_fields = config
-            .entries_of_a_node()
-            .map_or(Vec::new(), |entries| entries.get().to_le_bytes().to_vec());
+        let extra_fields = config.entries_of_a_node().map_or(Vec::new(), |entries| {
+            [NODE_ENTRIES_TAG, entries.get().to_le_bytes()].concat()
+        });
 
         let mut bytes = MAGIC.to_vec();
         bytes.extend(FORMAT.to_le_bytes());
@@ -217,6 +219,12 @@ pub struct Info {
     pub file_bytes: u64,
 }
 
+/// Reads the entry limit from the body of a header, if it has that field.
+fn decode_node_entries(body: &[u8]) -> Option<NonZeroU32> {
+    let field = body.get(BODY_BYTES..)?.strip_prefix(&NODE_ENTRIES_TAG)?;
+    NonZeroU32::new(u32::from_le_bytes(*field.first_chunk()?))
+}
+
 /// Reads the configuration from the body of a header.
 fn decode_config(body: &[u8]) -> Result<Config, Error> {
     let nodes = usize::from(body[24]);
@@ -228,7 +236,7 @@ fn decode_config(body: &[u8]) -> Result<Config, Error> {
 
     Config::new(nodes, Some(replicas))?
         .node_bytes(read_u64(body, 8))?
-        .node_entries(NonZeroU32::new(read_u32(body, BODY_BYTES)))
+        .node_entries(decode_node_entries(body))
         .gossip_interval(duration_at(16))?
         .write_quorum(decode_quorum(body[26], body[27])?)?
         .read_quorum(decode_quorum(body[28], body[29])?)?
