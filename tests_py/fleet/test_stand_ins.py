@@ -32,6 +32,10 @@ def fleet(start_server, connect, tmp_path):
         yield start
 
 
+def in_node_order(servers):
+    return sorted(servers, key=lambda server: server.url)
+
+
 def is_in_sync(cache):
     run_background_ticks(cache)
     return all(server.state == "live" for server in cache.servers())
@@ -98,7 +102,7 @@ def test_delete_on_a_stand_in_allows_the_next_version(fleet):
 
 
 def test_process_exits_without_an_error_while_a_stand_in_has_its_write(start_server, connect):
-    servers = [start_server() for _ in range(2)]
+    servers = in_node_order(start_server() for _ in range(2))
     urls = [server.url for server in servers]
     cache = connect(urls, replicas=1, unsigned=True)
     assert cache.sync().converged
@@ -115,7 +119,7 @@ def test_process_exits_without_an_error_while_a_stand_in_has_its_write(start_ser
 
 def test_first_hint_is_dated_in_the_metadata_key(start_server, connect):
     """The field is stored data, which later releases must read."""
-    servers = [start_server() for _ in range(2)]
+    servers = in_node_order(start_server() for _ in range(2))
     cache = connect([server.url for server in servers], replicas=1, unsigned=True)
     assert cache.sync().converged
     (owner,) = cache.owners("key")
@@ -124,7 +128,7 @@ def test_first_hint_is_dated_in_the_metadata_key(start_server, connect):
 
     stand_in = servers[1 - owner]
     written_ms = int.from_bytes(stand_in.ask("GETRANGE", "dcc:key", 24, 29), "big")
-    assert stand_in.ask("HGET", "dcc:~ledger", f"since {owner}.0") == b"%d" % written_ms
+    assert stand_in.ask("HGET", "dcc:~ledger", f"since {owner}.1") == b"%d" % written_ms
 
 
 @pytest.mark.slow

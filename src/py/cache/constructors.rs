@@ -35,6 +35,31 @@ fn may_be_urls(argument: &Bound<'_, PyAny>) -> bool {
     is_url(argument) || is_list && argument.get_item(0).is_ok_and(|first| is_url(&first))
 }
 
+/// The configuration of in-process nodes of this number and size.
+fn sized_config(
+    nodes: Option<&Bound<'_, PyAny>>,
+    replicas: Option<&Bound<'_, PyAny>>,
+    node_capacity: Option<&Bound<'_, PyAny>>,
+    node_entries: Option<&Bound<'_, PyAny>>,
+) -> PyResult<Config> {
+    let nodes = nodes.map_or(Ok(3), |nodes| convert::count("nodes", nodes, "from 1 to 100"))?;
+    let replicas = replicas
+        .map(|replicas| convert::count("replicas", replicas, &format!("from 1 to {nodes}")))
+        .transpose()?;
+    let mut config = Config::new(nodes, replicas).map_err(raise)?;
+
+    if let Some(capacity) = node_capacity {
+        let bytes = convert::size("node_capacity", capacity)?;
+        config = config.node_bytes(bytes).map_err(raise)?;
+    }
+    if let Some(entries) = node_entries {
+        let range = 1..=u64::from(u32::MAX);
+        let entries = convert::int_in_range("node_entries", entries, range, "from 1 to 4294967295, or None")?;
+        config = config.node_entries(NonZeroU32::new(entries as u32));
+    }
+    Ok(config)
+}
+
 #[pymethods]
 impl Cache {
     #[new]
@@ -75,22 +100,9 @@ impl Cache {
         parse_settings!(optional: serializer, decode, default_ttl, copy, guard_sets);
         parse_settings!(nullable: gossip_interval, compression);
 
-        let nodes = nodes.map_or(Ok(3), |nodes| convert::count("nodes", nodes, "from 1 to 100"))?;
-        let replicas = replicas
-            .map(|replicas| convert::count("replicas", replicas, &format!("from 1 to {nodes}")))
-            .transpose()?;
-        let mut config = Config::new(nodes, replicas).map_err(raise)?;
+        let mut config = sized_config(nodes, replicas, node_capacity, node_entries)?;
         let replicas = config.replicas();
 
-        if let Some(capacity) = node_capacity {
-            let bytes = convert::size("node_capacity", capacity)?;
-            config = config.node_bytes(bytes).map_err(raise)?;
-        }
-        if let Some(entries) = node_entries {
-            let range = 1..=u64::from(u32::MAX);
-            let entries = convert::int_in_range("node_entries", entries, range, "from 1 to 4294967295, or None")?;
-            config = config.node_entries(NonZeroU32::new(entries as u32));
-        }
         if let Some(quorum) = write_quorum {
             let quorum = convert::quorum("write_quorum", quorum, replicas)?;
             config = config.write_quorum(quorum).map_err(raise)?;

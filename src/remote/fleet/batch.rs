@@ -10,6 +10,7 @@
 use super::Fleet;
 use crate::backend::Backend;
 use crate::protocol::member::State;
+use crate::protocol::record::Header;
 use crate::protocol::request::{Request, Response};
 use crate::protocol::transport::{ServerBatch, Transport, TransportError};
 use dcc_core::model::ids::NodeId;
@@ -34,6 +35,11 @@ pub(super) struct ReplicaReply {
     pub(super) response: Option<Response>,
     /// The server was unreachable or refused the whole batch, so the request had no effect.
     pub(super) is_undelivered: bool,
+}
+
+/// Merges the headers of replies: returns the one with the higher version.
+pub(super) fn newest(one: Option<Header>, other: Header) -> Option<Header> {
+    Some(one.filter(|one| one.version >= other.version).unwrap_or(other))
 }
 
 impl<'a> FanOut<'a> {

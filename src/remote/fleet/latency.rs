@@ -108,11 +108,11 @@ mod tests {
     fn server_is_slow_after_four_slow_replies_and_until_two_quick_ones() {
         let latencies = Latencies::default();
         note(&latencies, 3, &[(1, 200)]);
-        assert_eq!(slow(&latencies), []);
+        assert!(slow(&latencies).is_empty());
         note(&latencies, 1, &[(1, 200)]);
         assert_eq!(slow(&latencies), [1]);
         note(&latencies, 2, &[(0, 0), (1, 0), (2, 0)]);
-        assert_eq!(slow(&latencies), []);
+        assert!(slow(&latencies).is_empty());
     }
 
     #[test]
@@ -128,6 +128,6 @@ mod tests {
         for (server, ms) in [(0, 40), (1, 55), (2, 70)] {
             note(&latencies, 5, &[(server, ms)]);
         }
-        assert_eq!(slow(&latencies), []);
+        assert!(slow(&latencies).is_empty());
     }
 }

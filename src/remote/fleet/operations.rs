@@ -3,8 +3,7 @@
 use std::borrow::Cow;
 
 use super::Fleet;
-use super::batch::FanOut;
-use super::reconcile::newest;
+use super::batch::{FanOut, newest};
 use super::view::View;
 use crate::backend::leases::{LeaseOutcome, LeaseRequest, Renewal};
 use crate::backend::{Backend, Replica, WriteOptions, writes};

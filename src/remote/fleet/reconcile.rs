@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
 use super::Fleet;
-use super::batch::{FanOut, ReplicaReply};
+use super::batch::{FanOut, ReplicaReply, newest};
 use super::stand_ins::StandInReport;
 use super::view::View;
 use crate::backend::{Backend, Fetch, WriteOptions};
@@ -72,11 +72,6 @@ pub(super) struct ReconcileOutcome {
     pub(super) lacking: NodeSet,
     /// Owners that answered, and refused the record.
     pub(super) refusing: NodeSet,
-}
-
-/// The header with the higher version.
-pub(super) fn newest(one: Option<Header>, other: Header) -> Option<Header> {
-    Some(one.filter(|one| one.version >= other.version).unwrap_or(other))
 }
 
 /// The state of one key's reconciliation.

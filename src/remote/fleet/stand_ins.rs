@@ -10,8 +10,7 @@
 use std::borrow::Cow;
 
 use super::Fleet;
-use super::batch::FanOut;
-use super::reconcile::newest;
+use super::batch::{FanOut, newest};
 use super::view::View;
 use crate::backend::{Backend, Fetch, HEARTBEAT_MS, Replica, ReplicaContent, WriteOptions};
 use crate::protocol::member::State;

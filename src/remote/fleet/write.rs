@@ -21,9 +21,9 @@ use std::borrow::Cow;
 use smallvec::SmallVec;
 
 use super::Fleet;
-use super::batch::{FanOut, ReplicaReply};
+use super::batch::{FanOut, ReplicaReply, newest};
 use super::generation_keys::{Acceptance, GenerationKeySearch};
-use super::reconcile::{Admission, newest};
+use super::reconcile::Admission;
 use super::stand_ins::may_stand_in;
 use super::view::View;
 use crate::backend::leases::Guard;

@@ -261,6 +261,26 @@ impl Oracle {
         self.has_kept(holder, write.at_us) && (owners.contains(&holder) || is_stand_in)
     }
 
+    /// Whether a reader must find a write through one of its holders.
+    fn can_serve(
+        &self,
+        network: &Network,
+        holder: usize,
+        write: &AcknowledgedWrite,
+        key: &[u8],
+        owners: &[usize],
+        is_reachable: impl Fn(usize) -> bool,
+    ) -> bool {
+        if !self.is_responsible(holder, write, owners) || !is_reachable(holder) {
+            return false;
+        }
+
+        // Readers find a stand-in by its hints, and after the handoff only the owners have the write.
+        let has_hints = self.evicted_us.get(&holder).is_none_or(|&at_us| at_us < write.at_us);
+        let is_held = record(network, holder, key).is_some_and(|held| held.header.version >= write.version);
+        owners.contains(&holder) || has_hints && (is_held || owners.iter().all(|&owner| is_reachable(owner)))
+    }
+
     /// Whether a client has reached a server without any fault from `since_us` on.
     fn is_reachable_since(&self, network: &Network, client: usize, server: usize, since_us: u64) -> bool {
         let last_fault_us = self.last_fault_us.get(&(client, server));
@@ -363,15 +383,7 @@ impl Oracle {
         let last_clear_ms = last_clear(network).map_or(0, |clear| clear.written_ms);
         let is_after_clear = |write: &&AcknowledgedWrite| write.written_ms > last_clear_ms;
         let newer = self.writes_of(key).filter(is_after_clear).find(|write| {
-            // Readers find a stand-in by its hints, and after the handoff only the owners have the write.
-            let is_found_on = |&server: &usize| {
-                let has_hints = self.evicted_us.get(&server).is_none_or(|&at_us| at_us < write.at_us);
-                let is_held = record(network, server, key).is_some_and(|held| held.header.version >= write.version);
-                owners.contains(&server) || has_hints && (is_held || owners.iter().all(|&owner| is_reachable(owner)))
-            };
-            let can_serve = |server: &usize| {
-                self.is_responsible(*server, write, owners) && is_reachable(*server) && is_found_on(server)
-            };
+            let can_serve = |&holder: &usize| self.can_serve(network, holder, write, key, owners, is_reachable);
             let is_put_later = ended_us.is_none_or(|ended_us| ended_us > write.at_us);
             write.version > version
                 && write.at_us < stale_us
