@@ -240,7 +240,7 @@ fn owners_of_a_lost_remove() -> ([Node; 3], Item<'static>) {
 
     // More tombstones than the first has room for. The others receive them immediately.
     for counter in 2..200 {
-        let name = format!("other {counter}");
+        let name = format!("other {counter:0>400}");
         let other = Write::remove(key(&name), at(1000 + counter));
         write(&mut owners[0], other);
         for owner in &mut owners[1..] {

@@ -232,8 +232,10 @@ fn node_with_lost_marker() -> (Node, Peer, Peer) {
     write(&mut node, Write::remove(key("gone"), at(50)));
     let mut number = 0;
     while known(&mut node, "gone") != Known::Nothing {
-        // Write tombstones with long keys until they no longer all fit.
-        write(&mut node, Write::remove(key(&format!("{number:0>600}")), at(1)));
+        // Write tombstones with long keys until they no longer all fit. Once one is lost, the next must be forced.
+        let name = format!("{number:0>600}");
+        let write = Write::remove(key(&name), at(1));
+        node.handle(&Request::Write { write, force: true }).expect("room");
         number += 1;
     }
 
@@ -304,7 +306,7 @@ fn markers_dropped_while_applying_a_pull_raise_the_lost_watermark() {
     let mut small = node(requester, SMALL, &[responder, third]);
     let mut large = node(responder, 64 * SMALL, &[requester, third]);
 
-    for number in 0..8 {
+    for number in 0..40 {
         write(
             &mut large,
             Write::remove(key(&format!("{number:0>600}")), at(10 + number)),
@@ -314,11 +316,11 @@ fn markers_dropped_while_applying_a_pull_raise_the_lost_watermark() {
     assert!(pull(&mut small, &mut large));
     let lost_watermark = small
         .lost_watermark(0)
-        .expect("there is no room for eight such markers");
+        .expect("there is no room for forty such markers");
     assert!(lost_watermark >= at(10));
 
     // The watermark must be at or above every dropped marker, or a peer could bring back an older value.
-    for number in 0..8 {
+    for number in 0..40 {
         let name = format!("{number:0>600}");
         if known(&mut small, &name) == Known::Nothing {
             assert!(
