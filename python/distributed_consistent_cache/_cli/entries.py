@@ -158,18 +158,14 @@ def _as_json(value: Any) -> Any:
     return value
 
 
-def _add_timestamp_argument(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
-        "--timestamp",
-        type=int,
-        metavar="N",
-        help="0 to 2**63-1 in any unit; higher is newer (default: the cache's clock, in microseconds since 1970)",
-    )
+def _add_timestamp_argument(parser: argparse.ArgumentParser, default: str) -> None:
+    text = f"0 to 2**63-1 in any unit; higher is newer (default: {default})"
+    parser.add_argument("--timestamp", type=int, metavar="N", help=text)
 
 
 def _add_put_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("value", metavar="VALUE", help="the value, stored as a str")
-    _add_timestamp_argument(parser)
+    _add_timestamp_argument(parser, "the cache's clock, in microseconds since 1970")
     parser.add_argument("--ttl", type=float, metavar="SECONDS", help="when the value expires (default: never)")
     parser.add_argument("--literal", action="store_true", help="read VALUE as a Python literal, such as 42 or [1, 2]")
 
@@ -189,6 +185,10 @@ def _literal(text: str) -> Any:
         raise ValueError("VALUE is not a Python literal; nothing was stored. For text, omit --literal") from None
 
 
+def _add_remove_arguments(parser: argparse.ArgumentParser) -> None:
+    _add_timestamp_argument(parser, "remove whatever the key holds")
+
+
 def _remove(cache: Cache[Any], arguments: argparse.Namespace) -> Outcome:
     is_removed = cache.remove(arguments.key, arguments.timestamp)
 
@@ -201,5 +201,5 @@ PUT: Final = EntryCommand(
     "store a value, unless a newer write is known", _add_put_arguments, _put, "a newer one is known", creates_cache=True
 )
 REMOVE: Final = EntryCommand(
-    "remove a key, unless its value is newer", _add_timestamp_argument, _remove, "no value was removed"
+    "remove a key, unless its value is newer", _add_remove_arguments, _remove, "no value was removed"
 )
