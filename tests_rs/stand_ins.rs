@@ -16,6 +16,7 @@ use distributed_consistent_cache::remote::protocol::member::State;
 use distributed_consistent_cache::remote::protocol::request::{PutRequest, Request};
 use distributed_consistent_cache::remote::protocol::transport::Transport;
 use distributed_consistent_cache::simulation::servers::direct::Direct;
+use distributed_consistent_cache::simulation::servers::{Workload, fleet};
 use distributed_consistent_cache::system::block_on::block_on;
 use distributed_consistent_cache::telemetry::counters::Miss;
 
@@ -365,4 +366,12 @@ fn client_that_is_cut_off_leaves_the_repair_to_one_that_is_not() {
         second(&setup.reader);
     }
     assert_eq!(setup.reader.backend.view().state(missed as u8), State::Live);
+}
+
+/// In the first seed the owner is flushed after the handoff, and then leaves. In the second it is full.
+#[test]
+fn oracle_follows_a_write_from_its_stand_in_to_its_owner() {
+    for seed in [97_004_680, 97_020_686] {
+        assert_eq!(fleet::run(seed, Workload::Full).err(), None, "seed {seed}");
+    }
 }

@@ -13,7 +13,7 @@ use crate::oracle::Violation;
 use crate::servers::call::{Change, PendingChange, Span};
 use crate::servers::model::Server;
 use crate::servers::network;
-use dcc_core::model::version::Version;
+use dcc_core::model::version::{Kind, Version};
 use dcc_remote::protocol::record::{Header, Record};
 use dcc_remote::protocol::request::Request;
 
@@ -34,8 +34,8 @@ struct AcknowledgedWrite {
     holders: Vec<usize>,
     /// Another server still held an older version then.
     has_older_copy: bool,
-    /// No owner held it then, so one of the holders is a stand-in.
-    is_on_stand_in: bool,
+    /// The owners at that time, if none of them held it. One of the holders is then a stand-in.
+    stood_in_for: Option<Vec<usize>>,
 }
 
 /// A clear that was acknowledged.
@@ -180,7 +180,7 @@ impl Oracle {
                 at_us,
                 holders,
                 has_older_copy,
-                is_on_stand_in,
+                stood_in_for: is_on_stand_in.then(|| owners.to_vec()),
             });
     }
 
@@ -255,10 +255,14 @@ impl Oracle {
 
     /// Whether a holder of a write answers for it: as an owner, or as a stand-in whose handoff nothing has undone.
     fn is_responsible(&self, holder: usize, write: &AcknowledgedWrite, owners: &[usize]) -> bool {
-        let is_stand_in = write.is_on_stand_in
-            && self.membership_changed_us < write.at_us
-            && owners.iter().all(|&owner| self.has_kept(owner, write.at_us));
-        self.has_kept(holder, write.at_us) && (owners.contains(&holder) || is_stand_in)
+        let has_kept = |&server: &usize| self.has_kept(server, write.at_us);
+        let Some(stood_in_for) = &write.stood_in_for else {
+            return has_kept(&holder) && owners.contains(&holder);
+        };
+
+        // After the handoff, the stand-in no longer has the write, even if it has become an owner since.
+        let has_same_owners = stood_in_for == owners && self.membership_changed_us < write.at_us;
+        has_kept(&holder) && has_same_owners && owners.iter().all(has_kept)
     }
 
     /// Whether a reader must find a write through one of its holders.
@@ -277,7 +281,7 @@ impl Oracle {
 
         // Readers find a stand-in by its hints, and after the handoff only the owners have the write.
         let has_hints = self.evicted_us.get(&holder).is_none_or(|&at_us| at_us < write.at_us);
-        let is_held = record(network, holder, key).is_some_and(|held| held.header.version >= write.version);
+        let is_held = record(network, holder, key).is_some_and(|held| held.header.version == write.version);
         owners.contains(&holder) || has_hints && (is_held || owners.iter().all(|&owner| is_reachable(owner)))
     }
 
@@ -476,7 +480,8 @@ impl Oracle {
             .filter(is_unexpired);
 
         // An owner that evicts may have lost a tombstone, so a value that only a server out of sync holds is dropped.
-        let may_be_dropped = last.is_some_and(|last| self.counts_as_evicted(last));
+        let may_be_dropped =
+            last.is_some_and(|last| self.counts_as_evicted(last) || is_handed_to_full_owner(network, key, last));
         let is_invalidated = self.failed.get(key).is_some_and(|&failed| failed > acknowledged);
         if newest_held < acknowledged && !is_evicted && !may_be_dropped && !is_invalidated {
             let what = format!(
@@ -491,6 +496,12 @@ impl Oracle {
     pub(super) fn keys(&self) -> BTreeSet<Vec<u8>> {
         self.keys_by_value.values().flatten().cloned().collect()
     }
+}
+
+/// Whether a stand-in has handed a remove to a full owner that had no record to replace. It counts as evicted (rule 4).
+fn is_handed_to_full_owner(network: &Network, key: &[u8], write: &AcknowledgedWrite) -> bool {
+    let has_refused = |&owner: &usize| network.nodes.all[owner].refused.get(key) >= Some(&write.version);
+    write.version.kind() == Kind::Remove && write.stood_in_for.iter().flatten().any(has_refused)
 }
 
 /// The last clear that any server ever received.
