@@ -1137,8 +1137,9 @@ def _set_callbacks(
     resume: Callable[[Cache[Any], str, Callable[[], Any], _NoHit, dict[str, Any]], Coroutine[Any, Any, Any]],
     run: Callable[[Coroutine[Any, Any, Any]], Any],
     before_clear: Callable[[Cache[Any]], None],
+    note_read: Callable[[Cache[Any], str, bool], None],
 ) -> None:
-    """Registers the functions that `Cache.get_or_compute` and `Cache.clear` call."""
+    """Registers the functions that the native methods of `Cache` call."""
 
 # A key whose replicas differ. `is` is a keyword, so this cannot be a class.
 _DifferingKey = TypedDict("_DifferingKey", {"key": str, "is": str, "on": list[int]})

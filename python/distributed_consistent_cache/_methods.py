@@ -53,17 +53,8 @@ def set(  # noqa: A001 - the name that other caches use
     return self.put(key, value, ttl=ttl)
 
 
-def get_value(self: Cache[Any], key: str, default: Any = None) -> Any:
-    """Return the value of a key without its timestamp, or `default` for a
-    miss. Raises as `get` does.
-
-    >>> cache.get_value("user:1"), cache.get_value("user:2", "unknown")
-    ({'name': 'Ada'}, 'unknown')
-    """
-    found = self.get(key, default)
-    if self._guards_sets:
-        _recent.note_read(self, (), key, is_found=found[1] >= 0)
-    return found[0]
+def _note_read(cache: Cache[Any], key: str, is_found: bool) -> None:
+    _recent.note_read(cache, (), key, is_found=is_found)
 
 
 def delete(self: Cache[Any], key: str) -> bool:
@@ -413,7 +404,6 @@ _set_attribute.__name__ = "__setattr__"
 
 _METHODS: tuple[Callable[..., Any], ...] = (
     set,
-    get_value,
     delete,
     get_or_compute_many,
     memoize,
@@ -434,4 +424,6 @@ for _method in _METHODS:
     setattr(Cache, _method.__name__, _method)
 setattr(Cache, from_url.__name__, staticmethod(from_url))
 
-_set_callbacks(recipe_for=_recipe_for, resume=_resume, run=run_sync, before_clear=_recent.forget_all)
+_set_callbacks(
+    recipe_for=_recipe_for, resume=_resume, run=run_sync, before_clear=_recent.forget_all, note_read=_note_read
+)

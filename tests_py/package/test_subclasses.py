@@ -38,6 +38,20 @@ def test_a_method_of_one_cache_can_be_replaced_in_a_test() -> None:
         assert cache.get("key") == (None, -1)
 
 
+def test_get_value_calls_an_overridden_or_patched_get() -> None:
+    with Counting(gossip_interval=None) as counting:
+        assert counting.get_value("absent", 5) == 5
+        assert counting.gets == 1
+
+    with Cache(1, gossip_interval=None) as cache:
+        cache.put("key", "stored")
+        for patched in (cache, Cache):
+            with mock.patch.object(patched, "get", return_value=("double", 7)) as get:
+                assert cache.get_value("key") == "double"
+            get.assert_called_once_with("key", None)
+            assert cache.get_value(key="key", default=5) == "stored"
+
+
 def test_collection_during_the_creation_of_a_cache_does_not_crash() -> None:
     thresholds, kept = gc.get_threshold(), []
     try:

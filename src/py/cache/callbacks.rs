@@ -15,6 +15,8 @@ pub(super) struct Callbacks {
     pub(super) run: Py<PyAny>,
     /// Keeps the caller's guarded sets from losing to its own `clear`.
     pub(super) before_clear: Py<PyAny>,
+    /// Tells the caller's guarded sets whether `get_value` has found a key.
+    pub(super) note_read: Py<PyAny>,
 }
 
 /// Replaced if the package is imported anew, because its new modules have their own state. The old ones are leaked: a call
@@ -26,15 +28,22 @@ pub(super) fn callbacks() -> PyResult<&'static Callbacks> {
     registered.ok_or_else(|| PyImportError::new_err("distributed_consistent_cache is not fully imported"))
 }
 
-/// Registers the functions that `Cache.get_or_compute` and `Cache.clear` call.
+/// Registers the functions that the native methods of `Cache` call.
 #[pyfunction(name = "_set_callbacks")]
-#[pyo3(signature = (*, recipe_for, resume, run, before_clear))]
-pub(super) fn set_callbacks(recipe_for: Py<PyAny>, resume: Py<PyAny>, run: Py<PyAny>, before_clear: Py<PyAny>) {
+#[pyo3(signature = (*, recipe_for, resume, run, before_clear, note_read))]
+pub(super) fn set_callbacks(
+    recipe_for: Py<PyAny>,
+    resume: Py<PyAny>,
+    run: Py<PyAny>,
+    before_clear: Py<PyAny>,
+    note_read: Py<PyAny>,
+) {
     let callbacks = Box::new(Callbacks {
         recipe_for,
         resume,
         run,
         before_clear,
+        note_read,
     });
     *CALLBACKS.write().unwrap_or_else(PoisonError::into_inner) = Some(Box::leak(callbacks));
 }

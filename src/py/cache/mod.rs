@@ -19,5 +19,5 @@ use pyo3::prelude::*;
 pub(crate) fn add_to(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<computed::ComputeOps>()?;
     module.add_function(wrap_pyfunction!(callbacks::set_callbacks, module)?)?;
-    Ok(())
+    reads::remember_native_get(module.py())
 }

@@ -1,20 +1,72 @@
 //! The methods of `Cache` that read one key.
 
+use pyo3::ffi;
 use pyo3::prelude::*;
-use pyo3::types::PyTuple;
+use pyo3::types::{PyDict, PyTuple};
 
+use super::callbacks::callbacks;
 use crate::arguments::convert;
 use crate::calls::caller::{CacheOps, Reply};
 use crate::engine::Engine;
 use crate::errors::raise;
 use crate::handle::Cache;
 use crate::hit::lookup::{Lookup, Options, Reader};
+use crate::runtime::once::{Once, intern};
 use crate::runtime::requests;
+use crate::runtime::unwinding::Run;
 use dcc_core::model::key::Key;
 use dcc_core::model::known::Read;
 use dcc_core::values::borrowed::BorrowedValue;
 use dcc_embedded::cluster::get::ReadResult;
 use dcc_embedded::runtime::Wait;
+
+/// `Cache.get`, before a program can replace it.
+static NATIVE_GET: Once<Py<PyAny>> = Once::new();
+
+pub(super) fn remember_native_get(py: Python<'_>) -> PyResult<()> {
+    let get = py.get_type::<Cache>().getattr("get")?;
+    NATIVE_GET.get_or_init(|| get.unbind());
+    Ok(())
+}
+
+/// Whether `cache.get` is the native method. A subclass may override it, and a test may patch the class or the instance.
+#[inline(always)]
+fn has_native_get(cache: &Bound<'_, Cache>) -> bool {
+    let py = cache.py();
+    let name = intern!(py, "get");
+    let of_class = cache.get_type().getattr(name);
+    if !of_class.is_ok_and(|method| NATIVE_GET.get().is_some_and(|native| method.is(native))) {
+        return false;
+    }
+
+    // Safety: the object is alive. The call returns a new reference, or null with an exception set.
+    #[expect(unsafe_code, reason = "looking `__dict__` up by name costs a tenth of a hit")]
+    let attributes =
+        unsafe { Bound::from_owned_ptr_or_err(py, ffi::PyObject_GenericGetDict(cache.as_ptr(), std::ptr::null_mut())) };
+    let lacks_get = |dict: &Bound<'_, PyDict>| dict.is_empty() || matches!(dict.contains(name), Ok(false));
+    attributes.is_ok_and(|attributes| attributes.cast_exact().is_ok_and(lacks_get))
+}
+
+/// `get_value` for a cache that has another `get`, or whose guarded sets must learn of the read.
+#[inline(never)]
+fn get_value_through_get<'py>(
+    cache: &Bound<'py, Cache>,
+    key: &Bound<'py, PyAny>,
+    default: Option<&Bound<'py, PyAny>>,
+) -> PyResult<Bound<'py, PyAny>> {
+    let py = cache.py();
+    let found = if has_native_get(cache) {
+        Cache::get(cache, key, default, None, None)?.into_any()
+    } else {
+        cache.getattr(intern!(py, "get"))?.run((key, default))?
+    };
+
+    if cache.get().guards_sets {
+        let is_found = found.get_item(1)?.ge(0)?;
+        callbacks()?.note_read.bind(py).run((cache, key, is_found))?;
+    }
+    found.get_item(0)
+}
 
 #[pymethods]
 impl Cache {
@@ -60,6 +112,41 @@ impl Cache {
             options,
             #[inline(always)]
             |found| reader.entry(found?, default),
+        )
+    }
+
+    /// Return the value of a key without its timestamp, or `default` for a
+    /// miss. Raises as `get` does.
+    ///
+    /// >>> cache.get_value("user:1"), cache.get_value("user:2", "unknown")
+    /// ({'name': 'Ada'}, 'unknown')
+    #[pyo3(signature = (key, default=None))]
+    fn get_value<'py>(
+        slf: &Bound<'py, Self>,
+        key: &Bound<'py, PyAny>,
+        default: Option<&Bound<'py, PyAny>>,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        let py = slf.py();
+        let cache = slf.get();
+        if cache.guards_sets || !has_native_get(slf) {
+            return get_value_through_get(slf, key, default);
+        }
+
+        cache.foreign_calls.note(slf.as_any());
+        let reader = Reader::new(py, cache)?;
+        let options = Options {
+            asks_servers: true,
+            ..cache.read_options(None, None)?
+        };
+
+        reader.get(
+            Key::stored(convert::key_bytes(key)?),
+            options,
+            #[inline(always)]
+            |found| match found? {
+                Lookup::Hit(value, ..) => Ok(value),
+                _ => Ok(default.map_or_else(|| py.None().into_bound(py), Bound::clone)),
+            },
         )
     }
 
