@@ -89,6 +89,7 @@ fn _core(module: &Bound<'_, PyModule>) -> PyResult<()> {
     // Look it up now: its first use may be during shutdown, when imports fail.
     PyMapping::type_object(module.py());
     hit::hot::prepare(module.py())?;
+    pickle::plain::instances::prepare(module.py())?;
     runtime::process::watch(module.py())?;
     runtime::logging::start(module.py());
     Ok(())

@@ -132,6 +132,20 @@ def test_equal_keys_of_different_types_and_nan_decode_as_with_pickle(through: Th
     assert list(map(repr, back)) == ["1", "'1'", "nan", "b'1'", "(1, 2)", "None"]
 
 
+def test_wide_rows_keep_their_own_keys_and_order(through: Through) -> None:
+    names = [f"column {index}" for index in range(12)]
+    layouts = [names, names, names[::-1], names[::-1], names[:8], names, [*names[:11], "other"], names, names]
+    rows = [{name: [number, name] for name in layout} for number, layout in enumerate(layouts)]
+    assert [list(row.items()) for row in through(rows)] == [list(row.items()) for row in rows]
+
+
+def test_keys_that_differ_in_one_character_stay_apart(through: Through) -> None:
+    keys = ["a" * before + odd + "a" * after for before in range(33) for after in range(33 - before) for odd in "ab\0"]
+    value = dict.fromkeys(keys, 1)
+    for _ in range(2):
+        assert list(through(value)) == list(value)
+
+
 def test_reading_leaks_nothing(cache: Cache) -> None:
     text = "a text that is not interned"
     values: list[Any] = [

@@ -139,6 +139,40 @@ VALUES = {
         for _ in range(3000):
             check([made(4, [])])
     """,
+    "rows": """
+        def row(n):
+            return {"id": n, "name": f"user {n}", "kind": "user", "tags": [f"tag {n}"], "at": (n, n / 7)}
+
+        # Around the sizes of pickle's batches, of its one-byte memo indexes and of its frames.
+        for length in (17, 50, 255, 256, 257, 999, 1000, 1001, 2000, 2001, 5000):
+            rows = [row(n) for n in range(length)]
+            check(rows)
+            check(rows + rows)
+            check({f"row {n}": row(n) for n in range(length)})
+            check({"rows": rows, "last": range(3)})
+            check([*rows, range(3), *rows])
+        for length in range(65500, 65545):
+            check(["x" * length, None])
+            check([b"x" * length, [], "y" * length])
+            check({"x" * length: ()})
+
+        # The dicts of instances share one reference to each key.
+        class Row:
+            pass
+
+        rows = [Row(), Row()]
+        for one in rows:
+            setattr(one, "".join(["made ", "at run time"]), 1)
+        check([vars(one) for one in rows])
+
+        def ring():
+            outer = ([[]],)
+            outer[0][0].append(outer)
+            return outer
+
+        check(ring())
+        check([ring()])
+    """,
     "what pickle writes": """
         rng = random.Random(3)
         for value in (

@@ -249,7 +249,7 @@ impl FetchedValue {
 }
 
 /// Reads a value that needs no unpickler; `None` if it needs one.
-#[inline]
+#[inline(always)]
 fn decode<'py>(py: Python<'py>, bytes: &[u8], plain_only: bool) -> Option<PyResult<Bound<'py, PyAny>>> {
     if let Some(&tag) = bytes.first()
         && tag <= TAG_MAX
@@ -258,13 +258,12 @@ fn decode<'py>(py: Python<'py>, bytes: &[u8], plain_only: bool) -> Option<PyResu
     }
 
     if plain_only {
-        return Some(plain::decode(py, bytes).and_then(|value| value.ok_or_else(|| not_plain(py, bytes))));
+        return Some(plain::decode(py, bytes, &[]).and_then(|value| value.ok_or_else(|| not_plain(py, bytes))));
     }
 
-    if plain::is_faster_than_pickle(bytes) {
-        plain::decode(py, bytes).transpose()
-    } else {
-        decode_atom(py, bytes).map(Ok)
+    match decode_atom(py, bytes) {
+        Some(atom) => Some(Ok(atom)),
+        None => plain::decode_trusted(py, bytes).transpose(),
     }
 }
 
@@ -278,7 +277,7 @@ fn decode_tagged<'py>(py: Python<'py>, bytes: &[u8], plain_only: bool) -> PyResu
 
     out_of_band::read(py, bytes, |pickle, buffers| {
         if plain_only {
-            plain::decode_with_buffers(py, pickle, &buffers)?.ok_or_else(|| not_plain(py, pickle))
+            plain::decode(py, pickle, &buffers)?.ok_or_else(|| not_plain(py, pickle))
         } else {
             out_of_band::loads(py, pickle, buffers)
         }

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   None bool int float str bytes   ---here--->   the bytes of pickle.dumps(value, 5)
-//!   small records of these          --records-->
+//!   dicts, lists, tuples of these   --records-->
 //!   everything else                 ---C pickle-> (large buffers beside it: buffers)
 //! ```
 //!
@@ -17,7 +17,7 @@ use pyo3::types::{PyByteArray, PyBytes, PyString};
 
 use super::buffers::{self, Pickled};
 use super::objects::LARGE_BYTES;
-use super::opcodes::{self as op, TextHeader, number_opcodes, text_header};
+use super::opcodes::{self as op, FRAME_BYTES_MAX, TextHeader, number_opcodes, text_header};
 use super::records;
 use super::serialized_once::{SerializedOnce, SharedBytes};
 use crate::arguments::repr::type_name;
@@ -27,9 +27,6 @@ use dcc_core::model::error::{Error, Need};
 use dcc_core::model::value::{Form, Value};
 use dcc_core::system::out_of_memory;
 use dcc_core::system::stripes::FREE_THREADED;
-
-/// From this length on pickle writes a string outside of its frames.
-const FRAME_BYTES_MAX: usize = 64 * 1024;
 
 /// Room for a plain value: most are shorter, and then nothing is allocated.
 const SHORT_BYTES: usize = 192;
@@ -44,8 +41,6 @@ pub(crate) enum Encoded<'py> {
     },
     /// Like `Short`, on the heap.
     Long { bytes: Vec<u8>, framed: bool },
-    /// The body of a one-frame pickle of a small record.
-    Record(records::Body),
     /// The pickler's output.
     Pickle(Bound<'py, PyBytes>),
     /// The bytes of a [`SerializedOnce`].
@@ -68,6 +63,27 @@ impl Encoded<'_> {
         bytes[0] = tag;
         bytes[1..len].copy_from_slice(written);
 
+        Ok(Self::Short {
+            bytes,
+            len: len as u8,
+            framed: false,
+        })
+    }
+
+    /// A whole pickle. A large one is moved out of its buffer, and any other is copied.
+    #[inline]
+    fn of_pickle(buffer: &mut Vec<u8>) -> Result<Self, Error> {
+        let len = buffer.len();
+        if len > SHORT_BYTES {
+            let bytes = match len {
+                ..FRAME_BYTES_MAX => out_of_memory::concat(Need::Value, &[buffer])?,
+                _ => std::mem::take(buffer),
+            };
+            return Ok(Self::Long { bytes, framed: false });
+        }
+
+        let mut bytes = [0; SHORT_BYTES];
+        bytes[..len].copy_from_slice(buffer);
         Ok(Self::Short {
             bytes,
             len: len as u8,
@@ -100,7 +116,6 @@ impl Encoded<'_> {
             } => Value::new(&bytes[..usize::from(*len)]),
             Self::Long { bytes, framed: true } => Value::unframed(bytes),
             Self::Long { bytes, framed: false } => Value::new(bytes),
-            Self::Record(body) => Value::unframed(body),
             Self::Pickle(bytes) => Value::new(bytes.as_bytes()),
             Self::Shared(bytes, form) => Ok(Value::stored(bytes, *form)),
         }
@@ -169,8 +184,8 @@ fn encode_object<'py>(value: &Bound<'py, PyAny>) -> PyResult<Encoded<'py>> {
     if let Ok(once) = value.cast_exact::<SerializedOnce>() {
         return encode_once(once, encode);
     }
-    if let Some(body) = records::encode(value) {
-        return Ok(Encoded::Record(body));
+    if let Some(encoded) = records::encode(value, Encoded::of_pickle) {
+        return encoded.map_err(raise);
     }
 
     match value.cast_exact::<PyByteArray>() {

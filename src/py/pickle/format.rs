@@ -175,11 +175,10 @@ impl Format {
         decode_atom(py, stored.bytes())
     }
 
-    /// Whether a value is stored as it is and its last opcode shows that it is mutable, as for a dict, a list or an
-    /// instance. The pickle of a string or a tuple ends with `MEMOIZE`.
+    /// Whether a value is stored as it is, and is a pickle of something mutable.
     #[inline(always)]
     pub(crate) fn is_plainly_mutable(&self, codec: &ValueCodec, stored: Value<'_>) -> bool {
-        !self.has_serializer() && codec.is_raw(stored.form()) && !stored.bytes().ends_with(&[op::MEMOIZE, op::STOP])
+        !self.has_serializer() && codec.is_raw(stored.form()) && is_pickle_of_mutable(stored.bytes())
     }
 
     /// The value that was taken from a node, with no node held. `key` is for the message of an error.
@@ -230,6 +229,13 @@ impl Format {
         };
         value.map_err(|error| unreadable(py, key, error))
     }
+}
+
+/// Whether the last opcode shows that a value is mutable, as for a dict, a list or an instance. The pickle of a string or a
+/// tuple ends with `MEMOIZE`.
+#[inline(always)]
+pub(crate) fn is_pickle_of_mutable(pickle: &[u8]) -> bool {
+    !pickle.ends_with(&[op::MEMOIZE, op::STOP])
 }
 
 #[cold]

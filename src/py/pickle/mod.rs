@@ -1,13 +1,14 @@
 //! Serialization: Python values to bytes, and back.
 //!
 //! * `format` chooses between pickle, plain data only, and the user's serializer.
-//! * `encode` writes atoms itself, small containers with `records`, and the rest with C pickle (`buffers`).
-//! * `decode` reads atoms itself, plain data with `plain`, which runs no code, and the rest with C pickle.
+//! * `encode` writes atoms itself, plain containers with `records`, and the rest with C pickle (`buffers`).
+//! * `decode` reads atoms itself, plain data and instances without hooks with `plain`, and the rest with C pickle.
 //! * `buffers` writes large arrays out of band, and `out_of_band` reads them.
 //! * `opcodes` and `objects` have what they all share.
 
 pub(crate) mod buffers;
 mod byte_arrays;
+pub(crate) mod children;
 pub(crate) mod decode;
 pub(crate) mod encode;
 pub(crate) mod format;

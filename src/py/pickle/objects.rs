@@ -2,7 +2,7 @@
 
 use pyo3::ffi;
 use pyo3::prelude::*;
-use pyo3::types::{PyByteArray, PyBytes, PyString};
+use pyo3::types::{PyByteArray, PyBytes};
 
 use super::opcodes as op;
 use crate::runtime::native::WithoutGil;
@@ -53,7 +53,12 @@ pub(crate) fn bytes_of<'py>(py: Python<'py>, parts: &[&[u8]], copying: Copying) 
 #[inline]
 pub(crate) fn text_object<'py>(py: Python<'py>, text: &[u8]) -> Option<Bound<'py, PyAny>> {
     // Lone surrogates are left to pickle.
-    PyString::from_bytes(py, text).ok().map(Bound::into_any)
+    // Safety: the pointer and length are those of a slice. The call returns a new reference, or null with an exception set.
+    #[expect(unsafe_code, reason = "pyo3's constructor is not inlined")]
+    unsafe {
+        let text = ffi::PyUnicode_DecodeUTF8(text.as_ptr().cast(), text.len() as ffi::Py_ssize_t, std::ptr::null());
+        from_new_reference(py, text)
+    }
 }
 
 #[inline]
@@ -142,19 +147,20 @@ pub(crate) fn list_object(py: Python<'_>) -> Option<Bound<'_, PyAny>> {
     }
 }
 
-/// A tuple of these items. Any other iterator could misreport its length, and leave slots null.
+/// A tuple of these items.
 #[inline]
-pub(crate) fn tuple_object<'py>(
+pub(crate) fn tuple_object<'a, 'py: 'a>(
     py: Python<'py>,
-    items: smallvec::Drain<'_, impl smallvec::Array<Item = Bound<'py, PyAny>>>,
+    mut items: impl ExactSizeIterator<Item = &'a Bound<'py, PyAny>>,
 ) -> Option<Bound<'py, PyAny>> {
-    // Safety: `PyTuple_New` returns a new reference, or null with an exception set. A `Drain` yields exactly `len`
-    // items, so each slot is filled once, with an owned reference.
+    let len = items.len() as ffi::Py_ssize_t;
+    // Safety: `PyTuple_New` returns a new reference, or null with an exception set. The tuple is returned only after
+    // each slot has been filled once, with an owned reference.
     #[expect(unsafe_code, reason = "pyo3's constructor panics when memory runs out")]
     unsafe {
-        let tuple = from_new_reference(py, ffi::PyTuple_New(items.len() as ffi::Py_ssize_t))?;
-        for (index, item) in items.enumerate() {
-            ffi::PyTuple_SetItem(tuple.as_ptr(), index as ffi::Py_ssize_t, item.into_ptr());
+        let tuple = from_new_reference(py, ffi::PyTuple_New(len))?;
+        for index in 0..len {
+            ffi::PyTuple_SetItem(tuple.as_ptr(), index, items.next()?.clone().into_ptr());
         }
         Some(tuple)
     }
@@ -177,5 +183,15 @@ pub(crate) fn has_free_memory(py: Python<'_>) -> bool {
 #[expect(unsafe_code, reason = "takes over a raw reference")]
 unsafe fn from_new_reference(py: Python<'_>, object: *mut ffi::PyObject) -> Option<Bound<'_, PyAny>> {
     // Safety: the caller guarantees it.
-    unsafe { Bound::from_owned_ptr_or_err(py, object) }.ok()
+    let object = unsafe { Bound::from_owned_ptr_or_opt(py, object) };
+    if object.is_none() {
+        clear_exception(py);
+    }
+    object
+}
+
+#[cold]
+#[inline(never)]
+fn clear_exception(py: Python<'_>) {
+    drop(PyErr::take(py));
 }

@@ -28,6 +28,7 @@ pub(crate) const APPENDS: u8 = b'e';
 pub(crate) const EMPTY_TUPLE: u8 = b')';
 pub(crate) const TUPLE: u8 = b't';
 pub(crate) const TUPLE1: u8 = 0x85;
+pub(crate) const TUPLE2: u8 = 0x86;
 pub(crate) const TUPLE3: u8 = 0x87;
 pub(crate) const EMPTY_DICT: u8 = b'}';
 pub(crate) const SETITEM: u8 = b's';
@@ -50,6 +51,8 @@ pub(crate) const EXT4: u8 = 0x84;
 pub(crate) const GLOBAL: u8 = b'c';
 pub(crate) const STACK_GLOBAL: u8 = 0x93;
 pub(crate) const REDUCE: u8 = b'R';
+pub(crate) const NEWOBJ: u8 = 0x81;
+pub(crate) const BUILD: u8 = b'b';
 pub(crate) const PROTO: u8 = 0x80;
 pub(crate) const STOP: u8 = b'.';
 pub(crate) const FRAME: u8 = 0x95;
@@ -57,6 +60,9 @@ pub(crate) const BINPERSID: u8 = b'Q';
 
 /// The first bytes of a protocol 5 pickle.
 pub(crate) const PROTO_5: [u8; 2] = [PROTO, 5];
+
+/// Pickle ends a frame that has this many bytes, and writes a string of this length outside of its frames.
+pub(crate) const FRAME_BYTES_MAX: usize = 64 * 1024;
 
 /// The opcode and the length that precede a `str` or `bytes`.
 pub(crate) struct TextHeader {
@@ -71,16 +77,7 @@ impl TextHeader {
     }
 }
 
-/// The header of a `str` or `bytes` of this many bytes. `None` above 4 GiB.
-#[inline]
-pub(crate) fn text_header_for(len: usize, is_bytes: bool) -> Option<TextHeader> {
-    if is_bytes {
-        text_header(len, SHORT_BINBYTES, BINBYTES)
-    } else {
-        text_header(len, SHORT_BINUNICODE, BINUNICODE)
-    }
-}
-
+/// The header of a `str` or `bytes` of this many bytes, with one of these opcodes. `None` above 4 GiB.
 #[inline]
 pub(crate) fn text_header(len: usize, short: u8, long: u8) -> Option<TextHeader> {
     let len = u32::try_from(len).ok()?;
@@ -104,7 +101,7 @@ pub(crate) fn text_header(len: usize, short: u8, long: u8) -> Option<TextHeader>
 pub(crate) fn number_opcodes(value: &Bound<'_, PyAny>) -> Option<([u8; 12], usize)> {
     let mut body = [0; 12];
     let len = if let Ok(int) = value.cast_exact::<PyInt>() {
-        encode_int(int.extract().ok()?, &mut body)
+        encode_int(int_value(int)?, &mut body)
     } else if let Ok(float) = value.cast_exact::<PyFloat>() {
         body[0] = BINFLOAT;
         body[1..9].copy_from_slice(&float.value().to_be_bytes());
@@ -121,10 +118,19 @@ pub(crate) fn number_opcodes(value: &Bound<'_, PyAny>) -> Option<([u8; 12], usiz
     Some((body, len))
 }
 
-/// The shortest of pickle's forms; returns its length.
-#[inline]
+/// `None` beyond 64 bits.
+#[inline(always)]
+fn int_value(int: &Bound<'_, PyInt>) -> Option<i64> {
+    let mut overflow = 0;
+    // Safety: the object is a live `int`, for which the call raises nothing.
+    #[expect(unsafe_code, reason = "pyo3's `extract` creates an exception for a large int")]
+    let value = unsafe { pyo3::ffi::PyLong_AsLongLongAndOverflow(int.as_ptr(), &raw mut overflow) };
+    (overflow == 0).then_some(value)
+}
+
+/// The shortest of pickle's forms; returns its length. The bytes after that have no meaning.
+#[inline(always)]
 fn encode_int(int: i64, body: &mut [u8; 12]) -> usize {
-    let little_endian = int.to_le_bytes();
     let (opcode, bytes) = match int {
         0..=0xff => (BININT1, 1),
         0x100..=0xffff => (BININT2, 2),
@@ -139,12 +145,12 @@ fn encode_int(int: i64, body: &mut [u8; 12]) -> usize {
             let bits = 65 - sign_bits;
             let bytes = bits.div_ceil(8) as usize;
             body[..2].copy_from_slice(&[LONG1, bytes as u8]);
-            body[2..2 + bytes].copy_from_slice(&little_endian[..bytes]);
+            body[2..10].copy_from_slice(&int.to_le_bytes());
             return 2 + bytes;
         }
     };
 
     body[0] = opcode;
-    body[1..1 + bytes].copy_from_slice(&little_endian[..bytes]);
+    body[1..9].copy_from_slice(&int.to_le_bytes());
     1 + bytes
 }

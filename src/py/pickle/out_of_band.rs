@@ -105,7 +105,7 @@ pub(crate) fn read<'py>(
         return load(parts.pickle, objects);
     }
 
-    let layout = plain::decode(py, parts.pickle)?.and_then(|layout| layout.cast_into_exact::<PyTuple>().ok());
+    let layout = plain::decode(py, parts.pickle, &[])?.and_then(|layout| layout.cast_into_exact::<PyTuple>().ok());
     let view = PyMemoryView::from(&objects.pop().ok_or_else(corrupt)?)?;
     view.run_method("cast", layout.ok_or_else(corrupt)?)
 }

@@ -1,236 +1,404 @@
-//! Writes small `dict`s, `list`s and `tuple`s of `None`, `bool`, `int`, `float`, `str` and `bytes`: what records are made of.
-//! It does so without the memo of a pickler, which takes longer than a small record.
+//! Writes `dict`s, `list`s and `tuple`s of `None`, `bool`, `int`, `float`, `str` and `bytes`: records, and lists of rows.
+//! Most of a pickler's time goes to its memo. Here an object with one reference skips the memo, as it cannot occur again.
 //!
 //! ```text
 //!   {"name": "Ada", "tags": ["a"]}  ->  each object's opcodes, in one pass  ->  the bytes of pickle.dumps(value, 5)
-//!      anything large, deep, or not of these types exactly: not here; pickle itself writes it
+//!      anything deep, or not of these types exactly: not here; pickle itself writes it
 //! ```
 //!
-//! Invariant: it writes what pickle writes, byte for byte, including shared and cyclic references.
-//! It runs no Python code, and gives up after a few dozen objects, or when another thread changes what it reads.
+//! Invariant: it writes what pickle writes, byte for byte, including frames and shared and cyclic references. It runs no
+//! Python code and keeps the GIL. It gives up when another thread changes what it reads.
 
-use pyo3::ffi;
+use dcc_core::system::lock::Mutex;
+use dcc_core::system::stripes::{FREE_THREADED, Padded, STRIPES, Striped};
+use hashbrown::HashTable;
 use pyo3::prelude::*;
-use pyo3::sync::critical_section::with_critical_section;
 use pyo3::types::{PyBytes, PyDict, PyList, PyString, PyTuple};
-use smallvec::SmallVec;
 
-use super::opcodes::{self as op, number_opcodes, text_header_for};
+use super::children::{self, address_hash, is_unshared};
+use super::opcodes::{self as op, FRAME_BYTES_MAX, number_opcodes, text_header};
 
-/// The most memoized objects. The search is linear, so with more it would be slower than pickle's memo.
-const MEMO_MAX: usize = 64;
-/// The most items of one container. A longer one would usually overflow the memo.
-const ITEMS_MAX: usize = 64;
-/// The deepest nesting of containers.
-const DEPTH_MAX: usize = 6;
-/// The longest string. For a longer one, the cost of copying dominates.
-const TEXT_BYTES_MAX: usize = 1024;
-/// The longest body before another object. Pickle splits longer output into frames.
-const BODY_BYTES_MAX: usize = 32 * 1024;
+/// Pickle writes the items of a container in batches of this size.
+const BATCH_ITEMS: usize = 1000;
+/// The deepest nesting of containers. Each level takes some of the thread's stack.
+const DEPTH_MAX: usize = 12;
+/// The opcode and the length of a frame.
+const FRAME_HEADER_BYTES: usize = 9;
 /// Pickle does not frame shorter output.
 const FRAMED_FROM_BYTES: usize = 4;
 
-pub(crate) type Body = SmallVec<[u8; 128]>;
+/// A container with more items is long. Before the first one is written, the value is sampled.
+const SHORT_ITEMS_MAX: usize = 16;
+/// The most objects of that sample.
+const SAMPLE_OBJECTS_MAX: usize = 64;
 
-struct Writer {
-    body: Body,
-    /// The addresses of the memoized objects. They stay alive, because the value holds them.
-    memo: SmallVec<[usize; MEMO_MAX]>,
-    /// Without a GIL, another thread could take one of them out of the value, and a new object could get its address.
-    #[cfg(Py_GIL_DISABLED)]
-    kept_alive: SmallVec<[Py<PyAny>; MEMO_MAX]>,
+/// A memo that has grown beyond this is not kept, because clearing it would slow small values.
+const KEPT_MEMO_MAX: usize = 512;
+
+/// What a thread reuses from one value to the next.
+#[derive(Default)]
+struct Buffers {
+    output: Vec<u8>,
+    /// The address and the index of each memoized object that may occur again. The value keeps them alive.
+    memo: HashTable<(usize, u32)>,
 }
 
-/// The body of a one-frame pickle of a small value; `None` when it is to be written by pickle.
+/// The locks are only tried, so a fork need not take them.
+static BUFFERS: Striped<Mutex<Option<Buffers>>> = Striped([const { Padded::new(Mutex::new(None)) }; STRIPES]);
+
+struct Writer<'a, 'py> {
+    buffers: &'a mut Buffers,
+    /// The number of `MEMOIZE` opcodes so far.
+    memoized: u32,
+    /// Where the contents of the current frame begin.
+    frame_start: usize,
+    /// The whole value, until it has been sampled.
+    unsampled: Option<&'a Bound<'py, PyAny>>,
+    /// Without a GIL, another thread could take a memoized object out of the value, and a new one could get its address.
+    kept_alive: Vec<Bound<'py, PyAny>>,
+}
+
+/// Passes the pickle of a container to `finish`. Returns `None` if it is to be written by pickle.
 #[inline]
-pub(crate) fn encode(value: &Bound<'_, PyAny>) -> Option<Body> {
+pub(crate) fn encode<T>(value: &Bound<'_, PyAny>, finish: impl FnOnce(&mut Vec<u8>) -> T) -> Option<T> {
+    if !is_container(value) {
+        return None;
+    }
+
+    let mut reused = BUFFERS.try_lock();
+    let mut unshared = None;
+    let buffers = reused.as_deref_mut().unwrap_or(&mut unshared).get_or_insert_default();
+    buffers.output.clear();
+    buffers.memo.clear();
+
     let mut writer = Writer {
-        body: SmallVec::new(),
-        memo: SmallVec::new(),
-        #[cfg(Py_GIL_DISABLED)]
-        kept_alive: SmallVec::new(),
+        buffers,
+        memoized: 0,
+        frame_start: 0,
+        unsampled: Some(value),
+        kept_alive: Vec::new(),
     };
-    writer.write_container(value, 0)?;
-    writer.body.push(op::STOP);
-    (writer.body.len() >= FRAMED_FROM_BYTES).then_some(writer.body)
+    let finished = writer.write_pickle(value).map(|()| finish(&mut writer.buffers.output));
+
+    if writer.buffers.output.capacity() > 2 * FRAME_BYTES_MAX || writer.buffers.memo.capacity() > KEPT_MEMO_MAX {
+        *writer.buffers = Buffers::default();
+    }
+
+    // Dropping an object may run Python code, so the lock is released first.
+    let kept_alive = writer.kept_alive;
+    drop(reused);
+    drop(kept_alive);
+    finished
 }
 
-/// The pairs of a dict, while other threads may change it where there is no GIL: then some may be missing or there twice.
-struct Pairs<'a, 'py> {
-    dict: &'a Bound<'py, PyDict>,
-    position: ffi::Py_ssize_t,
+#[inline]
+fn is_container(object: &Bound<'_, PyAny>) -> bool {
+    object.is_exact_instance_of::<PyDict>()
+        || object.is_exact_instance_of::<PyList>()
+        || object.is_exact_instance_of::<PyTuple>()
 }
 
-impl<'py> Pairs<'_, 'py> {
-    #[inline]
-    fn next(&mut self) -> Option<(Bound<'py, PyAny>, Bound<'py, PyAny>)> {
-        let py = self.dict.py();
-        let mut key = std::ptr::null_mut();
-        let mut value = std::ptr::null_mut();
+/// Looks for an object that only pickle can write, such as a date after a list of rows, before time is spent on the rows.
+/// Of a long list it takes only the last item.
+#[expect(unsafe_code, reason = "borrows the items of containers")]
+fn sample_is_plain(object: &Bound<'_, PyAny>, depth: usize, objects_left: &mut usize) -> bool {
+    if *objects_left == 0 || depth == DEPTH_MAX {
+        return true;
+    }
+    *objects_left -= 1;
 
-        // Safety: a position outside the dict ends the iteration. The borrowed references become owned before anything
-        // can change the dict, because the GIL or the dict's lock is held.
-        #[expect(unsafe_code, reason = "pyo3's iterator panics when the dict is changed")]
-        with_critical_section(self.dict, || unsafe {
-            let has_next =
-                ffi::PyDict_Next(self.dict.as_ptr(), &raw mut self.position, &raw mut key, &raw mut value) != 0;
-            has_next.then(|| (Bound::from_borrowed_ptr(py, key), Bound::from_borrowed_ptr(py, value)))
-        })
+    let mut is_plain = |child: &Bound<'_, PyAny>| sample_is_plain(child, depth + 1, objects_left);
+    if let Ok(dict) = object.cast_exact::<PyDict>() {
+        // Safety: sampling runs no Python code.
+        let pairs = unsafe { children::pairs(dict) };
+        pairs.take(SAMPLE_OBJECTS_MAX).all(|[_, value]| is_plain(&value))
+    } else if let Ok(list) = object.cast_exact::<PyList>() {
+        let len = list.len();
+        let first = if len > SHORT_ITEMS_MAX { len - 1 } else { 0 };
+        // Safety: sampling runs no Python code.
+        (first..len).all(|index| unsafe { children::item(list, index) }.is_some_and(|item| is_plain(&item)))
+    } else if let Ok(tuple) = object.cast_exact::<PyTuple>() {
+        let items = tuple.iter_borrowed();
+        items.take(SAMPLE_OBJECTS_MAX).all(|item| is_plain(&item))
+    } else {
+        object.is_exact_instance_of::<PyString>()
+            || object.is_exact_instance_of::<PyBytes>()
+            || number_opcodes(object).is_some()
     }
 }
 
-impl Writer {
-    fn write_container(&mut self, value: &Bound<'_, PyAny>, depth: usize) -> Option<()> {
-        if let Ok(dict) = value.cast_exact::<PyDict>() {
-            let len = dict.len();
-            self.check_limits(len, depth)?;
-            if self.write_reference(value) {
-                return Some(());
-            }
+impl<'py> Writer<'_, 'py> {
+    fn write_pickle(&mut self, value: &Bound<'py, PyAny>) -> Option<()> {
+        self.write(&op::PROTO_5)?;
+        self.begin_frame()?;
+        self.write_container(value, 0)?;
+        self.write(&[op::STOP])?;
+        self.end_frame();
+        Some(())
+    }
 
-            self.body.push(op::EMPTY_DICT);
-            self.memoize(value)?;
-            if len > 1 {
-                self.body.push(op::MARK);
-            }
+    #[inline]
+    fn begin_frame(&mut self) -> Option<()> {
+        self.write(&[op::FRAME; FRAME_HEADER_BYTES])?;
+        self.frame_start = self.buffers.output.len();
+        Some(())
+    }
 
-            let mut pairs = Pairs { dict, position: 0 };
-            let mut remaining = len;
-            while let Some((key, value)) = pairs.next() {
-                remaining = remaining.checked_sub(1)?;
-                self.write_object(&key, depth + 1)?;
-                self.write_object(&value, depth + 1)?;
-            }
-
-            self.end_container(len, remaining, op::SETITEM, op::SETITEMS)?;
-        } else if let Ok(list) = value.cast_exact::<PyList>() {
-            let len = list.len();
-            self.check_limits(len, depth)?;
-            if self.write_reference(value) {
-                return Some(());
-            }
-
-            self.body.push(op::EMPTY_LIST);
-            self.memoize(value)?;
-            if len > 1 {
-                self.body.push(op::MARK);
-            }
-
-            let mut remaining = len;
-            for item in list {
-                remaining = remaining.checked_sub(1)?;
-                self.write_object(&item, depth + 1)?;
-            }
-
-            self.end_container(len, remaining, op::APPEND, op::APPENDS)?;
+    #[inline]
+    fn end_frame(&mut self) {
+        let output = &mut self.buffers.output;
+        let len = output.len() - self.frame_start;
+        let header = self.frame_start - FRAME_HEADER_BYTES;
+        if len < FRAMED_FROM_BYTES {
+            output.drain(header..self.frame_start);
         } else {
-            let tuple = value.cast_exact::<PyTuple>().ok()?;
-            self.check_limits(tuple.len(), depth)?;
-            if tuple.is_empty() {
-                self.body.push(op::EMPTY_TUPLE);
-                return Some(());
-            }
+            output[header + 1..self.frame_start].copy_from_slice(&(len as u64).to_le_bytes());
+        }
+    }
 
-            if self.write_reference(value) {
-                return Some(());
-            }
-            if tuple.len() > 3 {
-                self.body.push(op::MARK);
-            }
-
-            for item in tuple.iter_borrowed() {
-                self.write_object(&item, depth + 1)?;
-            }
-
-            // It may hold itself, through a list: pickle knows what to do then.
-            if self.memo_index(value).is_some() {
-                return None;
-            }
-
-            let opcode = match tuple.len() {
-                len @ 1..=3 => op::TUPLE1 + (len as u8 - 1),
-                _ => op::TUPLE,
-            };
-            self.body.push(opcode);
-            self.memoize(value)?;
+    /// Ends a full frame, as pickle does before each object.
+    #[inline(always)]
+    fn begin_object(&mut self) -> Option<()> {
+        if self.buffers.output.len() - self.frame_start >= FRAME_BYTES_MAX {
+            self.next_frame()?;
         }
         Some(())
     }
 
-    #[inline]
-    fn check_limits(&self, items: usize, depth: usize) -> Option<()> {
-        (items <= ITEMS_MAX && depth < DEPTH_MAX).then_some(())
+    #[cold]
+    fn next_frame(&mut self) -> Option<()> {
+        self.end_frame();
+        self.begin_frame()
     }
 
-    /// Ends a container that had `items` items at the start. If some are `remaining`, it has changed meanwhile, which pickle
-    /// reports.
-    #[inline]
-    fn end_container(&mut self, items: usize, remaining: usize, single_opcode: u8, batch_opcode: u8) -> Option<()> {
-        match items {
-            _ if remaining > 0 => return None,
-            0 => {}
-            1 => self.body.push(single_opcode),
-            _ => self.body.push(batch_opcode),
-        }
-        Some(())
-    }
-
-    #[inline]
-    fn write_object(&mut self, object: &Bound<'_, PyAny>, depth: usize) -> Option<()> {
-        let (text, is_bytes) = if let Ok(text) = object.cast_exact::<PyString>() {
-            (text.to_str().ok()?.as_bytes(), false)
+    #[inline(always)]
+    fn write_object(&mut self, object: &Bound<'py, PyAny>, depth: usize) -> Option<()> {
+        self.begin_object()?;
+        if object.is_exact_instance_of::<PyString>() {
+            self.write_text(object, is_unshared(object))
         } else if let Some((bytes, len)) = number_opcodes(object) {
-            self.body.extend_from_slice(&bytes[..len]);
-            return Some(());
-        } else if let Ok(bytes) = object.cast_exact::<PyBytes>() {
-            (bytes.as_bytes(), true)
+            self.write_prefix(&bytes, len)
+        } else if object.is_exact_instance_of::<PyBytes>() {
+            self.write_text(object, is_unshared(object))
         } else {
-            return self.write_container(object, depth);
+            self.write_container(object, depth)
+        }
+    }
+
+    /// Writes the key of a dict. The dicts of instances share their keys, so one reference may stand for many uses.
+    #[inline(always)]
+    fn write_key(&mut self, key: &Bound<'py, PyAny>, depth: usize) -> Option<()> {
+        if !key.is_exact_instance_of::<PyString>() {
+            return self.write_object(key, depth);
+        }
+        self.begin_object()?;
+        self.write_text(key, false)
+    }
+
+    /// Writes a `str` or `bytes`.
+    #[inline(always)]
+    fn write_text(&mut self, object: &Bound<'py, PyAny>, is_unshared: bool) -> Option<()> {
+        if !is_unshared && let Some(index) = self.memo_index(object) {
+            return self.write_reference(index);
+        }
+        self.write_new_text(object, is_unshared)
+    }
+
+    fn write_new_text(&mut self, object: &Bound<'py, PyAny>, is_unshared: bool) -> Option<()> {
+        // An error here may start a collection. No borrowed item is used after it.
+        let (text, short, long) = match object.cast_exact::<PyString>() {
+            Ok(text) => (text.to_str().ok()?.as_bytes(), op::SHORT_BINUNICODE, op::BINUNICODE),
+            Err(_) => (
+                object.cast_exact::<PyBytes>().ok()?.as_bytes(),
+                op::SHORT_BINBYTES,
+                op::BINBYTES,
+            ),
         };
 
-        if self.write_reference(object) {
-            return Some(());
+        match u8::try_from(text.len()) {
+            Ok(len) => self.write(&[short, len])?,
+            Err(_) if text.len() < FRAME_BYTES_MAX => self.write(text_header(text.len(), short, long)?.bytes())?,
+            Err(_) => return None,
         }
-        if text.len() > TEXT_BYTES_MAX {
+        self.write(text)?;
+        self.memoize(object, is_unshared)
+    }
+
+    #[inline(never)]
+    fn write_container(&mut self, object: &Bound<'py, PyAny>, depth: usize) -> Option<()> {
+        let is_unshared = is_unshared(object);
+        if !is_unshared && let Some(index) = self.memo_index(object) {
+            return self.write_reference(index);
+        }
+        if depth == DEPTH_MAX {
             return None;
         }
 
-        let header = text_header_for(text.len(), is_bytes)?;
-        for &byte in header.bytes() {
-            self.body.push(byte);
+        if let Ok(dict) = object.cast_exact::<PyDict>() {
+            self.write(&[op::EMPTY_DICT])?;
+            self.memoize(object, is_unshared)?;
+            self.write_pairs(dict, depth + 1)
+        } else if let Ok(list) = object.cast_exact::<PyList>() {
+            self.write(&[op::EMPTY_LIST])?;
+            self.memoize(object, is_unshared)?;
+            self.write_items(list, depth + 1)
+        } else {
+            self.write_tuple(object.cast_exact().ok()?, is_unshared, depth + 1)
         }
-        self.body.extend_from_slice(text);
-        self.memoize(object)
     }
 
-    /// Writes a reference to an object if it is in the memo. Returns whether it was.
-    #[inline]
-    fn write_reference(&mut self, object: &Bound<'_, PyAny>) -> bool {
-        match self.memo_index(object) {
-            Some(index) => {
-                // The memo has fewer than 256 entries.
-                self.body.extend_from_slice(&[op::BINGET, index as u8]);
-                true
+    #[inline(always)]
+    fn write_pairs(&mut self, dict: &Bound<'py, PyDict>, depth: usize) -> Option<()> {
+        let len = dict.len();
+        // Versions of Python differ in what follows a last batch that is full.
+        if len.is_multiple_of(BATCH_ITEMS) {
+            return (len == 0).then_some(());
+        }
+        self.sample_before(len)?;
+
+        // Safety: the writer runs no Python code, and keeps the GIL.
+        #[expect(unsafe_code, reason = "borrows the items of the dict")]
+        let mut pairs = unsafe { children::pairs(dict) };
+        for first in (0..len).step_by(BATCH_ITEMS) {
+            if len > 1 {
+                self.write(&[op::MARK])?;
             }
-            None => false,
+            for _ in first..len.min(first + BATCH_ITEMS) {
+                let [key, value] = pairs.next()?;
+                self.write_key(&key, depth)?;
+                self.write_object(&value, depth)?;
+            }
+            self.write(&[if len == 1 { op::SETITEM } else { op::SETITEMS }])?;
         }
+
+        // Pickle reports a dict that has grown meanwhile.
+        (!FREE_THREADED || pairs.next().is_none()).then_some(())
     }
 
-    #[inline]
-    fn memo_index(&self, object: &Bound<'_, PyAny>) -> Option<usize> {
-        let address = object.as_ptr() as usize;
-        self.memo.iter().position(|&memoized| memoized == address)
-    }
+    #[inline(always)]
+    fn write_items(&mut self, list: &Bound<'py, PyList>, depth: usize) -> Option<()> {
+        let len = list.len();
+        self.sample_before(len)?;
 
-    #[inline]
-    fn memoize(&mut self, object: &Bound<'_, PyAny>) -> Option<()> {
-        if self.memo.len() == MEMO_MAX || self.body.len() > BODY_BYTES_MAX {
-            return None;
+        for first in (0..len).step_by(BATCH_ITEMS) {
+            if len > 1 {
+                self.write(&[op::MARK])?;
+            }
+            for index in first..len.min(first + BATCH_ITEMS) {
+                // Safety: the writer runs no Python code, and keeps the GIL.
+                #[expect(unsafe_code, reason = "borrows the items of the list")]
+                let item = unsafe { children::item(list, index) }?;
+                self.write_object(&item, depth)?;
+            }
+            self.write(&[if len == 1 { op::APPEND } else { op::APPENDS }])?;
         }
-        self.memo.push(object.as_ptr() as usize);
-        #[cfg(Py_GIL_DISABLED)]
-        self.kept_alive.push(object.clone().unbind());
-        self.body.push(op::MEMOIZE);
         Some(())
     }
+
+    #[inline(always)]
+    fn write_tuple(&mut self, tuple: &Bound<'py, PyTuple>, is_unshared: bool, depth: usize) -> Option<()> {
+        let len = tuple.len();
+        let opcode = match len {
+            0 => return self.write(&[op::EMPTY_TUPLE]),
+            1 => op::TUPLE1,
+            2 => op::TUPLE2,
+            3 => op::TUPLE3,
+            _ => op::TUPLE,
+        };
+        self.sample_before(len)?;
+
+        if opcode == op::TUPLE {
+            self.write(&[op::MARK])?;
+        }
+        for item in tuple.iter_borrowed() {
+            self.write_object(&item, depth)?;
+        }
+
+        // It may hold itself, through a list: pickle knows what to do then.
+        if !is_unshared && self.memo_index(tuple).is_some() {
+            return None;
+        }
+        self.write(&[opcode])?;
+        self.memoize(tuple, is_unshared)
+    }
+
+    /// Samples the value once, if a container of this length is long.
+    #[inline(always)]
+    fn sample_before(&mut self, len: usize) -> Option<()> {
+        if len > SHORT_ITEMS_MAX
+            && let Some(value) = self.unsampled.take()
+        {
+            let mut objects_left = SAMPLE_OBJECTS_MAX;
+            return sample_is_plain(value, 0, &mut objects_left).then_some(());
+        }
+        Some(())
+    }
+
+    #[inline(always)]
+    fn write_reference(&mut self, index: u32) -> Option<()> {
+        let [a, b, c, d] = index.to_le_bytes();
+        if index <= u8::MAX.into() {
+            self.write(&[op::BINGET, a])
+        } else {
+            self.write(&[op::LONG_BINGET, a, b, c, d])
+        }
+    }
+
+    #[inline(always)]
+    fn memo_index(&self, object: &Bound<'py, PyAny>) -> Option<u32> {
+        let address = object.as_ptr() as usize;
+        let found = self
+            .buffers
+            .memo
+            .find(address_hash(address), |entry| entry.0 == address);
+        found.map(|&(_, index)| index)
+    }
+
+    #[inline(always)]
+    fn memoize(&mut self, object: &Bound<'py, PyAny>, is_unshared: bool) -> Option<()> {
+        if !is_unshared {
+            self.remember(object)?;
+        }
+        self.memoized = self.memoized.checked_add(1)?;
+        self.write(&[op::MEMOIZE])
+    }
+
+    fn remember(&mut self, object: &Bound<'py, PyAny>) -> Option<()> {
+        let address = object.as_ptr() as usize;
+        let rehash = |entry: &(usize, u32)| address_hash(entry.0);
+        let memo = &mut self.buffers.memo;
+        memo.try_reserve(1, rehash).ok()?;
+        memo.insert_unique(address_hash(address), (address, self.memoized), rehash);
+
+        if FREE_THREADED {
+            self.kept_alive.try_reserve(1).ok()?;
+            self.kept_alive.push(object.clone());
+        }
+        Some(())
+    }
+
+    /// Appends bytes. If there is no memory for them, pickle gets the value and reports that.
+    #[inline(always)]
+    fn write(&mut self, bytes: &[u8]) -> Option<()> {
+        let output = &mut self.buffers.output;
+        if output.capacity() - output.len() < bytes.len() {
+            grow(output, bytes.len())?;
+        }
+        output.extend_from_slice(bytes);
+        Some(())
+    }
+
+    /// Appends the first `len` bytes. Copying a fixed number needs no call.
+    #[inline(always)]
+    fn write_prefix(&mut self, bytes: &[u8; 12], len: usize) -> Option<()> {
+        let end = self.buffers.output.len() + len;
+        self.write(bytes)?;
+        self.buffers.output.truncate(end);
+        Some(())
+    }
+}
+
+#[cold]
+fn grow(output: &mut Vec<u8>, additional: usize) -> Option<()> {
+    output.try_reserve(additional).ok()
 }

@@ -3,7 +3,6 @@
 
 use crate::errors::raise;
 use crate::pickle::objects::bytes_object;
-use crate::pickle::opcodes as op;
 use crate::runtime::unwinding::Run;
 use dcc_core::model::error::Need;
 use dcc_core::system::out_of_memory;
@@ -13,47 +12,17 @@ use pyo3::prelude::*;
 
 /// Why a value was not read.
 pub(super) enum ReadError {
-    /// It has shared references, so it must be read again with a memo.
-    NeedsMemo,
     /// It is not plain, or is malformed. Pickle decides which.
     NotPlain,
-    /// There is no memory for it.
-    OutOfMemory(PyErr),
+    /// There is no memory for it, or an audit hook has refused it. The box keeps every step's result in registers.
+    Raised(Box<PyErr>),
 }
 
-/// The length of an atom after its opcode, including its `MEMOIZE`. `None` if it is not an atom, or is truncated.
-#[inline]
-pub(super) fn atom_bytes(opcode: u8, rest: &[u8]) -> Option<usize> {
-    let bytes = match opcode {
-        op::NONE | op::NEWTRUE | op::NEWFALSE => return Some(0),
-        op::BININT1 => 1,
-        op::BININT2 => 2,
-        op::BININT => 4,
-        op::BINFLOAT => 8,
-        op::SHORT_BINUNICODE | op::SHORT_BINBYTES => {
-            let length = usize::from(*rest.first()?);
-            return (*rest.get(1 + length)? == op::MEMOIZE).then_some(length + 2);
-        }
-        _ => return None,
-    };
-    (bytes <= rest.len()).then_some(bytes)
-}
-
-/// Whether only pairs of a short string and an atom follow, up to `SETITEMS`. Before any other opcode, they could be
-/// the items of a tuple.
-#[inline]
-pub(super) fn is_flat_dict(mut rest: &[u8]) -> bool {
-    while let [op::SHORT_BINUNICODE, length, after @ ..] = rest {
-        let Some((_, [op::MEMOIZE, opcode, after @ ..])) = after.split_at_checked(usize::from(*length)) else {
-            return false;
-        };
-        let Some(bytes) = atom_bytes(*opcode, after) else {
-            return false;
-        };
-        rest = &after[bytes..];
+impl ReadError {
+    #[cold]
+    pub(super) fn raised(error: PyErr) -> Self {
+        Self::Raised(Box::new(error))
     }
-
-    rest.first() == Some(&op::SETITEMS)
 }
 
 /// An integer of any length, from its two's complement. It is parsed as hexadecimal, which takes linear time.
@@ -104,7 +73,7 @@ pub(super) fn text_with_surrogates<'py>(py: Python<'py>, text: &[u8]) -> Result<
 pub(super) fn classify_error(error: PyErr) -> ReadError {
     let is_memory = Python::attach(|py| error.is_instance_of::<PyMemoryError>(py));
     if is_memory {
-        ReadError::OutOfMemory(error)
+        ReadError::raised(error)
     } else {
         ReadError::NotPlain
     }
@@ -112,5 +81,5 @@ pub(super) fn classify_error(error: PyErr) -> ReadError {
 
 #[cold]
 pub(super) fn no_memory() -> ReadError {
-    ReadError::OutOfMemory(PyMemoryError::new_err(()))
+    ReadError::raised(PyMemoryError::new_err(()))
 }

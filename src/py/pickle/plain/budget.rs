@@ -292,14 +292,20 @@ impl<'py> KeyBudget<'py> {
 
     /// Charges for the keys of a frozenset. Returns the cost of looking them up again, or `None` if the budget is
     /// exhausted.
-    pub(crate) fn charge_frozen_keys(&mut self, keys: &[Bound<'py, PyAny>]) -> Option<usize> {
+    pub(crate) fn charge_frozen_keys<'a>(
+        &mut self,
+        keys: impl ExactSizeIterator<Item = &'a Bound<'py, PyAny>> + Clone,
+    ) -> Option<usize>
+    where
+        'py: 'a,
+    {
         let non_string_keys = self.non_string_keys;
         let compared = self.compared;
         self.frozensets += 1;
 
         // No real object has this address.
         let container = usize::MAX - self.frozensets;
-        if !keys.iter().all(|key| self.charge_key(container, key, true)) {
+        if !keys.clone().all(|key| self.charge_key(container, key, true)) {
             return None;
         }
 

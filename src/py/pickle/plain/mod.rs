@@ -1,4 +1,4 @@
-//! Reads pickles of plain data: `dict`, `list`, `push_tuple`, `set` and `frozenset` of `None`, `bool`, `int`, `float`, `str`,
+//! Reads pickles of plain data: `dict`, `list`, `tuple`, `set` and `frozenset` of `None`, `bool`, `int`, `float`, `str`,
 //! `bytes`, `bytearray` and the classes in `classes`, including shared and cyclic references. It creates no unpickler,
 //! which takes longer than reading a small value.
 //!
@@ -7,401 +7,469 @@
 //!      anything but plain data: not here; pickle itself reads it, or the cache refuses it
 //! ```
 //!
-//! Invariant: it returns what `pickle.loads` returns. It imports nothing that the bytes name, calls only the classes in
-//! `classes`, returns none of those classes, does not recurse, and allocates nothing for a length or an index that the
-//! bytes do not have. Its time is proportional to their length (`budget` limits what a key may cost).
+//! Invariant: it returns what `pickle.loads` returns. It imports nothing that the bytes name, returns no class, does not
+//! recurse, and allocates nothing for a length or an index that the bytes do not have.
+//!
+//! For untrusted bytes it calls only the classes in `classes`, and its time is proportional to their length (`budget`
+//! limits what a key may cost). Trusted bytes are those that pickle would get otherwise. They need no budget, and may
+//! have `instances` too.
 
 mod atoms;
 mod budget;
 pub(crate) mod classes;
 mod containers;
+mod flat_dicts;
+pub(crate) mod instances;
 pub(crate) mod probes;
+mod workspace;
 
-use dcc_core::system::lock::MutexGuard;
 use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyBytes, PyDict, PySet, PyTuple};
-use smallvec::SmallVec;
 
-use self::atoms::{ReadError, atom_bytes, classify_error, is_flat_dict, long_object, no_memory, text_with_surrogates};
+use self::atoms::{ReadError, classify_error, long_object, no_memory, text_with_surrogates};
 use self::budget::KeyBudget;
-use super::key_strings::{self, KeyStrings};
+use self::workspace::{Item, Mark, Reused, Workspace, push};
+use super::key_strings::KeyStrings;
 use super::objects::{
-    byte_array, bytes_object, dict_object, float_object, int_object, list_object, parse_long, small_int, text_object,
+    byte_array, bytes_object, dict_object, float_object, int_object, list_object, parse_long, text_object,
 };
 use super::opcodes as op;
 use crate::errors;
+use crate::runtime::native::serializing;
 
-/// The stack's inline capacity: enough for a dict of ten items.
-const STACK_INLINE: usize = 24;
+/// Giving up within this many bytes wastes little.
+const HEAD_BYTES: usize = 1024;
 
-/// This reader is faster than pickle up to this length, and for dicts of any length.
-const FASTER_BYTES_MAX: usize = 1024;
+/// A failed attempt adds up to a quarter to pickle's time, so one in this many more adds little.
+const SKIPPED_READS: u8 = 31;
 
-/// Whether this is likely to be plain, and read faster than by pickle.
+/// Whether this is likely to be read here, and faster than by pickle.
 #[inline]
-pub(crate) fn is_faster_than_pickle(pickle: &[u8]) -> bool {
+fn is_faster_than_pickle(pickle: &[u8]) -> bool {
     match pickle.strip_prefix(&op::PROTO_5).unwrap_or(pickle) {
         // A dict; a bytearray, which pickle would copy from a copy.
         [op::EMPTY_DICT | op::BYTEARRAY8, ..] => true,
-        // Most often the name of a class.
-        [op::SHORT_BINUNICODE, ..] => false,
-        _ => pickle.len() <= FASTER_BYTES_MAX,
+        body => body.get(HEAD_BYTES..).is_none_or(|tail| !may_name_class(tail)),
     }
 }
 
-/// Reads a plain value: `None` when it is not one, which is no error.
+/// Whether the opcodes that end a class's name occur, perhaps as data. It has no early exit, so that it is vectorised.
+#[inline(never)]
+fn may_name_class(bytes: &[u8]) -> bool {
+    let next = bytes.get(1..).unwrap_or_default();
+    bytes.iter().zip(next).fold(false, |is_found, (&first, &second)| {
+        is_found | ((first == op::STACK_GLOBAL) & (second == op::MEMOIZE))
+    })
+}
+
+/// A hash of the second string of a pickle that begins with two: usually the name of the value's class.
+#[inline(always)]
+fn class_name_hash(pickle: &[u8]) -> Option<u8> {
+    let [op::SHORT_BINUNICODE, length, rest @ ..] = pickle.strip_prefix(&op::PROTO_5).unwrap_or(pickle) else {
+        return None;
+    };
+    let [op::MEMOIZE, op::SHORT_BINUNICODE, length, rest @ ..] = rest.get(usize::from(*length)..)? else {
+        return None;
+    };
+
+    let name = rest.get(..usize::from(*length))?;
+    Some(
+        name.iter()
+            .fold(0, |hash: u8, &byte| hash.wrapping_mul(31).wrapping_add(byte)),
+    )
+}
+
+/// Reads a value in place of `pickle.loads`: `None` if that should read it.
+///
+/// # Errors
+/// `MemoryError`, and what an audit hook raises.
+#[inline]
+pub(crate) fn decode_trusted<'py>(py: Python<'py>, pickle: &[u8]) -> PyResult<Option<Bound<'py, PyAny>>> {
+    if !is_faster_than_pickle(pickle) {
+        return Ok(None);
+    }
+
+    // Hashing a nested key recurses in C.
+    into_optional(serializing(py, || {
+        with_reader(py, pickle, &[], None, |reader| reader.run_unless_skipped())
+    }))
+}
+
+/// Reads a plain value from untrusted bytes: `None` when it is not one, which is no error. Its out-of-band buffers are
+/// `bytearray`s, and `bytes` for the read-only ones.
 ///
 /// # Errors
 /// `MemoryError`.
-pub(crate) fn decode<'py>(py: Python<'py>, pickle: &[u8]) -> PyResult<Option<Bound<'py, PyAny>>> {
-    // A memo of each string and container costs more than a second pass over the few values with shared references.
-    match Reader::new(py, pickle, &[], false).read() {
-        Err(ReadError::NeedsMemo) => decode_with_buffers(py, pickle, &[]),
-        read => into_optional(read),
-    }
-}
-
-fn into_optional<T>(read: Result<T, ReadError>) -> PyResult<Option<T>> {
-    match read {
-        Ok(value) => Ok(Some(value)),
-        Err(ReadError::NeedsMemo | ReadError::NotPlain) => Ok(None),
-        Err(ReadError::OutOfMemory(error)) => Err(error),
-    }
-}
-
-/// Like `decode`, for a pickle with these out-of-band buffers: `bytearray`s, and `push_bytes` for the read-only ones.
-pub(crate) fn decode_with_buffers<'py>(
+pub(crate) fn decode<'py>(
     py: Python<'py>,
     pickle: &[u8],
     buffers: &[Bound<'py, PyAny>],
 ) -> PyResult<Option<Bound<'py, PyAny>>> {
-    into_optional(Reader::new(py, pickle, buffers, true).read())
+    let buffer_bytes: usize = buffers.iter().map(|buffer| buffer.len().unwrap_or(0)).sum();
+    let mut budget = KeyBudget::new(pickle.len() + buffer_bytes);
+    into_optional(with_reader(py, pickle, buffers, Some(&mut budget), |reader| {
+        reader.run()
+    }))
 }
 
 /// Why these bytes are not plain data: what they would import, if that is why.
 pub(crate) fn rejection_reason(py: Python<'_>, pickle: &[u8]) -> String {
-    let mut reader = Reader::new(py, pickle, &[], true);
-    let _ = reader.run();
-    match reader.forbidden_class {
-        Some(name) => format!("it would import {}", errors::printable(&name)),
-        None => {
-            let index = pickle.len() - reader.rest.len();
-            format!(
-                "it is corrupt, or not a pickle of plain data, at byte {index} of {}",
-                pickle.len()
-            )
+    with_reader(py, pickle, &[], Some(&mut KeyBudget::new(pickle.len())), |reader| {
+        let _ = reader.run();
+        match &reader.forbidden_class {
+            Some(name) => format!("it would import {}", errors::printable(name)),
+            None => {
+                let index = pickle.len() - reader.rest.len();
+                format!(
+                    "it is corrupt, or not a pickle of plain data, at byte {index} of {}",
+                    pickle.len()
+                )
+            }
         }
+    })
+}
+
+#[inline]
+fn into_optional<T>(read: Result<T, ReadError>) -> PyResult<Option<T>> {
+    match read {
+        Ok(value) => Ok(Some(value)),
+        Err(ReadError::NotPlain) => Ok(None),
+        Err(ReadError::Raised(error)) => Err(*error),
     }
 }
 
-/// A mark in the stack.
-#[derive(Clone, Copy)]
-struct Mark {
-    start: usize,
-    /// Keys and values alternate above it.
-    in_dict: bool,
+/// Lends a reader that has the thread's workspace, or a new one if that is in use.
+#[inline(always)]
+fn with_reader<'py, T>(
+    py: Python<'py>,
+    pickle: &[u8],
+    buffers: &[Bound<'py, PyAny>],
+    budget: Option<&mut KeyBudget<'py>>,
+    read: impl FnOnce(&mut Reader<'py, '_>) -> T,
+) -> T {
+    let mut reused = Reused::try_lock();
+    let mut new_workspace;
+    let (space, keys) = match reused.as_deref_mut() {
+        Some(Reused { workspace, keys }) => (workspace, Some(keys)),
+        None => {
+            new_workspace = Workspace::new();
+            (&mut new_workspace, None)
+        }
+    };
+
+    read(&mut Reader {
+        py,
+        rest: pickle,
+        space,
+        buffers,
+        keys,
+        budget,
+        last_row: None,
+        has_instances: false,
+        forbidden_class: None,
+    })
 }
 
 struct Reader<'py, 'b> {
     py: Python<'py>,
     rest: &'b [u8],
-    stack: SmallVec<[Bound<'py, PyAny>; STACK_INLINE]>,
-    marks: SmallVec<[Mark; 8]>,
-    /// The memoized objects. `None` in the first pass, which keeps no memo.
-    memo: Option<Vec<Bound<'py, PyAny>>>,
+    space: &'b mut Workspace,
     /// The remaining out-of-band buffers.
     buffers: &'b [Bound<'py, PyAny>],
-    keys: Option<MutexGuard<'static, KeyStrings>>,
-    /// What hashing and comparing keys may still cost.
-    budget: KeyBudget<'py>,
-    /// The pickle has named a class, which may be called but must not become part of the value.
-    has_class: bool,
+    keys: Option<&'b mut KeyStrings>,
+    /// What hashing and comparing keys may still cost. `None` for trusted bytes.
+    budget: Option<&'b mut KeyBudget<'py>>,
+    /// The last wide dict, whose keys the next may have too.
+    last_row: Option<Item>,
+    has_instances: bool,
     /// The name that stopped the read, because it is not a plain class.
     forbidden_class: Option<String>,
 }
 
+impl Drop for Reader<'_, '_> {
+    #[inline]
+    fn drop(&mut self) {
+        self.space.clear(self.py);
+    }
+}
+
 impl<'py, 'b> Reader<'py, 'b> {
-    fn new(py: Python<'py>, pickle: &'b [u8], buffers: &'b [Bound<'py, PyAny>], keeps_memo: bool) -> Self {
-        let buffer_bytes: usize = buffers.iter().map(|buffer| buffer.len().unwrap_or(0)).sum();
-        Self {
-            py,
-            rest: pickle,
-            stack: SmallVec::new(),
-            marks: SmallVec::new(),
-            memo: keeps_memo.then(Vec::new),
-            buffers,
-            keys: key_strings::table(),
-            budget: KeyBudget::new(pickle.len() + buffer_bytes),
-            has_class: false,
-            forbidden_class: None,
-        }
+    const fn is_trusted(&self) -> bool {
+        self.budget.is_none()
     }
 
-    fn read(mut self) -> Result<Bound<'py, PyAny>, ReadError> {
-        self.run()
-    }
-
-    fn run(&mut self) -> Result<Bound<'py, PyAny>, ReadError> {
-        loop {
-            let opcode = self.read_byte()?;
-            if opcode == op::STOP {
-                self.check_values(self.stack.len().saturating_sub(1))?;
-                let value = self.stack.pop().ok_or(ReadError::NotPlain)?;
-                return if self.stack.is_empty() && self.marks.is_empty() {
-                    Ok(value)
-                } else {
-                    Err(ReadError::NotPlain)
-                };
-            }
-            self.step(opcode)?;
-        }
-    }
-
-    #[inline]
-    fn step(&mut self, opcode: u8) -> Result<(), ReadError> {
-        let py = self.py;
-        match opcode {
-            op::SHORT_BINUNICODE => {
-                let length = usize::from(self.read_byte()?);
-                self.push_short_text(length)?;
-            }
-            op::MEMOIZE => {
-                let top = self.start_of_top(1)?;
-                if let Some(memo) = &mut self.memo {
-                    memo.push(self.stack[top].clone());
-                }
-            }
-            op::BININT1 => self.push_small_int(opcode, 1)?,
-            op::BININT2 => self.push_small_int(opcode, 2)?,
-            op::BININT => self.push_small_int(opcode, 4)?,
-            op::NONE => self.stack.push(py.None().into_bound(py)),
-            op::NEWTRUE | op::NEWFALSE => self
-                .stack
-                .push(PyBool::new(py, opcode == op::NEWTRUE).to_owned().into_any()),
-            op::BINFLOAT => {
-                let bits = self.take(8)?.try_into().map_err(|_| ReadError::NotPlain)?;
-                self.stack
-                    .push(float_object(py, f64::from_be_bytes(bits)).ok_or_else(no_memory)?);
-            }
-            op::MARK => self.push_mark()?,
-            op::EMPTY_DICT => self.stack.push(dict_object(py).ok_or_else(no_memory)?),
-            op::EMPTY_LIST => self.stack.push(list_object(py).ok_or_else(no_memory)?),
-            op::EMPTY_TUPLE => self.stack.push(PyTuple::empty(py).into_any()),
-            op::SETITEM => {
-                let start = self.start_of_top(2)?;
-                self.set_items(start)?;
-            }
-            op::SETITEMS => {
-                let start = self.pop_mark()?;
-                self.set_items(start)?;
-            }
-            op::APPEND => {
-                let start = self.start_of_top(1)?;
-                self.append(start)?;
-            }
-            op::APPENDS => {
-                let start = self.pop_mark()?;
-                self.append(start)?;
-            }
-            op::TUPLE1..=op::TUPLE3 => {
-                let start = self.start_of_top(usize::from(opcode - op::TUPLE1 + 1))?;
-                self.push_tuple(start)?;
-            }
-            op::TUPLE => {
-                let start = self.pop_mark()?;
-                self.push_tuple(start)?;
-            }
-            _ => self.step_rare_opcode(opcode)?,
-        }
-        Ok(())
-    }
-
-    /// Pushes a mark, unless the items of a flat dict follow, which are read at once.
+    /// If an instance has needed pickle, as one with an enum does, the next few of its class are not tried here.
     #[inline(always)]
-    fn push_mark(&mut self) -> Result<(), ReadError> {
-        let above_fence = self.stack.len() > self.fence();
-        let dict = self.stack.last().and_then(|below| below.cast_exact::<PyDict>().ok());
-        let in_dict = dict.is_some() && above_fence;
-        if let Some(dict) = dict.filter(|_| above_fence).cloned()
-            && self.read_flat_dict(&dict)?
-        {
-            return Ok(());
+    fn run_unless_skipped(&mut self) -> Result<Bound<'py, PyAny>, ReadError> {
+        let Some(class) = class_name_hash(self.rest).map(usize::from) else {
+            return self.run();
+        };
+        if self.space.reads_to_skip[class] > 0 {
+            self.space.reads_to_skip[class] -= 1;
+            return Err(ReadError::NotPlain);
         }
 
-        let start = self.stack.len();
-        self.marks.push(Mark { start, in_dict });
-        Ok(())
+        let read = self.run();
+        if read.is_err() {
+            self.space.reads_to_skip[class] = SKIPPED_READS;
+        }
+        read
     }
 
-    /// Reads the items of a dict without the stack, if all keys are short strings and all values are atoms. Otherwise
-    /// it reads nothing and returns false.
-    #[inline]
-    fn read_flat_dict(&mut self, dict: &Bound<'py, PyDict>) -> Result<bool, ReadError> {
-        if self.budget.counts_probes() || !is_flat_dict(self.rest) {
-            return Ok(false);
-        }
-
-        while let [op::SHORT_BINUNICODE, length, rest @ ..] = self.rest
-            && let Some((text, [op::MEMOIZE, opcode, rest @ ..])) = rest.split_at_checked(usize::from(*length))
-            && let Some(bytes) = atom_bytes(*opcode, rest)
-        {
-            let key = match &mut self.keys {
-                Some(keys) => keys.get(self.py, text),
-                None => text_object(self.py, text),
-            };
-            let key = key.map_or_else(|| text_with_surrogates(self.py, text), Ok)?;
-            let (atom, rest) = rest.split_at(bytes);
-            let value = self.atom(*opcode, atom)?;
-            dict.set_item(&key, &value).map_err(classify_error)?;
-            self.rest = rest;
-
-            if let Some(memo) = &mut self.memo {
-                memo.push(key);
-                if matches!(*opcode, op::SHORT_BINUNICODE | op::SHORT_BINBYTES) {
-                    memo.push(value);
-                }
-            }
-        }
-
-        // Skip the closing `SETITEMS`.
-        self.take(1)?;
-        Ok(true)
-    }
-
-    /// An atom of `is_flat_dict`.
-    #[inline]
-    fn atom(&self, opcode: u8, bytes: &'b [u8]) -> Result<Bound<'py, PyAny>, ReadError> {
+    #[inline(never)]
+    fn run(&mut self) -> Result<Bound<'py, PyAny>, ReadError> {
         let py = self.py;
-        Ok(match (opcode, bytes) {
-            (op::SHORT_BINUNICODE, [_, text @ .., _]) => {
-                text_object(py, text).map_or_else(|| text_with_surrogates(py, text), Ok)?
+        loop {
+            match self.read_byte()? {
+                op::SHORT_BINUNICODE => self.push_short_text()?,
+                op::BINGET => {
+                    let index = self.read_byte()?;
+                    self.push_from_memo(index.into())?;
+                }
+                op::BININT1 => {
+                    let int = self.read_byte()?;
+                    self.push_int(int.into())?;
+                }
+                op::BININT2 => {
+                    let int = u16::from_le_bytes(self.read_array()?);
+                    self.push_int(int.into())?;
+                }
+                op::BININT => {
+                    let int = i32::from_le_bytes(self.read_array()?);
+                    self.push_int(int.into())?;
+                }
+                op::BINFLOAT => {
+                    let float = f64::from_be_bytes(self.read_array()?);
+                    self.push(float_object(py, float).ok_or_else(no_memory)?)?;
+                }
+                op::NONE => self.push(py.None().into_bound(py))?,
+                op::NEWTRUE => self.push(PyBool::new(py, true).to_owned().into_any())?,
+                op::NEWFALSE => self.push(PyBool::new(py, false).to_owned().into_any())?,
+                op::MARK => self.push_mark()?,
+                op::EMPTY_DICT => self.push_memoized(dict_object(py).ok_or_else(no_memory)?)?,
+                op::EMPTY_LIST => self.push_memoized(list_object(py).ok_or_else(no_memory)?)?,
+                op::SETITEM => self.set_items(self.start_of_top(2)?)?,
+                op::SETITEMS => {
+                    let start = self.pop_mark()?;
+                    self.set_items(start)?;
+                }
+                op::APPEND => self.append(self.start_of_top(1)?)?,
+                op::APPENDS => {
+                    let start = self.pop_mark()?;
+                    self.append(start)?;
+                }
+                op::TUPLE1 => self.push_tuple(self.start_of_top(1)?)?,
+                op::TUPLE2 => self.push_tuple(self.start_of_top(2)?)?,
+                op::TUPLE3 => self.push_tuple(self.start_of_top(3)?)?,
+                op::TUPLE => {
+                    let start = self.pop_mark()?;
+                    self.push_tuple(start)?;
+                }
+                op::PROTO => self.check_protocol()?,
+                op::STOP => return self.finish(),
+                opcode => self.step_rare_opcode(opcode)?,
             }
-            (op::SHORT_BINBYTES, [_, text @ .., _]) => bytes_object(py, text).ok_or_else(no_memory)?,
-            (op::BINFLOAT, bits) => {
-                let bits = bits.try_into().map_err(|_| ReadError::NotPlain)?;
-                float_object(py, f64::from_be_bytes(bits)).ok_or_else(no_memory)?
-            }
-            (op::NONE, _) => py.None().into_bound(py),
-            (op::NEWTRUE | op::NEWFALSE, _) => PyBool::new(py, opcode == op::NEWTRUE).to_owned().into_any(),
-            (_, int) => int_object(py, small_int(opcode, int).ok_or(ReadError::NotPlain)?).ok_or_else(no_memory)?,
-        })
+        }
     }
 
+    #[inline(never)]
     fn step_rare_opcode(&mut self, opcode: u8) -> Result<(), ReadError> {
         let py = self.py;
         match opcode {
-            op::BINUNICODE | op::BINUNICODE8 => {
-                let length = self.read_uint(if opcode == op::BINUNICODE { 4 } else { 8 })?;
-                self.push_text(length)?;
+            op::MEMOIZE => {
+                let top = self.space.stack[self.start_of_top(1)?];
+                push(&mut self.space.memo, top)?;
             }
+            op::EMPTY_TUPLE if self.is_trusted() && self.skip(op::NEWOBJ) => self.push_instance()?,
+            op::EMPTY_TUPLE => self.push(PyTuple::empty(py).into_any())?,
+            op::BINUNICODE => self.push_text(4)?,
+            op::BINUNICODE8 => self.push_text(8)?,
             op::SHORT_BINBYTES => self.push_bytes(1)?,
             op::BINBYTES => self.push_bytes(4)?,
             op::BINBYTES8 => self.push_bytes(8)?,
             op::BYTEARRAY8 => {
                 let length = self.read_uint(8)?;
                 let bytes = self.take(length)?;
-                self.stack.push(byte_array(py, bytes).map_err(classify_error)?);
+                self.push(byte_array(py, bytes).map_err(classify_error)?)?;
             }
             op::LONG1 => self.push_long(1)?,
             op::LONG4 => self.push_long(4)?,
-            op::BINGET | op::LONG_BINGET => {
-                let index = self.read_uint(if opcode == op::BINGET { 1 } else { 4 })?;
-                let memo = self.memo.as_ref().ok_or(ReadError::NeedsMemo)?;
-                self.stack.push(memo.get(index).ok_or(ReadError::NotPlain)?.clone());
+            op::LONG_BINGET => {
+                let index = u32::from_le_bytes(self.read_array()?);
+                self.push_from_memo(index as usize)?;
             }
             op::BINPUT => self.put_in_memo(1)?,
             op::LONG_BINPUT => self.put_in_memo(4)?,
-            op::POP if self.start_of_top(1).is_ok() => drop(self.stack.pop()),
+            op::POP if self.start_of_top(1).is_ok() => {
+                self.top()?;
+                self.space.stack.pop();
+            }
             op::POP | op::POP_MARK => {
                 let start = self.pop_mark()?;
-                self.stack.truncate(start);
+                self.space.stack.truncate(start);
             }
             op::DUP => {
-                self.memo.as_ref().ok_or(ReadError::NeedsMemo)?;
-                let index = self.start_of_top(1)?;
-                self.stack.push(self.stack[index].clone());
+                let top = self.top()?;
+                push(&mut self.space.stack, top)?;
             }
-            op::EMPTY_SET => self.stack.push(PySet::empty(py).map_err(classify_error)?.into_any()),
+            op::EMPTY_SET => self.push(PySet::empty(py).map_err(classify_error)?.into_any())?,
             op::ADDITEMS => self.fill_set()?,
             op::FROZENSET => self.push_frozenset()?,
             op::STACK_GLOBAL => self.push_named_class()?,
-            op::GLOBAL => {
+            op::GLOBAL if !self.is_trusted() => {
                 let module = self.read_line()?;
                 let name = self.read_line()?;
-                self.push_class(module, name)?;
+                self.push_plain_class(module, name)?;
             }
             op::REDUCE => self.call_class()?,
             op::NEXT_BUFFER => self.next_buffer()?,
-            op::READONLY_BUFFER if self.stack[self.start_of_top(1)?].is_exact_instance_of::<PyBytes>() => {}
-            op::PROTO if self.read_byte()? <= 5 => {}
+            op::READONLY_BUFFER if self.exact::<PyBytes>(self.top()?).is_ok() => {}
             op::FRAME if self.read_uint(8)? <= self.rest.len() => {}
             _ => return Err(ReadError::NotPlain),
         }
         Ok(())
     }
 
-    /// Pushes a short string. A dict key is interned.
-    #[inline]
-    fn push_short_text(&mut self, length: usize) -> Result<(), ReadError> {
-        let text = self.take(length)?;
-        let is_key = match self.marks.last() {
-            Some(mark) if mark.in_dict => (self.stack.len() - mark.start).is_multiple_of(2),
-            _ => self.stack.last().is_some_and(Bound::is_exact_instance_of::<PyDict>),
+    #[inline(always)]
+    fn check_protocol(&mut self) -> Result<(), ReadError> {
+        match self.read_byte()? {
+            4 | 5 => Ok(()),
+            // In older protocols, pickle finds classes by other rules.
+            0..=3 if !self.is_trusted() => Ok(()),
+            _ => Err(ReadError::NotPlain),
+        }
+    }
+
+    #[inline(always)]
+    fn finish(&self) -> Result<Bound<'py, PyAny>, ReadError> {
+        match self.space.stack[..] {
+            [value] if self.space.marks.is_empty() => self.space.object(self.py, value).cloned(),
+            _ => Err(ReadError::NotPlain),
+        }
+    }
+
+    /// The top of the stack, unless it stands for the state of an instance.
+    fn top(&self) -> Result<Item, ReadError> {
+        match self.space.stack[self.start_of_top(1)?] {
+            Item::Attributes | Item::Slots => Err(ReadError::NotPlain),
+            item => Ok(item),
+        }
+    }
+
+    #[inline(always)]
+    fn push(&mut self, object: Bound<'py, PyAny>) -> Result<(), ReadError> {
+        let index = self.space.own(object)?;
+        push(&mut self.space.stack, Item::Object(index))
+    }
+
+    /// Pushes an object, and handles the `MEMOIZE` that usually follows it.
+    #[inline(always)]
+    fn push_memoized(&mut self, object: Bound<'py, PyAny>) -> Result<(), ReadError> {
+        let item = Item::Object(self.space.own(object)?);
+        if self.skip(op::MEMOIZE) {
+            push(&mut self.space.memo, item)?;
+        }
+        push(&mut self.space.stack, item)
+    }
+
+    #[inline(always)]
+    fn push_from_memo(&mut self, index: usize) -> Result<(), ReadError> {
+        match self.space.memo.get(index) {
+            Some(&item @ (Item::Object(_) | Item::Class(_))) => push(&mut self.space.stack, item),
+            _ => Err(ReadError::NotPlain),
+        }
+    }
+
+    /// Pushes a mark, unless the items of a flat dict follow, which are read at once.
+    #[inline(always)]
+    fn push_mark(&mut self) -> Result<(), ReadError> {
+        let start = self.space.stack.len();
+        let in_dict = self.is_dict_on_top();
+        if in_dict
+            && let Ok(dict @ Item::Object(_)) = self.item_below(start)
+            && self.read_flat_dict(dict)?
+        {
+            return Ok(());
+        }
+        push(&mut self.space.marks, Mark { start, in_dict })
+    }
+
+    #[inline(always)]
+    fn is_dict_on_top(&self) -> bool {
+        match self.space.stack.last() {
+            Some(Item::Attributes | Item::Slots) => true,
+            Some(&item) => self.exact::<PyDict>(item).is_ok(),
+            None => false,
+        }
+    }
+
+    /// Pushes a short string. What is probably a dict key or the name of the value's class comes from the key strings.
+    #[inline(always)]
+    fn push_short_text(&mut self) -> Result<(), ReadError> {
+        let length = self.read_byte()?;
+        let text = self.take(length.into())?;
+        let height = self.space.stack.len();
+        let is_name = match self.space.marks.last() {
+            Some(mark) if mark.in_dict => (height - mark.start).is_multiple_of(2),
+            None if height < 2 => true,
+            _ => self.is_dict_on_top(),
         };
 
         let object = match &mut self.keys {
-            Some(keys) if is_key => keys.get(self.py, text),
+            Some(keys) if is_name => keys.get(self.py, text),
             _ => text_object(self.py, text),
         };
-
-        match object {
-            Some(object) => self.stack.push(object),
-            None => self.stack.push(text_with_surrogates(self.py, text)?),
-        }
-        Ok(())
+        self.push_memoized(object.map_or_else(|| text_with_surrogates(self.py, text), Ok)?)
     }
 
-    fn push_text(&mut self, length: usize) -> Result<(), ReadError> {
+    fn push_text(&mut self, length_bytes: usize) -> Result<(), ReadError> {
+        let length = self.read_uint(length_bytes)?;
         let text = self.take(length)?;
-        self.budget.record_text(length);
+        self.record_text(length);
         let object = text_object(self.py, text).map_or_else(|| text_with_surrogates(self.py, text), Ok)?;
-        self.stack.push(object);
-        Ok(())
+        self.push_memoized(object)
     }
 
     fn push_bytes(&mut self, length_bytes: usize) -> Result<(), ReadError> {
         let length = self.read_uint(length_bytes)?;
         let bytes = self.take(length)?;
-        self.budget.record_text(length);
-        self.stack.push(bytes_object(self.py, bytes).ok_or_else(no_memory)?);
-        Ok(())
+        self.record_text(length);
+        self.push_memoized(bytes_object(self.py, bytes).ok_or_else(no_memory)?)
+    }
+
+    fn record_text(&mut self, length: usize) {
+        if let Some(budget) = &mut self.budget {
+            budget.record_text(length);
+        }
+    }
+
+    #[inline(always)]
+    fn push_int(&mut self, int: i64) -> Result<(), ReadError> {
+        self.push(int_object(self.py, int).ok_or_else(no_memory)?)
     }
 
     fn push_long(&mut self, length_bytes: usize) -> Result<(), ReadError> {
         let length = self.read_uint(length_bytes)?;
         let bytes = self.take(length)?;
-        self.budget.record_int(length);
+        if let Some(budget) = &mut self.budget {
+            budget.record_int(length);
+        }
 
-        let int = match parse_long(bytes) {
-            Some(int) => int_object(self.py, int).ok_or_else(no_memory)?,
-            None => long_object(self.py, bytes).map_err(classify_error)?,
-        };
-        self.stack.push(int);
-        Ok(())
+        match parse_long(bytes) {
+            Some(int) => self.push_int(int),
+            None => self.push(long_object(self.py, bytes).map_err(classify_error)?),
+        }
     }
 
     /// Stores the top of the stack in the memo. Pickle assigns the indexes in order.
     fn put_in_memo(&mut self, number_bytes: usize) -> Result<(), ReadError> {
         let index = self.read_uint(number_bytes)?;
-        let top = self.start_of_top(1)?;
-        let memo = self.memo.as_mut().ok_or(ReadError::NeedsMemo)?;
-        let top = self.stack[top].clone();
-
-        if index == memo.len() {
-            memo.push(top);
-        } else {
-            *memo.get_mut(index).ok_or(ReadError::NotPlain)? = top;
+        let top = self.top()?;
+        if index == self.space.memo.len() {
+            return push(&mut self.space.memo, top);
         }
+
+        *self.space.memo.get_mut(index).ok_or(ReadError::NotPlain)? = top;
         Ok(())
     }
 
@@ -409,17 +477,28 @@ impl<'py, 'b> Reader<'py, 'b> {
         let (buffer, others) = self.buffers.split_first().ok_or(ReadError::NotPlain)?;
         self.buffers = others;
         if let Ok(bytes) = buffer.cast_exact::<PyBytes>() {
-            self.budget.record_text(bytes.as_bytes().len());
+            self.record_text(bytes.as_bytes().len());
         }
-        self.stack.push(buffer.clone());
-        Ok(())
+        self.push(buffer.clone())
     }
 
-    #[inline]
-    fn push_small_int(&mut self, opcode: u8, length: usize) -> Result<(), ReadError> {
-        let int = small_int(opcode, self.take(length)?).ok_or(ReadError::NotPlain)?;
-        self.stack.push(int_object(self.py, int).ok_or_else(no_memory)?);
-        Ok(())
+    /// Reads the next opcode if it is this one.
+    #[inline(always)]
+    fn skip(&mut self, opcode: u8) -> bool {
+        match self.rest {
+            [next, rest @ ..] if *next == opcode => {
+                self.rest = rest;
+                true
+            }
+            _ => false,
+        }
+    }
+
+    #[inline(always)]
+    fn read_array<const BYTES: usize>(&mut self) -> Result<[u8; BYTES], ReadError> {
+        let (&bytes, rest) = self.rest.split_first_chunk().ok_or(ReadError::NotPlain)?;
+        self.rest = rest;
+        Ok(bytes)
     }
 
     #[inline]
