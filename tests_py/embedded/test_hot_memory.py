@@ -141,3 +141,84 @@ def test_forked_child_has_usable_hot_values(run_program):
             print(os.waitpid(child, 0)[1], end="")
     """
     assert run_program(program).strip() == "00000"
+
+
+class Measured:
+    """Counts how often it is weighed, which each admission does once."""
+
+    weighings = 0
+
+    def __init__(self, text):
+        self.text = text
+
+    def __sizeof__(self):
+        Measured.weighings += 1
+        return super().__sizeof__()
+
+
+def weighings_of(work):
+    before = Measured.weighings
+    work()
+    return Measured.weighings - before
+
+
+def test_objects_that_are_never_read_again_are_soon_no_longer_kept():
+    with Cache(nodes=1, gossip_interval=None, copy=False) as cache:
+
+        def write_and_read():
+            for number in range(5000):
+                cache.put("key", Measured(str(number)))
+                assert cache.get_value("key").text == str(number)
+
+        write_and_read()
+        assert 0 < weighings_of(write_and_read) < 50
+
+        # The last value is shared after all, once it is read often.
+        reads = [cache.get_value("key") for _ in range(1000)]
+        assert reads[-1] is reads[-2]
+
+
+def test_scan_that_overflows_the_hot_values_admits_few_objects():
+    with Cache(nodes=1, node_capacity=CAPACITY, gossip_interval=None, copy=False) as cache:
+        keys = [f"key:{number}" for number in range(15_000)]
+        cache.put_many({key: Measured(key) for key in keys})
+        scans = []
+
+        def scan():
+            scans.append([cache.get_value(key) for key in keys])
+
+        for _ in range(3):
+            scan()
+        weighings = weighings_of(scan)
+        shared = sum(one is other for one, other in zip(scans[-1], scans[-2], strict=True))
+        assert weighings < len(keys) / 100 < shared
+
+
+@pytest.mark.parametrize("is_memoized", [False, True])
+def test_compressed_value_that_was_kept_for_copies_becomes_shared(is_memoized):
+    with Cache(nodes=1, gossip_interval=None, copy=False) as cache:
+        for number in range(5000):
+            cache.put("read once", [number, "x" * 500])
+            cache.get("read once")
+
+        function = cache.memoize(lambda: [page(1)], ttl=600)
+        cache.put("page", [page(1)])
+        reads = [function() if is_memoized else cache.get_value("page") for _ in range(3000)]
+        assert reads[-1] is reads[-2]
+        assert reads == [[page(1)]] * len(reads)
+
+
+def test_shared_rows_are_counted_with_at_least_the_memory_that_they_hold():
+    with Cache(nodes=1, node_capacity="64MiB", gossip_interval=None, copy=False) as cache:
+        rows = [
+            {"id": 2**40 + number, "name": f"é{number}", "tags": [number / 7, (b"x" * 9,)]} for number in range(3000)
+        ]
+        cache.put("rows", rows)
+        before = cache.stats().bytes_used
+        tracemalloc.start()
+        try:
+            assert cache.get_value("rows") is cache.get_value("rows")
+            held = tracemalloc.get_traced_memory()[0]
+        finally:
+            tracemalloc.stop()
+        assert held <= cache.stats().bytes_used - before < 2 * held

@@ -23,10 +23,10 @@ use pyo3::{PyTraverseError, PyVisit};
 
 use crate::engine::Engine;
 use crate::pickle::decode::{FetchedValue, Unpacker};
-use crate::pickle::format::Format;
+use crate::pickle::format::{Format, is_pickle_of_mutable};
 use dcc_core::model::hash::KeyHash;
 use dcc_core::model::key::Key;
-use dcc_core::model::value::Value;
+use dcc_core::model::value::{Form, Value};
 use dcc_core::model::version::Version;
 use dcc_core::system::lock::{Mutex, MutexGuard, RawLock, raw};
 use dcc_core::system::stripes::{self, FREE_THREADED, Padded, STRIPES};
@@ -34,7 +34,7 @@ use dcc_core::values::{layout, tags};
 use table::{Content, Entry, Identity, Table};
 
 pub(crate) use calls::{Atoms, Call};
-pub(crate) use table::{Stamps, TagStamp};
+pub(crate) use table::{Admission, Stamps, TagStamp};
 pub(crate) use weigh::prepare;
 
 /// Hot values take at most one part in this many of the nodes' capacity, where they displace entries.
@@ -63,7 +63,7 @@ pub(crate) enum HotLookup {
     /// The object, or bytes that need only be decoded.
     Hot(FetchedValue, SharedStamps),
     /// The value should be passed to [`HotValues::decode_and_admit`].
-    Warm,
+    Warm(Admission),
     Cold,
 }
 
@@ -84,6 +84,12 @@ impl HotCall<'_> {
     #[inline(always)]
     pub(crate) fn has_value(&self, version: Version, stored: Value<'_>) -> bool {
         self.entry.identity.has_value(version, stored)
+    }
+
+    /// Whether the entry has only unpacked bytes, which a caller that shares might replace with the object.
+    #[inline(always)]
+    pub(crate) const fn is_promotable(&self) -> bool {
+        self.entry.is_promotable
     }
 
     /// Marks the entry as used, and returns what [`HotLookup::Hot`] would.
@@ -215,51 +221,70 @@ impl HotValues {
             return HotLookup::Cold;
         };
 
-        if let Some(entry) = table.find(key, version, stored) {
-            match (&entry.content, shares) {
-                (Content::Immutable(object), _) | (Content::Mutable(object), true) => {
-                    return HotLookup::Hot(FetchedValue::Object(object.clone_ref(py)), entry.stamps.clone());
-                }
-                (Content::Mutable(_), false) => return HotLookup::Cold,
-                (Content::Unpacked(bytes), false) => {
-                    return HotLookup::Hot(FetchedValue::Bytes(bytes.clone_ref(py)), entry.stamps.clone());
-                }
-                (Content::Unpacked(_), true) => {}
-            }
-        }
+        let table_hash = key.hash().0;
+        let Some(entry) = table.find(key, version, stored) else {
+            let admission = self.choose_admission(&mut table, table_hash, version, stored, shares);
+            return admission.map_or(HotLookup::Cold, HotLookup::Warm);
+        };
 
-        self.record_read(&mut table, key.hash().0, version, stored, shares)
+        let hot = match &entry.content {
+            Content::Mutable(_) if !shares => return HotLookup::Cold,
+            Content::Immutable(object) | Content::Mutable(object) => FetchedValue::Object(object.clone_ref(py)),
+            Content::Unpacked(bytes) => FetchedValue::Bytes(bytes.clone_ref(py)),
+        };
+        let stamps = entry.stamps.clone();
+
+        // The entry keeps its own reference, so dropping `hot` frees nothing.
+        let (_, limit) = self.table_for(stored.bytes().len());
+        if shares && entry.is_promotable && table.record_shared_read(table_hash, version, stored, limit) {
+            return HotLookup::Warm(Admission::ForSharing);
+        }
+        HotLookup::Hot(hot, stamps)
     }
 
-    /// [`Self::find`] for a call that has no entry for this stored value. Never [`HotLookup::Hot`].
+    /// [`Self::find`] for a call that has no entry for this stored value. Returns what should be admitted.
     pub(crate) fn record_call(
         &self,
         call: &Call<'_, '_>,
         version: Version,
         stored: Value<'_>,
         shares: bool,
-    ) -> HotLookup {
-        self.try_table(stored.bytes().len())
-            .map_or(HotLookup::Cold, |mut table| {
-                self.record_read(&mut table, call.hash, version, stored, shares)
-            })
+    ) -> Option<Admission> {
+        let mut table = self.try_table(stored.bytes().len())?;
+        self.choose_admission(&mut table, call.hash, version, stored, shares)
     }
 
-    fn record_read(
+    /// Records a read of a call whose entry is promotable. Returns whether its object should be admitted.
+    pub(crate) fn record_promotable_call(&self, call: &Call<'_, '_>, version: Version, stored: Value<'_>) -> bool {
+        let (_, limit) = self.table_for(stored.bytes().len());
+        self.try_table(stored.bytes().len())
+            .is_some_and(|mut table| table.record_shared_read(call.hash, version, stored, limit))
+    }
+
+    #[inline(always)]
+    fn choose_admission(
         &self,
         table: &mut Table,
         table_hash: u64,
         version: Version,
         stored: Value<'_>,
         shares: bool,
-    ) -> HotLookup {
+    ) -> Option<Admission> {
         let (_, limit) = self.table_for(stored.bytes().len());
-        let fits = stored.bytes().len() <= value_bytes_max(limit);
-        if fits && table.record_read(table_hash, version, limit, shares) {
-            HotLookup::Warm
-        } else {
-            HotLookup::Cold
+        if stored.bytes().len() > value_bytes_max(limit) {
+            return None;
         }
+        if shares && table.record_shared_read(table_hash, version, stored, limit) {
+            return Some(Admission::ForSharing);
+        }
+
+        // Nothing of such a value could be kept for copies.
+        if shares && stored.form() != Form::Packed && is_pickle_of_mutable(stored.bytes()) {
+            return None;
+        }
+        table
+            .record_read(table_hash, version, limit)
+            .then_some(Admission::ForCopies)
     }
 
     /// Finds the entry of a call, and holds the table while the caller reads its key from the engine without waiting.
@@ -318,7 +343,7 @@ impl HotValues {
         key: Key<'_>,
         call: Option<&Call<'_, '_>>,
         fetched: FetchedValue,
-        shares: bool,
+        admission: Admission,
     ) -> PyResult<Bound<'py, PyAny>> {
         let Decoder {
             engine,
@@ -330,6 +355,7 @@ impl HotValues {
             return format.decode(py, unpacker, fetched, key);
         };
 
+        let shares = admission == Admission::ForSharing;
         let identity = Identity::of(key, call, version, stored);
         let stamps = parse_stamps(stored);
         let (table, limit) = self.table_for(stored.bytes().len());
@@ -351,7 +377,7 @@ impl HotValues {
         };
 
         let Some((content, content_bytes)) = content else {
-            table.lock().reject(&identity, shares);
+            table.lock().reject(&identity, admission, limit);
             return Ok(value);
         };
 
@@ -361,6 +387,7 @@ impl HotValues {
 
         let entry = Entry {
             identity,
+            is_promotable: !shares && matches!(content, Content::Unpacked(_)),
             content,
             stamps,
             bytes,
@@ -382,7 +409,7 @@ impl HotValues {
         let encoded_bytes = encoded.encoded_bytes(value.py());
         let Some(weight) = weigh::weigh(value, value_bytes_max(limit), shares)? else {
             return Ok(match encoded {
-                FetchedValue::Bytes(bytes) if !shares => Some((Content::Unpacked(bytes), encoded_bytes)),
+                FetchedValue::Bytes(bytes) => Some((Content::Unpacked(bytes), encoded_bytes)),
                 _ => None,
             });
         };

@@ -3,6 +3,9 @@
 //! A value is admitted when the same version is read twice (a doorkeeper, as in TinyLFU). Eviction is CLOCK. A full table
 //! considers only a few candidates, so that a working set that does not fit costs little.
 //!
+//! For a caller that passes `copy=False`, the first read admits the object. Weighing and keeping it takes about as long as
+//! decoding it, so hits must pay for that: see [`Table::debt`]. While they do not, the caller is served as one that copies.
+//!
 //! Nothing here drops a Python object: removed entries are returned to the caller, who drops them without the lock.
 
 use std::sync::Arc;
@@ -35,6 +38,30 @@ const SECOND_CHANCES_MAX: usize = 4;
 /// The doorkeeper has a slot for every so many bytes of the limit, which is about the smallest entry.
 const BYTES_PER_SLOT: usize = 512;
 const SLOTS_MAX: usize = 1 << 15;
+
+/// The fixed part of the time to decode a value, in stored bytes.
+const DECODE_BASE_BYTES: usize = 64;
+
+/// A shared object is charged this many times its decoding. That is more than it costs, so that sharing stays ahead.
+const ADMISSION_DECODES: usize = 4;
+
+/// A read that finds no object repays one part in this many, so that a table without hits still tries a few.
+const MISS_REPAYS_ONE_IN: usize = 64;
+
+/// The debt from which no object is admitted. It lets a new table take about a thousand small records at once.
+const DEBT_MAX: usize = 1 << 20;
+
+/// A key is frequent if it is read again before one of about this many others takes its place.
+const RECENT_KEYS: usize = 32;
+
+/// What a read may add to the table.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Admission {
+    /// An immutable object, or unpacked bytes.
+    ForCopies,
+    /// Any object.
+    ForSharing,
+}
 
 /// What is kept of a value.
 pub(crate) enum Content {
@@ -135,6 +162,19 @@ pub(super) struct Entry {
     pub(super) bytes: usize,
     /// CLOCK's reference bit.
     pub(super) is_used: bool,
+    /// It has unpacked bytes, and its object has not been found too large to share.
+    pub(super) is_promotable: bool,
+}
+
+impl Entry {
+    /// The decoding that a hit saves, in stored bytes.
+    #[inline(always)]
+    const fn saved_bytes(&self) -> usize {
+        match self.content {
+            Content::Unpacked(_) => 0,
+            Content::Immutable(_) | Content::Mutable(_) => self.identity.stored_bytes + DECODE_BASE_BYTES,
+        }
+    }
 }
 
 #[derive(Default)]
@@ -150,6 +190,10 @@ pub(super) struct Table {
     /// By hash: an even fingerprint of a version that was read once, or that plus one if it cannot be kept.
     doorkeeper: Vec<u16>,
     random: u32,
+    /// The time that admissions for sharing have taken and hits have not yet saved, in stored bytes to decode.
+    debt: usize,
+    /// By hash: a fingerprint of the last key with a packed value that asked for its object.
+    recent_keys: [u16; RECENT_KEYS],
 }
 
 impl Table {
@@ -161,6 +205,7 @@ impl Table {
         })?;
         entry.identity.has_value(version, stored).then(|| {
             entry.is_used = true;
+            self.debt = self.debt.saturating_sub(entry.saved_bytes());
             &*entry
         })
     }
@@ -168,28 +213,66 @@ impl Table {
     /// Finds the entry of a call, whatever its version.
     #[inline(always)]
     pub(super) fn find_call(&mut self, call: &Call<'_, '_>) -> Option<&mut Entry> {
-        self.entries.find_mut(call.hash, |Entry { identity, .. }| {
+        let entry = self.entries.find_mut(call.hash, |Entry { identity, .. }| {
             identity
                 .call
                 .as_ref()
                 .is_some_and(|kept| kept.matches(&identity.key, call))
-        })
+        })?;
+        self.debt = self.debt.saturating_sub(entry.saved_bytes());
+        Some(entry)
     }
 
-    /// Records a read that found no entry. Returns whether the value should be offered for admission.
-    pub(super) fn record_read(&mut self, table_hash: u64, version: Version, limit: usize, is_eager: bool) -> bool {
-        if self.doorkeeper.is_empty() {
-            self.doorkeeper = vec![0; (limit / BYTES_PER_SLOT).next_power_of_two().min(SLOTS_MAX)];
+    /// Records a read with `copy=False` that found no object. Returns whether its object should be offered for admission.
+    #[inline]
+    pub(super) fn record_shared_read(
+        &mut self,
+        table_hash: u64,
+        version: Version,
+        stored: Value<'_>,
+        limit: usize,
+    ) -> bool {
+        let decode_bytes = stored.bytes().len() + DECODE_BASE_BYTES;
+        self.debt = self.debt.saturating_sub(decode_bytes / MISS_REPAYS_ONE_IN);
+        if self.debt >= DEBT_MAX {
+            return false;
         }
 
-        // A linear congruential generator (Numerical Recipes). Its high bits are the good ones.
-        self.random = self.random.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
-        let random = self.random >> 16;
-        let is_full = self.is_full;
-        let Some((slot, fingerprint)) = self.slot(table_hash, version, is_eager) else {
+        // An object takes the space of several unpacked values, which together save as much unless it is read more often.
+        let is_crowded = self.is_full || self.entry_bytes > limit / 2;
+        if is_crowded && stored.form() == Form::Packed && !self.is_frequent(table_hash) {
             return false;
-        };
-        if *slot == fingerprint || (is_eager && *slot != fingerprint + 1) {
+        }
+
+        if self.is_full && !self.next_random().is_multiple_of(FULL_ADMITS_ONE_IN) {
+            return false;
+        }
+        let (slot, fingerprint) = self.slot(table_hash, version, Admission::ForSharing, limit);
+        if *slot == fingerprint + 1 {
+            return false;
+        }
+
+        self.debt += ADMISSION_DECODES * decode_bytes;
+        true
+    }
+
+    fn is_frequent(&mut self, table_hash: u64) -> bool {
+        let fingerprint = (table_hash >> 32) as u16;
+        std::mem::replace(&mut self.recent_keys[table_hash as usize % RECENT_KEYS], fingerprint) == fingerprint
+    }
+
+    /// A linear congruential generator (Numerical Recipes). Its high bits are the good ones.
+    const fn next_random(&mut self) -> u32 {
+        self.random = self.random.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
+        self.random >> 16
+    }
+
+    /// Records a read that found no entry. Returns whether the value should be offered for admission, for copies.
+    pub(super) fn record_read(&mut self, table_hash: u64, version: Version, limit: usize) -> bool {
+        let random = self.next_random();
+        let is_full = self.is_full;
+        let (slot, fingerprint) = self.slot(table_hash, version, Admission::ForCopies, limit);
+        if *slot == fingerprint {
             return !is_full || random.is_multiple_of(FULL_ADMITS_ONE_IN);
         }
 
@@ -202,20 +285,24 @@ impl Table {
     }
 
     /// Records that a value cannot be kept, so that it is not examined on every read.
-    pub(super) fn reject(&mut self, identity: &Identity, is_eager: bool) {
-        if let Some((slot, fingerprint)) = self.slot(identity.table_hash, identity.version, is_eager) {
-            *slot = fingerprint + 1;
-        }
+    pub(super) fn reject(&mut self, identity: &Identity, admission: Admission, limit: usize) {
+        let (slot, fingerprint) = self.slot(identity.table_hash, identity.version, admission, limit);
+        *slot = fingerprint + 1;
     }
 
-    fn slot(&mut self, table_hash: u64, version: Version, is_eager: bool) -> Option<(&mut u16, u16)> {
+    /// The doorkeeper's slot of a key, and the fingerprint of its version.
+    fn slot(&mut self, table_hash: u64, version: Version, admission: Admission, limit: usize) -> (&mut u16, u16) {
+        if self.doorkeeper.is_empty() {
+            self.doorkeeper = vec![0; (limit / BYTES_PER_SLOT).next_power_of_two().min(SLOTS_MAX)];
+        }
+
         let mixed = (version.timestamp.get() ^ version.digest).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let version_bits = (mixed >> 58) as u16;
         let key_bits = (table_hash >> 32) as u16 & 0xff00 | 0x100;
-        let fingerprint = key_bits | version_bits << 2 | u16::from(is_eager) << 1;
+        let fingerprint = key_bits | version_bits << 2 | u16::from(admission == Admission::ForSharing) << 1;
 
-        let index = table_hash as usize & self.doorkeeper.len().checked_sub(1)?;
-        Some((&mut self.doorkeeper[index], fingerprint))
+        let index = table_hash as usize & (self.doorkeeper.len() - 1);
+        (&mut self.doorkeeper[index], fingerprint)
     }
 
     /// The bytes that the table would take with this entry.
@@ -256,8 +343,8 @@ impl Table {
             }
         }
 
-        if let Some((slot, _)) = self.slot(table_hash, entry.identity.version, false) {
-            *slot = 0;
+        if let Some(mask) = self.doorkeeper.len().checked_sub(1) {
+            self.doorkeeper[table_hash as usize & mask] = 0;
         }
 
         self.entry_bytes += entry.bytes;

@@ -1,7 +1,6 @@
 //! Measures a decoded value: its bytes, and whether it is deeply immutable.
 
-use std::collections::HashSet;
-
+use hashbrown::HashTable;
 use pyo3::exceptions::PyException;
 use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;
@@ -9,11 +8,21 @@ use pyo3::types::{
     PyBool, PyBytes, PyCFunction, PyDict, PyFloat, PyFrozenSet, PyInt, PyList, PyModule, PyString, PyTuple, PyType,
 };
 
+use crate::pickle::children::{self, address_hash, is_unshared};
 use crate::pickle::plain::classes;
-use crate::runtime::unwinding::{Run, call};
+use crate::runtime::unwinding::call;
 
 /// The allocator's rounding, and its header for larger objects.
 const ALLOCATION_BYTES: usize = 16;
+
+/// What `sys.getsizeof` adds to the `__sizeof__` of a container, for the garbage collector.
+const GC_HEADER_BYTES: usize = 16;
+
+/// The most that a float or an int of 64 bits takes.
+const NUMBER_BYTES: usize = 36;
+
+/// Room for the objects of a small record.
+const OBJECTS_EXPECTED: usize = 14;
 
 /// What a value takes in memory.
 pub(super) struct Weight {
@@ -25,6 +34,8 @@ pub(super) struct Weight {
 /// The functions and the class that a walk needs from Python.
 struct Imports {
     size_of: Py<PyAny>,
+    /// Common types and their `__sizeof__`, which takes a quarter of the time of `sys.getsizeof`.
+    size_methods: Vec<(Py<PyType>, Py<PyAny>)>,
     referents_of: Py<PyAny>,
     function: Py<PyAny>,
 }
@@ -38,8 +49,18 @@ pub(crate) fn prepare(py: Python<'_>) -> PyResult<()> {
     let referents_of = find("gc", "get_referents")?;
     let function = find("types", "FunctionType")?;
 
+    let common_types = [
+        py.get_type::<PyString>(),
+        py.get_type::<PyDict>(),
+        py.get_type::<PyList>(),
+        py.get_type::<PyTuple>(),
+    ];
+    let with_method = |class: Bound<'_, PyType>| Ok((class.clone().unbind(), class.getattr("__sizeof__")?.unbind()));
+    let size_methods = common_types.into_iter().map(with_method).collect::<PyResult<_>>()?;
+
     IMPORTS.get_or_init(py, || Imports {
         size_of,
+        size_methods,
         referents_of,
         function,
     });
@@ -71,37 +92,118 @@ fn walk(
     bytes_max: usize,
     allows_mutable: bool,
 ) -> PyResult<Option<Weight>> {
-    let py = value.py();
     let mut weight = Weight {
         bytes: 0,
         is_immutable: true,
     };
 
-    let mut pending = Vec::new();
-    let mut seen = HashSet::new();
-    let mut next = Some(value.clone());
-    while let Some(object) = next.take().or_else(|| pending.pop()) {
-        weight.is_immutable &= is_immutable(&object);
+    let mut queue = Queue {
+        root: value.as_ptr() as usize,
+        pending: Vec::with_capacity(OBJECTS_EXPECTED),
+        seen: HashTable::with_capacity(OBJECTS_EXPECTED),
+    };
+    queue.pending.push(value.clone());
+
+    while let Some(object) = queue.pending.pop() {
+        weight.is_immutable = weight.is_immutable && is_immutable(&object);
         if !weight.is_immutable && !allows_mutable {
             return Ok(None);
         }
-        if is_global(imports, &object) {
+        let Some(bytes) = own_bytes(imports, &object)? else {
             continue;
-        }
+        };
 
-        let bytes: usize = call(imports.size_of.bind(py), Some(&object))?.extract()?;
         weight.bytes = weight.bytes.saturating_add(bytes).saturating_add(ALLOCATION_BYTES);
         if weight.bytes > bytes_max {
             return Ok(None);
         }
-
-        for child in children_of(imports, &object)? {
-            if !child.is(value) && seen.insert(child.as_ptr()) {
-                pending.push(child);
-            }
-        }
+        queue.add_children(imports, &object)?;
     }
     Ok(Some(weight))
+}
+
+/// The bytes of an object without its children, or `None` if it exists without the value.
+fn own_bytes(imports: &Imports, object: &Bound<'_, PyAny>) -> PyResult<Option<usize>> {
+    let py = object.py();
+    let class = object.get_type_ptr().cast();
+    if let Some((_, method)) = imports.size_methods.iter().find(|(common, _)| common.as_ptr() == class) {
+        let bytes: usize = call(method.bind(py), Some(object))?.extract()?;
+        return Ok(Some(if is_atom(object) {
+            bytes
+        } else {
+            bytes + GC_HEADER_BYTES
+        }));
+    }
+
+    let is_short_int = object.is_exact_instance_of::<PyInt>() && object.extract::<i64>().is_ok();
+    if is_short_int || object.is_exact_instance_of::<PyFloat>() {
+        return Ok(Some(NUMBER_BYTES));
+    }
+
+    if is_global(imports, object) {
+        return Ok(None);
+    }
+    call(imports.size_of.bind(py), Some(object))?.extract().map(Some)
+}
+
+/// The objects that a walk has yet to visit. Each gets here once.
+struct Queue<'py> {
+    root: usize,
+    pending: Vec<Bound<'py, PyAny>>,
+    /// The addresses of those that may occur again.
+    seen: HashTable<usize>,
+}
+
+impl<'py> Queue<'py> {
+    fn add(&mut self, object: &Bound<'py, PyAny>) {
+        let address = object.as_ptr() as usize;
+        if address == self.root {
+            return;
+        }
+
+        if !is_unshared(object) {
+            let hash = address_hash(address);
+            if self.seen.find(hash, |&seen| seen == address).is_some() {
+                return;
+            }
+            self.seen.insert_unique(hash, address, |&seen| address_hash(seen));
+        }
+        self.pending.push(object.clone());
+    }
+
+    #[expect(unsafe_code, reason = "borrows the items of containers")]
+    fn add_children(&mut self, imports: &Imports, object: &Bound<'py, PyAny>) -> PyResult<()> {
+        if is_atom(object) {
+            return Ok(());
+        }
+
+        if let Ok(dict) = object.cast_exact::<PyDict>() {
+            // Safety: `add` runs no Python code.
+            unsafe { children::pairs(dict) }
+                .flatten()
+                .for_each(|child| self.add(&child));
+            return Ok(());
+        }
+        if let Ok(list) = object.cast_exact::<PyList>() {
+            // Safety: `add` runs no Python code.
+            let items = (0..list.len()).map_while(|index| unsafe { children::item(list, index) });
+            items.for_each(|child| self.add(&child));
+            return Ok(());
+        }
+
+        // An instance of a heap type, such as `Decimal` since Python 3.13, refers to its class, which is no part of the value.
+        let class = object.get_type();
+        let referents = call(imports.referents_of.bind(object.py()), Some(object))?;
+        for child in referents.cast::<PyList>()?.iter().filter(|child| !child.is(&class)) {
+            self.add(&child);
+        }
+
+        // The garbage collector does not visit keys that are strings.
+        if let Ok(dict) = object.cast::<PyDict>() {
+            dict.keys().iter().for_each(|key| self.add(&key));
+        }
+        Ok(())
+    }
 }
 
 /// Whether an object cannot be changed, apart from the objects that it refers to.
@@ -129,26 +231,4 @@ fn is_global(imports: &Imports, object: &Bound<'_, PyAny>) -> bool {
         || object.is_instance_of::<PyModule>()
         || object.is_instance_of::<PyCFunction>()
         || object.get_type().is(&imports.function)
-}
-
-fn children_of<'py>(imports: &Imports, object: &Bound<'py, PyAny>) -> PyResult<Vec<Bound<'py, PyAny>>> {
-    if is_atom(object) {
-        return Ok(Vec::new());
-    }
-
-    let referents = imports.referents_of.bind(object.py()).run((object,))?;
-    // An instance of a heap type, such as `Decimal` since Python 3.13, refers to its class, which is no part of the value.
-    let class = object.get_type();
-
-    let mut children: Vec<_> = referents
-        .cast::<PyList>()?
-        .iter()
-        .filter(|child| !child.is(&class))
-        .collect();
-
-    // The garbage collector does not visit keys that are strings.
-    if let Ok(dict) = object.cast::<PyDict>() {
-        children.extend(dict.keys());
-    }
-    Ok(children)
 }

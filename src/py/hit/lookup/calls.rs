@@ -4,7 +4,7 @@ use pyo3::prelude::*;
 
 use super::{Lookup, Options, Reader, Target, Then};
 use crate::errors::raise;
-use crate::hit::hot::{Call, HotLookup};
+use crate::hit::hot::{Admission, Call};
 use crate::hit::key_text::KeyText;
 use crate::pickle::decode::FetchedValue;
 use dcc_core::model::key::Key;
@@ -21,6 +21,8 @@ type WriteKey<'a> = &'a dyn Fn(&mut KeyText) -> PyResult<bool>;
 enum Stored {
     /// The value that the entry has as unpacked bytes.
     Unpacked(FetchedValue),
+    /// The entry's value, whose object should replace the unpacked bytes.
+    Promoted(FetchedValue),
     /// The entry's value, but one of its tags was invalidated.
     Invalidated,
     /// Another value.
@@ -49,11 +51,14 @@ impl<'py> Reader<'_, 'py> {
         };
 
         let mut lifetime = Lifetime::NONE;
-        let mut changed = None;
+        let is_promotable = options.shares && entry.is_promotable();
+        let mut is_same = false;
+        let mut fetched = None;
         let compare = |read: Read, borrowed: BorrowedValue<'_>| {
             let Some(version) = read.known.version() else { return };
             lifetime = version.lifetime;
-            changed = (!entry.has_value(version, borrowed.value())).then(|| FetchedValue::keep(read, borrowed));
+            is_same = entry.has_value(version, borrowed.value());
+            fetched = (!is_same || is_promotable).then(|| FetchedValue::keep(read, borrowed));
         };
         let answer = self.read(entry.key(), None, compare);
 
@@ -65,22 +70,34 @@ impl<'py> Reader<'_, 'py> {
             });
         };
 
-        let stored = if let Some(fetched) = changed {
-            drop(entry);
-            Stored::Changed(fetched)
-        } else {
-            let (hot, stamps) = entry.take(self.py);
-            drop(entry);
-            let is_current = stamps.is_none_or(|stamps| self.are_current(&stamps));
-            match hot {
-                _ if !is_current => Stored::Invalidated,
-                FetchedValue::Object(object) => {
-                    return then(Ok(Lookup::Hit(object.into_bound(self.py), timestamp, lifetime)));
+        let stored = match fetched {
+            Some(fetched) if !is_same => {
+                drop(entry);
+                Stored::Changed(fetched)
+            }
+            fetched => {
+                let (hot, stamps) = entry.take(self.py);
+                drop(entry);
+                let is_current = stamps.is_none_or(|stamps| self.are_current(&stamps));
+                match hot {
+                    _ if !is_current => Stored::Invalidated,
+                    FetchedValue::Object(object) => {
+                        return then(Ok(Lookup::Hit(object.into_bound(self.py), timestamp, lifetime)));
+                    }
+                    unpacked => match fetched.filter(|fetched| self.should_promote(call, fetched)) {
+                        Some(fetched) => Stored::Promoted(fetched),
+                        None => Stored::Unpacked(unpacked),
+                    },
                 }
-                unpacked => Stored::Unpacked(unpacked),
             }
         };
         then(self.finish_call(call, write_key, stored, timestamp, lifetime, options))
+    }
+
+    #[inline(never)]
+    fn should_promote(&self, call: &Call<'_, 'py>, fetched: &FetchedValue) -> bool {
+        let record = |(stored, version)| self.cache.hot.record_promotable_call(call, version, stored);
+        fetched.stored().is_some_and(record)
     }
 
     #[inline(never)]
@@ -93,16 +110,20 @@ impl<'py> Reader<'_, 'py> {
         lifetime: Lifetime,
         options: Options,
     ) -> PyResult<Lookup<'py>> {
-        self.with_key(write_key, |key| match stored {
-            Stored::Unpacked(unpacked) => Ok(Lookup::Hit(self.decode(key, unpacked)?, timestamp, lifetime)),
-            Stored::Invalidated => self.or_from_servers(key, options, Ok(self.discard(key, timestamp))),
-            Stored::Changed(fetched) => {
-                let note = |(stored, version)| self.cache.hot.record_call(call, version, stored, options.shares);
-                let is_warm = matches!(fetched.stored().map(note), Some(HotLookup::Warm));
-                let target = Target { key, call: Some(call) };
-                let found = self.finish_stored(target, timestamp, lifetime, fetched, is_warm, options);
-                self.or_from_servers(key, options, found)
-            }
+        self.with_key(write_key, |key| {
+            let (admission, fetched) = match stored {
+                Stored::Unpacked(unpacked) => return Ok(Lookup::Hit(self.decode(key, unpacked)?, timestamp, lifetime)),
+                Stored::Invalidated => return self.or_from_servers(key, options, Ok(self.discard(key, timestamp))),
+                Stored::Promoted(fetched) => (Some(Admission::ForSharing), fetched),
+                Stored::Changed(fetched) => {
+                    let note = |(stored, version)| self.cache.hot.record_call(call, version, stored, options.shares);
+                    (fetched.stored().and_then(note), fetched)
+                }
+            };
+
+            let target = Target { key, call: Some(call) };
+            let found = self.finish_stored(target, timestamp, lifetime, fetched, admission, options);
+            self.or_from_servers(key, options, found)
         })
     }
 

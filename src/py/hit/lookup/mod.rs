@@ -15,7 +15,7 @@ use crate::arguments::convert;
 use crate::engine::Engine;
 use crate::errors::raise;
 use crate::handle::{Cache, miss};
-use crate::hit::hot::{Call, Decoder, HotLookup, SharedStamps};
+use crate::hit::hot::{Admission, Call, Decoder, HotLookup, SharedStamps};
 use crate::pickle::decode::{FetchedValue, Unpacker, hit};
 use crate::runners::green::wait_for;
 use crate::runtime::native::WithoutGil;
@@ -112,7 +112,7 @@ enum Source {
     /// In `fetched`.
     Stored,
     /// In `fetched`, and it should become a hot value.
-    Warm,
+    Warm(Admission),
     /// In `hot`.
     Hot,
 }
@@ -236,8 +236,11 @@ impl<'c, 'py> Reader<'c, 'py> {
                     self.finish_hot(key, timestamp, lifetime, hot, stamps, options)
                 }
                 _ => {
-                    let is_warm = pending.source == Source::Warm;
-                    self.finish_stored(target, timestamp, lifetime, pending.fetched, is_warm, options)
+                    let admission = match pending.source {
+                        Source::Warm(admission) => Some(admission),
+                        Source::Stored | Source::Hot => None,
+                    };
+                    self.finish_stored(target, timestamp, lifetime, pending.fetched, admission, options)
                 }
             },
             // The caller needs a function's tag, and an atom has no tags.
@@ -269,16 +272,12 @@ impl<'c, 'py> Reader<'c, 'py> {
     ) {
         let Some(version) = read.known.version() else { return };
         let Cache { format, codec, hot, .. } = self.cache;
-        let is_warm_call = target.call.is_some_and(|call| {
-            matches!(
-                hot.record_call(call, version, borrowed.value(), shares),
-                HotLookup::Warm
-            )
-        });
+        let record_call = |call| hot.record_call(call, version, borrowed.value(), shares);
+        let call_admission = target.call.and_then(record_call);
 
         taken.lifetime = version.lifetime;
         taken.atom = match borrowed {
-            BorrowedValue::Locked(value) if !is_warm_call && value.bytes().len() < HOT_FROM_BYTES => {
+            BorrowedValue::Locked(value) if call_admission.is_none() && value.bytes().len() < HOT_FROM_BYTES => {
                 format.take_atom(self.py, codec, value)
             }
             _ => None,
@@ -295,10 +294,10 @@ impl<'c, 'py> Reader<'c, 'py> {
 
         // A hot object stays in `pending.hot` until the lock is released, because dropping it could run Python code.
         let heat = match target.call {
-            Some(_) if is_warm_call => HotLookup::Warm,
+            Some(_) => call_admission.map_or(HotLookup::Cold, HotLookup::Warm),
             None if !shares && format.is_plainly_mutable(codec, borrowed.value()) => HotLookup::Cold,
             None if pending.hot.is_none() => hot.find(self.py, target.key, version, borrowed.value(), shares),
-            _ => HotLookup::Cold,
+            None => HotLookup::Cold,
         };
 
         match heat {
@@ -306,9 +305,9 @@ impl<'c, 'py> Reader<'c, 'py> {
                 pending.hot = Some((fetched, stamps));
                 pending.source = Source::Hot;
             }
-            HotLookup::Warm => {
+            HotLookup::Warm(admission) => {
                 pending.fetched = FetchedValue::keep(read, borrowed);
-                pending.source = Source::Warm;
+                pending.source = Source::Warm(admission);
             }
             HotLookup::Cold => {
                 pending.fetched = format.take(self.py, codec, read, borrowed);
@@ -351,7 +350,7 @@ impl<'c, 'py> Reader<'c, 'py> {
         timestamp: Timestamp,
         lifetime: Lifetime,
         fetched: FetchedValue,
-        is_warm: bool,
+        admission: Option<Admission>,
         options: Options,
     ) -> PyResult<Lookup<'py>> {
         let Target { key, call } = target;
@@ -370,9 +369,9 @@ impl<'c, 'py> Reader<'c, 'py> {
         if options.needs_function_tag && !has_function_tag {
             return Ok(Lookup::Unknown);
         }
-        if !is_warm {
+        let Some(admission) = admission else {
             return Ok(Lookup::Hit(self.decode(key, fetched)?, timestamp, lifetime));
-        }
+        };
 
         self.now.set(0);
         let decoder = Decoder {
@@ -384,7 +383,7 @@ impl<'c, 'py> Reader<'c, 'py> {
         let value = self
             .cache
             .hot
-            .decode_and_admit(self.py, decoder, key, call, fetched, options.shares)?;
+            .decode_and_admit(self.py, decoder, key, call, fetched, admission)?;
         Ok(Lookup::Hit(value, timestamp, lifetime))
     }
 
