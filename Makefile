@@ -31,7 +31,7 @@ endif
 IN_PARALLEL := --no-print-directory --jobs=3 PARALLEL=1
 .PHONY: help demo test check test-full test-free-threaded lint bench bench-nodes bench-threads beside simulate faults collide \
   mutants fuzz docs wheel release-check constraints clean tools lint-python clippy lint-rust develop \
-  bench-busy bench-docs bench-replication bench-fleet test-package test-timing test-left-out cross-check sanitize
+  bench-busy bench-docs bench-latency bench-replication bench-fleet test-package test-timing test-left-out cross-check sanitize
 
 help:
 	@sed -n -E 's/^([a-z-]+):.* ## (.*)/\1|\2/p' Makefile | awk -F '|' '{ printf "make %-19s %s\n", $$1, $$2 }'
@@ -84,6 +84,8 @@ bench-docs: dist/.built ## measure the speed figures of docs/performance.md, and
 	@$(WITH_SERVER) tools/bench docs $(BENCH)
 bench-nodes: $(VENV)/installed ## measure in-process nodes: threads, compression, snapshots, whole-cache calls
 	@tools/bench nodes $(BENCH)
+bench-latency: $(VENV)/installed target/released/69f5621/installed ## measure in-process calls beside other threads, and for typical values
+	@tools/bench latency $(BENCH)
 bench-threads: $(VENV)/build-tools ## measure how reads scale with threads on free-threaded Python
 	@tools/bench threads $(BENCH)
 bench-busy: $(VENV)/installed ## measure 1,000 threads on one core against five servers, beside redis-py

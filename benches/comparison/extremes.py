@@ -1,30 +1,27 @@
-"""Rows for the largest in-process caches: 100 full nodes of 1 MB, and 1,000 threads while nodes fail."""
+"""Rows for the largest in-process caches: 100 full nodes of 1 MB, and 1,000 clients while nodes fail."""
 
 import os
-import pickle
 import random
-import threading
 import time
-from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterator
+from dataclasses import replace
 from functools import partial
 from typing import Final, TypeAlias
 
 from distributed_consistent_cache import Cache
 
 from .rows import Experiment, Result, Rows, figure, percentile
+from .scheduled import LOCKED_DICT, Get, during_failures, locked_dict
 from .setup import Setup
-from .values import PROTOCOL, names
+from .values import names
 
 NODES: Final = 100
 # More than a node of 1 MB holds.
 WRITES_PER_NODE: Final = 8_000
-PEER: Final = "`dict` with a lock"
 PERCENTILES: Final = {"p50": 0.5, "p99": 0.99, "p99.9": 0.999}
 GETS_PER_TURN: Final = 100
 TURNS: Final = 4_000
 
-Get: TypeAlias = Callable[[str], object]
 Samples: TypeAlias = dict[Get, list[float]]
 
 
@@ -37,13 +34,13 @@ def rows(setup: Setup) -> Rows:
 def _measure(setup: Setup, replicas: int) -> Iterator[Result]:
     value = os.urandom(100)
     written = names(setup.scaled(WRITES_PER_NODE) * NODES // replicas)
-    threads = setup.scaled(1_000)
 
     with Cache[bytes](NODES, replicas, node_capacity="1MB") as cache:
         for key in written:
             cache.put(key, value, 1)
         recent = written[-len(cache) // 3 :]
-        peer = _locked_dict(recent, value)
+        entries = dict.fromkeys(recent, value)
+        peer = locked_dict(entries)
 
         def get(key: str) -> object:
             # Both sides pay for one Python function.
@@ -53,25 +50,10 @@ def _measure(setup: Setup, replicas: int) -> Iterator[Result]:
         _read(samples, recent, setup.scaled(TURNS))
         yield from _percentiles("one thread", samples[get], samples[peer])
 
-        samples = {get: [], peer: []}
-        reader = partial(_read, samples, recent, max(1, setup.scaled(TURNS) // threads))
-        failures = _fail_nodes_during(cache, reader, threads)
-        yield from _percentiles(f"{threads:,} threads during failures", samples[get], samples[peer])
-        yield figure("failures", failures)
+        for result in during_failures(setup, cache, entries):
+            yield replace(result, name=f"{setup.scaled(1_000):,} clients during failures, {result.name}")
         yield figure("% of the recently used third lost", 100 - 100 * len(cache.get_many(recent)) / len(recent))
         yield figure("CPU seconds of a recovery and `sync()`", _recovery_seconds(cache))
-
-
-def _locked_dict(keys: list[str], value: bytes) -> Get:
-    entries = {key: pickle.dumps(value, PROTOCOL) for key in keys}
-    lock = threading.Lock()
-
-    def get(key: str) -> object:
-        with lock:
-            pickled = entries[key]
-        return pickle.loads(pickled)
-
-    return get
 
 
 def _read(samples: Samples, keys: list[str], turns: int) -> None:
@@ -84,34 +66,9 @@ def _read(samples: Samples, keys: list[str], turns: int) -> None:
                 times.append((time.perf_counter_ns() - began) / 1e3)
 
 
-def _fail_nodes_during(cache: Cache[bytes], reader: Callable[[], None], threads: int) -> int:
-    """Run `reader` in each thread, while one node after another fails and recovers. Return the number of failures."""
-    start = threading.Barrier(threads + 1)
-
-    def read() -> None:
-        start.wait()
-        reader()
-
-    with ThreadPoolExecutor(threads) as pool:
-        readers = [pool.submit(read) for _ in range(threads)]
-        node = 0
-        cache.fail_node(node)
-        start.wait()
-
-        while not all(future.done() for future in readers):
-            cache.recover_node(node % NODES)
-            node += 1
-            cache.fail_node(node % NODES)
-        cache.recover_node(node % NODES)
-
-    for future in readers:
-        future.result()
-    return node + 1
-
-
 def _percentiles(name: str, ours: list[float], theirs: list[float]) -> Iterator[Result]:
     for label, share in PERCENTILES.items():
-        yield Result(f"{name}, {label} of `get`, µs", percentile(ours, share), {PEER: percentile(theirs, share)})
+        yield Result(f"{name}, {label} of `get`, µs", percentile(ours, share), {LOCKED_DICT: percentile(theirs, share)})
 
 
 def _recovery_seconds(cache: Cache[bytes]) -> float:

@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+import time
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -10,6 +11,7 @@ import pytest
 
 from comparison import django_site, report
 from comparison.rows import THIS, Result, Target, figure, interleaved, ratio_max
+from comparison.scheduled import Samples, run_round
 from support import outside
 
 RUN = Path(__file__).parents[2] / "benches" / "run.py"
@@ -93,6 +95,24 @@ def test_every_side_has_one_turn_in_each_round():
 def test_every_in_process_peer_has_a_figure():
     [(_, peers, *_)] = table("beside", "in-process `get`, dict")
     assert all(peer in peers for peer in ("pickle", "3 nodes", "lru_cache", "cachetools", "diskcache"))
+
+
+def test_a_request_is_timed_from_when_it_was_due():
+    samples = Samples()
+    # Both requests of the one client are due at once, so the second waits for the first.
+    run_round(lambda _key: time.sleep(0.05), [[(0, ["a"]), (0, ["b"])]], partial(time.sleep, 0.001), samples)
+
+    assert samples.requests[1] >= 0.1
+
+
+@pytest.mark.slow
+def test_the_latency_suite_has_every_row(capfd):
+    command = [sys.executable, RUN, "latency", "--scale", "0.01"]
+    subprocess.run(command, timeout=170, check=True)
+
+    printed = capfd.readouterr().out
+    for words in ("gave up their turn", "p99.9", "64 threads", "two threads", "dataclass", "Zipf", "`put` of 50 rows"):
+        assert words.replace("`", "") in printed.replace("`", "")
 
 
 def test_a_target_is_judged_against_the_best_peer_and_not_without_one():

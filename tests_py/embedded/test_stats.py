@@ -271,7 +271,8 @@ def test_latencies_are_sampled() -> None:
 
 def test_waiting_for_a_node_is_counted(run_threads: RunThreads) -> None:
     cache = Cache(1, gossip_interval=None)
-    values = [bytes(200_000) for _ in range(4)]
+    # Long enough to be written without the GIL.
+    values = [bytes(900_000) for _ in range(4)]
     deadline = time.monotonic() + 30
 
     def work(index: int) -> None:

@@ -5,6 +5,7 @@
 //!   threads    lock: fork-safe locks    workers: the pool for bulk work    block_on: futures without a runtime
 //!              signals: blocked in the cache's threads    stack: a spare stack for small threads    parker: one wait
 //!              stripes: per-thread state    read_mostly: parallel reads of an LRU cache
+//!              short_call: waits of a thread that holds the GIL
 //!   exit       termination: postpones SIGTERM
 //!   fork       fork: the handlers    close_on_fork: sockets that a child must not keep
 //! ```
@@ -19,6 +20,7 @@ pub mod out_of_memory;
 pub mod parker;
 pub mod read_mostly;
 pub mod shared;
+pub mod short_call;
 pub mod signals;
 pub mod stack;
 pub mod stripes;

@@ -44,9 +44,6 @@ const WITH_DICTIONARY_BYTES_MIN: usize = 64;
 /// A value is stored compressed only if that saves `1 / GAIN_DIVISOR`: a smaller gain is not worth a slower read.
 const GAIN_DIVISOR: usize = 8;
 
-/// Longer work runs without the GIL or a lock. Releasing the GIL costs about this much.
-const SLOW_NS: u64 = 5_000;
-
 const NOT_SIGNED: &str = "it is not signed, and this cache has a signing key";
 
 #[inline]
@@ -161,32 +158,30 @@ impl ValueCodec {
         form != Form::Packed && self.signer.is_none()
     }
 
-    /// Whether packing this value takes too long to hold the GIL or a lock.
+    /// The estimated time to pack a serialized value of this many bytes.
     #[inline]
-    pub fn packs_long(&self, value: Value<'_>) -> bool {
-        if self.passes_value_through(value) {
-            return false;
+    pub fn pack_ns(&self, bytes: usize) -> u64 {
+        if bytes < self.packed_bytes_min {
+            return 0;
         }
-        let bytes = value.bytes().len();
-        self.is_slow(bytes, codec::pack_ns(self.configured_codec(bytes), bytes))
+        codec::pack_ns(self.configured_codec(bytes), bytes) + self.sign_ns(bytes)
     }
 
-    /// Whether unpacking this value takes too long to hold the GIL or a lock.
+    /// The estimated time to verify and decompress a stored value.
     #[inline]
-    pub fn unpacks_long(&self, stored: Value<'_>) -> bool {
+    pub fn unpack_ns(&self, stored: Value<'_>) -> u64 {
         if self.is_raw(stored.form()) {
-            return false;
+            return 0;
         }
         let Ok(parts) = Parts::read(stored.bytes()) else {
-            return false;
+            return 0;
         };
-        self.is_slow(stored.bytes().len(), codec::unpack_ns(parts.codec, parts.bytes))
+        codec::unpack_ns(parts.codec, parts.bytes) + self.sign_ns(stored.bytes().len())
     }
 
     #[inline]
-    fn is_slow(&self, signed_bytes: usize, codec_ns: u64) -> bool {
-        let sign_ns = if self.signs() { sign::sign_ns(signed_bytes) } else { 0 };
-        codec_ns + sign_ns > SLOW_NS
+    fn sign_ns(&self, bytes: usize) -> u64 {
+        if self.signs() { sign::sign_ns(bytes) } else { 0 }
     }
 
     #[inline]

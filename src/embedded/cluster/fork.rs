@@ -36,6 +36,7 @@ impl<R: Runtime> Cluster<R> {
     pub fn in_child(&self, alone: &OnlyThread) {
         // These threads do not exist in the child, so they must not be joined.
         std::mem::forget(std::mem::take(&mut *self.background.lock()));
+        self.agreement.in_child();
         self.services.in_child();
         self.recent.in_child(alone);
         self.events.in_child(alone);

@@ -341,6 +341,7 @@ impl<R: Runtime> Cluster<R> {
     /// recognizes it, and restarts.
     pub(super) fn publish(&self, next: View) {
         let before: ViewGuard = self.view();
+        self.doubt_before_change(&before, &next);
         self.announce_view(Some(&before), &next);
         self.routes.publish(&next);
         self.view.store(Arc::new(next));

@@ -13,6 +13,7 @@
 //! after a bounded number of messages.
 
 pub mod advise;
+mod agreement;
 mod aliases;
 pub mod anti_entropy;
 mod background;
@@ -54,6 +55,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use dcc_core::system::lock::{Mutex, MutexGuard};
+use dcc_core::system::short_call;
 
 use crate::node::Node;
 use crate::protocol::Peer;
@@ -103,6 +105,7 @@ pub struct Cluster<R: Runtime> {
     config: Config,
     view: ArcSwap<View>,
     routes: Routes,
+    agreement: agreement::Agreement,
     /// Serializes membership changes.
     membership_lock: Mutex<()>,
     rounds: AtomicU64,
@@ -158,6 +161,7 @@ impl<R: Runtime> Cluster<R> {
             runtime,
             config,
             routes: Routes::new(&view),
+            agreement: agreement::Agreement::new(partitions),
             view: ArcSwap::from_pointee(view),
             membership_lock: Mutex::new(()),
             rounds: AtomicU64::new(0),
@@ -310,7 +314,9 @@ impl<R: Runtime> Cluster<R> {
     /// blocks further changes until the caller drops `membership_guard`.
     #[cold]
     fn back_off<'c>(&'c self, restarts: u32, membership_guard: &mut Option<MutexGuard<'c, ()>>) {
-        if restarts < OPTIMISTIC_RESTARTS_MAX {
+        if short_call::is_running() {
+            self.back_off_with_gil(restarts);
+        } else if restarts < OPTIMISTIC_RESTARTS_MAX {
             self.handle_metadata_overflow();
             pause(restarts);
         } else if membership_guard.is_none() {
@@ -318,6 +324,18 @@ impl<R: Runtime> Cluster<R> {
         } else {
             self.replace_overflowed_nodes();
         }
+    }
+
+    /// Backs off in a short call, which may hold no lock when it takes the GIL again. It cannot starve: other threads
+    /// need the GIL to begin a membership change.
+    fn back_off_with_gil(&self, restarts: u32) {
+        if short_call::may_wait() {
+            return pause(restarts);
+        }
+        short_call::blocking(|| {
+            let _membership_guard = self.membership_lock.lock();
+            self.replace_overflowed_nodes();
+        });
     }
 }
 

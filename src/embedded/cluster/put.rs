@@ -222,6 +222,19 @@ impl<'a> Put<'a> {
         self.stage == Stage::MustRestart || (self.outcome.newest && !routes.is_current(self.epoch))
     }
 
+    /// Whether a coordinator may have accepted this attempt.
+    #[inline]
+    pub(super) fn was_accepted(&self) -> bool {
+        !self.seen_by.is_empty() || self.has_timed_out
+    }
+
+    /// Whether this attempt left all owners alike: none took the write, or all did and none knew a newer version.
+    #[inline]
+    pub(super) fn is_uniform(&self, routes: &Routes) -> bool {
+        let has_reached_all = routes.owner(self.partition, self.outcome.reached.into()).is_none();
+        !self.was_accepted() || (has_reached_all && self.outcome.newest && self.newer.is_none())
+    }
+
     /// The result of the write. `now_ms` is called only if the previous value had a TTL.
     ///
     /// # Errors

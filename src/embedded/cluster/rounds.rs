@@ -72,6 +72,7 @@ impl<R: Runtime> Cluster<R> {
         }
 
         self.release_handed_over();
+        self.resolve_doubts();
         self.counters().count_gossip(1, 0, 0);
         report
     }
@@ -166,6 +167,7 @@ impl<R: Runtime> Cluster<R> {
         });
 
         self.release_handed_over();
+        self.resolve_doubts();
         self.counters().count_gossip(1, 0, 0);
         transferred.rounds = 1;
         transferred

@@ -38,6 +38,8 @@ pub struct PendingWrite<'a> {
     has_deferred_touches: bool,
     /// The nodes know the reads that decide what it evicts.
     has_mirrored_reads: bool,
+    /// An attempt before a restart may have reached only some owners.
+    was_partial: bool,
     /// It stores a computed value, which leaves the results that depend on its key valid.
     is_fill: bool,
 }
@@ -110,12 +112,14 @@ impl<R: Runtime> Cluster<R> {
             put = put.through(node);
         }
 
+        self.agreement.begin_write(put.partition());
         Ok(PendingWrite {
             put,
             pending: Step::Done,
             restarts: 0,
             has_deferred_touches: false,
             has_mirrored_reads: false,
+            was_partial: false,
             is_fill: false,
         })
     }
@@ -209,7 +213,7 @@ impl<R: Runtime> Cluster<R> {
         if let Step::Send(to, request) = &writing.pending {
             match (*to, self.runtime.send(*to, request, wait)) {
                 (_, Err(SendError::Busy)) => return Ok(Progress::Busy),
-                (to, reply) => writing.reply(to, reply)?,
+                (to, reply) => writing.reply(to, reply).map_err(|error| self.abandon(writing, error))?,
             }
             writing.pending = Step::Done;
         }
@@ -242,7 +246,10 @@ impl<R: Runtime> Cluster<R> {
                     writing.pending = step;
                     return Ok(Progress::Busy);
                 }
-                reply => writing.put.reply(*to, reply)?,
+                reply => writing
+                    .put
+                    .reply(*to, reply)
+                    .map_err(|error| self.abandon(writing, error))?,
             }
         }
     }
@@ -272,15 +279,31 @@ impl<R: Runtime> Cluster<R> {
                 self.generation_keys.record_write(writing.put.write());
             }
             self.count_write(&writing.put, &result);
+
+            // A complete attempt makes up for a partial one.
+            let is_uniform = writing.put.is_uniform(&self.routes)
+                && (!writing.was_partial || matches!(result, Ok(Outcome { newest: true, .. })))
+                && writing.restarts < RESTARTS_MAX;
+            self.agreement.end_write(writing.put.partition(), is_uniform);
             return result.map(Some);
         }
 
-        self.check_open()?;
+        self.check_open().map_err(|error| self.abandon(writing, error))?;
+        writing.was_partial |= writing.put.was_accepted();
+
         // An acknowledged write must be on the current owners. Nodes may learn of a change shortly before it is
         // published.
         writing.put.restart(&self.routes);
         writing.restarts += 1;
         Ok(None)
+    }
+
+    /// Ends a write that an error has stopped, and passes the error on.
+    #[cold]
+    fn abandon(&self, writing: &PendingWrite<'_>, error: Error) -> Error {
+        let is_uniform = !writing.was_partial && !writing.put.was_accepted();
+        self.agreement.end_write(writing.put.partition(), is_uniform);
+        error
     }
 
     /// Writes, waiting for busy nodes.

@@ -3,16 +3,18 @@
 //!   caller's thread --send---> [ lock ] node 0
 //!                   --send---> [ lock ] node 1         one lock per node, held for one request, never two
 //! ```
+//! A [short call](short_call) that has waited too long for a node delivers that message without the GIL.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use dcc_core::system::lock::{MutexGuard, RawLock};
 use dcc_core::system::read_mostly::ReadMostly;
+use dcc_core::system::short_call;
 
 use super::timeline::Timeline;
 use super::{ReadError, Runtime, SendError, Wait};
-use crate::node::{Node, Visitor};
+use crate::node::{Node, Visit, Visitor};
 use crate::protocol::recency::{ReadHorizon, UseTime};
 use crate::protocol::version_vector::Incarnation;
 use crate::protocol::{Peer, Reply, Request};
@@ -106,6 +108,14 @@ impl Embedded {
         result
     }
 
+    /// A blocking [`Runtime::read`] that is not generic, so that `read` can call it.
+    #[inline(never)]
+    fn read_blocking(&self, to: Peer, key: Key<'_>, promote: bool, visit: Visit<'_>) -> Result<Read, ReadError> {
+        let mut read = Err(ReadError::Down);
+        self.read_batch(to, Wait::Blocking, &mut |node| read = Ok(node.get(key, promote, visit)))?;
+        read
+    }
+
     /// Runs `visit` on a locked node, at the current time.
     #[inline]
     fn run_on(
@@ -121,19 +131,33 @@ impl Embedded {
 }
 
 impl NodeCell {
+    /// Locks the node. `None` if it is busy, and the caller may not wait for it, or no longer with the GIL.
     #[inline]
-    fn lock(&self, wait: Wait) -> Result<MutexGuard<'_, Option<Node>>, ReadError> {
+    fn lock(&self, wait: Wait) -> Option<MutexGuard<'_, Option<Node>>> {
         match wait {
-            Wait::Never => self.node.try_lock().ok_or(ReadError::Busy),
-            Wait::Blocking => Ok(self.node.try_lock().unwrap_or_else(|| wait_for(self))),
+            Wait::Never => self.node.try_lock(),
+            Wait::Blocking => self.node.try_lock().or_else(|| wait_for(self)),
         }
     }
 }
 
 #[cold]
-fn wait_for(cell: &NodeCell) -> MutexGuard<'_, Option<Node>> {
+fn wait_for(cell: &NodeCell) -> Option<MutexGuard<'_, Option<Node>>> {
     cell.waits.fetch_add(1, Ordering::Relaxed);
-    cell.node.lock()
+    if short_call::is_running() {
+        short_call::retry(|| cell.node.try_lock())
+    } else {
+        Some(cell.node.lock())
+    }
+}
+
+/// Handles a message whose node could not be locked. If it may block, `deliver` repeats it without the GIL.
+#[inline(always)]
+fn when_busy<T, E: From<ReadError>>(wait: Wait, deliver: impl FnOnce() -> Result<T, E>) -> Result<T, E> {
+    match wait {
+        Wait::Never => Err(ReadError::Busy.into()),
+        Wait::Blocking => short_call::blocking(deliver),
+    }
 }
 
 /// The node in a cell, if it is the addressed incarnation.
@@ -206,7 +230,9 @@ impl Runtime for Embedded {
 
     #[inline]
     fn send(&self, to: Peer, request: &Request<'_>, wait: Wait) -> Result<Reply, SendError> {
-        let mut guard = self.cell(to)?.lock(wait)?;
+        let Some(mut guard) = self.cell(to)?.lock(wait) else {
+            return when_busy(wait, || self.send(to, request, wait));
+        };
         let node = addressed(&mut guard, to)?;
         self.with_clocks(node, |node| node.handle(request))
             .map_err(SendError::Refused)
@@ -232,7 +258,11 @@ impl Runtime for Embedded {
             return Ok(read);
         }
 
-        let mut guard = cell.lock(wait)?;
+        let Some(mut guard) = cell.lock(wait) else {
+            return when_busy(wait, || {
+                self.read_blocking(to, key, promote, &mut |read, value| visit(read, value))
+            });
+        };
         let node = addressed(&mut guard, to)?;
         let read = self.with_clocks(
             node,
@@ -246,14 +276,21 @@ impl Runtime for Embedded {
     fn visit(&self, to: Peer, wait: Wait, visit: &mut dyn FnMut(&mut Node)) -> Result<(), ReadError> {
         let node = &self.cell(to)?.node;
         let guard = match wait {
-            Wait::Never => node.try_lock().ok_or(ReadError::Busy)?,
-            Wait::Blocking => node.lock(),
+            Wait::Never => node.try_lock(),
+            Wait::Blocking if short_call::is_running() => short_call::retry(|| node.try_lock()),
+            Wait::Blocking => Some(node.lock()),
         };
-        self.run_on(guard, to, visit)
+        match guard {
+            Some(guard) => self.run_on(guard, to, visit),
+            None => when_busy(wait, || self.visit(to, wait, visit)),
+        }
     }
 
     fn read_batch(&self, to: Peer, wait: Wait, visit: &mut dyn FnMut(&mut Node)) -> Result<(), ReadError> {
-        self.run_on(self.cell(to)?.lock(wait)?, to, visit)
+        match self.cell(to)?.lock(wait) {
+            Some(guard) => self.run_on(guard, to, visit),
+            None => when_busy(wait, || self.read_batch(to, wait, visit)),
+        }
     }
 
     #[inline]

@@ -1,5 +1,6 @@
 //! Integration tests of this crate, one file per subject.
 
+mod agreement;
 mod convergence;
 mod lattice;
 mod lock_waits;

@@ -11,7 +11,7 @@ use crate::errors::raise;
 use crate::handle::{Cache, miss};
 use crate::pickle::decode::{FetchedValue, hit};
 use crate::runners::green::wait_for;
-use crate::runtime::native::WithoutGil;
+use crate::runtime::gil::KeepingGil;
 use dcc_core::model::ids::NodeId;
 use dcc_core::values::borrowed::BorrowedValue;
 
@@ -75,7 +75,7 @@ impl NodeHandle {
         let mut fetched = FetchedValue::Nothing;
         let mut keep = |read, borrowed: BorrowedValue<'_>| fetched = FetchedValue::keep(read, borrowed);
         let found = match cache.engine()? {
-            Engine::Nodes(cluster) => py.without_gil(|| cluster.read_at(self.id, key, &mut keep)),
+            Engine::Nodes(cluster) => py.keeping_gil(|| cluster.read_at(self.id, key, &mut keep)),
             Engine::Servers(servers) => wait_for(py, || servers.read_at(self.id, key, &mut keep))?,
         };
 

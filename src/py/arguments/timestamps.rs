@@ -9,7 +9,7 @@ use pyo3::prelude::*;
 
 use crate::arguments::convert;
 use crate::errors::timestamp_warning;
-use crate::runners::green::wait_and_catch;
+use crate::runtime::gil::KeepingGil;
 use dcc_core::model::escape::Quoted;
 use dcc_core::model::hybrid_clock;
 use dcc_core::model::key::Key;
@@ -105,7 +105,7 @@ pub(crate) fn parse_clock(clock: Option<&Bound<'_, PyAny>>) -> PyResult<Option<h
     }
 }
 
-/// Finds out why a write was rejected, and warns if the reason is likely a mistake. The result is an error if warnings are
+/// Finds out why nodes in this process rejected a write, and warns if the reason is likely a mistake. The result is an error if warnings are
 /// errors.
 #[cold]
 pub(crate) fn explain_rejection(
@@ -115,12 +115,8 @@ pub(crate) fn explain_rejection(
     attempted: Timestamp,
     by_clock: bool,
 ) -> (RejectReason, PyResult<()>) {
-    let (reason, thrown) = wait_and_catch(py, || store.why_refused(key, attempted, by_clock));
-    let warned = match thrown {
-        Some(error) => Err(error),
-        None => warn_rejected(py, store, key, attempted, by_clock, reason),
-    };
-    (reason, warned)
+    let reason = py.keeping_gil(|| store.why_refused(key, attempted, by_clock));
+    (reason, warn_rejected(py, store, key, attempted, by_clock, reason))
 }
 
 /// Repeats an unconditional put that was rejected, if it lost only to clock skew: see [`retry_after_skew`].
@@ -196,7 +192,7 @@ fn warn_replaced(py: Python<'_>, store: &dyn Store, key: Key<'_>, timestamp: Tim
 
 /// Warns about a rejected write, once per reason, if the reason deserves it. Fails if warnings are errors.
 #[cold]
-fn warn_rejected(
+pub(crate) fn warn_rejected(
     py: Python<'_>,
     store: &dyn Store,
     key: Key<'_>,

@@ -1,5 +1,5 @@
-//! Batching for bulk calls. Each batch runs on all cores without the GIL. Between batches, signals are checked and
-//! other Python threads run. An invalid or failed entry stops the call with an error that says how far it got.
+//! Batching for bulk calls. A small call keeps the GIL. In a larger one, each batch runs on all cores without it, and
+//! signals are checked between batches. An invalid or failed entry stops the call with an error that says how far it got.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -12,6 +12,8 @@ use super::stopped::{LaterOutcomes, Progress};
 use crate::arguments::convert;
 use crate::arguments::timestamps::warn_if_rejected;
 use crate::errors::raise;
+use crate::runtime::gil::{KeepingGil, Work};
+use crate::runtime::native::WithoutGil;
 use dcc_core::model::error::Error;
 use dcc_core::model::hash::KeyHash;
 use dcc_core::model::key::Key;
@@ -52,6 +54,12 @@ pub(crate) enum BulkState {
 }
 
 impl BatchEnd {
+    /// Whether the batch that ended so, with this work on this many keys, should release the GIL. A full one always does, so
+    /// that other threads run during a long call.
+    pub(crate) const fn is_long(&self, work: Work, keys: usize) -> bool {
+        matches!(self, Self::Full) || work.is_long_for(keys)
+    }
+
     /// Decides after a batch whether the call continues. Checks for Ctrl-C.
     pub(crate) fn check_continue(self, py: Python<'_>, progress: &Progress, done: usize) -> PyResult<BulkState> {
         match self {
@@ -158,10 +166,12 @@ pub(crate) fn check_outcomes<'a, 'py: 'a>(
     Ok(())
 }
 
-/// Runs `run` for each entry, on all cores if there are many. Entries with the same key run in order on one core,
-/// because order breaks ties between writes. Each core reuses one buffer. No entry starts after an earlier one has
-/// failed, and all entries before the failed one are completed.
-pub(crate) fn run_in_parallel<T: Sync>(
+/// Runs `run` for each entry. A long batch releases the GIL, and uses all cores if it has many entries. Entries with the
+/// same key run in order on one core, because order breaks ties between writes. Each core reuses one buffer. No entry
+/// starts after an earlier one has failed, and all entries before the failed one are completed.
+pub(crate) fn run_on_nodes<T: Sync>(
+    py: Python<'_>,
+    is_long: bool,
     entries: &[T],
     hash: impl Fn(&T) -> KeyHash + Sync,
     run: impl Fn(&T, &mut Vec<u8>) -> Result<Outcome, Error> + Sync,
@@ -175,12 +185,14 @@ pub(crate) fn run_in_parallel<T: Sync>(
         result
     };
 
-    if entries.len() < PARALLEL_FROM {
+    if !is_long || entries.len() < PARALLEL_FROM {
         let mut buffer = Vec::new();
-        return (0..entries.len()).map(|index| try_entry(index, &mut buffer)).collect();
+        return py.releasing_gil_if(is_long, || {
+            (0..entries.len()).map(|index| try_entry(index, &mut buffer)).collect()
+        });
     }
 
-    let shards = workers::run_parallel(|| {
+    let run_shards = || {
         let count = rayon::current_num_threads() as u64;
         let run_shard = |shard: u64| {
             let mut buffer = Vec::new();
@@ -192,7 +204,8 @@ pub(crate) fn run_in_parallel<T: Sync>(
                 .collect::<Vec<_>>()
         };
         (0..count).into_par_iter().map(run_shard).collect::<Vec<_>>()
-    });
+    };
+    let shards = py.without_gil(|| workers::run_parallel(run_shards));
 
     // Every entry belongs to exactly one share.
     let mut outcomes: Vec<EntryResult> = entries.iter().map(|_| None).collect();

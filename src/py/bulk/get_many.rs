@@ -1,5 +1,5 @@
-//! `get_many`. Each batch takes one visit per node or one message per server. Values are unpacked on all cores without
-//! the GIL, and deserialized with it.
+//! `get_many`. Each batch takes one visit per node or one message per server. If unpacking its values takes long,
+//! that is done on all cores without the GIL. They are deserialized with it.
 
 use std::time::Instant;
 
@@ -11,9 +11,11 @@ use super::stopped::{GET_MANY, Progress};
 use crate::arguments::convert;
 use crate::engine::Engine;
 use crate::errors::{is_serialization, raise};
-use crate::handle::Handle;
+use crate::handle::{Cache, Handle};
+use crate::hit::lookup::Reader;
 use crate::pickle::decode::{FetchedValue, Unpacker, hit};
 use crate::runners::green::wait_for;
+use crate::runtime::gil::{KeepingGil, Work};
 use crate::runtime::native::WithoutGil;
 use dcc_core::model::config::Quorum;
 use dcc_core::model::error::Error;
@@ -25,6 +27,7 @@ use dcc_embedded::cluster::Cluster;
 use dcc_embedded::cluster::get::ReadResult;
 use dcc_embedded::runtime::Wait;
 use dcc_embedded::runtime::embedded::Embedded;
+use dcc_remote::engine::Servers;
 
 /// Unpack in parallel from this many bytes. Less takes no longer than waking the workers.
 const UNPACKED_BYTES_MIN: usize = 32 * 1024;
@@ -115,10 +118,12 @@ impl Reads {
     ) -> PyResult<BulkState> {
         let FetchedBatch { answers, mut fetched } = found;
         let unpacker = cache.unpacker();
+        let work: Work = fetched.iter().filter_map(|value| value.unpack_work(cache.codec)).sum();
+        let unpacks_ahead = ending.is_long(work, batch.len());
         let mut unpacked = 0;
 
         for (index, ((key, hashed_key), answer)) in batch.iter().zip(hashed).zip(answers).enumerate() {
-            if index == unpacked {
+            if unpacks_ahead && index == unpacked {
                 unpacked += unpack_ahead(py, unpacker, &hashed[index..], &mut fetched[index..]);
             }
 
@@ -147,21 +152,20 @@ impl Reads {
 
 pub(crate) fn get_many<'py>(
     py: Python<'py>,
-    cache: Handle<'_>,
+    cache: &Cache,
     mut reads: Reads,
     quorum: Option<Quorum>,
 ) -> PyResult<Bound<'py, PyDict>> {
+    let handle = cache.handle()?;
     let mut gil_held_since = Instant::now();
     loop {
         let (batch, ending) = reads.batch(py);
         let hashed = reads.hashed(py, &batch)?;
-        let found = match cache.engine {
-            Engine::Nodes(cluster) => read_nodes(py, cache, cluster, &hashed, quorum),
-            Engine::Servers(servers) => {
-                wait_for(py, || split_entries(block_on(servers.client.get_many(&hashed, quorum))))?
-            }
+        let found = match handle.engine {
+            Engine::Nodes(cluster) => read_nodes(py, handle, cluster, &hashed, quorum),
+            Engine::Servers(servers) => read_servers(py, cache, servers, &hashed, quorum)?,
         };
-        if reads.read(py, cache, &batch, &hashed, found, ending)? == BulkState::Finished {
+        if reads.read(py, handle, &batch, &hashed, found, ending)? == BulkState::Finished {
             return Ok(reads.found.into_bound(py));
         }
 
@@ -183,6 +187,26 @@ pub(crate) fn split_entries(entries: Vec<Result<Entry<FetchedValue>, Error>>) ->
     FetchedBatch { answers, fetched }
 }
 
+/// Reads a batch from the near cache with the GIL. From the first key that needs the servers on, it is released.
+fn read_servers(
+    py: Python<'_>,
+    cache: &Cache,
+    servers: &Servers,
+    keys: &[Key<'_>],
+    quorum: Option<Quorum>,
+) -> PyResult<FetchedBatch> {
+    let mut entries = match quorum {
+        None => Vec::from_iter(Reader::new(py, cache)?.leading_entries(keys).into_iter().map(Ok)),
+        Some(_) => Vec::new(),
+    };
+
+    let rest = &keys[entries.len()..];
+    if !rest.is_empty() {
+        entries.extend(wait_for(py, || block_on(servers.client.get_many(rest, quorum)))?);
+    }
+    Ok(split_entries(entries))
+}
+
 /// Reads a batch from nodes in this process, and checks the values' tags.
 fn read_nodes(
     py: Python<'_>,
@@ -197,14 +221,14 @@ fn read_nodes(
     };
     let mut answers = cluster.read_many(keys, quorum, Wait::Never, &mut take);
     if answers.contains(&ReadResult::Busy) {
-        py.without_gil(|| read_busy(cluster, keys, quorum, &mut answers, &mut fetched));
+        py.keeping_gil(|| read_busy(cluster, keys, quorum, &mut answers, &mut fetched));
     }
 
     let mut answers: Vec<Found> = answers.into_iter().map(ReadResult::found).collect();
     for (key, (answer, fetched)) in keys.iter().zip(answers.iter_mut().zip(&fetched)) {
         if let Ok(Some(seen)) = &*answer
             && let Some(value) = fetched.tagged()
-            && !py.without_gil(|| cluster.keep_current(*key, *seen, value))
+            && !py.keeping_gil(|| cluster.keep_current(*key, *seen, value))
         {
             *answer = Ok(None);
         }
@@ -228,7 +252,7 @@ fn unpack_ahead(py: Python<'_>, unpacker: Unpacker<'_>, keys: &[Key<'_>], fetche
     count
 }
 
-/// Reads the keys whose node was busy, and waits this time.
+/// Reads the keys whose node was busy, in order: from another replica, or else after a wait.
 fn read_busy(
     cluster: &Cluster<Embedded>,
     keys: &[Key<'_>],
@@ -236,14 +260,15 @@ fn read_busy(
     answers: &mut [ReadResult],
     fetched: &mut [FetchedValue],
 ) {
-    let busy: Vec<_> = (0..keys.len())
-        .filter(|&index| answers[index] == ReadResult::Busy)
-        .collect();
-    let busy_keys: Vec<_> = busy.iter().map(|&index| keys[index]).collect();
-    let mut keep =
-        |index: usize, read, borrowed: BorrowedValue<'_>| fetched[busy[index]] = FetchedValue::keep(read, borrowed);
-    let retried = cluster.read_many(&busy_keys, quorum, Wait::Blocking, &mut keep);
-    for (&index, answer) in busy.iter().zip(retried) {
-        answers[index] = answer;
+    for ((&key, answer), fetched) in keys.iter().zip(answers).zip(fetched) {
+        if *answer != ReadResult::Busy {
+            continue;
+        }
+
+        let mut keep = |read, borrowed: BorrowedValue<'_>| *fetched = FetchedValue::keep(read, borrowed);
+        *answer = match cluster.read_other_replica(key, quorum, &mut keep) {
+            Some(timestamp) => ReadResult::Hit(timestamp),
+            None => cluster.read(key, true, quorum, Wait::Blocking, &mut keep),
+        };
     }
 }

@@ -43,7 +43,11 @@ pub(crate) fn clear_older(py: Python<'_>, store: &dyn Store, timestamp: Timestam
     } = cleared;
 
     let warn = || match &of_other_unit {
-        Some(key) => timestamps::explain_rejection(py, store, Key::new(key).map_err(raise)?, timestamp, false).1,
+        Some(key) => {
+            let key = Key::new(key).map_err(raise)?;
+            let reason = wait_for(py, || store.why_refused(key, timestamp, false))?;
+            timestamps::warn_rejected(py, store, key, timestamp, false, reason)
+        }
         None => Ok(()),
     };
     let Some(error) = raised.or_else(|| error.map(raise)).or_else(|| warn().err()) else {

@@ -1,4 +1,4 @@
-//! `put_many`. Each batch is serialized with the GIL, then packed and written on all cores without it.
+//! `put_many`. Each batch is serialized with the GIL. A long one is then packed and written on all cores without it.
 
 use std::time::Instant;
 
@@ -9,7 +9,7 @@ use rayon::prelude::*;
 
 use super::batches::{
     BATCH_KEYS, BatchEnd, BulkState, EntryResult, GIL_HOLD_MAX, PARALLEL_FROM, check_outcomes, outcomes_of,
-    run_in_parallel,
+    run_on_nodes,
 };
 use super::stopped::{PUT_MANY, Progress};
 use super::unreached::Unreached;
@@ -21,6 +21,7 @@ use crate::errors::raise;
 use crate::handle::Handle;
 use crate::pickle::encode::{DeferredText, Encoded};
 use crate::runners::green::wait_for;
+use crate::runtime::gil::{KeepingGil, Work};
 use crate::runtime::native::WithoutGil;
 use crate::runtime::unwinding::Run;
 use dcc_core::model::config::Quorum;
@@ -170,7 +171,7 @@ pub(crate) fn put_many<'py>(
         let keys: Vec<_> = batch.iter().map(|item| item.key.clone()).collect();
 
         let (outcomes, warned) = match cache.engine {
-            Engine::Nodes(cluster) => write_to_nodes(py, cache, &puts, quorum, cluster.is_one_lru())?,
+            Engine::Nodes(cluster) => write_to_nodes(py, cache, &puts, &ending, quorum, cluster.is_one_lru()),
             Engine::Servers(servers) => {
                 let results = wait_for(py, || write_to_servers(servers, cache.codec, &puts, quorum))?;
                 outcomes_of(py, cache.store(), &keys, results)
@@ -183,14 +184,16 @@ pub(crate) fn put_many<'py>(
     }
 }
 
-/// Writes a batch on all cores, or in order if the nodes are one LRU. Returns its outcomes, and the first warning that is an error.
+/// Writes a batch to nodes in this process, in order if they are one LRU. Returns its outcomes, and the first warning that
+/// is an error.
 fn write_to_nodes(
     py: Python<'_>,
     cache: Handle<'_>,
     puts: &[BorrowedItem<'_>],
+    ending: &BatchEnd,
     quorum: Option<Quorum>,
     is_one_lru: bool,
-) -> PyResult<(Vec<EntryResult>, PyResult<()>)> {
+) -> (Vec<EntryResult>, PyResult<()>) {
     let codec = cache.codec;
     let store = cache.store();
     let write = |put: &BorrowedItem<'_>, timestamp: Timestamp, buffer: &mut Vec<u8>| {
@@ -201,16 +204,22 @@ fn write_to_nodes(
         store.write(codec.pack(write)?.write(), quorum)
     };
 
-    let mut outcomes = wait_for(py, || {
-        if is_one_lru && puts.len() >= PARALLEL_FROM {
-            return write_in_order(store, codec, puts, quorum);
-        }
-        run_in_parallel(
+    let replicas = store.replicas();
+    let work_of = |put: &BorrowedItem<'_>| Work::store(codec, put.value_bytes(), replicas);
+    let work = Work::messages(puts.len(), replicas) + puts.iter().map(work_of).sum();
+    let is_long = ending.is_long(work, puts.len());
+
+    let mut outcomes = if is_long && is_one_lru && puts.len() >= PARALLEL_FROM {
+        py.without_gil(|| write_in_order(store, codec, puts, quorum))
+    } else {
+        run_on_nodes(
+            py,
+            is_long,
             puts,
             |put| put.key.hash(),
             |put, buffer| write(put, put.stamp.timestamp, buffer),
         )
-    })?;
+    };
 
     let mut warned = Ok(());
     for (put, result) in puts.iter().zip(&mut outcomes) {
@@ -230,11 +239,12 @@ fn write_to_nodes(
             Ok(())
         };
 
-        let write_at = |timestamp| py.without_gil(|| write(put, timestamp, &mut Vec::new()));
+        let write_at =
+            |timestamp| py.releasing_gil_if(work_of(put).is_long(), || write(put, timestamp, &mut Vec::new()));
         *result = Some(timestamps::retry_put(py, store, put.key, first, keep_first, write_at));
     }
 
-    Ok((outcomes, warned))
+    (outcomes, warned)
 }
 
 /// Packs a batch on all cores, and writes it in order until one write fails.
@@ -457,7 +467,7 @@ fn serialize_batch<'py>(
 fn check_fits(py: Python<'_>, cache: Handle<'_>, put: &BorrowedItem<'_>) -> Result<u64, Error> {
     let store = cache.store();
     store.check_fits(put.key, put.value_bytes()).or_else(|_| {
-        let fits = py.without_gil(|| {
+        let fits = py.releasing_gil_if(Work::pack(cache.codec, put.value_bytes()).is_long(), || {
             let mut buffer = Vec::new();
             let write = Write::put(put.key, put.stamp.timestamp, put.value(&mut buffer)?);
             let packed = cache.codec.pack(write)?;

@@ -1,11 +1,9 @@
-//! `remove_many`. Each batch is removed without the GIL: on all cores, or with one message per server.
+//! `remove_many`. Each batch is removed from the nodes, or with one message per server.
 
 use pyo3::prelude::*;
 use pyo3::types::{PyIterator, PyString};
 
-use super::batches::{
-    BatchEnd, BulkState, EntryResult, check_outcomes, hashed, outcomes_of, run_in_parallel, take_keys,
-};
+use super::batches::{BatchEnd, BulkState, EntryResult, check_outcomes, hashed, outcomes_of, run_on_nodes, take_keys};
 use super::stopped::{Progress, REMOVE_MANY};
 use super::unreached::Unreached;
 use crate::arguments::convert;
@@ -13,6 +11,7 @@ use crate::arguments::timestamps;
 use crate::engine::Engine;
 use crate::errors::raise;
 use crate::runners::green::wait_for;
+use crate::runtime::gil::Work;
 use dcc_core::model::config::Quorum;
 use dcc_core::model::error::Error;
 use dcc_core::model::key::Key;
@@ -113,7 +112,7 @@ pub(crate) fn remove_many(
         let hashed = removes.hashed(py, &batch)?;
         let (outcomes, warned) = match engine {
             Engine::Nodes(_) => {
-                let outcomes = wait_for(py, || remove_each(store, &hashed, timestamp, quorum))?;
+                let outcomes = remove_each(py, store, &hashed, &ending, timestamp, quorum);
                 let mut warned = Ok(());
                 for (&key, result) in hashed.iter().zip(&outcomes) {
                     if let Some(Ok(Outcome { newest: false, .. })) = result
@@ -152,8 +151,10 @@ pub(crate) fn without_clock_warnings(mut results: Vec<Result<Written, Error>>) -
 
 /// Removes each key with this timestamp. Without one, removes each key's current value.
 fn remove_each(
+    py: Python<'_>,
     store: &dyn Store,
     keys: &[Key<'_>],
+    ending: &BatchEnd,
     timestamp: Option<Timestamp>,
     quorum: Option<Quorum>,
 ) -> Vec<EntryResult> {
@@ -162,5 +163,6 @@ fn remove_each(
         Some(_) => store.write(Write::remove(*key, stamp), quorum),
         None => store.remove_by_clock(*key, stamp, quorum),
     };
-    run_in_parallel(keys, |key| key.hash(), remove)
+    let is_long = ending.is_long(Work::messages(keys.len(), store.replicas()), keys.len());
+    run_on_nodes(py, is_long, keys, |key| key.hash(), remove)
 }

@@ -17,11 +17,13 @@ use crate::handle::Cache;
 use crate::runners::asyncio::executor::LoopExecutor;
 use crate::runners::asyncio::pending::{LatencyTimer, begin};
 use crate::runners::green::wait_for;
+use crate::runtime::gil::{KeepingGil, Work};
 use crate::runtime::native::WithoutGil;
 use crate::runtime::requests;
 use dcc_core::model::error::Error;
 use dcc_core::model::key::Key;
 use dcc_core::model::version::Timestamp;
+use dcc_core::store::Store;
 use dcc_core::system::block_on::block_on;
 use dcc_core::system::stack;
 use dcc_remote::backend::fresh::Requests;
@@ -115,6 +117,14 @@ impl<'a, 'py> Caller<'a, 'py> {
         pending.into_py_any(py)
     }
 
+    /// Answers `None` without an operation, and so keeps the GIL.
+    pub(crate) fn answer_none(self) -> Reply {
+        match self.executor {
+            Some(_) => self.run_plain(|| async { Ok(None::<bool>) }),
+            None => Ok(self.cache.py().None()),
+        }
+    }
+
     /// Runs an operation whose result needs no conversion of its own.
     pub(crate) fn run_plain<
         T: for<'p> IntoPyObject<'p> + Send + 'static,
@@ -127,12 +137,26 @@ impl<'a, 'py> Caller<'a, 'py> {
     }
 }
 
-/// Makes a call to nodes in this process that may wait for a busy one.
+/// Makes a short call to nodes in this process.
 pub(crate) fn on_nodes<'py, T: IntoPyObject<'py> + Send>(
     py: Python<'py>,
     call: impl FnOnce() -> Result<T, Error> + Send,
 ) -> Reply {
-    wait_for(py, call)?.map_err(raise)?.into_py_any(py)
+    on_nodes_releasing_if(py, false, call)
+}
+
+/// Makes a call to nodes in this process, without the GIL if it is long.
+pub(crate) fn on_nodes_releasing_if<'py, T: IntoPyObject<'py> + Send>(
+    py: Python<'py>,
+    is_long: bool,
+    call: impl FnOnce() -> Result<T, Error> + Send,
+) -> Reply {
+    py.releasing_gil_if(is_long, call).map_err(raise)?.into_py_any(py)
+}
+
+/// Whether a message to each replica of this many keys takes too long to keep the GIL.
+pub(crate) fn are_many(store: &dyn Store, keys: usize) -> bool {
+    Work::messages(keys, store.replicas()).is_long_for(keys)
 }
 
 /// Copies the bytes of each key, for a call that may outlive its arguments.

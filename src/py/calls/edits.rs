@@ -70,7 +70,7 @@ fn deployment(cache: &Bound<'_, Cache>) -> PyResult<Option<Arc<Servers>>> {
 }
 
 fn not_applicable(caller: Caller<'_, '_>) -> Reply {
-    caller.run_plain(|| async { Ok(None::<bool>) })
+    caller.answer_none()
 }
 
 fn value_of<'py>(cache: &Bound<'py, Cache>, key: &[u8], record: &Record<'_>) -> PyResult<Bound<'py, PyAny>> {

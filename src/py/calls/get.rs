@@ -70,7 +70,7 @@ impl CacheOps {
 
         match executor {
             Some(executor) => batches::read_next(cache, executor, reads, quorum),
-            None => get_many(py, handle, reads, quorum)?.into_py_any(py),
+            None => get_many(py, cache.get(), reads, quorum)?.into_py_any(py),
         }
     }
 

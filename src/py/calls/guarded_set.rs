@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use pyo3::prelude::*;
 
-use super::caller::{Caller, Reply, hashed_keys, on_nodes, owned_keys, signed_timestamp};
+use super::caller::{Caller, Reply, are_many, hashed_keys, on_nodes_releasing_if, owned_keys, signed_timestamp};
 use crate::arguments::convert;
 use crate::arguments::stamp::{OwnedPut, Stamp};
 use crate::engine::Engine;
 use crate::handle::Cache;
-use crate::pickle::objects::LARGE_BYTES;
 use crate::runners::asyncio::executor::LoopExecutor;
 use crate::runners::asyncio::pending::LatencyTimer;
+use crate::runtime::gil::Work;
 use dcc_core::model::error::Error;
 use dcc_core::model::version::{Kind, Timestamp, Version};
 use dcc_core::model::write::Condition;
@@ -152,16 +152,15 @@ impl GuardOps {
         let only = if is_add { Condition::IfAbsent } else { Condition::Always };
 
         let mut puts = Vec::with_capacity(items.len());
-        let mut bytes = 0;
-        let mut is_long = false;
+        let replicas = handle.engine.servers().map_or(handle.store().replicas(), |_| 1);
+        let mut work = Work::messages(items.len(), replicas);
         for (key, value, missed) in &items {
             let key = convert::key(key)?;
             let encoded = handle.format.encode(value)?;
             let value = encoded.value()?;
             let timestamp = Timestamp::new(*missed).unwrap_or_default();
 
-            bytes += value.bytes().len();
-            is_long |= bytes >= LARGE_BYTES || handle.codec.packs_long(value);
+            work = work + Work::store(handle.codec, value.bytes().len(), replicas);
             let stamp = Stamp {
                 timestamp,
                 by_clock: true,
@@ -171,8 +170,11 @@ impl GuardOps {
             puts.push(OwnedPut::new(key, value, stamp));
         }
 
+        let is_long = work.is_long_for(puts.len());
         let (servers, codec) = match handle.engine {
-            Engine::Nodes(cluster) => return on_nodes(cache.py(), || block_on(put(&**cluster, handle.codec, &puts))),
+            Engine::Nodes(cluster) => {
+                return on_nodes_releasing_if(cache.py(), is_long, || block_on(put(&**cluster, handle.codec, &puts)));
+            }
             Engine::Servers(servers) => (Arc::clone(servers), Arc::clone(&cache.get().codec)),
         };
         let caller = Caller::writing(cache, executor).with_timer(timer).long(is_long);
@@ -193,7 +195,10 @@ impl GuardOps {
         let keys = owned_keys(&keys)?;
         let servers = match cache.get().engine()? {
             Engine::Nodes(cluster) => {
-                return on_nodes(cache.py(), || block_on(would_lose(&**cluster, &keys, &misses, is_add)));
+                let is_long = are_many(&**cluster, keys.len());
+                return on_nodes_releasing_if(cache.py(), is_long, || {
+                    block_on(would_lose(&**cluster, &keys, &misses, is_add))
+                });
             }
             Engine::Servers(servers) => Arc::clone(servers),
         };
@@ -216,7 +221,8 @@ impl GuardOps {
         let deletions = deletions_of(&releases);
         let servers = match cache.get().engine()? {
             Engine::Nodes(cluster) => {
-                return on_nodes(cache.py(), || {
+                let is_long = are_many(&**cluster, keys.len());
+                return on_nodes_releasing_if(cache.py(), is_long, || {
                     cluster.record_deletes(&hashed_keys(&keys)?, &deletions).map(|()| true)
                 });
             }
@@ -263,7 +269,8 @@ impl GuardOps {
         let keys = owned_keys(&keys)?;
         let servers = match cache.get().engine()? {
             Engine::Nodes(cluster) => {
-                return on_nodes(cache.py(), || {
+                let is_long = are_many(&**cluster, keys.len());
+                return on_nodes_releasing_if(cache.py(), is_long, || {
                     let versions: Vec<_> = hashed_keys(&keys)?
                         .into_iter()
                         .map(|key| cluster.newest_known(key))

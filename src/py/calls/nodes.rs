@@ -12,8 +12,7 @@ use crate::arguments::timestamps;
 use crate::bulk::stopped::with_context;
 use crate::errors::raise;
 use crate::handle::Handle;
-use crate::pickle::objects::LARGE_BYTES;
-use crate::runners::green::wait_for;
+use crate::runtime::gil::{KeepingGil, Work};
 use crate::runtime::native::WithoutGil;
 use dcc_core::model::config::Quorum;
 use dcc_core::model::error::Error;
@@ -87,7 +86,7 @@ pub(crate) fn put(
     timestamps::retry_put(py, cache.store(), key, first, warned, put).map(|outcome| outcome.newest)
 }
 
-/// Writes a value with a condition or tags. It may wait, so call it without the GIL.
+/// Writes a value with a condition or tags. It may wait for a node.
 pub(super) fn put_blocking(
     store: &dyn Store,
     codec: &ValueCodec,
@@ -122,12 +121,12 @@ fn put_at(
     stamp: Stamp,
 ) -> PyResult<Outcome> {
     let codec = cache.codec;
-    if value.bytes().len() >= LARGE_BYTES || codec.packs_long(value) {
+    if Work::store(codec, value.bytes().len(), route.cluster.config().replicas()).is_long() {
         let put = || {
             let packed = codec.pack(stamp.put(key, value))?;
             route.cluster.write(packed.write(), route.quorum, route.via)
         };
-        return wait_for(py, put)?.map_err(raise);
+        return py.without_gil(put).map_err(raise);
     }
 
     let put = stamp.put(key, value);
@@ -137,6 +136,13 @@ fn put_at(
 
     let packed = codec.pack(put).map_err(raise)?;
     write(py, route, packed.write())
+}
+
+/// Whether copying a key's stored value to its replicas takes too long to keep the GIL.
+pub(super) fn is_long_to_rewrite(py: Python<'_>, cluster: &Cluster<Embedded>, key: Key<'_>) -> bool {
+    let mut bytes = 0;
+    py.keeping_gil(|| cluster.read(key, false, None, Wait::Blocking, &mut |_, value| bytes = value.bytes()));
+    Work::copy(bytes.saturating_mul(cluster.replicas().into())).is_long()
 }
 
 pub(crate) fn remove(
@@ -150,7 +156,7 @@ pub(crate) fn remove(
     let stamp = cache.timestamp(timestamp)?;
     let outcome = if timestamp.is_none() {
         let remove = || route.cluster.remove_by_clock(key, stamp, route.quorum, route.via);
-        wait_for(py, remove)?.map_err(raise)?
+        py.keeping_gil(remove).map_err(raise)?
     } else {
         write(py, route, Write::remove(key, stamp))?
     };
@@ -161,7 +167,7 @@ pub(crate) fn remove(
     Ok(outcome.newest && outcome.was_live)
 }
 
-/// Writes with the GIL held, and releases it if a node is busy.
+/// Writes with the GIL held. Only a write that must wait pays for setting up a short call.
 #[inline]
 fn write(py: Python<'_>, route: WriteRoute<'_>, write: Write<'_>) -> PyResult<Outcome> {
     let cluster = route.cluster;
@@ -174,7 +180,7 @@ fn write(py: Python<'_>, route: WriteRoute<'_>, write: Write<'_>) -> PyResult<Ou
     loop {
         let progress = match wait {
             Wait::Never => cluster.advance(&mut writing, wait),
-            Wait::Blocking => py.without_gil(|| cluster.advance(&mut writing, wait)),
+            Wait::Blocking => py.keeping_gil(|| cluster.advance(&mut writing, wait)),
         };
         match progress.map_err(raise)? {
             Progress::Done(outcome) => return Ok(outcome),

@@ -6,7 +6,7 @@ use pyo3::IntoPyObjectExt;
 use pyo3::prelude::*;
 
 use super::batches;
-use super::caller::{CacheOps, Caller, Reply, on_nodes};
+use super::caller::{CacheOps, Caller, Reply, on_nodes_releasing_if};
 use super::nodes::{self, WriteRoute};
 use crate::arguments::convert;
 use crate::arguments::stamp::{OwnedPut, Stamp};
@@ -15,10 +15,10 @@ use crate::bulk::put_many::{Writes, put_many};
 use crate::engine::Engine;
 use crate::errors::raise;
 use crate::handle::Cache;
-use crate::pickle::objects::LARGE_BYTES;
 use crate::runners::asyncio::executor::LoopExecutor;
 use crate::runners::asyncio::pending::LatencyTimer;
 use crate::runners::green::wait_for;
+use crate::runtime::gil::{KeepingGil, Work};
 use dcc_core::model::config::Quorum;
 use dcc_core::model::key::Key;
 use dcc_core::model::lifetime::Ttl;
@@ -110,20 +110,25 @@ impl<'a, 'py> Put<'a, 'py> {
 
         // A caller that waits lends its key and value. A task's put may outlive them, and so takes copies.
         let (Engine::Servers(servers), Some(_)) = (handle.engine, executor) else {
-            let fails_fast = cache.get().fails_fast(py);
-            let written = wait_for(py, || match handle.engine {
+            let written = match handle.engine {
                 Engine::Nodes(cluster) => {
-                    nodes::put_blocking(&**cluster, handle.codec, stamp.put(key, value), &[], quorum)
+                    let work = Work::store(handle.codec, value.bytes().len(), cluster.replicas());
+                    py.releasing_gil_if(work.is_long(), || {
+                        nodes::put_blocking(&**cluster, handle.codec, stamp.put(key, value), &[], quorum)
+                    })
                 }
                 Engine::Servers(servers) => {
-                    Requests::set_call_fails_fast(fails_fast);
-                    block_on(servers.client.put(handle.codec, stamp.put(key, value), &[], quorum))
+                    let fails_fast = cache.get().fails_fast(py);
+                    wait_for(py, || {
+                        Requests::set_call_fails_fast(fails_fast);
+                        block_on(servers.client.put(handle.codec, stamp.put(key, value), &[], quorum))
+                    })?
                 }
-            });
-            return finish(py, handle.store(), key, written?.map_err(raise)?);
+            };
+            return finish(py, handle.store(), key, written.map_err(raise)?);
         };
 
-        let is_long = value.bytes().len() >= LARGE_BYTES || handle.codec.packs_long(value);
+        let is_long = Work::pack(handle.codec, value.bytes().len()).is_long();
         let servers = Arc::clone(servers);
         let codec = Arc::clone(&cache.get().codec);
         let put = OwnedPut::new(key, value, stamp);
@@ -155,7 +160,10 @@ impl CacheOps {
         let key = convert::key(key)?;
         let ttl = convert::ttl(ttl)?;
         let (servers, key) = match cache.get().engine()? {
-            Engine::Nodes(cluster) => return on_nodes(cache.py(), || Store::touch(&**cluster, key, ttl)),
+            Engine::Nodes(cluster) => {
+                let is_long = nodes::is_long_to_rewrite(cache.py(), cluster, key);
+                return on_nodes_releasing_if(cache.py(), is_long, || Store::touch(&**cluster, key, ttl));
+            }
             Engine::Servers(servers) => (Arc::clone(servers), key.bytes().to_vec()),
         };
 

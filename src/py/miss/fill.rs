@@ -13,15 +13,14 @@ use pyo3::types::{PyBool, PyBytes, PyList};
 
 use crate::arguments::convert;
 use crate::arguments::timestamps::seconds_left;
-use crate::calls::caller::{Caller, Reply, hashed_keys, on_nodes, owned_keys};
+use crate::calls::caller::{Caller, Reply, are_many, hashed_keys, on_nodes_releasing_if, owned_keys};
 use crate::engine::Engine;
 use crate::errors::raise;
 use crate::handle::Cache;
-use crate::pickle::objects::LARGE_BYTES;
 use crate::pickle::serialized_once::SerializedOnce;
 use crate::runners::asyncio::executor::LoopExecutor;
 use crate::runners::green::wait_for;
-use crate::runtime::native::WithoutGil;
+use crate::runtime::gil::{KeepingGil, Work};
 use dcc_core::model::error::{Error, Need};
 use dcc_core::model::generation_key;
 use dcc_core::model::key::Key;
@@ -204,7 +203,7 @@ impl FillOps {
                         .begin_fill(key)
                         .map(|(fill, start)| Fill::new(OpenFill::Node(fill), start))
                 };
-                return on_nodes(cache.py(), || {
+                return on_nodes_releasing_if(cache.py(), are_many(&**cluster, keys.len()), || {
                     hashed_keys(&keys)?
                         .into_iter()
                         .map(begin)
@@ -235,7 +234,15 @@ impl FillOps {
         let py = cache.py();
         let engine = cache.get().engine()?;
         let codec = Arc::clone(&cache.get().codec);
-        let states = Vec::from_iter(fills.iter().map(|fill| fill.get().state.lock().take())).into_iter();
+        let states = Vec::from_iter(fills.iter().map(|fill| fill.get().state.lock().take()));
+
+        let replicas = engine.servers().map_or(engine.store().replicas(), |_| 1);
+        let values = states.iter().flatten().filter_map(|(_, computed)| computed.as_ref());
+        let work: Work = values
+            .map(|computed| Work::store(&codec, computed.value.0.len(), replicas))
+            .sum();
+        let is_long = (work + Work::messages(states.len(), replicas)).is_long_for(states.len());
+        let states = states.into_iter();
 
         let Some(servers) = engine.servers().cloned() else {
             let store = |state| match state {
@@ -244,7 +251,7 @@ impl FillOps {
                 }
                 _ => Ok(false),
             };
-            return results_of(py, py.without_gil(|| states.map(store).collect()));
+            return results_of(py, py.releasing_gil_if(is_long, || states.map(store).collect()));
         };
 
         let on_servers = |state| match state {
@@ -252,11 +259,9 @@ impl FillOps {
             _ => Err(raise(Error::Closed)),
         };
         let fills: Vec<(_, Option<Computed>)> = states.map(on_servers).collect::<PyResult<_>>()?;
-        let values = fills.iter().filter_map(|(_, computed)| computed.as_ref());
-        let bytes: usize = values.map(|computed| computed.value.0.len()).sum();
 
         let end = move || async move { servers.client.end_fills(&codec, fills).await };
-        let caller = Caller::writing(cache, executor).long(bytes >= LARGE_BYTES);
+        let caller = Caller::writing(cache, executor).long(is_long);
         caller.run(end, |cache, results| results_of(cache.py(), results))
     }
 
@@ -275,14 +280,14 @@ impl FillOps {
         let engine = cache.engine()?;
         let key = convert::key(key)?;
 
-        let lease = || match engine {
-            Engine::Nodes(cluster) => cluster.remaining_ttl(key).map(|_| true),
+        let is_granted = match engine {
+            Engine::Nodes(cluster) => py.keeping_gil(|| cluster.remaining_ttl(key)).map(|_| true),
             Engine::Servers(servers) => {
-                let (is_granted, _) = block_on(servers.client.lease_fill(key, holder, ms))?;
-                Ok(is_granted)
+                let lease = || block_on(servers.client.lease_fill(key, holder, ms));
+                wait_for(py, lease)?.map(|(is_granted, _)| is_granted)
             }
         };
-        wait_for(py, lease)?.map_err(raise)
+        is_granted.map_err(raise)
     }
 
     /// Serializes a value now, for a later write. Raises as `put` does.

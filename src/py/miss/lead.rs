@@ -15,7 +15,7 @@ use crate::handle::Cache;
 use crate::miss::dependencies::{GenerationKeyHold, note_recording_getter};
 use crate::miss::fill::{Fill, serialized};
 use crate::pickle::serialized_once::SerializedOnce;
-use crate::runtime::native::WithoutGil;
+use crate::runtime::gil::KeepingGil;
 use crate::runtime::once::intern;
 use crate::runtime::unwinding::{Run, call};
 use dcc_core::model::lifetime::Ttl;
@@ -182,7 +182,7 @@ impl MissLeader {
                 .remaining_ttl(key)
                 .is_ok_and(|ttl| ttl.is_at_least(min_ttl))
         };
-        Ok(py.without_gil(|| keys.iter().all(outlives_value)))
+        Ok(py.keeping_gil(|| keys.iter().all(outlives_value)))
     }
 
     /// Removes the placeholder from the queues, if it is still there.

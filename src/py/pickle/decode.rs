@@ -21,6 +21,7 @@ use super::opcodes as op;
 use super::out_of_band;
 use super::plain;
 use crate::errors::raise;
+use crate::runtime::gil::Work;
 use crate::runtime::native::{WithoutGil, serializing};
 use crate::runtime::once::Once;
 use crate::runtime::unwinding::call;
@@ -148,6 +149,12 @@ impl FetchedValue {
             .packed(codec)
             .and_then(|(value, _)| Parts::read(value.bytes()).ok());
         parts.map_or(0, |parts| parts.bytes)
+    }
+
+    /// The estimated work of unpacking it.
+    #[inline]
+    pub(crate) fn unpack_work(&self, codec: &ValueCodec) -> Option<Work> {
+        self.packed(codec).map(|(value, _)| Work::unpack(codec, value))
     }
 
     /// Unpacks many values, on all cores and without the GIL.
@@ -357,16 +364,17 @@ fn unpack(
     value: Value<'_>,
 ) -> PyResult<FetchedValue> {
     let Unpacker { codec, library } = unpacker;
-    let is_slow = codec.unpacks_long(value);
+    let is_slow = Work::unpack(codec, value).is_long();
     let open = || codec.open(key, version, value, library);
     let opened = if is_slow { py.without_gil(open) } else { open() }.map_err(raise)?;
     if is_read_in_place(opened.form(), opened.bytes()) {
         let mut bytes = out_of_memory::vec_with_capacity(Need::Value, opened.bytes()).map_err(raise)?;
-        py.without_gil(|| {
+        let mut unpack = || {
             bytes.resize(opened.bytes(), 0);
             codec.unpack_into(&opened, &mut bytes)
-        })
-        .map_err(raise)?;
+        };
+        let is_long = is_slow || Work::copy(opened.bytes()).is_long();
+        if is_long { py.without_gil(unpack) } else { unpack() }.map_err(raise)?;
         let owned = OwnedValue::Copy(bytes, opened.form());
         return Ok(FetchedValue::Owned(Box::new((owned, version))));
     }

@@ -16,12 +16,12 @@ use pyo3::prelude::*;
 use pyo3::types::{PyByteArray, PyBytes, PyString};
 
 use super::buffers::{self, Pickled};
-use super::objects::LARGE_BYTES;
 use super::opcodes::{self as op, FRAME_BYTES_MAX, TextHeader, number_opcodes, text_header};
 use super::records;
 use super::serialized_once::{SerializedOnce, SharedBytes};
 use crate::arguments::repr::type_name;
 use crate::errors::{raise, serialization};
+use crate::runtime::gil::Work;
 use crate::runtime::native::WithoutGil;
 use dcc_core::model::error::{Error, Need};
 use dcc_core::model::value::{Form, Value};
@@ -232,7 +232,7 @@ fn encode_text<'py>(py: Python<'py>, text: &[u8], short: u8, long: u8) -> Option
 
     let header = text_header(text.len(), short, long)?;
     let header = header.bytes();
-    if text.len() >= LARGE_BYTES {
+    if Work::copy(text.len()).is_long() {
         // The caller keeps the object alive, and neither kind ever changes.
         return Some(
             py.without_gil(|| long_text(header, text))

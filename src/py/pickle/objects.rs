@@ -5,9 +5,10 @@ use pyo3::prelude::*;
 use pyo3::types::{PyByteArray, PyBytes};
 
 use super::opcodes as op;
+use crate::runtime::gil::Work;
 use crate::runtime::native::WithoutGil;
 
-/// Values of this many bytes are copied with the GIL released: a copy of 16 KiB takes about as long as releasing it.
+/// Values of this many bytes are worth reading in place, and are never borrowed from a locked node.
 pub(crate) const LARGE_BYTES: usize = 16 * 1024;
 
 /// Stored bytes that are not a pickle begin with a tag: 0 for out-of-band buffers, the others for a serializer's output. No
@@ -41,7 +42,7 @@ pub(crate) fn bytes_of<'py>(py: Python<'py>, parts: &[&[u8]], copying: Copying) 
             }
         };
 
-        if len >= LARGE_BYTES && copying == Copying::Detached {
+        if copying == Copying::Detached && Work::copy(len).is_long() {
             py.without_gil(fill)
         } else {
             fill()
@@ -63,10 +64,7 @@ pub(crate) fn text_object<'py>(py: Python<'py>, text: &[u8]) -> Option<Bound<'py
 
 #[inline]
 pub(crate) fn bytes_object<'py>(py: Python<'py>, text: &[u8]) -> Option<Bound<'py, PyAny>> {
-    if text.len() < LARGE_BYTES {
-        return bytes_of(py, &[text], Copying::Attached).ok().map(Bound::into_any);
-    }
-    // A value this long is reference-counted, so no node is locked.
+    // A value that is long enough to release the GIL is reference-counted, so no node is locked.
     bytes_of(py, &[text], Copying::Detached).ok().map(Bound::into_any)
 }
 
@@ -93,7 +91,7 @@ pub(crate) fn parse_long(rest: &[u8]) -> Option<i64> {
 
 /// A `bytearray` of these bytes, copied without the GIL if they are large.
 pub(crate) fn byte_array<'py>(py: Python<'py>, bytes: &[u8]) -> PyResult<Bound<'py, PyAny>> {
-    if bytes.len() < LARGE_BYTES {
+    if !Work::copy(bytes.len()).is_long() {
         return Ok(PyByteArray::new(py, bytes).into_any());
     }
 

@@ -1,6 +1,7 @@
 //! Coexistence with the interpreter: `fork`, shutdown, Ctrl-C, logging, small stacks, and calls into Python code.
 
 pub(crate) mod exit_hooks;
+pub(crate) mod gil;
 pub(crate) mod interpreter;
 pub(crate) mod interrupts;
 pub(crate) mod logging;

@@ -7,7 +7,7 @@ use pyo3::prelude::*;
 use pyo3::types::PyDict;
 
 use super::once::{Once, intern};
-use dcc_core::system::stack;
+use dcc_core::system::{short_call, stack};
 
 /// The stack that one miss needs for its own Python and native frames, outside the spare stack.
 /// Much more would refuse a nested miss on a stack of 32 KiB.
@@ -22,7 +22,7 @@ pub(crate) trait WithoutGil {
 impl WithoutGil for Python<'_> {
     #[inline]
     fn without_gil<T: Send>(self, run: impl FnOnce() -> T + Send) -> T {
-        self.detach(|| stack::with_room(run))
+        self.detach(|| short_call::outside(|| stack::with_room(run)))
     }
 }
 

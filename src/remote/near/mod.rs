@@ -40,6 +40,7 @@ use dcc_core::ring::partition_count;
 use dcc_core::store::Visit;
 use dcc_core::system::lock::{Mutex, RawLock, raw};
 use dcc_core::system::read_mostly::ReadMostly;
+use dcc_core::system::short_call;
 use dcc_core::system::stripes::Striped;
 use dcc_core::telemetry::counters::Miss;
 use dcc_core::telemetry::near::NearReport;
@@ -191,7 +192,7 @@ impl Near {
         self.settings.staleness.saturating_sub(Duration::from_micros(left_us))
     }
 
-    /// Looks up a key. `waits` blocks if another thread holds the lock.
+    /// Looks up a key. If another thread holds the lock, `waits` blocks; otherwise the wait is brief.
     /// `now_ms` supplies the time for TTLs.
     #[inline]
     pub fn read(
@@ -214,7 +215,9 @@ impl Near {
                 let node = if waits {
                     Some(self.node.lock())
                 } else {
-                    self.node.try_lock()
+                    self.node
+                        .try_lock()
+                        .or_else(|| short_call::retry(|| self.node.try_lock()))
                 };
                 let Some(mut node) = node else { return NearLookup::Busy };
                 let read = node.get(key, promote, visit);

@@ -1,8 +1,10 @@
 //! The hit path: reads a key from in-process nodes or the near cache, checks its tags and decodes its value. Used by `get`,
-//! `get_or_compute`, namespaces and memoized functions. It does no I/O, and keeps the GIL unless a node is busy.
+//! `get_or_compute`, namespaces and memoized functions. It does no I/O, and keeps the GIL unless a value or a wait is long.
 
+mod busy;
 mod calls;
 mod fresh;
+mod many;
 mod stamps;
 
 use std::cell::Cell;
@@ -18,7 +20,7 @@ use crate::handle::{Cache, miss};
 use crate::hit::hot::{Admission, Call, Decoder, HotLookup, SharedStamps};
 use crate::pickle::decode::{FetchedValue, Unpacker, hit};
 use crate::runners::green::wait_for;
-use crate::runtime::native::WithoutGil;
+use crate::runtime::gil::KeepingGil;
 use dcc_core::model::config::Quorum;
 use dcc_core::model::generation_key;
 use dcc_core::model::key::Key;
@@ -413,31 +415,29 @@ impl<'c, 'py> Reader<'c, 'py> {
         // An unreachable replica keeps the value, but its tags are invalid there too.
         let _ = self
             .py
-            .without_gil(|| store.write(stale_value_removal(key, seen), None));
+            .keeping_gil(|| store.write(stale_value_removal(key, seen), None));
         Lookup::Miss
     }
 
-    /// Looks a key up with the GIL released: waits for a busy node, or asks the servers. Never [`Lookup::Unknown`].
+    /// Looks a key up at a busy node, or asks the servers with the GIL released. Never [`Lookup::Unknown`].
     #[inline(never)]
     fn lookup_waiting(&self, key: Key<'_>, quorum: Option<Quorum>) -> PyResult<Lookup<'py>> {
-        let engine = self.engine;
-        let read = || match engine {
-            Engine::Nodes(cluster) => {
-                let store: &dyn Store = &**cluster;
+        let found = match self.engine {
+            Engine::Nodes(cluster) => self.py.keeping_gil(|| {
                 let mut kept = None;
-                let found = store.read(key, true, quorum, &mut |read, borrowed| {
+                let found = busy::read_when_busy(cluster, key, quorum, &mut |read, borrowed| {
                     kept = entry::<FetchedValue>(read, borrowed)
                 })?;
                 Ok(found.and(kept).filter(|(version, fetched)| {
                     fetched
                         .tagged()
-                        .is_none_or(|value| store.keep_current(key, version.timestamp, value))
+                        .is_none_or(|value| cluster.keep_current(key, version.timestamp, value))
                 }))
-            }
-            Engine::Servers(servers) => block_on(servers.client.get(key, true, quorum)),
+            }),
+            Engine::Servers(servers) => wait_for(self.py, || block_on(servers.client.get(key, true, quorum)))?,
         };
 
-        Ok(match wait_for(self.py, read)?.map_err(raise)? {
+        Ok(match found.map_err(raise)? {
             Some((version, fetched)) => Lookup::Hit(self.decode(key, fetched)?, version.timestamp, version.lifetime),
             None => Lookup::Miss,
         })

@@ -3,9 +3,10 @@
 use std::sync::atomic::Ordering;
 
 use super::Reader;
+use super::busy::read_when_busy;
 use crate::engine::Engine;
 use crate::hit::hot::{Stamps, TagStamp};
-use crate::runtime::native::WithoutGil;
+use crate::runtime::gil::KeepingGil;
 use dcc_core::model::generation_key;
 use dcc_core::model::key::Key;
 use dcc_core::model::version::Timestamp;
@@ -72,12 +73,10 @@ impl Reader<'_, '_> {
 
         match (self.read(generation_key, None, |_, _| {}), self.engine) {
             (ReadResult::Hit(timestamp), _) => Some(timestamp),
-            (ReadResult::Busy, Engine::Nodes(_)) => {
-                let store = self.engine.store();
+            (ReadResult::Busy, Engine::Nodes(cluster)) => {
                 self.now.set(0);
-                self.py
-                    .without_gil(|| store.read(generation_key, true, None, &mut |_, _| {}))
-                    .ok()?
+                let read = || read_when_busy(cluster, generation_key, None, &mut |_, _| {});
+                self.py.keeping_gil(read).ok()?
             }
             _ => None,
         }
