@@ -1,21 +1,17 @@
 """Fixtures for all tests: seeds, threads with a hang guard, and subprocesses for forks, signals and exits."""
 
 import contextlib
-import faulthandler
 import gc
 import logging
 import os
 import random
 import signal
-import subprocess
 import sys
 import tempfile
-import textwrap
 import threading
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -23,7 +19,9 @@ from hypothesis import HealthCheck, settings
 from distributed_consistent_cache import _local
 from support import outside, servers
 from support.connecting import Connect, open_cache
+from support.programs import RunProgram, run_in_new_interpreter
 from support.reporting import Reporter
+from support.threads import RunThreads, run_in_threads
 
 # Every run tries the same examples, and none fails because the machine is slow.
 settings.register_profile(
@@ -35,7 +33,11 @@ settings.load_profile("tests")
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
 # These files take a minute or more each. In alphabetical order they would come last, and run while other workers idle.
-START_FIRST = ("tests_py/transactions/", "tests_py/served/test_dashboard.py", "tests_py/commands/test_demo.py")
+START_FIRST = (
+    "tests_py/frameworks/transactions/",
+    "tests_py/operations/served/test_dashboard.py",
+    "tests_py/operations/commands/test_demo.py",
+)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -57,11 +59,6 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Seed `random`, so that a test gets the same numbers whichever tests ran before it."""
     random.seed(item.nodeid)
-
-
-def seeds(count: int, *, everyday: int) -> list[Any]:
-    """Seeds for `parametrize`. `make test` runs the first `everyday`, and `make test-full` the others."""
-    return [pytest.param(seed, marks=[pytest.mark.slow] if seed >= everyday else []) for seed in range(count)]
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -144,53 +141,10 @@ def ctrl_c() -> Iterator[Callable[[float], threading.Timer]]:
         timer.join()
 
 
-class RunProgram(Protocol):
-    """The type of the fixture `run_program`."""
-
-    def __call__(self, source: str, *, seconds: float = 60.0) -> str:
-        """Run Python source in a new interpreter, with warnings off, and return what it printed. It can import what
-        tests can.
-
-        The test fails if it is not done after so many seconds, exits with anything but 0, or writes to stderr.
-        """
-        ...
-
-
 @pytest.fixture
 def run_program() -> RunProgram:
     """A program of its own: `assert run_program("print(1)") == "1\\n"`."""
-    return _run_program
-
-
-def _run_program(source: str, *, seconds: float = 60.0) -> str:
-    folders = [str(Path(__file__).parent), *filter(None, [os.environ.get("PYTHONPATH")])]
-    # A session of its own, so that what it forked can be ended with it.
-    process = subprocess.Popen(
-        [sys.executable, "-W", "ignore", "-X", "faulthandler", "-c", textwrap.dedent(source)],
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        text=True,
-        env={**os.environ, "PYTHONPATH": os.pathsep.join(folders)},
-        start_new_session=True,
-    )
-    try:
-        output, errors = process.communicate(timeout=seconds)
-    except subprocess.TimeoutExpired:
-        _end_session(process.pid)
-        output, errors = process.communicate()
-        pytest.fail(f"the program was not done after {seconds:g} s\nstdout: {output}\nstderr: {errors}")
-    if _local.HOW_TO_INSTALL in errors:
-        outside.require("server")
-    assert (process.returncode, errors) == (0, ""), (
-        f"exit code {process.returncode}\nstdout: {output}\nstderr: {errors}"
-    )
-    return output
-
-
-def _end_session(leader: int) -> None:
-    with contextlib.suppress(ProcessLookupError):
-        os.killpg(leader, signal.SIGKILL)
+    return run_in_new_interpreter
 
 
 def raising(error: BaseException) -> Callable[..., None]:
@@ -222,50 +176,7 @@ def ignored(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Any]]:
     assert raised == []
 
 
-class RunThreads(Protocol):
-    """The type of the fixture `run_threads`."""
-
-    def __call__(self, count: int, work: Callable[[int], Any], *, seconds: float = 60.0) -> list[Any]:
-        """Call `work(0)` to `work(count - 1)`, each in a thread of its own, all at once; return the results in order.
-
-        What a thread raises is raised here. If one is not done after so many seconds, the stacks of all threads are
-        written to stderr and the test fails.
-        """
-        ...
-
-
 @pytest.fixture
 def run_threads() -> RunThreads:
     """A watchdog around threads: `run_threads(1000, lambda i: cache.put(f"k{i}", i))`."""
-    return _run_threads
-
-
-def _run_threads(count: int, work: Callable[[int], Any], *, seconds: float = 60.0) -> list[Any]:
-    results: list[Any] = [None] * count
-    errors: list[BaseException] = []
-    gate = threading.Event()
-
-    def run(index: int) -> None:
-        gate.wait()
-        try:
-            results[index] = work(index)
-        except BaseException as error:  # noqa: BLE001 - it is raised again below, whatever it is
-            errors.append(error)
-
-    # Daemons, so that a thread that hangs cannot keep the test run from ending.
-    threads = [threading.Thread(target=run, args=(index,), daemon=True) for index in range(count)]
-    for thread in threads:
-        thread.start()
-    deadline = time.monotonic() + seconds
-    gate.set()
-    for thread in threads:
-        thread.join(max(0.0, deadline - time.monotonic()))
-    hanging = sum(thread.is_alive() for thread in threads)
-    if hanging:
-        faulthandler.dump_traceback(file=sys.__stderr__ or 2, all_threads=True)
-        pytest.fail(f"{hanging} of {count} threads were not done after {seconds:g} s; their stacks are on stderr")
-    if errors:
-        if len(errors) > 1:
-            errors[0].add_note(f"{len(errors)} of {count} threads failed; this is the first")
-        raise errors[0]
-    return results
+    return run_in_threads

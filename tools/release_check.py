@@ -39,12 +39,12 @@ PROMISES = [
     "tests_py/contract/test_values.py",
     "tests_py/contract/test_signing.py",
     "tests_py/contract/test_plain_data_only.py",
-    "tests_py/embedded/test_nodes_fail.py",
-    "tests_py/embedded/test_snapshot.py",
-    "tests_py/embedded/test_processes.py",
-    "tests_py/interpreter/test_lifecycle.py",
-    "tests_py/interpreter/test_gil.py",
-    "tests_py/interpreter/test_parallel_reads.py",
+    "tests_py/engines/embedded/test_nodes_fail.py",
+    "tests_py/engines/embedded/test_snapshot.py",
+    "tests_py/engines/embedded/test_processes.py",
+    "tests_py/runtime/interpreter/test_lifecycle.py",
+    "tests_py/runtime/interpreter/test_gil.py",
+    "tests_py/runtime/interpreter/test_parallel_reads.py",
 ]
 TESTERS = [
     needed for needed in PROJECT["dependency-groups"]["test"] if str(needed).startswith(("hypothesis", "pytest"))

@@ -14,20 +14,18 @@ import os
 import random
 import tempfile
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import Any, ClassVar, TypeAlias
+from typing import Any, ClassVar
 
 import pytest
 
-from aio.awaited import Awaited, Loops
-from aio.styles import style_fixture  # noqa: F401 - a fixture
 from distributed_consistent_cache import Cache
 from support import helpers, servers, topologies
+from support.awaited import Awaited, Loops
 from support.connecting import TIMEOUT_SECONDS
-
-MakeCache: TypeAlias = Callable[..., Cache[Any]]
-State: TypeAlias = Callable[[Cache[Any]], Any]
+from support.fixture_types import MakeCache, State
+from support.styles import style_fixture  # noqa: F401 - a fixture
 
 
 class Engine(ABC):

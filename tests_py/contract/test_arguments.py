@@ -1,7 +1,6 @@
 """A bad argument is refused by name, with what was given and what it must be, and nothing was done."""
 
 import enum
-import re
 from collections.abc import Callable
 from fractions import Fraction
 from typing import Any
@@ -9,8 +8,8 @@ from typing import Any
 import pytest
 
 from distributed_consistent_cache import Cache, CacheError, KeyTooLargeError, ValueTooLargeError
-
-from .conftest import MakeCache, State
+from support.fixture_types import MakeCache, State
+from support.samples.arguments import Call, Like, Number, Text, check_refused
 
 LAST = 2**63 - 1
 
@@ -22,23 +21,6 @@ def cache(make_cache: MakeCache) -> Cache:
     cache.put_many({"a": 1, "b": "two"}, 10)
     cache.remove("gone", 10)
     return cache
-
-
-class Number(int):
-    """An int of the user's own."""
-
-
-class Text(str):
-    """A str of the user's own."""
-
-    __slots__ = ()
-
-
-class Like:
-    """Can be turned into an int and is none."""
-
-    def __int__(self) -> int:
-        return 1
 
 
 # Arguments of `Cache(...)`, the error's type, and a pattern of its whole message without the end that all have.
@@ -82,8 +64,6 @@ def test_an_unknown_argument_is_refused(arguments: dict[str, Any], make_cache: M
         make_cache(**arguments)
 
 
-Call = Callable[[Cache, Any], Any]
-
 # Every call that takes such an argument.
 WITH_A_KEY: dict[str, Call] = {
     "put": lambda cache, key: cache.put(key, 1),
@@ -111,23 +91,6 @@ WITH_A_QUORUM: dict[str, Call] = {
     "get": lambda cache, quorum: cache.get("a", read_quorum=quorum),
     "get_many": lambda cache, quorum: cache.get_many(["a"], read_quorum=quorum),
 }
-
-
-def check_refused(
-    cache: Cache, state: State, calls: dict[str, Call], given: Any, error: type[Exception], message: str
-) -> None:
-    """Each of these calls raises just this and leaves everything as it was."""
-    before = state(cache)
-    for name, call in calls.items():
-        with pytest.raises(error) as raised:
-            call(cache, given)
-        # A call of many says first how far it came.
-        said = re.sub(
-            r"; \w+_many stopped at \w+ 0, .*: 0 \w+ are \w+, it and those after it are not", "", str(raised.value)
-        )
-        assert re.search(message, said), f"{name}: {raised.value}"
-        assert not isinstance(raised.value, CacheError), name
-        assert state(cache) == before, name
 
 
 @pytest.mark.parametrize("key", [b"a", 1, None, ["a"], ("a", 1), Like()], ids=lambda key: type(key).__name__)

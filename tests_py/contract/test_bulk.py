@@ -14,9 +14,8 @@ from distributed_consistent_cache import (
     KeyTooLargeError,
     SerializationError,
 )
+from support.fixture_types import MakeCache
 from support.helpers import wait_until
-
-from .conftest import MakeCache
 
 # Around the sizes at which work is shared among threads and batches end.
 COUNTS = [0, 1, 2, 63, 64, 65, 255, 256, 257, 511, 512, 513, 2000]

@@ -21,15 +21,11 @@ from distributed_consistent_cache import (
     SerializationError,
     TimestampWarning,
 )
-
-from .conftest import MakeCache
+from support.fixture_types import MakeCache
+from support.samples.keys import names
 
 # Around the ends of batches, and of what is shared among threads.
 PLACES = [0, 1, 2, 63, 64, 255, 256, 257, 600]
-
-
-def names(count: int) -> list[str]:
-    return [f"key {number}" for number in range(count)]
 
 
 def put_many(cache: Cache, keys: Iterable[Any]) -> Any:

@@ -8,8 +8,7 @@ from typing import Any
 import pytest
 
 from distributed_consistent_cache import Cache, CacheError, ClosedError
-
-from .conftest import MakeCache
+from support.fixture_types import MakeCache
 
 CALLS: dict[str, Callable[[Cache], Any]] = {
     "put": lambda cache: cache.put("key", 1),

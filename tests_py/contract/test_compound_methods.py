@@ -7,8 +7,7 @@ from typing import Any
 import pytest
 
 from distributed_consistent_cache import CacheError, TimestampWarning
-
-from .conftest import MakeCache
+from support.fixture_types import MakeCache
 
 TO_RAISE: list[type[BaseException]] = []
 

@@ -1,8 +1,6 @@
 """Compressed values round-trip, whatever the settings of the writer and the reader."""
 
-import json
 import pickle
-import random
 import threading
 from pathlib import Path
 from typing import Any
@@ -10,33 +8,17 @@ from typing import Any
 import pytest
 
 from distributed_consistent_cache import Cache
-
-from .conftest import MakeCache
+from support.fixture_types import MakeCache
+from support.samples.encoded import COMPRESSED_VALUES, SOURCE
 
 SETTINGS = ["lz4", "zstd", None]
-SOURCE = Path(json.__file__).read_text(encoding="utf-8")
-
-VALUES: dict[str, Any] = {
-    "a long text": SOURCE * 3,
-    "bytes that repeat": bytes(100_000),
-    "bytes of a text": SOURCE.encode() * 3,
-    "random bytes": random.Random(1).randbytes(50_000),
-    "a dict of lines": {"lines": SOURCE.splitlines(), "n": 1},
-    "an object of a class": Path("/" + "a/" * 2_000),
-    "one byte too short to be packed": "x" * 1_011,
-    "just long enough": "x" * 1_020,
-    "a text that is no ASCII": "\N{SNOWMAN}" * 5_000,
-    "a text with lone surrogates": "\ud800" * 5_000,
-    "a text above a pickle's frame": "text" * 50_000,
-    "numbers": list(range(5_000)),
-}
 
 
 @pytest.mark.parametrize("compression", SETTINGS)
-@pytest.mark.parametrize("name", VALUES)
+@pytest.mark.parametrize("name", COMPRESSED_VALUES)
 def test_compressed_value_round_trips(name: str, compression: str | None, make_cache: MakeCache) -> None:
     cache = make_cache(compression=compression)
-    value = VALUES[name]
+    value = COMPRESSED_VALUES[name]
     assert cache.put("key", value, 1)
     assert cache.get("key") == (value, 1)
     assert cache.get_many(["key"]) == {"key": (value, 1)}
@@ -92,6 +74,6 @@ def test_values_are_readable_with_another_compression_setting(
     writer: str | None, reader: str | None, make_cache: MakeCache, reopen: MakeCache
 ) -> None:
     cache = make_cache(compression=writer)
-    cache.put_many(VALUES, 1)
+    cache.put_many(COMPRESSED_VALUES, 1)
     again = reopen(cache, compression=reader)
-    assert again.get_many(VALUES) == {key: (value, 1) for key, value in VALUES.items()}
+    assert again.get_many(COMPRESSED_VALUES) == {key: (value, 1) for key, value in COMPRESSED_VALUES.items()}

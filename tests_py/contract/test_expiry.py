@@ -10,9 +10,8 @@ from typing import Any
 import pytest
 
 from distributed_consistent_cache import Cache, ManualClock
+from support.fixture_types import MakeCache
 from support.helpers import wait_until
-
-from .conftest import MakeCache
 
 CENTURY = 100 * 365 * 24 * 3600
 SHORT = 0.05

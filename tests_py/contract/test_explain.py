@@ -5,8 +5,7 @@ from typing import Any
 import pytest
 
 from distributed_consistent_cache import Cache, KeyTooLargeError, ManualClock
-
-from .conftest import MakeCache, State
+from support.fixture_types import MakeCache, State
 
 
 @pytest.mark.parametrize(

@@ -9,23 +9,10 @@ from typing import Any
 
 import pytest
 
-from conftest import RunThreads
 from distributed_consistent_cache import Cache, SerializationError
-
-from .conftest import MakeCache
-
-# Around the size from which buffers are beside the pickle.
-SIZES = [0, 1, 1000, 16 * 1024 - 1, 16 * 1024, 16 * 1024 + 1, 70_000, 2**20]
-
-
-class Framed:
-    """An object of the user's own that offers its buffers."""
-
-    def __init__(self, *buffers: Any) -> None:
-        self.buffers = list(buffers)
-
-    def __reduce_ex__(self, protocol: Any) -> Any:
-        return Framed, tuple(map(pickle.PickleBuffer, self.buffers))
+from support.fixture_types import MakeCache
+from support.samples.large_values import SIZES, Framed, LooksAtReads
+from support.threads import RunThreads
 
 
 def reads(cache: Cache) -> list[Any]:
@@ -153,23 +140,6 @@ def test_buffers_are_compressed_and_round_trip(
         for one in (framed.buffers[0], twice.buffers[0], view, array):
             memoryview(one)[0] = 9
     assert again.get("array")[0] == zeros
-
-
-class LooksAtReads:
-    """Says when it is read."""
-
-    read = 0
-
-    def __init__(self, size: int) -> None:
-        self.buffer = bytearray(size)
-
-    def __reduce_ex__(self, protocol: Any) -> Any:
-        return read_a_look, (pickle.PickleBuffer(self.buffer),)
-
-
-def read_a_look(_: Any) -> int:
-    LooksAtReads.read += 1
-    return LooksAtReads.read
 
 
 @pytest.mark.parametrize("size", [10, 100_000])

@@ -12,21 +12,10 @@ from typing import Any
 import pytest
 
 from distributed_consistent_cache import Cache, SerializationError
-
-from .conftest import MakeCache
+from support.fixture_types import MakeCache
+from support.samples.mutations import MUTATIONS, Runs, overwrite
 
 BYTES = 100_000
-
-
-class Runs:
-    """Runs something while it is pickled."""
-
-    def __init__(self, run: Callable[[], Any]) -> None:
-        self.run = run
-
-    def __reduce__(self) -> Any:
-        self.run()
-        return int, (7,)
 
 
 class Offers:
@@ -43,24 +32,11 @@ class Piece(bytes):
     """A subclass of bytes."""
 
 
-def overwrite(buffer: Any) -> None:
-    view = memoryview(buffer).cast("B")
-    view[:] = b"!" * len(view)
-
-
 def puts(cache: Cache, value: Callable[[], Any]) -> Any:
     """What comes back, by each way in."""
     for put in (lambda: cache.put("key", value()), lambda: cache.put_many({"key": value()})):
         assert put() in (True, [])
         yield cache.get("key")[0]
-
-
-MUTATIONS: dict[str, Callable[[bytearray], Any]] = {
-    "cleared": lambda buffer: buffer.clear(),
-    "grown": lambda buffer: buffer.extend(b"?" * 5000),
-    "halved": lambda buffer: buffer.__delitem__(slice(None, None, 2)),
-    "overwritten": overwrite,
-}
 
 
 @pytest.mark.parametrize("size", [10, 20_000, 65_535, 65_536, BYTES, 1 << 20])

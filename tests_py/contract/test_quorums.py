@@ -5,8 +5,7 @@ from typing import Any
 import pytest
 
 from distributed_consistent_cache import Cache
-
-from .conftest import MakeCache
+from support.fixture_types import MakeCache
 
 QUORUMS: list[Any] = ["one", "majority", "all", 1, 2, 3]
 

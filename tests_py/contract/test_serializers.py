@@ -10,8 +10,7 @@ from typing import Any
 import pytest
 
 from distributed_consistent_cache import SerializationError
-
-from .conftest import MakeCache
+from support.fixture_types import MakeCache
 
 VALUES: list[Any] = [
     None,

@@ -6,31 +6,22 @@ from typing import Any
 import pytest
 
 from distributed_consistent_cache import Cache, SerializationError
-
-from .conftest import MakeCache
+from support.fixture_types import MakeCache
+from support.samples.encoded import SIGNED_VALUES
 
 OLD, NEW, OTHER = b"the old secret, 22 byte", b"the new secret, 22 byte", b"another party's secret"
-VALUES: dict[str, Any] = {
-    "nothing": None,
-    "number": 7,
-    "text": "text",
-    "dict": {"name": "Ada"},
-    "long text": "the same words again and again " * 500,
-    "long dict": {"lines": [f"line {number}" for number in range(2_000)]},
-    "bytes": bytes(100_000),
-}
 
 
 @pytest.mark.parametrize("compression", [None, "lz4", "zstd", "zstd-dict"])
 def test_signed_values_round_trip(compression: Any, make_cache: MakeCache) -> None:
     cache = make_cache(signing_key=OLD, compression=compression)
-    for key, value in VALUES.items():
+    for key, value in SIGNED_VALUES.items():
         assert cache.put(key, value, 1)
         assert cache.get(key) == (value, 1)
         assert cache.get(key, read_quorum="all") == (value, 1)
         assert cache.put(key, value, 1), "the very same value"
-    cache.put_many(VALUES, 2)
-    assert cache.get_many(VALUES) == {key: (value, 2) for key, value in VALUES.items()}
+    cache.put_many(SIGNED_VALUES, 2)
+    assert cache.get_many(SIGNED_VALUES) == {key: (value, 2) for key, value in SIGNED_VALUES.items()}
     assert cache.value_stats().refused == 0
 
 
@@ -76,13 +67,17 @@ def test_wrongly_signed_value_is_rejected_before_unpickling(
 
 def test_signing_keys_can_be_rotated(make_cache: MakeCache, reopen: MakeCache) -> None:
     old = make_cache(signing_key=OLD)
-    old.put_many(VALUES, 1)
+    old.put_many(SIGNED_VALUES, 1)
     # First every cache learns to read the new one, then they sign under it, and then the old one goes.
     for keys in ([OLD, NEW], (NEW, OLD), [OLD]):
-        assert reopen(old, signing_key=keys).get_many(VALUES) == {key: (value, 1) for key, value in VALUES.items()}
+        assert reopen(old, signing_key=keys).get_many(SIGNED_VALUES) == {
+            key: (value, 1) for key, value in SIGNED_VALUES.items()
+        }
     new = make_cache(signing_key=[NEW, OLD])
-    new.put_many(VALUES, 1)
-    assert reopen(new, signing_key=NEW).get_many(VALUES) == {key: (value, 1) for key, value in VALUES.items()}
+    new.put_many(SIGNED_VALUES, 1)
+    assert reopen(new, signing_key=NEW).get_many(SIGNED_VALUES) == {
+        key: (value, 1) for key, value in SIGNED_VALUES.items()
+    }
     with pytest.raises(SerializationError):
         reopen(new, signing_key=OLD).get("text")
 
@@ -144,7 +139,7 @@ def test_shortest_and_longest_signing_keys_are_accepted(length: int, make_cache:
 
 def test_signing_key_is_never_exposed(make_cache: MakeCache, reopen: MakeCache) -> None:
     written = make_cache(signing_key=[OLD, NEW])
-    written.put_many(VALUES, 1)
+    written.put_many(SIGNED_VALUES, 1)
     cache = reopen(written, signing_key=OTHER)
     shown = [repr(cache), repr(cache.value_stats()), repr(cache.stats()), repr(cache.explain("text")), cache.metrics()]
     with pytest.raises(SerializationError) as raised:

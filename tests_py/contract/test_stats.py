@@ -4,10 +4,9 @@ from typing import Any
 
 import pytest
 
-from conftest import RunThreads
 from distributed_consistent_cache import Cache, Stats
-
-from .conftest import MakeCache
+from support.fixture_types import MakeCache
+from support.threads import RunThreads
 
 
 def check_sums(stats: Stats) -> None:

@@ -5,11 +5,10 @@ import time
 
 import pytest
 
-from conftest import RunThreads
 from distributed_consistent_cache import Cache, ClosedError
+from support.fixture_types import MakeCache
 from support.helpers import wait_until
-
-from .conftest import MakeCache
+from support.threads import RunThreads
 
 
 def test_the_newest_of_concurrent_puts_returns_true_and_stays(cache: Cache, run_threads: RunThreads) -> None:

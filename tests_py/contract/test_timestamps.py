@@ -9,8 +9,7 @@ from datetime import timedelta
 import pytest
 
 from distributed_consistent_cache import Cache, ManualClock, TimestampWarning
-
-from .conftest import MakeCache
+from support.fixture_types import MakeCache
 
 SECONDS = 1_700_000_000
 

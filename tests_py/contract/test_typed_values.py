@@ -3,8 +3,7 @@
 from typing import Any, assert_type
 
 from distributed_consistent_cache import Cache, SerializationError
-
-from .conftest import MakeCache
+from support.fixture_types import MakeCache
 
 Report = dict[str, int]
 

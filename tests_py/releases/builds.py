@@ -11,8 +11,7 @@ import pytest
 import distributed_consistent_cache
 from support import outside
 from support.helpers import wait_until
-
-TESTS = Path(__file__).parent.parent
+from support.paths import TESTS
 
 OLD = outside.PREVIOUS_RELEASE
 NEW = Path(distributed_consistent_cache.__file__).parent.parent

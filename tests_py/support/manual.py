@@ -5,9 +5,8 @@ import re
 import shlex
 import subprocess
 import sys
-from pathlib import Path
 
-DOCS = Path(__file__).parents[2] / "docs"
+from support.paths import DOCS
 
 
 def page(name: str) -> str:

@@ -14,6 +14,7 @@ import pytest
 
 from distributed_consistent_cache import _local
 from distributed_consistent_cache._cli.demo_servers import install_command
+from support.paths import ROOT
 
 LEFT_OUT = "left out:"
 
@@ -27,7 +28,7 @@ REDIS_6_2 = os.environ.get("DCC_REDIS_6_2")
 REDIS_8 = os.environ.get("DCC_REDIS_8")
 
 # The package of the previous release. `make test-full` builds it from the git history.
-PREVIOUS_RELEASE = Path(__file__).parents[2] / "target/released/69f5621/site"
+PREVIOUS_RELEASE = ROOT / "target/released/69f5621/site"
 
 PACKAGES = (
     "gunicorn", "celery", "uvicorn", "mkdocs", "cachetools", "cashews", "diskcache", "django_redis", "flask_caching",

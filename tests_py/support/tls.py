@@ -1,5 +1,6 @@
 """Certificates for servers with TLS."""
 
+import os
 import subprocess
 from pathlib import Path
 
@@ -13,3 +14,16 @@ def certificates(folder: Path) -> None:
         command += ["-addext", f"basicConstraints={is_ca}", "-addext", "subjectAltName=DNS:localhost"]
         files = ["-keyout", folder / f"{name}.key", "-out", folder / f"{name}.pem"]
         subprocess.run([*command, *signed, *files], check=True, capture_output=True)
+
+
+KEY = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
+CA = "-addext basicConstraints=critical,CA:TRUE"
+
+
+def openssl(folder: Path, command: str) -> None:
+    subprocess.run(["openssl", *command.split()], cwd=folder, check=True, capture_output=True)
+
+
+def self_signed(folder: Path, name: str, options: str) -> Path:
+    openssl(folder, f"req -x509 -config {os.devnull} {KEY} -keyout {name}.key -out {name}.pem {options}")
+    return folder / f"{name}.pem"

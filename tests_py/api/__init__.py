@@ -1,0 +1,1 @@
+"""Parts of the Python API: memoized keys, pickles, waiting, asyncio and greenlets."""

@@ -1,0 +1,1 @@
+"""A cache under gevent and eventlet."""

@@ -1,0 +1,1 @@
+"""`local://`: servers that the cache starts on this machine."""

@@ -1,0 +1,1 @@
+"""Outages, restarts and full servers."""

@@ -1,0 +1,78 @@
+"""Servers that one test may stop, fill and restart, and clients of them."""
+
+import contextlib
+import re
+import socket
+
+import pytest
+
+from support import servers
+from support.connecting import open_cache, wait_until_live
+from support.styles import style_fixture  # noqa: F401 - a fixture
+
+
+class Site:
+    """One server, or a fleet in which each server has every key."""
+
+    def __init__(self, stack, size, options, executable=None):
+        self._stack, self.servers = stack, []
+        for _ in range(size):
+            self.servers.append(servers.Server(*options, executable=executable))
+            stack.callback(self.servers[-1].kill)
+
+    def connect(self, **options):
+        options = {"replicas": len(self.servers)} | options
+        cache = self._stack.enter_context(open_cache([server.url for server in self.servers], **options))
+        wait_until_live(cache)
+        return cache
+
+    def ask(self, *command):
+        return [server.ask(*command) for server in self.servers]
+
+    def calls(self, command):
+        """How often the servers have run a command since CONFIG RESETSTAT."""
+        stats = b"".join(self.ask("INFO", "commandstats")).decode()
+        return sum(map(int, re.findall(rf"cmdstat_{command}:calls=(\d+)", stats)))
+
+    @contextlib.contextmanager
+    def unreachable(self):
+        """The servers keep their data, but drop their connections and refuse logins."""
+        self.ask("ACL", "SETUSER", "admin", "on", ">secret", "+@all")
+        self._as_admin(("ACL", "SETUSER", "default", "off"), ("CLIENT", "KILL", "USER", "default"))
+        yield
+        self._as_admin(("ACL", "SETUSER", "default", "on"))
+
+    def _as_admin(self, *commands):
+        for server in self.servers:
+            with socket.socket(socket.AF_UNIX) as connection:
+                connection.connect(server.socket)
+                with connection.makefile("rb") as replies:
+                    for command in (("AUTH", "admin", "secret"), *commands):
+                        connection.sendall(servers.encode(command))
+                        servers.read_reply(replies)
+
+    @contextlib.contextmanager
+    def down(self):
+        """The servers are killed, and then restart from what SAVE last wrote."""
+        for server in self.servers:
+            server.kill()
+        yield
+        for server in self.servers:
+            server.start(saved=True)
+
+
+@pytest.fixture
+def start():
+    """`start(2, "--maxmemory", "8mb")` is a `Site` of two servers."""
+    with contextlib.ExitStack() as stack:
+        yield lambda size, *options, executable=None: Site(stack, size, options, executable)
+
+
+@pytest.fixture(params=[1, 2], ids=["single", "fleet"])
+def size(request):
+    return request.param
+
+
+@pytest.fixture
+def site(start, size):
+    return start(size)

@@ -1,0 +1,112 @@
+"""The direct calls of the Django backend pickle and unpickle a value once, also where they hand over."""
+
+import asyncio
+import copy
+import functools
+import os
+import uuid
+
+import django
+import pytest
+from django.conf import settings
+from django.db import OperationalError
+from django.utils.asyncio import async_unsafe
+from django.utils.functional import SimpleLazyObject
+
+from distributed_consistent_cache.contrib.django import Cache
+from support import servers
+from support.connecting import TIMEOUT_SECONDS
+from support.samples.lazy import RUNS, Lazy, counted, fail
+from support.styles import style_fixture  # noqa: F401 - a fixture
+
+
+@pytest.fixture(params=["process", "server"])
+def backend(request):
+    if not settings.configured:
+        settings.configure(SECRET_KEY="of tests")
+        django.setup()
+
+    name = uuid.uuid4().hex
+    if request.param == "process":
+        backend = Cache(name, {"OPTIONS": {"node_capacity": "1MiB"}})
+    else:
+        backend = Cache(servers.three()[0].url, {"OPTIONS": {"prefix": f"{name}:", "timeout": TIMEOUT_SECONDS}})
+
+    # Awaited writes are direct from the second call on.
+    asyncio.run(backend.aget("other"))
+    RUNS.clear()
+    with backend.cache:
+        yield backend
+    backend.close()
+
+
+@pytest.fixture
+def call(backend, style):
+    return lambda method, *args: style.run(getattr(backend, f"a{method}" if style.is_async else method)(*args))
+
+
+def load_missing_class():
+    raise counted("unpickle", ImportError())
+
+
+class Unreadable:
+    def __reduce__(self):
+        return load_missing_class, ()
+
+
+@pytest.mark.parametrize("method", ["set", "add", "get_or_set"])
+@pytest.mark.parametrize("follows_miss", [False, True])
+@pytest.mark.parametrize("length", [1, 100_000, 1_200_000])
+def test_value_of_any_size_is_pickled_once(call, method, follows_miss, length):
+    if follows_miss:
+        call("get", "key")
+
+    call(method, "key", Lazy(lambda: os.urandom(length)))
+
+    assert RUNS["pickle"] == 1
+
+
+@pytest.mark.parametrize("method", ["set", "add", "get_or_set"])
+def test_failing_query_is_sent_once_and_its_error_is_raised(call, method):
+    rows = Lazy(async_unsafe(lambda: fail(counted("query", OperationalError("timeout")))))
+
+    with pytest.raises(OperationalError, match="timeout"):
+        call(method, "key", (lambda: rows) if method == "get_or_set" else rows)
+
+    assert RUNS["query"] == 1
+
+
+def test_add_over_an_unreadable_value_handles_each_value_once(backend, call):
+    backend.set("key", Unreadable())
+
+    assert call("add", "key", Lazy()) is True
+    assert dict(RUNS) == {"pickle": 1, "unpickle": 1}
+    assert backend.get("key") == "rows"
+
+
+def test_nested_awaited_hit_is_unpickled_once(backend):
+    backend.get_or_set("inner", Lazy)
+
+    assert asyncio.run(backend.aget_or_set("outer", lambda: backend.aget_or_set("inner", Lazy))) == "rows"
+    assert RUNS["unpickle"] == 1
+
+
+def test_failing_lazy_object_is_evaluated_once(call):
+    rows = SimpleLazyObject(lambda: fail(counted("query", OperationalError("timeout"))))
+
+    with pytest.raises(OperationalError, match="timeout"):
+        call("get_or_set", "key", lambda: rows)
+
+    assert RUNS["query"] == 1
+
+
+@pytest.mark.parametrize("is_method", [False, True])
+def test_make_key_that_is_assigned_to_an_instance_is_used(backend, is_method):
+    other = copy.copy(backend)
+    other.key_prefix = "other"
+    backend.make_key = other.make_key if is_method else functools.partial(other.make_key)
+
+    backend.set("one", 1)
+    backend.set_many({"two": 2})
+
+    assert other.get_many(["one", "two"]) == {"one": 1, "two": 2}

@@ -1,0 +1,1 @@
+"""The backend for cachelib, Flask-Caching and Flask-Session."""

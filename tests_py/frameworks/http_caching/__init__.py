@@ -1,0 +1,1 @@
+"""The ASGI middleware, and the backend for requests-cache."""

@@ -1,0 +1,80 @@
+"""The documented commands that compile the package or run tests.
+
+Running them here would repeat the whole build. So each is either a step of CI, or gets a dry run.
+"""
+
+import json
+import os
+import re
+import shlex
+import subprocess
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+import pytest
+
+from distributed_consistent_cache import __version__
+from faults.scenarios import SCENARIOS
+from support.manual import commands
+from support.paths import DOCS, ROOT, TESTS
+
+CONTRIBUTING = "../CONTRIBUTING"
+PAGES = ["../README", CONTRIBUTING, *(path.stem for path in DOCS.glob("*.md"))]
+
+
+def output_of(command: Sequence[str], folder: Path = ROOT) -> str:
+    # maturin is installed beside this Python. The flags of an outer `make` must not apply.
+    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+    environment = os.environ | {"PATH": path, "MAKEFLAGS": ""}
+    return subprocess.check_output(command, cwd=folder, env=environment, text=True, timeout=100)
+
+
+def targets_of_ci() -> set[str]:
+    script = (ROOT / ".ci/run").read_text(encoding="utf-8")
+    direct = re.findall(r"^make\w* ([\w-]+)", script, re.MULTILINE)
+    (in_loop,) = re.findall(r'^for target in (.*); do\n.*\n  make "\$target"', script, re.MULTILINE)
+
+    workflow = (ROOT / ".github/workflows/timing.yml").read_text(encoding="utf-8")
+    scheduled = re.findall(r"- run: make ([\w-]+)", workflow)
+    return {*direct, *in_loop.split(), *scheduled}
+
+
+def test_ci_runs_each_documented_make_command_except_develop() -> None:
+    documented = {shlex.join(call) for name in PAGES for call in commands(name, "make")}
+
+    assert documented - targets_of_ci() == {"develop"}
+
+
+@pytest.mark.slow
+def test_make_develop_passes_a_dry_run() -> None:
+    assert "maturin develop" in output_of(["make", "--dry-run", "develop"])
+
+
+@pytest.mark.slow
+def test_the_documented_pip_install_passes_a_dry_run() -> None:
+    (call,) = commands("building", "pip")
+    dry_run = ["--dry-run", "--ignore-installed", "--no-build-isolation", "--no-index", "--quiet", "--report", "-"]
+
+    report = json.loads(output_of([sys.executable, "-m", "pip", *call, *dry_run]))
+
+    (package,) = report["install"]
+    assert package["metadata"]["name"] == "distributed-consistent-cache"
+    assert package["metadata"]["version"] == __version__
+
+
+@pytest.mark.slow
+def test_the_documented_fault_commands_name_known_scenarios_and_flags() -> None:
+    help_call, *runs = commands(CONTRIBUTING, "python")
+    assert "--help" in help_call
+    flags = re.findall(r"--\w+", output_of([sys.executable, *help_call], TESTS))
+
+    words = {word for call in runs for word in call if not word.isdigit()}
+    assert words - {*flags, *SCENARIOS} == {"-m", "faults"}
+
+
+def test_the_documented_pytest_command_names_existing_files() -> None:
+    ((wrapper, *_, test_file),) = commands(CONTRIBUTING, "python3")
+
+    assert (ROOT / wrapper).is_file()
+    assert (ROOT / test_file).is_file()

@@ -1,0 +1,94 @@
+"""What a run of the tests and lints does on a machine that differs from CI's."""
+
+import os
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+from support import outside
+from support.paths import ROOT, TESTS
+
+pytestmark = pytest.mark.slow
+
+UNMARKED_TESTS = """
+from support import topologies
+from distributed_consistent_cache import Cache
+
+def test_server(start_server):
+    start_server()
+
+def test_tcp_server():
+    topologies.Node()
+
+def test_local():
+    Cache.from_url("local://shop")
+
+def test_program(run_program):
+    run_program("from distributed_consistent_cache import Cache; Cache.local('shop')")
+
+def test_in_process():
+    assert Cache().put("key", 1)
+"""
+
+KILLED_RUN = """
+import os
+
+def test_wrong():
+    assert 1 + 1 == 3
+
+def test_killed():
+    os._exit(9)
+"""
+
+# A deprecated call, a lint that clippy denies by default, and another format than rustfmt's.
+OUTDATED_CRATE = """
+#[deprecated] fn old() -> f64 { 3.14159 }
+pub fn new() -> f64 { old() }
+"""
+
+
+def run(command, folder, **variables):
+    environment = os.environ | {"LEFT_OUT": str(folder / "left-out")} | variables
+    return subprocess.run(
+        command, cwd=folder, env=environment, capture_output=True, text=True, timeout=120, check=False
+    )
+
+
+def run_pytest_without_server(folder, source):
+    (folder / "test_new.py").write_text(source)
+    path = os.pathsep.join([str(TESTS), *sys.path])
+    return run([sys.executable, "-m", "pytest", "-p", "conftest"], folder, PYTHONPATH=path, PATH="", DCC_SERVERS="")
+
+
+def test_unmarked_tests_that_need_a_missing_server_are_skipped_and_listed(tmp_path):
+    done = run_pytest_without_server(tmp_path, UNMARKED_TESTS)
+
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "1 passed, 4 skipped" in done.stdout
+    assert (tmp_path / "left-out").read_text() == (
+        "== left out: 4 tests: there is no Valkey or Redis server (conda install -c conda-forge valkey-server)\n"
+    )
+    assert "test_new.py::test_local\n" in (tmp_path / "left-out-tests").read_text()
+
+
+def test_a_failure_is_printed_although_the_run_is_cut_off(tmp_path):
+    done = run_pytest_without_server(tmp_path, KILLED_RUN)
+
+    assert done.returncode == 9
+    assert "FAILED test_new.py::test_wrong" in done.stdout
+    assert "assert (1 + 1) == 3" in done.stdout
+
+
+@pytest.mark.parametrize(("tool", "finding"), [("clippy", "use of deprecated function"), ("fmt", "Diff in")])
+@pytest.mark.parametrize("is_ci", [False, True])
+def test_a_rust_warning_is_shown_and_fails_only_ci(tmp_path, tool, finding, is_ci):
+    if not shutil.which("cargo") or run(["cargo", tool, "--version"], tmp_path).returncode:
+        pytest.skip(f"{outside.LEFT_OUT} cargo {tool} is not installed (rustup component add clippy rustfmt)")
+    (tmp_path / "Cargo.toml").write_text('package = { name = "outdated", edition = "2024" }\nlib.path = "lib.rs"\n')
+    (tmp_path / "lib.rs").write_text(OUTDATED_CRATE)
+
+    done = run([ROOT / "tools/lint-rust", tool], tmp_path, CI="true" if is_ci else "")
+    assert finding in done.stdout + done.stderr
+    assert (done.returncode != 0) == is_ci

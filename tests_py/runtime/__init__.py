@@ -1,0 +1,1 @@
+"""The cache inside an interpreter, and on unusual hosts."""

@@ -1,0 +1,5 @@
+"""Keys for bulk calls."""
+
+
+def names(count: int) -> list[str]:
+    return [f"key {number}" for number in range(count)]
