@@ -407,32 +407,29 @@ impl<R: Runtime> Cluster<R> {
         self.handle_metadata_overflow();
         self.flush_touches(reads_since, should_continue);
 
-        let view = self.view();
         let mut transferred = SyncReport::default();
-        let missing = |view: &View| {
-            view.live()
-                .iter()
-                .filter(|&node| self.needs_pull(view, node))
-                .collect::<Vec<_>>()
-        };
-
-        // A concurrent write can invalidate a pull, which must then be repeated.
+        // A concurrent write can invalidate a pull. And a former owner that retires an incarnation in the last exchange
+        // is ahead of the owners again. It must not keep its partition: a full fallback has seen writes that it did not
+        // store, and would pass that on if it became an owner.
         for _ in 0..PULLS_MAX {
-            for node in missing(&view) {
+            let view = self.view();
+            let is_missing = |&node: &NodeId| self.needs_pull(&view, node);
+            let missing: Vec<_> = view.live().iter().filter(is_missing).collect();
+            for &node in &missing {
                 transferred.add(&self.pull_all(&view, node, false, should_continue));
             }
-            if !should_continue() || !view.live().iter().any(|node| self.is_unsynced(&view, node)) {
+
+            self.release_handed_over();
+            if missing.is_empty() || !should_continue() {
                 break;
             }
         }
-
-        self.release_handed_over();
         transferred
     }
 
-    /// Whether a node owns a partition that it has not pulled yet, or that a former owner still holds.
+    /// Whether a node owns a partition that it has not pulled yet, or that a live former owner still holds.
     fn needs_pull(&self, view: &View, node: NodeId) -> bool {
-        let is_rebalancing = |id: PartitionId| !view.holders(id).is_empty() && view.is_owner(id, node);
+        let is_rebalancing = |id: PartitionId| view.has_live_former_owner(id) && view.is_owner(id, node);
         self.is_unsynced(view, node) || (0..view.partitions()).any(is_rebalancing)
     }
 

@@ -227,10 +227,8 @@ impl<R: Runtime> Cluster<R> {
     /// Finishes rebalancing. A former owner releases a partition once every owner has seen all its writes, and stops
     /// serving it once every owner has pulled. Ownership cannot change meanwhile.
     pub fn release_handed_over(&self) {
-        let has_live_former_owner =
-            |view: &View, id| view.holders(id).iter().any(|holder| view.live().contains(holder));
         let view = self.view();
-        if !(0..view.partitions()).any(|id| has_live_former_owner(&view, id)) {
+        if !(0..view.partitions()).any(|id| view.has_live_former_owner(id)) {
             return;
         }
 
@@ -239,7 +237,7 @@ impl<R: Runtime> Cluster<R> {
         let mut released = Vec::new();
         let mut pulled = Vec::new();
 
-        for id in (0..view.partitions()).filter(|&id| has_live_former_owner(&view, id)) {
+        for id in (0..view.partitions()).filter(|&id| view.has_live_former_owner(id)) {
             for holder in view.holders(id).iter().filter(|&holder| view.live().contains(holder)) {
                 if self.try_release(&view, id, view.peer(holder)).unwrap_or(false) {
                     released.push((holder, id));

@@ -298,6 +298,11 @@ impl View {
         self.holders[usize::from(partition)]
     }
 
+    /// Whether a live node holds a partition without owning it.
+    pub(super) fn has_live_former_owner(&self, partition: PartitionId) -> bool {
+        self.holders(partition).iter().any(|holder| self.live.contains(holder))
+    }
+
     /// The holders that still serve: former owners that have stayed live, while not every owner has pulled.
     pub fn serving(&self, partition: PartitionId) -> NodeSet {
         self.serving[usize::from(partition)]

@@ -74,6 +74,14 @@ fn full_cache_loses_no_recently_used_key_when_nodes_fail_one_at_a_time() {
     }
 }
 
+/// A full fallback refuses a failed node's entries. When another node leaves, it becomes an owner of that partition.
+#[test]
+fn former_fallback_that_becomes_an_owner_gets_the_entries_that_it_had_refused() {
+    for seed in [97_001_050, 97_038_300] {
+        assert_eq!(full_cache::run(seed).expect("no violation").lost_keys, 0, "seed {seed}");
+    }
+}
+
 #[test]
 fn same_seed_gives_the_same_run() {
     for seed in 0..40 {
