@@ -31,8 +31,8 @@ from comparison.clients import Client
 from comparison.setup import new_server
 from comparison.values import PROTOCOL, RECORD, SIGNING_KEY, names
 from distributed_consistent_cache import Cache
+from distributed_consistent_cache._base.text import table
 from distributed_consistent_cache._local import program
-from distributed_consistent_cache._text import table
 
 SERVERS: Final = 5
 REPLICAS: Final = 3

@@ -23,9 +23,9 @@ from typing import Any, Final
 
 from comparison.setup import cpu_seconds
 from distributed_consistent_cache import Cache
+from distributed_consistent_cache._base.text import table
 from distributed_consistent_cache._cli import loopback
 from distributed_consistent_cache._local import program
-from distributed_consistent_cache._text import table
 
 SIGNING_KEY: Final = os.urandom(32)
 VALUE: Final = {"a": 1, "b": "two", "c": 3.0, "d": None, "e": [1, 2]}

@@ -15,9 +15,9 @@ from pathlib import Path
 from typing import Final
 
 from distributed_consistent_cache import Cache
+from distributed_consistent_cache._base.text import table
 from distributed_consistent_cache._cli import loopback
 from distributed_consistent_cache._local import HOW_TO_INSTALL, program
-from distributed_consistent_cache._text import table
 
 SIZES: Final = ["5/3", "100/3", "100/100"]
 IDLE_SECONDS: Final = 10

@@ -27,9 +27,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from distributed_consistent_cache import Cache
+from distributed_consistent_cache._base.text import table
 from distributed_consistent_cache._cli import loopback
 from distributed_consistent_cache._local import program
-from distributed_consistent_cache._text import table
 
 PROJECTED_CLIENTS: Final = 10_000
 # With many more, each heartbeat gets slow: an update of shared state visits every thread of its process.

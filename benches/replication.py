@@ -26,9 +26,9 @@ from pathlib import Path
 from typing import Final
 
 from distributed_consistent_cache import Cache, NoLiveNodeError
+from distributed_consistent_cache._base.text import table
 from distributed_consistent_cache._cli import loopback
 from distributed_consistent_cache._local import HOW_TO_INSTALL, program
-from distributed_consistent_cache._text import table
 from replication_chart import Line, draw
 from traces import read_trace
 

@@ -22,9 +22,9 @@ from pathlib import Path
 from typing import Final
 
 from distributed_consistent_cache import Cache
+from distributed_consistent_cache._base.text import size, table
 from distributed_consistent_cache._cli import loopback
 from distributed_consistent_cache._local import HOW_TO_INSTALL, program
-from distributed_consistent_cache._text import size, table
 
 # Random, so that compression does not help. With either client's overhead, it takes one 4 KiB allocation.
 VALUE: Final = os.urandom(4000)

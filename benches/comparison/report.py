@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import Final
 
-from distributed_consistent_cache._text import table
+from distributed_consistent_cache._base.text import table
 
 from .rows import Result
 

@@ -21,7 +21,6 @@ from pathlib import Path as _Path
 __path__.append(str(_Path(__path__[0], "_compat")))
 
 try:
-    from . import _exit as _exit
     from . import _methods as _methods
     from . import namespace as namespace
     from ._core import (
@@ -59,6 +58,7 @@ try:
         ValueTooLargeError,
         __version__,
     )
+    from ._runtime import exit as _exit  # noqa: F401
     from .aio import AsyncCache
 except ImportError as _error:
     # The native module refuses to load in a subinterpreter. Let the import succeed, and fail on first use.

@@ -13,7 +13,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final, NoReturn, Protocol, TextIO
 
-from . import __version__, _core, _text
+from . import __version__, _core
+from ._base import text as _text
 from ._cli import bench, demo, entries, explain, fleet, local, metrics, report, simulate, snapshot, status, top
 
 

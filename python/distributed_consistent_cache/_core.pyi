@@ -26,12 +26,12 @@ from typing import (
 
 from typing_extensions import TypeVar, disjoint_base
 
-from ._compute.singleflight import Waiter
 from ._compute.usual_miss import MissScope, Recipe
-from ._fresh import FreshBlock
 from ._keys.calls import KeyPlan
 from ._local.nodes import LocalNodes
-from ._memoize import MemoCallbacks, Memoized, MemoizedCoroutine
+from ._memoize.wrappers import MemoCallbacks, Memoized, MemoizedCoroutine
+from ._operations.fresh import FreshBlock
+from ._singleflight.queues import Waiter
 from .mapping import CacheMapping
 from .namespace import Namespace
 

@@ -9,10 +9,10 @@ import re
 from typing import Any, Final
 from urllib.parse import parse_qsl, quote
 
+from ._base.options import check_encoding, is_local_url, local_name, parse_options, trim
+from ._base.text import quoted
 from ._compute.bypass import bypass_always
 from ._core import Cache
-from ._options import check_encoding, is_local_url, local_name, parse_options, trim
-from ._text import quoted
 
 _LOG: Final = logging.getLogger("distributed_consistent_cache")
 

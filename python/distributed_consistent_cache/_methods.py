@@ -9,21 +9,22 @@ import pickle  # noqa: F401 - the native module needs it for its first put
 from typing import TYPE_CHECKING, Any, Never
 
 # Import everything now, not on first use: a fork while another thread imports leaves that module locked in the child.
-from . import _recent
-from ._compute import cas, dependencies, generation_keys
+from ._base import misses
+from ._base.hints import hides_unknown, unexpected_keyword
+from ._base.options import parse_values
+from ._compute import dependencies
 from ._compute.bypass import bypassing
 from ._compute.get_or_compute import resolve_many, resume
-from ._compute.guarded_sets import GuardedCalls
 from ._compute.policy import Policy
-from ._compute.sync_driver import SyncDriver, run_sync
 from ._compute.usual_miss import Recipe, recipe_of
 from ._core import Cache, _check_room_for_miss, _set_callbacks
-from ._fresh import FreshBlock
+from ._drivers.sync_driver import SyncDriver, run_sync
 from ._from_url import from_url
-from ._hints import hides_unknown, unexpected_keyword
 from ._keys.key_function import check_keys
-from ._memoizer import OMITTED, memoizer
-from ._options import parse_values
+from ._memoize.decorator import OMITTED, memoizer
+from ._operations import cas, generation_keys
+from ._operations.fresh import FreshBlock
+from ._operations.guarded_sets import GuardedCalls
 from .mapping import CacheMapping
 
 if TYPE_CHECKING:
@@ -54,7 +55,7 @@ def set(  # noqa: A001 - the name that other caches use
 
 
 def _note_read(cache: Cache[Any], key: str, is_found: bool) -> None:
-    _recent.note_read(cache, (), key, is_found=is_found)
+    misses.note_read(cache, (), key, is_found=is_found)
 
 
 def delete(self: Cache[Any], key: str) -> bool:
@@ -425,5 +426,5 @@ for _method in _METHODS:
 setattr(Cache, from_url.__name__, staticmethod(from_url))
 
 _set_callbacks(
-    recipe_for=_recipe_for, resume=_resume, run=run_sync, before_clear=_recent.forget_all, note_read=_note_read
+    recipe_for=_recipe_for, resume=_resume, run=run_sync, before_clear=misses.forget_all, note_read=_note_read
 )

@@ -1,7 +1,7 @@
 """`AsyncCache`: the methods of `Cache` as coroutines.
 
 A call that can be answered in this process returns without suspending. A request to servers suspends the task until the
-reply arrives (`_aio/loop_driver.py`). A slow operation, such as `sync`, runs in a thread.
+reply arrives (`_drivers/loop_driver.py`). A slow operation, such as `sync`, runs in a thread.
 
 This file has the methods for one key. The others are in `_aio/`.
 """
@@ -12,16 +12,16 @@ import functools
 import inspect
 from typing import TYPE_CHECKING, Any, Generic, Never, ParamSpec, Self, TypeVar, overload
 
-from . import _recent
 from ._aio.admin import _AdminMethods
 from ._aio.base import _AsyncCacheBase, in_thread
 from ._aio.bulk import _BulkMethods
 from ._aio.computed import _ComputeMethods
-from ._compute import cas
-from ._compute.guarded_sets import GuardedCalls
+from ._base import misses
+from ._base.hints import hides_unknown, unexpected_keyword
 from ._core import Cache, _CacheOps
 from ._from_url import from_url
-from ._hints import hides_unknown, unexpected_keyword
+from ._operations import cas
+from ._operations.guarded_sets import GuardedCalls
 from ._transactions import hooks, view
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
         _Quorum,
         _Seconds,
     )
-    from ._fresh import FreshBlock
+    from ._operations.fresh import FreshBlock
     from .namespace import AsyncNamespace
 
     _Value = TypeVarWithDefault("_Value", default=Any)
@@ -115,7 +115,7 @@ class AsyncCache(_Parts[_Value]):
         """See `Cache.get_value`."""
         value, timestamp = await self.get(key, default)
         if self.cache._guards_sets:
-            _recent.note_read(self.cache, (), key, is_found=timestamp >= 0)
+            misses.note_read(self.cache, (), key, is_found=timestamp >= 0)
         return value
 
     def fresh(self) -> FreshBlock:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import ItemsView, Iterator, MutableMapping, ValuesView
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from ._base.text import quoted
 from ._core import Cache
-from ._text import quoted
 
 if TYPE_CHECKING:
     from ._core import _Seconds

@@ -1,8 +1,8 @@
 """Namespaces: groups of keys that can be cleared with one write.
 
-The keys of a namespace include its current generation (`_compute/generations.py`). `clear()` writes a new one. Entries
-of the old generation are never read again, so they are evicted first. A write that started before the clear lands in
-the old generation.
+The keys of a namespace include its current generation (`_operations/generations.py`). `clear()` writes a new one.
+Entries of the old generation are never read again, so they are evicted first. A write that started before the clear
+lands in the old generation.
 """
 
 from __future__ import annotations
@@ -12,20 +12,17 @@ import functools
 import inspect
 from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
 
-from . import (
-    _methods,  # noqa: F401 - adds the methods of `Cache` that a namespace forwards to
-    _recent,
-)
-from ._compute import generation_keys, generations
-from ._compute.generations import Guess, Path, Purpose, SeenGenerations, find_path
+from ._base import misses
+from ._base.options import parse_values
 from ._compute.get_or_compute import resolve_many, resume
-from ._compute.guarded_sets import GuardedCalls
 from ._compute.policy import Policy, require_ttl
-from ._compute.runner import run_async
-from ._compute.sync_driver import SyncDriver, run_sync
 from ._core import Cache, CacheError, _check_room_for_miss, _NoHit, _Scope, _seconds
-from ._memoizer import memoizer
-from ._options import parse_values
+from ._drivers.runner import run_async
+from ._drivers.sync_driver import SyncDriver, run_sync
+from ._memoize.decorator import memoizer
+from ._operations import generation_keys, generations
+from ._operations.generations import Guess, Path, Purpose, SeenGenerations, find_path
+from ._operations.guarded_sets import GuardedCalls
 from .aio import AsyncCache
 from .mapping import CacheMapping
 
@@ -33,7 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterable, Iterator
     from contextlib import AbstractContextManager
 
-    from ._compute.driver import Driver
+    from ._drivers.driver import Driver
 
 _Value = TypeVar("_Value")
 
@@ -184,7 +181,7 @@ class _NamespaceBase(_Scope):
 
     def _value_of(self, key: str, found: tuple[Any, int]) -> Any:
         if self._driver.cache._guards_sets:
-            _recent.note_read(self._driver.cache, self._names, key, is_found=found[1] >= 0)
+            misses.note_read(self._driver.cache, self._names, key, is_found=found[1] >= 0)
         return found[0]
 
     def memoize(self, *args: Any, **kwargs: Any) -> Any:

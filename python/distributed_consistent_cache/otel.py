@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any, Final
 from opentelemetry import metrics, trace
 from opentelemetry.metrics import CallbackOptions, Observation
 
-from ._compute.singleflight import singleflight_of
 from ._core import CacheError, __version__, _parse_setting, mask_tokens
+from ._singleflight.queues import singleflight_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable

@@ -1,5 +1,5 @@
 """The parts of `AsyncCache`.
 
 Its state is in `base`, and its methods are in `bulk`, `computed`, `admin` and `aio.py`. It waits for servers on the
-event loop (`loop_driver`), or in threads (`thread_fallback`).
+event loop or in threads: see `_drivers/loop_driver.py`.
 """

@@ -6,18 +6,18 @@ import contextlib
 import functools
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar
 
-from .._compute.event_loop import running_loop
 from .._core import Cache, CacheError, _CacheInfo, _FillOps
+from .._drivers.event_loop import running_loop
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from .._compute.driver import Driver
     from .._core import (
         _Fill,
     )
+    from .._drivers.driver import Driver
+    from .._drivers.loop_driver import LoopDrivers
     from .._transactions import hooks
-    from .loop_driver import LoopDrivers
 
 _Value = TypeVar("_Value")
 _Result = TypeVar("_Result")
@@ -45,15 +45,15 @@ class _AsyncCacheBase(Generic[_Value]):
 
         # Import here, so that programs without an event loop do not load asyncio. It must not be left to the first call
         # of a method either: see the note on forks in _methods.py.
-        from .._compute import async_driver  # noqa: F401
+        from .._drivers import async_driver  # noqa: F401
 
         if _CacheInfo.is_on_servers(cache):
-            from .loop_driver import drivers_of
+            from .._drivers.loop_driver import drivers_of
 
             self._drivers = drivers_of(cache)
 
     def _driver(self) -> Driver:
-        from .._compute import async_driver
+        from .._drivers import async_driver
 
         return async_driver.AsyncDriver(self)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 
-from .. import _recent
+from .._base import misses
 from .._core import SerializationError, _CacheOps
 from .._transactions import hooks, view
 from .base import _AsyncCacheBase, in_thread
@@ -70,7 +70,7 @@ class _BulkMethods(_AsyncCacheBase[_Value]):
         finally:
             # The thread has recorded it only in its copy of the context.
             view.note_deleted(self.cache, [""], are_prefixes=True)
-            _recent.forget_all(self.cache)
+            misses.forget_all(self.cache)
 
     async def count(self) -> int:
         """Return the number of live keys, as `len` of a `Cache` does."""

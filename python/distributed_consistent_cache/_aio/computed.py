@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, overload
 
-from .._compute import generation_keys
 from .._compute.get_or_compute import resolve_many, resume
 from .._compute.policy import NEVER_FRESH, Policy
-from .._compute.runner import run_async
 from .._core import _ComputeOps, _NoHit
+from .._drivers.runner import run_async
+from .._operations import generation_keys
 from .base import _AsyncCacheBase
 
 if TYPE_CHECKING:
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
         _Memoize,
         _Seconds,
     )
-    from .._memoize import Memoized, MemoizedCoroutine
+    from .._memoize.wrappers import Memoized, MemoizedCoroutine
 
 _Value = TypeVar("_Value")
 _Result = TypeVar("_Result")

@@ -13,7 +13,7 @@ from time import perf_counter, perf_counter_ns
 from typing import Any, Final
 
 from .. import Cache
-from .._text import table
+from .._base.text import table
 from .progress import Progress
 
 HELP: Final = "benchmark the cache on this machine against a dict of pickles"

@@ -25,7 +25,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final, TypeAlias
 
-from .. import _text
+from .._base import text as _text
 from .._core import Cache, NodeStatus
 from . import demo_cluster, demo_servers
 from .progress import Progress

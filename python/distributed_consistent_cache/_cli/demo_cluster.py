@@ -10,7 +10,8 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from .. import CacheError, _text
+from .. import CacheError
+from .._base import text as _text
 from .._core import Cache
 from . import loopback
 

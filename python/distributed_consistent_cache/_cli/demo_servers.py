@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from .. import _text
+from .._base import text as _text
 from .._core import Cache
 from .loopback import process
 

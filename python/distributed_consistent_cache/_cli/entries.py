@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 from .. import Cache, CacheError, SerializationError, _core
-from .._options import is_local_url
-from .._text import escape_text, print_error
+from .._base.options import is_local_url
+from .._base.text import escape_text, print_error
 from .fleet import EXIT_FAILED, PREFIX_VARIABLE, SERVERS_VARIABLE, server_url, start_server_command
 
 KEY_VARIABLE: Final = "DCCACHE_SIGNING_KEY"

@@ -3,8 +3,8 @@
 import argparse
 from typing import Any, Final
 
+from .._base.text import duration, size, tables, wrapped
 from .._core import _label
-from .._text import duration, size, tables, wrapped
 from . import http_client
 
 HELP: Final = "show why a key is a hit or a miss in a process that calls Cache.serve, and the state of each replica"

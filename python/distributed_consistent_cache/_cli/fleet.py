@@ -22,8 +22,8 @@ from pathlib import Path
 from typing import Any, Final, TypeAlias
 
 from .. import Cache, CacheError, _core
-from .._options import is_local_url, local_name, trim
-from .._text import duration, escape_strings, pluralize, print_error, quoted, server_fields, size, tables, wrapped
+from .._base.options import is_local_url, local_name, trim
+from .._base.text import duration, escape_strings, pluralize, print_error, quoted, server_fields, size, tables, wrapped
 from . import watch
 from .progress import Progress
 

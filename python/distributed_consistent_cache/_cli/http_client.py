@@ -19,9 +19,9 @@ import urllib.request
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
+from .._base.options import is_local_url, trim
+from .._base.text import escape_strings, escape_text
 from .._core import urls_use_network
-from .._options import is_local_url, trim
-from .._text import escape_strings, escape_text
 
 URL_VARIABLE: Final = "DCCACHE_URL"
 # The timeout of each read, and the deadline of the whole response.

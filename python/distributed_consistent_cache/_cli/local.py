@@ -16,9 +16,9 @@ from pathlib import Path
 from typing import Any, Final, TypeAlias
 
 from .. import Cache, CacheError
+from .._base.options import local_name
+from .._base.text import duration, escape_strings, print_error, quoted, size, tables, wrapped
 from .._core import _label
-from .._options import local_name
-from .._text import duration, escape_strings, print_error, quoted, size, tables, wrapped
 
 if sys.platform != "win32":
     from .. import _local

@@ -5,7 +5,7 @@ import json
 import sys
 from typing import Final
 
-from .._text import escape_text
+from .._base.text import escape_text
 from . import http_client
 
 HELP: Final = "print the metrics of a process that calls Cache.serve, as Prometheus scrapes them"

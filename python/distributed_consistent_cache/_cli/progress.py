@@ -12,7 +12,7 @@ import time
 from types import TracebackType
 from typing import Final, Self, TextIO
 
-from .._text import duration
+from .._base.text import duration
 
 COLUMNS_MAX: Final = 80
 # Ten redraws per second look smooth and have no measurable cost.

@@ -9,8 +9,8 @@ import time
 from typing import Final
 
 from .. import CacheError, _core
+from .._base.text import escape_text, print_error
 from .._report.command import add_output_arguments, show
-from .._text import escape_text, print_error
 from .fleet import EXIT_FAILED, PREFIX_VARIABLE, SERVERS_VARIABLE, server_url, start_server_command
 
 HELP: Final = "explain the hit rate of a cache on servers, across all its processes"

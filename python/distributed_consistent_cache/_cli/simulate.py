@@ -12,7 +12,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-from .. import _core, _text, simulation
+from .. import _core, simulation
+from .._base import text as _text
 from .progress import COLUMNS_MAX, Progress
 
 HELP: Final = "run one fault-injection simulation per seed and check every invariant"

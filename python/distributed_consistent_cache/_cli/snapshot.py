@@ -12,7 +12,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
 
-from .. import SnapshotError, _core, _text
+from .. import SnapshotError, _core
+from .._base import text as _text
 from .progress import Progress
 
 HELP: Final = "show what a snapshot holds, or verify its integrity"

@@ -3,8 +3,8 @@
 import argparse
 from typing import Any, Final
 
+from .._base.text import about_server, duration, percent, size, tables, wrapped
 from .._core import _label
-from .._text import about_server, duration, percent, size, tables, wrapped
 from . import http_client
 
 HELP: Final = "show the state of a process that calls Cache.serve: nodes or servers, memory, hits and misses"

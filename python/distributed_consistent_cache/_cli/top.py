@@ -11,7 +11,7 @@ import sys
 import time
 from typing import Any, Final
 
-from .._text import duration, escape_strings, escape_text, percent, size, table, tables, wrapped
+from .._base.text import duration, escape_strings, escape_text, percent, size, table, tables, wrapped
 from . import http_client
 from .status import copies, counted, is_on_servers, limit, nodes_table, process
 

@@ -9,8 +9,8 @@ import json
 import time
 from typing import Any, Final, NoReturn
 
+from .._base.text import escape_text, server_fields
 from .._core import Cache, _label, _ServerOps
-from .._text import escape_text, server_fields
 
 POLL_SECONDS: Final = 0.1
 

@@ -1,5 +1,1 @@
-"""Operations that are built from several cache calls: `get_or_compute`, `memoize` and compare-and-swap loops.
-
-Each is written once, for threads and for asyncio tasks: see `driver.py`. This file imports nothing, so that
-`async_driver`, and with it asyncio, is loaded only when an `AsyncCache` is created.
-"""
+"""Computing a result on a miss, for `get_or_compute` and `memoize`. Start with `get_or_compute.py`."""

@@ -11,22 +11,22 @@ import inspect
 import logging
 from typing import TYPE_CHECKING, Any, Final
 
+from .._base.text import quoted
 from .._core import CacheError, _Counter, _StatsOps
-from .._text import quoted
-from .._threads import log_raised
+from .._drivers.runner import Raised
+from .._runtime.threads import log_raised
+from .._singleflight.queues import singleflight_of
 from .computation import Computation
 from .dependencies import inheriting
 from .pending_key import PendingKey, read_again
 from .refresh import holds_resource, may_outlive_request
 from .request_context import RequestContext, detached
-from .runner import Raised
-from .singleflight import singleflight_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from .background_slots import Slot
-    from .driver import Driver
+    from .._drivers.driver import Driver
+    from .._singleflight.background_slots import Slot
     from .policy import Policy
 
 _LOG: Final = logging.getLogger("distributed_consistent_cache")

@@ -10,16 +10,16 @@ import contextlib
 import weakref
 from typing import TYPE_CHECKING, Any, Final
 
-from .._context import context_variable
+from .._base.context import context_variable
 from .._core import Cache, _ComputeOps
+from .._drivers.runner import Raised
 from .dependencies import Dependencies, running
-from .runner import Raised
 
 if TYPE_CHECKING:
     import contextvars
     from collections.abc import Callable, Iterator
 
-    from .driver import Driver
+    from .._drivers.driver import Driver
 
 
 class _Block:

@@ -2,7 +2,7 @@
 
 One call gets values for the keys that it has missed, and computes only those that no other caller does.
 
-  per process        the first waiter of a key leads; the others take its outcome (singleflight.py)
+  per process        the first waiter of a key leads; the others take its outcome (_singleflight/)
   across processes   a leader needs the key's lease; without it, it polls for the value
   after a long wait  a caller computes without the lease (wait_limits.py); its fill is guarded like any other
 
@@ -17,25 +17,25 @@ import math
 import time
 from typing import TYPE_CHECKING, Any, Final
 
+from .._base.text import quoted
 from .._core import Cache, CacheError, QuorumError, SerializationError, _Counter, _StatsOps
-from .._text import quoted
-from .._threads import log_raised
+from .._drivers.runner import Raised
+from .._runtime.threads import log_raised
+from .._singleflight.nesting import Frame
+from .._singleflight.queues import Outcome, next_sequence, singleflight_of
 from .._transactions.state import has_written, suspended
 from .dependencies import inheriting
 from .fills import Fills, log_unstorable
-from .nesting import Frame
 from .pending_key import PendingKey, failing_key, takeover_key
-from .runner import Raised
 from .sharing import UNSHAREABLE, share, take
-from .singleflight import Outcome, next_sequence, singleflight_of
 from .wait_limits import WaitLimits
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Container, Mapping
 
     from .._core import _MissLeader
+    from .._drivers.driver import Driver
     from .dependencies import Stamps
-    from .driver import Driver
     from .policy import Policy
 
 _LOG: Final = logging.getLogger("distributed_consistent_cache")

@@ -18,19 +18,19 @@ import time
 import weakref
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
-from .._context import context_variable
+from .._base.context import context_variable
+from .._base.text import quoted
 from .._core import CacheError, _CacheInfo, _DependencyOps, _GenerationKeyHold, _MissPlaceholder
-from .._text import quoted
-from . import generation_keys, single_trip
-from .singleflight import singleflight_of
+from .._operations import generation_keys, single_trip
+from .._singleflight.queues import singleflight_of
 
 if TYPE_CHECKING:
     import contextvars
     from collections.abc import Iterable, Mapping
 
     from .._core import Cache
-    from .driver import Driver
-    from .generations import Path
+    from .._drivers.driver import Driver
+    from .._operations.generations import Path
 
 _LOG: Final = logging.getLogger("distributed_consistent_cache")
 

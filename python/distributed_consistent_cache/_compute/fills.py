@@ -16,21 +16,21 @@ import math
 from collections import deque
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 
+from .._base.text import quoted
 from .._core import CacheError, _CacheInfo, _FillOps, _GenerationKeyHold, _GuardOps, _SerializedOnce, _TagStamp
-from .._text import quoted
-from .._threads import log_raised
+from .._operations import generation_keys, single_trip, tag_clears
+from .._runtime.threads import log_raised
+from .._singleflight.queues import singleflight_of
 from .._transactions.history import horizon_us
 from .._transactions.state import Reads, suspended
-from . import generation_keys, single_trip, tag_clears
 from .dependencies import Dependencies
-from .singleflight import singleflight_of
 
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Mapping
 
     from .._core import Cache, _Fill
+    from .._drivers.driver import Driver
     from .dependencies import Stamps
-    from .driver import Driver
     from .policy import Policy
 
 _MISS: Final = -1

@@ -13,18 +13,18 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from .._core import Cache, QuorumError, SerializationError, _EditOps
+from .._drivers.runner import Call, Raised
 from .._keys.key_function import check_keys
+from .._operations import single_trip
+from .._operations.generation_keys import tag_key
+from .._operations.generations import ROOT, Path
 from .._transactions.state import has_written
-from . import single_trip
 from .background import Refresh
 from .bypass import call_uncached, is_bypassed
 from .computation import ABSENT, Computation
 from .dependencies import inheriting
-from .generation_keys import tag_key
-from .generations import ROOT, Path
 from .pending_key import Fallback, PendingKey
 from .policy import Policy, require_ttl, system_random
-from .runner import Call, Raised
 from .usual_miss import Unusual, try_to_lead
 from .verify import verified
 
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from .._core import _Fill, _NoHit
-    from .driver import Driver
+    from .._drivers.driver import Driver
 
 _MISS: Final = -1
 

@@ -9,19 +9,19 @@ import contextlib
 from typing import TYPE_CHECKING, Any, Final
 
 from .._core import CacheError, _Counter, _FillOps, _StatsOps
+from .._drivers.runner import Raised
+from .._operations.single_trip import remove_results
+from .._singleflight.nesting import Frame
+from .._singleflight.queues import singleflight_of
 from .._transactions.state import has_written, open_for, repeat_at_end
 from .bypass import call_uncached, is_bypassed
 from .dependencies import inheriting, invalidate_dependents
 from .fills import Fills
-from .nesting import Frame
-from .runner import Raised
-from .single_trip import remove_results
-from .singleflight import singleflight_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from .driver import Driver
+    from .._drivers.driver import Driver
     from .policy import Policy
 
 # Each attempt of `prime` fails only if another value is stored within its round trip.

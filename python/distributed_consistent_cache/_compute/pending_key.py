@@ -12,14 +12,14 @@ import contextlib
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from .._core import CacheError, _StatsOps
-from . import generation_keys
+from .._operations import generation_keys
 from .dependencies import inheriting
 
 if TYPE_CHECKING:
     from .._core import _Fill
-    from .driver import Driver
+    from .._drivers.driver import Driver
+    from .._singleflight.queues import Waiter
     from .policy import Policy
-    from .singleflight import Waiter
 
 
 class Fallback(NamedTuple):

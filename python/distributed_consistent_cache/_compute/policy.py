@@ -8,9 +8,9 @@ from collections.abc import Iterable
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from .._base.text import quoted
 from .._core import _seconds
-from .._text import quoted
-from .generations import Path
+from .._operations.generations import Path
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping

@@ -14,8 +14,8 @@ from types import CellType, FunctionType, MethodType, ModuleType
 from typing import TYPE_CHECKING, Any, Final
 
 from .._core import Cache
+from .._drivers.runner import Call
 from .._keys.text import FROZEN_DICTS
-from .runner import Call
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable

@@ -18,9 +18,9 @@ import threading
 from types import CellType, CodeType, FunctionType
 from typing import TYPE_CHECKING, Any, Final
 
-from . import django_db
+from .._drivers import django_db
+from .._drivers.runner import Call
 from .refresh import is_filled, is_harmless, is_resource, may_hold
-from .runner import Call
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

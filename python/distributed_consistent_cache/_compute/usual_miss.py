@@ -11,20 +11,22 @@ import contextvars
 from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple
 
 from .._core import CacheError, _MissLeader, _TagStamp
-from . import dependencies, generation_keys, nesting
+from .._drivers.runner import run_sync
+from .._drivers.sync_driver import SyncDriver
+from .._operations import generation_keys
+from .._singleflight import nesting
+from .._singleflight.nesting import Frame
+from .._singleflight.queues import next_sequence, singleflight_of
+from . import dependencies
 from .computation import Computation
 from .dependencies import Dependencies
-from .nesting import Frame
 from .policy import Policy
-from .runner import run_sync
-from .singleflight import next_sequence, singleflight_of
-from .sync_driver import SyncDriver
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Mapping
 
     from .._core import Cache, _Fill
-    from .driver import Driver
+    from .._drivers.driver import Driver
 
 # A cache keeps the recipes of this many TTLs.
 _RECIPES_MAX: Final = 64

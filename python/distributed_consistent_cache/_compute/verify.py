@@ -12,21 +12,21 @@ import logging
 import weakref
 from typing import TYPE_CHECKING, Any, Final
 
-from .._context import context_variable
+from .._base.context import context_variable
+from .._base.text import escape_text, quoted
 from .._core import CacheError, _Counter, _FillOps, _StatsOps
-from .._text import escape_text, quoted
-from .._threads import log_raised
+from .._runtime.threads import log_raised
+from .._singleflight.nesting import Frame
+from .._singleflight.queues import singleflight_of
 from .comparison import has_same_data
 from .dependencies import invalidate_dependents
 from .fills import Fills
-from .nesting import Frame
-from .singleflight import singleflight_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from .._core import Cache
-    from .driver import Driver
+    from .._drivers.driver import Driver
     from .policy import Policy
 
 _LOG: Final = logging.getLogger("distributed_consistent_cache")

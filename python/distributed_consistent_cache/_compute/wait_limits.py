@@ -21,9 +21,9 @@ from typing import TYPE_CHECKING, Final
 from .._transactions.state import is_in_transaction
 
 if TYPE_CHECKING:
-    from .driver import Driver
+    from .._drivers.driver import Driver
+    from .._singleflight.queues import Waiter
     from .policy import Policy
-    from .singleflight import Waiter
 
 # Longer than most computations, and shorter than the usual timeouts of connection pools and requests.
 _HOLDER_SECONDS: Final = 3.0

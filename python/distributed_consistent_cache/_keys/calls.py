@@ -10,8 +10,8 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from .._base.text import quoted
 from .._core import Cache, _CacheInfo
-from .._text import quoted
 from .closures import Captured, distinct_name
 from .key_function import MEMOIZE_ADVICE, check_keys
 from .names import identities, identity_of, other_names_of, unique_name_of

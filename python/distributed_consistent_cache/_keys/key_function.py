@@ -14,7 +14,7 @@ import weakref
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final
 
-from .._text import escape_text
+from .._base.text import escape_text
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from typing import Final, TypeVar
 
 from .._core import _is_stack_low
-from .._green import unpatched
+from .._runtime.green import unpatched
 
 _Result = TypeVar("_Result")
 

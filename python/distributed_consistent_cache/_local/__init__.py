@@ -27,12 +27,12 @@ import weakref
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from .._base.options import is_local_url, local_name, parse_values
+from .._base.text import escape_text, quoted
 from .._core import Cache, CacheError, _ServerOps
 from .._from_url import local_options, node_count
-from .._green import sleep, unpatched
-from .._options import is_local_url, local_name, parse_values
-from .._text import escape_text, quoted
-from .._threads import start_thread
+from .._runtime.green import sleep, unpatched
+from .._runtime.threads import start_thread
 from . import layout, supervisor
 from .layout import Layout, change_lock
 from .nodes import LocalNodes

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from .._core import CacheError
-from .._green import sleep
+from .._runtime.green import sleep
 from . import supervisor
 
 # The holder of the change lock may wait for servers to stop, and then for others to start.

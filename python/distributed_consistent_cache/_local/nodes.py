@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from .._core import Cache, CacheError, _ServerOps
-from .._green import sleep
+from .._runtime.green import sleep
 from . import resize, supervisor
 from .layout import change_lock
 from .supervisor import CUT_OFF, KILLED, NodeFiles

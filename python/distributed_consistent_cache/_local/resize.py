@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from .._core import Cache, CacheError, _ServerOps
 from .._from_url import NODES_MAX
-from .._green import sleep
+from .._runtime.green import sleep
 from . import layout, supervisor
 from .supervisor import Members, NodeFiles
 

@@ -10,8 +10,8 @@ from collections.abc import Iterable
 from typing import Any, Final, TypeAlias
 
 from .. import _core
+from .._base.text import server_fields
 from .._core import Cache, ServerStatus
-from .._text import server_fields
 from .causes import Causes, explain
 from .findings import findings, is_full
 from .summary import Group, GroupName, NearScope, Summary, parse

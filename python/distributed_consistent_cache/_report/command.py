@@ -5,8 +5,8 @@ import json
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
+from .._base.text import quoted
 from .._core import Cache
-from .._text import quoted
 from .build import read_report
 from .text import as_text
 

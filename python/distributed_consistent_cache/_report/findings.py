@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple
 
-from .._text import about_server, percent, pluralize, size
+from .._base.text import about_server, percent, pluralize, size
 from .tables import ago, duration
 
 _FINDINGS_MAX: Final = 20

@@ -8,7 +8,7 @@ Invariant: keys are never labels, and the number of series is bounded.
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final
 
-from .._text import escape_text
+from .._base.text import escape_text
 from .tables import CAUSES
 
 CONTENT_TYPE: Final = "application/openmetrics-text; version=1.0.0; charset=utf-8"

@@ -6,7 +6,7 @@ from importlib import resources
 from string import Template
 from typing import Any
 
-from .._text import escape_text
+from .._base.text import escape_text
 from .tables import Table, facts, headline, tables
 
 # Tables with more columns take the full width.

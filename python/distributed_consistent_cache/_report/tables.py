@@ -3,9 +3,9 @@
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
-from .. import _text
+from .._base import text as _text
+from .._base.text import percent, size
 from .._core import _label
-from .._text import percent, size
 
 CAUSES: Final[Mapping[str, str]] = {
     "evicted": "evicted",

@@ -5,7 +5,7 @@ import textwrap
 from collections.abc import Mapping
 from typing import Any
 
-from .._text import WIDTH, escape_strings, table
+from .._base.text import WIDTH, escape_strings, table
 from .tables import Table, facts, headline, tables
 
 

@@ -9,8 +9,6 @@
   history.py     when a key was last deleted, added or committed, and the put that depends on that
   writes.py      puts, removes and compare-and-swap on a tracked cache, for threads and tasks
   hooks.py       which calls go through writes.py
-  ending.py      applies a transaction's changes when it ends
-  tracked.py     the methods that a tracked cache overrides
   thread_pool.py carries transactions out of the worker threads of FastAPI and Starlette
 
 `contrib.django` and `contrib.sqlalchemy` report begins, statements and ends. This file imports nothing.

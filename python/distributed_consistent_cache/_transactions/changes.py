@@ -17,7 +17,7 @@ from .own_calls import DeleteLog
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from .._compute.driver import Driver
+    from .._drivers.driver import Driver
 
 Step: TypeAlias = "Callable[[Driver], Awaitable[object]]"
 # Clears a prefix again. Returns the prefix that its keys have from then on, or None if there was nothing to do.

@@ -15,16 +15,16 @@ import hashlib
 import math
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from .._clock import happened_after, is_far_ahead
+from .._base.clock import happened_after, is_far_ahead
+from .._base.subclasses import overrides
 from .._core import CacheError, NoLiveNodeError, _GuardOps
-from .._subclasses import overrides
 from .state import tracked
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
 
-    from .._compute.driver import Driver
     from .._core import Cache
+    from .._drivers.driver import Driver
 
 # After this many conflicts with other puts, a put is made without a condition.
 _TRIES_MAX: Final = 8

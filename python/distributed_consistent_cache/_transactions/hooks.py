@@ -13,8 +13,8 @@ from .state import is_tracking, open_for
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
-    from .._compute.driver import Driver
     from .._core import Cache
+    from .._drivers.driver import Driver
 
 
 class Hook(NamedTuple):

@@ -13,7 +13,7 @@ import math
 from collections import OrderedDict
 from typing import TYPE_CHECKING, Any, Final
 
-from .._context import Ownership, context_variable
+from .._base.context import Ownership, context_variable
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

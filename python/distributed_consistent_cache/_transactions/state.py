@@ -12,7 +12,7 @@ import time
 import weakref
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
-from .._context import context_variable
+from .._base.context import context_variable
 from .._core import Cache, CacheError
 from .changes import Changes, Step
 

@@ -6,7 +6,7 @@ import contextlib
 import math
 from typing import TYPE_CHECKING, Any, Final
 
-from .._clock import is_far_ahead
+from .._base.clock import is_far_ahead
 from .._core import CacheError, _CacheInfo
 from . import own_calls
 from .changes import Applied, Clear, Put

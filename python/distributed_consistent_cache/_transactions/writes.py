@@ -17,8 +17,8 @@ import pickle
 from operator import index
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
+from .._base.serialized import original
 from .._core import CacheError, _FillOps, _seconds
-from .._serialized import original
 from . import history, own_calls, view
 from .changes import Applied
 from .history import Event, Guard
@@ -27,8 +27,8 @@ from .state import has_written, is_tracking, open_for, suspended
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
 
-    from .._compute.driver import Driver
     from .._core import Cache
+    from .._drivers.driver import Driver
 
 _Result = TypeVar("_Result")
 

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from celery.exceptions import ChordError
 
-from .. import _green
 from .._core import NoLiveNodeError
+from .._runtime import green
 from ._shared import as_ttl
 
 if TYPE_CHECKING:
@@ -101,7 +101,7 @@ class Chord:
         while not self._call("add", self._claim_key, _FINISHING, ttl=as_ttl(lease_seconds)):
             if self.is_finished():
                 return False
-            _green.sleep(_POLL_SECONDS)
+            green.sleep(_POLL_SECONDS)
         self.has_claim = True
         return True
 

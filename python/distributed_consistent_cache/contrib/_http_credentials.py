@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
-from .._text import quoted
+from .._base.text import quoted
 
 _CREDENTIAL: Final = re.compile(
     r"""

@@ -12,8 +12,8 @@ from .._core import CacheError, NoLiveNodeError, QuorumError, _GuardOps
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from .._compute.driver import Driver
     from .._core import Cache
+    from .._drivers.driver import Driver
 
 # The errors of a call that may succeed when its server answers again.
 UNREACHABLE: Final = (NoLiveNodeError, QuorumError)

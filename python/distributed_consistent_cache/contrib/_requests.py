@@ -10,7 +10,7 @@ import functools
 import threading
 from typing import TYPE_CHECKING, Any, Final
 
-from .._fresh import begin_request
+from .._operations.fresh import begin_request
 
 if TYPE_CHECKING:
     from collections.abc import Callable

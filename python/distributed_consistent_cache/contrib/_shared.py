@@ -16,11 +16,11 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, TypeAlias
 
 from .. import AsyncCache, Cache, _core
+from .._base.options import check_encoding, is_local_url, local_name, trim
 from .._compute.dependencies import disable_inheritance, share_dependencies
-from .._compute.singleflight import counting
 from .._core import CacheError, SerializationError, ValueTooLargeError, _CacheInfo, _StallOps
-from .._green import holding
-from .._options import check_encoding, is_local_url, local_name, trim
+from .._runtime.green import holding
+from .._singleflight.queues import counting
 from ._stalls import CALL_WAITS, Stalls
 
 if TYPE_CHECKING:

@@ -16,15 +16,15 @@ import time
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
 
-from .. import _recent
+from .._base import misses
 from .._core import CacheError, NoLiveNodeError, _StallOps
 from ._misses import UNREACHABLE
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection, Iterable
 
-    from .._compute.driver import Driver
     from .._core import Cache
+    from .._drivers.driver import Driver
 
 _Result = TypeVar("_Result")
 # Returns the entries of those keys that have one. Raises if their server cannot tell.
@@ -36,7 +36,7 @@ _CALL_SECONDS_MAX: Final = 8.0
 _PAUSE_SECONDS: Final = 0.05
 # An outage can end between a request's read and its set. A set that comes this soon replaces no value.
 _REACTION_US: Final = 2_000_000
-# `_recent` keeps failed reads as the misses of this namespace, so that they end with their request.
+# `misses` keeps failed reads as the misses of this namespace, so that they end with their request.
 _FAILED: Final = ("\0failed",)
 
 # True during a marked call: see `Stalls.marks_calls`.
@@ -89,14 +89,14 @@ class Stalls:
 
     def holds_write(self, cache: Cache[Any], key: str) -> bool:
         """Return whether a write must go through a `Wait` from its start."""
-        if self.has_false_misses and _recent.misses_among(cache, _FAILED, (key,)):
+        if self.has_false_misses and misses.misses_among(cache, _FAILED, (key,)):
             return True
         return self.waits and _StallOps.is_stalled(cache, key)
 
-    def note_reads(self, cache: Cache[Any] | None, names: _recent.Names, keys: Iterable[str]) -> None:
+    def note_reads(self, cache: Cache[Any] | None, names: misses.Names, keys: Iterable[str]) -> None:
         """Record that the caller has found these keys, so its earlier false misses no longer count."""
         if self.has_false_misses and cache is not None:
-            _recent.forget_misses(cache, _FAILED + names, keys)
+            misses.forget_misses(cache, _FAILED + names, keys)
 
 
 class Wait:
@@ -113,7 +113,7 @@ class Wait:
         *,
         is_page: bool = False,
         outage_seconds: float | None = None,
-        names: _recent.Names = (),
+        names: misses.Names = (),
     ) -> None:
         self.driver = driver
         self.stalls = stalls
@@ -180,12 +180,12 @@ class Wait:
     def note_false_misses(self, keys: Iterable[str]) -> None:
         """Record that the caller takes these keys for absent, although no server has said so."""
         self.stalls.has_false_misses = True
-        _recent.note_misses(self.driver.cache, _FAILED + self._names, keys)
+        misses.note_misses(self.driver.cache, _FAILED + self._names, keys)
 
     async def sets_to_skip(self, keys: Collection[str], confirm: Confirm) -> set[str]:
         """Return the keys whose set may rest on a false miss. Raises instead if that is all of them, in an outage."""
         cache = self.driver.cache
-        failed_at = _recent.misses_among(cache, _FAILED + self._names, keys) if self.stalls.has_false_misses else {}
+        failed_at = misses.misses_among(cache, _FAILED + self._names, keys) if self.stalls.has_false_misses else {}
         if not failed_at:
             return set()
 

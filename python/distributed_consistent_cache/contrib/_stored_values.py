@@ -5,11 +5,11 @@ from __future__ import annotations
 import contextlib
 from typing import TYPE_CHECKING, Any, Final, Literal
 
-from .. import _recent
-from .._compute.generations import Purpose, find_path
-from .._compute.guarded_sets import GuardedCalls
-from .._compute.sync_driver import SyncDriver, run_sync
+from .._base import misses
 from .._core import CacheError
+from .._drivers.sync_driver import SyncDriver, run_sync
+from .._operations.generations import Purpose, find_path
+from .._operations.guarded_sets import GuardedCalls
 from ._misses import confirm_misses
 from ._stalls import Wait
 
@@ -25,7 +25,7 @@ _GUARDED: Final = {"put": "set", "put_many": "set_many", "add": "add", "remove":
 class _WaitingDriver(SyncDriver):
     """Its `get` waits out a stall. A write that cannot read its namespace's generation may clear the namespace."""
 
-    def __init__(self, wait: Wait, names: _recent.Names) -> None:
+    def __init__(self, wait: Wait, names: misses.Names) -> None:
         super().__init__(wait.driver.cache)
         self.wait = wait
         self._names = names
@@ -76,7 +76,7 @@ class StoredValues:
         """Return a key's value, or None."""
         failed_reads = self._stalls.failed_reads
         entry = self._shared.call("get", key, namespace=self._namespace, fallback=_MISS)
-        if entry[1] < 0 or _recent.has_misses():
+        if entry[1] < 0 or misses.has_misses():
             entry = self._end_read([key], {key: entry} if entry[1] >= 0 else {}, failed_reads).get(key, _MISS)
         return entry[0]
 
@@ -120,7 +120,7 @@ class StoredValues:
         cache = self._shared.open_cache
         self._stalls.note_reads(cache, self._names, found)
         if self._guards_sets and cache is not None:
-            _recent.note_reads(cache, self._names, keys, found)
+            misses.note_reads(cache, self._names, keys, found)
 
     def write(self, operation: str, *args: Any, fallback: Any = None, **kwargs: Any) -> Any:
         """Call this method of the cache, or its guarded form. Returns `fallback` if the cache fails."""

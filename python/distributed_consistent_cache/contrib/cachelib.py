@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 from cachelib import BaseCache
 
+from .._base.options import parse_options
+from .._base.text import quoted
 from .._core import _parse_setting
-from .._options import parse_options
-from .._text import quoted
 from ._requests import FLASK_REQUESTS
 from ._shared import Shared, as_ttl, check_flag
 from ._stored_values import StoredValues

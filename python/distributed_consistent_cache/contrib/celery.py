@@ -23,10 +23,10 @@ from kombu.utils.encoding import bytes_to_str
 from kombu.utils.functional import retry_over_time
 
 from .. import _core
-from .._compute.sync_driver import SyncDriver, run_sync
+from .._base.options import is_local_url, parse_options, trim
 from .._core import QuorumError
+from .._drivers.sync_driver import SyncDriver, run_sync
 from .._from_url import local_query
-from .._options import is_local_url, parse_options, trim
 from ._chord import Chord
 from ._misses import UNREACHABLE, confirm_misses
 from ._redis_settings import credentials_of, is_sentinel_url, mentions_tls, security_query, sentinel_query, with_query

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 from dogpile.cache.api import NO_VALUE, CacheBackend, CachedValue, CacheMutex
 
-from .. import _green
+from .._base.options import parse_options
 from .._compute.policy import system_random
 from .._core import CacheError, _FillOps
-from .._options import parse_options
+from .._runtime import green
 from ._shared import TTL_MAX_SECONDS, Shared, as_ttl
 from ._stored_values import StoredValues
 
@@ -129,7 +129,7 @@ class _Mutex(CacheMutex):
         while not self._lease(holder, self._lease_ms):
             if not wait:
                 return False
-            _green.sleep(pause_seconds)
+            green.sleep(pause_seconds)
             pause_seconds = min(2 * pause_seconds, _POLL_SECONDS_MAX)
 
         self._holders.append(holder)

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any
 
 from flask import request_tearing_down
 
-from .. import _recent
-from .._options import parse_options
+from .._base import misses
+from .._base.options import parse_options
 from ._shared import signing_keys, wants_key
 from .cachelib import Cache
 
@@ -42,8 +42,8 @@ def cache(app: Flask, config: dict[str, Any], args: list[Any] | str, options: di
 
     # A thread serves one request after another.
     try:
-        request_tearing_down.connect(_recent.reset, weak=False)
+        request_tearing_down.connect(misses.reset, weak=False)
     except RuntimeError:
         # Before Flask 2.3, signals need an optional package.
-        app.teardown_request(_recent.reset)
+        app.teardown_request(misses.reset)
     return Cache(*args, **options)

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 from requests_cache.backends.base import BaseCache, BaseStorage
 from requests_cache.serializers import dict_serializer
 
+from .._base.options import parse_options
 from .._core import CacheError
-from .._options import parse_options
 from ._shared import Shared
 
 if TYPE_CHECKING:

@@ -20,11 +20,12 @@ from sqlalchemy import Connection, Engine, event
 from sqlalchemy.orm import Session
 from sqlalchemy.util import concurrency
 
-from .._transactions import ending, mysql
+from .._tracking import ending
+from .._tracking.tracked import track
+from .._transactions import mysql
 from .._transactions.state import Outcome, Transaction
 from .._transactions.statements import Kind, kind_of, note_autocommit, note_failure, note_statement
 from .._transactions.thread_pool import follow_anyio_threads
-from .._transactions.tracked import track
 from ..aio import AsyncCache
 
 if TYPE_CHECKING:

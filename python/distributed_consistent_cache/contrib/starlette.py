@@ -16,17 +16,17 @@ from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
-from .._compute.async_driver import AsyncDriver
+from .._base.text import quoted
 from .._compute.bypass import is_bypassed
 from .._compute.dependencies import Dependencies
-from .._compute.event_loop import running_loop
 from .._compute.fills import Fills
 from .._compute.get_or_compute import resolve
 from .._compute.policy import Policy
-from .._compute.runner import Raised, run_async
 from .._core import Cache, CacheError, _parse_setting
-from .._text import quoted
-from .._threads import log_raised
+from .._drivers.async_driver import AsyncDriver
+from .._drivers.event_loop import running_loop
+from .._drivers.runner import Raised, run_async
+from .._runtime.threads import log_raised
 from ..aio import AsyncCache
 from ._http import ERROR_STATUSES, Page, Request, by_name, not_modified_headers
 from ._http_credentials import parse_header_names

@@ -1,5 +1,5 @@
 //! Event callbacks. Each cache that has any has one thread, which calls them in order. It holds no lock and, while it waits, no
-//! GIL. It is a Python thread that runs `_threads.listen`, so that no Rust is on its stack while a callback runs: Python may stop
+//! GIL. It is a Python thread that runs `threads.listen`, so that no Rust is on its stack while a callback runs: Python may stop
 //! such a thread anywhere when the process exits.
 //!
 //! Invariant: a callback may do anything that a thread may, including calls of the cache. Its exceptions are logged.
@@ -16,6 +16,7 @@ use pyo3::{PyTraverseError, PyVisit};
 use crate::engine::Engine;
 use crate::errors::instantiated;
 use crate::runtime::native::WithoutGil;
+use crate::runtime::package::PackageModule;
 use crate::runtime::unwinding::Run;
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::tokens;
@@ -185,7 +186,7 @@ impl Listeners {
         };
 
         let start = || {
-            let threads = py.import("distributed_consistent_cache._threads")?;
+            let threads = PackageModule::Threads.import(py)?;
             threads.run_method(
                 "start_thread",
                 ("cache-events", threads.getattr("listen")?, Py::new(py, feed)?),

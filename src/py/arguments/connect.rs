@@ -19,6 +19,7 @@ use crate::errors::{not_on_windows, raise};
 use crate::handle::Cache;
 use crate::pickle::format::Format;
 use crate::runtime::interrupts::connect_interruptibly;
+use crate::runtime::package::PackageModule;
 use crate::runtime::unwinding::Run;
 use dcc_core::model::config::{Compression, Config, NODE_BYTES_MAX, Quorum};
 use dcc_core::model::error::Error;
@@ -163,7 +164,8 @@ pub(crate) fn connect_locally<'py>(
         }
     }
 
-    py.import("distributed_consistent_cache._local")?
+    PackageModule::Local
+        .import(py)?
         .run_method("connect", (name, bytes, options))
 }
 

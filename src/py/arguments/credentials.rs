@@ -1,4 +1,4 @@
-//! The `credentials=` callable of `Cache.connect`. A Python daemon thread calls it (`_credentials.py`) and stores the result
+//! The `credentials=` callable of `Cache.connect`. A Python daemon thread calls it (`_runtime/credentials.py`) and stores the result
 //! here, where connections read it.
 //!
 //! Invariant: no call runs the callable. There is no lock, so a fork at any moment is safe.
@@ -13,13 +13,12 @@ use pyo3::prelude::*;
 
 use crate::arguments::convert;
 use crate::runtime::native::WithoutGil;
+use crate::runtime::package::PackageModule;
 use crate::runtime::unwinding::Run;
 use dcc_core::system::signals::block_signals;
 use dcc_remote::targets::{CredentialProvider, Credentials};
 
 const LOG_TARGET: &str = "distributed_consistent_cache::py::credentials";
-
-const MODULE: &str = "distributed_consistent_cache._credentials";
 
 /// How often a rejected connection looks whether the fetch has finished.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -108,9 +107,8 @@ impl Refresher {
             latest,
         };
 
-        callable
-            .py()
-            .import(MODULE)?
+        PackageModule::Credentials
+            .import(callable.py())?
             .run_method("start", (callable, slot, must_succeed))?;
         Ok(refresher)
     }
@@ -122,8 +120,8 @@ impl Refresher {
     /// Starts the thread again in a forked child.
     pub(crate) fn restart(&self, py: Python<'_>) {
         let arguments = (self.callable.bind(py), CredentialSlot(Arc::clone(&self.latest)));
-        let restarted = py
-            .import(MODULE)
+        let restarted = PackageModule::Credentials
+            .import(py)
             .and_then(|module| module.run_method("restart", arguments));
         if let Err(error) = restarted {
             log::warn!(target: LOG_TARGET, "credentials are not refreshed in this process: {}", error.value(py));

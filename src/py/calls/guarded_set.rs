@@ -1,4 +1,4 @@
-//! The bindings of guarded sets. `_compute/guarded_sets.py` knows which keys the caller has missed.
+//! The bindings of guarded sets. `_operations/guarded_sets.py` knows which keys the caller has missed.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Finds the key prefix of a namespace on the hit path: one read of a generation key for each level. `_compute/generations.py`
+//! Finds the key prefix of a namespace on the hit path: one read of a generation key for each level. `_operations/generations.py`
 //! describes the keys, and handles generation keys that are missing, unreadable or not in the near cache.
 
 use std::sync::atomic::{AtomicU64, Ordering, fence};

@@ -1,4 +1,4 @@
-//! Server calls under gevent and eventlet. In a greenlet, a call uses the non-blocking connections of `AsyncCache`, and `_green.py`
+//! Server calls under gevent and eventlet. In a greenlet, a call uses the non-blocking connections of `AsyncCache`, and `_runtime/green.py`
 //! switches to the hub while it waits.
 //!
 //! Invariants: no greenlet switches inside `Python::detach`, which saves and restores pyo3's state of the thread. So such a call keeps
@@ -13,8 +13,9 @@ use pyo3::prelude::*;
 use crate::runners::asyncio::executor::LoopExecutor;
 use crate::runtime::native::{WithoutGil, imported_modules};
 use crate::runtime::once::intern;
-use crate::runtime::requests;
+use crate::runtime::package::PackageModule;
 use crate::runtime::unwinding::Run;
+use crate::runtime::{interpreter, requests};
 use dcc_core::system::block_on::{Scheduler, with_scheduler};
 use dcc_core::system::stack;
 use dcc_remote::backend::fresh::Requests;
@@ -22,7 +23,7 @@ use dcc_remote::executor::LocalExecutor;
 
 /// One call of a greenlet.
 struct GreenCall {
-    /// A `HubDriver` of `_green.py`.
+    /// A `HubDriver` of `_runtime/green.py`.
     driver: Py<PyAny>,
     id: u64,
     waker: Waker,
@@ -60,9 +61,9 @@ fn driver(py: Python<'_>) -> PyResult<Option<(Bound<'_, PyAny>, Bound<'_, LoopEx
         return Ok(None);
     }
 
-    // It is gone during shutdown.
-    let Some(green) = modules.get_item(intern!(py, "distributed_consistent_cache._green"))? else {
-        return Ok(None);
+    let green = match PackageModule::Green.get(py) {
+        Err(_) if interpreter::is_shutting_down() => return Ok(None),
+        found => found?,
     };
     let driver = green.run_method("current_driver", ())?;
     if driver.is_none() {

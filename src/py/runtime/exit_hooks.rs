@@ -1,4 +1,4 @@
-//! The native side of `_exit.py`, which prepares for an abrupt end of the process once a call has failed.
+//! The native side of `_runtime/exit.py`, which prepares for an abrupt end of the process once a call has failed.
 
 use std::ffi::{c_int, c_void};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -7,6 +7,7 @@ use pyo3::exceptions::PyRecursionError;
 use pyo3::prelude::*;
 
 use super::interpreter;
+use super::package::PackageModule;
 use super::unwinding::Run;
 #[cfg(unix)]
 use dcc_core::system::termination;
@@ -14,7 +15,7 @@ use dcc_core::system::termination;
 /// The process whose main thread has yet to run the hook, or 0. Python's queue of such calls is short.
 static SCHEDULED_IN: AtomicU32 = AtomicU32::new(0);
 
-/// Has the main thread call `_exit.after_failed_call`, because an invalidation may be pending now.
+/// Has the main thread call `exit.after_failed_call`, because an invalidation may be pending now.
 pub(crate) fn note_failed_call() {
     let process = std::process::id();
     if SCHEDULED_IN.swap(process, Ordering::AcqRel) != process && !interpreter::call_soon(run_hook) {
@@ -30,8 +31,13 @@ extern "C" fn run_hook(_: *mut c_void) -> c_int {
     }
 
     Python::attach(|py| {
-        let Ok(module) = py.import("distributed_consistent_cache._exit") else {
-            return 0;
+        let module = match PackageModule::Exit.get(py) {
+            Ok(module) => module,
+            Err(error) => {
+                // The interrupted code has nothing to do with this error, so it is printed, not raised.
+                error.write_unraisable(py, None);
+                return 0;
+            }
         };
 
         match module.run_method("after_failed_call", ()) {

@@ -12,6 +12,7 @@ use pyo3::exceptions::PyKeyboardInterrupt;
 use pyo3::prelude::*;
 
 use super::interpreter;
+use super::package::PackageModule;
 use super::unwinding::Run;
 use crate::simulation::seeds;
 use dcc_core::system::block_on::has_scheduler;
@@ -81,7 +82,7 @@ fn handle_exception(py: Python<'_>) {
     }
 
     let is_from_signal_handler = || {
-        let threads = py.import("distributed_consistent_cache._threads")?;
+        let threads = PackageModule::Threads.import(py)?;
         threads
             .run_method("is_of_signal", (raised.value(py), raised.traceback(py)))?
             .is_truthy()

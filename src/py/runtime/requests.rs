@@ -1,4 +1,4 @@
-//! The context variable that holds the caller's fresh requests. `_fresh.py` sets it, and each call on servers reads it.
+//! The context variable that holds the caller's fresh requests. `_operations/fresh.py` sets it, and each call on servers reads it.
 
 use pyo3::prelude::*;
 

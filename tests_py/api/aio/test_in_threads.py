@@ -3,7 +3,7 @@
 import asyncio
 
 from distributed_consistent_cache import AsyncCache, Cache
-from distributed_consistent_cache._aio.thread_fallback import ThreadFallback
+from distributed_consistent_cache._drivers.thread_fallback import ThreadFallback
 from support import servers
 
 

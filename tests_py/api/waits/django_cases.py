@@ -88,7 +88,7 @@ def test_caller_in_an_untracked_transaction_computes_for_itself(backend, limits,
 @pytest.mark.parametrize("is_database_thread_busy", [False, True])
 def test_task_outside_a_transaction_keeps_waiting(limits, monkeypatch, is_database_thread_busy):
     limits(holder=0.01)
-    monkeypatch.setattr("distributed_consistent_cache._compute.async_driver._DATABASE_THREAD_SECONDS", 0.05)
+    monkeypatch.setattr("distributed_consistent_cache._drivers.async_driver._DATABASE_THREAD_SECONDS", 0.05)
     cache, is_done = Cache(nodes=1), threading.Event()
 
     async def main():

@@ -10,8 +10,8 @@ from freezegun import freeze_time
 
 from distributed_consistent_cache import AsyncCache, Cache
 from distributed_consistent_cache._compute.policy import Policy
-from distributed_consistent_cache._compute.sync_driver import SyncDriver, run_sync
 from distributed_consistent_cache._compute.wait_limits import WaitLimits
+from distributed_consistent_cache._drivers.sync_driver import SyncDriver, run_sync
 from distributed_consistent_cache.contrib.sqlalchemy import track_transactions
 from support.helpers import wait_until, wait_until_async
 

@@ -7,7 +7,8 @@ import time
 
 import pytest
 
-from distributed_consistent_cache import AsyncCache, CacheError, NoLiveNodeError, ValueTooLargeError, _credentials
+from distributed_consistent_cache import AsyncCache, CacheError, NoLiveNodeError, ValueTooLargeError
+from distributed_consistent_cache._runtime import credentials
 from support import topologies
 from support.helpers import wait_until
 from support.paths import DOCS
@@ -114,7 +115,7 @@ def works(cache):
 
 
 def test_rejected_credentials_are_fetched_less_and_less_often(start_server, connect, monkeypatch):
-    monkeypatch.setattr(_credentials, "_PAUSE_SECONDS", 0.05)
+    monkeypatch.setattr(credentials, "_PAUSE_SECONDS", 0.05)
     server, calls = start_server("--user", "app", "on", "nopass", "~*", "+@all"), []
 
     def new_token():
@@ -132,7 +133,7 @@ def test_rejected_credentials_are_fetched_less_and_less_often(start_server, conn
 
 
 def test_rotations_that_succeed_cause_no_backoff(start_server, connect, monkeypatch):
-    monkeypatch.setattr(_credentials, "_PAUSE_SECONDS", 0.02)
+    monkeypatch.setattr(credentials, "_PAUSE_SECONDS", 0.02)
     server, password = start_server("--user", "app", "on", ">0", "~*", "+@all"), ["0"]
     # A login waits 4 s for new credentials, which is less than the longest pause.
     cache = connect(server.url.replace("//", "//app@"), credentials=lambda: password[0], near=None, connect_timeout=4)

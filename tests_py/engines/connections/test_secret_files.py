@@ -5,7 +5,8 @@ from urllib.parse import quote
 
 import pytest
 
-from distributed_consistent_cache import AsyncCache, NoLiveNodeError, _credentials
+from distributed_consistent_cache import AsyncCache, NoLiveNodeError
+from distributed_consistent_cache._runtime import credentials
 from support.connecting import open_cache
 from support.helpers import wait_until
 
@@ -46,7 +47,7 @@ def test_later_connections_start_with_the_form_that_worked(server):
 
 
 def test_open_connections_take_a_rotated_password_with_a_line_end(server, monkeypatch):
-    monkeypatch.setattr(_credentials, "REFRESH_SECONDS", 0.05)
+    monkeypatch.setattr(credentials, "REFRESH_SECONDS", 0.05)
     server.ask("ACL", "SETUSER", "next", "on", ">rotated", "~*", "&*", "+@all")
     logins = [("app", "sesame\n")]
 

@@ -7,7 +7,8 @@ import threading
 
 import pytest
 
-from distributed_consistent_cache import AsyncCache, NoLiveNodeError, _credentials
+from distributed_consistent_cache import AsyncCache, NoLiveNodeError
+from distributed_consistent_cache._runtime import credentials as _credentials
 from support import servers
 from support.connecting import open_async, open_cache
 from support.helpers import wait_until

@@ -19,7 +19,8 @@ from typing import Any
 
 import pytest
 
-from distributed_consistent_cache import Cache, _core, _text
+from distributed_consistent_cache import Cache, _core
+from distributed_consistent_cache._base import text as _text
 from support.connecting import open_cache
 from support.in_process import dccache
 from support.servers import free_port

@@ -12,8 +12,8 @@ from urllib.parse import quote
 import pytest
 
 from distributed_consistent_cache import Cache, CacheError, SerializationError, ValueTooLargeError
+from distributed_consistent_cache._base.text import quoted
 from distributed_consistent_cache._core import mask_tokens
-from distributed_consistent_cache._text import quoted
 from operations.report.summaries import close, stored
 
 SESSION_ID = "8kq0x3n5v7b2m9c4z1l6j8h3g5f7d2s0"

@@ -4,6 +4,7 @@ import ast
 import graphlib
 import importlib
 import importlib.util
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -15,6 +16,14 @@ import distributed_consistent_cache
 PACKAGE = distributed_consistent_cache.__name__
 ROOT = Path(distributed_consistent_cache.__file__).parent
 COMMAND_LINE = {"__main__", "_cli", "_compat"}
+RUST_SOURCE = Path(__file__).resolve().parents[3] / "src"
+
+# The folders and top-level modules. Each may import only those before it.
+ORDER = (
+    *("_by_name", "_base", "_runtime", "_keys", "_singleflight", "_drivers", "_transactions", "_operations"),
+    *("_compute", "_from_url", "_aio", "aio", "mapping", "_memoize", "_tracking", "_methods", "namespace"),
+    *("_local", "_report", "simulation", "otel", "testing", "contrib", "_cli", "_compat", "__main__"),
+)
 
 # The released name of each module of the command line, and its name in `_cli/`.
 ALIASES = {"remote": "http_client"} | {
@@ -72,8 +81,45 @@ def is_command_line(module):
 
 def test_no_modules_import_each_other():
     graph = import_graph(ROOT, with_types=False)
-    assert f"{PACKAGE}._compute.async_driver" in graph[f"{PACKAGE}._aio.base"], "imports in functions are included"
+    assert f"{PACKAGE}._drivers.async_driver" in graph[f"{PACKAGE}._aio.base"], "imports in functions are included"
     assert find_cycle(graph) is None
+
+
+def upward_imports(graph, order):
+    """Return the (importer, imported) pairs that go against the order. The package's `__init__` has no rank."""
+    ranks = {module: order.index(module.split(".")[1]) for module in graph if "." in module}
+    return sorted(
+        (module, imported) for module in ranks for imported in graph[module] if ranks.get(imported, 0) > ranks[module]
+    )
+
+
+def test_a_folder_imports_only_the_folders_before_it():
+    graph = import_graph(ROOT, with_types=False)
+    assert {module.split(".")[1] for module in graph if "." in module} == set(ORDER)
+    assert upward_imports(graph, ORDER) == []
+
+
+def test_an_import_against_the_order_is_found():
+    graph = {"top.low.first": {"top.high"}, "top.low.second": set(), "top.high": {"top.low.second"}}
+    assert upward_imports(graph, ("low", "high")) == [("top.low.first", "top.high")]
+
+
+def test_one_rust_file_names_python_modules_and_each_of_them_imports():
+    private_module = re.compile(rf'"({PACKAGE}\._(?!core")[\w.]+)"')
+    files = RUST_SOURCE.rglob("*.rs")
+    named = {path.name: names for path in files if (names := private_module.findall(path.read_text("utf-8")))}
+    assert list(named) == ["package.rs"]
+    for name in named["package.rs"]:
+        assert importlib.import_module(name).__name__ == name
+
+
+def test_a_missing_module_is_an_error_for_a_greenlet(connect, start_server, monkeypatch):
+    pytest.importorskip("gevent")
+    cache = connect(start_server().url)
+    with monkeypatch.context() as patch:
+        patch.setitem(sys.modules, f"{PACKAGE}._runtime.green", None)
+        with pytest.raises(ImportError, match=r"_runtime\.green"):
+            cache.get("key")
 
 
 def test_a_cycle_through_a_function_is_found(tmp_path):

@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 import pytest
 
 from distributed_consistent_cache import AsyncCache, Cache, ManualClock, SerializationError
-from distributed_consistent_cache._options import parse_values
+from distributed_consistent_cache._base.options import parse_values
 from support.connecting import open_url
 
 VERBATIM = {"urls", "prefix", "signing_key", "credentials", "clock"}

@@ -96,7 +96,7 @@ def test_a_pending_delete_arrives_and_threads_finish(run_program, start_server):
 def test_an_error_in_the_exit_hook_is_logged_and_threads_finish(run_program):
     output = run_program("""
         import logging, sys, threading
-        from distributed_consistent_cache import _exit
+        from distributed_consistent_cache._runtime import exit as _exit
 
         def finish_last():
             threading.main_thread().join()

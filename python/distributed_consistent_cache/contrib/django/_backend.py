@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, default_key_func
 
-from ... import _core, _recent
+from ..._base import misses
 from ..._core import _SerializedOnce
 from ..._keys.key_function import expect_made_keys, recording
 from . import _direct as direct
@@ -33,6 +33,8 @@ from ._transactions import watch_connections
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
+
+    from ... import _core
 
 
 class Cache(_GetOrSet, _RedisExtensions):
@@ -104,7 +106,7 @@ class Cache(_GetOrSet, _RedisExtensions):
         full_key = self.make_and_validate_key(key, version=version)
         failed_reads = self._stalls.failed_reads
         if (value := self._read(full_key)) is not MISSED:
-            return self._note_read(full_key, value, default) if _recent.has_misses() else value
+            return self._note_read(full_key, value, default) if misses.has_misses() else value
 
         if self._is_miss_in_doubt(key, failed_reads):
             value = self._run(Call(get_after_miss, (full_key, MISSED), MISSED), key)
@@ -114,7 +116,7 @@ class Cache(_GetOrSet, _RedisExtensions):
         full_key = self.make_and_validate_key(key, version=version)
         failed_reads = self._stalls.failed_reads
         if (value := await self._read_async(full_key)) is not MISSED:
-            return self._note_read(full_key, value, default) if _recent.has_misses() else value
+            return self._note_read(full_key, value, default) if misses.has_misses() else value
 
         if self._is_miss_in_doubt(key, failed_reads):
             value = await self._run_async(Call(get_after_miss, (full_key, MISSED), MISSED), key)
@@ -125,7 +127,7 @@ class Cache(_GetOrSet, _RedisExtensions):
         if self._stalls.has_false_misses and value is not MISSED:
             self._stalls.note_reads(self._shared.open_cache, (), (full_key,))
         if self._guards_sets and (cache := self._shared.open_cache) is not None:
-            _recent.note_read(cache, (), full_key, is_found=value is not MISSED)
+            misses.note_read(cache, (), full_key, is_found=value is not MISSED)
         return default if value is MISSED else value
 
     @sync_method
@@ -213,7 +215,7 @@ class Cache(_GetOrSet, _RedisExtensions):
 
     def close(self, **kwargs: Any) -> None:
         """Django calls this at the end of a request. The next one starts without its misses. Connections stay open."""
-        _recent.reset()
+        misses.reset()
         expect_next_request(self._shared)
 
     def incr(self, key: str, delta: int = 1, version: int | None = None, *, ignore_key_check: bool = False) -> int:

@@ -12,8 +12,8 @@ from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 from django.core.exceptions import SynchronousOnlyOperation
 
 from ... import _core
-from ..._compute.sync_driver import run_sync
 from ..._core import CacheError, SerializationError, ValueTooLargeError
+from ..._drivers.sync_driver import run_sync
 from .._shared import TTL_MAX_SECONDS, as_ttl
 from .._stalls import Failure, Stalls, await_marked, call_marked
 from . import _direct as direct

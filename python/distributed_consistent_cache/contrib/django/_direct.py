@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from ... import _recent
+from ..._base import misses
 from ..._core import (
     SerializationError,
     _CacheOps,
@@ -55,7 +55,7 @@ class Write(NamedTuple):
 def _put(cache: Cache[Any], guards_sets: bool, key: str, value: Any, ttl: float) -> Any:
     if ttl <= 0:
         return UNTRIED
-    if not guards_sets or (miss := _recent.miss_of(cache, key)) is None:
+    if not guards_sets or (miss := misses.miss_of(cache, key)) is None:
         return cache.put(key, value, ttl=ttl)
     if miss.lost is not None:
         return UNTRIED
@@ -67,7 +67,7 @@ def _put(cache: Cache[Any], guards_sets: bool, key: str, value: Any, ttl: float)
 async def _put_async(request: Request, cache: Cache[Any], guards_sets: bool, key: str, value: Any, ttl: float) -> Any:
     if ttl <= 0:
         return UNTRIED
-    if not guards_sets or (miss := _recent.miss_of(cache, key)) is None:
+    if not guards_sets or (miss := misses.miss_of(cache, key)) is None:
         return await request(_CacheOps.put, cache, key, value, None, ttl, None)
     if miss.lost is not None:
         return UNTRIED
@@ -82,12 +82,12 @@ def _finish_guarded_put(cache: Cache[Any], key: str, value: Any, ttl: float, ver
         _StatsOps.count(cache, key, _Counter.SETS_LOST)
         return Call(guarded.end_lost_put, (key, value, ttl))
 
-    _recent.forget_miss(cache, key)
+    misses.forget_miss(cache, key)
     return verdict == _Verdict.STORED or Call(operations.put, (key, value, ttl))
 
 
 def _add(cache: Cache[Any], guards_sets: bool, key: str, value: Any, ttl: float) -> Any:
-    if ttl <= 0 or (guards_sets and _recent.miss_of(cache, key) is not None):
+    if ttl <= 0 or (guards_sets and misses.miss_of(cache, key) is not None):
         return UNTRIED
 
     results = _EditOps.add(cache, [key], value, ttl, True)
@@ -97,7 +97,7 @@ def _add(cache: Cache[Any], guards_sets: bool, key: str, value: Any, ttl: float)
 
 
 async def _add_async(request: Request, cache: Cache[Any], guards_sets: bool, key: str, value: Any, ttl: float) -> Any:
-    if ttl <= 0 or (guards_sets and _recent.miss_of(cache, key) is not None):
+    if ttl <= 0 or (guards_sets and misses.miss_of(cache, key) is not None):
         return UNTRIED
 
     results = await request(_EditOps.add, cache, [key], value, ttl, True)
@@ -127,17 +127,17 @@ def _finish_add(cache: Cache[Any], guards_sets: bool, key: str, results: list[_E
 
 def _note_added(cache: Cache[Any], guards_sets: bool, key: str) -> bool:
     if guards_sets:
-        _recent.note_lock(cache, (), key, is_shared=True)
+        misses.note_lock(cache, (), key, is_shared=True)
     return True
 
 
 def _delete(cache: Cache[Any], guards_sets: bool, key: str) -> bool | Call:
-    releases = [_recent.note_delete(cache, (), key)] if guards_sets else None
+    releases = [misses.note_delete(cache, (), key)] if guards_sets else None
     return _finish_delete(key, releases, _EditOps.remove(cache, [key], releases, True))
 
 
 async def _delete_async(request: Request, cache: Cache[Any], guards_sets: bool, key: str) -> bool | Call:
-    releases = [_recent.note_delete(cache, (), key)] if guards_sets else None
+    releases = [misses.note_delete(cache, (), key)] if guards_sets else None
     return _finish_delete(key, releases, await request(_EditOps.remove, cache, [key], releases, True))
 
 
@@ -151,7 +151,7 @@ def _finish_delete(key: str, releases: list[bool] | None, results: list[_EditRes
 
 
 def _incr(cache: Cache[Any], guards_sets: bool, key: str, delta: int, creates: bool) -> Any:
-    if type(delta) is not int or (guards_sets and _recent.miss_of(cache, key) is not None):
+    if type(delta) is not int or (guards_sets and misses.miss_of(cache, key) is not None):
         return UNTRIED
     return _finish_incr(key, delta, creates, _EditOps.increment(cache, key, delta, math.inf, creates, None))
 
@@ -159,7 +159,7 @@ def _incr(cache: Cache[Any], guards_sets: bool, key: str, delta: int, creates: b
 async def _incr_async(
     request: Request, cache: Cache[Any], guards_sets: bool, key: str, delta: int, creates: bool
 ) -> Any:
-    if type(delta) is not int or (guards_sets and _recent.miss_of(cache, key) is not None):
+    if type(delta) is not int or (guards_sets and misses.miss_of(cache, key) is not None):
         return UNTRIED
     return _finish_incr(
         key, delta, creates, await request(_EditOps.increment, cache, key, delta, math.inf, creates, None)

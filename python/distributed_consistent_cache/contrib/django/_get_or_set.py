@@ -9,14 +9,15 @@ from django.core.cache.backends.base import DEFAULT_TIMEOUT
 from django.db.models import Model, QuerySet
 from django.db.models.query import RawQuerySet
 
-from ... import _core, _recent
+from ... import _core
+from ..._base import misses
 from ..._compute.dependencies import inheriting
 from ..._compute.get_or_compute import resume
 from ..._compute.refresh import may_hold
-from ..._compute.runner import run_async
-from ..._compute.sync_driver import SyncDriver, run_sync
 from ..._compute.usual_miss import recipe_of
 from ..._core import CacheError, _ComputeOps, _NoHit
+from ..._drivers.runner import run_async
+from ..._drivers.sync_driver import SyncDriver, run_sync
 from ..._transactions.state import has_written
 from ..._transactions.view import own_put
 from . import _operations as operations
@@ -27,7 +28,7 @@ from ._operations import Call
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
-    from ..._compute.driver import Driver
+    from ..._drivers.driver import Driver
 
 # Django's own `get_or_set` never waits, and web servers end a request after about 30 s.
 _TAKEOVER_SECONDS: Final = 10.0
@@ -97,7 +98,7 @@ class _GetOrSet(_FullKeys, _CallRunner):
 
     def _forget_miss(self, full_key: str) -> None:
         if (cache := self._shared.open_cache) is not None:
-            _recent.forget_miss(cache, full_key)
+            misses.forget_miss(cache, full_key)
 
 
 def _is_constant(default: Any) -> bool:

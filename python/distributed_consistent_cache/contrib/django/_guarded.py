@@ -1,17 +1,17 @@
 """The operations of `_operations.py` that guarded sets change, with the same arguments and results.
 
-The backend uses these unless `guard_sets` is False. `_compute/guarded_sets.py` has the rules.
+The backend uses these unless `guard_sets` is False. `_operations/guarded_sets.py` has the rules.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from ... import _recent
-from ..._compute import single_trip
-from ..._compute.guarded_sets import GuardedCalls
+from ..._base import misses
+from ..._base.serialized import original
 from ..._core import ValueTooLargeError, _Verdict
-from ..._serialized import original
+from ..._operations import single_trip
+from ..._operations.guarded_sets import GuardedCalls
 from . import _operations as operations
 from ._operations import MISS, AnyCache, driver_of
 
@@ -21,20 +21,20 @@ if TYPE_CHECKING:
 
 async def has_key(cache: AnyCache, key: str) -> bool:
     is_present = await operations.has_key(cache, key)
-    _recent.note_read(cache.cache, (), key, is_found=is_present)
+    misses.note_read(cache.cache, (), key, is_found=is_present)
     return is_present
 
 
 async def get_many(cache: AnyCache, names: Mapping[str, str]) -> dict[str, Any]:
     found = await cache.get_many(names, on_error="skip")
-    _recent.note_reads(cache.cache, (), names, found)
+    misses.note_reads(cache.cache, (), names, found)
     return {names[key]: value for key, (value, _) in found.items()}
 
 
 async def put(cache: AnyCache, key: str, value: Any, ttl: float) -> bool:
     if ttl <= 0:
         return await delete(cache, key)
-    if _recent.miss_of(cache.cache, key) is None:
+    if misses.miss_of(cache.cache, key) is None:
         return await operations.put(cache, key, value, ttl)
 
     try:
@@ -45,7 +45,7 @@ async def put(cache: AnyCache, key: str, value: Any, ttl: float) -> bool:
         verdict = _Verdict.UNGUARDED
 
     if verdict == _Verdict.UNGUARDED:
-        _recent.forget_miss(cache.cache, key)
+        misses.forget_miss(cache.cache, key)
         return await operations.put(cache, key, value, ttl)
 
     await _end_miss(cache, key, value, ttl, has_lost=verdict == _Verdict.LOST)
@@ -61,9 +61,9 @@ async def _end_miss(cache: AnyCache, key: str, value: Any, ttl: float, *, has_lo
     """Forget a miss. If a counter was not created, keep its number for the `incr` that may follow."""
     value = original(value)
     if has_lost and type(value) is int and not await operations.has_key(cache, key):
-        _recent.note_misses(cache.cache, (), [key], _recent.LostCounter(value, ttl))
+        misses.note_misses(cache.cache, (), [key], misses.LostCounter(value, ttl))
     else:
-        _recent.forget_miss(cache.cache, key)
+        misses.forget_miss(cache.cache, key)
 
 
 async def put_many(cache: AnyCache, items: Mapping[str, Any], names: Mapping[str, str], ttl: float) -> list[str]:
@@ -71,8 +71,8 @@ async def put_many(cache: AnyCache, items: Mapping[str, Any], names: Mapping[str
         await delete_many(cache, items)
         return []
 
-    if not _recent.misses_among(cache.cache, (), items):
-        _recent.forget_misses(cache.cache, (), items)
+    if not misses.misses_among(cache.cache, (), items):
+        misses.forget_misses(cache.cache, (), items)
         return await operations.put_many(cache, items, names, ttl)
 
     try:
@@ -107,19 +107,19 @@ async def replace(cache: AnyCache, key: str, value: Any, ttl: float) -> bool:
     if ttl <= 0:
         return await delete(cache, key)
     if is_replaced := await operations.replace(cache, key, value, ttl):
-        _recent.forget_miss(cache.cache, key)
+        misses.forget_miss(cache.cache, key)
     return is_replaced
 
 
 async def incr(cache: AnyCache, key: str, delta: int, creates: bool) -> int | None:
     total = await operations.incr(cache, key, delta, creates)
-    if total is None and (miss := _recent.miss_of(cache.cache, key)) and (lost := miss.lost):
+    if total is None and (miss := misses.miss_of(cache.cache, key)) and (lost := miss.lost):
         # The caller has just created this counter, and does not expect an error.
         await operations.add(cache, key, lost.number, lost.ttl)
         total = await operations.incr(cache, key, delta, creates)
 
     if total is not None:
-        _recent.forget_miss(cache.cache, key)
+        misses.forget_miss(cache.cache, key)
     return total
 
 
@@ -127,13 +127,13 @@ async def touch(cache: AnyCache, key: str, ttl: float) -> bool:
     if ttl <= 0:
         return await delete(cache, key)
     if is_present := await operations.touch(cache, key, ttl):
-        _recent.forget_miss(cache.cache, key)
+        misses.forget_miss(cache.cache, key)
     return is_present
 
 
 async def rename(cache: AnyCache, key: str, new_key: str) -> bool:
     if is_present := await operations.rename(cache, key, new_key):
-        _recent.forget_misses(cache.cache, (), [key, new_key])
+        misses.forget_misses(cache.cache, (), [key, new_key])
         await single_trip.record_deletes(driver_of(cache), [key], [False])
     return is_present
 
@@ -143,4 +143,4 @@ async def delete(cache: AnyCache, key: str) -> bool:
 
 
 async def delete_many(cache: AnyCache, keys: Collection[str]) -> int | None:
-    return await operations.delete_many(cache, keys, _recent.note_deletes(cache.cache, (), keys))
+    return await operations.delete_many(cache, keys, misses.note_deletes(cache.cache, (), keys))

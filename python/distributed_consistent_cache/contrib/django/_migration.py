@@ -18,8 +18,8 @@ from django.conf import settings
 from django.core.cache import caches
 from django.core.cache.backends.base import BaseCache, default_key_func
 
+from ..._base.options import lower_case
 from ..._core import CacheError
-from ..._options import lower_case
 from ._backend import Cache
 from ._mirror import NewStore, OldStore, copy_key
 from ._patterns import escape

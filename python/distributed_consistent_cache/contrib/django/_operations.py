@@ -13,11 +13,11 @@ import math
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeAlias
 
 from ... import AsyncCache
-from ..._compute import single_trip
-from ..._compute.async_driver import AsyncDriver
-from ..._compute.cas import _retry_on_conflict
-from ..._compute.sync_driver import SyncDriver
 from ..._core import SerializationError, ValueTooLargeError, _EditResult, _SerializedOnce
+from ..._drivers.async_driver import AsyncDriver
+from ..._drivers.sync_driver import SyncDriver
+from ..._operations import single_trip
+from ..._operations.cas import _retry_on_conflict
 from ..._transactions import view, writes
 from ..._transactions.state import suspended
 
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
 
     from ... import Cache
-    from ..._compute.driver import Driver
+    from ..._drivers.driver import Driver
 
 # The timestamp and the TTL of a key without a value.
 MISS: Final = -1

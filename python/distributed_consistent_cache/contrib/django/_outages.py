@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from django.conf import settings
 
+from ..._base.options import parse_options
 from ..._core import NoLiveNodeError
-from ..._options import parse_options
 from .._misses import UNREACHABLE, confirm_misses
 from .._stalls import Failure, Stalls, Wait
 from . import _guarded as guarded

@@ -7,8 +7,8 @@ import logging
 import re
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
+from ..._base.options import lower_case
 from ..._core import _CacheInfo, _Deployment
-from ..._options import lower_case
 from .._redis_classes import path_of
 
 if TYPE_CHECKING:

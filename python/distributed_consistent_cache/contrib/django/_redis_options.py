@@ -14,7 +14,7 @@ from django.conf import settings
 from django.core.cache.backends.redis import RedisSerializer
 from django.utils.module_loading import import_string
 
-from ..._options import lower_case, parse_options
+from ..._base.options import lower_case, parse_options
 from .._redis_classes import is_sentinel_connection, is_standard, path_of, security_word
 from .._redis_settings import (
     credentials_of,

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 from django.core.handlers.base import BaseHandler
 from django.core.signals import request_started
 
-from ..._fresh import begin_request
+from ..._operations.fresh import begin_request
 from .._requests import RequestHooks
 
 if TYPE_CHECKING:

@@ -6,8 +6,8 @@ import contextlib
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
-from ..._compute.sync_driver import SyncDriver, run_sync
 from ..._core import CacheError, _CacheInfo, _ScanOps, _StallOps
+from ..._drivers.sync_driver import SyncDriver, run_sync
 from ..._transactions.state import open_for, repeat_at_end
 from ..._transactions.view import deferred_keys
 from .._stalls import Stalls, Wait
@@ -16,7 +16,7 @@ from ._patterns import compile_pattern, server_pattern
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from ..._compute.driver import Driver
+    from ..._drivers.driver import Driver
     from .._shared import Shared
 
 # How many matching keys are read or deleted in one round trip.

@@ -19,10 +19,10 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import SystemCheckError
 
 from ... import Cache, _core
+from ..._base.options import local_name, parse_options
+from ..._base.text import quoted
 from ..._from_url import local_fleet_options, local_options, node_count, usable_options
-from ..._options import local_name, parse_options
-from ..._text import quoted
-from ..._transactions.tracked import parse_lag
+from ..._tracking.tracked import parse_lag
 from .._shared import Kind, Shared, check_flag, kind_of, signing_keys, wants_key
 from ._redis_options import RedisStyleSerializer, Translation
 from ._transactions import track_cache

@@ -16,9 +16,9 @@ import uuid
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Literal, Self
 
-from ... import _green
-from ..._compute.sync_driver import run_sync
-from ..._text import quoted
+from ..._base.text import quoted
+from ..._drivers.sync_driver import run_sync
+from ..._runtime import green
 from .._misses import UNREACHABLE
 from .._shared import as_ttl
 from .._stalls import Failure, Stalls, Wait, await_marked
@@ -107,7 +107,7 @@ class Lock:
         while not self._write("add", _as_text(token), as_ttl(self.timeout or None)):
             if not blocking or time.monotonic() + sleep > deadline:
                 return False
-            _green.sleep(sleep)
+            green.sleep(sleep)
 
         self.local.token = token.encode() if isinstance(token, str) else token
         return True

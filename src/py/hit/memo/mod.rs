@@ -3,7 +3,7 @@
 //! ```text
 //!   report("ada")  ->  its key, shop.report('ada')                ->  a fresh hit: the result
 //!                      from a hot value, plan.rs, or else `_text`      the usual miss: miss/
-//!                                                                      anything else: `_resolve` in _memoize.py
+//!                                                                      anything else: `_resolve` in _memoize/wrappers.py
 //! ```
 
 mod plan;
@@ -34,7 +34,7 @@ use plan::{Arguments, Plan};
 /// The number of the next memoized function. 0 stands for the `get` of a namespace.
 static NEXT_NUMBER: AtomicU64 = AtomicU64::new(1);
 
-/// The Python code that continues a call: `MemoCallbacks` in `_memoize.py`, which describes the fields.
+/// The Python code that continues a call: `MemoCallbacks` in `_memoize/wrappers.py`, which describes the fields.
 #[derive(FromPyObject)]
 struct Callbacks {
     build_key: Py<PyAny>,

@@ -6,7 +6,7 @@ from django.conf import settings
 from django.core.cache import caches
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
-from ....._text import escape_text, pluralize
+from ....._base.text import escape_text, pluralize
 from ..._migration import Migration, switch, switch_back
 
 

@@ -6,9 +6,9 @@ from django.conf import settings
 from django.core.cache import caches
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
+from ....._base.text import escape_text
 from ....._core import CacheError, mask_urls
 from ....._report.command import add_output_arguments, show
-from ....._text import escape_text
 from ... import Cache
 
 

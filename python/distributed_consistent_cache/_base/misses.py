@@ -1,0 +1,210 @@
+"""The keys that the current thread or task has recently missed, and the locks that it holds. Used by guarded sets.
+
+Keys are those of the caller, so each call also names the cache, and the namespace in it.
+
+Invariant: a context changes only its own records. A task starts with those of its creator, and copies them before its
+first change.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import OrderedDict
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+
+from .._core import CacheError
+from .context import Ownership, context_variable
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable
+    from contextvars import ContextVar
+
+    from .._core import Cache
+
+# The names of a namespace, outermost first.
+Names: TypeAlias = tuple[str, ...]
+# The `id` of a cache, a namespace in it, and a key.
+_Entry: TypeAlias = tuple[int, Names, str]
+
+# A thread that serves no requests is never reset. The native module ignores an older miss too.
+_AGE_MAX_US: Final = 60_000_000
+_MISSES_MAX: Final = 10_000
+# Most of these are not locks, but keys that are never deleted.
+_LOCKS_MAX: Final = 1_000
+# From this ratio on, it is faster to look up each miss in a batch than each key among the misses.
+_BATCH_KEYS_PER_MISS: Final = 8
+
+
+class LostCounter(NamedTuple):
+    """A number whose set has lost to a delete."""
+
+    number: int
+    ttl: float
+
+
+class _Miss(NamedTuple):
+    timestamp: int
+    lost: LostCounter | None = None
+    """If set, the miss has had its set, and guards no other."""
+
+
+class _Records(Ownership):
+    """Both tables have the oldest entry first."""
+
+    __slots__ = ("locks", "misses")
+
+    def __init__(self, inherited: _Records | None) -> None:
+        super().__init__()
+        self.misses: OrderedDict[_Entry, _Miss] = _copy(inherited.misses) if inherited else OrderedDict()
+        self.locks: OrderedDict[_Entry, bool] = _copy(inherited.locks) if inherited else OrderedDict()
+
+
+def _copy(table: OrderedDict[_Entry, Any]) -> OrderedDict[_Entry, Any]:
+    while True:
+        # Its owner may be changing it in another thread.
+        with contextlib.suppress(RuntimeError):
+            return OrderedDict(list(dict.items(table)))
+
+
+_records: Final[ContextVar[_Records | None]] = context_variable("dcc_recent", default=None)
+
+
+# The keys that any context has added without a miss, in two generations. Another thread or task may release them.
+_shared_locks: Final[list[dict[_Entry, bool]]] = [{}, {}]
+
+
+def _own_records() -> _Records:
+    records = _records.get()
+    if records is None or not records.is_own():
+        records = _Records(records)
+        _records.set(records)
+    return records
+
+
+def has_misses() -> bool:
+    """Return whether the caller has any miss to forget."""
+    return (records := _records.get()) is not None and bool(records.misses)
+
+
+def note_misses(cache: Cache[Any], names: Names, keys: Iterable[str], lost: LostCounter | None = None) -> None:
+    """Record that reads have just missed these keys. An earlier miss no longer counts."""
+    try:
+        miss = _Miss(cache.now(), lost)
+    except CacheError:
+        return
+
+    cache_id = id(cache)
+    misses = _own_records().misses
+    for key in keys:
+        misses.pop((cache_id, names, key), None)
+        misses[cache_id, names, key] = miss
+
+    oldest = miss.timestamp - _AGE_MAX_US
+    while misses and (len(misses) > _MISSES_MAX or next(iter(misses.values())).timestamp < oldest):
+        misses.popitem(last=False)
+
+
+def note_read(cache: Cache[Any], names: Names, key: str, *, is_found: bool) -> None:
+    """Record whether a read has found this key."""
+    if is_found:
+        forget_miss(cache, key, names)
+    else:
+        note_misses(cache, names, (key,))
+
+
+def note_reads(cache: Cache[Any], names: Names, keys: Collection[str], found: Collection[str]) -> None:
+    """Record which of these keys a read has found."""
+    if _records.get() is not None:
+        forget_misses(cache, names, found)
+    if len(found) < len(keys):
+        note_misses(cache, names, (key for key in keys if key not in found))
+
+
+def _find_misses(cache: Cache[Any], names: Names, keys: Iterable[Any]) -> dict[str, _Miss]:
+    if (records := _records.get()) is None or not records.misses:
+        return {}
+
+    # A large batch usually has none of the caller's few misses.
+    is_large_batch = type(keys) is dict and len(keys) > _BATCH_KEYS_PER_MISS * len(records.misses)
+    if is_large_batch and not any(key in keys for _, _, key in _copy(records.misses)):
+        return {}
+
+    cache_id = id(cache)
+    find = records.misses.get
+    return {key: miss for key in keys if isinstance(key, str) and (miss := find((cache_id, names, key)))}
+
+
+def misses_among(cache: Cache[Any], names: Names, keys: Iterable[str]) -> dict[str, int]:
+    """Return the timestamps of the caller's misses of these keys."""
+    return {key: miss.timestamp for key, miss in _find_misses(cache, names, keys).items() if miss.lost is None}
+
+
+def miss_of(cache: Cache[Any], key: str) -> _Miss | None:
+    """Return the caller's miss of a key outside all namespaces."""
+    return None if (records := _records.get()) is None else records.misses.get((id(cache), (), key))
+
+
+def forget_miss(cache: Cache[Any], key: str, names: Names = ()) -> None:
+    """`forget_misses` for one key."""
+    if (records := _records.get()) is not None and (entry := (id(cache), names, key)) in records.misses:
+        _own_records().misses.pop(entry, None)
+
+
+def forget_misses(cache: Cache[Any], names: Names, keys: Iterable[str]) -> None:
+    """Record that the caller has found, written or deleted these keys."""
+    if found := _find_misses(cache, names, keys):
+        misses = _own_records().misses
+        for key in found:
+            misses.pop((id(cache), names, key), None)
+
+
+def forget_all(cache: Cache[Any], names: Names = ()) -> None:
+    """Record that the caller has cleared a cache or a namespace."""
+    own_tables: list[dict[_Entry, Any]] = (
+        [] if _records.get() is None else [_own_records().misses, _own_records().locks]
+    )
+    for table in (*own_tables, *_shared_locks):
+        for entry in table.copy():
+            cache_id, entry_names, _ = entry
+            if cache_id == id(cache) and entry_names[: len(names)] == names:
+                table.pop(entry, None)
+
+
+def note_lock(cache: Cache[Any], names: Names, key: str, *, is_shared: bool) -> None:
+    """Record that an `add` of the caller may have taken a lock. is_shared: any delete in this process releases it."""
+    locks = _own_records().locks
+    entry = (id(cache), names, key)
+    locks.pop(entry, None)
+    locks[entry] = True
+    if len(locks) > _LOCKS_MAX:
+        locks.popitem(last=False)
+
+    if is_shared:
+        _shared_locks[0][entry] = True
+        if len(_shared_locks[0]) > _LOCKS_MAX:
+            _shared_locks[:] = {}, _shared_locks[0]
+
+
+def note_delete(cache: Cache[Any], names: Names, key: str) -> bool:
+    """Record that the caller deletes a key. Returns whether that releases a lock."""
+    entry = (id(cache), names, key)
+    is_release = False
+    if (records := _records.get()) is not None and (entry in records.misses or entry in records.locks):
+        records = _own_records()
+        records.misses.pop(entry, None)
+        is_release = records.locks.pop(entry, False)
+
+    for table in _shared_locks:
+        is_release |= table.pop(entry, False)
+    return is_release
+
+
+def note_deletes(cache: Cache[Any], names: Names, keys: Collection[Any]) -> list[bool]:
+    """`note_delete` for each key. The cache reports one that is not a str."""
+    return [isinstance(key, str) and note_delete(cache, names, key) for key in keys]
+
+
+def reset(*_: Any, **__: Any) -> None:
+    """Drop the caller's records, because its request has ended."""
+    if _records.get() is not None:
+        _records.set(None)

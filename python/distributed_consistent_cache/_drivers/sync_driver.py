@@ -1,0 +1,121 @@
+"""The `Driver` for threads: it blocks the calling thread, so its coroutines need no event loop."""
+
+from __future__ import annotations
+
+import contextlib
+import contextvars
+import threading
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from .._core import _Fill, _FillOps
+from .._runtime import green
+from .._singleflight.queues import Waiter
+from . import django_db
+from .awaitables import is_awaitable
+from .driver import Driver
+from .runner import Invocation
+from .runner import run_sync as run_sync
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine
+
+    from .._core import Cache
+    from .._singleflight.background_slots import Slot
+
+_Result = TypeVar("_Result")
+
+
+class _ThreadWaiter(Waiter):
+    """A waiter that blocks a thread or a greenlet."""
+
+    __slots__ = ("gate",)
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.gate = green.closed_gate()
+
+    def wake(self) -> bool:
+        # It may have been woken already.
+        with contextlib.suppress(RuntimeError):
+            self.gate.release()
+        return True
+
+
+class SyncDriver(Driver):
+    """Implements `Driver` with blocking calls. Run its coroutines with `run_sync`."""
+
+    def __init__(self, cache: Cache[Any]) -> None:
+        self.cache = cache
+        self.target = cache
+
+    async def forward(self, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        return method(*args, **kwargs)
+
+    async def contains(self, key: str) -> bool:
+        return key in self.cache
+
+    async def begin_fills(self, keys: list[str]) -> list[_Fill]:
+        return _FillOps.begin(self.cache, keys)
+
+    async def end_fills(self, fills: list[_Fill]) -> list[bool | Exception]:
+        return _FillOps.end(self.cache, fills)
+
+    async def on_server(self, operation: Callable[..., _Result], /, *args: Any, **kwargs: Any) -> _Result | None:
+        return operation(self.cache, *args, **kwargs)
+
+    async def in_thread(self, call: Callable[[], int]) -> int:
+        return call()
+
+    async def call(self, factory: Callable[[], Any]) -> Any:
+        value = await Invocation(factory)
+        if is_awaitable(value):
+            if hasattr(value, "close"):
+                value.close()
+            raise TypeError(
+                "the factory returned an awaitable: use AsyncCache(cache).get_or_compute; nothing was stored"
+            )
+        return value
+
+    async def serialize(self, call: Callable[[], _Result]) -> _Result:
+        return call()
+
+    async def is_in_django_transaction(self) -> bool:
+        return django_db.is_in_transaction()
+
+    def new_waiter(self) -> Waiter:
+        return _ThreadWaiter()
+
+    async def sleep(self, waiter: Waiter, timeout: float | None) -> bool:
+        assert isinstance(waiter, _ThreadWaiter), "the waiter belongs to another driver"
+        if timeout is None:
+            return waiter.gate.acquire()
+        return waiter.gate.acquire(timeout=min(timeout, threading.TIMEOUT_MAX))
+
+    async def pause(self, seconds: float) -> None:
+        green.sleep(seconds)
+
+    def time_limit(self, seconds: float | None) -> contextlib.AbstractAsyncContextManager[object]:
+        block = contextlib.AsyncExitStack()
+        block.enter_context(green.time_limit(seconds))
+        return block
+
+    def spawn(self, run: Callable[[], Coroutine[Any, Any, None]], slot: Slot, on_done: Callable[[], None]) -> bool:
+        return spawn_thread(lambda: run_sync(run()), on_done)
+
+
+def spawn_thread(run: Callable[[], None], on_done: Callable[[], None]) -> bool:
+    """Implement `Driver.spawn` with a thread."""
+
+    def work() -> None:
+        with contextlib.ExitStack() as afterwards:
+            afterwards.callback(on_done)
+            afterwards.callback(django_db.close_connections)
+            run()
+
+    try:
+        # A daemon thread, so that a refresh does not delay the program's exit. After monkey-patching it is a
+        # greenlet, as the factory's sockets and pools need.
+        threading.Thread(target=contextvars.Context().run, args=(work,), name="cache-refresh", daemon=True).start()
+    except RuntimeError:
+        return False
+    return True

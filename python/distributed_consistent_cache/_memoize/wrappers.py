@@ -1,0 +1,555 @@
+"""`Cache.memoize`: wrappers that cache the results of a function.
+
+The native base classes build the key of a usual call, serve its hit and run its usual miss. `_keys/` builds the other
+keys. Other misses go through `get_or_compute`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import inspect
+import sys
+import weakref
+from collections.abc import Coroutine
+from itertools import count
+from types import FunctionType, MethodType
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, NamedTuple, ParamSpec, Self, TypeVar, cast, overload
+
+from .._by_name import reduce_function
+from .._compute.bypass import call_uncached, is_bypassed
+from .._compute.dependencies import inheriting
+from .._compute.get_or_compute import read, resolve
+from .._compute.overwrite import prime, recompute
+from .._compute.policy import NEVER_FRESH, Policy, parse_tags
+from .._core import Cache, CacheError, QuorumError, SerializationError, _BoundMemo, _Memo, _NoHit, _StatsOps
+from .._drivers.runner import Call, run_async, run_sync
+from .._drivers.sync_driver import SyncDriver
+from .._operations.generations import ROOT, Path, Purpose, find_path
+from .._operations.single_trip import remove_results
+from .._transactions.state import has_written
+from ..aio import AsyncCache
+from . import autoreload
+from .class_methods import CLASSMETHOD_SKIPS_BINDING, is_in_plain_classmethod
+from .function_results import FunctionResults
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Generator
+
+    from .._drivers.driver import Driver
+    from .._keys.calls import KeyBuilder
+
+_Params = ParamSpec("_Params")
+_Result = TypeVar("_Result")
+# The parameters of a method after the first, and the instance that it is bound to.
+_Rest = ParamSpec("_Rest")
+_Instance = TypeVar("_Instance")
+_Awaited = TypeVar("_Awaited")
+
+_FUNCTION_ATTRIBUTES = ("__code__", "__defaults__", "__kwdefaults__", "__globals__", "__closure__")
+# The attributes that a bound method takes from its function: always, and if that is a coroutine function.
+_NAME_ATTRIBUTES = frozenset({"__name__", "__qualname__", "__module__", "__doc__"})
+_COROUTINE_ATTRIBUTES = frozenset(
+    {*_FUNCTION_ATTRIBUTES, "_is_coroutine", "_is_coroutine_mark", "_is_coroutine_marker"}
+)
+
+
+class MemoizeInfo(NamedTuple):
+    """Statistics of a memoized function in this process."""
+
+    hits: int
+    """Calls that were served from the cache."""
+    misses: int
+    """Calls that computed the result, or waited for another call to compute it."""
+
+
+class MemoCallbacks(NamedTuple):
+    """The Python code with which the native base class continues a call."""
+
+    # Returns the key of a call for which the base class has built none.
+    build_key: Callable[[Any, tuple[Any, ...], dict[str, Any]], str]
+    # Returns the coroutine that continues a call without a fresh hit. `run` runs it.
+    resolve: Callable[[Any, str, _NoHit, tuple[Any, ...], dict[str, Any]], Coroutine[Any, Any, Any]]
+    run: Callable[[Coroutine[Any, Any, Any]], Any]
+    # For a coroutine function: returns the coroutine of a call.
+    awaiting: Callable[[Any, str, tuple[Any, ...], dict[str, Any]], Coroutine[Any, Any, Any]] | None
+    # The class of its bound form.
+    bound_class: type
+
+
+class Memoized(_Memo, Generic[_Params, _Result]):
+    """A function whose results are cached. Call it like the original.
+
+    `key_for`, `invalidate`, `refresh`, `peek` and `prime` take the arguments of a call. `invalidate_all`, `cache_clear`
+    and `cache_info` take none.
+    """
+
+    __wrapped__: Callable[_Params, _Result]
+    # Memoizes its function again, with the same options, under the given name.
+    _rename: Callable[[str], Memoized[..., Any]]
+
+    def __new__(
+        cls,
+        cache: Cache[Any],
+        function: Callable[_Params, _Result],
+        key_builder: KeyBuilder,
+        policy: Policy,
+        namespace: tuple[str, ...] = (),
+        copy: bool | None = None,
+    ) -> Self:
+        """See `memoized` in _memoize/decorator.py."""
+        callbacks = MemoCallbacks(
+            build_key=cls._text,
+            resolve=cls._resolve,
+            run=run_sync,
+            awaiting=MemoizedCoroutine._await if issubclass(cls, MemoizedCoroutine) else None,
+            bound_class=BoundMemoized,
+        )
+        freshness = NEVER_FRESH if policy.verify else (policy.ttl, policy.stale or None, policy.refresh_ahead)
+        return super().__new__(cls, cache, namespace, *freshness, copy, callbacks)
+
+    def __init__(
+        self,
+        cache: Cache[Any],
+        function: Callable[_Params, _Result],
+        key_builder: KeyBuilder,
+        policy: Policy,
+        namespace: tuple[str, ...] = (),
+        copy: bool | None = None,
+    ) -> None:
+        functools.update_wrapper(self, function)
+        _copy_function_attributes(self, function)
+
+        self._cache = cache
+        self._function = function
+        self._key_builder = key_builder
+        self._namespace = namespace
+        self._policy = policy
+        self._results = FunctionResults(cache, key_builder.prefix, policy)
+        _StatsOps.declare_function(cache, key_builder.prefix)
+
+        self._driver: Driver = SyncDriver(cache)
+        self._calls = count()
+        self._misses = count()
+        self._cleared_info = MemoizeInfo(0, 0)
+        # See _memoize/autoreload.py.
+        self._owner = weakref.ref(self)
+        self._replacement: Callable[..., Any] | None = None
+        # Computes the tags of a result from the arguments of its call.
+        self._tags_of: Callable[..., Any] | None = None
+        self._may_lose_class = CLASSMETHOD_SKIPS_BINDING and key_builder.takes_class
+        self._copy = copy
+        self._is_unplanned = not self._plan_keys()
+
+    if TYPE_CHECKING:
+
+        def __call__(self, /, *args: _Params.args, **kwargs: _Params.kwargs) -> _Result:
+            """Return the cached result for these arguments, or call the function."""
+
+        # In order: a class method, a method of a class, a method of an instance, a static method.
+        @overload
+        def __get__(  # type: ignore[misc]
+            self: Callable[Concatenate[type[_Instance], _Rest], _Result], instance: object, owner: type[_Instance]
+        ) -> BoundMemoized[_Rest, _Result]: ...
+        @overload
+        def __get__(self, instance: None, owner: type | None = None) -> Self: ...
+        @overload
+        def __get__(
+            self: Callable[Concatenate[_Instance, _Rest], _Result], instance: _Instance, owner: type | None = None
+        ) -> BoundMemoized[_Rest, _Result]: ...
+        @overload
+        def __get__(self, instance: object, owner: type | None = None) -> Self: ...
+        def __get__(self, instance: Any, owner: type | None = None) -> Any:
+            """Bind the function to an instance."""
+
+    else:
+
+        @property
+        def __class__(self) -> type:
+            # pydantic takes everything in a class body for a field, unless it is an instance of FunctionType.
+            function = self.__dict__.get("_function")
+            scope = function.__qualname__.rpartition(".")[0] if type(function) is FunctionType else ""
+            is_method = scope and not scope.endswith(">")
+            return FunctionType if is_method or autoreload.is_loaded() else type(self)
+
+        def __setattr__(self, name: str, value: Any) -> None:
+            if name == "__dict__":
+                autoreload.replace(self, value)
+            else:
+                super().__setattr__(name, value)
+
+    def _sync_path(self, purpose: Purpose) -> Path:
+        return run_sync(find_path(SyncDriver(self._cache), self._namespace, purpose)) if self._namespace else ROOT
+
+    def _policy_of(self, path: Path, factory: Call) -> Policy:
+        """Return the policy for one call."""
+        tags_of = self._tags_of
+        tags = self._policy.tags if tags_of is None else parse_tags(tags_of(*factory.args, **factory.keywords))
+        return self._results.policy_of(path, tags)
+
+    def _text(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
+        """Return the key of a call for which the native base class has built none."""
+        text = self._key_builder.text(args, kwargs)
+        if self._is_unplanned:
+            # The first call completes the keys of a closure.
+            self._is_unplanned = False
+            self._plan_keys()
+        return self._key_builder.stored(text)
+
+    def _checked_text(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
+        """Return the key for `key_for`, `invalidate` or `refresh`. Raises TypeError if the class was left out."""
+        if self._may_lose_class and not (args and isinstance(args[0], type)):
+            if is_in_plain_classmethod(self):
+                raise TypeError(
+                    f"classmethod does not pass the class to the methods of {self!r}; nothing was done. "
+                    "Apply memoize last, as in cache.memoize(ttl=60)(classmethod(function))"
+                )
+            self._may_lose_class = False
+
+        return self._key_builder.text(args, kwargs)
+
+    def _plan_keys(self) -> bool:
+        plan = self._key_builder.plan()
+        if plan is not None:
+            # The plan may hold text that is not UTF-8. Calls then report that.
+            with contextlib.suppress(UnicodeEncodeError, TypeError):
+                self._use_plan(plan)
+        return plan is not None
+
+    async def _resolve(self, text: str, no_hit: _NoHit, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Continue a call that the native base class could not answer."""
+        driver = self._driver
+        if is_bypassed(self._cache):
+            return await call_uncached(driver, Call(self._function, *args, **kwargs))
+
+        names = self._namespace
+        path = await find_path(driver, names, Purpose.FILL, no_hit.generation_keys) if names else ROOT
+        key = path.prefix + text
+        tags = self._results.known_tags(path)
+        found, fill = (no_hit.found, no_hit.fill) if no_hit.found else await read(driver, key, self._copy, path, tags)
+        next(self._calls)
+
+        value, timestamp = found
+        is_hit = timestamp >= 0 and not has_written(self._cache)
+        if is_hit and not self._results.is_surely_valid(path, timestamp):
+            is_hit = await self._results.is_valid(driver, path, key, timestamp)
+        if is_hit and (outer := inheriting(self._cache)) is not None:
+            may_change = not self._policy.serves_any_hit
+            await outer.add_hits(driver, {key: found}, path, self._key_builder.prefix, may_change=may_change)
+
+        if not is_hit:
+            next(self._misses)
+        elif self._policy.serves_any_hit and not self._policy.verify:
+            return value
+
+        factory = Call(self._function, *args, **kwargs)
+        try:
+            policy = self._policy_of(path, factory)
+            if is_hit:
+                policy = policy._replace(has_same_key=functools.partial(self._has_key, text))
+            return await resolve(driver, key, factory, policy, found if is_hit else None, fill)
+        finally:
+            if fill is not None:
+                fill.abandon()
+
+    def _has_key(self, text: str, call: Call) -> bool:
+        try:
+            return text in self._key_builder.forms(self._key_builder.text(call.args, call.keywords))
+        except Exception:  # noqa: BLE001 - a `key=` function may need the caller's thread
+            return False
+
+    async def _invalidate(self, driver: Driver, text: str) -> bool:
+        path = await find_path(driver, self._namespace, Purpose.INVALIDATE)
+        keys = [path.prefix + form for form in self._key_builder.forms(text)]
+        was_cached = await remove_results(driver, keys)
+        self._results.add_to_count(-was_cached)
+        return was_cached
+
+    async def _peek(self, text: str) -> Any:
+        driver = self._driver
+        key = self._key_builder.stored(text)
+        if is_bypassed(self._cache) or has_written(self._cache):
+            raise KeyError(key)
+
+        outer = inheriting(self._cache)
+        with contextlib.suppress(SerializationError, QuorumError):
+            path = await find_path(driver, self._namespace, Purpose.READ)
+            key = path.prefix + key
+            value, timestamp = await driver.get(key, None, self._copy)
+
+            results = self._results
+            if timestamp >= 0 and (
+                results.is_surely_valid(path, timestamp) or await results.is_valid(driver, path, key, timestamp)
+            ):
+                if outer is not None:
+                    await outer.add_hits(
+                        driver, {key: (value, timestamp)}, path, self._key_builder.prefix, may_change=True
+                    )
+                return value
+            if outer is not None:
+                await outer.add_misses(driver, [key], path, self._key_builder.prefix)
+        raise KeyError(key)
+
+    async def _prime(self, value: Any, call: Call) -> bool:
+        key, policy = await self._prepare_overwrite(self._driver, call)
+        return await prime(self._driver, key, value, policy)
+
+    async def _refresh(self, driver: Driver, factory: Call) -> Any:
+        key, policy = await self._prepare_overwrite(driver, factory)
+        return await recompute(driver, key, factory, policy)
+
+    async def _prepare_overwrite(self, driver: Driver, factory: Call) -> tuple[str, Policy]:
+        """Return the key and policy of a call, and invalidate the other forms of that key."""
+        text = self._checked_text(factory.args, factory.keywords)
+        try:
+            path = await find_path(driver, self._namespace, Purpose.INVALIDATE)
+        except CacheError:
+            # The namespace will be cleared instead.
+            path = await find_path(driver, self._namespace, Purpose.FILL)
+
+        stored = self._key_builder.stored(text)
+        if others := [other for other in self._key_builder.forms(text) if other != stored]:
+            # A failed remove is repeated when the servers return.
+            with contextlib.suppress(CacheError):
+                await remove_results(driver, [path.prefix + other for other in others])
+        return path.prefix + stored, self._policy_of(path, factory)
+
+    async def _invalidate_all(self, driver: Driver) -> int:
+        path = await find_path(driver, self._namespace, Purpose.INVALIDATE)
+        # Each is attempted even if another fails, so that all are repeated when the servers return.
+        async with contextlib.AsyncExitStack() as others:
+            for prefix in self._key_builder.other_prefixes:
+                others.push_async_callback(FunctionResults(self._cache, prefix, self._policy).invalidate, driver, path)
+            return await self._results.invalidate(driver, path)
+
+    def key_for(self, *args: _Params.args, **kwargs: _Params.kwargs) -> str:
+        """Return the cache key of a call. It is the same in every process."""
+        text = self._checked_text(args, kwargs)
+        return self._sync_path(Purpose.FILL).prefix + self._key_builder.stored(text)
+
+    def invalidate(self, *args: _Params.args, **kwargs: _Params.kwargs) -> Any:
+        """Invalidate the result of a call, including one being computed. Returns whether a result was cached.
+
+        Raises CacheError if the servers are unreachable. This process then repeats the invalidation when they return.
+        """
+        return run_sync(self._invalidate(self._driver, self._checked_text(args, kwargs)))
+
+    def refresh(self, *args: _Params.args, **kwargs: _Params.kwargs) -> _Result:
+        """Call the function now, then store and return its result."""
+        result: _Result = run_sync(self._refresh(self._driver, Call(self._function, *args, **kwargs)))
+        return result
+
+    def peek(self, /, *args: _Params.args, **kwargs: _Params.kwargs) -> _Result:
+        """Return the cached result of a call, even in its `stale` period, or raise KeyError.
+
+        It never calls the function or waits for a computation, and does not count in `cache_info`.
+        """
+        result: _Result = run_sync(self._peek(self._checked_text(args, kwargs)))
+        return result
+
+    def prime(self, value: _Result, /, *args: _Params.args, **kwargs: _Params.kwargs) -> bool:
+        """Store a value as the result of a call, with the function's TTL and tags. Returns whether it was stored.
+
+        It also has the effect and the errors of `invalidate`: running computations store nothing, and results that
+        have used the old one are invalidated. In a tracked transaction that has written, it only invalidates.
+        """
+        return run_sync(self._prime(value, Call(self._function, *args, **kwargs)))
+
+    def invalidate_all(self) -> Any:
+        """Invalidate the results of all calls, in every process that shares the cache.
+
+        On servers it is one write, and returns how many results this process has stored since it last called this.
+        An in-process cache scans all keys, and returns the number of results.
+        """
+        return run_sync(self._invalidate_all(self._driver))
+
+    def cache_clear(self) -> None:
+        """Invalidate all results as `invalidate_all` does, and reset `cache_info`."""
+        run_sync(self._invalidate_all(SyncDriver(self._cache)))
+        current = self._owner() or self
+        current._cleared_info = current._total_info()
+
+    def cache_info(self) -> MemoizeInfo:
+        """Return the number of hits and misses in this process, since the last `cache_clear`."""
+        current = self._owner() or self
+        total = current._total_info()
+        return MemoizeInfo(total.hits - current._cleared_info.hits, total.misses - current._cleared_info.misses)
+
+    def _total_info(self) -> MemoizeInfo:
+        calls = _value_of(self._calls)
+        misses = _value_of(self._misses)
+        return MemoizeInfo(self._hits + max(0, calls - misses), misses + self._native_misses)
+
+    def __repr__(self) -> str:
+        return f"<{self._key_builder.name}, memoized>"
+
+    def __copy__(self) -> Self:
+        return self
+
+    def __deepcopy__(self, _: Any) -> Self:
+        return self
+
+    def __reduce__(self) -> str | tuple[Any, ...]:
+        return reduce_function(self, self.__module__, self._function.__qualname__)
+
+
+def _value_of(counter: count[int]) -> int:
+    # Read the counter without advancing it. `itertools.count` is used because its increment is atomic.
+    return int(repr(counter)[len("count(") : -1])
+
+
+class _Done:
+    """The result of a call that has finished, and may be awaited or not."""
+
+    def __await__(self) -> Generator[None, None, None]:
+        yield from ()
+
+
+class MemoizedCoroutine(Memoized[_Params, Coroutine[Any, Any, _Result]]):
+    """A memoized coroutine function. Await `invalidate`, `invalidate_all`, `refresh`, `peek` and `prime` too."""
+
+    def __init__(
+        self,
+        cache: Cache[Any],
+        function: Any,
+        key_builder: KeyBuilder,
+        policy: Policy,
+        namespace: tuple[str, ...] = (),
+        copy: bool | None = None,
+    ) -> None:
+        super().__init__(cache, function, key_builder, policy, namespace, copy)
+        self._driver = AsyncCache(cache)._driver()
+        _mark_coroutine_function(self)
+
+    async def _await(self, text: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Return the result of a call. The native base class returns this coroutine from a call."""
+        found = self._find(text)
+        return await run_async(self._resolve(text, found, args, kwargs)) if type(found) is _NoHit else found
+
+    async def invalidate(self, *args: _Params.args, **kwargs: _Params.kwargs) -> bool:
+        """See `Memoized.invalidate`."""
+        return await self._invalidate(self._driver, self._checked_text(args, kwargs))
+
+    async def refresh(self, *args: _Params.args, **kwargs: _Params.kwargs) -> _Result:
+        """See `Memoized.refresh`."""
+        result: _Result = await run_async(self._refresh(self._driver, Call(self._function, *args, **kwargs)))
+        return result
+
+    async def peek(self, /, *args: _Params.args, **kwargs: _Params.kwargs) -> _Result:
+        """See `Memoized.peek`."""
+        result: _Result = await self._peek(self._checked_text(args, kwargs))
+        return result
+
+    async def prime(self, value: _Result, /, *args: _Params.args, **kwargs: _Params.kwargs) -> bool:  # type: ignore[override]
+        """See `Memoized.prime`."""
+        return await self._prime(value, Call(self._function, *args, **kwargs))
+
+    def cache_clear(self) -> Awaitable[None]:  # type: ignore[override]
+        """See `Memoized.cache_clear`. It blocks, so it works without an event loop. Awaiting it is optional."""
+        super().cache_clear()
+        return _Done()
+
+    async def invalidate_all(self) -> int:
+        """See `Memoized.invalidate_all`."""
+        return await self._invalidate_all(self._driver)
+
+
+def _copy_function_attributes(wrapper: Any, function: Any) -> None:
+    """Make a wrapper look like a function to `inspect`, which on 3.11 finds coroutine functions by their code."""
+    for name in _FUNCTION_ATTRIBUTES:
+        if hasattr(function, name):
+            setattr(wrapper, name, getattr(function, name))
+
+
+def _mark_coroutine_function(function: Any) -> None:
+    """Mark a callable as a coroutine function, so that frameworks await its result."""
+    if sys.version_info >= (3, 12):
+        inspect.markcoroutinefunction(function)
+    else:
+        from asyncio import coroutines
+
+        function._is_coroutine = coroutines._is_coroutine  # type: ignore[attr-defined]
+
+
+class BoundMemoized(_BoundMemo, Generic[_Params, _Result]):
+    """A memoized method bound to an instance. It has the methods of `Memoized`, without the `self` argument."""
+
+    if TYPE_CHECKING:
+        __wrapped__: Callable[_Params, _Result]
+        __name__: str
+        __qualname__: str
+
+        def __call__(self, /, *args: _Params.args, **kwargs: _Params.kwargs) -> _Result:
+            """Call the method through the cache."""
+
+    else:
+
+        def __getattribute__(self, name: str) -> Any:
+            # One is made for each call of a method, so it copies no attributes.
+            if name == "__wrapped__":
+                return MethodType(self.__func__.__wrapped__, self.__self__)
+            if name in _NAME_ATTRIBUTES or (
+                name in _COROUTINE_ATTRIBUTES and isinstance(self.__func__, MemoizedCoroutine)
+            ):
+                return vars(self).get(name) or getattr(self.__func__, name)
+            return super().__getattribute__(name)
+
+        def __getattr__(self, name: str) -> Any:
+            # Like any bound method, it has the attributes that other decorators have given its function.
+            if name == "__isabstractmethod__" or not name.startswith("_"):
+                return getattr(self.__func__, name)
+            return super().__getattribute__(name)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        if isinstance(self.__self__, type):
+            # The name of a class method leads to the bound form, so pickle cannot find the function by it.
+            return getattr, (self.__self__, self.__name__)
+        return BoundMemoized, (self.__func__, self.__self__)
+
+    def _unbound(self) -> Memoized[..., _Result]:
+        return cast("Memoized[..., _Result]", self.__func__)
+
+    def key_for(self, *args: _Params.args, **kwargs: _Params.kwargs) -> str:
+        return self._unbound().key_for(self.__self__, *args, **kwargs)
+
+    def invalidate(self, *args: _Params.args, **kwargs: _Params.kwargs) -> Any:
+        return self._unbound().invalidate(self.__self__, *args, **kwargs)
+
+    def refresh(self, *args: _Params.args, **kwargs: _Params.kwargs) -> _Result:
+        return self._unbound().refresh(self.__self__, *args, **kwargs)
+
+    def peek(self, /, *args: _Params.args, **kwargs: _Params.kwargs) -> _Result:
+        return self._unbound().peek(self.__self__, *args, **kwargs)
+
+    @overload
+    def prime(  # type: ignore[overload-overlap]
+        self: BoundMemoized[_Params, Coroutine[Any, Any, _Awaited]],
+        value: _Awaited,
+        /,
+        *args: _Params.args,
+        **kwargs: _Params.kwargs,
+    ) -> Coroutine[Any, Any, bool]: ...
+    @overload
+    def prime(self, value: _Result, /, *args: _Params.args, **kwargs: _Params.kwargs) -> bool: ...
+    def prime(self, value: Any, /, *args: Any, **kwargs: Any) -> Any:
+        return self._unbound().prime(value, self.__self__, *args, **kwargs)
+
+    def cache_clear(self) -> Any:
+        return self._unbound().cache_clear()
+
+    def invalidate_all(self) -> Any:
+        return self._unbound().invalidate_all()
+
+    def cache_info(self) -> MemoizeInfo:
+        return self._unbound().cache_info()
+
+    def __repr__(self) -> str:
+        return f"<{self.__func__!r} of {self.__self__!r}>"
+
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, BoundMemoized):
+            return NotImplemented
+        return self.__func__ is other.__func__ and self.__self__ is other.__self__
+
+    def __hash__(self) -> int:
+        return hash((id(self.__func__), id(self.__self__)))

@@ -1,0 +1,231 @@
+"""Generation keys: the entries through which tags, namespaces and memoized functions are invalidated with one write.
+
+The generation key of the tag "products" is the entry "dcc:tag:products". A value stores the timestamp of each of its
+generation keys, and is valid only while they have those timestamps. Clearing the tag overwrites its generation key.
+
+Invariant: a generation key that is missing invalidates its values, and a new one never equals an old one. So a
+generation key may be evicted or expire at any time. Each write of a value extends the TTL of its generation keys, so
+they expire soon after their last value. `src/remote/client/generation_ttls.rs` covers long computations, and results
+without a TTL.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import hashlib
+import math
+from typing import TYPE_CHECKING, Any, Final
+
+from .._core import CacheError, SerializationError, _CacheInfo, _DependencyOps, _EditOps, _TagStamp
+from .._transactions.state import open_for, repeat_at_end, suspended, tracked
+from . import single_trip, tag_clears
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from .._core import Cache, _Fill
+    from .._drivers.driver import Driver
+
+# The value that `clear_tag` writes to a generation key. It is a str, which almost every serializer accepts.
+CLEARED: Final = "cleared"
+
+# On servers, the TTL of a generation key that has no values yet. A running computation holds it for longer.
+_NEW_SECONDS: Final = 60.0
+# The TTL of a clear on one primary. It outlasts the minute for which a miss guards a set.
+_CLEARED_SECONDS: Final = 70.0
+# In the process nothing holds a generation key, and on a fleet a clear must outlast the outage of a replica.
+_LONG_SECONDS: Final = 3600.0
+
+# A generation key lives this long for values whose TTL is unknown.
+UNKNOWN_TTL_SECONDS: Final = 3600.0
+
+# A generation key outlives its values by at least this long, which covers the time between extending it and storing a
+# value.
+_MARGIN_SECONDS: Final = 10.0
+_TTL_SECONDS_MAX: Final = 100 * 365 * 86_400.0
+
+# The stored form of a tag has at most this many bytes.
+_TAG_BYTES_MAX: Final = 255
+
+
+def digest(text: str) -> str:
+    """Return a short name for a text of any length."""
+    return hashlib.blake2b(text.encode(errors="surrogatepass"), digest_size=12).hexdigest()
+
+
+def stored_tag(tag: str) -> str:
+    """Return the name under which a tag is stored. A long tag is shortened with a hash."""
+    if not isinstance(tag, str):
+        raise TypeError(f"tag must be a str, not {type(tag).__name__}; nothing was done")
+    return tag if len(tag.encode()) <= _TAG_BYTES_MAX else f"{tag[:32]}#{digest(tag)}"
+
+
+def tag_key(tag: str) -> str:
+    """Return a tag's generation key."""
+    return f"dcc:tag:{stored_tag(tag)}"
+
+
+def new_seconds(cache: Cache[Any]) -> float:
+    """Return the TTL of a generation key that has no values yet."""
+    return _NEW_SECONDS if _CacheInfo.is_on_servers(cache) else _LONG_SECONDS
+
+
+def cleared_seconds(cache: Cache[Any]) -> float:
+    """Return the TTL of a generation key that a clear has written."""
+    if not _CacheInfo.is_on_servers(cache) or _CacheInfo.is_fleet(cache):
+        return _LONG_SECONDS
+
+    lag_us = tracked.get(cache, 0)
+    return _CLEARED_SECONDS + lag_us / 1e6
+
+
+def may_follow_expired_clear(cache: Cache[Any], created: int, since: int) -> bool:
+    """Return whether a clear after the timestamp `since` may have expired before a generation key was created."""
+    return created - since >= (cleared_seconds(cache) - _MARGIN_SECONDS) * 1e6
+
+
+def ttl_outlasting(cache: Cache[Any], seconds: float) -> float:
+    """Return a TTL for a generation key whose values have this TTL. It has some slack, so few writes extend it."""
+    ttl = 1.1 * seconds + _NEW_SECONDS / 2 if _CacheInfo.is_on_servers(cache) else 2 * seconds + _LONG_SECONDS
+    return ttl if ttl <= _TTL_SECONDS_MAX else math.inf
+
+
+def fits_stamp(key: str) -> bool:
+    """Return whether a value can store a namespace's generation key."""
+    return len(key.encode(errors="surrogatepass")) < _TAG_BYTES_MAX
+
+
+def seconds_of(cache: Cache[Any], ttl: float | None) -> float:
+    """Return how long a value with this TTL lives. None is the cache's default."""
+    return (_CacheInfo.default_ttl(cache) or math.inf) if ttl is None else ttl
+
+
+def extension(cache: Cache[Any], seconds: float) -> tuple[float, float]:
+    """Return the least TTL of a generation key whose value lives this long, and the TTL for one that has less."""
+    extended = ttl_outlasting(cache, seconds)
+    return extended if extended == math.inf else seconds + _MARGIN_SECONDS, extended
+
+
+async def outlast(
+    driver: Driver, keys: list[str] | tuple[str, ...], ttl: float | None, fill: _Fill | None = None
+) -> None:
+    """Make generation keys outlive a value that is about to be stored with this TTL. None is the cache's default.
+
+    fill: the value's. It may take the generation keys' new TTL along, which saves round trips.
+    """
+    min_ttl, extended = extension(driver.cache, seconds_of(driver.cache, ttl))
+    if fill is not None:
+        keys = fill.extend_generation_keys(keys, min_ttl, extended)
+
+    for key in keys:
+        if await _has_ttl(driver, key, min_ttl):
+            continue
+
+        if _CacheInfo.is_on_servers(driver.cache):
+            # A touch could shorten the TTL that another process has just set.
+            await driver.native(_DependencyOps.extend, list(keys), min_ttl, extended)
+            # That call reports no failure. A result may miss early, but a stored value must not.
+            if fill is not None:
+                return
+            if await _has_ttl(driver, key, min_ttl):
+                continue
+        await driver.touch(key, extended)
+
+
+async def _has_ttl(driver: Driver, key: str, min_ttl: float) -> bool:
+    remaining = await driver.ttl(key)
+    return remaining is None or remaining >= min_ttl
+
+
+async def overwrite(driver: Driver, key: str, value: str, min_ttl: float = 0.0) -> None:
+    """Replace a generation key, which invalidates its values. Raises the errors of `put`."""
+    ttl = max(min_ttl, cleared_seconds(driver.cache))
+
+    # The put is rejected only if the generation key was written by a clock that was far ahead.
+    with suspended():
+        if not await driver.put(key, value, None, ttl):
+            await driver.compare_and_put(key, value, (await driver.get(key, "one"))[1], ttl, None)
+
+
+async def invalidate(driver: Driver, key: str, seconds: float) -> None:
+    """Clear a function's generation key now, and when the caller's transaction ends. seconds: its results' TTL."""
+    ttl = ttl_outlasting(driver.cache, seconds)
+    repeat_at_end(driver.cache, key, lambda driver: overwrite(driver, key, CLEARED, ttl))
+    await overwrite(driver, key, CLEARED, ttl)
+
+
+async def invalidate_tags(driver: Driver, tags: Iterable[str]) -> None:
+    """See `Cache.clear_tags`."""
+    if isinstance(tags, (str, bytes)):
+        raise TypeError("tags must be an iterable of str, not one string; nothing was done. For one, use clear_tag")
+
+    keys = list(dict.fromkeys(map(tag_key, tags)))
+    for key in keys if open_for(driver.cache) else ():
+        repeat_at_end(driver.cache, key, functools.partial(_clear_tags, keys=[key]))
+    await _clear_tags(driver, keys)
+
+
+async def _clear_tags(driver: Driver, keys: list[str]) -> None:
+    """Overwrite the generation keys of tags, and their group keys in the same round trip."""
+    cache = driver.cache
+    ttl = cleared_seconds(cache)
+    groups = tag_clears.group_keys(cache, keys)
+
+    with suspended():
+        try:
+            rejected = await driver.put_many(dict.fromkeys([*groups, *keys], CLEARED), ttl)
+        except CacheError:
+            if not (_CacheInfo.is_fleet(cache) or _CacheInfo.has_slots(cache)):
+                raise
+            # The failure may be that of a group key on another shard. The journal repeats that write.
+            rejected = await driver.put_many(dict.fromkeys(keys, CLEARED), ttl)
+
+    for key in rejected:
+        if key not in groups:
+            await overwrite(driver, key, CLEARED)
+
+
+async def _read_stamp(driver: Driver, tag: str) -> _TagStamp | None:
+    """Read a tag's generation key, and create it if needed. Returns None if it cannot be stored."""
+    key = tag_key(tag)
+    try:
+        value, timestamp = await driver.get(key)
+    except SerializationError:
+        # The generation key was signed with a key that has since been dropped.
+        await overwrite(driver, key, CLEARED)
+        value, timestamp = await driver.get(key)
+
+    if timestamp < 0:
+        await driver.compare_and_put(key, "", -1, new_seconds(driver.cache), None)
+        value, timestamp = await driver.get(key)
+    return _TagStamp(key, bool(value), timestamp) if timestamp >= 0 else None
+
+
+async def tag_stamps(driver: Driver, tags: Iterable[str]) -> dict[str, _TagStamp]:
+    """Return each tag's stamp, in few round trips. A tag whose generation key cannot be stored is left out."""
+    stamps: dict[str, _TagStamp] = {}
+    unknown = []
+    for tag in tags:
+        key = tag_key(tag)
+        with contextlib.suppress(CacheError):
+            value, timestamp = driver.cache._get_here(key, None, None) or (None, -1)
+            if timestamp >= 0:
+                stamps[tag] = _TagStamp(key, bool(value), timestamp)
+                continue
+        unknown.append(tag)
+
+    # These adds are outside any transaction.
+    with contextlib.suppress(CacheError):
+        for part in single_trip.in_parts(unknown):
+            keys = list(map(tag_key, part))
+            results = await driver.on_server(_EditOps.add, keys, "", new_seconds(driver.cache), decodes=True)
+            for tag, key, result in zip(part, keys, results or (), strict=False):
+                if result.timestamp >= 0 and not isinstance(result.previous, SerializationError):
+                    stamps[tag] = _TagStamp(key, bool(result.previous), result.timestamp)
+
+    for tag in unknown:
+        with contextlib.suppress(CacheError):
+            if tag not in stamps and (stamp := await _read_stamp(driver, tag)) is not None:
+                stamps[tag] = stamp
+    return stamps

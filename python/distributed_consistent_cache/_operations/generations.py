@@ -1,0 +1,247 @@
+"""Finds the key prefix of a namespace.
+
+Its generation key, such as "dcc:namespace:users", holds a random generation, and its keys include that generation:
+`users.get("ada")` reads "users:3f..:ada". The generation key of a nested namespace is a key of the outer one.
+
+Invariant: a generation is stored at most once, so an old one never returns. An invalidation is not lost when the
+generation key cannot be read: it goes to the generation that this process saw last, and the namespace is cleared later
+if that one was outdated.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+import functools
+import math
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+from uuid import uuid4
+
+from .._base import misses
+from .._core import (
+    CacheError,
+    ClosedError,
+    NoLiveNodeError,
+    QuorumError,
+    SerializationError,
+    _CacheInfo,
+    _ServerOps,
+    _StatsOps,
+)
+from .._singleflight.queues import singleflight_of
+from .._transactions.state import open_for
+from .._transactions.view import clear_at_end, note_clear, note_deleted, note_namespace
+from . import generation_keys
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from .._core import Cache
+    from .._drivers.driver import Driver
+
+# The results of `get` for the generation keys of nested namespaces, outermost first.
+SeenGenerations: TypeAlias = "tuple[tuple[Any, int], ...]"
+
+# Stands in for the generation of a namespace without a generation key. Nothing is ever stored under it.
+_NO_GENERATION: Final = "none"
+
+# A generation that starts with this was created for a namespace without a generation key. Any other comes from a clear.
+_FIRST: Final = "x"
+
+# A process remembers the generations of this many namespaces.
+_REMEMBERED_MAX: Final = 10_000
+
+# A larger batch is sent as MGET, which unlike GET takes a key of another type for a missing one.
+_GUESSED_LEVELS_MAX: Final = 6
+
+
+class Purpose(enum.Enum):
+    """What a path is needed for. That decides what happens if a missing generation key cannot be stored."""
+
+    READ = enum.auto()
+    """It creates no generation key."""
+    FILL = enum.auto()
+    """The path is returned, but must not be written to."""
+    WRITE = enum.auto()
+    """The error is raised."""
+    INVALIDATE = enum.auto()
+    """See the module's invariant."""
+
+
+class Path(NamedTuple):
+    """Where the keys of a namespace are."""
+
+    prefix: str = ""
+    generation_keys: tuple[str, ...] = ()
+    """Its own generation key, and those of the outer namespaces."""
+    is_writable: bool = True
+    cleared: int = -1
+    """The timestamp of the last clear of this namespace or an outer one."""
+    timestamps: tuple[int, ...] = ()
+    """Those of `generation_keys`."""
+
+
+# The path of the keys outside all namespaces.
+ROOT: Final[Path] = Path()
+
+
+def new_generation() -> str:
+    """Return a generation that was never used."""
+    return uuid4().hex[:16]
+
+
+def namespace_key(outer_prefix: str, name: str) -> str:
+    """Return a namespace's generation key."""
+    return f"{outer_prefix}dcc:namespace:{name}"
+
+
+async def find_path(driver: Driver, names: tuple[str, ...], purpose: Purpose, seen: SeenGenerations = ()) -> Path:
+    """Return the path of the namespace with these names, outermost first.
+
+    seen: the generation keys that the call has read.
+    """
+    prefix = ""
+    keys = []
+    timestamps = []
+    remembered = singleflight_of(driver.cache).generations
+    cleared = -1
+    is_tracked = purpose is Purpose.INVALIDATE and bool(open_for(driver.cache))
+
+    for depth, name in enumerate(names):
+        key = namespace_key(prefix, name)
+        try:
+            found = await _read(driver, key, purpose, seen[depth] if depth < len(seen) else None)
+        except ClosedError:
+            raise
+        except CacheError:
+            if purpose is Purpose.INVALIDATE:
+                known = remembered.get(key)
+                _ServerOps.remove_later_unless(driver.cache, key, None if known is None else known[1])
+                if known is None:
+                    raise
+                found = known
+            elif purpose is Purpose.FILL:
+                found = _NO_GENERATION, -1
+            else:
+                raise
+
+        generation, timestamp = found
+        if timestamp < 0:
+            return Path(prefix + "".join(f"{name}:{_NO_GENERATION}:" for name in names[depth:]), (), is_writable=False)
+        if remembered.get(key) != found:
+            if len(remembered) >= _REMEMBERED_MAX:
+                remembered.clear()
+            remembered[key] = found
+            _StatsOps.declare_namespace(driver.cache, name)
+
+        prefix += f"{name}:{generation}:"
+        keys.append(key)
+        timestamps.append(timestamp)
+        if timestamp > cleared and not str(generation).startswith(_FIRST):
+            cleared = timestamp
+
+        if is_tracked:
+            note_namespace(driver.cache, prefix, cleared)
+            clear_again = functools.partial(_clear_again, key, prefix, unless=generation)
+            clear_at_end(driver.cache, prefix, clear_again, replaces=False)
+    return Path(prefix, tuple(keys), cleared=cleared, timestamps=tuple(timestamps))
+
+
+class Guess(NamedTuple):
+    """A read of keys under the generations that this process saw last, together with their generation keys.
+
+    Where the near cache cannot serve those, this saves a round trip for each level. The order of the reads does not
+    matter: a generation that was current before the call and at some time during it was current when the call began.
+    """
+
+    prefix: str
+    wanted: Sequence[str]
+    generation_keys: dict[str, tuple[str, int]]
+
+    @classmethod
+    def of(cls, cache: Cache[Any], names: tuple[str, ...], keys: Sequence[Any]) -> Guess | None:
+        """Return a guess, or None if a generation is unknown or the generation keys are cheap to read."""
+        if len(names) > _GUESSED_LEVELS_MAX or not _CacheInfo.asks_servers_for(cache, namespace_key("", names[0])):
+            return None
+        if not all(isinstance(key, str) for key in keys):
+            return None
+
+        prefix = ""
+        expected = {}
+        remembered = singleflight_of(cache).generations
+        for name in names:
+            generation_key = namespace_key(prefix, name)
+            if (known := remembered.get(generation_key)) is None:
+                return None
+            expected[generation_key] = known
+            prefix += f"{name}:{known[0]}:"
+        return cls(prefix, keys, expected)
+
+    def keys(self) -> list[str]:
+        """Return the keys to read."""
+        return [*self.generation_keys, *(self.prefix + key for key in self.wanted)]
+
+    def hits(self, found: dict[str, tuple[Any, int]]) -> dict[str, tuple[Any, int]] | None:
+        """Return the wanted entries in the result of `get_many(on_error="return")`, or None to read them again."""
+        is_current = all(found.get(generation_key) == known for generation_key, known in self.generation_keys.items())
+        if not is_current or any(isinstance(value, SerializationError) for value, _ in found.values()):
+            return None
+        return {key: entry for key in self.wanted if (entry := found.get(self.prefix + key))}
+
+
+async def _clear_again(key: str, prefix: str, driver: Driver, unless: str | None = None) -> str | None:
+    """Clear a namespace after a transaction that has used it under `prefix`. Returns its new prefix.
+
+    unless: the generation that the transaction's invalidations went to. If it is still current, nothing is done.
+    """
+    ttl: float | None = generation_keys.UNKNOWN_TTL_SECONDS
+    with contextlib.suppress(CacheError):
+        if unless is not None and (await driver.get(key, "one"))[0] == unless:
+            return None
+        # The generation key must outlive the transaction's own values, which are carried over.
+        ttl = await driver.ttl(key)
+
+    generation = new_generation()
+    await generation_keys.overwrite(driver, key, generation, math.inf if ttl is None else ttl)
+    return f"{prefix.rsplit(':', 2)[0]}:{generation}:"
+
+
+async def _read(driver: Driver, key: str, purpose: Purpose, found: tuple[Any, int] | None) -> tuple[Any, int]:
+    """Return a namespace's generation and its timestamp. Except for a read, a missing one is created."""
+    try:
+        found = found or await driver.get(key)
+    except SerializationError:
+        if purpose is Purpose.READ:
+            raise
+        # The generation key was signed with a key that has since been dropped.
+        await generation_keys.overwrite(driver, key, new_generation())
+        found = await driver.get(key)
+    except QuorumError:
+        if purpose is Purpose.READ:
+            raise
+        found = None, -1
+
+    if found[1] < 0 and purpose is not Purpose.READ:
+        ttl = generation_keys.new_seconds(driver.cache)
+        await driver.compare_and_put(key, _FIRST + new_generation()[1:], -1, ttl, None)
+        found = await driver.get(key)
+        if found[1] < 0:
+            raise NoLiveNodeError("the generation key of a namespace cannot be read; nothing was written. Try again")
+    return found
+
+
+async def clear(driver: Driver, names: tuple[str, ...]) -> None:
+    """Give a namespace a new generation."""
+    outer = await find_path(driver, names[:-1], Purpose.INVALIDATE)
+    key = namespace_key(outer.prefix, names[-1])
+    start = f"{outer.prefix}{names[-1]}:"
+    generation = new_generation()
+    prefix = f"{start}{generation}:"
+
+    note_clear(driver.cache, start)
+    misses.forget_all(driver.cache, names)
+    clear_at_end(driver.cache, prefix, functools.partial(_clear_again, key, prefix))
+    try:
+        await generation_keys.overwrite(driver, key, generation)
+    finally:
+        note_deleted(driver.cache, [start], are_prefixes=True)

@@ -1,0 +1,113 @@
+"""Calls that a single server, Sentinel or a Cluster decides in one round trip.
+
+Each returns None if it does not apply: in the process, in a fleet (except for an existing counter), just after a
+failover, or for a key that the caller's transaction has changed. Nothing has happened then, and the caller reads first
+and writes on a condition.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from .._base.subclasses import overrides
+from .._core import Cache, CacheError, _CacheInfo, _EditOps, _EditResult, _GuardOps, _IncrementResult
+from .._transactions import writes
+from .._transactions.state import has_written, is_tracking
+from .._transactions.view import is_hidden, note_applied, note_swap
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterator
+
+    from .._drivers.driver import Driver
+
+# One reply holds the values of all keys.
+_KEYS_MAX: Final = 1_000
+# A fill takes script calls of its own, and a round trip must end well within the timeout, even on a busy server.
+_PART_KEYS: Final = 500
+
+_Item = TypeVar("_Item")
+
+
+def in_parts(items: list[_Item]) -> Iterator[list[_Item]]:
+    """Split a batch of fills or generation keys into parts of one round trip each."""
+    return (items[start : start + _PART_KEYS] for start in range(0, len(items), _PART_KEYS))
+
+
+def _may_swap(driver: Driver, key: str) -> bool:
+    return note_swap(driver.cache, key) is None
+
+
+async def incr(
+    driver: Driver, key: str, by: Any, ttl: Any, quorum: Any = None, *, creates: bool
+) -> _IncrementResult | None:
+    """Add to a counter. creates: a missing key counts as 0."""
+    if type(by) is not int or not _may_swap(driver, key):
+        return None
+
+    result = await driver.on_server(_EditOps.increment, key, by, ttl, creates, quorum)
+    if result is not None and result.total is not None:
+        note_applied(driver.cache, key)
+    return result
+
+
+async def add(driver: Driver, key: str, value: Any, ttl: Any, *, decodes: bool) -> _EditResult | None:
+    """Store a value if the key has none. Without `decodes`, its previous value is given as None."""
+    if not _may_swap(driver, key):
+        return None
+
+    results = await driver.on_server(_EditOps.add, [key], value, ttl, decodes)
+    if results is None:
+        return None
+
+    (result,) = results
+    if result.is_applied:
+        note_applied(driver.cache, key)
+    return result
+
+
+async def touch(driver: Driver, key: str, ttl: Any) -> _EditResult | None:
+    """Give a value a new TTL."""
+    if is_hidden(driver.cache, key):
+        return None
+
+    results = await driver.on_server(_EditOps.touch, [key], ttl)
+    return None if results is None else results[0]
+
+
+async def record_deletes(driver: Driver, keys: list[str], releases: list[bool]) -> None:
+    """Write the delete records that guarded sets lose to, on any engine. Errors are left to the remove that follows."""
+    with contextlib.suppress(CacheError, TypeError, ValueError):
+        for part, kinds in zip(in_parts(keys), in_parts(releases), strict=True):
+            await driver.native(_GuardOps.record_deletes, part, kinds)
+
+
+async def remove(
+    driver: Driver, keys: Collection[str], releases: list[bool] | None = None, *, decodes: bool = True
+) -> list[_EditResult] | None:
+    """Remove keys. With `releases`, it also does what `record_deletes` does."""
+    cache = driver.cache
+    if len(keys) > _KEYS_MAX:
+        return None
+    if not is_tracking(cache):
+        return await driver.on_server(_EditOps.remove, list(keys), releases, decodes)
+    if not _CacheInfo.is_on_servers(cache) or _CacheInfo.is_fleet(cache) or any(is_hidden(cache, key) for key in keys):
+        return None
+
+    results, _ = await writes.remove(driver, keys, None, lambda: remove(driver, keys, releases, decodes=decodes))
+    return results
+
+
+async def remove_results(driver: Driver, keys: list[str]) -> bool:
+    """Remove memoized results on any engine, and return whether there was one. Their tombstones are short-lived."""
+    is_overridden = any(overrides(driver.target, method) for method in ("remove", "remove_many"))
+    if not is_overridden and (results := await remove(driver, keys, decodes=False)) is not None:
+        return any(result.is_applied for result in results)
+    return await driver.remove(keys[0], None) if len(keys) == 1 else await driver.remove_many(keys) > 0
+
+
+def may_begin_fill(cache: Cache[Any], key: str) -> bool:
+    """Return whether `get_or_begin_fill` may stand in for `get`. A subclass's own `get` must be called."""
+    if type(cache) is Cache:
+        return True
+    return not (overrides(cache, "get") or has_written(cache) or is_hidden(cache, key))

@@ -1,0 +1,77 @@
+"""Python code for background threads: event callbacks and error logging. Rust imports this module by name.
+
+Callbacks are called from Python, not from Rust. At exit, Python may stop any thread but the main one at any point,
+which is safe only if that thread has no Rust frames on its stack.
+"""
+
+import _thread
+import contextvars
+import logging
+import signal
+import sys
+import threading
+import traceback
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+from .._base.text import escape_text
+from .green import unpatched
+
+if TYPE_CHECKING:
+    from types import TracebackType
+
+    from .._core import Event, _Feed
+
+
+def start_thread(name: str, target: Callable[..., object], *args: Any) -> None:
+    """Start a daemon thread. It is a real thread even after monkey-patching, so it may block in native code."""
+    if (start := unpatched("_thread", "start_new_thread")) is _thread.start_new_thread:
+        # On free-threaded Python it would inherit the caller's context variables, and keep their values alive.
+        thread = threading.Thread(target=target, args=args, name=name, daemon=True)
+        contextvars.Context().run(thread.start)
+    else:
+        start(target, args)
+
+
+def listen(feed: "_Feed") -> None:
+    """Pass the events of a cache to its callbacks, until the cache is closed or collected."""
+    while (events := feed.next()) is not None:
+        for event in events:
+            _call_all(feed, event)
+        # Hold no references while idle: a callback may keep the cache alive.
+        del events, event
+
+
+def _call_all(feed: "_Feed", event: "Event") -> None:
+    for callback in feed.callbacks():
+        try:
+            callback(event)
+        except BaseException:  # noqa: BLE001 - there is no caller to raise it to
+            log_raised("a callback of Cache.on_event raised")
+
+
+def log_raised(message: str, error: BaseException | None = None) -> None:
+    """Log a message with an exception, by default the one being handled.
+
+    Control characters are escaped, except line breaks.
+    """
+    logger = logging.getLogger("distributed_consistent_cache")
+    if not logger.isEnabledFor(logging.ERROR):
+        return
+
+    exc_info = sys.exc_info() if error is None else (type(error), error, error.__traceback__)
+    record = logger.makeRecord(logger.name, logging.ERROR, __file__, 0, "%s", (escape_text(message),), exc_info)
+    # A formatter uses `exc_text` instead of formatting the exception itself.
+    record.exc_text = escape_text("".join(traceback.format_exception(*exc_info)).rstrip("\n"), keep="\n")
+    logger.handle(record)
+
+
+def is_of_signal(error: BaseException, raised_in: "TracebackType | None") -> bool:
+    """Return whether an exception came from a signal handler rather than from the code that it interrupted."""
+    if not isinstance(error, Exception):
+        # Logging itself never raises SystemExit or KeyboardInterrupt.
+        return True
+
+    handlers = [handler for number in signal.valid_signals() if callable(handler := signal.getsignal(number))]
+    codes = {getattr(getattr(handler, "__func__", handler), "__code__", None) for handler in handlers}
+    return any(frame.f_code in codes for frame, _ in traceback.walk_tb(raised_in))

@@ -1,0 +1,5 @@
+"""Applies the rules of `_transactions/` to a `Cache`.
+
+tracked.py  the methods that a tracked cache overrides
+ending.py   applies a transaction's changes when it ends
+"""

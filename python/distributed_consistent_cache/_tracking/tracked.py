@@ -1,0 +1,153 @@
+"""The methods that a tracked cache overrides.
+
+The native methods have no hook, so `track` changes the class of the cache. Other caches pay nothing.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+from typing import TYPE_CHECKING, Any, Final
+
+from .._core import Cache, _CacheInfo, _ComputeOps, _GuardOps, _parse_setting, _seconds
+from .._drivers.sync_driver import SyncDriver, run_sync
+from .._transactions import view, writes
+from .._transactions.hooks import HOOKS, Hook
+from .._transactions.own_calls import note_misses
+from .._transactions.state import repeat_at_end, tracked
+from .._transactions.view import MISS, is_hidden, own_entry, own_put
+from ..aio import AsyncCache
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from .._drivers.driver import Driver
+    from .._transactions.state import Lags
+
+    _Base = Any
+else:
+    # A mixin, so that the tracked class has the memory layout of any subclass of `Cache`.
+    _Base = object
+
+# A longer lag would come close to the time for which servers keep a tombstone.
+_LAG_SECONDS_MAX: Final = 600
+
+
+def track(cache: Cache[Any] | AsyncCache[Any], lags: Lags, lag: Any) -> None:
+    """Make a cache follow the transactions of the database with these `lags`. Raises TypeError or ValueError."""
+    lag_us = parse_lag(lag)
+    cache = cache.cache if isinstance(cache, AsyncCache) else cache
+    if not isinstance(cache, Cache):
+        cls = type(cache)
+        raise TypeError(
+            f"cache must be a Cache or an AsyncCache, not {cls.__module__}.{cls.__name__}; nothing is tracked. "
+            "A namespace is tracked with its cache"
+        )
+
+    _ComputeOps.disable_fast_paths(cache)
+    _GuardOps.keep_tombstones_for_snapshots(cache, lag_us)
+    if not isinstance(cache, Tracked):
+        base: type = type(cache)
+        cache.__class__ = _tracked_class(base)
+
+    tracked[cache] = max(lag_us, tracked.get(cache, 0))
+    lags[cache] = lag_us
+
+
+def parse_lag(lag: Any) -> int:
+    """Return a `lag` argument in microseconds. Raises TypeError or ValueError."""
+    lag = _parse_setting("lag", lag, default=0)
+    seconds = lag.total_seconds() if hasattr(lag, "total_seconds") else lag
+    if isinstance(seconds, bool) or not isinstance(seconds, int | float):
+        raise TypeError(f"lag must be a number of seconds, not {type(lag).__name__}; nothing is tracked")
+    if not 0 <= seconds <= _LAG_SECONDS_MAX:
+        raise ValueError(f"lag is {lag!r}, but must be 0 to {_LAG_SECONDS_MAX} seconds; nothing is tracked")
+    return math.ceil(seconds * 1e6)
+
+
+@functools.cache
+def _tracked_class(base: type) -> Any:
+    return type(base.__name__, (Tracked, base), {"__slots__": (), "__module__": base.__module__})
+
+
+class Tracked(_Base):  # type: ignore[misc]
+    """See `Cache` for each method, and `hooks.py` for those added below. Reads see the caller's own changes."""
+
+    __slots__ = ()
+
+    def get(self, key: str, default: Any = None, *, read_quorum: Any = None, **kwargs: Any) -> Any:
+        if is_hidden(self, key):
+            return own_entry(self, key, default)
+
+        found = super().get(key, default, read_quorum=read_quorum, **kwargs)
+        if found[1] == MISS:
+            note_misses([key])
+        return found
+
+    def _get_here(self, key: str, default: Any, read_quorum: Any, copy: Any = None) -> Any:
+        if is_hidden(self, key):
+            return own_entry(self, key, default)
+
+        found = super()._get_here(key, default, read_quorum, copy)
+        if found is None or found[1] == MISS:
+            note_misses([key])
+        return found
+
+    def __contains__(self, key: str) -> bool:
+        if is_hidden(self, key):
+            return own_put(self, key) is not None
+        if not (is_present := bool(super().__contains__(key))):
+            note_misses([key])
+        return is_present
+
+    def ttl(self, key: str) -> Any:
+        if not is_hidden(self, key):
+            return super().ttl(key)
+        if (put := own_put(self, key)) is None:
+            return float(MISS)
+        return None if put.expires_ms == math.inf else max(0.0, put.expires_ms - _CacheInfo.ttl_clock_ms(self)) / 1000
+
+    def touch(self, key: str, ttl: Any) -> Any:
+        if not is_hidden(self, key):
+            return super().touch(key, ttl)
+        if (put := own_put(self, key)) is not None:
+            put.expires_ms = view.expiry_ms(self, None if ttl is None else _seconds("ttl", ttl))
+        return put is not None
+
+    def clear(self, timestamp: Any = None) -> Any:
+        if not writes.is_timestamp(timestamp):
+            return super().clear(timestamp)
+
+        async def clear_again(driver: Driver) -> str:
+            await driver.in_thread(lambda: self.clear(timestamp))
+            return ""
+
+        view.note_clear(self, "")
+        if timestamp is None:
+            view.clear_at_end(self, "", clear_again)
+        else:
+            repeat_at_end(self, ("clear", timestamp), clear_again, only_if_written=True)
+
+        try:
+            return super().clear(timestamp)
+        finally:
+            view.note_deleted(self, [""], are_prefixes=True)
+
+
+def _hooked(name: str, hook: Hook) -> Callable[..., Any]:
+    @functools.wraps(getattr(Cache, name))
+    def method(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        native = getattr(super(Tracked, self), name)
+        if not hook.applies(self):
+            return native(*args, **kwargs)
+
+        async def blocking(*args: Any, **kwargs: Any) -> Any:
+            return native(*args, **kwargs)
+
+        return run_sync(hook.run(SyncDriver(self), blocking, *args, **kwargs))
+
+    return method
+
+
+for _name, _hook in HOOKS.items():
+    setattr(Tracked, _name, _hooked(_name, _hook))
