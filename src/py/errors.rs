@@ -34,7 +34,7 @@ use dcc_core::model::error::{Error, IS_REPLACED};
 use dcc_core::model::escape::{Escaped, EscapedInFull};
 
 /// The module that users see.
-const MODULE: &str = "distributed_consistent_cache";
+pub(crate) const MODULE: &str = "distributed_consistent_cache";
 
 /// No system allows longer paths, and few allow this length.
 const PATH_BYTES_MAX: usize = 1024;

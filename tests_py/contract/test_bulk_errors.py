@@ -1,5 +1,5 @@
-"""The error that ends a call with many entries says in its own text how many were done, which stopped it, and that the
-rest was not; one value that cannot be read does not hide the others."""
+"""The error that ends a call with many entries says how many were done, which stopped it, and that the rest was
+not: ours in their message, and all in a note. One value that cannot be read does not hide the others."""
 
 import json
 import pickle
@@ -16,6 +16,7 @@ import pytest
 
 from distributed_consistent_cache import (
     Cache,
+    CacheError,
     ClosedError,
     KeyTooLargeError,
     SerializationError,
@@ -109,6 +110,10 @@ class PlainError(Exception):
     """One that has nothing but its text."""
 
 
+class SourceError(CacheError):
+    """An application's subclass of one of ours."""
+
+
 class DetailedError(Exception):
     """One that makes its text itself."""
 
@@ -152,47 +157,42 @@ def test_iterable_error_propagates_and_reports_the_progress(verb: str, at: int, 
             call(cache, keys(failure))
         assert raised.value is failure
         assert failure.__notes__ == [said]
-        if name in ("text", "own class"):
-            assert str(failure) == f"the source failed; {said}"
-        elif name == "no text":
-            assert str(failure) == said
-        else:
-            assert str(failure) == before
+        assert str(failure) == before, name
     if verb != "get_many":
         assert done(cache, verb) == set(names(at))
 
 
 @pytest.mark.parametrize("verb", VERBS)
-def test_common_iterable_errors_keep_their_type_and_report_progress_in_the_message(verb: str, cache: Cache) -> None:
+def test_foreign_error_gets_a_note_and_is_otherwise_unchanged(verb: str, cache: Cache) -> None:
     call, one, word = VERBS[verb]
     said = f"{verb} stopped after 3 {one}s: they are {word}, and nothing after them"
-    failures: list[tuple[BaseException, str, dict[str, Any]]] = [
-        (TimeoutError("late"), f"late; {said}", {"errno": None}),
-        (OSError(), said, {"errno": None}),
-        (ConnectionResetError(104, "reset"), f"[Errno 104] reset; {said}", {"errno": 104, "args": (104, "reset")}),
-        (
-            FileNotFoundError(2, "No such file", "rows.csv"),
-            f"[Errno 2] No such file ({said}): 'rows.csv'",
-            {"errno": 2, "filename": "rows.csv", "args": (2, "No such file")},
-        ),
-        (KeyError("row"), f"'row'; {said}", {"args": ("row",)}),
-        (ImportError("nope", name="rows"), f"nope; {said}", {"name": "rows", "msg": f"nope; {said}"}),
-        (SyntaxError("odd", ("rows.py", 7, 1, "x")), f"odd; {said} (rows.py, line 7)", {"lineno": 7}),
-        (UnicodeDecodeError("utf-8", b"\xff", 0, 1, "bad"), f" in position 0: bad; {said}", {"object": b"\xff"}),
-        (json.JSONDecodeError("bad", "document", 1), f" (char 1); {said}", {"msg": "bad", "pos": 1}),
-        (sqlite3.OperationalError("locked"), f"locked; {said}", {}),
-        (StopAsyncIteration("over"), f"over; {said}", {}),
+    failures: list[tuple[BaseException, dict[str, Any]]] = [
+        (TimeoutError("late"), {"errno": None}),
+        (OSError(), {"errno": None}),
+        (ConnectionResetError(104, "reset"), {"errno": 104, "strerror": "reset"}),
+        (FileNotFoundError(2, "No such file", "rows.csv"), {"errno": 2, "filename": "rows.csv"}),
+        (KeyError("row"), {}),
+        (TypeError("not a row"), {}),
+        (PlainError("the source failed; nothing was read"), {}),
+        (SourceError("the source failed"), {}),
+        (ImportError("nope", name="rows"), {"name": "rows", "msg": "nope"}),
+        (SyntaxError("odd", ("rows.py", 7, 1, "x")), {"lineno": 7, "msg": "odd"}),
+        (UnicodeDecodeError("utf-8", b"\xff", 0, 1, "bad"), {"object": b"\xff", "reason": "bad"}),
+        (json.JSONDecodeError("bad", "document", 1), {"msg": "bad", "pos": 1}),
+        (sqlite3.OperationalError("locked"), {}),
+        (StopAsyncIteration("over"), {}),
     ]
 
     def keys(failure: BaseException) -> Iterator[str]:
         yield from names(3)
         raise failure
 
-    for failure, text, kept in failures:
+    for failure, kept in failures:
+        before = str(failure), failure.args
         with pytest.raises(type(failure)) as raised:
             call(cache, keys(failure))
         assert raised.value is failure
-        assert str(failure).endswith(text), str(failure)
+        assert (str(failure), failure.args) == before
         assert {name: getattr(failure, name) for name in kept} == kept
         copy = pickle.loads(pickle.dumps(failure))
         assert type(copy) is type(failure)
@@ -207,12 +207,12 @@ def test_an_error_that_is_raised_again_describes_only_the_later_call(
 ) -> None:
     call, one, word = VERBS[verb]
     failures: list[tuple[BaseException, str]] = [
-        (RuntimeError("the source failed"), "the source failed; {}"),
-        (RuntimeError("(put_many) failed"), "(put_many) failed; {}"),
-        (KeyboardInterrupt(), "{}"),
-        (OSError(2, "No such file", "rows.csv"), "[Errno 2] No such file ({}): 'rows.csv'"),
-        (KeyError("row"), "'row'; {}"),
-        (ImportError("nope"), "nope; {}"),
+        (ClosedError("the source is closed"), "the source is closed; {}"),
+        (RuntimeError("(put_many) failed"), "(put_many) failed"),
+        (KeyboardInterrupt(), ""),
+        (OSError(2, "No such file", "rows.csv"), "[Errno 2] No such file: 'rows.csv'"),
+        (KeyError("row"), "'row'"),
+        (ImportError("nope"), "nope"),
         (ValueError("a", 2), "('a', 2)"),
     ]
 
@@ -259,7 +259,7 @@ def test_exception_raised_by_a_value_names_the_key(at: int, cache: Cache) -> Non
         with pytest.raises(OSError, match="stopped at item") as raised:
             cache.put_many([*((key, 1, 5) for key in names(at)), ("bad", Fails())])
         assert raised.value is failure
-        assert f"put_many stopped at item {at}, 'bad': {at} item" in str(failure)
+        assert "stopped" not in str(failure)
         assert failure.__notes__[0].startswith(f"stopped at item {at}, 'bad': ")
 
 
@@ -325,11 +325,9 @@ def test_ctrl_c_reports_the_progress(verb: str, cache: Cache) -> None:
 
     with pytest.raises(KeyboardInterrupt) as raised:
         call(cache, keys())
-    found = re.fullmatch(
-        rf"{verb} stopped after (\d+) {one}s: they are {word}, and nothing after them", str(raised.value)
-    )
-    assert found, str(raised.value)
-    assert raised.value.__notes__ == [str(raised.value)]
+    (note,) = raised.value.__notes__
+    found = re.fullmatch(rf"{verb} stopped after (\d+) {one}s: they are {word}, and nothing after them", note)
+    assert found, note
     assert int(found[1]) >= 700
     if verb == "put_many":
         assert set(cache) == set(names(int(found[1])))

@@ -1,26 +1,22 @@
-//! Adds the progress of a bulk call to the exception that stops it, in its message and in a note.
+//! Adds the progress of a bulk call to the exception that stops it.
 //!
 //! ```text
 //!   key must be str, not int; put_many stopped at item 2, 5: 2 items are written, it and those after it are not
 //!   what went wrong           how far the call got
 //! ```
 //!
-//! A foreign exception, such as one from an iterator, stays the same object. Its message is extended only if built-in
-//! classes produce that message; otherwise only the note has the progress. `errno`, `filename`, `name`, the key of a
-//! `KeyError` and the code of a `SystemExit` do not change.
+//! Only the package's own errors get a longer message, because theirs would say that nothing was done. Any other
+//! exception, such as one from an iterator, gets the note and is otherwise unchanged.
 
 use std::cell::Cell;
 
-use pyo3::exceptions::{
-    PyBaseException, PyImportError, PyKeyError, PyMemoryError, PyOSError, PySyntaxError, PySystemExit, PyUnicodeError,
-};
+use pyo3::exceptions::{PyBaseException, PyMemoryError, PyUnicodeEncodeError};
 use pyo3::prelude::*;
-use pyo3::types::{PyDict, PyList, PyString, PyTuple, PyType};
+use pyo3::types::{PyList, PyString};
 
 use crate::arguments::repr;
-use crate::errors::instantiated;
+use crate::errors::{MODULE, instantiated};
 use crate::pickle::objects::has_free_memory;
-use crate::runtime::once::Once;
 use crate::runtime::unwinding::Run;
 
 thread_local! {
@@ -95,7 +91,7 @@ impl Progress {
         self.refused.set(count);
     }
 
-    /// The error for an invalid entry at index `error_at`. Neither it nor any later entry was processed.
+    /// The error for an invalid entry at `index`. Neither it nor any later entry was processed.
     pub(crate) fn error_at(&self, py: Python<'_>, error: PyErr, index: usize, key: &Bound<'_, PyAny>) -> PyErr {
         let position = self.describe_position(index, key);
         let rest = "it and those after it are not";
@@ -144,7 +140,7 @@ impl Progress {
         self.annotate(py, error, &text, Suffix::Drop, &note)
     }
 
-    /// The error for a failed iterable or Ctrl-C after `describe_outcome` entries.
+    /// The error for a failed iterable or Ctrl-C after `done` entries.
     pub(crate) fn error_after(&self, py: Python<'_>, error: PyErr, done: usize) -> PyErr {
         let text = format!(
             "{} stopped after {} {}: {}",
@@ -188,7 +184,7 @@ impl Progress {
         }
     }
 
-    /// Adds `text` and `note` to an error where possible. Always returns that error.
+    /// Adds `note` to an error, and `text` to its message if that is our own. Always returns that error.
     fn annotate(&self, py: Python<'_>, error: PyErr, text: &str, suffix: Suffix, note: &str) -> PyErr {
         let error = instantiated(py, error);
         // Without memory, even a note cannot be allocated.
@@ -209,7 +205,7 @@ impl Progress {
     }
 }
 
-/// Adds `text` to an error's message, or else as a note.
+/// Adds `text` to the message of one of our errors, and as a note to any other.
 pub(crate) fn with_context(py: Python<'_>, error: PyErr, text: &str) -> PyErr {
     let error = instantiated(py, error);
     let value = error.value(py);
@@ -227,21 +223,48 @@ enum Suffix {
     Drop,
 }
 
-/// Appends `text` to an error's message. Returns whether that worked.
+/// The message of an error that this package has raised, or `None` for any other exception.
+fn own_message(error: &Bound<'_, PyBaseException>) -> Option<String> {
+    let message = if is_encode_error(error) {
+        error.getattr("reason").ok()?
+    } else {
+        let (argument,) = error.getattr("args").ok()?.extract::<(Bound<'_, PyAny>,)>().ok()?;
+        argument
+    };
+    let message = message.cast_exact::<PyString>().ok()?.to_string_lossy().into_owned();
+    let module = error.get_type().module().ok()?;
+
+    // Our errors of built-in classes are known by their wording.
+    let has_own_wording = !split_ending(&message).1.is_empty() || progress_offset(&message).is_some();
+    let is_own = module == MODULE || module == "builtins" && has_own_wording;
+    is_own.then_some(message)
+}
+
+fn set_own_message(error: &Bound<'_, PyBaseException>, message: &str) -> PyResult<()> {
+    if is_encode_error(error) {
+        error.setattr("reason", message)
+    } else {
+        error.setattr("args", (message,))
+    }
+}
+
+/// Whether it has the class of our error for a key with a surrogate, which keeps its message in `reason`.
+fn is_encode_error(error: &Bound<'_, PyBaseException>) -> bool {
+    error.is_exact_instance_of::<PyUnicodeEncodeError>()
+}
+
+/// Appends `text` to the message of one of our errors. Returns false, and changes nothing, for any other exception.
 fn extend_message(error: &Bound<'_, PyBaseException>, text: &str, suffix: Suffix) -> PyResult<bool> {
-    let Some((slot, message)) = MessageSlot::of(error)? else {
+    let Some(message) = own_message(error) else {
         return Ok(false);
     };
 
-    let longer = slot.extended(error, &message, text, suffix)?;
-    slot.set(error, &longer)?;
-    if error.text()?.to_string_lossy().contains(text) {
-        return Ok(true);
-    }
-
-    // The message comes from somewhere else, so undo the change.
-    slot.set(error, &message)?;
-    Ok(false)
+    let longer = match split_ending(&message) {
+        (problem, ending) if suffix == Suffix::Keep && !ending.is_empty() => format!("{problem}; {text}; {ending}"),
+        (problem, _) => format!("{problem}; {text}"),
+    };
+    set_own_message(error, &longer)?;
+    Ok(true)
 }
 
 /// Removes an earlier call's annotation from an exception object that was raised again.
@@ -266,12 +289,12 @@ fn remove_annotation(error: &Bound<'_, PyBaseException>) -> PyResult<()> {
     }
 
     error.setattr("__notes__", kept)?;
-    let Some((slot, message)) = MessageSlot::of(error)? else {
+    let Some(message) = own_message(error) else {
         return Ok(());
     };
 
     match progress_offset(&message) {
-        Some(index) => slot.set(error, &message[..index]),
+        Some(offset) => set_own_message(error, &message[..offset]),
         None => Ok(()),
     }
 }
@@ -295,181 +318,10 @@ fn starts_with_progress(text: &str) -> bool {
 
 /// The offset at which the progress starts in a message.
 fn progress_offset(message: &str) -> Option<usize> {
-    let mut separators = ["; ", " ("]
-        .iter()
-        .flat_map(|separator| message.match_indices(separator))
-        .collect::<Vec<_>>();
-    separators.sort_unstable();
-
-    let later = || {
-        separators
-            .iter()
-            .find(|(index, separator)| starts_with_progress(&message[index + separator.len()..]))
-            .map(|(index, _)| *index)
-    };
-
-    if starts_with_progress(message) {
-        Some(0)
-    } else {
-        later()
-    }
-}
-
-/// Where an exception keeps its message.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum MessageSlot {
-    /// In its only argument, if it has one.
-    Argument,
-    /// In a string attribute.
-    Attribute(&'static str),
-    /// In the `repr` of a `KeyError`'s key.
-    Key,
-}
-
-impl MessageSlot {
-    /// Finds an exception's message. Returns `None` if Python code produces it, or it is not a string.
-    fn of(error: &Bound<'_, PyBaseException>) -> PyResult<Option<(Self, String)>> {
-        let class = error.get_type();
-        let has_method_type =
-            |method: &str, kind: &str| Ok::<_, PyErr>(class.getattr(method)?.get_type().name()? == kind);
-        if !has_method_type("__str__", "wrapper_descriptor")? || error.is_instance_of::<PySystemExit>() {
-            return Ok(None);
-        }
-
-        let text = |name: &str| {
-            let text = error.getattr(name)?;
-            Ok::<_, PyErr>(
-                text.cast_exact::<PyString>()
-                    .ok()
-                    .map(|text| text.to_string_lossy().into_owned()),
-            )
-        };
-
-        let attribute = if error.is_instance_of::<PyUnicodeError>() {
-            Some("reason").filter(|reason| error.hasattr(*reason).unwrap_or_default())
-        } else if error.is_instance_of::<PyImportError>() || error.is_instance_of::<PySyntaxError>() {
-            Some("msg")
-        } else if error.is_instance_of::<PyOSError>() && !error.getattr("errno")?.is_none() {
-            Some("strerror")
-        } else {
-            None
-        };
-        if let Some(name) = attribute {
-            return Ok(text(name)?.map(|message| (Self::Attribute(name), message)));
-        }
-
-        // Pickle recreates an exception by passing `args` to its class, which must accept the new message.
-        let is_made_of_arguments = has_method_type("__init__", "wrapper_descriptor")?
-            && has_method_type("__new__", "builtin_function_or_method")?;
-        let args = error.getattr("args")?.cast_into::<PyTuple>()?;
-        if args.len() > 1 || !(is_made_of_arguments || has_method_type("__reduce__", "function")?) {
-            return Ok(None);
-        }
-
-        let is_key_error = error.is_instance_of::<PyKeyError>();
-        let Ok(argument) = args.get_item(0) else {
-            return Ok((!is_key_error).then(|| (Self::Argument, String::new())));
-        };
-
-        if is_key_error {
-            let is_key =
-                argument.is_exact_instance_of::<PyString>() || argument.get_type().is(annotated_key_class(error.py())?);
-            let annotation = argument
-                .getattr_opt("more")?
-                .map_or(Ok(String::new()), |annotation| annotation.extract())?;
-            return Ok(is_key.then_some((Self::Key, annotation)));
-        }
-
-        let message = argument
-            .cast_exact::<PyString>()
-            .ok()
-            .map(|text| text.to_string_lossy().into_owned());
-        Ok(message.map(|message| (Self::Argument, message)))
-    }
-
-    /// The message with `text` appended.
-    fn extended(
-        self,
-        error: &Bound<'_, PyBaseException>,
-        message: &str,
-        text: &str,
-        suffix: Suffix,
-    ) -> PyResult<String> {
-        // The file name is shown after `strerror`, and belongs to the description of the failure.
-        if self == Self::Attribute("strerror") && !error.getattr("filename")?.is_none() {
-            return Ok(format!("{message} ({text})"));
-        }
-
-        let (problem, ending) = split_ending(message);
-        let parts = [problem, text, if suffix == Suffix::Keep { ending } else { "" }];
-        Ok(parts
-            .into_iter()
-            .filter(|part| !part.is_empty())
-            .collect::<Vec<_>>()
-            .join("; "))
-    }
-
-    fn set(self, error: &Bound<'_, PyBaseException>, message: &str) -> PyResult<()> {
-        let args = error.getattr("args")?.cast_into::<PyTuple>()?;
-        match self {
-            Self::Argument if message.is_empty() => error.setattr("args", PyTuple::empty(error.py())),
-            Self::Argument => error.setattr("args", (message,)),
-            Self::Attribute(name) => {
-                let before = error.getattr(name)?;
-                error.setattr(name, message)?;
-                if args.len() == 1 && args.get_item(0)?.eq(before)? {
-                    error.setattr("args", (message,))
-                } else {
-                    Ok(())
-                }
-            }
-            Self::Key => {
-                let class = error.py().get_type::<PyString>();
-                let key = class.run_method("__str__", (args.get_item(0)?,))?;
-                if message.is_empty() {
-                    return error.setattr("args", (key,));
-                }
-                let key = annotated_key_class(error.py())?.run((key,))?;
-                key.setattr("more", message)?;
-                error.setattr("args", (key,))
-            }
-        }
-    }
-}
-
-/// A `str` subclass whose `repr` has a suffix. It behaves like the key otherwise, and is copied as a plain `str`.
-fn annotated_key_class(py: Python<'_>) -> PyResult<&Bound<'_, PyType>> {
-    static CLASS: Once<Py<PyType>> = Once::new();
-    let make = || {
-        let partialmethod = py.import("functools")?.getattr("partialmethod")?;
-        let body = PyDict::new(py);
-        body.set_item("__module__", "distributed_consistent_cache")?;
-        body.set_item("__repr__", partialmethod.run((wrap_pyfunction!(repr_of_key, py)?,))?)?;
-        body.set_item("__reduce__", partialmethod.run((wrap_pyfunction!(reduce_key, py)?,))?)?;
-        let class = py
-            .get_type::<PyType>()
-            .run(("Key", (py.get_type::<PyString>(),), body))?;
-        Ok::<_, PyErr>(class.cast_into::<PyType>()?.unbind())
-    };
-    Ok(CLASS.get_or_try_init(make)?.bind(py))
-}
-
-#[pyfunction]
-fn repr_of_key(key: &Bound<'_, PyAny>) -> PyResult<String> {
-    let plain = key.py().get_type::<PyString>().run_method("__repr__", (key,))?;
-    let annotation = key.getattr("more")?;
-    Ok(format!(
-        "{}; {}",
-        plain.cast::<PyString>()?.to_string_lossy(),
-        annotation.cast::<PyString>()?.to_string_lossy()
-    ))
-}
-
-#[pyfunction]
-fn reduce_key<'py>(key: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyTuple>> {
-    let class = key.py().get_type::<PyString>();
-    let plain = class.run_method("__str__", (key,))?;
-    (class, (plain,)).into_pyobject(key.py())
+    message
+        .match_indices("; ")
+        .find(|(offset, separator)| starts_with_progress(&message[offset + separator.len()..]))
+        .map(|(offset, _)| offset)
 }
 
 /// Splits one of our messages into what went wrong and its ending, which says what happened to the cache.

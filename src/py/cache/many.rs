@@ -36,15 +36,8 @@ impl Cache {
     /// call after all items taken so far are written.
     ///
     /// An exception from the iterable or a value, and KeyboardInterrupt,
-    /// stay the same object, with their `errno`, `filename`, `name` or key.
-    /// The message is extended if it is the only argument and a str, or if
-    /// there is no argument. An OSError with an errno gets the text in
-    /// `strerror`, ImportError and SyntaxError in `msg`, and UnicodeError
-    /// in `reason`. Only the note is added for other arguments, as in
-    /// `ValueError("a", 2)`, for SystemExit, ExceptionGroup and
-    /// `KeyError()`, and for a class with its own `__str__`, or with an
-    /// `__init__` or `__new__` but no `__reduce__`. An exception that is
-    /// raised again describes only the later call.
+    /// get only the note, in `__notes__`. They are otherwise unchanged.
+    /// An exception that is raised again describes only the later call.
     #[pyo3(signature = (items, timestamp=None, *, ttl=None, write_quorum=None))]
     fn put_many(
         slf: &Bound<'_, Self>,

@@ -66,7 +66,7 @@ def test_a_call_that_scans_every_key_can_be_interrupted(filled: Cache, tmp_path:
     assert error is not None, "it is never heard in the middle"
     if name == "clear":
         removed = before - len(filled)
-        assert removed == 0 or str(error).startswith(f"clear stopped after {removed} value")
+        assert removed == 0 or error.__notes__[0].startswith(f"clear stopped after {removed} value")
 
 
 def test_keys_with_colliding_hashes_stay_distinct(tmp_path: Path) -> None:
