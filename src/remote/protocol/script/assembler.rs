@@ -6,6 +6,7 @@
 //! * A library function of one line, `local function f(a) return ... end`, is inlined. Its arguments are pasted into
 //!   the expression, so each must be a variable, an element such as `ARGV[1]`, or a string.
 //! * Any other library function is defined just before the first top-level statement that calls it, or not at all.
+//!   If that is an `if` block without `else`, it is defined inside the block, and again for a later caller.
 //! * Comments and indentation are dropped, because every new connection sends all scripts.
 //!
 //! This reads lines, not Lua's grammar: a comment has a line of its own, and only top-level statements are not
@@ -55,7 +56,13 @@ impl Assembler {
         let mut script = String::new();
         let mut defined = Vec::new();
         for (_, statement) in statements(source) {
-            self.append(&statement, &mut script, &mut defined);
+            if let Some((condition, body)) = split_if_block(&statement) {
+                self.append(condition, &mut script, &mut defined);
+                // What is defined inside the block is not visible after it.
+                self.append(body, &mut script, &mut defined.clone());
+            } else {
+                self.append(&statement, &mut script, &mut defined);
+            }
         }
         script
     }
@@ -141,6 +148,14 @@ fn statements(file: &str) -> Vec<(&str, String)> {
     statements
 }
 
+/// The first line and the rest of an `if` block that has no `else` or `elseif` at any depth.
+fn split_if_block(statement: &str) -> Option<(&str, &str)> {
+    let (condition, body) = statement.split_at(statement.find('\n')? + 1);
+    let is_block = condition.starts_with("if ") && condition.ends_with(" then\n");
+    let has_one_branch = !tokens(body).any(|token| matches!(token, "else" | "elseif"));
+    (is_block && has_one_branch).then_some((condition, body))
+}
+
 /// Splits code into words and the text between them. A `$` starts a word.
 fn tokens(mut code: &str) -> impl Iterator<Item = &str> {
     let is_word = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'$');
@@ -199,6 +214,16 @@ end
         assert_eq!(
             script,
             format!("local a = 1\n{inner}{outer}if a then\na = 2\nelse\nouter(a)\nend\nreturn inner(a)\n")
+        );
+    }
+
+    #[test]
+    fn function_of_an_if_block_is_defined_inside_it_and_again_after_it() {
+        let script = assemble("if a then\n  inner(a)\nend\nreturn inner(a)");
+        let inner = "local function inner(text)\nreturn (#text + 7)\nend\n";
+        assert_eq!(
+            script,
+            format!("if a then\n{inner}inner(a)\nend\n{inner}return inner(a)\n")
         );
     }
 

@@ -28,17 +28,12 @@ local options_at, deleted_at = records_before + count + 1, keys_before + count +
 local options_step = #ARGV == options_at + 1 and 0 or 2
 local answers, time_us = {}, nil
 
-if short_records and kind == '' then
-  time_us = put_usual(answers, count, records_before, by_clock, known_clear, options_step)
-  if answers[count] then
-    if KEYS[deleted_at] then redis.pcall('DEL', unpack(KEYS, deleted_at)) end
-    return answers
-  end
-end
-
--- This is a statement of its own, so that a single write does not pay for defining its functions.
+-- As a block, so that a single write does not pay for defining the functions of a batch.
 if is_batch then
   answers = put_batch(count, records_before, by_clock, known_clear, kind == 'short batch')
+end
+
+if is_batch or short_records and kind == '' then
   time_us = put_usual(answers, count, records_before, by_clock, known_clear, options_step)
   if answers[count] then
     if KEYS[deleted_at] then redis.pcall('DEL', unpack(KEYS, deleted_at)) end
