@@ -5,7 +5,7 @@
 //!
 //! 1. Every put and remove enters the journal (`recovery/journal.rs`). One that failed is retried until it arrives,
 //!    also at exit (`exit.rs`). So is one that a fleet's stand-in took, except at exit.
-//! 2. Heartbeats show when a server has restarted or failed over (`recovery/history.rs`). Each client then replays what
+//! 2. Heartbeats show when a server has restarted or failed over (`recovery/history/`). Each client then replays what
 //!    the server may lack: its journal from the replica's offset, the last checkpoint, or the start of an empty server.
 //! 3. A retry or replay writes its value over an older value, or removes an older one if it has no value. It leaves a
 //!    newer record alone and creates no key, so the order among clients does not matter. An increment is never
@@ -71,7 +71,7 @@ struct BatchProgress<'a> {
 }
 
 impl<B: Backend> Client<B> {
-    /// Records the result of a write in the journal. `losses` is the journal's from before the write.
+    /// Records the result of a write in the journal. `losses` is the journal's count from before the write.
     pub(super) fn journal_write(
         &self,
         write: &Write<'_>,

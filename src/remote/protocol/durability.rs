@@ -1,5 +1,5 @@
 //! What a server reports about its replication and its snapshots. From these a client learns that a server may have
-//! lost writes, and how far back: see `recovery/history.rs`.
+//! lost writes, and how far back: see `recovery/history/`.
 
 /// The point at which a promoted server took over from its old primary.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

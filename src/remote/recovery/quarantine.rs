@@ -1,5 +1,5 @@
-//! Quarantines: the records that are suspect while other clients may still be replaying their journals. `history.rs`
-//! begins and keeps them.
+//! Quarantines: the records that are suspect while other clients may still be replaying their journals.
+//! `history/suspects.rs` begins and keeps them.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;

@@ -1,0 +1,141 @@
+//! Which records may not be read yet: those in a quarantine, and those of a server whose history is not verified.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use super::{History, HistoryState, TOLERATED_US};
+use crate::protocol::record::Header;
+use crate::recovery::observation::Observation;
+use crate::recovery::quarantine::{
+    AFTER_OUTAGE_US, ClockReading, Quarantine, QuarantinePeriod, WITHOUT_OUTAGE_US, first_quarantine, written_us_of,
+};
+use dcc_core::model::ids::{NodeId, PartitionId};
+
+/// A quarantine is kept this long after its end, for the reads that began in it and are still running.
+const QUARANTINE_RETENTION_US: u64 = 600_000_000;
+
+/// A server whose stored history id must be checked, for `on_data_loss="clear"`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct UnverifiedServer {
+    /// The server.
+    pub server: NodeId,
+    /// The id of its current history.
+    pub history_id: u64,
+    /// This client has seen it lose data.
+    pub has_lost: bool,
+    /// No stale record can be served from it, so the id is only stored.
+    pub is_harmless: bool,
+}
+
+impl HistoryState {
+    /// The quarantine that a heartbeat begins, if any. `is_harmless`: the server can serve no stale record.
+    pub(super) fn new_quarantine(
+        &self,
+        current: &Observation,
+        time: ClockReading,
+        has_changed: bool,
+        is_harmless: bool,
+    ) -> Option<QuarantinePeriod> {
+        let now_us = time.monotonic_us;
+        let known = self.known.get(&current.name);
+
+        let inherited = current.promoted_from().and_then(|from| self.inherited_until_us(from));
+        let is_long = |since_us: u64| now_us.saturating_sub(since_us) > TOLERATED_US;
+        let had_outage = known.is_some_and(|known| known.has_failed && is_long(known.last.sent_us));
+        let quarantine_us = match inherited {
+            Some((until_us, true)) if has_changed && is_long(until_us) => Some(AFTER_OUTAGE_US),
+            _ if had_outage => Some(AFTER_OUTAGE_US),
+            // A planned failover: at most the writes since the last heartbeat are lost.
+            Some((_, true)) => None,
+            _ => has_changed.then_some(WITHOUT_OUTAGE_US),
+        };
+
+        match quarantine_us {
+            _ if is_harmless => None,
+            Some(quarantine_us) => Some(time.quarantine_for(quarantine_us)),
+            // No record is suspect, but heartbeats stay frequent: only they show a clear record that is stored
+            // again.
+            None if has_changed => Some(QuarantinePeriod {
+                before_us: 0,
+                until_us: now_us + WITHOUT_OUTAGE_US,
+            }),
+            None if known.is_some_and(|known| known.has_shown_epoch) => None,
+            None if self.has_imported_epoch(current) => None,
+            None => first_quarantine(current, time),
+        }
+    }
+
+    /// Drops the quarantines that ended long ago, and adds one for this server if there is a `new` period.
+    pub(super) fn update_quarantines(&mut self, current: &Observation, now_us: u64, new: Option<QuarantinePeriod>) {
+        self.quarantined
+            .retain(|quarantine| now_us < quarantine.period.until_us + QUARANTINE_RETENTION_US);
+        for quarantine in &mut self.quarantined {
+            quarantine
+                .server
+                .take_if(|(server, name)| *server == current.server && *name != current.name);
+        }
+
+        self.quarantined.extend(new.map(|period| Quarantine {
+            server: Some((current.server, Arc::clone(&current.name))),
+            slots: current.slots.clone(),
+            period,
+        }));
+    }
+
+    /// Keeps reads from a server until its stored history id has been checked.
+    pub(super) fn require_verification(&mut self, current: &Observation, has_changed: bool, is_harmless: bool) {
+        let had_lost = self
+            .unverified
+            .get(&current.server)
+            .is_some_and(|earlier| earlier.has_lost);
+        let unverified = UnverifiedServer {
+            server: current.server,
+            history_id: current.history_id(),
+            has_lost: has_changed && !is_harmless || had_lost,
+            is_harmless,
+        };
+        self.unverified.insert(current.server, unverified);
+    }
+}
+
+impl History {
+    /// Whether any server is quarantined or unverified.
+    #[inline]
+    pub fn has_suspects(&self, now_us: u64) -> bool {
+        now_us < self.suspect_until_us.load(Ordering::Acquire)
+    }
+
+    /// Whether a record from this server and in this slot may be stale. Without a header: whether any may.
+    pub(crate) fn is_suspect(
+        &self,
+        server: NodeId,
+        slot: Option<PartitionId>,
+        header: Option<Header>,
+        now_us: u64,
+    ) -> bool {
+        let servers = self.servers.lock();
+        let written_us = header.map_or(0, written_us_of);
+
+        let is_quarantined = servers.quarantined.iter().any(|quarantine| {
+            let period = &quarantine.period;
+            now_us < period.until_us && written_us < period.before_us && quarantine.covers(server, slot)
+        });
+        let unverified = servers.unverified.get(&server);
+        is_quarantined || unverified.is_some_and(|server| server.has_lost || !server.is_harmless)
+    }
+
+    /// The servers that wait for [`History::verified`].
+    pub(crate) fn unverified(&self) -> Vec<UnverifiedServer> {
+        self.servers.lock().unverified.values().copied().collect()
+    }
+
+    /// Records that a server holds no record from before a loss of data, or is no longer used.
+    pub fn verified(&self, server: UnverifiedServer) {
+        self.change(|servers| servers.unverified.retain(|_, known| *known != server));
+    }
+
+    /// Ends all quarantines.
+    pub(crate) fn end_quarantines(&self) {
+        self.change(|servers| servers.quarantined.clear());
+    }
+}
