@@ -19,7 +19,7 @@ use crate::model::node_set::NodeSet;
 pub(super) type SliceCount<'a> = &'a dyn Fn(usize) -> usize;
 
 pub(super) struct PreferenceLists {
-    /// The lists, concatenated with a stride of `stride`.
+    /// The lists, concatenated. Each takes `stride` elements.
     nodes: Vec<NodeId>,
     stride: usize,
     /// How many nodes are on each list.
@@ -156,7 +156,7 @@ impl PreferenceLists {
     }
 
     /// Makes the node an owner of up to `wanted` more partitions, the first suitable ones in `order`. In each it
-    /// replaces the owner that is furthest above its `quota` quota, which becomes the first fallback.
+    /// replaces the owner that is furthest above its `quota`, which becomes the first fallback.
     pub(super) fn take_replicas(
         &mut self,
         node: NodeId,
@@ -196,7 +196,7 @@ impl PreferenceLists {
     }
 
     /// Makes the node primary of up to `wanted` more of the partitions that it owns, in place of primaries that are
-    /// above their `quota` quota.
+    /// above their `quota`.
     pub(super) fn take_primaries(
         &mut self,
         node: NodeId,

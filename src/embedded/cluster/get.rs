@@ -1,5 +1,5 @@
 //! The quorum read, as a state machine without I/O: it consumes the owners' replies in order and decides when it has
-//! enough. An expired entry arrives here as a marker (`Read::next_owner`), so it hides older versions.
+//! enough. An expired entry arrives here as a marker (`Read::at`), so it hides older versions.
 //! ```text
 //!   start --Get--> owner 1: live?  done          (when one answer is enough)
 //!            | marker, unknown, not synced, down
