@@ -30,7 +30,7 @@ ifndef PARALLEL
 endif
 IN_PARALLEL := --no-print-directory --jobs=3 PARALLEL=1
 .PHONY: help demo test check test-full test-free-threaded lint bench bench-nodes bench-threads beside simulate faults collide \
-  mutants fuzz docs wheel release-check constraints clean tools lint-python clippy lint-rust develop \
+  mutants fuzz docs wheel release-check constraints clean tools lint-python rustfmt clippy lint-rust develop \
   bench-busy bench-docs bench-latency bench-replication bench-fleet test-package test-timing test-left-out cross-check sanitize
 
 help:
@@ -42,7 +42,7 @@ demo: $(VENV)/installed ## build the package, install it into .venv and run it o
 
 test: | tools ## the everyday check: lints, types and the deterministic tests, on a quick build
 	@$(STAGE) --begin
-	@$(MAKE) $(IN_PARALLEL) test-package lint-python clippy
+	@$(MAKE) $(IN_PARALLEL) test-package lint-python rustfmt
 	@$(RUN_TESTS) rust python
 	@$(STAGE) --report
 	@echo "== make test passed; make test-full and make test-timing run the remaining tests"
@@ -53,11 +53,12 @@ develop: $(VENV)/dev-tools ## install the package into .venv as editable; run it
 	@rm -f $(VENV)/installed
 	@VIRTUAL_ENV=$(abspath $(VENV)) $(BIN)/maturin develop --target-dir target/develop
 
-test-full: | tools ## the slow deterministic tests, on the release wheel: browser, foreign suites, other Pythons
+test-full: | tools ## clippy, and the slow deterministic tests on the release wheel: browser, foreign suites, other Pythons
 	@$(STAGE) --begin
-	@$(MAKE) $(IN_PARALLEL) dist/.built lint-rust cross-check target/free-threaded/installed $(VENV)/uwsgi \
-	  target/released/69f5621/installed
-	@$(MAKE) --no-print-directory $(VENV)/installed
+	@$(MAKE) $(IN_PARALLEL) dist/.built clippy lint-rust cross-check target/free-threaded/installed $(VENV)/uwsgi
+	@# The previous release copies the dependencies of the quick build, so nothing else may write to them.
+	@$(MAKE) --no-print-directory target/quick-package/installed target/released/69f5621/installed
+	@$(MAKE) --no-print-directory $(VENV)/docs-tools $(VENV)/installed
 	@$(RUN_TESTS) slow lowest-versions newest-python free-threaded
 	@$(STAGE) --report
 	@echo "== make test-full passed"
@@ -74,7 +75,7 @@ test-left-out: target/quick-package/installed $(VENV)/dev-tools ## after an inst
 	@$(RUN_TESTS) left-out
 test-free-threaded: target/free-threaded/installed ## the part of test-full that runs without the GIL; needs python3.14t
 	@$(RUN_TESTS) free-threaded
-lint: lint-python clippy lint-rust ## formatting, lints and types only
+lint: lint-python rustfmt clippy lint-rust ## formatting, lints and types only
 cross-check: | tools ## type-check the extension for macOS and Windows
 	@tools/cross-check aarch64-apple-darwin x86_64-pc-windows-msvc
 
@@ -130,8 +131,9 @@ lint-python: $(VENV)/dev-tools
 	@$(STAGE) "ruff: format" $(BIN)/ruff format --quiet --check --diff .
 	@$(STAGE) "mypy: types" $(BIN)/mypy
 	@$(STAGE) "mutants: each still applies" sh -c '$(BIN)/python tests_rs/mutants.py --list >/dev/null'
-clippy: $(VENV)/made
+rustfmt: | tools
 	@$(STAGE) "rustfmt" tools/lint-rust fmt
+clippy: $(VENV)/made
 	@$(STAGE) "clippy" tools/lint-rust clippy --workspace
 lint-rust: | tools
 	@$(STAGE) "cargo check: each feature alone" tools/check-features
@@ -154,7 +156,7 @@ $(VENV)/build-tools $(VENV)/docs-tools: $(VENV)/%-tools: $(VENV)/made pyproject.
 	@$(STAGE) ".venv: the $* tools" $(INSTALL) --group $*
 	@touch $@
 $(VENV)/dev-tools: $(VENV)/build-tools
-	@$(STAGE) ".venv: the test and lint tools" $(INSTALL) --group dev
+	@$(STAGE) ".venv: the test and lint tools" $(INSTALL) --group test --group lint
 	@touch $@
 $(VENV)/uwsgi: $(VENV)/dev-tools
 	@$(STAGE) ".venv: uwsgi, if it compiles here" sh -c '$(INSTALL) --group uwsgi >$(VENV)/uwsgi.log 2>&1 || true'

@@ -14,6 +14,7 @@ import os
 import re
 import shlex
 import shutil
+import struct
 import subprocess
 import sys
 import tarfile
@@ -49,6 +50,9 @@ PROMISES = [
 TESTERS = [
     needed for needed in PROJECT["dependency-groups"]["test"] if str(needed).startswith(("hypothesis", "pytest"))
 ]
+
+ELF_64_LITTLE_ENDIAN = b"\x7fELF\x02\x01"
+SHT_SYMTAB = 2
 
 PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check")
 MATURIN = ("maturin", "build", "--quiet", "--locked")
@@ -169,6 +173,20 @@ def has_notices(built: Path) -> str:
     return ""
 
 
+def is_stripped(built: Path) -> str:
+    """Its extension module has no symbol table, which would add megabytes."""
+    (module,) = (data for name, data in contents(built).items() if name.endswith((".so", ".pyd")))
+    if not module.startswith(ELF_64_LITTLE_ENDIAN):
+        raise LeftOutError("only ELF files are checked")
+
+    (sections_at,) = struct.unpack_from("<Q", module, 0x28)
+    section_bytes, sections = struct.unpack_from("<HH", module, 0x3A)
+    kinds = [struct.unpack_from("<I", module, sections_at + index * section_bytes + 4)[0] for index in range(sections)]
+    if SHT_SYMTAB in kinds:
+        raise FailedError("the extension module has a symbol table: check `strip` in Cargo.toml")
+    return ""
+
+
 def pythons(*, without_gil: bool) -> dict[str, Path]:
     """The CPythons on this machine that the package is for, by version."""
     found: dict[str, Path] = {}
@@ -249,6 +267,7 @@ def main() -> int:
         wheels = list(DIST.glob("*.whl"))
     for built in wheels:
         check("notices in the wheel", has_notices, built)
+        check("no symbol table", is_stripped, built)
         check("twine: metadata", passes, "twine", "check", "--strict", built, *DIST.glob("*.tar.gz"))
         check("check-wheel-contents", passes, "check-wheel-contents", built)
         if "-cp314t-" in built.name:

@@ -33,6 +33,12 @@ jobs:
             3.14t
             3.15
             ${{ matrix.python }}
+          cache: pip
+          cache-dependency-path: constraints.txt
+      - uses: Swatinem/rust-cache@v2
+        with:
+          key: ${{ matrix.python }}
+          cache-on-failure: true
       # First as a newcomer: `make test` gets its own server, or leaves those tests out.
       - run: make test PYTHON=python
       - run: rustup target add aarch64-apple-darwin x86_64-pc-windows-msvc

@@ -26,6 +26,12 @@ jobs:
       - uses: actions/setup-python@v7
         with:
           python-version: ${{ matrix.python }}
+          cache: pip
+          cache-dependency-path: constraints.txt
+      - uses: Swatinem/rust-cache@v2
+        with:
+          key: ${{ matrix.python }}
+          cache-on-failure: true
       - if: runner.os == 'Linux'
         run: sudo apt-get update && sudo apt-get install --yes redis-server prometheus
       - if: runner.os == 'macOS'
