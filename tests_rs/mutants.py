@@ -86,7 +86,9 @@ class Edit:
         if len(matches) != 1:
             where = f"`{self.inside}` in {self.file}" if self.inside else self.file
             raise MutantError(f"{where} contains this text {len(matches)} times, not once: {self.old}")
-        return f"{text[: matches[0].start()]} {self.new} {text[matches[0].end() :]}"
+        # Spaces keep the new tokens apart from their neighbours. In Python, they would change the indentation.
+        new = self.new if self.file.endswith(".py") else f" {self.new} "
+        return f"{text[: matches[0].start()]}{new}{text[matches[0].end() :]}"
 
 
 @dataclass(frozen=True)
@@ -118,7 +120,8 @@ class Mutant:
         """Raises MutantError unless its edits apply and its test exists."""
         self.mutated_files()
         if self.test:
-            file, *_, name = self.test.split("::")
+            # A test of pytest may name one of its cases, in brackets.
+            file, *_, name = self.test.partition("[")[0].split("::")
             file = file if "/" in file else f"tests_rs/{file}.rs"
             if not re.search(rf"\b(fn|def) {name}\b", read_source(file)):
                 raise MutantError(f"{file} has no test `{name}`")

@@ -1138,6 +1138,7 @@ def _set_callbacks(
     run: Callable[[Coroutine[Any, Any, Any]], Any],
     before_clear: Callable[[Cache[Any]], None],
     note_read: Callable[[Cache[Any], str, bool], None],
+    guarded_remove: Callable[[Cache[Any], str, Any, Any, Any], Any],
 ) -> None:
     """Registers the functions that the native methods of `Cache` call."""
 

@@ -17,14 +17,15 @@ from ._compute.bypass import bypassing
 from ._compute.get_or_compute import resolve_many, resume
 from ._compute.policy import Policy
 from ._compute.usual_miss import Recipe, recipe_of
-from ._core import Cache, _check_room_for_miss, _set_callbacks
+from ._core import Cache, _CacheOps, _check_room_for_miss, _set_callbacks
+from ._drivers.driver import needs_guard
 from ._drivers.sync_driver import SyncDriver, run_sync
 from ._from_url import from_url
 from ._keys.key_function import check_keys
 from ._memoize.decorator import OMITTED, memoizer
-from ._operations import cas, generation_keys
+from ._operations import generation_keys
+from ._operations.entries import Entries
 from ._operations.fresh import FreshBlock
-from ._operations.guarded_sets import GuardedCalls
 from .mapping import CacheMapping
 
 if TYPE_CHECKING:
@@ -50,7 +51,7 @@ def set(  # noqa: A001 - the name that other caches use
     if unknown:
         raise unexpected_keyword("set", unknown)
     if self._guards_sets:
-        return run_sync(GuardedCalls(SyncDriver(self)).set(key, value, ttl))
+        return run_sync(Entries(SyncDriver(self)).set(key, value, ttl))
     return self.put(key, value, ttl=ttl)
 
 
@@ -65,7 +66,19 @@ def delete(self: Cache[Any], key: str) -> bool:
     >>> cache.delete("user:1"), cache.delete("user:1")
     (True, False)
     """
-    return run_sync(GuardedCalls(SyncDriver(self)).delete(key)) if self._guards_sets else self.remove(key)
+    return self.remove(key)
+
+
+def _guarded_remove(cache: Cache[Any], method: str, keys: Any, condition: Any, write_quorum: Any) -> Any:
+    """Continue a native remove of a cache with `guard_sets`. condition: its `timestamp`, or its `expected`."""
+    remove = getattr(_CacheOps, method)
+    if not needs_guard(cache):
+        return remove(cache, keys, condition, write_quorum)
+
+    async def native(keys: Any, *_: Any, **__: Any) -> Any:
+        return remove(cache, keys, condition, write_quorum)
+
+    return run_sync(getattr(Entries(SyncDriver(cache)), method)(keys, condition, write_quorum, native))
 
 
 def _recipe_for(cache: Cache[Any], key: str, ttl: Any) -> Recipe | None:
@@ -128,9 +141,7 @@ def add(
     >>> cache.add("first", "Ada"), cache.add("first", "Bob")
     (True, False)
     """
-    if self._guards_sets:
-        return run_sync(GuardedCalls(SyncDriver(self)).add(key, value, ttl, write_quorum))
-    return run_sync(cas.add(SyncDriver(self), key, value, ttl, write_quorum))
+    return run_sync(Entries(SyncDriver(self)).add(key, value, ttl, write_quorum))
 
 
 def replace(
@@ -144,7 +155,7 @@ def replace(
     >>> cache.replace("missing", "Ada")
     False
     """
-    return run_sync(cas.replace(SyncDriver(self), key, value, ttl, write_quorum))
+    return run_sync(Entries(SyncDriver(self)).replace(key, value, ttl, write_quorum))
 
 
 def incr(
@@ -164,7 +175,7 @@ def incr(
     >>> cache.incr("visits:today"), cache.incr("visits:today", 10)
     (1, 11)
     """
-    return run_sync(cas.incr(SyncDriver(self), key, by, ttl, write_quorum))
+    return run_sync(Entries(SyncDriver(self)).incr(key, by, ttl, write_quorum))
 
 
 def pop(self: Cache[Any], key: str, default: Any = None, *, write_quorum: _Quorum | None = None) -> tuple[Any, int]:
@@ -178,7 +189,7 @@ def pop(self: Cache[Any], key: str, default: Any = None, *, write_quorum: _Quoru
     >>> cache.pop("job:1"), cache.pop("job:1")
     (('paint', 1), (None, -1))
     """
-    return run_sync(cas.pop(SyncDriver(self), key, default, write_quorum))
+    return run_sync(Entries(SyncDriver(self)).pop(key, default, write_quorum))
 
 
 def get_and_touch(self: Cache[Any], key: str, ttl: _Seconds | None, default: Any = None) -> tuple[Any, int]:
@@ -186,10 +197,7 @@ def get_and_touch(self: Cache[Any], key: str, ttl: _Seconds | None, default: Any
 
     ttl: as in `touch`. Raises the errors of `get` and `touch`.
     """
-    found = self.get(key, default)
-    if found[1] >= 0:
-        self.touch(key, ttl)
-    return found
+    return run_sync(Entries(SyncDriver(self)).get_and_touch(key, ttl, default))
 
 
 @hides_unknown
@@ -403,28 +411,31 @@ def _set_attribute(self: Cache[Any], name: str, value: object) -> None:
 
 _set_attribute.__name__ = "__setattr__"
 
-_METHODS: tuple[Callable[..., Any], ...] = (
-    set,
-    delete,
-    get_or_compute_many,
-    memoize,
-    bypass,
-    mapping,
-    clear_tag,
-    add_tags,
-    add,
-    replace,
-    incr,
-    pop,
-    get_and_touch,
-    clear_tags,
-    fresh,
-    _set_attribute,
-)
-for _method in _METHODS:
-    setattr(Cache, _method.__name__, _method)
-setattr(Cache, from_url.__name__, staticmethod(from_url))
+# `_core.pyi` has their types.
+_cache_class: Any = Cache
+_cache_class.set = set
+_cache_class.delete = delete
+_cache_class.add = add
+_cache_class.replace = replace
+_cache_class.incr = incr
+_cache_class.pop = pop
+_cache_class.get_and_touch = get_and_touch
+_cache_class.get_or_compute_many = get_or_compute_many
+_cache_class.memoize = memoize
+_cache_class.bypass = bypass
+_cache_class.mapping = mapping
+_cache_class.clear_tag = clear_tag
+_cache_class.clear_tags = clear_tags
+_cache_class.add_tags = add_tags
+_cache_class.fresh = fresh
+_cache_class.from_url = staticmethod(from_url)
+_cache_class.__setattr__ = _set_attribute
 
 _set_callbacks(
-    recipe_for=_recipe_for, resume=_resume, run=run_sync, before_clear=misses.forget_all, note_read=_note_read
+    recipe_for=_recipe_for,
+    resume=_resume,
+    run=run_sync,
+    before_clear=misses.forget_all,
+    note_read=_note_read,
+    guarded_remove=_guarded_remove,
 )

@@ -10,19 +10,21 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
-from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, Never, Self, TypeVar
 
 from ._base import misses
+from ._base.hints import hides_unknown, unexpected_keyword
 from ._base.options import parse_values
+from ._base.subclasses import overrides_compound_calls
 from ._compute.get_or_compute import resolve_many, resume
 from ._compute.policy import Policy, require_ttl
-from ._core import Cache, CacheError, _check_room_for_miss, _NoHit, _Scope, _seconds
+from ._core import Cache, CacheError, _check_room_for_miss, _NoHit, _Scope
 from ._drivers.runner import run_async
 from ._drivers.sync_driver import SyncDriver, run_sync
 from ._memoize.decorator import memoizer
 from ._operations import generation_keys, generations
-from ._operations.generations import Guess, Path, Purpose, SeenGenerations, find_path
-from ._operations.guarded_sets import GuardedCalls
+from ._operations.entries import Entries, without_none
+from ._operations.generations import Guess, Path, Purpose, SeenGenerations, find_path, prefixed
 from .aio import AsyncCache
 from .mapping import CacheMapping
 
@@ -35,48 +37,49 @@ if TYPE_CHECKING:
 _Value = TypeVar("_Value")
 
 
-def _prefixed(prefix: str, key: Any) -> Any:
-    # Pass other types through, so that the cache reports the error.
-    return prefix + key if isinstance(key, str) else key
+_Method = TypeVar("_Method", bound="Callable[..., Any]")
 
 
-def _prefixed_keys(prefix: str, keys: Any) -> Any:
-    # A single string is not a list of keys. The cache reports that error.
-    return keys if isinstance(keys, (str, bytes)) else (_prefixed(prefix, key) for key in keys)
+def _with_signature_of(original: Callable[..., Any]) -> Callable[[_Method], _Method]:
+    """Have `help` show the options that a method takes as `**options`."""
+
+    def decorate(method: _Method) -> _Method:
+        method.__signature__ = inspect.signature(original)  # type: ignore[attr-defined]
+        return method
+
+    return decorate
 
 
-def _prefixed_items(prefix: str, items: Any) -> Any:
-    if isinstance(items, (str, bytes)):
-        return items
-    pairs = items.items() if hasattr(items, "items") else items
-    # Pass malformed items through, so that the cache reports the error.
-    return ((_prefixed(prefix, item[0]), *item[1:]) if isinstance(item, tuple) and item else item for item in pairs)
+class _SubclassEntries(Entries):
+    """Prefixes the key, and leaves the rest to the methods of a program's subclass of the cache."""
 
+    __slots__ = ()
 
-# The methods that a namespace forwards to its cache, with its prefix before the keys of their first argument.
-_FORWARDED: Final = {
-    # Without a generation key there is no value that these could change.
-    **dict.fromkeys(("get_many", "ttl", "explain", "touch", "get_and_touch", "replace"), Purpose.READ),
-    **dict.fromkeys(("add", "incr", "compare_and_put"), Purpose.WRITE),
-    **dict.fromkeys(("put", "put_many", "set"), Purpose.INVALIDATE),
-    **dict.fromkeys(("remove", "remove_many", "delete", "pop", "compare_and_remove"), Purpose.INVALIDATE),
-}
+    async def set(self, key: str, value: Any, ttl: Any = None) -> Any:
+        return await self.call("set", await self.path_for_values(Purpose.INVALIDATE, ttl), key, value, ttl=ttl)
 
-# With `guard_sets`, these are not forwarded, because a miss must count for the key under any prefix.
-_GUARDED: Final = frozenset(("set", "add", "delete"))
+    async def add(self, key: str, value: Any, ttl: Any = None, write_quorum: Any = None) -> Any:
+        path = await self.path_for_values(Purpose.WRITE, ttl)
+        return await self.call("add", path, key, value, ttl=ttl, write_quorum=write_quorum)
 
-# The name of the first argument and how it gets the prefix, where that is not one key.
-_BULK_ARGUMENTS: Final = {
-    **dict.fromkeys(("get_many", "remove_many"), ("keys", _prefixed_keys)),
-    "put_many": ("items", _prefixed_items),
-}
+    async def replace(self, key: str, value: Any, ttl: Any = None, write_quorum: Any = None) -> Any:
+        path = await self.path_for_values(Purpose.READ, ttl)
+        return await self.call("replace", path, key, value, ttl=ttl, write_quorum=write_quorum)
 
-# The methods that give an entry a TTL, with the position of `ttl` if it may be positional.
-_TTL_POSITIONS: Final[dict[str, int | None]] = {
-    **dict.fromkeys(("put", "put_many", "replace", "incr", "compare_and_put")),
-    **dict.fromkeys(("set", "add"), 2),
-    **dict.fromkeys(("touch", "get_and_touch"), 1),
-}
+    async def incr(self, key: str, by: Any = 1, ttl: Any = None, write_quorum: Any = None) -> Any:
+        path = await self.path_for_values(Purpose.WRITE, ttl)
+        return await self.call("incr", path, key, by, ttl=ttl, write_quorum=write_quorum)
+
+    async def get_and_touch(self, key: str, ttl: Any, default: Any = None) -> Any:
+        path = await self.path_for_values(Purpose.READ, ttl)
+        return await self.call("get_and_touch", path, key, ttl, default=default)
+
+    async def delete(self, key: str) -> Any:
+        return await self.call("delete", await self.path(Purpose.INVALIDATE), key)
+
+    async def pop(self, key: str, default: Any = None, write_quorum: Any = None) -> Any:
+        path = await self.path(Purpose.INVALIDATE)
+        return await self.call("pop", path, key, default=default, write_quorum=write_quorum)
 
 
 class _NamespaceBase(_Scope):
@@ -84,9 +87,6 @@ class _NamespaceBase(_Scope):
 
     # `__dict__` lets a test patch a method of one instance.
     __slots__ = ("__dict__", "__weakref__", "_driver", "_names", "_root", "cache", "name")
-
-    # Added at the end of this file, like the other forwarded methods.
-    remove_many: Callable[..., Any]
 
     def __new__(cls, cache: Any, name: str) -> Self:
         """cache: the cache or namespace that contains it. Raises TypeError
@@ -119,27 +119,13 @@ class _NamespaceBase(_Scope):
     async def _path(self, purpose: Purpose) -> Path:
         return await find_path(self._driver, self._names, purpose)
 
-    async def _prefix_call(self, method: str, args: list[Any], kwargs: dict[str, Any]) -> str:
-        """Prefix the keys of a call, and return the prefix. Makes the generation keys outlive what it writes."""
-        path = await find_path(self._driver, self._names, _FORWARDED[method])
-        if method in _TTL_POSITIONS:
-            position = _TTL_POSITIONS[method]
-            ttl = args[position] if position is not None and position < len(args) else kwargs.get("ttl")
-            await generation_keys.outlast(
-                self._driver, path.generation_keys, None if ttl is None else _seconds("ttl", ttl)
-            )
-
-        parameter, add_prefix = _BULK_ARGUMENTS.get(method, ("key", _prefixed))
-        if args:
-            args[0] = add_prefix(path.prefix, args[0])
-        elif parameter in kwargs:
-            kwargs[parameter] = add_prefix(path.prefix, kwargs[parameter])
-        return path.prefix
-
-    def _guess_for_many(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Guess | None:
-        """Return the guess for a usual call of `get_many`, whose keys can be read twice."""
-        is_usual = len(args) == 1 and type(args[0]) in {list, tuple} and kwargs in ({}, {"on_error": "skip"})
-        return Guess.of(self._driver.cache, self._names, args[0]) if is_usual else None
+    @functools.cached_property
+    def _entries(self) -> Entries:
+        entries = Entries(self._driver, self._names)
+        # A miss must count for the key under any prefix, so a guard cannot be left to the subclass.
+        if not entries.guards and overrides_compound_calls(self._root):
+            return _SubclassEntries(self._driver, self._names)
+        return entries
 
     async def _own_prefix(self) -> str:
         path = await self._path(Purpose.FILL)
@@ -152,7 +138,7 @@ class _NamespaceBase(_Scope):
 
     async def _compute(self, key: str, factory: Callable[[], Any], no_hit: _NoHit, options: dict[str, Any]) -> Any:
         path = await find_path(self._driver, self._names, Purpose.FILL, no_hit.generation_keys)
-        return await resume(self._driver, _prefixed(path.prefix, key), factory, no_hit, options, path)
+        return await resume(self._driver, prefixed(path.prefix, key), factory, no_hit, options, path)
 
     async def _get_or_compute_many(self, keys: Iterable[str], factory: Any, options: dict[str, Any]) -> Any:
         require_ttl("get_or_compute_many", options)
@@ -200,11 +186,6 @@ def _refuse_pattern(timestamp: object) -> None:
         )
 
 
-def _without_none(**arguments: Any) -> dict[str, Any]:
-    # The `get` of a subclass may not know them all.
-    return {name: value for name, value in arguments.items() if value is not None}
-
-
 class _SyncNamespace(_NamespaceBase):
     __slots__ = ()
 
@@ -218,7 +199,7 @@ class _SyncNamespace(_NamespaceBase):
             return hits.get(key, (default, -1))
 
         prefix = run_sync(find_path(self._driver, self._names, Purpose.READ, seen)).prefix
-        return self._root.get(_prefixed(prefix, key), default, **_without_none(read_quorum=read_quorum, copy=copy))
+        return self._root.get(prefixed(prefix, key), default, **without_none(read_quorum=read_quorum, copy=copy))
 
     def prefix(self, *, only_reads: bool = False) -> str:
         """Return the current prefix of its keys. Each `clear` changes it.
@@ -235,10 +216,86 @@ class _SyncNamespace(_NamespaceBase):
         """See `Cache.get_value`."""
         return self._value_of(key, self.get(key, default))
 
+    def get_many(self, keys: Iterable[str], *, on_error: str = "raise", read_quorum: Any = None, **kwargs: Any) -> Any:
+        """See `Cache.get_many`."""
+        return run_sync(self._entries.get_many(keys, on_error, read_quorum, **kwargs))
+
+    def ttl(self, key: str) -> Any:
+        """See `Cache.ttl`."""
+        return run_sync(self._entries.ttl(key))
+
+    def explain(self, key: str) -> Any:
+        """See `Cache.explain`."""
+        return run_sync(self._entries.explain(key))
+
+    def put(self, key: str, value: Any, timestamp: Any = None, *, ttl: Any = None, write_quorum: Any = None) -> Any:
+        """See `Cache.put`."""
+        return run_sync(self._entries.put(key, value, timestamp, ttl, write_quorum))
+
+    def put_many(
+        self, items: Any, timestamp: Any = None, *, ttl: Any = None, write_quorum: Any = None, **kwargs: Any
+    ) -> Any:
+        """See `Cache.put_many`."""
+        return run_sync(self._entries.put_many(items, timestamp, ttl, write_quorum, **kwargs))
+
+    def compare_and_put(self, key: str, value: Any, expected: Any, *, ttl: Any = None, write_quorum: Any = None) -> Any:
+        """See `Cache.compare_and_put`."""
+        return run_sync(self._entries.compare_and_put(key, value, expected, ttl, write_quorum))
+
+    @hides_unknown
+    def set(self, key: str, value: Any, ttl: Any = None, **unknown: Never) -> Any:
+        """See `Cache.set`."""
+        if unknown:
+            raise unexpected_keyword("set", unknown)
+        return run_sync(self._entries.set(key, value, ttl))
+
+    def add(self, key: str, value: Any, ttl: Any = None, *, write_quorum: Any = None) -> Any:
+        """See `Cache.add`."""
+        return run_sync(self._entries.add(key, value, ttl, write_quorum))
+
+    def replace(self, key: str, value: Any, *, ttl: Any = None, write_quorum: Any = None) -> Any:
+        """See `Cache.replace`."""
+        return run_sync(self._entries.replace(key, value, ttl, write_quorum))
+
+    def incr(self, key: str, by: Any = 1, *, ttl: Any = None, write_quorum: Any = None) -> Any:
+        """See `Cache.incr`."""
+        return run_sync(self._entries.incr(key, by, ttl, write_quorum))
+
+    def touch(self, key: str, ttl: Any) -> Any:
+        """See `Cache.touch`."""
+        return run_sync(self._entries.touch(key, ttl))
+
+    def get_and_touch(self, key: str, ttl: Any, default: Any = None) -> Any:
+        """See `Cache.get_and_touch`."""
+        return run_sync(self._entries.get_and_touch(key, ttl, default))
+
+    def delete(self, key: str) -> Any:
+        """See `Cache.delete`."""
+        return run_sync(self._entries.delete(key))
+
+    def remove(self, key: str, timestamp: Any = None, *, write_quorum: Any = None) -> Any:
+        """See `Cache.remove`."""
+        return run_sync(self._entries.remove(key, timestamp, write_quorum))
+
+    def remove_many(
+        self, keys: Iterable[str], timestamp: Any = None, *, write_quorum: Any = None, **kwargs: Any
+    ) -> Any:
+        """See `Cache.remove_many`."""
+        return run_sync(self._entries.remove_many(keys, timestamp, write_quorum, **kwargs))
+
+    def pop(self, key: str, default: Any = None, *, write_quorum: Any = None) -> Any:
+        """See `Cache.pop`."""
+        return run_sync(self._entries.pop(key, default, write_quorum))
+
+    def compare_and_remove(self, key: str, expected: Any, *, write_quorum: Any = None) -> Any:
+        """See `Cache.compare_and_remove`."""
+        return run_sync(self._entries.compare_and_remove(key, expected, write_quorum))
+
     def path(self) -> str:
         """Return its full key prefix, including those of outer namespaces."""
         return run_sync(self._path(Purpose.FILL)).prefix
 
+    @_with_signature_of(Cache.get_or_compute)
     def get_or_compute(self, key: str, factory: Callable[[], Any], **options: Any) -> Any:
         """See `Cache.get_or_compute`."""
         found = self._find_fresh(key, options)
@@ -248,6 +305,7 @@ class _SyncNamespace(_NamespaceBase):
         _check_room_for_miss()
         return run_sync(self._compute(key, factory, found, options))
 
+    @_with_signature_of(Cache.get_or_compute_many)
     def get_or_compute_many(self, keys: Iterable[str], factory: Callable[[list[str]], Any], **options: Any) -> Any:
         """See `Cache.get_or_compute_many`."""
         _check_room_for_miss()
@@ -278,7 +336,7 @@ class _SyncNamespace(_NamespaceBase):
         return now
 
     def __contains__(self, key: object) -> bool:
-        return _prefixed(self._read_prefix(), key) in self._root
+        return prefixed(self._read_prefix(), key) in self._root
 
     def __iter__(self) -> Iterator[str]:
         prefix = self._read_prefix()
@@ -307,13 +365,92 @@ class _AsyncNamespace(_NamespaceBase):
             return hits.get(key, (default, -1))
 
         prefix = (await find_path(self._driver, self._names, Purpose.READ, found.generation_keys)).prefix
-        return await self._root.get(
-            _prefixed(prefix, key), default, **_without_none(read_quorum=read_quorum, copy=copy)
-        )
+        return await self._root.get(prefixed(prefix, key), default, **without_none(read_quorum=read_quorum, copy=copy))
 
     async def get_value(self, key: str, default: Any = None) -> Any:
         """See `Cache.get_value`."""
         return self._value_of(key, await self.get(key, default))
+
+    async def get_many(
+        self, keys: Iterable[str], *, on_error: str = "raise", read_quorum: Any = None, **kwargs: Any
+    ) -> Any:
+        """See `Cache.get_many`."""
+        return await self._entries.get_many(keys, on_error, read_quorum, **kwargs)
+
+    async def ttl(self, key: str) -> Any:
+        """See `Cache.ttl`."""
+        return await self._entries.ttl(key)
+
+    async def explain(self, key: str) -> Any:
+        """See `Cache.explain`."""
+        return await self._entries.explain(key)
+
+    async def put(
+        self, key: str, value: Any, timestamp: Any = None, *, ttl: Any = None, write_quorum: Any = None
+    ) -> Any:
+        """See `Cache.put`."""
+        return await self._entries.put(key, value, timestamp, ttl, write_quorum)
+
+    async def put_many(
+        self, items: Any, timestamp: Any = None, *, ttl: Any = None, write_quorum: Any = None, **kwargs: Any
+    ) -> Any:
+        """See `Cache.put_many`."""
+        return await self._entries.put_many(items, timestamp, ttl, write_quorum, **kwargs)
+
+    async def compare_and_put(
+        self, key: str, value: Any, expected: Any, *, ttl: Any = None, write_quorum: Any = None
+    ) -> Any:
+        """See `Cache.compare_and_put`."""
+        return await self._entries.compare_and_put(key, value, expected, ttl, write_quorum)
+
+    @hides_unknown
+    async def set(self, key: str, value: Any, ttl: Any = None, **unknown: Never) -> Any:
+        """See `Cache.set`."""
+        if unknown:
+            raise unexpected_keyword("set", unknown)
+        return await self._entries.set(key, value, ttl)
+
+    async def add(self, key: str, value: Any, ttl: Any = None, *, write_quorum: Any = None) -> Any:
+        """See `Cache.add`."""
+        return await self._entries.add(key, value, ttl, write_quorum)
+
+    async def replace(self, key: str, value: Any, *, ttl: Any = None, write_quorum: Any = None) -> Any:
+        """See `Cache.replace`."""
+        return await self._entries.replace(key, value, ttl, write_quorum)
+
+    async def incr(self, key: str, by: Any = 1, *, ttl: Any = None, write_quorum: Any = None) -> Any:
+        """See `Cache.incr`."""
+        return await self._entries.incr(key, by, ttl, write_quorum)
+
+    async def touch(self, key: str, ttl: Any) -> Any:
+        """See `Cache.touch`."""
+        return await self._entries.touch(key, ttl)
+
+    async def get_and_touch(self, key: str, ttl: Any, default: Any = None) -> Any:
+        """See `Cache.get_and_touch`."""
+        return await self._entries.get_and_touch(key, ttl, default)
+
+    async def delete(self, key: str) -> Any:
+        """See `Cache.delete`."""
+        return await self._entries.delete(key)
+
+    async def remove(self, key: str, timestamp: Any = None, *, write_quorum: Any = None) -> Any:
+        """See `Cache.remove`."""
+        return await self._entries.remove(key, timestamp, write_quorum)
+
+    async def remove_many(
+        self, keys: Iterable[str], timestamp: Any = None, *, write_quorum: Any = None, **kwargs: Any
+    ) -> Any:
+        """See `Cache.remove_many`."""
+        return await self._entries.remove_many(keys, timestamp, write_quorum, **kwargs)
+
+    async def pop(self, key: str, default: Any = None, *, write_quorum: Any = None) -> Any:
+        """See `Cache.pop`."""
+        return await self._entries.pop(key, default, write_quorum)
+
+    async def compare_and_remove(self, key: str, expected: Any, *, write_quorum: Any = None) -> Any:
+        """See `Cache.compare_and_remove`."""
+        return await self._entries.compare_and_remove(key, expected, write_quorum)
 
     async def prefix(self, *, only_reads: bool = False) -> str:
         """See `Namespace.prefix`."""
@@ -325,11 +462,13 @@ class _AsyncNamespace(_NamespaceBase):
         """See `Namespace.path`."""
         return (await self._path(Purpose.FILL)).prefix
 
+    @_with_signature_of(AsyncCache.get_or_compute)
     async def get_or_compute(self, key: str, factory: Callable[[], Any], **options: Any) -> Any:
         """See `AsyncCache.get_or_compute`."""
         found = self._find_fresh(key, options)
         return await run_async(self._compute(key, factory, found, options)) if type(found) is _NoHit else found
 
+    @_with_signature_of(AsyncCache.get_or_compute_many)
     async def get_or_compute_many(
         self, keys: Iterable[str], factory: Callable[[list[str]], Any], **options: Any
     ) -> Any:
@@ -351,7 +490,7 @@ class _AsyncNamespace(_NamespaceBase):
     async def contains(self, key: str) -> bool:
         """See `AsyncCache.contains`."""
         path = await self._path(Purpose.READ)
-        return await self._driver.contains(_prefixed(path.prefix, key))
+        return await self._driver.contains(prefixed(path.prefix, key))
 
     async def count(self) -> int:
         """See `AsyncCache.count`. It looks at every key of the cache."""
@@ -362,71 +501,6 @@ class _AsyncNamespace(_NamespaceBase):
         async for key in self._root:
             if key.startswith(prefix):
                 yield key[len(prefix) :]
-
-
-def _without_prefix(method: str, prefix: str, result: Any) -> Any:
-    if method == "get_many":
-        return {key[len(prefix) :]: entry for key, entry in result.items()}
-    return [key[len(prefix) :] for key in result] if method == "put_many" else result
-
-
-def _sync_method(name: str) -> Any:
-    def call(self: _SyncNamespace, /, *args: Any, **kwargs: Any) -> Any:
-        if name in _GUARDED and self._driver.cache._guards_sets:
-            return run_sync(getattr(GuardedCalls(self._driver, self._names), name)(*args, **kwargs))
-
-        guess = self._guess_for_many(args, kwargs) if name == "get_many" else None
-        if guess and (hits := guess.hits(self._root.get_many(guess.keys(), on_error="return"))) is not None:
-            return hits
-
-        prefixed_args = list(args)
-        prefix = run_sync(self._prefix_call(name, prefixed_args, kwargs))
-        result = getattr(self._root, name)(*prefixed_args, **kwargs)
-        return _without_prefix(name, prefix, result)
-
-    return call
-
-
-def _async_method(name: str) -> Any:
-    async def call(self: _AsyncNamespace, /, *args: Any, **kwargs: Any) -> Any:
-        if name in _GUARDED and self._driver.cache._guards_sets:
-            return await getattr(GuardedCalls(self._driver, self._names), name)(*args, **kwargs)
-
-        guess = self._guess_for_many(args, kwargs) if name == "get_many" else None
-        if guess and (hits := guess.hits(await self._root.get_many(guess.keys(), on_error="return"))) is not None:
-            return hits
-
-        prefixed_args = list(args)
-        prefix = await self._prefix_call(name, prefixed_args, kwargs)
-        result = await getattr(self._root, name)(*prefixed_args, **kwargs)
-        return _without_prefix(name, prefix, result)
-
-    return call
-
-
-def _signature_of(method: Callable[..., Any]) -> inspect.Signature:
-    signature = inspect.signature(method)
-    if method.__name__ not in _BULK_ARGUMENTS:
-        return signature
-
-    # Their released signatures end with `**kwargs`, which reach the method of a subclass of the cache.
-    kwargs = inspect.Parameter("kwargs", inspect.Parameter.VAR_KEYWORD)
-    return signature.replace(parameters=[*signature.parameters.values(), kwargs])
-
-
-for _namespace_class, _cache_class, _make_method in (
-    (_SyncNamespace, Cache, _sync_method),
-    (_AsyncNamespace, AsyncCache, _async_method),
-):
-    for _name in _FORWARDED:
-        setattr(_namespace_class, _name, _make_method(_name))
-
-    for _name in (*_FORWARDED, "get_value", "get_or_compute", "get_or_compute_many"):
-        _original = getattr(_cache_class, _name)
-        _forwarder = getattr(_namespace_class, _name)
-        _forwarder.__name__ = _name
-        _forwarder.__doc__ = _original.__doc__
-        _forwarder.__signature__ = _signature_of(_original)
 
 
 if TYPE_CHECKING:
@@ -499,7 +573,10 @@ def _async_cache_namespace(self: AsyncCache[Any], name: str) -> AsyncNamespace[A
 
 
 # Namespaces are built on both classes, so the method is added from here: the imports then point one way only.
-for _class, _method in ((Cache, _cache_namespace), (AsyncCache, _async_cache_namespace)):
-    _method.__name__ = "namespace"
-    _method.__qualname__ = f"{_class.__name__}.namespace"
-    setattr(_class, _method.__name__, _method)
+_cache_namespace.__name__ = "namespace"
+_cache_namespace.__qualname__ = "Cache.namespace"
+Cache.namespace = _cache_namespace  # type: ignore[method-assign]
+
+_async_cache_namespace.__name__ = "namespace"
+_async_cache_namespace.__qualname__ = "AsyncCache.namespace"
+AsyncCache.namespace = _async_cache_namespace  # type: ignore[method-assign]

@@ -139,6 +139,12 @@ def misses_among(cache: Cache[Any], names: Names, keys: Iterable[str]) -> dict[s
     return {key: miss.timestamp for key, miss in _find_misses(cache, names, keys).items() if miss.lost is None}
 
 
+def has_missed(cache: Cache[Any], names: Names, key: str) -> bool:
+    """Return whether a miss of the caller guards its next set of this key."""
+    miss = None if (records := _records.get()) is None else records.misses.get((id(cache), names, key))
+    return miss is not None and miss.lost is None
+
+
 def miss_of(cache: Cache[Any], key: str) -> _Miss | None:
     """Return the caller's miss of a key outside all namespaces."""
     return None if (records := _records.get()) is None else records.misses.get((id(cache), (), key))

@@ -13,10 +13,10 @@ if TYPE_CHECKING:
 
 def serialized_once(driver: Driver, value: Any) -> Any:
     """Return what to pass to each write of one call. The methods of a program's subclass get the value itself."""
-    classes: list[type] = [type(driver.cache), type(getattr(driver, "async_cache", driver.cache))]
-    if type(value) is _SerializedOnce or overrides_writes(*classes):
+    if type(value) is _SerializedOnce:
         return value
-    return _SerializedOnce(value)
+    classes: list[type] = [type(driver.cache), type(driver.target)]
+    return value if overrides_writes(*classes) else _SerializedOnce(value)
 
 
 def original(value: Any) -> Any:

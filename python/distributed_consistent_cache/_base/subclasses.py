@@ -17,5 +17,22 @@ def overrides_writes(*classes: type) -> bool:
     return any(_class_overrides(cls, method) for cls in classes for method in ("put", "put_many", "compare_and_put"))
 
 
+def overrides_removes(cache: object) -> bool:
+    """Return whether a class from outside this package defines `remove` or `remove_many`."""
+    cls: type = type(cache)
+    return _overrides_any(cls, ("remove", "remove_many"))
+
+
+def overrides_compound_calls(cache: object) -> bool:
+    """Return whether a class from outside this package defines a call that `Entries` builds from others."""
+    cls: type = type(cache)
+    return _overrides_any(cls, ("set", "add", "replace", "incr", "get_and_touch", "delete", "pop"))
+
+
+@functools.lru_cache(maxsize=16)
+def _overrides_any(cls: type, methods: tuple[str, ...]) -> bool:
+    return any(_class_overrides(cls, method) for method in methods)
+
+
 def _class_overrides(cls: type, method: str) -> bool:
     return any(method in vars(base) and not base.__module__.startswith(_PACKAGE) for base in cls.__mro__)

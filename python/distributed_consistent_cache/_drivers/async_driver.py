@@ -33,7 +33,7 @@ _DATABASE_THREAD_SECONDS: Final = 0.5
 
 
 class AsyncOperations(Protocol):
-    """The part of `AsyncCache` that the driver calls directly. `_aio/base.py` imports this module."""
+    """The part of `AsyncCache` that the driver calls directly. `aio.py` imports this module."""
 
     cache: Cache[Any]
 

@@ -6,13 +6,16 @@ thread, `async_driver.py` by suspending the calling task.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Protocol, TypeVar, cast
+import contextlib
+from typing import TYPE_CHECKING, Any, Concatenate, Final, Literal, ParamSpec, Protocol, TypeVar, cast
 
+from .._base.context import context_variable
 from .._core import _CacheInfo
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
+    from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
     from contextlib import AbstractAsyncContextManager
+    from contextvars import ContextVar
 
     from .._core import Cache, _Fill
     from .._singleflight.background_slots import Slot
@@ -20,6 +23,27 @@ if TYPE_CHECKING:
 
 _Result = TypeVar("_Result")
 _Params = ParamSpec("_Params")
+
+# The cache on which the caller is inside `past_guard`.
+_guard_passed: Final[ContextVar[Cache[Any] | None]] = context_variable("dcc_guard_passed", default=None)
+
+
+def needs_guard(cache: Cache[Any]) -> bool:
+    """Return whether a public remove must go through `_operations/entries.py` first."""
+    return cache._guards_sets and _guard_passed.get() is not cache
+
+
+async def past_guard(
+    cache: Cache[Any], remove: Callable[..., Awaitable[_Result]], /, *args: Any, **kwargs: Any
+) -> _Result:
+    """Call a remove that leaves no delete record: it has one already, or is the package's own bookkeeping."""
+    token = _guard_passed.set(cache)
+    try:
+        return await remove(*args, **kwargs)
+    finally:
+        # A task whose event loop is gone is finalized in another context.
+        with contextlib.suppress(ValueError):
+            _guard_passed.reset(token)
 
 
 class Driver(Protocol):
@@ -45,25 +69,29 @@ class Driver(Protocol):
         """See `Cache.ttl`."""
         return self.forward(self.target.ttl, key)
 
-    def get_many(self, keys: list[str]) -> Coroutine[Any, Any, dict[str, tuple[Any, int]]]:
-        """See `Cache.get_many`. Unreadable values are skipped."""
-        return self.forward(self.target.get_many, keys, on_error="skip")
+    def get_many(
+        self, keys: Collection[str], on_error: str = "skip", quorum: Literal["one"] | None = None
+    ) -> Coroutine[Any, Any, dict[str, tuple[Any, int]]]:
+        """See `Cache.get_many`."""
+        if quorum is None:
+            return self.forward(self.target.get_many, keys, on_error=on_error)
+        return self.forward(self.target.get_many, keys, on_error=on_error, read_quorum=quorum)
 
     def put(self, key: str, value: Any, timestamp: int | None, ttl: float | None) -> Coroutine[Any, Any, bool]:
         """See `Cache.put`."""
         return self.forward(self.target.put, key, value, timestamp, ttl=ttl)
 
-    def put_many(self, items: dict[str, Any], ttl: float | None) -> Coroutine[Any, Any, list[str]]:
+    def put_many(self, items: Mapping[str, Any], ttl: float | None) -> Coroutine[Any, Any, list[str]]:
         """See `Cache.put_many`."""
         return self.forward(self.target.put_many, items, ttl=ttl)
 
     def remove(self, key: str, timestamp: int | None) -> Coroutine[Any, Any, bool]:
         """See `Cache.remove`."""
-        return self.forward(self.target.remove, key, timestamp)
+        return self._remove(self.target.remove, key, timestamp)
 
     def remove_many(self, keys: list[str]) -> Coroutine[Any, Any, int]:
         """See `Cache.remove_many`."""
-        return self.forward(self.target.remove_many, keys)
+        return self._remove(self.target.remove_many, keys)
 
     def touch(self, key: str, ttl: float) -> Coroutine[Any, Any, bool]:
         """See `Cache.touch`."""
@@ -75,7 +103,12 @@ class Driver(Protocol):
 
     def compare_and_remove(self, key: str, expected: int, quorum: Any) -> Coroutine[Any, Any, bool]:
         """See `Cache.compare_and_remove`."""
-        return self.forward(self.target.compare_and_remove, key, expected, write_quorum=quorum)
+        return self._remove(self.target.compare_and_remove, key, expected, write_quorum=quorum)
+
+    def _remove(self, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
+        if self.cache._guards_sets:
+            return past_guard(self.cache, self.forward, method, *args, **kwargs)
+        return self.forward(method, *args, **kwargs)
 
     def begin_fills(self, keys: list[str]) -> Coroutine[Any, Any, list[_Fill]]:
         """See `_FillOps.begin`."""

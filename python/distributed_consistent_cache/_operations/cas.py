@@ -1,4 +1,4 @@
-"""Compare-and-swap loops: `add`, `replace`, `incr` and `pop`, for threads and tasks (see driver.py).
+"""Compare-and-swap loops: `add`, `replace`, `incr` and `pop`, on full keys. Used by `entries.py`.
 
 Each reads a key, writes only if the key has not changed since, and otherwise retries. After a conflict, the calls of
 one process queue up. Without that, n concurrent calls could need n attempts each. Where a server can decide
@@ -7,15 +7,16 @@ one process queue up. Without that, n concurrent calls could need n attempts eac
 
 from __future__ import annotations
 
-from operator import index
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+import math
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeAlias, TypeVar
 
 from .._base.serialized import serialized_once
 from .._base.text import quoted
-from .._core import CacheError
+from .._core import CacheError, SerializationError
 from .._singleflight.queues import singleflight_of
 from .._transactions import view, writes
 from .._transactions.state import is_tracking
+from .._transactions.view import MISS
 from . import single_trip
 
 if TYPE_CHECKING:
@@ -25,12 +26,49 @@ if TYPE_CHECKING:
 
 # A conflict means that another call succeeded, so some call always makes progress.
 TRIES_MAX: Final = 1_000
-# What `ttl` returns for a key without a value.
-_MISS: Final = -1
+# The cache rounds a TTL up to this.
+_TTL_MIN_SECONDS: Final = 0.001
 # A queued call stops waiting if the call at the head of the queue takes longer than this.
 _TURN_SECONDS: Final = 1.0
 
 _Result = TypeVar("_Result")
+
+
+class Entry(NamedTuple):
+    """What a read found. An unreadable entry is not present, but has a timestamp."""
+
+    is_present: bool
+    value: Any
+    timestamp: int
+
+
+class Increment(NamedTuple):
+    """What to add to a number. ttl: for a new key."""
+
+    by: Any
+    ttl: Any
+    quorum: Any = None
+    creates: bool = True
+    """Whether a missing key counts as 0."""
+    only_ints: bool = True
+    asks_server: bool = True
+    """False if the server has just declined to add it."""
+
+
+Read: TypeAlias = "Callable[[Driver, str], Awaitable[Entry]]"
+
+
+async def read(driver: Driver, key: str) -> Entry:
+    """Read a key. Raises SerializationError for an unreadable value."""
+    value, timestamp = await driver.get(key)
+    return Entry(timestamp != MISS, value, timestamp)
+
+
+async def read_or_skip(driver: Driver, key: str, quorum: Literal["one"] | None = "one") -> Entry:
+    """Read a key whose value may be unreadable. A quorum bypasses the near cache, which may be stale."""
+    found = await driver.get_many([key], "return", quorum)
+    value, timestamp = found.get(key, (None, MISS))
+    return Entry(timestamp != MISS and not isinstance(value, SerializationError), value, timestamp)
 
 
 async def _retry_on_conflict(driver: Driver, key: str, attempt: Callable[[], Awaitable[_Result | None]]) -> _Result:
@@ -64,62 +102,66 @@ def _is_any_quorum(quorum: Any) -> bool:
     return quorum is None or (type(quorum) in (str, int) and quorum in ("one", "majority", "all", 1))
 
 
-async def add(driver: Driver, key: str, value: Any, ttl: Any, quorum: Any) -> bool:
-    """See `Cache.add`."""
-    if is_added := await _add(driver, key, serialized_once(driver, value), ttl, quorum):
+async def add(driver: Driver, key: str, value: Any, ttl: Any, quorum: Any, *, skips_unreadable: bool) -> bool:
+    """See `Cache.add`. skips_unreadable: such a value counts as absent, and is replaced."""
+    result = (
+        await single_trip.add(driver, key, value, ttl, decodes=skips_unreadable) if _is_any_quorum(quorum) else None
+    )
+    if result is not None and (result.is_applied or single_trip.had_value(result)):
+        is_added = result.is_applied
+    elif (result is None or result.timestamp == MISS) and await driver.compare_and_put(key, value, MISS, ttl, quorum):
+        is_added = True
+    else:
+        # The read removes a value whose tag was cleared, but no later write. So try once more.
+        entry = await read_or_skip(driver, key) if skips_unreadable else Entry(await driver.contains(key), None, MISS)
+        is_added = not entry.is_present and await driver.compare_and_put(key, value, entry.timestamp, ttl, quorum)
+
+    if is_added:
         await writes.note_added(driver, key)
     return is_added
 
 
-async def _add(driver: Driver, key: str, value: Any, ttl: Any, quorum: Any) -> bool:
-    result = await single_trip.add(driver, key, value, ttl, decodes=False) if _is_any_quorum(quorum) else None
-    if result is not None and result.timestamp != _MISS:
-        return result.is_applied
-
-    if await driver.compare_and_put(key, value, -1, ttl, quorum):
-        return True
-    # `contains` removes a value whose tag was cleared, but no later write. So try once more.
-    return not await driver.contains(key) and await driver.compare_and_put(key, value, -1, ttl, quorum)
-
-
-async def replace(driver: Driver, key: str, value: Any, ttl: Any, quorum: Any) -> bool:
+async def replace(driver: Driver, key: str, value: Any, ttl: Any, quorum: Any, read: Read) -> bool:
     """See `Cache.replace`."""
     value = serialized_once(driver, value)
 
     async def attempt() -> bool | None:
-        _, timestamp = await driver.get(key)
-        if timestamp < 0:
+        entry = await read(driver, key)
+        if not entry.is_present:
             return False
-        return True if await driver.compare_and_put(key, value, timestamp, ttl, quorum) else None
+        return True if await driver.compare_and_put(key, value, entry.timestamp, ttl, quorum) else None
 
     return await _retry_on_conflict(driver, key, attempt)
 
 
-async def incr(driver: Driver, key: str, by: Any, ttl: Any, quorum: Any) -> int:
-    """See `Cache.incr`."""
-    by = index(by)
-    result = await single_trip.incr(driver, key, by, ttl, quorum, creates=True)
-    if result is not None and result.total is not None:
+async def incr(driver: Driver, key: str, increment: Increment, read: Read) -> Any:
+    """See `Cache.incr`. Returns None for an absent key that is not to be created."""
+    by, new_ttl, quorum, creates, only_ints, asks_server = increment
+    result = await single_trip.incr(driver, key, by, new_ttl, quorum, creates=creates) if asks_server else None
+    if result is not None and (result.total is not None or not creates):
         return result.total
 
-    async def attempt() -> int | None:
-        number, timestamp = await driver.get(key)
-        storage_ttl = ttl
-        if timestamp < 0:
-            number = 0
-        elif type(number) is not int:
-            raise TypeError(f"{quoted(key)} has a value of type {type(number).__name__}, not int; nothing changed")
-        else:
+    # The sum is in a tuple, because None asks for another attempt.
+    async def attempt() -> tuple[Any] | None:
+        is_present, number, timestamp = await read(driver, key)
+        if is_present:
+            if only_ints and type(number) is not int:
+                raise TypeError(f"{quoted(key)} has a value of type {type(number).__name__}, not int; nothing changed")
+            total = number + by
             remaining = await driver.ttl(key)
-            if remaining == _MISS:
-                # The entry has expired since the get, or its replica does not respond. The retry finds out which.
+            if remaining == MISS:
+                # The entry has expired since the read, or its replica does not respond. The retry finds out which.
                 return None
-            storage_ttl = float("inf") if remaining is None else max(remaining, 0.001)
+            ttl = math.inf if remaining is None else max(remaining, _TTL_MIN_SECONDS)
+        elif creates:
+            total = by
+            ttl = new_ttl
+        else:
+            return (None,)
 
-        total: int = number + by
-        return total if await driver.compare_and_put(key, total, timestamp, storage_ttl, quorum) else None
+        return (total,) if await driver.compare_and_put(key, total, timestamp, ttl, quorum) else None
 
-    return await _retry_on_conflict(driver, key, attempt)
+    return (await _retry_on_conflict(driver, key, attempt))[0]
 
 
 async def pop(driver: Driver, key: str, default: Any, quorum: Any) -> tuple[Any, int]:

@@ -85,6 +85,11 @@ class Path(NamedTuple):
 ROOT: Final[Path] = Path()
 
 
+def prefixed(prefix: str, key: Any) -> Any:
+    """Return the full key. Another type than str is passed on, so that the cache reports the error."""
+    return prefix + key if prefix and isinstance(key, str) else key
+
+
 def new_generation() -> str:
     """Return a generation that was never used."""
     return uuid4().hex[:16]

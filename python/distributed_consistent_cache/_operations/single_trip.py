@@ -8,13 +8,23 @@ and writes on a condition.
 from __future__ import annotations
 
 import contextlib
+from itertools import takewhile
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from .._base.subclasses import overrides
-from .._core import Cache, CacheError, _CacheInfo, _EditOps, _EditResult, _GuardOps, _IncrementResult
+from .._base.subclasses import overrides, overrides_removes
+from .._core import (
+    Cache,
+    CacheError,
+    SerializationError,
+    _CacheInfo,
+    _EditOps,
+    _EditResult,
+    _GuardOps,
+    _IncrementResult,
+)
 from .._transactions import writes
 from .._transactions.state import has_written, is_tracking
-from .._transactions.view import is_hidden, note_applied, note_swap
+from .._transactions.view import MISS, is_hidden, is_key, note_applied, note_swap
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
@@ -32,6 +42,11 @@ _Item = TypeVar("_Item")
 def in_parts(items: list[_Item]) -> Iterator[list[_Item]]:
     """Split a batch of fills or generation keys into parts of one round trip each."""
     return (items[start : start + _PART_KEYS] for start in range(0, len(items), _PART_KEYS))
+
+
+def had_value(result: _EditResult) -> bool:
+    """Return whether the key had a value. If that was decoded, it must be readable."""
+    return result.timestamp != MISS and not isinstance(result.previous, SerializationError)
 
 
 def _may_swap(driver: Driver, key: str) -> bool:
@@ -77,9 +92,15 @@ async def touch(driver: Driver, key: str, ttl: Any) -> _EditResult | None:
 
 async def record_deletes(driver: Driver, keys: list[str], releases: list[bool]) -> None:
     """Write the delete records that guarded sets lose to, on any engine. Errors are left to the remove that follows."""
-    with contextlib.suppress(CacheError, TypeError, ValueError):
+    with contextlib.suppress(CacheError):
         for part, kinds in zip(in_parts(keys), in_parts(releases), strict=True):
-            await driver.native(_GuardOps.record_deletes, part, kinds)
+            try:
+                await driver.native(_GuardOps.record_deletes, part, kinds)
+            except (TypeError, ValueError):
+                # The remove stops at the first invalid key.
+                valid = list(takewhile(is_key, part))
+                await driver.native(_GuardOps.record_deletes, valid, kinds[: len(valid)])
+                return
 
 
 async def remove(
@@ -100,7 +121,7 @@ async def remove(
 
 async def remove_results(driver: Driver, keys: list[str]) -> bool:
     """Remove memoized results on any engine, and return whether there was one. Their tombstones are short-lived."""
-    is_overridden = any(overrides(driver.target, method) for method in ("remove", "remove_many"))
+    is_overridden = overrides_removes(driver.target)
     if not is_overridden and (results := await remove(driver, keys, decodes=False)) is not None:
         return any(result.is_applied for result in results)
     return await driver.remove(keys[0], None) if len(keys) == 1 else await driver.remove_many(keys) > 0

@@ -10,9 +10,10 @@ import math
 from typing import TYPE_CHECKING, Any, Final
 
 from .._core import Cache, _CacheInfo, _ComputeOps, _GuardOps, _parse_setting, _seconds
+from .._drivers.driver import needs_guard
 from .._drivers.sync_driver import SyncDriver, run_sync
-from .._transactions import view, writes
-from .._transactions.hooks import HOOKS, Hook
+from .._operations.entries import Entries
+from .._transactions import hooks, view, writes
 from .._transactions.own_calls import note_misses
 from .._transactions.state import repeat_at_end, tracked
 from .._transactions.view import MISS, is_hidden, own_entry, own_put
@@ -71,7 +72,7 @@ def _tracked_class(base: type) -> Any:
 
 
 class Tracked(_Base):  # type: ignore[misc]
-    """See `Cache` for each method, and `hooks.py` for those added below. Reads see the caller's own changes."""
+    """See `Cache` for each method, and `hooks.py` for the writes. Reads see the caller's own changes."""
 
     __slots__ = ()
 
@@ -133,21 +134,38 @@ class Tracked(_Base):  # type: ignore[misc]
         finally:
             view.note_deleted(self, [""], are_prefixes=True)
 
+    def get_many(self, keys: Any, *args: Any, **kwargs: Any) -> Any:
+        return self._hooked(hooks.GET_MANY, super().get_many, keys, *args, **kwargs)
 
-def _hooked(name: str, hook: Hook) -> Callable[..., Any]:
-    @functools.wraps(getattr(Cache, name))
-    def method(self: Any, /, *args: Any, **kwargs: Any) -> Any:
-        native = getattr(super(Tracked, self), name)
+    def put(self, key: str, value: Any, *args: Any, **kwargs: Any) -> Any:
+        return self._hooked(hooks.PUT, super().put, key, value, *args, **kwargs)
+
+    def put_many(self, items: Any, *args: Any, **kwargs: Any) -> Any:
+        return self._hooked(hooks.PUT_MANY, super().put_many, items, *args, **kwargs)
+
+    def compare_and_put(self, key: str, value: Any, expected: Any, **kwargs: Any) -> Any:
+        return self._hooked(hooks.COMPARE_AND_PUT, super().compare_and_put, key, value, expected, **kwargs)
+
+    # The guard comes before the transaction, so these apply it, and the native methods do not apply it again.
+
+    def remove(self, key: str, timestamp: Any = None, **kwargs: Any) -> Any:
+        if not needs_guard(self):
+            return self._hooked(hooks.REMOVE, super().remove, key, timestamp, **kwargs)
+        return run_sync(Entries(SyncDriver(self)).remove(key, timestamp, **kwargs))
+
+    def remove_many(self, keys: Any, timestamp: Any = None, **kwargs: Any) -> Any:
+        if not needs_guard(self):
+            return self._hooked(hooks.REMOVE_MANY, super().remove_many, keys, timestamp, **kwargs)
+        return run_sync(Entries(SyncDriver(self)).remove_many(keys, timestamp, **kwargs))
+
+    def compare_and_remove(self, key: str, expected: Any, **kwargs: Any) -> Any:
+        if not needs_guard(self):
+            return self._hooked(hooks.COMPARE_AND_REMOVE, super().compare_and_remove, key, expected, **kwargs)
+        return run_sync(Entries(SyncDriver(self)).compare_and_remove(key, expected, **kwargs))
+
+    def _hooked(self, hook: hooks.Hook, native: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         if not hook.applies(self):
             return native(*args, **kwargs)
 
-        async def blocking(*args: Any, **kwargs: Any) -> Any:
-            return native(*args, **kwargs)
-
-        return run_sync(hook.run(SyncDriver(self), blocking, *args, **kwargs))
-
-    return method
-
-
-for _name, _hook in HOOKS.items():
-    setattr(Tracked, _name, _hooked(_name, _hook))
+        driver = SyncDriver(self)
+        return run_sync(hook.run(driver, functools.partial(driver.forward, native), *args, **kwargs))

@@ -1,5 +1,6 @@
-"""Hooks for the methods that transactions change. `tracked.py` applies them to `Cache`, and `aio.py` to `AsyncCache`.
+"""Hooks for the methods that transactions change.
 
+`_tracking/tracked.py` applies them to `Cache`, and `aio.py` to `AsyncCache`.
 A hook takes a driver, the native method as a coroutine function, and the arguments of the call.
 """
 
@@ -42,14 +43,3 @@ COMPARE_AND_PUT: Final = Hook(_is_in_transaction, writes.compare_and_put)
 REMOVE: Final = Hook(is_tracking, writes.remove_one)
 REMOVE_MANY: Final = Hook(is_tracking, writes.remove_many)
 COMPARE_AND_REMOVE: Final = Hook(is_tracking, writes.compare_and_remove)
-
-# By the name of the method that each replaces.
-HOOKS: Final = {
-    "get_many": GET_MANY,
-    "put": PUT,
-    "put_many": PUT_MANY,
-    "compare_and_put": COMPARE_AND_PUT,
-    "remove": REMOVE,
-    "remove_many": REMOVE_MANY,
-    "compare_and_remove": COMPARE_AND_REMOVE,
-}

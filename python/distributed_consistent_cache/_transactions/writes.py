@@ -38,7 +38,7 @@ Native: TypeAlias = "Callable[..., Awaitable[Any]]"
 
 def is_timestamp(value: Any) -> bool:
     """Return whether the cache accepts this as the timestamp of a write."""
-    return value is None or (hasattr(value, "__index__") and 0 <= value < 2**63)
+    return value is None or (hasattr(value, "__index__") and 0 <= index(value) < 2**63)
 
 
 async def put(

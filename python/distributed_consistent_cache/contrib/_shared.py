@@ -248,22 +248,14 @@ class Shared:
             cache = self.cache() if namespace is None else self.cache().namespace(namespace)
             return getattr(cache, operation)(*args, **kwargs)
         except CacheError as error:
-            remove = self.handle_error(operation, error)
+            if isinstance(error, SerializationError) and operation in {"add", *_REMOVE_OPERATIONS}:
+                raise error.__cause__ or error  # noqa: B904 - it keeps its own cause
+            self.record_failure(error)
+            is_too_large = isinstance(error, ValueTooLargeError)
 
-        if remove is not None:
-            self.call(remove, args[0], namespace=namespace)
+        if is_too_large and operation in _REMOVE_OPERATIONS:
+            self.call(_REMOVE_OPERATIONS[operation], args[0], namespace=namespace)
         return fallback
-
-    def handle_error(self, operation: str, error: CacheError) -> str | None:
-        """Record a failed call. Returns the operation that must remove its keys, if any.
-
-        A value that cannot be pickled is the caller's mistake, so pickle's error is raised instead.
-        """
-        if isinstance(error, SerializationError) and operation in {"add", *_REMOVE_OPERATIONS}:
-            raise error.__cause__ or error
-
-        self.record_failure(error)
-        return _REMOVE_OPERATIONS.get(operation) if isinstance(error, ValueTooLargeError) else None
 
     def record_failure(self, error: CacheError) -> None:
         """Count a failed call, and log it at a limited rate."""

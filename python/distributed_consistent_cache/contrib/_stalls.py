@@ -119,7 +119,7 @@ class Wait:
         self.stalls = stalls
         self._waits_in_stall = stalls.waits and not is_page
         self._outage_seconds = outage_seconds
-        self._names = names
+        self.names = names
         self._started_at = time.monotonic()
         self._slept_seconds = 0.0
 
@@ -174,18 +174,18 @@ class Wait:
             self.note_false_misses(keys)
             return {}
 
-        self.stalls.note_reads(self.driver.cache, self._names, keys)
+        self.stalls.note_reads(self.driver.cache, self.names, keys)
         return found
 
     def note_false_misses(self, keys: Iterable[str]) -> None:
         """Record that the caller takes these keys for absent, although no server has said so."""
         self.stalls.has_false_misses = True
-        misses.note_misses(self.driver.cache, _FAILED + self._names, keys)
+        misses.note_misses(self.driver.cache, _FAILED + self.names, keys)
 
     async def sets_to_skip(self, keys: Collection[str], confirm: Confirm) -> set[str]:
         """Return the keys whose set may rest on a false miss. Raises instead if that is all of them, in an outage."""
         cache = self.driver.cache
-        failed_at = misses.misses_among(cache, _FAILED + self._names, keys) if self.stalls.has_false_misses else {}
+        failed_at = misses.misses_among(cache, _FAILED + self.names, keys) if self.stalls.has_false_misses else {}
         if not failed_at:
             return set()
 
@@ -198,7 +198,7 @@ class Wait:
             return set(failed_at)
 
         skipped = {key for key in found if self._waits_in_stall and failed_at[key] >= recent_since}
-        self.stalls.note_reads(cache, self._names, failed_at.keys() - skipped)
+        self.stalls.note_reads(cache, self.names, failed_at.keys() - skipped)
         return skipped
 
     async def pause(self) -> bool:

@@ -2,49 +2,26 @@
 
 from __future__ import annotations
 
-import contextlib
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import TYPE_CHECKING, Any, Final
 
 from .._base import misses
-from .._core import CacheError
+from .._core import CacheError, SerializationError, ValueTooLargeError
 from .._drivers.sync_driver import SyncDriver, run_sync
-from .._operations.generations import Purpose, find_path
-from .._operations.guarded_sets import GuardedCalls
-from ._misses import confirm_misses
+from .._operations.entries import Entries
 from ._stalls import Wait
+from ._waiting import WaitingDriver, run_waiting
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
+    from collections.abc import Awaitable, Callable, Collection
 
     from ._shared import Shared
 
 _MISS: Final = (None, -1)
-_GUARDED: Final = {"put": "set", "put_many": "set_many", "add": "add", "remove": "delete", "remove_many": "delete_many"}
-
-
-class _WaitingDriver(SyncDriver):
-    """Its `get` waits out a stall. A write that cannot read its namespace's generation may clear the namespace."""
-
-    def __init__(self, wait: Wait, names: misses.Names) -> None:
-        super().__init__(wait.driver.cache)
-        self.wait = wait
-        self._names = names
-
-    async def get(self, key: str, quorum: Literal["one"] | None = None, copy: bool | None = True) -> tuple[Any, int]:
-        stalls = self.wait.stalls
-        failed_reads = stalls.failed_reads
-        entry = await super().get(key, quorum, copy)
-
-        if entry[1] < 0 and stalls.is_miss_in_doubt(self.cache, failed_reads):
-            found = await self.wait.run(lambda: confirm_misses(self, [key], self.get_many))
-            entry = found.get(key, entry)
-        return entry
-
-    async def confirm(self, keys: list[str]) -> dict[str, Any]:
-        """`confirm_misses` for keys of the namespace."""
-        prefix = (await find_path(self, self._names, Purpose.READ)).prefix
-        found = await confirm_misses(self, [prefix + key for key in keys], self.get_many)
-        return {key.removeprefix(prefix): entry for key, entry in found.items()}
+# When a new value is too large, the old one must not stay.
+_REMOVES: Final[dict[object, Callable[..., Awaitable[Any]]]] = {
+    Entries.set: Entries.remove,
+    Entries.set_many: Entries.remove_many,
+}
 
 
 class StoredValues:
@@ -122,49 +99,29 @@ class StoredValues:
         if self._guards_sets and cache is not None:
             misses.note_reads(cache, self._names, keys, found)
 
-    def write(self, operation: str, *args: Any, fallback: Any = None, **kwargs: Any) -> Any:
-        """Call this method of the cache, or its guarded form. Returns `fallback` if the cache fails."""
-        is_page = operation == "put" and self._is_page(args[0])
+    def write(self, operation: Callable[..., Awaitable[Any]], *args: Any, fallback: Any = None) -> Any:
+        """Run a method of `Entries`. Returns `fallback` if the cache fails."""
+        is_page = operation is Entries.set and self._is_page(args[0])
         try:
-            return run_sync(self._write(self._driver(is_page=is_page), operation, args, kwargs))
+            driver = self._driver(is_page=is_page)
+            return run_sync(run_waiting(driver, operation, Entries(driver, self._names, self._guards_sets), args))
         except CacheError as error:
-            if remove := self._shared.handle_error(operation, error):
-                self.write(remove, args[0])
+            if isinstance(error, SerializationError) and operation in {Entries.add, *_REMOVES}:
+                # A value that cannot be pickled is the caller's mistake.
+                raise error.__cause__ or error  # noqa: B904 - it keeps its own cause
+
+            self._shared.record_failure(error)
+            if isinstance(error, ValueTooLargeError) and operation in _REMOVES:
+                self.write(_REMOVES[operation], args[0])
             if self._raises and not is_page:
                 raise
             return fallback
 
-    async def _write(
-        self, driver: _WaitingDriver, operation: str, args: tuple[Any, ...], kwargs: dict[str, Any]
-    ) -> Any:
-        wait = driver.wait
-
-        async def attempt() -> Any:
-            if self._guards_sets and operation in _GUARDED:
-                return await getattr(GuardedCalls(driver, self._names), _GUARDED[operation])(*args, **kwargs)
-            if self._namespace is None:
-                return getattr(driver.cache, operation)(*args, **kwargs)
-
-            if operation in _GUARDED and self._stalls.waits:
-                # The namespace's own read of its generation does not wait. The write reports any error.
-                with contextlib.suppress(CacheError):
-                    await find_path(driver, self._names, Purpose.READ)
-            return getattr(driver.cache.namespace(self._namespace), operation)(*args, **kwargs)
-
-        if operation in {"add", "incr"}:
-            return await wait.run(attempt, is_repeatable=False)
-        if operation == "put" and await wait.sets_to_skip(args[:1], driver.confirm):
-            return False
-        if operation == "put_many" and (skipped := await wait.sets_to_skip(args[0], driver.confirm)):
-            args = ({key: value for key, value in args[0].items() if key not in skipped},)
-            return [*skipped, *await wait.write(attempt, None)]
-        return await wait.write(attempt, args[0] if args and not self._names else None)
-
     def _is_page(self, key: object) -> bool:
         return isinstance(key, str) and key.startswith(self._page_prefixes)
 
-    def _driver(self, *, is_page: bool) -> _WaitingDriver:
+    def _driver(self, *, is_page: bool) -> WaitingDriver:
         outage_seconds = 0.0 if self._raises and not is_page else None
         plain = SyncDriver(self._shared.cache())
         wait = Wait(plain, self._stalls, is_page=is_page, outage_seconds=outage_seconds, names=self._names)
-        return _WaitingDriver(wait, self._names)
+        return WaitingDriver(wait)

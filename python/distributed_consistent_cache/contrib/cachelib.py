@@ -12,6 +12,7 @@ from cachelib import BaseCache
 from .._base.options import parse_options
 from .._base.text import quoted
 from .._core import _parse_setting
+from .._operations.entries import Entries
 from ._requests import FLASK_REQUESTS
 from ._shared import Shared, as_ttl, check_flag
 from ._stored_values import StoredValues
@@ -98,30 +99,30 @@ class Cache(BaseCache):
         return self._values.has(key)
 
     def set(self, key: str, value: Any, timeout: int | timedelta | None = None) -> bool:
-        return bool(self._values.write("put", key, value, ttl=self._ttl(timeout)))
+        return bool(self._values.write(Entries.set, key, value, self._ttl(timeout)))
 
     def add(self, key: str, value: Any, timeout: int | timedelta | None = None) -> bool:
-        return bool(self._values.write("add", key, value, ttl=self._ttl(timeout)))
+        return bool(self._values.write(Entries.add, key, value, self._ttl(timeout)))
 
     def set_many(self, mapping: dict[str, Any], timeout: int | timedelta | None = None) -> list[str]:
-        rejected = self._values.write("put_many", mapping, ttl=self._ttl(timeout), fallback=mapping)
+        rejected = self._values.write(Entries.set_many, mapping, self._ttl(timeout), fallback=mapping)
         return [key for key in mapping if key not in rejected]
 
     def delete(self, key: str) -> bool:
-        return bool(self._values.write("remove", key))
+        return bool(self._values.write(Entries.remove, key))
 
     def delete_many(self, *keys: str) -> list[str]:
-        if self._values.write("remove_many", keys) is not None:
+        if self._values.write(Entries.remove_many, keys) is not None:
             return list(keys)
         if not self.ignore_delete_many_errors:
             raise RuntimeError(f"Failed to delete keys: {quoted(list(keys))}")
         return []
 
     def clear(self) -> bool:
-        return self._values.write("clear", fallback=False) is not False
+        return self._values.write(Entries.clear, fallback=False) is not False
 
     def inc(self, key: str, delta: int = 1) -> int | None:
-        total: int | None = self._values.write("incr", key, delta, ttl=self._ttl(None))
+        total: int | None = self._values.write(Entries.incr, key, delta, self._ttl(None))
         if total is not None:
             self._values.note_reads([key], [key])
         return total

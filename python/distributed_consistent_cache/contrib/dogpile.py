@@ -16,6 +16,7 @@ from dogpile.cache.api import NO_VALUE, CacheBackend, CachedValue, CacheMutex
 from .._base.options import parse_options
 from .._compute.policy import system_random
 from .._core import CacheError, _FillOps
+from .._operations.entries import Entries
 from .._runtime import green
 from ._shared import TTL_MAX_SECONDS, Shared, as_ttl
 from ._stored_values import StoredValues
@@ -88,19 +89,19 @@ class Backend(CacheBackend):
         self.set_serialized(key, tuple(value))
 
     def set_serialized(self, key: str, value: Any) -> None:
-        self._values.write("put", key, value)
+        self._values.write(Entries.set, key, value, None)
 
     def set_multi(self, mapping: Mapping[str, Any]) -> None:
         self.set_serialized_multi({key: tuple(value) for key, value in mapping.items()})
 
     def set_serialized_multi(self, mapping: Mapping[str, Any]) -> None:
-        self._values.write("put_many", mapping)
+        self._values.write(Entries.set_many, mapping, None)
 
     def delete(self, key: str) -> None:
-        self._values.write("remove", key)
+        self._values.write(Entries.remove, key)
 
     def delete_multi(self, keys: Iterable[str]) -> None:
-        self._values.write("remove_many", list(keys))
+        self._values.write(Entries.remove_many, list(keys))
 
 
 class _Mutex(CacheMutex):

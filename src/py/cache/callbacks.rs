@@ -5,6 +5,10 @@ use std::sync::{PoisonError, RwLock};
 use pyo3::exceptions::PyImportError;
 use pyo3::prelude::*;
 
+use crate::calls::caller::Reply;
+use crate::handle::Cache;
+use crate::runtime::unwinding::Run;
+
 /// `_core.pyi` has their types.
 pub(super) struct Callbacks {
     /// Returns the `Recipe` of a `get_or_compute` that has only a TTL, or `None`.
@@ -17,6 +21,8 @@ pub(super) struct Callbacks {
     pub(super) before_clear: Py<PyAny>,
     /// Tells the caller's guarded sets whether `get_value` has found a key.
     pub(super) note_read: Py<PyAny>,
+    /// Runs a remove of a cache with `guard_sets`.
+    guarded_remove: Py<PyAny>,
 }
 
 /// Replaced if the package is imported anew, because its new modules have their own state. The old ones are leaked: a call
@@ -28,15 +34,33 @@ pub(super) fn callbacks() -> PyResult<&'static Callbacks> {
     registered.ok_or_else(|| PyImportError::new_err("distributed_consistent_cache is not fully imported"))
 }
 
+/// Hands a remove of a cache with `guard_sets` to `_operations/entries.py`, which records the delete for guarded sets.
+///
+/// `condition` is the method's second argument: a timestamp, or the expected one.
+#[cold]
+pub(super) fn guarded_remove(
+    cache: &Bound<'_, Cache>,
+    method: &str,
+    keys: &Bound<'_, PyAny>,
+    condition: Option<&Bound<'_, PyAny>>,
+    write_quorum: Option<&Bound<'_, PyAny>>,
+) -> Reply {
+    let remove = callbacks()?.guarded_remove.bind(cache.py());
+    remove
+        .run((cache, method, keys, condition, write_quorum))
+        .map(Bound::unbind)
+}
+
 /// Registers the functions that the native methods of `Cache` call.
 #[pyfunction(name = "_set_callbacks")]
-#[pyo3(signature = (*, recipe_for, resume, run, before_clear, note_read))]
+#[pyo3(signature = (*, recipe_for, resume, run, before_clear, note_read, guarded_remove))]
 pub(super) fn set_callbacks(
     recipe_for: Py<PyAny>,
     resume: Py<PyAny>,
     run: Py<PyAny>,
     before_clear: Py<PyAny>,
     note_read: Py<PyAny>,
+    guarded_remove: Py<PyAny>,
 ) {
     let callbacks = Box::new(Callbacks {
         recipe_for,
@@ -44,6 +68,7 @@ pub(super) fn set_callbacks(
         run,
         before_clear,
         note_read,
+        guarded_remove,
     });
     *CALLBACKS.write().unwrap_or_else(PoisonError::into_inner) = Some(Box::leak(callbacks));
 }

@@ -1,6 +1,6 @@
 //! The methods of `Cache` for many keys or all of them.
 
-use super::callbacks::callbacks;
+use super::callbacks::{callbacks, guarded_remove};
 use crate::bulk::keys;
 use crate::runners::green::wait_for;
 use crate::runtime::native::WithoutGil;
@@ -82,6 +82,9 @@ impl Cache {
         timestamp: Option<&Bound<'_, PyAny>>,
         write_quorum: Option<&Bound<'_, PyAny>>,
     ) -> Reply {
+        if slf.get().guards_sets {
+            return guarded_remove(slf, "remove_many", keys, timestamp, write_quorum);
+        }
         CacheOps::remove_many(slf, keys, timestamp, write_quorum, None)
     }
 

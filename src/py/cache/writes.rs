@@ -3,6 +3,7 @@
 use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
 
+use super::callbacks::guarded_remove;
 use crate::calls::caller::{CacheOps, Reply};
 use crate::handle::Cache;
 
@@ -116,6 +117,9 @@ impl Cache {
         timestamp: Option<&Bound<'_, PyAny>>,
         write_quorum: Option<&Bound<'_, PyAny>>,
     ) -> Reply {
+        if slf.get().guards_sets {
+            return guarded_remove(slf, "remove", key, timestamp, write_quorum);
+        }
         CacheOps::remove(slf, key, timestamp, write_quorum, None)
     }
 
@@ -170,6 +174,9 @@ impl Cache {
         expected: &Bound<'_, PyAny>,
         write_quorum: Option<&Bound<'_, PyAny>>,
     ) -> Reply {
+        if slf.get().guards_sets {
+            return guarded_remove(slf, "compare_and_remove", key, Some(expected), write_quorum);
+        }
         CacheOps::compare_and_remove(slf, key, expected, write_quorum, None)
     }
 

@@ -21,7 +21,7 @@ RUST_SOURCE = Path(__file__).resolve().parents[3] / "src"
 # The folders and top-level modules. Each may import only those before it.
 ORDER = (
     *("_by_name", "_base", "_runtime", "_keys", "_singleflight", "_drivers", "_transactions", "_operations"),
-    *("_compute", "_from_url", "_aio", "aio", "mapping", "_memoize", "_tracking", "_methods", "namespace"),
+    *("_compute", "_from_url", "aio", "mapping", "_memoize", "_tracking", "_methods", "namespace"),
     *("_local", "_report", "simulation", "otel", "testing", "contrib", "_cli", "_compat", "__main__"),
 )
 
@@ -81,7 +81,7 @@ def is_command_line(module):
 
 def test_no_modules_import_each_other():
     graph = import_graph(ROOT, with_types=False)
-    assert f"{PACKAGE}._drivers.async_driver" in graph[f"{PACKAGE}._aio.base"], "imports in functions are included"
+    assert f"{PACKAGE}._drivers.async_driver" in graph[f"{PACKAGE}.aio"], "imports in functions are included"
     assert find_cycle(graph) is None
 
 

@@ -20,10 +20,9 @@ from ..._base import misses
 from ..._core import _SerializedOnce
 from ..._keys.key_function import expect_made_keys, recording
 from . import _direct as direct
-from . import _operations as operations
-from ._call_runner import MISSED, async_method, sync_method
+from ._call_runner import MISSED
 from ._get_or_set import _GetOrSet
-from ._operations import Call
+from ._operations import Call, Operations
 from ._outages import get_after_miss, is_strict_entry
 from ._redis_extensions import _RedisExtensions
 from ._requests import DJANGO_REQUESTS, expect_next_request
@@ -77,7 +76,7 @@ class Cache(_GetOrSet, _RedisExtensions):
         key_methods = ("make_key", "validate_key", "make_and_validate_key")
         self._has_own_keys = any(getattr(type(self), name) is not getattr(Cache, name) for name in key_methods)
         self._guards_sets = guards_sets(params.get("OPTIONS", {}))
-        self._blocking: operations.Blocking | None = None
+        self._driver = None
 
         DJANGO_REQUESTS.add(self._shared)
         if isinstance(self._shared, TrackedShared):
@@ -130,9 +129,11 @@ class Cache(_GetOrSet, _RedisExtensions):
             misses.note_read(cache, (), full_key, is_found=value is not MISSED)
         return default if value is MISSED else value
 
-    @sync_method
-    def has_key(self, key: str, version: int | None = None) -> Call:
-        return Call(self._operations.has_key, (self.make_and_validate_key(key, version=version),))
+    def has_key(self, key: str, version: int | None = None) -> Any:
+        return self._run(Call(Operations.has_key, (self.make_and_validate_key(key, version=version),)), key)
+
+    async def ahas_key(self, key: str, version: int | None = None) -> Any:
+        return await self._run_async(Call(Operations.has_key, (self.make_and_validate_key(key, version=version),)), key)
 
     def set(
         self,
@@ -174,7 +175,7 @@ class Cache(_GetOrSet, _RedisExtensions):
         if nx:
             raise ValueError("nx and xx exclude each other; nothing was stored")
         full_key = self.make_and_validate_key(key, version=version)
-        return Call(self._operations.replace, (full_key, _SerializedOnce(value), self._ttl(timeout)))
+        return Call(Operations.replace, (full_key, _SerializedOnce(value), self._ttl(timeout)))
 
     def add(self, key: str, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> Any:
         full_key = self.make_and_validate_key(key, version=version)
@@ -184,9 +185,13 @@ class Cache(_GetOrSet, _RedisExtensions):
         full_key = self.make_and_validate_key(key, version=version)
         return await self._write_async(direct.ADD, key, full_key, _SerializedOnce(value), self._ttl(timeout))
 
-    @sync_method
-    def touch(self, key: str, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> Call:
-        return Call(self._operations.touch, (self.make_and_validate_key(key, version=version), self._ttl(timeout)))
+    def touch(self, key: str, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> Any:
+        full_key = self.make_and_validate_key(key, version=version)
+        return self._run(Call(Operations.touch, (full_key, self._ttl(timeout))), key)
+
+    async def atouch(self, key: str, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> Any:
+        full_key = self.make_and_validate_key(key, version=version)
+        return await self._run_async(Call(Operations.touch, (full_key, self._ttl(timeout))), key)
 
     def delete(self, key: str, version: int | None = None) -> Any:
         return self._write(direct.DELETE, key, self.make_and_validate_key(key, version=version))
@@ -194,24 +199,39 @@ class Cache(_GetOrSet, _RedisExtensions):
     async def adelete(self, key: str, version: int | None = None) -> Any:
         return await self._write_async(direct.DELETE, key, self.make_and_validate_key(key, version=version))
 
-    @sync_method
-    def get_many(self, keys: Iterable[str], version: int | None = None) -> Call:
-        return Call(self._operations.get_many, (self._keys_by_full_key(keys, version),), {})
+    def get_many(self, keys: Iterable[str], version: int | None = None) -> Any:
+        return self._run(Call(Operations.get_values, (self._keys_by_full_key(keys, version),), {}))
 
-    @sync_method
-    def set_many(self, data: Mapping[str, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> Call:
+    async def aget_many(self, keys: Iterable[str], version: int | None = None) -> Any:
+        return await self._run_async(Call(Operations.get_values, (self._keys_by_full_key(keys, version),), {}))
+
+    def set_many(self, data: Mapping[str, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> Any:
         names = self._keys_by_full_key(data, version)
         items = {full_key: data[key] for full_key, key in names.items()}
-        return Call(self._operations.put_many, (items, names, self._ttl(timeout)), list(data))
+        rejected = self._run(Call(Operations.set_many, (items, self._ttl(timeout)), items))
+        return [names[full_key] for full_key in rejected] if rejected else []
 
-    @sync_method
-    def delete_many(self, keys: Iterable[str], version: int | None = None) -> Call:
+    async def aset_many(
+        self, data: Mapping[str, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> Any:
+        names = self._keys_by_full_key(data, version)
+        items = {full_key: data[key] for full_key, key in names.items()}
+        rejected = await self._run_async(Call(Operations.set_many, (items, self._ttl(timeout)), items))
+        return [names[full_key] for full_key in rejected] if rejected else []
+
+    def delete_many(self, keys: Iterable[str], version: int | None = None) -> Any:
         """Delete keys, and return how many were present. As in Django, the result is None without keys."""
-        return Call(self._operations.delete_many, (self._keys_by_full_key(keys, version),), 0)
+        return self._run(Call(Operations.delete_many, (self._keys_by_full_key(keys, version),), 0))
 
-    @sync_method
-    def clear(self) -> Call:
-        return Call(operations.clear, (), None)
+    async def adelete_many(self, keys: Iterable[str], version: int | None = None) -> Any:
+        """See `delete_many`."""
+        return await self._run_async(Call(Operations.delete_many, (self._keys_by_full_key(keys, version),), 0))
+
+    def clear(self) -> Any:
+        return self._run(Call(Operations.clear, (), None))
+
+    async def aclear(self) -> Any:
+        return await self._run_async(Call(Operations.clear, (), None))
 
     def close(self, **kwargs: Any) -> None:
         """Django calls this at the end of a request. The next one starts without its misses. Connections stay open."""
@@ -245,14 +265,10 @@ class Cache(_GetOrSet, _RedisExtensions):
         old_key = self.make_and_validate_key(key, version=old_version)
         new_version = old_version + delta
         new_key = self.make_key(key, version=new_version)
-        return Call(self._operations.rename, (old_key, new_key)), new_version
+        return Call(Operations.rename, (old_key, new_key)), new_version
 
 
 def _require_found(key: str, result: int | None) -> int:
     if result is None:
         raise ValueError(f"Key {key!r} not found")
     return result
-
-
-for _name in ("has_key", "touch", "get_many", "set_many", "delete_many", "clear"):
-    setattr(Cache, f"a{_name}", async_method(getattr(Cache, _name)))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import functools
 import time
 from typing import TYPE_CHECKING, Any, Final
 
@@ -13,43 +12,19 @@ from django.core.exceptions import SynchronousOnlyOperation
 
 from ... import _core
 from ..._core import CacheError, SerializationError, ValueTooLargeError
-from ..._drivers.sync_driver import run_sync
+from ..._drivers.async_driver import AsyncDriver
+from ..._drivers.sync_driver import SyncDriver, run_sync
 from .._shared import TTL_MAX_SECONDS, as_ttl
 from .._stalls import Failure, Stalls, await_marked, call_marked
 from . import _direct as direct
-from . import _guarded as guarded
-from . import _operations as operations
 from ._operations import Call
-from ._outages import is_strict, run_waiting
+from ._outages import is_strict, run_call
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
-
     from ... import AsyncCache
     from .._shared import Shared
 
 MISSED: Final = object()
-
-
-def sync_method(build_call: Callable[..., Call]) -> Callable[..., Any]:
-    """Turn a function that builds a `Call` into a method that runs it."""
-
-    @functools.wraps(build_call)
-    def method(self: _CallRunner, *args: Any, **kwargs: Any) -> Any:
-        return self._run(build_call(self, *args, **kwargs), args[0] if args else kwargs.get("key"))
-
-    return method
-
-
-def async_method(blocking_method: Callable[..., Any]) -> Callable[..., Coroutine[Any, Any, Any]]:
-    """Return the async version of a method that `sync_method` made."""
-    build_call: Callable[..., Call] = blocking_method.__wrapped__  # type: ignore[attr-defined]
-
-    @functools.wraps(build_call)
-    async def method(self: _CallRunner, *args: Any, **kwargs: Any) -> Any:
-        return await self._run_async(build_call(self, *args, **kwargs), args[0] if args else kwargs.get("key"))
-
-    return method
 
 
 class _CallRunner(BaseCache):
@@ -58,11 +33,7 @@ class _CallRunner(BaseCache):
     _stalls: Stalls
     _is_strict: bool
     _guards_sets: bool
-    _blocking: operations.Blocking | None
-
-    @property
-    def _operations(self) -> Any:
-        return guarded if self._guards_sets else operations
+    _driver: SyncDriver | None
 
     def _ttl(self, timeout: Any) -> float:
         """Convert a timeout to a TTL in seconds. 0 or less means that the value must not be stored."""
@@ -73,17 +44,21 @@ class _CallRunner(BaseCache):
         """Run a call. key: the caller's key, if the call has only one. It decides what an outage does."""
         raises = is_strict(key, by_default=self._is_strict)
         try:
-            if (cache := self._blocking) is None:
-                cache = self._blocking = operations.Blocking(self._shared.cache())
-            return run_sync(run_waiting(cache, self._stalls, call, key, first_failure, raises=raises))
+            if (driver := self._driver) is None:
+                driver = self._driver = SyncDriver(self._shared.cache())
+            return run_sync(
+                run_call(driver, self._stalls, call, key, first_failure, guards=self._guards_sets, raises=raises)
+            )
         except CacheError as error:
             return self._fall_back(call, error, raises=raises)
 
     async def _run_async(self, call: Call, key: object = None, first_failure: Failure | None = None) -> Any:
         raises = is_strict(key, by_default=self._is_strict)
         try:
-            cache = self._shared.async_cache or await self._open_async_cache()
-            return await run_waiting(cache, self._stalls, call, key, first_failure, raises=raises)
+            driver = AsyncDriver(self._shared.async_cache or await self._open_async_cache())
+            return await run_call(
+                driver, self._stalls, call, key, first_failure, guards=self._guards_sets, raises=raises
+            )
         except SynchronousOnlyOperation:
             # Pickling a queryset queries the database.
             return await sync_to_async(self._run, thread_sensitive=True)(call, key)
@@ -135,7 +110,7 @@ class _CallRunner(BaseCache):
                 first_failure = Failure(started_at, error)
 
         if result is direct.UNTRIED:
-            result = write.general_call(self._guards_sets, args)
+            result = Call(write.operation, args, write.fallback)
         return self._run(result, key, first_failure) if type(result) is Call else result
 
     async def _write_async(self, write: direct.Write, key: object, *args: Any) -> Any:
@@ -165,7 +140,7 @@ class _CallRunner(BaseCache):
                 first_failure = Failure(started_at, error)
 
         if result is direct.UNTRIED:
-            result = write.general_call(self._guards_sets, args)
+            result = Call(write.operation, args, write.fallback)
         return await self._run_async(result, key, first_failure) if type(result) is Call else result
 
     async def _open_async_cache(self) -> AsyncCache[Any]:

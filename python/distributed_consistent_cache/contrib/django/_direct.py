@@ -1,7 +1,7 @@
 """The usual `set`, `add`, `delete` and `incr`: one call of the core, from a thread or from a task.
 
 The backend tries these first on a cache that tracks no transactions. Each makes the call that its operation in
-`_operations.py` or `_guarded.py` begins with. If that does not settle it, it returns the `Call` that continues.
+`_operations/entries.py` begins with. If that does not settle it, it returns the `Call` that continues.
 """
 
 from __future__ import annotations
@@ -21,9 +21,8 @@ from ..._core import (
     _StatsOps,
     _Verdict,
 )
-from . import _guarded as guarded
-from . import _operations as operations
-from ._operations import Call
+from ..._operations.single_trip import had_value
+from ._operations import Call, Operations
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine
@@ -43,13 +42,8 @@ class Write(NamedTuple):
     blocking: Callable[..., Any]
     awaited: Callable[..., Awaitable[Any]]
     operation: Callable[..., Coroutine[Any, Any, Any]]
-    guarded_operation: Callable[..., Coroutine[Any, Any, Any]]
     # The result if the cache fails.
     fallback: Any = False
-
-    def general_call(self, guards_sets: bool, args: tuple[Any, ...]) -> Call:
-        """Return the call that makes this write from its start."""
-        return Call(self.guarded_operation if guards_sets else self.operation, args, self.fallback)
 
 
 def _put(cache: Cache[Any], guards_sets: bool, key: str, value: Any, ttl: float) -> Any:
@@ -78,12 +72,11 @@ async def _put_async(request: Request, cache: Cache[Any], guards_sets: bool, key
 
 def _finish_guarded_put(cache: Cache[Any], key: str, value: Any, ttl: float, verdicts: list[_Verdict]) -> bool | Call:
     (verdict,) = verdicts
+    misses.forget_miss(cache, key)
     if verdict == _Verdict.LOST:
         _StatsOps.count(cache, key, _Counter.SETS_LOST)
-        return Call(guarded.end_lost_put, (key, value, ttl))
-
-    misses.forget_miss(cache, key)
-    return verdict == _Verdict.STORED or Call(operations.put, (key, value, ttl))
+        return Call(Operations.after_lost_write, (key, value, ttl))
+    return verdict == _Verdict.STORED or Call(Operations.set, (key, value, ttl))
 
 
 def _add(cache: Cache[Any], guards_sets: bool, key: str, value: Any, ttl: float) -> Any:
@@ -121,7 +114,7 @@ def _finish_add(cache: Cache[Any], guards_sets: bool, key: str, results: list[_E
 
     (result,) = results
     if not result.is_applied:
-        return False if operations.is_present(result) else UNTRIED
+        return False if had_value(result) else UNTRIED
     return _note_added(cache, guards_sets, key)
 
 
@@ -144,10 +137,10 @@ async def _delete_async(request: Request, cache: Cache[Any], guards_sets: bool, 
 def _finish_delete(key: str, releases: list[bool] | None, results: list[_EditResult] | None) -> bool | Call:
     if results is None:
         # The server cannot decide this in one round trip.
-        return Call(operations.delete, (key, releases))
+        return Call(Operations.delete, (key, releases))
 
     (result,) = results
-    return result.is_applied and operations.is_present(result)
+    return result.is_applied and had_value(result)
 
 
 def _incr(cache: Cache[Any], guards_sets: bool, key: str, delta: int, creates: bool) -> Any:
@@ -167,10 +160,10 @@ async def _incr_async(
 
 
 def _finish_incr(key: str, delta: int, creates: bool, result: _IncrementResult | None) -> int | Call | None:
-    return Call(operations.incr_by_swap, (key, delta, creates), None) if result is None else result.total
+    return Call(Operations.incr_number, (key, delta, creates, False), None) if result is None else result.total
 
 
-PUT: Final = Write(_put, _put_async, operations.put, guarded.put)
-ADD: Final = Write(_add, _add_async, operations.add, guarded.add)
-DELETE: Final = Write(_delete, _delete_async, operations.delete, guarded.delete)
-INCR: Final = Write(_incr, _incr_async, operations.incr, guarded.incr, None)
+PUT: Final = Write(_put, _put_async, Operations.set)
+ADD: Final = Write(_add, _add_async, Operations.add)
+DELETE: Final = Write(_delete, _delete_async, Operations.delete)
+INCR: Final = Write(_incr, _incr_async, Operations.incr_number, None)

@@ -20,10 +20,9 @@ from ..._drivers.runner import run_async
 from ..._drivers.sync_driver import SyncDriver, run_sync
 from ..._transactions.state import has_written
 from ..._transactions.view import own_put
-from . import _operations as operations
 from ._call_runner import MISSED, _CallRunner
 from ._full_keys import _FullKeys
-from ._operations import Call
+from ._operations import Call, Operations
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
@@ -41,7 +40,7 @@ class _GetOrSet(_FullKeys, _CallRunner):
         ttl = self._ttl(timeout)
         self._forget_miss(full_key)
         if not callable(default) and _is_constant(default):
-            return self._run(Call(operations.get_or_add, (full_key, default, ttl), default), key)
+            return self._run(Call(Operations.get_or_add, (full_key, default, ttl), default), key)
 
         factory = default if callable(default) else lambda: default
         try:
@@ -70,7 +69,7 @@ class _GetOrSet(_FullKeys, _CallRunner):
         ttl = self._ttl(timeout)
         self._forget_miss(full_key)
         if not callable(default) and _is_constant(default):
-            return await self._run_async(Call(operations.get_or_add, (full_key, default, ttl), default), key)
+            return await self._run_async(Call(Operations.get_or_add, (full_key, default, ttl), default), key)
 
         if self._needs_read_through(full_key, ttl):
             # The cache is open, so this does not block.

@@ -9,9 +9,9 @@ Invariant: workers that run together read and write the same cache first, so non
 
 from __future__ import annotations
 
-import functools
 import logging
 import time
+from functools import partialmethod
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from django.conf import settings
@@ -31,13 +31,6 @@ if TYPE_CHECKING:
 _LOG: Final = logging.getLogger("distributed_consistent_cache")
 # Other processes learn of a clear within 2 s.
 _CLEAR_SECONDS: Final = 2.5
-_READS: Final = ("get", "get_many", "has_key", "ttl", "pttl", "keys", "iter_keys", "lock")
-# The methods that write one key, and the position of `version` among their arguments after the key.
-_WRITES: Final = {
-    **dict.fromkeys(("delete", "persist"), 0),
-    **dict.fromkeys(("touch", "incr", "decr", "expire", "pexpire", "expire_at", "pexpire_at"), 1),
-    **dict.fromkeys(("set", "add"), 2),
-}
 
 # The last known state of each switch, for an outage of the old server. Django creates a backend for each thread.
 _was_switched: dict[tuple[str, str], bool] = {}
@@ -133,6 +126,35 @@ class Migration(BaseCache):
                 error,
             )
 
+    def _read(self, method: str, /, *args: Any, **kwargs: Any) -> Any:
+        return getattr(self._new if self._is_switched() else self._old, method)(*args, **kwargs)
+
+    def _write_key(self, method: str, version_at: int, /, key: str, *args: Any, **kwargs: Any) -> Any:
+        """Run a method that writes one key. version_at: the position of `version` in `args`."""
+        full_key = self.make_key(key, _version_argument(version_at, args, kwargs))
+        return self._write(lambda backend: getattr(backend, method)(key, *args, **kwargs), [full_key])
+
+    get = partialmethod(_read, "get")
+    get_many = partialmethod(_read, "get_many")
+    has_key = partialmethod(_read, "has_key")
+    ttl = partialmethod(_read, "ttl")
+    pttl = partialmethod(_read, "pttl")
+    keys = partialmethod(_read, "keys")
+    iter_keys = partialmethod(_read, "iter_keys")
+    lock = partialmethod(_read, "lock")
+
+    set = partialmethod(_write_key, "set", 2)
+    add = partialmethod(_write_key, "add", 2)
+    touch = partialmethod(_write_key, "touch", 1)
+    incr = partialmethod(_write_key, "incr", 1)
+    decr = partialmethod(_write_key, "decr", 1)
+    expire = partialmethod(_write_key, "expire", 1)
+    pexpire = partialmethod(_write_key, "pexpire", 1)
+    expire_at = partialmethod(_write_key, "expire_at", 1)
+    pexpire_at = partialmethod(_write_key, "pexpire_at", 1)
+    delete = partialmethod(_write_key, "delete", 0)
+    persist = partialmethod(_write_key, "persist", 0)
+
     def set_many(self, data: Mapping[str, Any], *args: Any, **kwargs: Any) -> Any:
         keys = [self.make_key(key, _version_argument(1, args, kwargs)) for key in data]
         return self._write(lambda backend: backend.set_many(data, *args, **kwargs), keys)
@@ -202,16 +224,3 @@ def _old_backend(alias: str) -> Any:
 
 def _version_argument(position: int, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
     return args[position] if len(args) > position else kwargs.get("version")
-
-
-def _read(self: Migration, name: str, /, *args: Any, **kwargs: Any) -> Any:
-    return getattr(self._new if self._is_switched() else self._old, name)(*args, **kwargs)
-
-
-def _write_key(self: Migration, name: str, /, key: str, *args: Any, **kwargs: Any) -> Any:
-    full_key = self.make_key(key, _version_argument(_WRITES[name], args, kwargs))
-    return self._write(lambda backend: getattr(backend, name)(key, *args, **kwargs), [full_key])
-
-
-for _name in (*_READS, *_WRITES):
-    setattr(Migration, _name, functools.partialmethod(_write_key if _name in _WRITES else _read, _name))

@@ -10,8 +10,8 @@ import math
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from ..._core import SerializationError, ValueTooLargeError
+from ..._transactions.view import MISS
 from .._shared import as_ttl
-from ._operations import MISS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -9,10 +9,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 from django.utils.module_loading import import_string
 
-from . import _operations as operations
-from ._call_runner import _CallRunner, sync_method
+from ._call_runner import _CallRunner
 from ._full_keys import _FullKeys
-from ._operations import Call
+from ._operations import Call, Operations
 from ._patterns import escape
 from ._raw_client import RawClients
 from ._scans import delete_matching, scan
@@ -38,20 +37,19 @@ class _RedisExtensions(_FullKeys, _CallRunner):
         """Its `get_client()` returns a redis-py client for the application's own keys, as in django-redis."""
         return RawClients(self._shared, self._given_options)
 
-    @sync_method
-    def ttl(self, key: str, version: int | None = None) -> Call:
+    def ttl(self, key: str, version: int | None = None) -> Any:
         """Return the remaining whole seconds: None without an expiry, and 0 for an absent key."""
-        return Call(operations.remaining_seconds, (self.make_and_validate_key(key, version=version),), 0)
+        return self._run(
+            Call(Operations.remaining_seconds, (self.make_and_validate_key(key, version=version),), 0), key
+        )
 
-    @sync_method
-    def pttl(self, key: str, version: int | None = None) -> Call:
+    def pttl(self, key: str, version: int | None = None) -> Any:
         """Like `ttl`, in milliseconds."""
-        return Call(operations.remaining_ms, (self.make_and_validate_key(key, version=version),), 0)
+        return self._run(Call(Operations.remaining_ms, (self.make_and_validate_key(key, version=version),), 0), key)
 
-    @sync_method
-    def persist(self, key: str, version: int | None = None) -> Call:
+    def persist(self, key: str, version: int | None = None) -> Any:
         """Remove a key's TTL. Returns whether it had one."""
-        return Call(operations.persist, (self.make_and_validate_key(key, version=version),))
+        return self._run(Call(Operations.persist, (self.make_and_validate_key(key, version=version),)), key)
 
     def expire(self, key: str, timeout: Any, version: int | None = None) -> bool:
         """Set a key's TTL, in seconds or as a timedelta. Returns whether the key is present."""
@@ -82,7 +80,7 @@ class _RedisExtensions(_FullKeys, _CallRunner):
         full_pattern = self._full_pattern(search, version, self.key_prefix)
 
         for batch in scan(self._shared, self._stalls, full_pattern, is_strict=self._is_strict):
-            for key in self._run(Call(operations.present, (batch,), ())):
+            for key in self._run(Call(Operations.present, (batch,), ())):
                 yield reverse(key) if reverse else key.removeprefix(head).removesuffix(tail)
 
     def delete_pattern(
@@ -92,7 +90,7 @@ class _RedisExtensions(_FullKeys, _CallRunner):
         full_pattern = self._full_pattern(pattern, version, self.key_prefix if prefix is None else prefix)
 
         def delete(keys: list[str]) -> Any:
-            return self._run(Call(self._operations.delete_many, (keys,), 0))
+            return self._run(Call(Operations.delete_many, (keys,), 0))
 
         return delete_matching(self._shared, self._stalls, full_pattern, delete, is_strict=self._is_strict)
 

@@ -17,13 +17,14 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Literal, Self
 
 from ..._base.text import quoted
-from ..._drivers.sync_driver import run_sync
+from ..._drivers.sync_driver import SyncDriver, run_sync
+from ..._operations.cas import Entry, read_or_skip
 from ..._runtime import green
+from ..._transactions.view import MISS
 from .._misses import UNREACHABLE
 from .._shared import as_ttl
 from .._stalls import Failure, Stalls, Wait, await_marked
-from ._operations import MISS, Blocking, Entry, read
-from ._outages import WaitingCache
+from .._waiting import WaitingDriver
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -143,7 +144,7 @@ class Lock:
             raise LockError(f"cannot extend the lock {quoted(self.name)}: it has no timeout")
 
         timestamp = self._timestamp_if_held(token)
-        remaining = run_sync(self._waiting_cache().ttl(self.name))
+        remaining = run_sync(self._driver().ttl(self.name))
         if timestamp is None or remaining == MISS:
             raise self._not_owned("extend")
 
@@ -170,28 +171,25 @@ class Lock:
         entry = self._read()
         return entry.timestamp if entry.is_present and entry.value == _as_text(token) else None
 
-    def _waiting_cache(self) -> WaitingCache:
-        cache = Blocking(self._open_cache())
-        return WaitingCache(cache, Wait(cache.driver, self._stalls, outage_seconds=0))
+    def _driver(self) -> WaitingDriver:
+        return WaitingDriver(Wait(SyncDriver(self._open_cache()), self._stalls, outage_seconds=0))
 
     def _read(self) -> Entry:
-        # It has the methods of the cache that it wraps.
-        cache: Any = self._waiting_cache()
-        return run_sync(read(cache, self.name))
+        return run_sync(read_or_skip(self._driver(), self.name))
 
     def _write(self, method: str, *args: Any, **kwargs: Any) -> bool:
-        cache = self._waiting_cache()
-        attempt = functools.partial(getattr(cache, method), self.name, *args, **kwargs)
-        return run_sync(cache.wait.run(attempt, is_repeatable=False))
+        driver = self._driver()
+        attempt = functools.partial(driver.forward, getattr(driver.cache, method), self.name, *args, **kwargs)
+        return run_sync(driver.wait.run(attempt, is_repeatable=False))
 
     def _remove(self, timestamp: int) -> bool:
-        cache = self._waiting_cache()
-        attempt = functools.partial(cache.compare_and_remove, self.name, timestamp)
+        driver = self._driver()
+        attempt = functools.partial(driver.compare_and_remove, self.name, timestamp, None)
         try:
             return run_sync(await_marked(attempt) if self._stalls.marks_calls else attempt())
         except UNREACHABLE as error:
             # Either try may be the one that removes it.
-            run_sync(cache.wait.run(attempt, first_failure=Failure(time.monotonic(), error)))
+            run_sync(driver.wait.run(attempt, first_failure=Failure(time.monotonic(), error)))
             return True
 
 

@@ -1,0 +1,375 @@
+"""The operations on keys, each written once for threads and tasks.
+
+`Cache`, `AsyncCache`, namespaces and the framework backends convert arguments and results, and call these. Each applies
+its rules in this order:
+
+  1. the stall of a server   around the whole operation, for a framework backend    contrib/_stalls.py
+  2. the namespace's prefix                                                         generations.py
+  3. the guard               a set after a miss loses to a delete since             guarded_sets.py
+  4. the transaction         inside the driver's calls of a tracked cache           _transactions/writes.py
+  5. the native call         in one round trip, or else a compare-and-swap loop     single_trip.py, cas.py
+  6. the caller's misses and locks are updated                                      _base/misses.py
+
+Two fast paths skip this file: the native methods of a `Cache`, except for the removes under `guard_sets`, and the usual
+writes of Django (`contrib/django/_direct.py`). `tests_py/api/entries/` compares all of them with one model.
+
+Invalid keys and items are passed on unchanged, so that the native method reports them.
+"""
+
+from __future__ import annotations
+
+import functools
+from operator import index
+from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
+
+from .._base import misses
+from .._base.serialized import serialized_once
+from .._base.subclasses import overrides_removes
+from .._core import SerializationError, _EditResult, _seconds, _Verdict
+from .._drivers.driver import past_guard
+from .._transactions.view import MISS, is_key
+from .._transactions.writes import is_timestamp
+from . import cas, generation_keys, generations, guarded_sets, single_trip
+from .generations import ROOT, Guess, Path, Purpose, find_path, prefixed
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
+
+    from .._drivers.driver import Driver
+    from .._transactions.writes import Native
+
+_Result = TypeVar("_Result")
+
+
+def _prefixed_keys(prefix: str, keys: Any) -> Any:
+    return keys if not prefix or isinstance(keys, (str, bytes)) else (prefixed(prefix, key) for key in keys)
+
+
+def _prefixed_items(prefix: str, items: Any) -> Any:
+    if not prefix or isinstance(items, (str, bytes)):
+        return items
+    pairs = items.items() if hasattr(items, "items") else items
+    return ((prefixed(prefix, item[0]), *item[1:]) if isinstance(item, tuple) and item else item for item in pairs)
+
+
+def without_none(**arguments: Any) -> dict[str, Any]:
+    """Return the arguments that were given. The method of a subclass may not know them all."""
+    return {name: value for name, value in arguments.items() if value is not None}
+
+
+class Entries:
+    """The entries of a cache, or of the namespace with these names. See `Cache` for the methods that it has too.
+
+    guards: whether sets are guarded; None for the cache's `guard_sets`.
+    """
+
+    __slots__ = ("driver", "guards", "names")
+
+    # Whether a value that cannot be verified or unpickled counts as absent, instead of raising.
+    skips_unreadable: ClassVar[bool] = False
+
+    def __init__(self, driver: Driver, names: misses.Names = (), guards: bool | None = None) -> None:
+        self.driver = driver
+        self.names = names
+        self.guards = driver.cache._guards_sets if guards is None else guards
+
+    # The prefix
+
+    async def path(self, purpose: Purpose) -> Path:
+        """Return where the keys are."""
+        return await find_path(self.driver, self.names, purpose) if self.names else ROOT
+
+    async def path_for_values(self, purpose: Purpose, ttl: Any) -> Path:
+        """Return where the keys are, and make the generation keys outlive values with this TTL."""
+        if not self.names:
+            return ROOT
+
+        path = await find_path(self.driver, self.names, purpose)
+        await generation_keys.outlast(self.driver, path.generation_keys, None if ttl is None else _seconds("ttl", ttl))
+        return path
+
+    async def call(self, method: str, path: Path, key: Any, /, *args: Any, **options: Any) -> Any:
+        """Call a public method of the cache with the full key, and with the options that are not None."""
+        function = getattr(self.driver.target, method)
+        return await self.driver.forward(function, prefixed(path.prefix, key), *args, **without_none(**options))
+
+    # Reads. The hit of a single key is native: see `get` in namespace.py.
+
+    async def get_many(self, keys: Any, on_error: Any = "raise", read_quorum: Any = None, **options: Any) -> Any:
+        driver = self.driver
+        # A guess may read the keys twice.
+        may_guess = type(keys) in {list, tuple} and on_error in ("raise", "skip") and read_quorum is None
+        guess = Guess.of(driver.cache, self.names, keys) if self.names and may_guess and not options else None
+        if guess and (hits := guess.hits(await driver.get_many(guess.keys(), "return"))) is not None:
+            return hits
+
+        prefix = (await self.path(Purpose.READ)).prefix
+        options |= without_none(on_error=None if on_error == "raise" else on_error, read_quorum=read_quorum)
+        found = await driver.forward(driver.target.get_many, _prefixed_keys(prefix, keys), **options)
+        return {key[len(prefix) :]: entry for key, entry in found.items()}
+
+    async def ttl(self, key: str) -> Any:
+        return await self.call("ttl", await self.path(Purpose.READ), key)
+
+    async def explain(self, key: str) -> Any:
+        return await self.call("explain", await self.path(Purpose.READ), key)
+
+    # Writes that bring their own timestamp or condition, and so need no guard
+
+    async def put(self, key: str, value: Any, timestamp: Any = None, ttl: Any = None, write_quorum: Any = None) -> Any:
+        path = await self.path_for_values(Purpose.INVALIDATE, ttl)
+        if write_quorum is None:
+            return await self.driver.put(prefixed(path.prefix, key), value, timestamp, ttl)
+        return await self.call("put", path, key, value, timestamp, ttl=ttl, write_quorum=write_quorum)
+
+    async def put_many(
+        self, items: Any, timestamp: Any = None, ttl: Any = None, write_quorum: Any = None, **options: Any
+    ) -> list[str]:
+        prefix = (await self.path_for_values(Purpose.INVALIDATE, ttl)).prefix
+        options |= without_none(timestamp=timestamp, ttl=ttl, write_quorum=write_quorum)
+        rejected = await self.driver.forward(self.driver.target.put_many, _prefixed_items(prefix, items), **options)
+        return [key[len(prefix) :] for key in rejected]
+
+    async def compare_and_put(self, key: str, value: Any, expected: Any, ttl: Any, write_quorum: Any) -> Any:
+        path = await self.path_for_values(Purpose.WRITE, ttl)
+        return await self.call("compare_and_put", path, key, value, expected, ttl=ttl, write_quorum=write_quorum)
+
+    # Guarded writes
+
+    async def set(self, key: str, value: Any, ttl: Any = None) -> bool:
+        path = await self.path_for_values(Purpose.INVALIDATE, ttl) if self.names else ROOT
+        verdict = _Verdict.UNGUARDED
+        if self._has_missed(key):
+            value = serialized_once(self.driver, value)
+            verdict = await guarded_sets.decide_one(self.driver, self.names, path, key, value, ttl)
+
+        is_stored = verdict == _Verdict.STORED
+        if verdict == _Verdict.UNGUARDED:
+            is_stored = await self.driver.put(prefixed(path.prefix, key), value, None, ttl)
+
+        self._end_miss(key)
+        if verdict == _Verdict.LOST:
+            return await self.after_lost_write(key, value, ttl)
+        return is_stored
+
+    async def set_many(self, items: Mapping[str, Any], ttl: Any = None) -> list[str]:
+        """`set` for each item. Returns the keys that were not stored."""
+        cache = self.driver.cache
+        if self.guards and misses.misses_among(cache, self.names, items):
+            path = await self.path_for_values(Purpose.INVALIDATE, ttl)
+            rejected = await guarded_sets.set_many(self.driver, self.names, path, items, ttl)
+        elif self.names:
+            rejected = await self.put_many(items, ttl=ttl)
+        else:
+            rejected = await self.driver.put_many(items, ttl)
+
+        if self.guards:
+            misses.forget_misses(cache, self.names, items)
+        return rejected
+
+    async def add(self, key: str, value: Any, ttl: Any = None, write_quorum: Any = None) -> bool:
+        driver = self.driver
+        value = serialized_once(driver, value)
+        path = await self.path_for_values(Purpose.WRITE, ttl) if self.names else ROOT
+        full_key = prefixed(path.prefix, key)
+
+        verdict = _Verdict.UNGUARDED
+        if follows_miss := self._has_missed(key):
+            # The native call has no argument for a quorum.
+            verdict = await guarded_sets.decide_one(
+                driver, self.names, path, key, value, ttl, is_add=True, may_store=write_quorum is None
+            )
+        if verdict == _Verdict.PRESENT and self.skips_unreadable:
+            entry = await cas.read_or_skip(driver, full_key, None)
+            if entry.timestamp != MISS and not entry.is_present:
+                verdict = _Verdict.UNGUARDED
+
+        is_added = verdict == _Verdict.STORED
+        if verdict == _Verdict.UNGUARDED:
+            is_added = await cas.add(driver, full_key, value, ttl, write_quorum, skips_unreadable=self.skips_unreadable)
+
+        if is_added and self.guards:
+            guarded_sets.note_added(driver.cache, self.names, key, value, follows_miss=follows_miss)
+        self._end_miss(key)
+        if verdict == _Verdict.LOST:
+            return await self.after_lost_write(key, value, ttl)
+        return is_added
+
+    async def after_lost_write(self, key: str, value: Any, ttl: Any) -> bool:
+        """End a `set` or `add` that has lost to a delete, and return its result."""
+        return False
+
+    def _has_missed(self, key: object) -> bool:
+        return self.guards and isinstance(key, str) and misses.has_missed(self.driver.cache, self.names, key)
+
+    def _end_miss(self, key: str) -> None:
+        if self.guards:
+            misses.forget_miss(self.driver.cache, key, self.names)
+
+    # Changes of an existing value. Without a generation key there is none, so `replace` and `touch` create none.
+
+    async def replace(self, key: str, value: Any, ttl: Any = None, write_quorum: Any = None) -> bool:
+        full_key = prefixed((await self.path_for_values(Purpose.READ, ttl)).prefix, key)
+        read = cas.read_or_skip if self.skips_unreadable else cas.read
+        if is_replaced := await cas.replace(self.driver, full_key, value, ttl, write_quorum, read):
+            self._end_miss(key)
+        return is_replaced
+
+    async def incr(self, key: str, by: Any = 1, ttl: Any = None, write_quorum: Any = None) -> int:
+        total: int = await self.increment(key, cas.Increment(index(by), ttl, write_quorum))
+        return total
+
+    async def increment(self, key: str, increment: cas.Increment) -> Any:
+        """Add to a number. Returns the sum, or None for an absent key that is not to be created."""
+        if self.names:
+            full_key = prefixed((await self.path_for_values(Purpose.WRITE, increment.ttl)).prefix, key)
+        else:
+            full_key = key
+
+        read = cas.read_or_skip if self.skips_unreadable else cas.read
+        if (total := await cas.incr(self.driver, full_key, increment, read)) is not None:
+            self._end_miss(key)
+        return total
+
+    async def touch(self, key: str, ttl: Any) -> bool:
+        driver = self.driver
+        full_key = prefixed((await self.path_for_values(Purpose.READ, ttl)).prefix, key) if self.names else key
+        if self.skips_unreadable:
+            if (result := await single_trip.touch(driver, full_key, ttl)) is not None:
+                return result.is_applied and single_trip.had_value(result)
+            if not (await cas.read_or_skip(driver, full_key)).is_present:
+                return False
+        return await driver.touch(full_key, ttl)
+
+    async def get_and_touch(self, key: str, ttl: Any, default: Any = None) -> tuple[Any, int]:
+        path = await self.path_for_values(Purpose.READ, ttl)
+        found: tuple[Any, int] = await self.call("get", path, key, default)
+        if found[1] >= 0:
+            await self.call("touch", path, key, ttl)
+        return found
+
+    # Deletes. `native` is the rest of the method that has called this one. By default, that is the cache's own method.
+
+    async def _delete(
+        self,
+        keys: list[Any],
+        remove: Callable[[list[Any]], Awaitable[_Result]],
+        *,
+        from_one_trip: Callable[[list[_EditResult]], _Result] | None = None,
+        has_deleted: Callable[[_Result], bool] | None = None,
+        releases: list[bool] | None = None,
+    ) -> _Result:
+        """The rules of every delete.
+
+        remove: removes the full keys. from_one_trip: if given, a server may do all in one round trip instead, and this
+        converts its results. has_deleted: for a remove with a condition, whether that held. releases: whether each key
+        is a lock of the caller, if a fast path has found that out.
+        """
+        driver = self.driver
+        cache = driver.cache
+        if self.guards and releases is None and has_deleted is None:
+            releases = misses.note_deletes(cache, self.names, keys)
+
+        full_keys = keys
+        if self.names:
+            prefix = (await find_path(driver, self.names, Purpose.INVALIDATE)).prefix
+            full_keys = [prefixed(prefix, key) for key in keys]
+
+        if from_one_trip is not None:
+            results = await single_trip.remove(driver, full_keys, releases, decodes=self.skips_unreadable)
+            if results is not None:
+                return from_one_trip(results)
+
+        # The record comes first: a set that sees a refill of the key must also find the record.
+        if releases is not None:
+            await single_trip.record_deletes(driver, full_keys, releases)
+        result = await (past_guard(cache, remove, full_keys) if cache._guards_sets else remove(full_keys))
+
+        # A remove whose condition has failed must not reject a set, so here the record can only come last.
+        if self.guards and has_deleted is not None and has_deleted(result):
+            await single_trip.record_deletes(driver, full_keys, misses.note_deletes(cache, self.names, keys))
+        return result
+
+    def delete(self, key: str) -> Coroutine[Any, Any, bool]:
+        return self.remove(key)
+
+    async def remove(
+        self, key: str, timestamp: Any = None, write_quorum: Any = None, native: Native | None = None, **options: Any
+    ) -> bool:
+        call = native or functools.partial(self.driver.forward, self.driver.target.remove)
+        if write_quorum is not None:
+            options["write_quorum"] = write_quorum
+        is_usual = self.guards and timestamp is None and not options and self._may_take_one_trip([key])
+
+        is_removed: bool = await self._delete(
+            [key],
+            lambda full_keys: call(full_keys[0], timestamp, **options),
+            from_one_trip=(lambda results: results[0].is_applied) if is_usual else None,
+            has_deleted=None if timestamp is None or is_timestamp(timestamp) else bool,
+        )
+        return is_removed
+
+    async def remove_many(
+        self, keys: Any, timestamp: Any = None, write_quorum: Any = None, native: Native | None = None, **options: Any
+    ) -> int:
+        call = native or functools.partial(self.driver.forward, self.driver.target.remove_many)
+        options |= without_none(timestamp=timestamp, write_quorum=write_quorum)
+        if not self.guards or isinstance(keys, (str, bytes)) or not is_timestamp(timestamp):
+            # There is nothing to record, so the keys are read lazily.
+            full_keys = _prefixed_keys((await self.path(Purpose.INVALIDATE)).prefix, keys)
+            return int(await past_guard(self.driver.cache, call, full_keys, **options))
+
+        keys = list(keys)
+        is_usual = bool(keys) and not options and self._may_take_one_trip(keys)
+        count: int = await self._delete(
+            keys, lambda full_keys: call(full_keys, **options), from_one_trip=_count_values if is_usual else None
+        )
+        return count
+
+    def _may_take_one_trip(self, keys: list[Any]) -> bool:
+        """Return whether a guarded remove may skip the cache's own method, and take its record along."""
+        if overrides_removes(self.driver.target) or overrides_removes(self.driver.cache):
+            return False
+        return all(map(is_key, keys))
+
+    async def remove_and_count(self, keys: Collection[str], releases: list[bool] | None = None) -> int:
+        """Remove keys, and return how many had a readable value. Others go too: another process may read them."""
+        driver = self.driver
+
+        async def remove(full_keys: list[str]) -> int:
+            try:
+                found = await driver.get_many(full_keys, "return")
+            finally:
+                # A failed read must not cancel an invalidation.
+                removed = await driver.remove_many(full_keys)
+
+            unreadable = sum(isinstance(value, SerializationError) for value, _ in found.values())
+            return max(0, removed - unreadable)
+
+        return await self._delete(list(keys), remove, from_one_trip=_count_values, releases=releases)
+
+    async def pop(self, key: str, default: Any = None, write_quorum: Any = None) -> tuple[Any, int]:
+        return await self._delete([key], lambda full_keys: cas.pop(self.driver, full_keys[0], default, write_quorum))
+
+    async def compare_and_remove(
+        self, key: str, expected: Any, write_quorum: Any = None, native: Native | None = None, **options: Any
+    ) -> bool:
+        call = native or functools.partial(self.driver.forward, self.driver.target.compare_and_remove)
+        options |= without_none(write_quorum=write_quorum)
+
+        is_removed: bool = await self._delete(
+            [key],
+            lambda full_keys: call(full_keys[0], expected, **options),
+            # After a miss, it leaves a tombstone and returns False.
+            has_deleted=lambda is_removed: is_removed or expected == MISS,
+        )
+        return is_removed
+
+    async def clear(self) -> Any:
+        if self.names:
+            return await generations.clear(self.driver, self.names)
+        return await self.driver.forward(self.driver.target.clear)
+
+
+def _count_values(results: list[_EditResult]) -> int:
+    return sum(result.is_applied and not isinstance(result.previous, SerializationError) for result in results)

@@ -1,0 +1,138 @@
+"""Runs an operation of `Entries` for a framework backend, by the rules of `_stalls.py`."""
+
+from __future__ import annotations
+
+import enum
+import functools
+from typing import TYPE_CHECKING, Any, Final, Literal
+
+from .._core import NoLiveNodeError
+from .._drivers.driver import Driver
+from .._drivers.sync_driver import SyncDriver
+from .._operations.generations import Purpose, find_path
+from .._transactions.view import MISS
+from ._misses import confirm_misses
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Collection
+
+    from .._operations.entries import Entries
+    from ._stalls import Failure, Wait
+
+
+class Kind(enum.Enum):
+    """How an operation is tried."""
+
+    REPEATABLE = enum.auto()
+    ONCE = enum.auto()
+    """A second try would take the effect of the first for another caller's."""
+    SET = enum.auto()
+    """Its arguments are a key, a value and a TTL."""
+    SET_MANY = enum.auto()
+    """Its arguments are a mapping and a TTL."""
+    DELETE = enum.auto()
+
+
+# By the name of the operation. All others are repeatable.
+KINDS: Final = {
+    **dict.fromkeys(("add", "incr", "incr_number", "rename"), Kind.ONCE),
+    "set": Kind.SET,
+    "set_many": Kind.SET_MANY,
+    **dict.fromkeys(("delete", "delete_many", "remove", "remove_many", "clear"), Kind.DELETE),
+}
+
+
+class WaitingReads(Driver):
+    """A driver whose reads do not take a silent server for a miss. `wait.driver` makes the reads themselves."""
+
+    wait: Wait
+
+    async def get(self, key: str, quorum: Literal["one"] | None = None, copy: bool | None = True) -> tuple[Any, int]:
+        """Raises in an outage: a write that cannot read its namespace's generation may clear the namespace."""
+        failed_reads = self.wait.stalls.failed_reads
+        entry = await self.wait.driver.get(key, quorum, copy)
+
+        if entry[1] == MISS and self.wait.stalls.is_miss_in_doubt(self.cache, failed_reads):
+            found = await self.wait.run(lambda: confirm_misses(self, [key], self.wait.driver.get_many))
+            entry = found.get(key, entry)
+        return entry
+
+    async def get_many(
+        self, keys: Collection[str], on_error: str = "skip", quorum: Literal["one"] | None = None
+    ) -> dict[str, tuple[Any, int]]:
+        wait = self.wait
+        failed_reads = wait.stalls.failed_reads
+        found = await wait.driver.get_many(keys, on_error, quorum)
+        wait.stalls.note_reads(self.cache, (), found)
+        if len(found) == len(keys) or not self._is_in_doubt(failed_reads):
+            return found
+
+        read = functools.partial(wait.driver.get_many, on_error=on_error, quorum=quorum)
+        missed = [key for key in keys if key not in found]
+        return found | await wait.recheck(missed, functools.partial(confirm_misses, self, read=read))
+
+    async def ttl(self, key: str) -> float | None:
+        failed_reads = self.wait.stalls.failed_reads
+        ttl = await self.wait.driver.ttl(key)
+
+        if ttl == MISS and await self._was_false_miss(key, failed_reads):
+            return await self.wait.driver.ttl(key)
+        return ttl
+
+    async def touch(self, key: str, ttl: float) -> bool:
+        failed_reads = self.wait.stalls.failed_reads
+        if await self.wait.driver.touch(key, ttl):
+            return True
+
+        if await self._was_false_miss(key, failed_reads):
+            raise NoLiveNodeError("the cache server did not answer, so the key may have its old TTL; try again")
+        return False
+
+    async def confirm(self, keys: list[str]) -> dict[str, Any]:
+        """`confirm_misses` for the caller's keys, without their namespace's prefix."""
+        prefix = (await find_path(self, self.wait.names, Purpose.READ)).prefix
+        found = await confirm_misses(self, [prefix + key for key in keys], self.wait.driver.get_many)
+        return {key.removeprefix(prefix): entry for key, entry in found.items()}
+
+    async def _was_false_miss(self, key: str, failed_reads_before: int) -> bool:
+        return self._is_in_doubt(failed_reads_before) and bool(await self.wait.recheck([key], self.confirm))
+
+    def _is_in_doubt(self, failed_reads_before: int) -> bool:
+        # In a namespace, such a call extends a generation key. Its failure must not hold back the write that follows.
+        return not self.wait.names and self.wait.stalls.is_miss_in_doubt(self.cache, failed_reads_before)
+
+
+class WaitingDriver(WaitingReads, SyncDriver):
+    """`WaitingReads` for a thread."""
+
+    def __init__(self, wait: Wait) -> None:
+        self.cache = wait.driver.cache
+        self.target = wait.driver.target
+        self.wait = wait
+
+
+async def run_waiting(
+    driver: WaitingReads,
+    operation: Callable[..., Awaitable[Any]],
+    entries: Entries,
+    args: tuple[Any, ...],
+    first_failure: Failure | None = None,
+) -> Any:
+    """Run an operation until its server answers. Raises its last error when the time is up."""
+    wait = driver.wait
+    kind = KINDS.get(operation.__name__, Kind.REPEATABLE)
+    attempt = functools.partial(operation, entries, *args)
+    if kind is Kind.REPEATABLE or kind is Kind.ONCE:
+        return await wait.run(attempt, is_repeatable=kind is Kind.REPEATABLE, first_failure=first_failure)
+
+    # With a TTL of 0 or less, a set is a delete.
+    if kind is not Kind.DELETE and ((ttl := args[-1]) is None or ttl > 0):
+        skipped = await wait.sets_to_skip(args[:1] if kind is Kind.SET else args[0], driver.confirm)
+        if skipped and kind is Kind.SET:
+            return False
+        if skipped:
+            rest = {key: value for key, value in args[0].items() if key not in skipped}
+            rejected = await wait.write(functools.partial(operation, entries, rest, ttl), None)
+            return rejected + [key for key in args[0] if key in skipped]
+
+    return await wait.write(attempt, args[0] if args and not wait.names else None, first_failure)

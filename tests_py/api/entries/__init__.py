@@ -1,0 +1,1 @@
+"""A cache under asyncio, on real event loops and servers."""

@@ -1,0 +1,109 @@
+"""What the operations on keys do, as the manual says it: a dict, and each caller's misses and locks."""
+
+from collections import defaultdict
+
+# Each way to delete one key, which the model treats alike.
+DELETES = (
+    "delete",
+    "remove",
+    "remove_at",
+    "remove_many",
+    "pop",
+    "compare_and_remove",
+    "del_item",
+    "pop_item",
+    "expire",
+)
+
+
+class Model:
+    """Each method takes the caller first, and returns what the clients of `clients.py` must return."""
+
+    def __init__(self, *, guards):
+        self.guards = guards
+        self.values = {}
+        # For each caller and missed key, the kinds of deletes since that miss.
+        self.misses = defaultdict(dict)
+        self.own_locks = defaultdict(set)
+        self.shared_locks = set()
+
+    def run(self, caller, operation, *args):
+        return getattr(self, "delete" if operation in DELETES else operation)(caller, *args)
+
+    def get(self, caller, key):
+        if key in self.values:
+            self.misses[caller].pop(key, None)
+        elif self.guards:
+            self.misses[caller][key] = set()
+        return self.values.get(key)
+
+    def peek(self, _caller, key):
+        return self.values.get(key)
+
+    def set(self, caller, key, value):
+        if self.misses[caller].pop(key, None):
+            return False
+        self.values[key] = value
+        return True
+
+    def set_many(self, caller, items):
+        return sorted(key for key, value in items.items() if not self.set(caller, key, value))
+
+    def put(self, _caller, key, value):
+        self.values[key] = value
+        return True
+
+    def add(self, caller, key, value):
+        deletes = self.misses[caller].pop(key, None)
+        if key in self.values or "invalidation" in (deletes or ()):
+            return False
+
+        self.values[key] = value
+        if deletes is None:
+            self.own_locks[caller].add(key)
+            self.shared_locks.add(key)
+        return True
+
+    def replace(self, caller, key, value):
+        if key not in self.values:
+            return False
+        self.misses[caller].pop(key, None)
+        return self.put(caller, key, value)
+
+    def compare_and_put(self, caller, key, value):
+        return self.put(caller, key, value)
+
+    def fail_to_remove(self, _caller, _key):
+        return False
+
+    def incr(self, caller, key):
+        self.misses[caller].pop(key, None)
+        self.values[key] = self.values.get(key, 0) + 1
+        return self.values[key]
+
+    def touch(self, _caller, key):
+        return key in self.values
+
+    def touch_as_hit(self, caller, key):
+        """Django's `touch`, which also ends a miss."""
+        return key in self.values and self.get(caller, key) is not None
+
+    def delete(self, caller, key):
+        is_release = key in self.own_locks[caller] or key in self.shared_locks
+        self.own_locks[caller].discard(key)
+        self.shared_locks.discard(key)
+
+        self.misses[caller].pop(key, None)
+        for misses in self.misses.values():
+            if key in misses:
+                misses[key].add("release" if is_release else "invalidation")
+        return self.values.pop(key, None) is not None
+
+    def clear(self, caller):
+        self.values.clear()
+        self.shared_locks.clear()
+        self.own_locks[caller].clear()
+        self.misses[caller].clear()
+        for misses in self.misses.values():
+            for deletes in misses.values():
+                deletes.add("invalidation")
