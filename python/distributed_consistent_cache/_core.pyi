@@ -26,12 +26,13 @@ from typing import (
 
 from typing_extensions import TypeVar, disjoint_base
 
-from ._compute.usual_miss import MissScope, Recipe
+from ._compute.policy import Policy
+from ._compute.usual_miss import MissScope
 from ._keys.calls import KeyPlan
 from ._local.nodes import LocalNodes
 from ._memoize.wrappers import MemoCallbacks, Memoized, MemoizedCoroutine
 from ._operations.fresh import FreshBlock
-from ._singleflight.queues import Waiter
+from ._singleflight.queues import SingleFlight, Waiter
 from .mapping import CacheMapping
 from .namespace import Namespace
 
@@ -328,7 +329,7 @@ class _Memo:
     @property
     def _native_misses(self) -> int:
         """The number of calls whose function was run natively."""
-    def _use_recipe(self, function: Callable[..., Any], recipe: Recipe) -> None:
+    def _use_recipe(self, function: Callable[..., Any], recipe: _Recipe) -> None:
         """Runs the usual miss natively from now on, by this `Recipe`."""
     def _use_replacement(self) -> None:
         """Passes all later calls to the attribute `_replacement`."""
@@ -417,11 +418,61 @@ class _MissPlaceholder:
         """
 
 @final
+class _ContextMethods:
+    """The bound methods of a context variable."""
+    def __new__(cls, get: Callable[[], Any], set: Callable[[Any], Any], reset: Callable[[Any], None]) -> Self: ...  # noqa: A002
+
+@final
+class _MissRuntime:
+    """The variables and functions that all usual misses share."""
+    def __new__(
+        cls,
+        *,
+        frame: _ContextMethods,
+        dependencies: _ContextMethods,
+        next_sequence: Callable[[], int],
+        span_and_queues: Callable[[SingleFlight], tuple[Any, Any]],
+        setdefault: Callable[[dict[str, Any], str, Any], Any],
+        leave: Callable[[SingleFlight, str, Waiter], None],
+        new_scope: Callable[[Policy, SingleFlight, Cache[Any], str], MissScope],
+        after_factory: Callable[[Policy, Cache[Any], _MissLeader, Any, BaseException | None], Coroutine[Any, Any, Any]],
+        after_store: Callable[[Policy, Cache[Any], _MissLeader, Any, bool | Exception], Coroutine[Any, Any, Any]],
+        run: Callable[[Coroutine[Any, Any, Any]], Any],
+    ) -> Self: ...
+
+@final
+class _Extension:
+    """The generation keys that must outlive a value. Each gets `new_ttl` if it
+    has less than `min_ttl`.
+    """
+    def __new__(cls, keys: tuple[str, ...], min_ttl: float, new_ttl: float) -> Self: ...
+
+@final
+class _Recipe:
+    """A policy whose TTL is not a function, as the native steps read it. It
+    does not keep its cache alive.
+    """
+    def __new__(
+        cls,
+        runtime: _MissRuntime,
+        policy: Policy,
+        singleflight: SingleFlight,
+        *,
+        ttl: float | Callable[[Any], float | None] | None,
+        copy: bool | None,
+        on_new: Callable[[], object] | None,
+        tag_keys: tuple[str, ...],
+        extension: _Extension | None,
+        inherit: bool,
+        serves_any_hit: bool,
+    ) -> Self: ...
+
+@final
 class _MissLeader:
     """The leader of a usual miss. Its steps are `claim`, `enter`, `stage` and
     `finish`. If one returns False, Python code continues. `leave` must follow.
     """
-    def __new__(cls, cache: Cache[Any], key: str, recipe: Recipe, waiter: Waiter | None) -> Self: ...
+    def __new__(cls, cache: Cache[Any], key: str, recipe: _Recipe, waiter: Waiter | None) -> Self: ...
     @property
     def key(self) -> str:
         """The key that it computes."""
@@ -926,7 +977,7 @@ class _ComputeOps:
         arguments are those of `get_or_compute`.
         """
     @staticmethod
-    def lead_miss(cache: Cache[Any], key: str, factory: Callable[[], Any], no_hit: _NoHit, recipe: Recipe) -> Any:
+    def lead_miss(cache: Cache[Any], key: str, factory: Callable[[], Any], no_hit: _NoHit, recipe: _Recipe) -> Any:
         """Continues a call from its `_NoHit` by a `Recipe`. Returns the value, or
         a `_NoHit` for Python code if the factory has not run.
         """
@@ -1133,7 +1184,7 @@ class _StatsOps:
 
 def _set_callbacks(
     *,
-    recipe_for: Callable[[Cache[Any], str, Any], Recipe | None],
+    recipe_for: Callable[[Cache[Any], str, Any], _Recipe | None],
     resume: Callable[[Cache[Any], str, Callable[[], Any], _NoHit, dict[str, Any]], Coroutine[Any, Any, Any]],
     run: Callable[[Coroutine[Any, Any, Any]], Any],
     before_clear: Callable[[Cache[Any]], None],

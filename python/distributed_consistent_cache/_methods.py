@@ -16,7 +16,7 @@ from ._compute import dependencies
 from ._compute.bypass import bypassing
 from ._compute.get_or_compute import resolve_many, resume
 from ._compute.policy import Policy
-from ._compute.usual_miss import Recipe, recipe_of
+from ._compute.usual_miss import recipe_of
 from ._core import Cache, _CacheOps, _check_room_for_miss, _set_callbacks
 from ._drivers.driver import needs_guard
 from ._drivers.sync_driver import SyncDriver, run_sync
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
     from contextlib import AbstractContextManager
 
-    from ._core import _Int, _NoHit, _Quorum, _Seconds
+    from ._core import _Int, _NoHit, _Quorum, _Recipe, _Seconds
 
 
 @hides_unknown
@@ -81,7 +81,7 @@ def _guarded_remove(cache: Cache[Any], method: str, keys: Any, condition: Any, w
     return run_sync(getattr(Entries(SyncDriver(cache)), method)(keys, condition, write_quorum, native))
 
 
-def _recipe_for(cache: Cache[Any], key: str, ttl: Any) -> Recipe | None:
+def _recipe_for(cache: Cache[Any], key: str, ttl: Any) -> _Recipe | None:
     """Return how the native `get_or_compute` runs a miss that has only a ttl, or None if `_resume` must."""
     check_keys(cache, "get_or_compute", (key,))
     try:

@@ -1,22 +1,23 @@
 """The usual miss: one caller computes one key, is not nested in a computation, and nothing interferes.
 
 Its steps are native (`src/py/miss/` describes them). A blocking call outside namespaces takes them without Python code,
-by a `Recipe`. `try_to_lead` takes them for the other calls. `Computation` continues from any step that finds something
+by a recipe. `try_to_lead` takes them for the other calls. `Computation` continues from any step that finds something
 unusual: a waiter, a nested call, an exception, or a value that was not stored.
 """
 
 from __future__ import annotations
 
 import contextvars
-from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple
+from operator import attrgetter
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from .._core import CacheError, _MissLeader, _TagStamp
+from .._core import CacheError, _ContextMethods, _Extension, _MissLeader, _MissRuntime, _Recipe, _TagStamp
 from .._drivers.runner import run_sync
 from .._drivers.sync_driver import SyncDriver
 from .._operations import generation_keys
 from .._singleflight import nesting
 from .._singleflight.nesting import Frame
-from .._singleflight.queues import next_sequence, singleflight_of
+from .._singleflight.queues import SingleFlight, next_sequence, singleflight_of
 from . import dependencies
 from .computation import Computation
 from .dependencies import Dependencies
@@ -45,14 +46,6 @@ class MissScope(NamedTuple):
     dependencies: Dependencies
 
 
-class Extension(NamedTuple):
-    """The generation keys that must outlive a value. Each gets `new_ttl` if it has less than `min_ttl`."""
-
-    keys: tuple[str, ...]
-    min_ttl: float
-    new_ttl: float
-
-
 class _Replay:
     """The outcome of a factory that has run already."""
 
@@ -69,82 +62,91 @@ class _Replay:
         return self._value
 
 
-class Recipe:
-    """A `Policy` whose TTL is not a function, as the native steps read it. It does not keep its cache alive."""
+def _new_scope(policy: Policy, singleflight: SingleFlight, cache: Cache[Any], key: str) -> MissScope:
+    """Make the scope of a miss, when another call first needs it."""
 
-    __slots__ = (
-        "copy",
-        "extension",
-        "inherit",
-        "on_new",
-        "policy",
-        "serves_any_hit",
-        "singleflight",
-        "tag_keys",
-        "ttl",
+    def make() -> MissScope:
+        recorded = Dependencies(inherits=policy.inherit, function=policy.function)
+        frame = Frame(singleflight).computing({key})
+        return MissScope(frame, recorded.recording(cache))
+
+    # The miss is not nested in a computation, but the caller may be.
+    return contextvars.Context().run(make)
+
+
+def _after_factory(
+    policy: Policy, cache: Cache[Any], leader: _MissLeader, value: Any, error: BaseException | None
+) -> Coroutine[Any, Any, Any]:
+    """Continue a blocking call whose factory has returned or raised."""
+    driver = SyncDriver(cache)
+    replay = _Replay(value, error)
+
+    async def compute(keys: list[str]) -> Mapping[str, Any]:
+        return {keys[0]: await driver.call(replay)}
+
+    return Computation(driver, compute, policy).after_factory(leader)
+
+
+def _after_store(
+    policy: Policy, cache: Cache[Any], leader: _MissLeader, value: Any, result: bool | Exception
+) -> Coroutine[Any, Any, Any]:
+    """Continue a blocking call whose fill has ended."""
+    return _replaying(SyncDriver(cache), policy, _Replay(value, None)).after_store(leader, result)
+
+
+def _methods_of(variable: contextvars.ContextVar[Any]) -> _ContextMethods:
+    return _ContextMethods(variable.get, variable.set, variable.reset)
+
+
+_RUNTIME: Final = _MissRuntime(
+    frame=_methods_of(nesting._innermost),
+    dependencies=_methods_of(dependencies._current),
+    next_sequence=next_sequence,
+    # Not a lambda, so that a usual miss runs no Python code.
+    span_and_queues=attrgetter("span", "queues"),
+    setdefault=dict.setdefault,
+    leave=SingleFlight.leave,
+    new_scope=_new_scope,
+    after_factory=_after_factory,
+    after_store=_after_store,
+    run=run_sync,
+)
+
+
+def new_recipe(cache: Cache[Any], policy: Policy, copy: bool | None = None) -> _Recipe:
+    """Return a policy whose TTL is not a function, as the native steps read it."""
+    assert not callable(policy.ttl), "a ttl function needs a Computation"
+    longest = None if policy.ttl is None else policy.ttl + policy.stale
+    tag_keys = tuple(dict.fromkeys(map(generation_keys.tag_key, policy.tags)))
+
+    extension = None
+    if keys := (*policy.path.generation_keys, *tag_keys):
+        seconds = max(generation_keys.seconds_of(cache, longest), policy.negative_ttl or 0.0)
+        extension = _Extension(keys, *generation_keys.extension(cache, seconds))
+
+    return _Recipe(
+        _RUNTIME,
+        policy,
+        singleflight_of(cache),
+        ttl=policy.storage_ttl if policy.jitter or policy.negative_ttl is not None else longest,
+        copy=copy,
+        on_new=policy.on_new,
+        tag_keys=tag_keys,
+        extension=extension,
+        inherit=policy.inherit,
+        # A memoized result from a server needs another check.
+        serves_any_hit=policy.function is None and policy.serves_any_hit and not policy.verify,
     )
 
-    frame_variable = nesting._innermost
-    dependencies_variable = dependencies._current
-    next_sequence: ClassVar[Callable[[], int]] = next_sequence
-    run = staticmethod(run_sync)
 
-    def __init__(self, cache: Cache[Any], policy: Policy, copy: bool | None = None) -> None:
-        assert not callable(policy.ttl), "a ttl function needs a Computation"
-        self.policy = policy
-        self.copy = copy
-        self.singleflight = singleflight_of(cache)
-        self.inherit = policy.inherit
-        self.on_new = policy.on_new
-        # A memoized result from a server needs another check.
-        self.serves_any_hit = policy.function is None and policy.serves_any_hit and not policy.verify
-
-        longest = None if policy.ttl is None else policy.ttl + policy.stale
-        self.ttl = policy.storage_ttl if policy.jitter or policy.negative_ttl is not None else longest
-        self.tag_keys = tuple(dict.fromkeys(map(generation_keys.tag_key, policy.tags)))
-        self.extension: Extension | None = None
-        if keys := (*policy.path.generation_keys, *self.tag_keys):
-            seconds = max(generation_keys.seconds_of(cache, longest), policy.negative_ttl or 0.0)
-            self.extension = Extension(keys, *generation_keys.extension(cache, seconds))
-
-    def new_scope(self, cache: Cache[Any], key: str) -> MissScope:
-        """Make the scope of a miss, when another call first needs it."""
-
-        def make() -> MissScope:
-            recorded = Dependencies(inherits=self.inherit, function=self.policy.function)
-            frame = Frame(self.singleflight).computing({key})
-            return MissScope(frame, recorded.recording(cache))
-
-        # The miss is not nested in a computation, but the caller may be.
-        return contextvars.Context().run(make)
-
-    def after_factory(
-        self, cache: Cache[Any], leader: _MissLeader, value: Any, error: BaseException | None
-    ) -> Coroutine[Any, Any, Any]:
-        """Continue a blocking call whose factory has returned or raised."""
-        driver = SyncDriver(cache)
-        replay = _Replay(value, error)
-
-        async def compute(keys: list[str]) -> Mapping[str, Any]:
-            return {keys[0]: await driver.call(replay)}
-
-        return Computation(driver, compute, self.policy).after_factory(leader)
-
-    def after_store(
-        self, cache: Cache[Any], leader: _MissLeader, value: Any, result: bool | Exception
-    ) -> Coroutine[Any, Any, Any]:
-        """Continue a blocking call whose fill has ended."""
-        return _replaying(SyncDriver(cache), self.policy, _Replay(value, None)).after_store(leader, result)
-
-
-def recipe_of(cache: Cache[Any], ttl: float | None, takeover: float | None = None) -> Recipe:
+def recipe_of(cache: Cache[Any], ttl: float | None, takeover: float | None = None) -> _Recipe:
     """Return the recipe of a call that gives only a TTL. Raises as `Policy.of` does."""
     recipes = singleflight_of(cache).recipes
-    recipe: Recipe | None = recipes.get((ttl, takeover))
+    recipe: _Recipe | None = recipes.get((ttl, takeover))
     if recipe is None:
         if len(recipes) >= _RECIPES_MAX:
             recipes.clear()
-        recipe = recipes[ttl, takeover] = Recipe(cache, Policy.of(ttl)._replace(takeover=takeover))
+        recipe = recipes[ttl, takeover] = new_recipe(cache, Policy.of(ttl)._replace(takeover=takeover))
     return recipe
 
 
@@ -161,7 +163,7 @@ async def try_to_lead(driver: Driver, key: str, factory: Callable[[], Any], poli
     if is_nested or callable(policy.ttl) or not policy.path.is_writable or not (fill is None or fill.is_vacant):
         return Unusual(fill)
 
-    leader = _MissLeader(driver.cache, key, Recipe(driver.cache, policy), driver.new_waiter())
+    leader = _MissLeader(driver.cache, key, new_recipe(driver.cache, policy), driver.new_waiter())
     try:
         if not leader.claim():
             return Unusual(fill)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from .._base.hints import unexpected_keyword
 from .._compute.policy import Policy
-from .._compute.usual_miss import Recipe
+from .._compute.usual_miss import new_recipe
 from .._keys.calls import KeyBuilder, parse_ignore
 from .._operations.generations import ROOT
 from .class_methods import CLASSMETHOD_SKIPS_BINDING, BindingClassMethod, hook_class_body
@@ -98,7 +98,7 @@ def memoized(
     )
 
     if kind is Memoized and tags_of is None and not (namespace or callable(policy.ttl)):
-        wrapper._use_recipe(function, Recipe(cache, wrapper._results.policy_of(ROOT, policy.tags), copy))
+        wrapper._use_recipe(function, new_recipe(cache, wrapper._results.policy_of(ROOT, policy.tags), copy))
     if CLASSMETHOD_SKIPS_BINDING:
         hook_class_body()
     return wrapper

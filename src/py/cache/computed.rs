@@ -10,7 +10,7 @@ use crate::arguments::convert::Given;
 use crate::handle::Cache;
 use crate::hit::generations::SeenGenerations;
 use crate::hit::read_through::{Freshness, NoHit, ReadThrough, is_verified};
-use crate::miss::{BlockingMiss, MissOutcome};
+use crate::miss::{BlockingMiss, MissOutcome, Recipe};
 use crate::runtime::native::check_room_for_miss;
 use crate::runtime::unwinding::{Run, call};
 
@@ -127,7 +127,7 @@ impl Cache {
                     let miss = BlockingMiss {
                         cache: slf,
                         key,
-                        recipe: &recipe,
+                        recipe: recipe.cast()?,
                     };
                     match miss.run(no_hit, || call(factory, None))? {
                         MissOutcome::Value(value) => return Ok(value),
@@ -200,7 +200,7 @@ impl ComputeOps {
         key: &Bound<'py, PyString>,
         factory: &Bound<'py, PyAny>,
         no_hit: Bound<'py, PyAny>,
-        recipe: &Bound<'py, PyAny>,
+        recipe: &Bound<'py, Recipe>,
     ) -> PyResult<Bound<'py, PyAny>> {
         check_room_for_miss()?;
 

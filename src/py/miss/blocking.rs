@@ -5,12 +5,12 @@ use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyString, PyTuple};
 
 use super::lead::{MissLeader, TagStamp, is_usual};
+use super::recipe::Recipe;
 use crate::calls::edits::{EditOps, LeasedRead};
 use crate::errors::{is_cache_error, is_unreadable};
 use crate::handle::Cache;
 use crate::hit::read_through::NoHit;
 use crate::miss::fill::{Fill, FillOps};
-use crate::runtime::once::intern;
 use crate::runtime::unwinding::Run;
 
 type Object<'py> = Bound<'py, PyAny>;
@@ -49,8 +49,7 @@ impl<'py> Found<'py> {
 pub(crate) struct BlockingMiss<'a, 'py> {
     pub(crate) cache: &'a Bound<'py, Cache>,
     pub(crate) key: &'a Bound<'py, PyString>,
-    /// A `Recipe` of `_compute/usual_miss.py`.
-    pub(crate) recipe: &'a Object<'py>,
+    pub(crate) recipe: &'a Bound<'py, Recipe>,
 }
 
 /// How far a call has got.
@@ -74,11 +73,12 @@ impl<'py> BlockingMiss<'_, 'py> {
         factory: impl FnOnce() -> PyResult<Object<'py>>,
     ) -> PyResult<MissOutcome<'py>> {
         let py = self.cache.py();
-        if !self.key.is_exact_instance_of::<PyString>() || !is_usual(self.cache, self.recipe)? {
+        if !self.key.is_exact_instance_of::<PyString>() || !is_usual(self.cache, self.recipe.get())? {
             return Ok(MissOutcome::Unusual(no_hit));
         }
 
-        let generation_keys: Vec<Object<'py>> = self.recipe.getattr(intern!(py, "tag_keys"))?.extract()?;
+        let recipe = self.recipe.get();
+        let generation_keys: Vec<_> = recipe.tag_keys.iter().map(|key| key.bind(py).clone()).collect();
         let Found { entry, mut fill } = match &no_hit.cast::<NoHit>()?.get().found {
             Some(found) => Found::without_fill(found.bind(py).clone()),
             None => match self.read(&generation_keys) {
@@ -94,7 +94,7 @@ impl<'py> BlockingMiss<'_, 'py> {
                 Ok(Some(fill)) => return self.compute(leader, &fill, factory).map(MissOutcome::Value),
                 begun => leader.leave(py).and(begun)?,
             };
-        } else if self.recipe.getattr(intern!(py, "serves_any_hit"))?.is_truthy()? {
+        } else if recipe.serves_any_hit {
             return entry.value().map(MissOutcome::Value);
         }
         NoHit::after_read(entry.0, fill).map(MissOutcome::Unusual)
@@ -105,8 +105,7 @@ impl<'py> BlockingMiss<'_, 'py> {
         let py = self.cache.py();
         let cache = self.cache;
         let key = self.key.as_any();
-        let copy = self.recipe.getattr(intern!(py, "copy"))?;
-        let copy = Some(&copy).filter(|copy| !copy.is_none());
+        let copy = self.recipe.get().copy.as_ref().map(|copy| copy.bind(py));
         if let Some(found) = cache.get()._get_here(py, key, None, None, copy)? {
             return Ok(Found::without_fill(found));
         }
@@ -194,13 +193,20 @@ impl<'py> BlockingMiss<'_, 'py> {
         let leader = Bound::new(py, leader)?;
         let error = outcome.as_ref().err().map(|error| error.clone_ref(py).into_value(py));
         let value = outcome.ok();
-        let recipe = self.recipe;
+        let Recipe { policy, runtime, .. } = self.recipe.get();
+        let runtime = runtime.get();
         let coroutine = match store_result {
-            Some(result) => recipe.run_method("after_store", (self.cache, &leader, value, result)),
-            None => recipe.run_method("after_factory", (self.cache, &leader, value, error)),
+            Some(result) => runtime
+                .after_store
+                .bind(py)
+                .run((policy, self.cache, &leader, value, result)),
+            None => runtime
+                .after_factory
+                .bind(py)
+                .run((policy, self.cache, &leader, value, error)),
         };
 
-        let result = coroutine.and_then(|coroutine| self.recipe.run_method("run", (coroutine,)));
+        let result = coroutine.and_then(|coroutine| runtime.run.bind(py).run((coroutine,)));
         let left = leader.try_borrow_mut()?.leave(py);
         left.and(result)
     }

@@ -9,6 +9,7 @@ use pyo3::types::{PyDict, PyString};
 use pyo3::{PyTraverseError, PyVisit, ffi};
 
 use super::placeholder::{Placeholder, ScopeSource};
+use super::recipe::Recipe;
 use crate::arguments::convert;
 use crate::calls::stats::Counter;
 use crate::handle::Cache;
@@ -16,7 +17,6 @@ use crate::miss::dependencies::{GenerationKeyHold, note_recording_getter};
 use crate::miss::fill::{Fill, serialized};
 use crate::pickle::serialized_once::SerializedOnce;
 use crate::runtime::gil::KeepingGil;
-use crate::runtime::once::intern;
 use crate::runtime::unwinding::{Run, call};
 use dcc_core::model::lifetime::Ttl;
 use dcc_core::model::version::Timestamp;
@@ -56,7 +56,7 @@ impl TagStamp {
 /// The time in which the factory runs and its value is serialized.
 struct Running {
     began: Instant,
-    /// Each context variable, and the token that resets it.
+    /// The `reset` method of each context variable, and its token.
     tokens: Vec<(Py<PyAny>, Py<PyAny>)>,
     is_recording: bool,
     _hold: Option<GenerationKeyHold>,
@@ -67,7 +67,7 @@ struct Running {
 #[pyclass(name = "_MissLeader", module = "distributed_consistent_cache")]
 pub(crate) struct MissLeader {
     cache: Py<Cache>,
-    recipe: Py<PyAny>,
+    recipe: Py<Recipe>,
     /// The key that it computes.
     #[pyo3(get)]
     key: Py<PyString>,
@@ -90,20 +90,10 @@ pub(crate) struct MissLeader {
     serialized: Option<Py<PyAny>>,
 }
 
-/// The context variables of the innermost frame and of its dependencies.
-fn variables<'py>(recipe: &Bound<'py, PyAny>) -> PyResult<[Bound<'py, PyAny>; 2]> {
-    let frame = recipe.getattr(intern!(recipe.py(), "frame_variable"))?;
-    Ok([frame, dependencies_variable(recipe)?])
-}
-
-fn dependencies_variable<'py>(recipe: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
-    recipe.getattr(intern!(recipe.py(), "dependencies_variable"))
-}
-
 /// Whether a call is on a plain cache, and is not nested in a computation.
-pub(super) fn is_usual(cache: &Bound<'_, Cache>, recipe: &Bound<'_, PyAny>) -> PyResult<bool> {
-    for variable in variables(recipe)? {
-        if !call(&variable.getattr(intern!(cache.py(), "get"))?, None)?.is_none() {
+pub(super) fn is_usual(cache: &Bound<'_, Cache>, recipe: &Recipe) -> PyResult<bool> {
+    for variable in recipe.runtime.get().variables() {
+        if !call(variable.get.bind(cache.py()), None)?.is_none() {
             return Ok(false);
         }
     }
@@ -125,15 +115,16 @@ fn is_awaitable(value: &Bound<'_, PyAny>) -> bool {
 impl MissLeader {
     /// Makes the caller the leader of its key, unless the key has one or computations are traced.
     pub(super) fn join(&mut self, py: Python<'_>) -> PyResult<bool> {
-        let singleflight = self.recipe.bind(py).getattr(intern!(py, "singleflight"))?;
-        if !singleflight.getattr(intern!(py, "span"))?.is_none() {
+        let recipe = self.recipe.get();
+        let runtime = recipe.runtime.get();
+        let state = call(runtime.span_and_queues.bind(py), Some(recipe.singleflight.bind(py)))?;
+        let (span, queues): (Bound<'_, PyAny>, Bound<'_, PyAny>) = state.extract()?;
+        if !span.is_none() {
             return Ok(false);
         }
 
-        let queues = singleflight.getattr(intern!(py, "queues"))?;
         // One call, so that it is atomic without the GIL too.
-        let setdefault = queues.getattr(intern!(py, "setdefault"))?;
-        let queue = setdefault.run((&self.key, &self.miss))?;
+        let queue = runtime.setdefault.bind(py).run((&queues, &self.key, &self.miss))?;
         if queue.is(&self.miss) {
             self.queues = Some(queues.cast_into()?.unbind());
         }
@@ -142,11 +133,13 @@ impl MissLeader {
 
     /// The TTL to store a value with. It is an error if the policy does not store the value.
     fn ttl_of(&self, value: &Bound<'_, PyAny>) -> PyResult<Ttl> {
-        let ttl = self.recipe.bind(value.py()).getattr(intern!(value.py(), "ttl"))?;
+        let Some(ttl) = self.recipe.get().ttl.as_ref().map(|ttl| ttl.bind(value.py())) else {
+            return convert::ttl(None);
+        };
         let ttl = if ttl.is_callable() {
-            call(&ttl, Some(value))?
+            call(ttl, Some(value))?
         } else {
-            ttl
+            ttl.clone()
         };
         convert::ttl(Some(&ttl).filter(|ttl| !ttl.is_none()))
     }
@@ -160,21 +153,19 @@ impl MissLeader {
 
     /// Makes the generation keys outlive the value. Returns false if that takes a call of its own: see `generation_keys.outlast`.
     fn extend_generation_keys(&self, py: Python<'_>, fill: &Fill) -> PyResult<bool> {
-        let extension = self.recipe.bind(py).getattr(intern!(py, "extension"))?;
-        if extension.is_none() {
+        let Some(extension) = self.recipe.get().extension.as_ref().map(Py::get) else {
             return Ok(true);
-        }
+        };
 
-        let generation_keys = extension.getattr(intern!(py, "keys"))?.extract()?;
-        let min_ttl = extension.getattr(intern!(py, "min_ttl"))?;
-        let ttl = extension.getattr(intern!(py, "new_ttl"))?;
-        let unextended = fill.extend_generation_keys(generation_keys, &min_ttl, &ttl)?;
+        let generation_keys = extension.keys.bind(py).extract()?;
+        let min_ttl = extension.min_ttl.bind(py);
+        let unextended = fill.extend_generation_keys(generation_keys, min_ttl, extension.new_ttl.bind(py))?;
         let engine = self.cache.get().engine()?;
         if unextended.is_empty() {
             return Ok(true);
         }
 
-        let min_ttl = convert::ttl(Some(&min_ttl))?;
+        let min_ttl = convert::ttl(Some(min_ttl))?;
         let keys = unextended.iter().map(convert::key).collect::<PyResult<Vec<_>>>()?;
         let outlives_value = |&key| {
             engine
@@ -205,7 +196,7 @@ impl MissLeader {
     pub(super) fn new(
         cache: &Bound<'_, Cache>,
         key: &Bound<'_, PyString>,
-        recipe: &Bound<'_, PyAny>,
+        recipe: &Bound<'_, Recipe>,
         waiter: Option<Py<PyAny>>,
     ) -> PyResult<Self> {
         let source = || ScopeSource {
@@ -234,37 +225,34 @@ impl MissLeader {
     /// and the key has no leader.
     fn claim(&mut self, py: Python<'_>) -> PyResult<bool> {
         let is_str = self.key.bind(py).is_exact_instance_of::<PyString>();
-        Ok(is_str && is_usual(self.cache.bind(py), self.recipe.bind(py))? && self.join(py)?)
+        Ok(is_str && is_usual(self.cache.bind(py), self.recipe.get())? && self.join(py)?)
     }
 
     /// Begins the computation. The fill must be `is_vacant`.
     pub(super) fn enter(&mut self, fill: &Bound<'_, Fill>, stamps: Vec<TagStamp>) -> PyResult<()> {
         let py = fill.py();
         let cache = self.cache.get();
-        let recipe = self.recipe.bind(py);
+        let recipe = self.recipe.get();
+        let runtime = recipe.runtime.get();
         let key = convert::key(self.key.bind(py))?;
 
         self.fill = Some(fill.clone().unbind());
         self.stamps = stamps;
-        self.started = call(&recipe.getattr(intern!(py, "next_sequence"))?, None)?.extract()?;
+        self.started = call(runtime.next_sequence.bind(py), None)?.extract()?;
 
         let engine = cache.engine()?;
-        let variables = variables(recipe)?;
         Counter::Computed.increment(engine, key);
 
-        let extension = recipe.getattr(intern!(py, "extension"))?;
-        let hold = if extension.is_none() || engine.servers().is_none() {
-            None
-        } else {
-            Some(GenerationKeyHold::new(
-                cache,
-                extension.getattr(intern!(py, "keys"))?.extract()?,
-            )?)
+        let hold = match (&recipe.extension, engine.servers()) {
+            (Some(extension), Some(_)) => {
+                Some(GenerationKeyHold::new(cache, extension.get().keys.bind(py).extract()?)?)
+            }
+            _ => None,
         };
 
-        let is_recording = recipe.getattr(intern!(py, "inherit"))?.is_truthy()?;
+        let is_recording = recipe.inherit;
         if is_recording {
-            note_recording_getter(|| dependencies_variable(recipe)?.getattr("get").map(Bound::unbind))?;
+            note_recording_getter(|| Ok(runtime.dependencies.get().get.clone_ref(py)))?;
             cache.recordings.fetch_add(1, Ordering::Relaxed);
         }
 
@@ -274,9 +262,9 @@ impl MissLeader {
             is_recording,
             _hold: hold,
         });
-        for variable in variables {
-            let token = call(&variable.getattr(intern!(py, "set"))?, Some(self.miss.bind(py)))?;
-            running.tokens.push((variable.unbind(), token.unbind()));
+        for variable in runtime.variables() {
+            let token = call(variable.set.bind(py), Some(self.miss.bind(py)))?;
+            running.tokens.push((variable.reset.clone_ref(py), token.unbind()));
         }
         Ok(())
     }
@@ -297,8 +285,8 @@ impl MissLeader {
         self.miss.get().close();
         cache.recordings.fetch_sub(isize::from(is_recording), Ordering::Relaxed);
 
-        for (variable, token) in tokens {
-            match call(&variable.bind(py).getattr(intern!(py, "reset"))?, Some(token.bind(py))) {
+        for (reset, token) in tokens {
+            match call(reset.bind(py), Some(token.bind(py))) {
                 // A task whose event loop is gone is finalized in another context.
                 Err(error) if !error.is_instance_of::<PyValueError>(py) => return Err(error),
                 _ => {}
@@ -365,9 +353,8 @@ impl MissLeader {
             return Ok(false);
         }
 
-        let on_new = self.recipe.bind(py).getattr(intern!(py, "on_new"))?;
-        if !on_new.is_none() {
-            call(&on_new, None)?;
+        if let Some(on_new) = &self.recipe.get().on_new {
+            call(on_new.bind(py), None)?;
         }
 
         let is_alone = self.miss.get().end_unless_followed(py).is_none();
@@ -385,8 +372,9 @@ impl MissLeader {
         }
 
         let left = self.miss.get().end_unless_followed(py).map_or(Ok(()), |waiter| {
-            let singleflight = self.recipe.bind(py).getattr(intern!(py, "singleflight"))?;
-            singleflight.run_method("leave", (&self.key, waiter)).map(drop)
+            let recipe = self.recipe.get();
+            let leave = recipe.runtime.get().leave.bind(py);
+            leave.run((&recipe.singleflight, &self.key, waiter)).map(drop)
         });
 
         let dequeued = self.dequeue(py);

@@ -20,8 +20,10 @@ pub(crate) mod dependencies;
 pub(crate) mod fill;
 mod lead;
 mod placeholder;
+mod recipe;
 
 pub(crate) use blocking::{BlockingMiss, MissOutcome};
+pub(crate) use recipe::Recipe;
 
 use pyo3::prelude::*;
 
@@ -35,5 +37,9 @@ pub(crate) fn add_to(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<lead::MissLeader>()?;
     module.add_class::<lead::TagStamp>()?;
     module.add_class::<placeholder::Placeholder>()?;
+    module.add_class::<recipe::ContextMethods>()?;
+    module.add_class::<recipe::Extension>()?;
+    module.add_class::<recipe::MissRuntime>()?;
+    module.add_class::<Recipe>()?;
     Ok(())
 }

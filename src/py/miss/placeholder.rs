@@ -3,14 +3,14 @@
 use pyo3::prelude::*;
 use pyo3::types::PyString;
 
+use super::recipe::Recipe;
 use crate::handle::Cache;
-use crate::runtime::once::intern;
 use crate::runtime::unwinding::Run;
 use dcc_core::system::lock::Mutex;
 
 /// What a scope is made from.
 pub(super) struct ScopeSource {
-    pub(super) recipe: Py<PyAny>,
+    pub(super) recipe: Py<Recipe>,
     pub(super) cache: Py<Cache>,
     pub(super) key: Py<PyString>,
 }
@@ -86,7 +86,9 @@ impl Placeholder {
             _ => return Ok(None),
         };
 
-        let new_scope = recipe.bind(py).getattr(intern!(py, "new_scope"))?.run((cache, key))?;
+        let recipe = recipe.get();
+        let new_scope = recipe.runtime.get().new_scope.bind(py);
+        let new_scope = new_scope.run((&recipe.policy, &recipe.singleflight, cache, key))?;
 
         let mut state = self.0.lock();
         if state.scope.is_none() && state.source.is_some() {

@@ -24,7 +24,7 @@ use crate::hit::hot::Atoms;
 use crate::hit::key_text::KeyText;
 use crate::hit::lookup::Options;
 use crate::hit::read_through::{Freshness, NoHit, ReadThrough};
-use crate::miss::{BlockingMiss, MissOutcome};
+use crate::miss::{BlockingMiss, MissOutcome, Recipe};
 use crate::runtime::native::check_room_for_miss;
 use crate::runtime::refcounts::ForeignCalls;
 use crate::runtime::unwinding::Run;
@@ -66,7 +66,7 @@ pub(crate) struct Memo {
     callbacks: Callbacks,
     plan: OnceLock<Plan>,
     /// The function and its `Recipe`, if its misses can run natively.
-    recipe: OnceLock<(Py<PyAny>, Py<PyAny>)>,
+    recipe: OnceLock<(Py<PyAny>, Py<Recipe>)>,
     hits: Striped<AtomicU64>,
     misses: AtomicU64,
     /// The function was edited and reloaded, so calls go to the attribute `_replacement`.
@@ -246,7 +246,7 @@ impl Memo {
     }
 
     /// Runs the usual miss natively from now on, by this `Recipe`.
-    fn _use_recipe(&self, function: Py<PyAny>, recipe: Py<PyAny>) {
+    fn _use_recipe(&self, function: Py<PyAny>, recipe: Py<Recipe>) {
         let _ = self.recipe.set((function, recipe));
     }
 
