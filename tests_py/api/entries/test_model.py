@@ -133,6 +133,16 @@ def test_every_way_to_delete_has_the_same_effect_on_a_later_set(run):
             run.check("first", add, lock, run.row())
 
 
+def test_a_miss_rejects_only_the_first_write_after_a_delete(run):
+    for write in run.offered(["set", "add", "set_many"]):
+        run.check("first", "get", write)
+        run.check("second", "delete", write)
+        for _ in range(2):
+            args = [{write: run.row(), "not missed": run.row()}] if write == "set_many" else [write, run.row()]
+            run.check("first", write, *args)
+            run.check("second", "get", write)
+
+
 @pytest.mark.usefixtures("tracking")
 def test_random_calls_agree_with_the_model(run):
     rng = random.Random(repr((type(run.client).__name__, run.model.guards)))
