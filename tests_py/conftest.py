@@ -19,6 +19,7 @@ from hypothesis import HealthCheck, settings
 from distributed_consistent_cache import _local
 from support import outside, servers
 from support.connecting import Connect, open_cache
+from support.costly import mark_costly
 from support.programs import RunProgram, run_in_new_interpreter
 from support.reporting import Reporter
 from support.threads import RunThreads, run_in_threads
@@ -52,6 +53,7 @@ def pytest_collection() -> Iterator[None]:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    mark_costly(items)
     items.sort(key=lambda item: not item.nodeid.startswith(START_FIRST))
 
 

@@ -1,0 +1,48 @@
+"""Prints the lines of tests_py/costly.txt, from the JUnit report of an everyday run made with that list empty.
+
+    python tools/costly_tests.py REPORT.xml SECONDS >tests_py/costly.txt
+
+A test keeps its first cases while they fit in SECONDS. Each file keeps at least one case.
+"""
+
+import collections
+import itertools
+import sys
+from pathlib import Path
+from xml.etree import ElementTree
+
+HEADER = "# How many cases of each test `make test` runs. `make test-full` runs the others. See tools/costly_tests.py."
+ALWAYS_WHOLE = ("mission/", "compat/")
+
+
+def durations(report: Path) -> dict[str, dict[str, list[float]]]:
+    """The seconds of each case, by file and test."""
+    files: dict[str, dict[str, list[float]]] = collections.defaultdict(lambda: collections.defaultdict(list))
+    for case in ElementTree.parse(report).iter("testcase"):
+        parts = case.attrib["classname"].split(".")[1:]
+        folders_and_module = [part for part in parts if not part[0].isupper()]
+        classes = parts[len(folders_and_module) :]
+        if folders_and_module:
+            test = "::".join([*classes, case.attrib["name"].partition("[")[0]])
+            files["/".join(folders_and_module) + ".py"][test].append(float(case.attrib["time"]))
+    return files
+
+
+def main(report: Path, seconds_max: float) -> None:
+    print(HEADER)
+    for file, tests in sorted(durations(report).items()):
+        if file.startswith(ALWAYS_WHOLE):
+            continue
+
+        kept = {test: sum(total <= seconds_max for total in itertools.accumulate(tests[test])) for test in tests}
+        if not any(kept.values()):
+            _, quickest = min((seconds[0], test) for test, seconds in tests.items())
+            kept[quickest] = 1
+
+        for test, count in sorted(kept.items()):
+            if count < len(tests[test]):
+                print(count, f"{file}::{test}")
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]), float(sys.argv[2]))
