@@ -8,24 +8,34 @@ import pytest
 from support import outside, servers
 from support.tls import certificates
 
+# The quick build of `make test` has larger stack frames than the limits allow for.
+needs_release_build = pytest.mark.slow
+
 
 @pytest.mark.parametrize("workload", ["blocking", "awaited"])
-@pytest.mark.parametrize("kib", [32, 128, 416], ids=["smallest", "musl", "just without the spare stack"])
+@pytest.mark.parametrize(
+    "kib",
+    [pytest.param(32, marks=needs_release_build), 128, 416],
+    ids=["smallest", "musl", "just without the spare stack"],
+)
 def test_calls_work_on_a_small_stack(run_program, url, workload, kib):
     run_program(f"from runtime.hosts.workloads import *; on_small_stack({workload}, {url!r}, kib={kib})")
 
 
 @pytest.mark.parametrize("compression", [None, "zstd", "zstd-dict"])
+@needs_release_build
 def test_each_codec_works_on_a_small_stack(run_program, compression):
     run_program(f"from runtime.hosts.workloads import *; on_small_stack(blocking, 'memory://', {compression!r})")
 
 
+@needs_release_build
 def test_membership_changes_work_on_a_small_stack(run_program):
     run_program("from runtime.hosts.workloads import *; on_small_stack(membership)")
 
 
 @pytest.mark.skipif(shutil.which("openssl") is None, reason=f"{outside.LEFT_OUT} openssl is not installed")
 @pytest.mark.parametrize("workload", ["blocking", "awaited"])
+@needs_release_build
 def test_tls_works_on_a_small_stack(run_program, start_server, tmp_path, workload):
     certificates(tmp_path)
     port = servers.free_port()
@@ -38,6 +48,7 @@ def test_tls_works_on_a_small_stack(run_program, start_server, tmp_path, workloa
 
 
 @outside.needs("gevent")
+@needs_release_build
 def test_greenlets_work_on_a_small_stack(run_program, start_server):
     run_program(f"""
         import gevent
@@ -48,6 +59,7 @@ def test_greenlets_work_on_a_small_stack(run_program, start_server):
     """)
 
 
+@needs_release_build
 def test_the_threads_of_the_package_work_on_a_small_stack(run_program, start_server):
     run_program(f"""
         import itertools
@@ -65,6 +77,7 @@ def test_the_threads_of_the_package_work_on_a_small_stack(run_program, start_ser
 
 @pytest.mark.skipif(sys.version_info >= (3, 14), reason="pickle checks the stack itself, and raises RecursionError")
 @pytest.mark.parametrize("options", ["", "decode='plain'", "serializer=json"])
+@needs_release_build
 def test_a_deeply_nested_value_is_stored_from_a_small_stack(run_program, options):
     run_program(f"""
         import json
@@ -84,6 +97,7 @@ def test_a_deeply_nested_value_is_stored_from_a_small_stack(run_program, options
 
 
 @pytest.mark.parametrize("wrapped", ["[value]", "(value,)", "{1: value}", "frozenset([value])", "Row(value)"])
+@needs_release_build
 def test_a_deeply_nested_argument_has_the_same_key_on_a_small_stack(run_program, wrapped):
     run_program(f"""
         from collections import namedtuple
@@ -107,6 +121,7 @@ def test_a_deeply_nested_argument_has_the_same_key_on_a_small_stack(run_program,
 
 
 @pytest.mark.parametrize("kib", [32, 128])
+@needs_release_build
 def test_nested_computations_raise_before_the_stack_overflows(run_program, url, kib):
     output = run_program(f"""
         import logging
@@ -141,6 +156,7 @@ def test_nested_computations_raise_before_the_stack_overflows(run_program, url, 
 
 
 @pytest.mark.parametrize("kib", [32, 64])
+@needs_release_build
 def test_nested_coroutines_raise_before_the_stack_overflows(run_program, url, kib):
     output = run_program(f"""
         import logging
@@ -173,6 +189,7 @@ def test_nested_coroutines_raise_before_the_stack_overflows(run_program, url, ki
     assert output.split() == ["raised"] * 3
 
 
+@needs_release_build
 def test_a_panic_on_the_spare_stack_becomes_an_exception(run_program):
     output = run_program("""
         import os
@@ -193,6 +210,7 @@ def test_a_panic_on_the_spare_stack_becomes_an_exception(run_program):
     assert output == "still works\n"
 
 
+@needs_release_build
 def test_a_nested_function_of_a_deeply_nested_file_has_the_same_key_on_a_small_stack(run_program, tmp_path):
     (tmp_path / "shop.py").write_text(
         f"SETTINGS = {'{1: ' * 60}1{'}' * 60}\n"
