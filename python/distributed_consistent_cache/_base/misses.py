@@ -9,6 +9,7 @@ first change.
 from __future__ import annotations
 
 import contextlib
+import weakref
 from collections import OrderedDict
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
@@ -70,7 +71,8 @@ _records: Final[ContextVar[_Records | None]] = context_variable("dcc_recent", de
 
 
 # The keys that any context has added without a miss, in two generations. Another thread or task may release them.
-_shared_locks: Final[list[dict[_Entry, bool]]] = [{}, {}]
+# Each refers to its cache, because a later one may get the same `id`.
+_shared_locks: Final[list[dict[_Entry, weakref.ref[Cache[Any]]]]] = [{}, {}]
 
 
 def _own_records() -> _Records:
@@ -186,7 +188,7 @@ def note_lock(cache: Cache[Any], names: Names, key: str, *, is_shared: bool) -> 
         locks.popitem(last=False)
 
     if is_shared:
-        _shared_locks[0][entry] = True
+        _shared_locks[0][entry] = weakref.ref(cache)
         if len(_shared_locks[0]) > _LOCKS_MAX:
             _shared_locks[:] = {}, _shared_locks[0]
 
@@ -201,7 +203,8 @@ def note_delete(cache: Cache[Any], names: Names, key: str) -> bool:
         is_release = records.locks.pop(entry, False)
 
     for table in _shared_locks:
-        is_release |= table.pop(entry, False)
+        if (owner := table.pop(entry, None)) is not None:
+            is_release |= owner() is cache
     return is_release
 
 

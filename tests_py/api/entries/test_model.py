@@ -138,7 +138,7 @@ def test_a_miss_rejects_only_the_first_write_after_a_delete(run):
         run.check("first", "get", write)
         run.check("second", "delete", write)
         for _ in range(2):
-            args = [{write: run.row(), "not missed": run.row()}] if write == "set_many" else [write, run.row()]
+            args = [{write: run.row(), "not_missed": run.row()}] if write == "set_many" else [write, run.row()]
             run.check("first", write, *args)
             run.check("second", "get", write)
 

@@ -84,3 +84,16 @@ def test_django_treats_an_unreadable_value_as_absent():
         assert not run_sync(operations.replace("key", 1, 60))
         assert run_sync(operations.add("key", 2, 60))
         assert cache.get_value("key") == 2
+
+
+def test_a_new_cache_inherits_no_lock_from_a_freed_one_with_its_id():
+    def lose_an_add_and_then_take_a_lock():
+        with Cache(1, guard_sets=True, gossip_interval=None) as cache:
+            cache.get_value("key")
+            as_other_caller(cache.delete, "key")
+            assert not cache.add("key", ["row"])
+            assert cache.add("key", "token")
+
+    # The allocator soon reuses an address.
+    for _ in range(20):
+        as_other_caller(lose_an_add_and_then_take_a_lock)
