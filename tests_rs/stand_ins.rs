@@ -375,3 +375,11 @@ fn oracle_follows_a_write_from_its_stand_in_to_its_owner() {
         assert_eq!(fleet::run(seed, Workload::Full).err(), None, "seed {seed}");
     }
 }
+
+/// One client reads the owner's header before the other's handoff, and the stand-in's after it.
+#[test]
+fn two_concurrent_handoffs_keep_the_write() {
+    for seed in [98_014_375, 98_027_745, 98_048_267] {
+        assert_eq!(fleet::run(seed, Workload::Full).err(), None, "seed {seed}");
+    }
+}

@@ -233,7 +233,8 @@ impl Reconciliation {
                     fan_out.add(id, index, Request::Put(copy));
                 }
                 _ if !is_settled && !is_newest => _ = self.result.lacking.insert(id),
-                _ if is_older => fan_out.add(id, index, Request::DeleteUpTo(key, newest)),
+                // A concurrent handoff may have moved the newest record here since the headers were read.
+                _ if is_older => fan_out.add(id, index, Request::DeleteUpTo(key, just_before(newest))),
                 _ if is_newest || held.is_none() => _ = self.result.up_to_date.insert(id),
                 _ => {}
             }
@@ -250,6 +251,14 @@ impl Reconciliation {
             _ => _ = self.result.lacking.insert(reply.from),
         }
     }
+}
+
+/// The header with which a delete removes everything older than a put, and spares the put itself.
+fn just_before(mut header: Header) -> Header {
+    if !header.is_remove() {
+        header.version.digest = header.version.digest.saturating_sub(1);
+    }
+    header
 }
 
 impl<T: Transport> Fleet<T> {
