@@ -20,11 +20,10 @@ impl<'py> Reader<'py, '_> {
         let mut rest = self.rest;
         let is_flat = match &self.budget {
             // A reference may stand for a key that is slow to hash.
-            Some(budget) => !budget.counts_probes() && count_pairs::<false>(rest).is_some(),
+            Some(budget) => !budget.counts_probes() && measure_pairs(rest, References::AsValues).is_some(),
             // A wide row with the keys of an earlier one is faster as a copy of that.
-            None => {
-                count_pairs::<true>(rest).is_some_and(|pairs| pairs <= KEYS_WITHOUT_RESIZE || rest[0] != op::BINGET)
-            }
+            None => measure_pairs(rest, References::Anywhere)
+                .is_some_and(|pairs| pairs.count <= KEYS_WITHOUT_RESIZE || rest[0] != op::BINGET),
         };
         if !is_flat {
             return Ok(false);
@@ -55,42 +54,21 @@ impl<'py> Reader<'py, '_> {
                 }
             };
 
-            let (number, after) = match *rest {
+            let value = match *rest {
                 [op::SHORT_BINUNICODE, length, ref after @ ..] => {
                     let text = take_text(length, after, &mut rest)?;
-                    let value = self.memoize_text(text_object(py, text), text)?;
-                    insert(&dict, self.space.object(py, key)?, self.space.object(py, value)?)?;
-                    continue;
+                    self.memoize_text(text_object(py, text), text)?
                 }
                 [op::BINGET, index, ref after @ ..] => {
                     rest = after;
-                    let value = self.memoized(index)?;
-                    insert(&dict, self.space.object(py, key)?, self.space.object(py, value)?)?;
+                    self.memoized(index)?
+                }
+                _ => {
+                    insert(&dict, self.space.object(py, key)?, &take_scalar(py, &mut rest)?)?;
                     continue;
                 }
-                [opcode @ (op::NEWTRUE | op::NEWFALSE), ref after @ ..] => {
-                    rest = after;
-                    insert(
-                        &dict,
-                        self.space.object(py, key)?,
-                        &PyBool::new(py, opcode == op::NEWTRUE),
-                    )?;
-                    continue;
-                }
-                [op::NONE, ref after @ ..] => (Some(py.None().into_bound(py)), after),
-                [op::BININT1, a, ref after @ ..] => (int_object(py, a.into()), after),
-                [op::BININT2, a, b, ref after @ ..] => (int_object(py, u16::from_le_bytes([a, b]).into()), after),
-                [op::BININT, a, b, c, d, ref after @ ..] => {
-                    (int_object(py, i32::from_le_bytes([a, b, c, d]).into()), after)
-                }
-                [op::BINFLOAT, ref after @ ..] => {
-                    let (&bits, after) = after.split_first_chunk().ok_or(ReadError::NotPlain)?;
-                    (float_object(py, f64::from_be_bytes(bits)), after)
-                }
-                _ => return Err(ReadError::NotPlain),
             };
-            rest = after;
-            insert(&dict, self.space.object(py, key)?, &number.ok_or_else(no_memory)?)?;
+            insert(&dict, self.space.object(py, key)?, self.space.object(py, value)?)?;
         }
     }
 
@@ -115,7 +93,7 @@ impl<'py> Reader<'py, '_> {
 
 /// Returns the text at the start of `bytes`, and moves `rest` past it and its `MEMOIZE`.
 #[inline(always)]
-fn take_text<'b>(length: u8, bytes: &'b [u8], rest: &mut &'b [u8]) -> Result<&'b [u8], ReadError> {
+pub(super) fn take_text<'b>(length: u8, bytes: &'b [u8], rest: &mut &'b [u8]) -> Result<&'b [u8], ReadError> {
     let Some((text, [op::MEMOIZE, after @ ..])) = bytes.split_at_checked(length.into()) else {
         return Err(ReadError::NotPlain);
     };
@@ -123,33 +101,69 @@ fn take_text<'b>(length: u8, bytes: &'b [u8], rest: &mut &'b [u8]) -> Result<&'b
     Ok(text)
 }
 
-/// The number of pairs before `SETITEMS`, or `None` if the dict is not flat.
+/// Returns the `None`, bool or small number at the start of `rest`, and moves past it.
 #[inline(always)]
-fn count_pairs<const KEYS_MAY_BE_REFERENCES: bool>(bytes: &[u8]) -> Option<usize> {
+pub(super) fn take_scalar<'py>(py: Python<'py>, rest: &mut &[u8]) -> Result<Bound<'py, PyAny>, ReadError> {
+    let bool_object = |value| Some(PyBool::new(py, value).to_owned().into_any());
+    let (object, after) = match **rest {
+        [op::NONE, ref after @ ..] => (Some(py.None().into_bound(py)), after),
+        [op::NEWTRUE, ref after @ ..] => (bool_object(true), after),
+        [op::NEWFALSE, ref after @ ..] => (bool_object(false), after),
+        [op::BININT1, a, ref after @ ..] => (int_object(py, a.into()), after),
+        [op::BININT2, a, b, ref after @ ..] => (int_object(py, u16::from_le_bytes([a, b]).into()), after),
+        [op::BININT, a, b, c, d, ref after @ ..] => (int_object(py, i32::from_le_bytes([a, b, c, d]).into()), after),
+        [op::BINFLOAT, ref after @ ..] => {
+            let (&bits, after) = after.split_first_chunk().ok_or(ReadError::NotPlain)?;
+            (float_object(py, f64::from_be_bytes(bits)), after)
+        }
+        _ => return Err(ReadError::NotPlain),
+    };
+    *rest = after;
+    object.ok_or_else(no_memory)
+}
+
+/// Where a flat dict may refer to an earlier object.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum References {
+    None,
+    AsValues,
+    Anywhere,
+}
+
+/// The size of a flat dict's pairs.
+pub(super) struct Pairs {
+    count: usize,
+    pub(super) bytes: usize,
+}
+
+/// Measures the pairs before `SETITEMS`. `None` if the dict is not flat.
+#[inline(always)]
+pub(super) fn measure_pairs(bytes: &[u8], references: References) -> Option<Pairs> {
     let after_text = |at: usize| {
         let end = at + 2 + usize::from(*bytes.get(at + 1)?);
         (*bytes.get(end)? == op::MEMOIZE).then_some(end + 1)
     };
 
     let mut at = 0;
-    let mut pairs = 0;
+    let mut count = 0;
     loop {
         at = match *bytes.get(at)? {
-            op::BINGET if KEYS_MAY_BE_REFERENCES => at + 2,
+            op::BINGET if references == References::Anywhere => at + 2,
             op::SHORT_BINUNICODE => after_text(at)?,
-            op::SETITEMS => return Some(pairs),
+            op::SETITEMS => return Some(Pairs { count, bytes: at }),
             _ => return None,
         };
 
         at = match *bytes.get(at)? {
             op::SHORT_BINUNICODE => after_text(at)?,
             op::NONE | op::NEWTRUE | op::NEWFALSE => at + 1,
-            op::BINGET | op::BININT1 => at + 2,
+            op::BINGET if references != References::None => at + 2,
+            op::BININT1 => at + 2,
             op::BININT2 => at + 3,
             op::BININT => at + 5,
             op::BINFLOAT => at + 9,
             _ => return None,
         };
-        pairs += 1;
+        count += 1;
     }
 }

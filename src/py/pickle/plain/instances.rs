@@ -19,6 +19,7 @@ use pyo3::types::{PyCFunction, PyDict, PyModule, PyString, PyTuple, PyType};
 use super::Reader;
 use super::atoms::{ReadError, classify_error};
 use super::workspace::{Item, push};
+use crate::pickle::key_strings::KeyStrings;
 use crate::pickle::opcodes as op;
 use crate::runtime::native::imported_modules;
 use crate::runtime::once::{Once, intern};
@@ -133,8 +134,7 @@ impl<'py> Reader<'py, '_> {
                 set_slot(instance, space.object(py, name)?, space.object(py, value)?)?;
             }
         } else {
-            let attributes = instance.getattr(intern!(py, "__dict__")).map_err(classify_error)?;
-            let attributes = attributes.cast_exact::<PyDict>().map_err(|_| ReadError::NotPlain)?;
+            let attributes = attributes_of(instance)?;
             for &[name, value] in pairs {
                 let inserted = attributes.set_item(space.object(py, name)?, space.object(py, value)?);
                 inserted.map_err(classify_error)?;
@@ -156,24 +156,38 @@ impl<'py> Reader<'py, '_> {
             return Err(ReadError::NotPlain);
         }
 
-        let before = name.as_ptr();
-        // Safety: a `Py` is a pointer that owns a reference. The call replaces it with another, to an equal string.
-        #[expect(unsafe_code, reason = "pyo3 interns only new strings")]
-        unsafe {
-            ffi::PyUnicode_InternInPlace(std::ptr::from_mut(name).cast());
-        }
-
-        if name.as_ptr() != before
-            && let Some(keys) = &mut self.keys
-        {
-            keys.replace(name.bind(self.py));
-        }
+        intern_string(self.py, name, self.keys.as_deref_mut());
         Ok(())
     }
 }
 
+/// Interns a string, and makes it the one that later reads get from `keys`.
+#[inline(always)]
+pub(super) fn intern_string(py: Python<'_>, name: &mut Py<PyAny>, keys: Option<&mut KeyStrings>) {
+    let before = name.as_ptr();
+    // Safety: a `Py` is a pointer that owns a reference. The call replaces it with another, to an equal string.
+    #[expect(unsafe_code, reason = "pyo3 interns only new strings")]
+    unsafe {
+        ffi::PyUnicode_InternInPlace(std::ptr::from_mut(name).cast());
+    }
+
+    if name.as_ptr() != before
+        && let Some(keys) = keys
+    {
+        keys.replace(name.bind(py));
+    }
+}
+
+/// The `__dict__` of an instance.
+#[inline]
+pub(super) fn attributes_of<'py>(instance: &Bound<'py, PyAny>) -> Result<Bound<'py, PyDict>, ReadError> {
+    let attributes = instance.getattr(intern!(instance.py(), "__dict__"));
+    let attributes = attributes.map_err(classify_error)?.cast_into_exact();
+    attributes.map_err(|_| ReadError::NotPlain)
+}
+
 /// `object.__new__(class)`, unless the class has a hook that unpickling or dropping the instance would run.
-fn new_instance<'py>(class: &Bound<'py, PyType>) -> Result<Bound<'py, PyAny>, ReadError> {
+pub(super) fn new_instance<'py>(class: &Bound<'py, PyType>) -> Result<Bound<'py, PyAny>, ReadError> {
     let py = class.py();
     let new = type_slot(class, ffi::Py_tp_new);
     let has_finalizer = !type_slot(class, ffi::Py_tp_finalize).is_null();

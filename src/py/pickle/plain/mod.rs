@@ -21,6 +21,8 @@ mod containers;
 mod flat_dicts;
 pub(crate) mod instances;
 pub(crate) mod probes;
+mod single_record;
+mod trusted;
 mod workspace;
 
 use pyo3::prelude::*;
@@ -28,6 +30,7 @@ use pyo3::types::{PyBool, PyBytes, PyDict, PySet, PyTuple};
 
 use self::atoms::{ReadError, classify_error, long_object, no_memory, text_with_surrogates};
 use self::budget::KeyBudget;
+pub(crate) use self::trusted::decode_trusted;
 use self::workspace::{Item, Mark, Reused, Workspace, push};
 use super::key_strings::KeyStrings;
 use super::objects::{
@@ -35,65 +38,6 @@ use super::objects::{
 };
 use super::opcodes as op;
 use crate::errors;
-use crate::runtime::native::serializing;
-
-/// Giving up within this many bytes wastes little.
-const HEAD_BYTES: usize = 1024;
-
-/// A failed attempt adds up to a quarter to pickle's time, so one in this many more adds little.
-const SKIPPED_READS: u8 = 31;
-
-/// Whether this is likely to be read here, and faster than by pickle.
-#[inline]
-fn is_faster_than_pickle(pickle: &[u8]) -> bool {
-    match pickle.strip_prefix(&op::PROTO_5).unwrap_or(pickle) {
-        // A dict; a bytearray, which pickle would copy from a copy.
-        [op::EMPTY_DICT | op::BYTEARRAY8, ..] => true,
-        body => body.get(HEAD_BYTES..).is_none_or(|tail| !may_name_class(tail)),
-    }
-}
-
-/// Whether the opcodes that end a class's name occur, perhaps as data. It has no early exit, so that it is vectorised.
-#[inline(never)]
-fn may_name_class(bytes: &[u8]) -> bool {
-    let next = bytes.get(1..).unwrap_or_default();
-    bytes.iter().zip(next).fold(false, |is_found, (&first, &second)| {
-        is_found | ((first == op::STACK_GLOBAL) & (second == op::MEMOIZE))
-    })
-}
-
-/// A hash of the second string of a pickle that begins with two: usually the name of the value's class.
-#[inline(always)]
-fn class_name_hash(pickle: &[u8]) -> Option<u8> {
-    let [op::SHORT_BINUNICODE, length, rest @ ..] = pickle.strip_prefix(&op::PROTO_5).unwrap_or(pickle) else {
-        return None;
-    };
-    let [op::MEMOIZE, op::SHORT_BINUNICODE, length, rest @ ..] = rest.get(usize::from(*length)..)? else {
-        return None;
-    };
-
-    let name = rest.get(..usize::from(*length))?;
-    Some(
-        name.iter()
-            .fold(0, |hash: u8, &byte| hash.wrapping_mul(31).wrapping_add(byte)),
-    )
-}
-
-/// Reads a value in place of `pickle.loads`: `None` if that should read it.
-///
-/// # Errors
-/// `MemoryError`, and what an audit hook raises.
-#[inline]
-pub(crate) fn decode_trusted<'py>(py: Python<'py>, pickle: &[u8]) -> PyResult<Option<Bound<'py, PyAny>>> {
-    if !is_faster_than_pickle(pickle) {
-        return Ok(None);
-    }
-
-    // Hashing a nested key recurses in C.
-    into_optional(serializing(py, || {
-        with_reader(py, pickle, &[], None, |reader| reader.run_unless_skipped())
-    }))
-}
 
 /// Reads a plain value from untrusted bytes: `None` when it is not one, which is no error. Its out-of-band buffers are
 /// `bytearray`s, and `bytes` for the read-only ones.
@@ -196,24 +140,6 @@ impl Drop for Reader<'_, '_> {
 impl<'py, 'b> Reader<'py, 'b> {
     const fn is_trusted(&self) -> bool {
         self.budget.is_none()
-    }
-
-    /// If an instance has needed pickle, as one with an enum does, the next few of its class are not tried here.
-    #[inline(always)]
-    fn run_unless_skipped(&mut self) -> Result<Bound<'py, PyAny>, ReadError> {
-        let Some(class) = class_name_hash(self.rest).map(usize::from) else {
-            return self.run();
-        };
-        if self.space.reads_to_skip[class] > 0 {
-            self.space.reads_to_skip[class] -= 1;
-            return Err(ReadError::NotPlain);
-        }
-
-        let read = self.run();
-        if read.is_err() {
-            self.space.reads_to_skip[class] = SKIPPED_READS;
-        }
-        read
     }
 
     #[inline(never)]
