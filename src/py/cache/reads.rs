@@ -1,22 +1,24 @@
 //! The methods of `Cache` that read one key.
 
-use pyo3::ffi;
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyTuple};
+use pyo3::{IntoPyObjectExt, ffi};
 
 use super::callbacks::callbacks;
 use crate::arguments::convert;
+use crate::arguments::timestamps::seconds_left;
 use crate::calls::caller::{CacheOps, Reply};
 use crate::engine::Engine;
 use crate::errors::raise;
 use crate::handle::Cache;
 use crate::hit::lookup::{Lookup, Options, Reader};
 use crate::runtime::once::{Once, intern};
-use crate::runtime::requests;
 use crate::runtime::unwinding::Run;
 use dcc_core::model::key::Key;
 use dcc_core::model::known::Read;
+use dcc_core::model::lifetime::RemainingTtl;
 use dcc_core::values::borrowed::BorrowedValue;
+use dcc_core::values::layout::tags_of;
 use dcc_embedded::cluster::get::ReadResult;
 use dcc_embedded::runtime::Wait;
 
@@ -183,26 +185,26 @@ impl Cache {
 
     /// True if `get` would find the key. Does not affect LRU order.
     fn __contains__(slf: &Bound<'_, Self>, given: &Bound<'_, PyAny>) -> PyResult<bool> {
-        let engine = slf.get().engine()?;
+        let reader = Reader::new(slf.py(), slf.get())?;
         let key = convert::key(given)?;
 
-        let mut tagged = None;
-        let visit = &mut |_: Read, borrowed: BorrowedValue<'_>| tagged = borrowed.tagged();
-        let known = match engine {
-            Engine::Nodes(cluster) => match cluster.read(key, false, None, Wait::Never, visit) {
-                ReadResult::Busy => None,
-                answer => Some(answer.found()),
-            },
-            Engine::Servers(servers) if servers.freshness().has_unsynced() => {
-                requests::current(slf.py()).enter(|| servers.client.get_near(key, false, false, visit))
+        match reader.engine {
+            Engine::Nodes(cluster) => {
+                let mut has_tags = false;
+                let visit =
+                    &mut |_: Read, borrowed: BorrowedValue<'_>| has_tags = !tags_of(borrowed.value()).is_empty();
+                let answer = cluster.read(key, false, None, Wait::Never, visit);
+                if !has_tags && !matches!(answer, ReadResult::Busy) {
+                    return Ok(answer.found().map_err(raise)?.is_some());
+                }
             }
-            Engine::Servers(servers) => servers.client.get_near(key, false, false, visit),
-        };
-
-        match known {
-            Some(found) if tagged.is_none() => Ok(found.map_err(raise)?.is_some()),
-            _ => CacheOps::contains(slf, given, None)?.extract(slf.py()),
+            Engine::Servers(servers) => {
+                if let Some(left) = reader.peek_near(servers, key) {
+                    return Ok(left != RemainingTtl::Missing);
+                }
+            }
         }
+        CacheOps::contains(slf, given, None)?.extract(slf.py())
     }
 
     /// Returns the key's remaining TTL in seconds as a float, None if it
@@ -218,6 +220,14 @@ impl Cache {
     /// >>> cache.ttl("missing")
     /// -1.0
     fn ttl(slf: &Bound<'_, Self>, key: &Bound<'_, PyAny>) -> Reply {
+        let reader = Reader::new(slf.py(), slf.get())?;
+        // With `near_ttl`, the near cache holds a shorter TTL than the servers.
+        if let Engine::Servers(servers) = reader.engine
+            && servers.near().is_some_and(|near| near.settings().ttl.is_none())
+            && let Some(left) = reader.peek_near(servers, convert::key(key)?)
+        {
+            return seconds_left(left).into_py_any(slf.py());
+        }
         CacheOps::ttl(slf, key, None)
     }
 }

@@ -260,8 +260,9 @@ def test_near_hit_holds_the_gil(settings: str, start_server, connect) -> None:
         "get": lambda: cache.get("key"),
         "get_value": lambda: cache.get_value("key"),
         "get_many": lambda: cache.get_many(["key", "other"]),
-        "in": lambda: "key" in cache,
         "get_or_compute": lambda: cache.get_or_compute("computed", lambda: PAGE, ttl=3600, tags=["tag"]),
+        "in": lambda: ("key" in cache, "computed" in cache),
+        "ttl": lambda: (cache.ttl("key"), cache.ttl("computed")),
         "memoize": memoized,
     }
 

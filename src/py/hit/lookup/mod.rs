@@ -5,6 +5,7 @@ mod busy;
 mod calls;
 mod fresh;
 mod many;
+mod peek;
 mod stamps;
 
 use std::cell::Cell;
