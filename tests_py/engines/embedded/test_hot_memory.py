@@ -178,6 +178,27 @@ def test_objects_that_are_never_read_again_are_soon_no_longer_kept():
         assert reads[-1] is reads[-2]
 
 
+def test_lookups_of_small_values_pause_while_they_find_nothing():
+    with Cache(nodes=1, gossip_interval=None, copy=False) as cache:
+        cache.put_many({"small": {"id": 0}, "long": list(range(250, 550))})
+        small = cache.get_value("small")
+        long = cache.get_value("long")
+        assert cache.get_value("small") is small
+
+        for number in range(20_000):
+            cache.put("read once", {"id": number})
+            assert cache.get_value("read once") == {"id": number}
+            if number % 1000 == 0 and cache.get_value("small") is not small:
+                break
+        else:
+            pytest.fail("the lookups never paused")
+
+        assert cache.get_value("long") is long
+        reads = [cache.get_value("small") for _ in range(5000)]
+        assert reads == [small] * len(reads)
+        assert reads[-1] is small
+
+
 def test_scan_that_overflows_the_hot_values_admits_few_objects():
     with Cache(nodes=1, node_capacity=CAPACITY, gossip_interval=None, copy=False) as cache:
         keys = [f"key:{number}" for number in range(15_000)]

@@ -16,7 +16,7 @@ mod weigh;
 
 use std::num::NonZero;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use pyo3::prelude::*;
 use pyo3::{PyTraverseError, PyVisit};
@@ -54,6 +54,12 @@ const COMMON_FROM_BYTES: usize = 16 << 10;
 
 /// A read tries the common table this often, because decoding a large value costs far more.
 const COMMON_TRIES: usize = 64;
+
+/// A pause of the lookups for sharing lasts this many reads.
+const PAUSE_READS: u32 = 4096;
+
+/// A longer value is always looked up, because that costs little beside decoding it.
+const PAUSED_BYTES_MAX: usize = 512;
 
 /// The stamps of a value's tags, or `None` if it has none.
 pub(crate) type SharedStamps = Option<Arc<Stamps>>;
@@ -119,6 +125,8 @@ pub(crate) struct HotValues {
     is_split: AtomicBool,
     /// A large value was admitted, so a call must look in the common table too.
     has_large: AtomicBool,
+    /// How many more reads with `copy=False` decode a plainly mutable value without looking for its object.
+    paused_reads: AtomicU32,
     /// The bytes that the engine has set aside for all tables. It is locked after a table.
     granted: Mutex<usize>,
     limit: usize,
@@ -148,6 +156,7 @@ impl HotValues {
             per_core: (0..table_count).map(|_| Padded::default()).collect(),
             is_split: AtomicBool::new(false),
             has_large: AtomicBool::new(false),
+            paused_reads: AtomicU32::new(0),
             granted: Mutex::new(0),
             limit: usize::try_from(limit).unwrap_or(usize::MAX / 2),
         }
@@ -205,6 +214,17 @@ impl HotValues {
         std::iter::once(&self.common).chain(self.per_core.iter().map(|padded| &padded.value))
     }
 
+    /// Counts a read with `copy=False`, and returns whether it falls in a pause.
+    #[inline(always)]
+    pub(crate) fn pauses_sharing(&self, stored: Value<'_>) -> bool {
+        let left = self.paused_reads.load(Ordering::Relaxed);
+        let is_paused = left > 0 && stored.bytes().len() <= PAUSED_BYTES_MAX;
+        if is_paused {
+            self.paused_reads.store(left - 1, Ordering::Relaxed);
+        }
+        is_paused
+    }
+
     /// Looks for a stored value. It may be called under a node's lock, because it never waits.
     ///
     /// `shares`: the caller accepts a mutable object that others have too.
@@ -224,6 +244,10 @@ impl HotValues {
         let table_hash = key.hash().0;
         let Some(entry) = table.find(key, version, stored) else {
             let admission = self.choose_admission(&mut table, table_hash, version, stored, shares);
+            // Without a GIL, threads would contend for the counter.
+            if !FREE_THREADED && shares && admission.is_none() && table.record_wasted_lookup() {
+                self.paused_reads.store(PAUSE_READS, Ordering::Relaxed);
+            }
             return admission.map_or(HotLookup::Cold, HotLookup::Warm);
         };
 

@@ -51,6 +51,12 @@ const MISS_REPAYS_ONE_IN: usize = 64;
 /// The debt from which no object is admitted. It lets a new table take about a thousand small records at once.
 const DEBT_MAX: usize = 1 << 20;
 
+/// A lookup that finds nothing takes about as long as decoding this many stored bytes.
+const LOOKUP_BYTES: usize = 16;
+
+/// Lookups for sharing pause when they have cost this much more than their hits have saved.
+const WASTE_MAX: usize = 256 * LOOKUP_BYTES;
+
 /// A key is frequent if it is read again before one of about this many others takes its place.
 const RECENT_KEYS: usize = 32;
 
@@ -192,6 +198,8 @@ pub(super) struct Table {
     random: u32,
     /// The time that admissions for sharing have taken and hits have not yet saved, in stored bytes to decode.
     debt: usize,
+    /// Like `debt`, for the lookups that neither found an object nor admitted one.
+    waste: usize,
     /// By hash: a fingerprint of the last key with a packed value that asked for its object.
     recent_keys: [u16; RECENT_KEYS],
 }
@@ -206,6 +214,7 @@ impl Table {
         entry.identity.has_value(version, stored).then(|| {
             entry.is_used = true;
             self.debt = self.debt.saturating_sub(entry.saved_bytes());
+            self.waste = self.waste.saturating_sub(entry.saved_bytes());
             &*entry
         })
     }
@@ -254,6 +263,17 @@ impl Table {
 
         self.debt += ADMISSION_DECODES * decode_bytes;
         true
+    }
+
+    /// Records a lookup for sharing that gained nothing. Returns whether such lookups should pause.
+    #[inline]
+    pub(super) const fn record_wasted_lookup(&mut self) -> bool {
+        self.waste += LOOKUP_BYTES;
+        let should_pause = self.waste > WASTE_MAX;
+        if should_pause {
+            self.waste = 0;
+        }
+        should_pause
     }
 
     fn is_frequent(&mut self, table_hash: u64) -> bool {

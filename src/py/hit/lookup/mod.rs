@@ -295,10 +295,11 @@ impl<'c, 'py> Reader<'c, 'py> {
             source: Source::Stored,
         });
 
+        let copies = || !shares || hot.pauses_sharing(borrowed.value());
         // A hot object stays in `pending.hot` until the lock is released, because dropping it could run Python code.
         let heat = match target.call {
             Some(_) => call_admission.map_or(HotLookup::Cold, HotLookup::Warm),
-            None if !shares && format.is_plainly_mutable(codec, borrowed.value()) => HotLookup::Cold,
+            None if copies() && format.is_plainly_mutable(codec, borrowed.value()) => HotLookup::Cold,
             None if pending.hot.is_none() => hot.find(self.py, target.key, version, borrowed.value(), shares),
             None => HotLookup::Cold,
         };
