@@ -85,7 +85,7 @@ bench-docs: dist/.built ## measure the speed figures of docs/performance.md, and
 	@$(WITH_SERVER) tools/bench docs $(BENCH)
 bench-nodes: $(VENV)/installed ## measure in-process nodes: threads, compression, snapshots, whole-cache calls
 	@tools/bench nodes $(BENCH)
-bench-latency: $(VENV)/installed target/released/69f5621/installed ## measure in-process calls beside other threads, and for typical values
+bench-latency: $(VENV)/installed ## measure in-process calls beside other threads, and for typical values
 	@tools/bench latency $(BENCH)
 bench-threads: $(VENV)/build-tools ## measure how reads scale with threads on free-threaded Python
 	@tools/bench threads $(BENCH)

@@ -43,6 +43,11 @@ class User:
     score: float
 
 
+def uuid_field(index: int) -> dict[str, Any]:
+    """Return an id that only pickle can read."""
+    return {"id": uuid.UUID(int=index)}
+
+
 def rows_of(make: Callable[[int], object], index: int) -> list[object]:
     """Return 50 rows."""
     return [make(50 * index + row) for row in range(50)]
@@ -53,7 +58,7 @@ VALUES: Final[dict[str, Callable[[int], object]]] = {
     "100-byte text": lambda index: f"{index:0100d}",
     "small dict": record,
     "dataclass": lambda index: User(**record(index)),
-    "dataclass with a UUID": lambda index: User(**record(index) | {"id": uuid.UUID(int=index)}),
+    "dataclass with a UUID": lambda index: User(**record(index) | uuid_field(index)),
     "50 rows": partial(rows_of, record),
     "50 dataclasses": partial(rows_of, lambda index: User(**record(index))),
 }

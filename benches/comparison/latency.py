@@ -27,6 +27,8 @@ from .workload import zipf_keys
 PREVIOUS: Final = "the previous release"
 MSGSPEC: Final = "`dict` and msgspec"
 SKEWED_KEYS: Final = 100_000
+# `make bench-latency` builds it. The build that the tests use is not optimised.
+PREVIOUS_OPTIMISED: Final = PREVIOUS_RELEASE.with_name("optimised")
 
 
 @dataclasses.dataclass
@@ -118,7 +120,7 @@ def _rate(threads: int, seconds: float, step: Callable[[], int]) -> float:
 
 def _previous_cache_class() -> Any:
     """Return the `Cache` of the previous release's extension, loaded beside this one. None if it is not built."""
-    for path in PREVIOUS_RELEASE.glob("distributed_consistent_cache/_core*.so"):
+    for path in PREVIOUS_OPTIMISED.glob("distributed_consistent_cache/_core*.so"):
         spec: Any = importlib.util.spec_from_file_location("previous_release._core", path)
         module = importlib.util.module_from_spec(spec)
         spec.loader.exec_module(module)
