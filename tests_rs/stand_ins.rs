@@ -368,10 +368,11 @@ fn client_that_is_cut_off_leaves_the_repair_to_one_that_is_not() {
     assert_eq!(setup.reader.backend.view().state(missed as u8), State::Live);
 }
 
-/// In the first seed the owner is flushed after the handoff, and then leaves. In the second it is full.
+/// In the first seed the owner is flushed after the handoff, and then leaves. In the second it is full. In the third the
+/// stand-in evicts.
 #[test]
 fn oracle_follows_a_write_from_its_stand_in_to_its_owner() {
-    for seed in [97_004_680, 97_020_686] {
+    for seed in [97_004_680, 97_020_686, 98_027_745] {
         assert_eq!(fleet::run(seed, Workload::Full).err(), None, "seed {seed}");
     }
 }
@@ -379,7 +380,7 @@ fn oracle_follows_a_write_from_its_stand_in_to_its_owner() {
 /// One client reads the owner's header before the other's handoff, and the stand-in's after it.
 #[test]
 fn two_concurrent_handoffs_keep_the_write() {
-    for seed in [98_014_375, 98_027_745, 98_048_267] {
+    for seed in [98_014_375, 98_048_267] {
         assert_eq!(fleet::run(seed, Workload::Full).err(), None, "seed {seed}");
     }
 }

@@ -238,6 +238,17 @@ impl Oracle {
         })
     }
 
+    /// Whether a write's stand-in has been evicting since. After the handoff it lacks the write, and may have forgotten a
+    /// newer one (rule 25).
+    fn had_evicting_stand_in(&self, write: &AcknowledgedWrite) -> bool {
+        let was_evicting = |holder| {
+            self.evicting_us
+                .get(holder)
+                .is_some_and(|&until_us| until_us >= write.at_us)
+        };
+        write.stood_in_for.is_some() && write.holders.iter().any(was_evicting)
+    }
+
     /// Whether an owner may have lacked a write until it expired. Repair does not copy it then, so that owner accepts an older one.
     fn is_missed_and_expired(&self, network: &Network, write: &AcknowledgedWrite, owners: &[usize]) -> bool {
         let is_expired = |server: &Server| {
@@ -480,8 +491,11 @@ impl Oracle {
             .filter(is_unexpired);
 
         // An owner that evicts may have lost a tombstone, so a value that only a server out of sync holds is dropped.
-        let may_be_dropped =
-            last.is_some_and(|last| self.counts_as_evicted(last) || is_handed_to_full_owner(network, key, last));
+        let may_be_dropped = last.is_some_and(|last| {
+            self.counts_as_evicted(last)
+                || self.had_evicting_stand_in(last)
+                || is_handed_to_full_owner(network, key, last)
+        });
         let is_invalidated = self.failed.get(key).is_some_and(|&failed| failed > acknowledged);
         if newest_held < acknowledged && !is_evicted && !may_be_dropped && !is_invalidated {
             let what = format!(
