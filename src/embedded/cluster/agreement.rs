@@ -194,7 +194,7 @@ impl<R: Runtime> Cluster<R> {
             fingerprint.ok().flatten()
         };
 
-        if has_cuts(view) || view.holders(id).iter().any(|holder| view.live().contains(holder)) {
+        if has_cuts(view) || view.has_live_former_owner(id) {
             return false;
         }
         let mut fingerprints = owners.iter().map(fingerprint_of);
