@@ -199,10 +199,11 @@ def test_lookups_of_small_values_pause_while_they_find_nothing():
         assert reads[-1] is small
 
 
-def test_scan_that_overflows_the_hot_values_admits_few_objects():
+def overflowing_scan(count, length):
+    """Return how many of the values a later scan weighs, and how many it shares with the one before."""
     with Cache(nodes=1, node_capacity=CAPACITY, gossip_interval=None, copy=False) as cache:
-        keys = [f"key:{number}" for number in range(15_000)]
-        cache.put_many({key: Measured(key) for key in keys})
+        keys = [f"key:{number}" for number in range(count)]
+        cache.put_many({key: Measured(key.ljust(length)) for key in keys})
         scans = []
 
         def scan():
@@ -211,8 +212,17 @@ def test_scan_that_overflows_the_hot_values_admits_few_objects():
         for _ in range(3):
             scan()
         weighings = weighings_of(scan)
-        shared = sum(one is other for one, other in zip(scans[-1], scans[-2], strict=True))
-        assert weighings < len(keys) / 100 < shared
+        return weighings, sum(one is other for one, other in zip(scans[-1], scans[-2], strict=True))
+
+
+def test_scan_that_overflows_the_hot_values_admits_few_objects():
+    weighings, _ = overflowing_scan(15_000, length=10)
+    assert weighings < 15_000 / 100
+
+
+def test_scan_of_values_that_are_too_long_to_pause_shares_more_objects_than_it_admits():
+    weighings, shared = overflowing_scan(4000, length=600)
+    assert shared > max(4000 / 100, 2 * weighings)
 
 
 @pytest.mark.parametrize("is_memoized", [False, True])
