@@ -99,7 +99,7 @@ def test_key_families_with_hits_stay_in_the_near_cache_and_are_invalidated(kind,
         return price("tea"), users.get_value("ada"), reader.get_value("~draft:1")
 
     save_sessions(writer, until=lambda: near(reader).prefixes and near(reader).hears_all, meanwhile=read)
-    assert near(reader).prefixes == ["dcc:namespace:", "dcc:tag:", "single.", "users:", "~"]
+    assert near(reader).prefixes == ["dcc:namespace:", "dcc:tag:", "engines.", "users:", "~"]
     for number in range(20):
         writer.set("session:1", -number)
         assert reader.get_value("session:1") == -number
