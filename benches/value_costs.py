@@ -23,24 +23,13 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from comparison.values import PROTOCOL, names, record
+from comparison.values import PROTOCOL, User, names, record
 from distributed_consistent_cache import Cache
 
 KEYS: Final = 1_000
 ROUNDS: Final = 31
 # A new cache samples more of its calls, for `advise`.
 WARM_UP_CALLS: Final = 300_000
-
-
-@dataclass
-class User:
-    """The fields of `record`."""
-
-    id: int
-    name: str
-    mail: str
-    active: bool
-    score: float
 
 
 def uuid_field(index: int) -> dict[str, Any]:

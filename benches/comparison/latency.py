@@ -21,7 +21,7 @@ from .in_process import DICT, KEYS, ROOMY, VALUES
 from .rows import THIS, Experiment, Result, Row, Rows, Sides, Target, Turn, ratio_max, timed
 from .scheduled import LOCKED_DICT, Get, Load, during_failures, under_load
 from .setup import PREVIOUS_RELEASE, Setup
-from .values import PAGE, PROTOCOL, RECORD, names, record
+from .values import PAGE, PROTOCOL, RECORD, User, names, record
 from .workload import zipf_keys
 
 PREVIOUS: Final = "the previous release"
@@ -29,17 +29,6 @@ MSGSPEC: Final = "`dict` and msgspec"
 SKEWED_KEYS: Final = 100_000
 # `make bench-latency` builds it. The build that the tests use is not optimised.
 PREVIOUS_OPTIMISED: Final = PREVIOUS_RELEASE.with_name("optimised")
-
-
-@dataclasses.dataclass
-class User:
-    """The fields of `record`, as a plain dataclass."""
-
-    id: int
-    name: str
-    mail: str
-    active: bool
-    score: float
 
 
 @dataclasses.dataclass(frozen=True)

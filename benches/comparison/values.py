@@ -2,6 +2,7 @@
 
 import random
 import string
+from dataclasses import dataclass
 from typing import Any, Final
 
 # The same in every process.
@@ -19,6 +20,17 @@ def names(count: int) -> list[str]:
 def small_items(count: int) -> dict[str, bytes]:
     """Return entries with 16-byte keys and 100-byte values."""
     return {key: f"{index:0100d}".encode() for index, key in enumerate(names(count))}
+
+
+@dataclass
+class User:
+    """The fields of `record`, as a plain dataclass."""
+
+    id: int
+    name: str
+    mail: str
+    active: bool
+    score: float
 
 
 def record(index: int) -> dict[str, Any]:
