@@ -2,11 +2,12 @@
 
 The mutants are in mutants.toml. Each is applied to a copy of the crate in target/mutants, and checked by the test that
 it names or else by the simulator. If one survives, its rule is unnecessary or untested.
+Most mutants share one build: see mutant_switches.py.
 
     python tests_rs/mutants.py --list               check that every mutant still applies; builds nothing
     python tests_rs/mutants.py --by test            run the mutants that name a test
     python tests_rs/mutants.py --only lagging-is-trusted --seconds 300
-    python tests_rs/mutants.py --only 'script-*'    a mutant of a Lua script needs no build of its own
+    python tests_rs/mutants.py --only 'script-*'
 
 It builds in target/mutants, or in CARGO_TARGET_DIR.
 """
@@ -23,6 +24,8 @@ from fnmatch import fnmatch
 from pathlib import Path
 from time import perf_counter
 from typing import Final
+
+import mutant_switches
 
 ROOT: Final = Path(__file__).resolve().parent.parent
 LIST: Final = "tests_rs/mutants.toml"
@@ -116,6 +119,12 @@ class Mutant:
             files[edit.file] = edit.apply(files.get(edit.file) or read_source(edit.file))
         return files
 
+    @property
+    def needs_own_build(self) -> bool:
+        """Whether it changes Rust code that cannot be put behind a switch."""
+        rust_files = {file: text for file, text in self.mutated_files().items() if file.endswith(".rs")}
+        return not all(mutant_switches.can_switch(read_source(file), text) for file, text in rust_files.items())
+
     def check(self) -> None:
         """Raises MutantError unless its edits apply and its test exists."""
         self.mutated_files()
@@ -148,6 +157,16 @@ def load_mutants() -> list[Mutant]:
     if problems:
         sys.exit("\n".join([*problems, f"No mutant was run. Update these entries in {LIST}."]))
     return mutants
+
+
+def shared_build_files(mutants: list[Mutant]) -> dict[str, str]:
+    """Returns the Rust files that hold these mutants behind switches."""
+    mutated: dict[str, dict[str, str]] = {}
+    for mutant in mutants:
+        for file, text in mutant.mutated_files().items():
+            if file.endswith(".rs") and not mutant.needs_own_build:
+                mutated.setdefault(file, {})[mutant.name] = text
+    return {file: mutant_switches.with_switches(read_source(file), texts) for file, texts in mutated.items()}
 
 
 def copy_crate(mutated: dict[str, str]) -> None:
@@ -266,9 +285,9 @@ def search_seeds(simulator: str, first: int, seconds: float) -> str | None:
         count = max(FIRST_BATCH_SEEDS, min(2 * count, int(done / elapsed * (seconds - elapsed))))
 
 
-def baseline_failure(mutants: list[Mutant], first_seed: int) -> str | None:
-    """Runs the mutants' tests and simulators on the unmutated code. Returns the first failure, or None."""
-    copy_crate({})
+def baseline_failure(mutants: list[Mutant], shared_files: dict[str, str], first_seed: int) -> str | None:
+    """Runs the mutants' tests and simulators with every switch off. Returns the first failure, or None."""
+    copy_crate(shared_files)
     for test in sorted({mutant.test for mutant in mutants if mutant.test}):
         if failure := run_test(test, {}):
             return failure
@@ -279,12 +298,15 @@ def baseline_failure(mutants: list[Mutant], first_seed: int) -> str | None:
     return None
 
 
-def run_mutant(mutant: Mutant, first_seed: int, seconds: float) -> tuple[bool, str]:
+def run_mutant(mutant: Mutant, shared_files: dict[str, str], first_seed: int, seconds: float) -> tuple[bool, str]:
     """Returns whether the mutant's outcome is the expected one, and a description of it."""
     excuse = mutant.equivalent or mutant.unseen
     files = mutant.mutated_files()
     scripts = {file: files.pop(file) for file in list(files) if file.endswith(".lua")}
-    copy_crate(files)
+    if not mutant.needs_own_build:
+        files = {file: text for file, text in files.items() if not file.endswith(".rs")}
+    copy_crate(shared_files | files)
+    ENVIRONMENT[mutant_switches.VARIABLE] = mutant.name
     try:
         if mutant.test:
             failure = run_test(mutant.test, scripts)
@@ -321,20 +343,20 @@ def main() -> None:
             print(f"{mutant.name:<38} {mutant.breaks}")
         return
 
+    shared_files = shared_build_files(mutants)
     try:
-        failure = baseline_failure(mutants, arguments.seeds_first)
+        failure = baseline_failure(mutants, shared_files, arguments.seeds_first)
     except MutantError as error:
         failure = str(error)
     if failure:
         sys.exit(f"The unmutated code fails: {failure}\nNo mutant was run. Fix that first.")
     print("The unmutated code passes.")
-    # Those of scripts come first, while the unmutated build is still there.
-    mutants.sort(key=lambda mutant: not mutant.edits[0].file.endswith(".lua"))
+    mutants.sort(key=lambda mutant: mutant.needs_own_build)
     unexpected = []
     for number, mutant in enumerate(mutants, 1):
         print(f"[{number:>3}/{len(mutants)}] {mutant.name:<38} ", end="", flush=True)
         started = perf_counter()
-        is_expected, outcome = run_mutant(mutant, arguments.seeds_first, arguments.seconds)
+        is_expected, outcome = run_mutant(mutant, shared_files, arguments.seeds_first, arguments.seconds)
         print(f"{perf_counter() - started:4.0f} s  {outcome}", flush=True)
         if not is_expected:
             unexpected.append(mutant.name)
