@@ -10,7 +10,7 @@ import threading
 import pytest
 
 from distributed_consistent_cache import AsyncCache, ManualClock
-from distributed_consistent_cache._compute import dependencies
+from distributed_consistent_cache._compute import dependencies, fills
 from support.helpers import wait_until
 
 
@@ -331,7 +331,7 @@ def test_explain_names_the_dependency(cache, way, named):
     assert named in explained.sentence
 
 
-def test_result_with_too_many_dependencies_keeps_its_own_tags_and_is_logged_once(cache, caplog, monkeypatch):
+def test_result_with_too_many_dependencies_is_not_stored_and_is_logged_once(cache, caplog, monkeypatch):
     monkeypatch.setattr(dependencies, "STAMPS_MAX", 10)
 
     def page():
@@ -339,12 +339,72 @@ def test_result_with_too_many_dependencies_keeps_its_own_tags_and_is_logged_once
 
     with caplog.at_level(logging.WARNING):
         for key in "ab":
-            cache.get_or_compute(key, page, ttl=60, tags=["pages"])
-    assert caplog.text.count("more cached results than it can depend on") == 1
-    cache.remove("row:0")
-    assert len(cache.get_many(["a", "b"])) == 2
-    cache.clear_tag("pages")
+            assert cache.get_or_compute(key, page, ttl=60, tags=["pages"]) == [0] * 11
+    assert caplog.text.count("more cached results than it can depend on, so it is not stored") == 1
     assert not cache.get_many(["a", "b"])
+
+    cache.get_or_compute("a", page, ttl=60, inherit=False)
+    assert "a" in cache
+
+
+def test_result_that_is_not_stored_is_computed_once_for_each_outer_computation(cache, monkeypatch):
+    monkeypatch.setattr(dependencies, "STAMPS_MAX", 3)
+    source = {"row": 1}
+    computed = []
+
+    def level(number):
+        def compute():
+            computed.append(number)
+            if number == 0:
+                return [cache.get_or_compute(f"row:{row}", lambda: source["row"], ttl=60) for row in range(4)]
+            level(number - 1).clear()
+            return level(number - 1)
+
+        return cache.get_or_compute(f"level:{number}", compute, ttl=60)
+
+    assert (level(4), computed) == ([1, 1, 1, 1], [4, 3, 2, 1, 0])
+    source["row"] = 2
+    cache.remove("row:3")
+    assert level(4) == [1, 1, 1, 2]
+
+
+def test_batch_with_too_many_dependencies_is_stored_in_parts_that_stay_current(cache, monkeypatch):
+    monkeypatch.setattr(fills, "_BATCH_STAMPS_MAX", 12)
+    keys = [f"page:{number}" for number in range(6)]
+    batches = []
+
+    def pages(missing):
+        batches.append(len(missing))
+        return {key: cache.get_or_compute(f"row of {key}", int, ttl=60) for key in missing}
+
+    for _ in range(4):
+        assert cache.get_or_compute_many(keys, pages, ttl=60) == dict.fromkeys(keys, 0)
+    assert batches == [6, 4, 1]
+    for key in keys:
+        cache.remove(f"row of {key}")
+        assert key not in cache
+
+
+def test_recursion_beyond_its_limit_is_stored(cache, monkeypatch):
+    monkeypatch.setattr(dependencies, "_RECURSIVE_STAMPS_MAX", 5)
+    computed = []
+
+    @cache.memoize(ttl=60)
+    def total(number):
+        computed.append(number)
+        return number and number + total(number - 1)
+
+    assert [total(number) for number in range(20)][-1] == 190
+    assert computed == list(range(20))
+
+
+def test_touch_extends_the_tags_of_a_result(cache):
+    cache.get_or_compute("page", int, ttl=60, tags=["pages"])
+    assert cache.touch("page", 86_400)
+    assert cache.ttl("dcc:tag:pages") > 86_000
+    assert cache.touch("page", 60)
+    assert cache.ttl("dcc:tag:pages") > 86_000
+    assert "page" in cache
 
 
 @pytest.mark.parametrize("kind", ["memoize", "async memoize", "get_or_compute", "async get_or_compute", "namespace"])

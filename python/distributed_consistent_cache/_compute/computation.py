@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
     from .._core import _MissLeader
     from .._drivers.driver import Driver
-    from .dependencies import Stamps
+    from .dependencies import Dependencies, Stamps
     from .policy import Policy
 
 _LOG: Final = logging.getLogger("distributed_consistent_cache")
@@ -125,6 +125,8 @@ class Computation:
         frame = self._frame
         limits = WaitLimits(self._driver, self._policy, is_nested=frame.is_in_function())
 
+        if self._outer is not None and self._outer.unstored:
+            wanted = [item for item in wanted if not self._take_unstored(self._outer, item.key)]
         if wanted and self._outer is not None:
             keys = [item.key for item in wanted]
             await self._outer.add_misses(self._driver, keys, self._policy.path, self._policy.function)
@@ -144,6 +146,20 @@ class Computation:
         finally:
             for item in wanted:
                 self._singleflight.leave(item.queue_key, item.waiter)
+
+    def _take_unstored(self, outer: Dependencies, key: str) -> bool:
+        """Take the key's result if the outer computation has used it already, and it could not be stored."""
+        shared = outer.unstored.get(key, UNSHAREABLE)
+        if (value := take(shared)) is UNSHAREABLE:
+            return False
+        outer.add_unstored(key, shared)
+        self._results[key] = value
+        return True
+
+    def _pass_on_unstored(self, values: Mapping[str, Any], dependencies: Dependencies) -> None:
+        if self._outer is not None and dependencies.is_over_limit and dependencies.is_spoiled:
+            for key, value in values.items():
+                self._outer.add_unstored(key, share(value))
 
     async def _get_results(self, pending: list[PendingKey], limits: WaitLimits) -> None:
         """Compute or wait, until each key has a result or a factory has raised."""
@@ -373,7 +389,7 @@ class Computation:
 
     async def _run_factory(self, keys: list[str], fills: Fills) -> Mapping[str, Any]:
         """Call the factory and serialize its values, which may run the queries of lazy ones."""
-        recording = fills.dependencies.recording(self._driver.cache, len(keys))
+        recording = fills.dependencies.recording(self._driver.cache)
         with self._frame.computing(set(keys)), fills.reads, recording:
             values = await self._compute(keys)
             await fills.stage(values)
@@ -416,6 +432,7 @@ class Computation:
         started = _BEFORE_ALL if any(fills.is_from_snapshot(item.key) for item in computing) else started
         stamps = {item.key: await self._stamps_to_pass_on(item, fills) for item in computing}
 
+        self._pass_on_unstored(values, fills.dependencies)
         stored, lost = await fills.store()
         stamps.update({key: None for key in lost if not fills.is_unstorable(key)})
         for item in computing:

@@ -8,6 +8,8 @@ upwards in this way. A key's generation key outlives its value, so an inner resu
   the inner call hits     that key is read afterwards, and then the server confirms that the value is still current
 
 Invariant: a computation that may have used an invalidated result is *spoiled*: it returns its value and stores nothing.
+So is one with too many dependencies. The exception is a deep recursion, which would otherwise take quadratic time or
+overflow the stack: its result is stored without the inherited stamps.
 """
 
 from __future__ import annotations
@@ -44,8 +46,6 @@ _RECURSIVE_STAMPS_MAX: Final = 128
 # From this depth of nesting on, the bound is lower still, so that the time of a recursion stays linear in its depth.
 _DEEP: Final = 64
 _DEEP_STAMPS_MAX: Final = 48
-# Each result of a batch stores the stamps of the whole batch. This bounds their sum.
-_BATCH_STAMPS_MAX: Final = 40_000
 
 # Hits are confirmed in one batch when the computation ends. One that expires sooner than this might be gone by then.
 _DEFERRED_TTL_SECONDS_MIN: Final = 10.0
@@ -126,6 +126,7 @@ class Dependencies:
         "_function",
         "_hits",
         "_holds",
+        "_is_recursive",
         "_limit",
         "_outer",
         "_seen",
@@ -136,6 +137,7 @@ class Dependencies:
         "is_spoiled",
         "stamps",
         "tags",
+        "unstored",
     )
 
     def __init__(self, *, inherits: bool, function: str | None = None) -> None:
@@ -157,20 +159,30 @@ class Dependencies:
         self._outer: Dependencies | None = None
         self._depth = 0
         self._limit = STAMPS_MAX
+        self._is_recursive = False
+        # By key, in the form of `sharing.share`: the nested results that had too many dependencies to be stored.
+        # The outermost computation and all within it share these, so that each is computed once.
+        self.unstored: dict[str, Any] = {}
 
-    def recording(self, cache: Cache[Any], results: int = 1) -> Dependencies:
-        """Return the context manager in which to run the factory of this many results."""
+    def recording(self, cache: Cache[Any]) -> Dependencies:
+        """Return the context manager in which to run the factory."""
         self._cache = cache
         self.inherits = self.inherits and cache not in _WITHOUT_INHERITANCE
         self._outer = _innermost()
         if self._outer is not None and self._outer._cache is not None:
             self._depth = self._outer._depth + 1
+            if self._outer.inherits and _is_same_cache(cache, self._outer._cache):
+                self.unstored = self._outer.unstored
         else:
             self._outer = None
 
-        limit = _DEEP_STAMPS_MAX if self._depth >= _DEEP else STAMPS_MAX
-        self._limit = min(self._limit, limit, _BATCH_STAMPS_MAX // results)
+        if self._depth >= _DEEP:
+            self._limit_recursion(_DEEP_STAMPS_MAX)
         return self
+
+    def _limit_recursion(self, stamps_max: int) -> None:
+        self._is_recursive = True
+        self._limit = min(self._limit, stamps_max)
 
     def __enter__(self) -> None:
         self._token = _current.set(self)
@@ -190,6 +202,7 @@ class Dependencies:
         """Ignore all later calls."""
         self._cache = None
         self._holds = []
+        self.unstored = {}
         if self._uncounted:
             _DependencyOps.count_recording(self._uncounted.pop(), -1, _current.get)
 
@@ -197,7 +210,7 @@ class Dependencies:
         """Add the stamps of an inner result. None stands for a result that may have been invalidated."""
         if stamps is None:
             self.is_spoiled = True
-        elif self.inherits:
+        elif self.inherits and not self.is_over_limit:
             stamps = list(stamps)
             self._hold(stamps)
 
@@ -208,6 +221,12 @@ class Dependencies:
             if len(self.stamps) + len(self._hits) > self._limit:
                 self._give_up()
 
+    def add_unstored(self, key: str, shared: Any) -> None:
+        """Depend on an inner result that had too many dependencies to be stored."""
+        self.unstored[key] = shared
+        self.is_spoiled = True
+        self.is_over_limit = True
+
     def _hold(self, stamps: list[tuple[str, int]]) -> None:
         """Keep the generation keys of stamps from expiring while the factory runs."""
         cache = self._cache
@@ -217,7 +236,10 @@ class Dependencies:
             self._holds.append(_GenerationKeyHold(cache, new))
 
     def _give_up(self) -> None:
-        self.inherits = False
+        if self._is_recursive and not self.is_spoiled:
+            self.inherits = False
+        else:
+            self.is_spoiled = True
         self.is_over_limit = True
         self.stamps = {}
         self._hits = []
@@ -226,7 +248,7 @@ class Dependencies:
     async def _add_source(self, driver: Driver, path: Path, function: str | None) -> None:
         """Depend on the namespaces and the function of an inner result."""
         if function is not None and function == self._function:
-            self._limit = min(self._limit, _RECURSIVE_STAMPS_MAX)
+            self._limit_recursion(_RECURSIVE_STAMPS_MAX)
 
         if not path.is_writable:
             self.is_spoiled = True
@@ -263,7 +285,7 @@ class Dependencies:
         await self._add_source(driver, path, function)
         if len(keys) > self._limit:
             self._give_up()
-        if self.inherits:
+        if not self.is_over_limit and self.inherits:
             self.add(await self._stamp_keys(driver, [(key, None) for key in keys]))
 
     async def add_hits(
@@ -277,7 +299,7 @@ class Dependencies:
         await self._add_source(driver, path, function)
         if len(new) > self._limit:
             self._give_up()
-        if not self.inherits:
+        if self.is_over_limit or not self.inherits:
             return
 
         try:
@@ -316,9 +338,10 @@ class Dependencies:
 
         if self.is_over_limit and singleflight_of(driver.cache).should_log(TooManyDependencies):
             _LOG.warning(
-                "%s has used more cached results than it can depend on, so only its own key and tags invalidate it. "
-                "Give such results a common tag or a short TTL, or pass inherit=False. This is logged once",
+                "%s has used more cached results than it can depend on, so %s. "
+                "Pass inherit=False, and give such results a common tag or a short TTL. This is logged once",
                 quoted(key),
+                "it is not stored" if self.is_spoiled else "only its own key and tags invalidate it",
             )
         # A thread may still be adding to them.
         return None if self.is_spoiled else self.stamps.copy()

@@ -35,6 +35,10 @@ if TYPE_CHECKING:
 
 _MISS: Final = -1
 
+# Each result of a batch stores the stamps of the whole batch. This bounds their sum. The results beyond it are not
+# stored, so the next call computes a smaller batch.
+_BATCH_STAMPS_MAX: Final = 40_000
+
 
 def log_unstorable(cache: Cache[Any], key: str, error: Exception) -> None:
     """Log why a computed value was rejected, once for each type of error."""
@@ -244,6 +248,8 @@ class Fills:
         if inherited is None or late is None:
             self._stamps = {}
         elif inherited or late:
+            for key in list(self._ttls)[_BATCH_STAMPS_MAX // max(len(inherited), 1) :]:
+                self._stamps.pop(key, None)
             for key, own in list(self._stamps.items()):
                 first = late | own
                 self._stamps[key] = merged = first | inherited
