@@ -64,13 +64,8 @@ async def resume(
     no_hit: _NoHit,
     options: dict[str, Any],
     path: Path = ROOT,
-    *,
-    takeover: float | None = None,
 ) -> Any:
-    """Continue a `get_or_compute` that the native method could not answer. Returns the value, or `Raised`.
-
-    takeover: see `Policy`.
-    """
+    """Continue a `get_or_compute` that the native method could not answer. Returns the value, or `Raised`."""
     check_keys(driver.cache, "get_or_compute", [key])
     copy = options.pop("copy", None)
     if is_bypassed(driver.cache):
@@ -93,8 +88,8 @@ async def resume(
     try:
         require_ttl("get_or_compute", options)
         policy = Policy.of_options(options)
-        if path is not ROOT or takeover is not None:
-            policy = policy._replace(path=path, takeover=takeover)
+        if path is not ROOT:
+            policy = policy._replace(path=path)
         return await resolve(driver, key, factory, policy, found, fill)
     finally:
         if fill is not None:

@@ -77,8 +77,6 @@ class Policy(NamedTuple):
     path: Path = Path()
     # The key prefix of the memoized function.
     function: str | None = None
-    # Seconds after which a waiter takes over from a computation that has not ended. None for the default.
-    takeover: float | None = None
     # Called for each stored value whose key had none.
     on_new: Callable[[], None] | None = None
     # Seconds that a caller with a stale value waits for its refresh, which runs in the background.

@@ -139,14 +139,14 @@ def new_recipe(cache: Cache[Any], policy: Policy, copy: bool | None = None) -> _
     )
 
 
-def recipe_of(cache: Cache[Any], ttl: float | None, takeover: float | None = None) -> _Recipe:
+def recipe_of(cache: Cache[Any], ttl: float | None) -> _Recipe:
     """Return the recipe of a call that gives only a TTL. Raises as `Policy.of` does."""
     recipes = singleflight_of(cache).recipes
-    recipe: _Recipe | None = recipes.get((ttl, takeover))
+    recipe: _Recipe | None = recipes.get(ttl)
     if recipe is None:
         if len(recipes) >= _RECIPES_MAX:
             recipes.clear()
-        recipe = recipes[ttl, takeover] = new_recipe(cache, Policy.of(ttl)._replace(takeover=takeover))
+        recipe = recipes[ttl] = new_recipe(cache, Policy.of(ttl))
     return recipe
 
 

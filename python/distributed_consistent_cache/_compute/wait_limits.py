@@ -2,7 +2,7 @@
 
   with `timeout=`                     that long; then it gets the stale value or TimeoutError
   it holds something (see below)      3 s; then it computes for itself
-  any other call                      30 s; then one of the waiters takes over, another after 60 s, after 120 s, ...
+  any other call                      10 s; then one of the waiters takes over, another after 20 s, after 40 s, ...
 
 A call holds something if it is nested in a computation, or is in a tracked transaction or in any Django transaction.
 The computation that it waits for may need its keys, its row locks or its pooled connection. Neither the cache nor the
@@ -27,20 +27,19 @@ if TYPE_CHECKING:
 
 # Longer than most computations, and shorter than the usual timeouts of connection pools and requests.
 _HOLDER_SECONDS: Final = 3.0
-# Long enough that a slow, healthy function runs once.
-_TAKEOVER_SECONDS: Final = 30.0
+# Long enough that most functions run once, and short enough for a request, which web servers end after about 30 s.
+_TAKEOVER_SECONDS: Final = 10.0
 
 
 class WaitLimits:
     """The time that one call has waited, and its limits."""
 
-    __slots__ = ("_driver", "_holds", "_is_nested", "_slept", "_takeover", "_timeout", "began")
+    __slots__ = ("_driver", "_holds", "_is_nested", "_slept", "_timeout", "began")
 
     def __init__(self, driver: Driver, policy: Policy, *, is_nested: bool) -> None:
         self._driver = driver
         self._timeout = policy.timeout
         self._is_nested = is_nested
-        self._takeover = policy.takeover or _TAKEOVER_SECONDS
         self.began = time.monotonic()
         self._slept = 0.0
         # Whether the call holds something. None until that matters, because a task must ask another thread.
@@ -62,13 +61,13 @@ class WaitLimits:
 
     def takeover(self) -> int:
         """Return the number of the takeover that the call may make now, from 1. It is 0 before the first is due."""
-        periods = self._waited() / self._takeover
+        periods = self._waited() / _TAKEOVER_SECONDS
         return 0 if self._timeout is not None or periods < 1 else 1 + int(math.log2(periods))
 
     def _next_limit(self) -> float:
         if self._timeout is not None:
             return self._timeout
-        takeover: float = self._takeover * 2 ** self.takeover()
+        takeover: float = _TAKEOVER_SECONDS * 2 ** self.takeover()
         return min(takeover, _HOLDER_SECONDS) if self._holds is None else takeover
 
     async def pause(self, seconds: float) -> None:

@@ -151,7 +151,7 @@ class SingleFlight:
         # By function: the timestamp of its last in-process `invalidate_all`. The key None stands for all others.
         self._scans: dict[str | None, int] = {None: -1}
         # See `usual_miss.recipe_of`.
-        self.recipes: dict[tuple[float | None, float | None], Any] = {}
+        self.recipes: dict[float | None, Any] = {}
         # Creates the tracing span around a computation. Set by otel.py.
         self.span: Callable[[str], AbstractContextManager[Any]] | None = None
 

@@ -15,7 +15,7 @@ from django.db import OperationalError, connections, transaction
 from django.utils import translation
 
 from distributed_consistent_cache import AsyncCache, Cache, ManualClock
-from distributed_consistent_cache.contrib.django import _get_or_set, track_transactions
+from distributed_consistent_cache.contrib.django import track_transactions
 from support.helpers import wait_until, wait_until_async
 
 from .callers import GUARD_SECONDS, hanging, start, unexpected
@@ -67,9 +67,8 @@ def manual_transaction():
 
 @pytest.mark.parametrize("begin", [transaction.atomic, lambda: transaction.atomic("replica"), manual_transaction])
 @pytest.mark.parametrize("method", ["get_or_set", "aget_or_set", "memoize"])
-def test_caller_in_an_untracked_transaction_computes_for_itself(backend, limits, monkeypatch, begin, method):
+def test_caller_in_an_untracked_transaction_computes_for_itself(backend, limits, begin, method):
     limits(holder=0.05)
-    monkeypatch.setattr(_get_or_set, "_TAKEOVER_SECONDS", 3600)
     memoized = backend.cache.memoize(ttl=60)(lambda: "own")
     call = {
         "get_or_set": lambda: backend.get_or_set("key", lambda: "own"),
@@ -106,11 +105,9 @@ def test_task_outside_a_transaction_keeps_waiting(limits, monkeypatch, is_databa
         asyncio.run(main())
 
 
-@pytest.mark.usefixtures("limits")
 @pytest.mark.parametrize("is_async", [False, True])
-def test_get_or_set_has_its_own_takeover_time(backend, monkeypatch, is_async):
-    assert _get_or_set._TAKEOVER_SECONDS == 10
-    monkeypatch.setattr(_get_or_set, "_TAKEOVER_SECONDS", 0.05)
+def test_get_or_set_takes_over_from_a_hanging_computation(backend, limits, is_async):
+    limits(takeover=0.05)
     get_or_set = async_to_sync(backend.aget_or_set) if is_async else backend.get_or_set
     with hanging(backend.cache, backend.make_key("key")):
         assert start(get_or_set, "key", lambda: "own")() == "own"

@@ -27,12 +27,12 @@ def nested(function):
     return Cache(nodes=1).get_or_compute("outer", function, ttl=60)
 
 
-def test_limits_are_3_seconds_for_a_holder_and_doubling_from_30_for_others(monkeypatch):
+def test_limits_are_3_seconds_for_a_holder_and_doubling_from_10_for_others(monkeypatch):
     driver = SyncDriver(Cache(nodes=1))
     monkeypatch.setattr(time, "monotonic", lambda: 0)
     holder, other = (WaitLimits(driver, Policy(), is_nested=is_nested) for is_nested in (True, False))
     timeline = {}
-    for seconds in (2.9, 3, 29.9, 30, 59.9, 60, 119.9, 120):
+    for seconds in (2.9, 3, 9.9, 10, 19.9, 20, 39.9, 40):
         monkeypatch.setattr(time, "monotonic", lambda seconds=seconds: seconds)
         assert not run_sync(other.must_compute_alone())
         timeline[seconds] = run_sync(holder.must_compute_alone()), other.takeover()

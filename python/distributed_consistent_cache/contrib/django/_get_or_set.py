@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any
 
 from django.core.cache.backends.base import DEFAULT_TIMEOUT
 from django.db.models import Model, QuerySet
@@ -23,14 +23,6 @@ from ..._transactions.view import own_put
 from ._call_runner import MISSED, _CallRunner
 from ._full_keys import _FullKeys
 from ._operations import Call, Operations
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
-
-    from ..._drivers.driver import Driver
-
-# Django's own `get_or_set` never waits, and web servers end a request after about 30 s.
-_TAKEOVER_SECONDS: Final = 10.0
 
 
 class _GetOrSet(_FullKeys, _CallRunner):
@@ -55,11 +47,11 @@ class _GetOrSet(_FullKeys, _CallRunner):
 
         found = _ComputeOps.find_fresh(cache, full_key, ttl, None, None, None)
         if type(found) is _NoHit and type(ttl) in (int, float) and isinstance(full_key, str):
-            found = _ComputeOps.lead_miss(cache, full_key, factory, found, recipe_of(cache, ttl, _TAKEOVER_SECONDS))
+            found = _ComputeOps.lead_miss(cache, full_key, factory, found, recipe_of(cache, ttl))
         if type(found) is not _NoHit:
             return found
 
-        return run_sync(_compute(SyncDriver(cache), full_key, factory, found, ttl))
+        return run_sync(resume(SyncDriver(cache), full_key, factory, found, {"ttl": ttl}))
 
     async def aget_or_set(
         self, key: str, default: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
@@ -86,7 +78,7 @@ class _GetOrSet(_FullKeys, _CallRunner):
         found = _ComputeOps.find_fresh(cache.cache, full_key, ttl, None, None, None)
         if type(found) is not _NoHit:
             return found
-        return await run_async(_compute(cache._driver(), full_key, factory, found, ttl))
+        return await run_async(resume(cache._driver(), full_key, factory, found, {"ttl": ttl}))
 
     def _needs_read_through(self, full_key: str, ttl: float) -> bool:
         """Return whether a plain read will not do: a transaction has written, or a computation must learn of it."""
@@ -105,10 +97,3 @@ def _is_constant(default: Any) -> bool:
     if inspect.isawaitable(default):
         return False
     return not may_hold([default], lambda part: isinstance(part, Model | QuerySet | RawQuerySet))
-
-
-def _compute(
-    driver: Driver, key: str, factory: Callable[[], Any], no_hit: _NoHit, ttl: float
-) -> Coroutine[Any, Any, Any]:
-    """Continue as `get_or_compute` does after a miss, but with an earlier takeover."""
-    return resume(driver, key, factory, no_hit, {"ttl": ttl}, takeover=_TAKEOVER_SECONDS)
