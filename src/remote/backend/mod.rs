@@ -44,6 +44,7 @@ pub use outcome::{
 };
 pub use problem::Problem;
 pub use roster::{Roster, ServerState};
+pub(crate) use shared::EPOCH_LOG_TARGET;
 pub use shared::{OnDataLoss, Settings, Shared};
 
 /// The interval between two heartbeats of a client.

@@ -24,7 +24,7 @@ use dcc_core::model::hybrid_clock::ManualClock;
 use dcc_core::system::lock::Mutex;
 use dcc_core::telemetry::servers::EpochCause;
 
-const EPOCH_LOG_TARGET: &str = "distributed_consistent_cache::remote::client::epoch";
+pub(crate) const EPOCH_LOG_TARGET: &str = "distributed_consistent_cache::remote::client::epoch";
 
 /// What a client does when a server may have lost writes, by a failover or a restart from a snapshot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

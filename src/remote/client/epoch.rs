@@ -1,7 +1,7 @@
 //! Begins epochs, and stores them and the checkpoints on the servers. See `recovery/epoch.rs`.
 
 use super::Client;
-use crate::backend::{Backend, ServerState};
+use crate::backend::{Backend, EPOCH_LOG_TARGET, ServerState};
 use crate::protocol::durability::{Persistence, StoredEpoch};
 use crate::protocol::request::{Request, Response};
 use crate::protocol::transport::{ServerBatch, Transport};
@@ -91,9 +91,17 @@ impl<B: Backend> Client<B> {
 
         if matches!(outdated.cause, EpochCause::Restart | EpochCause::Rollback) {
             let persistence = self.request(server, Request::Persistence).await;
-            let has_log = matches!(persistence, Some(Response::Persistence(Some(Persistence::AppendOnly))));
+            let loaded_log = Persistence::AppendOnly { is_rewritten: false };
+            let has_log = matches!(persistence, Some(Response::Persistence(Some(found))) if found == loaded_log);
             if !has_log {
                 return Some(EpochCause::Restart);
+            }
+
+            if outdated.is_unwitnessed && !self.backend.shared().settings.read_only {
+                log::warn!(target: EPOCH_LOG_TARGET,
+                    "server {server} has restarted from its append-only file while no process used the cache; its entries \
+                     are kept; if that file comes from a backup, call clear(), because it may lack invalidations"
+                );
             }
         }
         (outdated.cause != EpochCause::Restart).then_some(outdated.cause)

@@ -37,7 +37,11 @@ pub enum Persistence {
     /// The data as of this time, in seconds since 1970 by the server's clock.
     Snapshot(u64),
     /// Everything but the last seconds.
-    AppendOnly,
+    AppendOnly {
+        /// The server has written the file anew since it started, as it does when the file is turned on. So it may have
+        /// loaded a snapshot instead.
+        is_rewritten: bool,
+    },
 }
 
 /// The `epoch` field of a metadata key, as the text `history_id:began_us`. See `recovery/epoch.rs`.

@@ -51,6 +51,8 @@ pub(crate) struct OutdatedServer {
     pub cause: EpochCause,
     /// It stores no epoch, and no other replica has its keys.
     pub may_be_evicted: bool,
+    /// This client did not see its earlier history, so it cannot tell whether an append-only file is complete.
+    pub is_unwitnessed: bool,
 }
 
 /// What one client knows of the epoch.
@@ -131,6 +133,7 @@ impl Epoch {
                 let entry = OutdatedServer {
                     decide_at_us,
                     cause,
+                    is_unwitnessed: verdict == LossVerdict::Unknown || open.is_some_and(|entry| entry.is_unwitnessed),
                     ..current
                 };
                 outdated.insert(server, entry);
@@ -163,6 +166,7 @@ mod tests {
         decide_at_us: None,
         cause: EpochCause::Restart,
         may_be_evicted: false,
+        is_unwitnessed: false,
     };
 
     /// What a server needs from this client.

@@ -100,6 +100,7 @@ impl Observation {
             },
             may_be_evicted: self.epoch.is_some_and(|epoch| epoch.stored.is_none()) && !self.is_covered,
             decide_at_us: None,
+            is_unwitnessed: false,
         }
     }
 

@@ -57,7 +57,11 @@ pub(super) fn evictions(info: &str) -> Option<u64> {
 
 pub(super) fn persistence(info: &str) -> Option<Persistence> {
     if text(info, "aof_enabled") == Some("1") && text(info, "aof_last_write_status") == Some("ok") {
-        return Some(Persistence::AppendOnly);
+        // The duration is -1 until the first rewrite has ended.
+        let is_rewritten = number::<u64>(info, "aof_last_rewrite_time_sec").is_some()
+            || text(info, "aof_rewrite_in_progress") == Some("1")
+            || text(info, "aof_rewrite_scheduled") == Some("1");
+        return Some(Persistence::AppendOnly { is_rewritten });
     }
 
     // A snapshot holds the data from when it began. Both times are rounded to seconds.

@@ -112,6 +112,49 @@ def test_restart_with_an_append_only_file_keeps_counters_and_results(start, size
     wait_until(lambda: cache.get_value("price") == "kept")
 
 
+def turn_append_only_file_on(site):
+    site.ask("CONFIG", "SET", "appendonly", "yes")
+    wait_until(lambda: all(b"aof_rewrite_in_progress:0" in info for info in site.ask("INFO", "persistence")))
+
+
+def restore_snapshot_with_an_invalidated_price(site):
+    with site.connect() as writer:
+        writer.put("session", "kept")
+        writer.get_or_compute("price", lambda: "old", ttl=600)
+        wait_until(lambda: all(site.ask("HGET", METADATA, "epoch")))
+        site.ask("SAVE")
+        writer.remove("price")
+    restart(site)
+
+
+@pytest.mark.parametrize("is_file_complete", [True, False])
+def test_result_is_a_miss_when_the_append_only_file_is_turned_on_after_a_restore(site, is_file_complete):
+    restore_snapshot_with_an_invalidated_price(site)
+    if is_file_complete:
+        turn_append_only_file_on(site)
+    else:
+        site.ask("CONFIG", "SET", "rdb-key-save-delay", 1_000_000)
+        site.ask("CONFIG", "SET", "appendonly", "yes")
+
+    reader = site.connect()
+    wait_until(lambda: reader.stats().epochs["restart"] > 0)
+    assert reader.get_or_compute("price", lambda: "new", ttl=600) == "new"
+    wait_until(lambda: reader.get_value("session") == "kept")
+    # This ends the process that writes the file.
+    site.ask("CONFIG", "SET", "appendonly", "no")
+
+
+def test_first_process_after_a_restart_from_an_append_only_file_warns_of_backups(start, caplog):
+    site = start(1)
+    restore_snapshot_with_an_invalidated_price(site)
+    turn_append_only_file_on(site)
+    site.servers[0].options = ("--appendonly", "yes")
+    restart(site)
+
+    reader = site.connect()
+    wait_until(lambda: reader.get_value("session") == "kept" and "comes from a backup, call clear()" in caplog.text)
+
+
 def test_stored_value_is_no_miss_during_the_quarantine(start, style):
     site = start(1)
     # The wait is not a request's, so it must end long before this timeout, which is beyond the hang guard.

@@ -6,6 +6,8 @@ import pytest
 
 from distributed_consistent_cache import CacheError
 from support.counting import calls
+from support.helpers import wait_until
+from support.servers import free_port
 
 KEYS = [f"key {number}" for number in range(20)]
 LARGE = random.Random(1).randbytes(100_000)
@@ -13,6 +15,10 @@ LARGE = random.Random(1).randbytes(100_000)
 
 def values_of(cache):
     return [cache.get_value(key) for key in KEYS]
+
+
+def has_msetex(server):
+    return server.ask("COMMAND", "INFO", "MSETEX") != [None]
 
 
 @pytest.mark.filterwarnings("ignore::distributed_consistent_cache.TimestampWarning")
@@ -55,6 +61,35 @@ def test_batch_reads_once_and_sets_the_ttl_of_each_key(each_release, connect, de
             assert values_of(cache) == [str(ttl)] * len(KEYS)
             assert all(server.ask("TTL", f"dcc:{key}") in expected for key in KEYS)
     assert (calls(server, "getrange") < len(KEYS)) == (denied != "mget")
+
+
+def test_replica_without_msetex_receives_batches(start, connect):
+    port = free_port()
+    primary = start("--port", str(port), "--repl-diskless-sync-delay", "0")
+    without_msetex = ("--rename-command", "MSETEX", "") if has_msetex(primary) else ()
+    replica = start("--replicaof", "127.0.0.1", str(port), *without_msetex)
+    wait_until(lambda: b"state=online" in primary.ask("INFO", "replication"))
+
+    with connect(primary.url, near=None) as cache:
+        for key in KEYS:
+            cache.put(key, "old", ttl=600)
+        cache.remove_many(KEYS[:10])
+        cache.put_many(dict.fromkeys(KEYS[10:], "new"), ttl=600)
+    primary.ask("SET", "end", "reached")
+    wait_until(lambda: replica.ask("GET", "end"))
+
+    names = [f"dcc:{key}" for key in KEYS]
+    assert replica.ask("MGET", *names) == primary.ask("MGET", *names)
+
+
+@pytest.mark.parametrize("append_only", ["yes", "no"])
+def test_batch_uses_msetex_only_without_an_append_only_file(start, connect, append_only):
+    server = start("--appendonly", append_only)
+    with connect(server.url, near=None) as cache:
+        cache.put(KEYS[0], "old")
+        cache.put_many(dict.fromkeys(KEYS, "new"), ttl=600)
+        assert values_of(cache) == ["new"] * len(KEYS)
+    assert calls(server, "msetex") == (has_msetex(server) and append_only == "no")
 
 
 @pytest.mark.parametrize("foreign", [("SET", ""), ("SET", "short"), ("SET", "long" * 20), ("LPUSH", "item")])

@@ -88,7 +88,7 @@ pub(super) fn store_observation(servers: &mut HistoryState, current: &Observatio
             .saturating_mul(1_000_000)
             .wrapping_sub(ahead_us)
             .min(current.sent_us),
-        Some(Persistence::AppendOnly) => current.sent_us.saturating_sub(APPEND_DELAY_US),
+        Some(Persistence::AppendOnly { .. }) => current.sent_us.saturating_sub(APPEND_DELAY_US),
         None if has_changed => 0,
         None => known.saved_us,
     };

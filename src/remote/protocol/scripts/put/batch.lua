@@ -51,14 +51,28 @@ local function check_batch(stored, first, condition, cleared)
   return count
 end
 
+-- Whether the server knows a command, and the user may run it. The check causes no denial.
+local function can_run(...)
+  local is_known, is_allowed = pcall(redis.acl_check_cmd, ...)
+  return is_known and is_allowed
+end
+
+-- MSETEX is replicated as it is. An older replica skips it and still reports the full offset, and an older server cannot load
+-- it from an append-only file. So it is used only where no write is passed on: the file also advances the offset.
+local function can_run_msetex()
+  if not (can_run('MSETEX', '1', KEYS[1], '') and can_run('INFO', 'replication')) then return false end
+
+  local info = redis.pcall('INFO', 'replication')
+  return type(info) == 'string' and info:find('master_repl_offset:0', 1, true) and info:find('repl_backlog_active:0', 1, true)
+end
+
 -- Stores the first `count` records, up to the first failure. Returns how many it has stored.
 local function write_batch(count, before, keep_ms)
   local keys, arguments = KEYS, ARGV
 
-  -- The check causes no denial, and fails for an unknown command.
-  local sample = keep_ms == '' and { 'MSET', keys[1], '' } or { 'MSETEX', '1', keys[1], '' }
-  local is_known, is_allowed = pcall(redis.acl_check_cmd, unpack(sample))
-  if not (is_known and is_allowed) then
+  local has_bulk_command
+  if keep_ms == '' then has_bulk_command = can_run('MSET', keys[1], '') else has_bulk_command = can_run_msetex() end
+  if not has_bulk_command then
     for place = 1, count do
       if store(keys[place], arguments[before + place], keep_ms) then return place - 1 end
     end
