@@ -83,3 +83,15 @@ def test_a_full_fleet_keeps_its_recently_used_keys(fault, seed):
 @pytest.mark.parametrize("name", ["django-outages", "django-failover"])
 def test_a_django_site_loses_no_more_sessions_or_counters_than_with_django_redis(name):
     check(name)
+
+
+@pytest.mark.parametrize(
+    "name", ["like-redis", "like-redis-clears", "like-redis-full", "like-redis-distant", "like-redis-cluster"]
+)
+def test_processes_get_only_results_that_plain_redis_could_give(name):
+    check(name)
+
+
+@outside.needs("django_redis")
+def test_django_redis_passes_the_linearizability_check_without_allowances():
+    check("like-redis-control")

@@ -1,6 +1,6 @@
 """All scenarios by name. Each starts its own servers, takes `Settings`, and returns its `Findings`."""
 
-from faults.scenarios import failover, fleet, full_fleet, get_then_set, invalidation, site
+from faults.scenarios import failover, fleet, full_fleet, get_then_set, invalidation, like_redis, site
 
 SCENARIOS = (
     invalidation.SCENARIOS
@@ -9,4 +9,5 @@ SCENARIOS = (
     | fleet.SCENARIOS
     | full_fleet.SCENARIOS
     | site.SCENARIOS
+    | like_redis.SCENARIOS
 )
