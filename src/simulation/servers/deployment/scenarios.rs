@@ -154,6 +154,29 @@ fn add_on_a_healthy_shard_does_not_fail_after_a_clear_that_raised() {
     });
 }
 
+/// The clients cannot tell such a shard from a promoted replica, so they begin an epoch. That drops a result which was
+/// being computed, long after the failover.
+#[test]
+fn promoted_shard_that_drains_another_costs_only_a_result() {
+    let plan = || {
+        let mut plan = Plan::cluster([0, 0, 0, 1, 0, 0]);
+        plan.faults_end_us = 7_000_000;
+        plan.fault(200, Fault::Failover(2));
+        plan.migrate(3_000, METADATA_RANGE, 2);
+
+        let key = plan.keys[0].clone();
+        let compute_us = 3_000_000;
+        plan.call(3_500, Call::Fill { key, compute_us });
+        plan.read(6_800..6_900, 0..6);
+        plan
+    };
+    assert_invariants_hold(5, plan);
+
+    let (_, log) = run_plan(plan(), 0, Some(Vec::new()));
+    let dropped = format!("read {}: Miss", String::from_utf8_lossy(&plan().keys[0]));
+    assert!(log.iter().any(|line| line.contains(&dropped)));
+}
+
 #[test]
 fn violation_lists_its_faults_in_order() {
     let mut plan = Plan::cluster([0, 1, 0, 1, 0, 1]);

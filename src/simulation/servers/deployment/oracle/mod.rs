@@ -210,6 +210,12 @@ impl Oracle {
 
     pub(super) fn end_migration(&mut self, range: usize, now_us: u64) {
         self.ranges[range].migrated_us = Some(now_us);
+
+        // A new shard that reports a promotion or a restart looks like the successor of the shard that it has drained.
+        let has_history = self.added & (self.failed_over | self.disturbed);
+        if has_history >> self.ranges[range].owner & 1 == 1 {
+            self.losses.allow_epoch(now_us);
+        }
     }
 
     pub(super) fn fresh_limits(&self, key: &[u8]) -> FreshLimits {
