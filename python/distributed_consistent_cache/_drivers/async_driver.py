@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 from .._singleflight.queues import Waiter
 from . import django_db
 from .driver import Driver
-from .event_loop import running_loop
+from .event_loop import running_loop, running_loop_or_none
 from .runner import Invocation, run_async
 from .sync_driver import spawn_thread
 
@@ -55,7 +55,7 @@ class _TaskWaiter(Waiter):
 
     def wake(self) -> bool:
         self._is_woken = True
-        if asyncio._get_running_loop() is self._loop:
+        if running_loop_or_none() is self._loop:
             self._end_sleep()
             return True
 
@@ -70,7 +70,7 @@ class _TaskWaiter(Waiter):
         return self._loop.is_running()
 
     def is_on_running_loop(self) -> bool:
-        return asyncio._get_running_loop() is self._loop
+        return running_loop_or_none() is self._loop
 
     def _end_sleep(self) -> None:
         if self._future is not None and not self._future.done():

@@ -12,11 +12,19 @@ if TYPE_CHECKING:
 def running_loop() -> asyncio.AbstractEventLoop:
     """Return the running asyncio loop. Raises RuntimeError under another library, such as Trio."""
     # The package does not load asyncio for programs that do not use it.
-    module = sys.modules.get("asyncio")
-    loop: asyncio.AbstractEventLoop | None = None if module is None else module._get_running_loop()
-    if loop is None:
+    try:
+        loop: asyncio.AbstractEventLoop = sys.modules["asyncio"].get_running_loop()
+    except (KeyError, RuntimeError):
         raise RuntimeError(
             "no running event loop: the cache supports asyncio (also uvloop, and AnyIO on asyncio), but not Trio; "
             "nothing was done. Under Trio, call a Cache or a memoized def through trio.to_thread.run_sync"
-        )
+        ) from None
     return loop
+
+
+def running_loop_or_none() -> asyncio.AbstractEventLoop | None:
+    """Return the running asyncio loop, or None if this thread has none."""
+    try:
+        return running_loop()
+    except RuntimeError:
+        return None

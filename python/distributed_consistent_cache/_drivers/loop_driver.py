@@ -112,13 +112,20 @@ class LoopDrivers:
     def __init__(self) -> None:
         # By `id()` of the loop.
         self._by_loop: weakref.WeakValueDictionary[int, LoopDriver] = weakref.WeakValueDictionary()
+        # Most processes have one loop, and this is quicker than the table.
+        self._latest: Callable[[], LoopDriver | None] = lambda: None
 
     def current(self) -> LoopDriver:
         """Return the driver of the running loop, creating it on first use."""
         loop = running_loop()
+        driver = self._latest()
+        if driver is not None and driver.loop() is loop and driver.executor.is_in_this_process:
+            return driver
+
         driver = self._by_loop.get(id(loop))
         if driver is None or driver.loop() is not loop or not driver.executor.is_in_this_process:
             driver = self._by_loop[id(loop)] = LoopDriver(loop)
+        self._latest = weakref.ref(driver)
         return driver
 
     def detach(self) -> None:

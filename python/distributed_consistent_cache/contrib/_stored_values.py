@@ -8,6 +8,7 @@ from .._base import misses
 from .._core import CacheError, SerializationError, ValueTooLargeError
 from .._drivers.sync_driver import SyncDriver, run_sync
 from .._operations.entries import Entries
+from ._near_reads import read_near
 from ._stalls import Wait
 from ._waiting import WaitingDriver, run_waiting
 
@@ -43,7 +44,8 @@ class StoredValues:
     ) -> None:
         self._shared = shared
         self._stalls = shared.add_backend(waits=waits)
-        self._namespace = namespace
+        # The open cache, or its namespace.
+        self._scope: Any = None
         self._names = (namespace,) if namespace else ()
         self._guards_sets = guards_sets
         self._raises = raises
@@ -52,23 +54,63 @@ class StoredValues:
     def get(self, key: str) -> Any:
         """Return a key's value, or None."""
         failed_reads = self._stalls.failed_reads
-        entry = self._shared.call("get", key, namespace=self._namespace, fallback=_MISS)
-        if entry[1] < 0 or misses.has_misses():
-            entry = self._end_read([key], {key: entry} if entry[1] >= 0 else {}, failed_reads).get(key, _MISS)
+        try:
+            entry = self._open_scope().get(key)
+        except CacheError as error:
+            self._shared.record_failure(error)
+            entry = _MISS
+
+        if entry[1] < 0:
+            entry = self._end_read([key], {}, failed_reads).get(key, _MISS)
+        else:
+            self._note_hit(key)
         return entry[0]
 
     def get_many(self, keys: Collection[str]) -> list[Any]:
         """Return each key's value, or None."""
         failed_reads = self._stalls.failed_reads
-        found = self._shared.call("get_many", keys, on_error="skip", namespace=self._namespace, fallback={})
-        found = self._end_read(keys, found, failed_reads)
-        return [found.get(key, _MISS)[0] for key in keys]
+        found: dict[str, tuple[Any, int]] = {}
+        try:
+            scope = self._open_scope()
+            if unread := read_near(scope, keys, found):
+                found |= scope.get_many(unread, on_error="skip")
+        except CacheError as error:
+            self._shared.record_failure(error)
+
+        if len(found) < len(keys):
+            found = self._end_read(keys, found, failed_reads)
+            return [found.get(key, _MISS)[0] for key in keys]
+
+        values = []
+        for key in keys:
+            self._note_hit(key)
+            values.append(found[key][0])
+        return values
 
     def has(self, key: str) -> bool:
         """Return whether a key has a value."""
         failed_reads = self._stalls.failed_reads
-        is_present = self._shared.call("__contains__", key, namespace=self._namespace)
+        try:
+            is_present = key in self._open_scope()
+        except CacheError as error:
+            self._shared.record_failure(error)
+            is_present = False
         return key in self._end_read([key], {key: None} if is_present else {}, failed_reads)
+
+    def _open_scope(self) -> Any:
+        """Return the cache, or its namespace. Raises as `Shared.cache` does."""
+        if self._scope is None:
+            cache = self._shared.cache()
+            self._scope = cache.namespace(*self._names) if self._names else cache
+        return self._scope
+
+    def _note_hit(self, key: str) -> None:
+        """`note_reads` for one key that was found."""
+        cache = self._shared.open_cache
+        if self._stalls.has_false_misses:
+            self._stalls.note_reads(cache, self._names, (key,))
+        if self._guards_sets and cache is not None:
+            misses.forget_miss(cache, key, self._names)
 
     def _end_read(self, keys: Collection[str], found: dict[str, Any], failed_reads: int) -> dict[str, Any]:
         """Check the misses of a read if they may be false, and record its result."""

@@ -14,11 +14,14 @@ from __future__ import annotations
 import inspect
 from typing import TYPE_CHECKING, Any
 
+from asgiref.sync import sync_to_async
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, default_key_func
+from django.core.exceptions import SynchronousOnlyOperation
 
 from ..._base import misses
 from ..._core import _SerializedOnce
 from ..._keys.key_function import expect_made_keys, recording
+from .._near_reads import read_near
 from . import _direct as direct
 from ._call_runner import MISSED
 from ._get_or_set import _GetOrSet
@@ -73,8 +76,7 @@ class Cache(_GetOrSet, _RedisExtensions):
         self._reverse_key_function = params.get("REVERSE_KEY_FUNCTION")
         self._given_options = params.get("OPTIONS", {})
         self.failures = self._shared.failures
-        key_methods = ("make_key", "validate_key", "make_and_validate_key")
-        self._has_own_keys = any(getattr(type(self), name) is not getattr(Cache, name) for name in key_methods)
+        self._has_own_keys = type(self) is not Cache and _overrides_key_methods(type(self))
         self._guards_sets = guards_sets(params.get("OPTIONS", {}))
         self._driver = None
 
@@ -200,10 +202,32 @@ class Cache(_GetOrSet, _RedisExtensions):
         return await self._write_async(direct.DELETE, key, self.make_and_validate_key(key, version=version))
 
     def get_many(self, keys: Iterable[str], version: int | None = None) -> Any:
-        return self._run(Call(Operations.get_values, (self._keys_by_full_key(keys, version),), {}))
+        values, unread = self._read_many_near(self._keys_by_full_key(keys, version))
+        return values | self._run(Call(Operations.get_values, (unread,), {})) if unread else values
 
     async def aget_many(self, keys: Iterable[str], version: int | None = None) -> Any:
-        return await self._run_async(Call(Operations.get_values, (self._keys_by_full_key(keys, version),), {}))
+        names = self._keys_by_full_key(keys, version)
+        try:
+            values, unread = self._read_many_near(names)
+        except SynchronousOnlyOperation:
+            # Unpickling may query the database.
+            return await sync_to_async(self._run, thread_sensitive=True)(Call(Operations.get_values, (names,), {}))
+        return values | await self._run_async(Call(Operations.get_values, (unread,), {})) if unread else values
+
+    def _read_many_near(self, names: dict[str, str]) -> tuple[dict[str, Any], dict[str, str]]:
+        """Return the values that need no server, and the rest of `names`, which maps full keys to the caller's."""
+        cache = self._shared.open_cache
+        found: dict[str, tuple[Any, int]] = {}
+        if cache is None or len(unread := read_near(cache, names, found)) == len(names):
+            return {}, names
+
+        if len(found) + len(unread) < len(names) or misses.has_misses():
+            self._stalls.note_reads(cache, (), found)
+            if self._guards_sets:
+                misses.note_reads(cache, (), list(names)[: len(names) - len(unread)], found)
+
+        values = {names[key]: entry[0] for key, entry in found.items()}
+        return values, {key: names[key] for key in unread}
 
     def set_many(self, data: Mapping[str, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> Any:
         names = self._keys_by_full_key(data, version)
@@ -266,6 +290,11 @@ class Cache(_GetOrSet, _RedisExtensions):
         new_version = old_version + delta
         new_key = self.make_key(key, version=new_version)
         return Call(Operations.rename, (old_key, new_key)), new_version
+
+
+def _overrides_key_methods(cls: type[Cache]) -> bool:
+    key_methods = ("make_key", "validate_key", "make_and_validate_key")
+    return any(getattr(cls, name) is not getattr(Cache, name) for name in key_methods)
 
 
 def _require_found(key: str, result: int | None) -> int:
