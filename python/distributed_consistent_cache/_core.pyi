@@ -1414,6 +1414,7 @@ class Cache(Generic[_Value]):
         verify: float = 0.0,
         inherit: bool = True,
         soft_timeout: _Seconds | None = None,
+        background: bool | None = None,
     ) -> _Result:
         """Return the value of a key. On a miss, store and return `factory()`.
 
@@ -1436,12 +1437,16 @@ class Cache(Generic[_Value]):
 
         soft_timeout: with `stale`, an expired value is recomputed in the
         background. The caller waits at most this many seconds, which may be 0,
-        and then gets the old value, unless that was invalidated. If the factory
-        holds a session or a request, the caller computes instead.
+        and then gets the old value, unless that was invalidated.
 
         refresh_ahead: a fraction of the TTL, such as 0.8; a later hit starts a
-        refresh in the background. If the factory holds a session or a request,
-        or context variables are set, that call refreshes the value itself.
+        refresh in the background.
+
+        background: whether those two may run the factory in the background.
+        With None, the caller computes instead if the factory uses a database
+        connection, a request or an unknown object that can be closed, and for
+        `refresh_ahead` alone also if context variables are set. True skips
+        these checks. With False, the caller always computes.
 
         jitter: the largest fraction by which
         each TTL is randomly shortened. negative_ttl: the TTL when the value is
@@ -1488,6 +1493,7 @@ class Cache(Generic[_Value]):
         verify: float = 0.0,
         inherit: bool = True,
         soft_timeout: _Seconds | None = None,
+        background: bool | None = None,
     ) -> MemoizedCoroutine[_Given, _Result]:
         """Cache the results of a function: `@cache.memoize(ttl=60)`, or a bare
         `@cache.memoize` for the cache's default_ttl.
@@ -1567,6 +1573,7 @@ class Cache(Generic[_Value]):
         verify: float = 0.0,
         inherit: bool = True,
         soft_timeout: _Seconds | None = None,
+        background: bool | None = None,
     ) -> Memoized[_Given, _Result]: ...
     @overload
     def memoize(
@@ -1589,6 +1596,7 @@ class Cache(Generic[_Value]):
         verify: float = 0.0,
         inherit: bool = True,
         soft_timeout: _Seconds | None = None,
+        background: bool | None = None,
     ) -> _Memoize: ...
     def set(self, key: str, value: _Value, ttl: _Seconds | None = None) -> bool:
         """Store a value: `put` with the cache's clock as the timestamp.

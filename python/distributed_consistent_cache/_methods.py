@@ -221,6 +221,7 @@ def memoize(
     verify: float = 0.0,
     inherit: bool = True,
     soft_timeout: _Seconds | None = None,
+    background: bool | None = None,
     **unknown: Never,
 ) -> Any:
     """Cache the results of a function: `@cache.memoize(ttl=60)`, or a bare
@@ -292,6 +293,7 @@ def memoize(
         "verify": verify,
         "inherit": inherit,
         "soft_timeout": soft_timeout,
+        "background": background,
     }
     options = parse_values(options)
     return memoizer(self, (), function, key=key, ignore=ignore, version=version, tags=tags, **options, **unknown)

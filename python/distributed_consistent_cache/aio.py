@@ -367,6 +367,7 @@ class AsyncCache(Generic[_Value]):
         verify: float = 0.0,
         inherit: bool = True,
         soft_timeout: _Seconds | None = None,
+        background: bool | None = None,
     ) -> _Result: ...
     @overload
     async def get_or_compute(
@@ -386,6 +387,7 @@ class AsyncCache(Generic[_Value]):
         verify: float = 0.0,
         inherit: bool = True,
         soft_timeout: _Seconds | None = None,
+        background: bool | None = None,
     ) -> _Result: ...
     async def get_or_compute(
         self,
@@ -404,6 +406,7 @@ class AsyncCache(Generic[_Value]):
         verify: float = 0.0,
         inherit: bool = True,
         soft_timeout: _Seconds | None = None,
+        background: bool | None = None,
     ) -> Any:
         """See `Cache.get_or_compute`.
 
@@ -429,6 +432,7 @@ class AsyncCache(Generic[_Value]):
             "verify": verify,
             "inherit": inherit,
             "soft_timeout": soft_timeout,
+            "background": background,
         }
         return await run_async(resume(self._driver(), key, factory, outcome, options))
 

@@ -19,8 +19,9 @@ from .._singleflight.queues import singleflight_of
 from .computation import Computation
 from .dependencies import inheriting
 from .pending_key import PendingKey, read_again
-from .refresh import holds_resource, may_outlive_request
+from .refresh import describe_resource, may_outlive_request, objects_of_call
 from .request_context import RequestContext, detached
+from .resources import describe_held, is_closed_client
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -34,6 +35,8 @@ _LOG: Final = logging.getLogger("distributed_consistent_cache")
 # While another process refreshes a key, this one starts a thread to ask for the lease only this often.
 _LEASE_RETRY_SECONDS: Final = 0.25
 _NO_RESULT: Final = object()
+# From the errors of sqlite3 and Django for a connection of another thread. Neither has a class or code of its own.
+_WRONG_THREAD: Final = "can only be used in that same thread"
 
 
 class _ArgumentsChangedError(Exception):
@@ -84,23 +87,36 @@ class Refresh:
         return getattr(function, "__code__", type(function))
 
     def _leave_request(self) -> bool:
-        """Prepare the factory to outlive its caller. Returns False if it cannot."""
-        is_bound = self._source() in self._singleflight.request_bound
-        if self._policy.soft_timeout is None:
-            return not is_bound and may_outlive_request(self._factory)
+        """Prepare the factory to outlive its caller. Returns False if it cannot, or must not."""
+        policy = self._policy
+        if policy.background is False:
+            return False
+
+        obstacle = self._singleflight.request_bound.get(self._source())
+        if policy.soft_timeout is None and policy.background is None:
+            return obstacle is None and may_outlive_request(self._factory)
 
         self._context = RequestContext()
-        if self._context.is_complete and not is_bound and not holds_resource(self._factory):
-            return True
+        if obstacle is not None:
+            self._warn(obstacle, "Correct that")
+        elif policy.background is None and (obstacle := self._context.obstacle or self._resource_obstacle()):
+            self._warn(obstacle, "If it is safe to run beside its caller and after it, pass background=True")
+        return obstacle is None
 
-        if self._singleflight.should_log(Refresh):
+    def _resource_obstacle(self) -> str | None:
+        resource = describe_resource(self._factory)
+        return None if resource is None else f"it may use {resource}"
+
+    def _warn(self, obstacle: str, advice: str) -> None:
+        if self._singleflight.should_log(self._source()):
             _LOG.warning(
-                "soft_timeout does not apply to %s, because its arguments or context hold a session, a connection or "
-                "a request, or an argument changed during a call; the caller computes it. Open the session inside the "
-                "function, and pass arguments that do not change. This is logged once",
+                "%s does not apply to %s, because %s; the caller computes it. %s, or pass background=False to silence "
+                "this warning. It is logged once for each function",
+                "background=True" if self._policy.soft_timeout is None else "soft_timeout",
                 quoted(self._wanted.key),
+                obstacle,
+                advice,
             )
-        return False
 
     def _older(self, value: Any) -> Any:
         if not self._wanted.is_refresh:
@@ -155,13 +171,28 @@ class Refresh:
             self._singleflight.back_off(slot.key, _LEASE_RETRY_SECONDS)
 
     def _fail(self, error: Exception) -> None:
-        if isinstance(error, _ArgumentsChangedError) or (self._context is not None and self._context.has_caused(error)):
-            self._singleflight.request_bound.add(self._source())
+        if (obstacle := self._obstacle_behind(error)) is not None:
+            self._singleflight.request_bound[self._source()] = obstacle
         elif self._is_awaited and not self._policy.stale_on_error:
             self._result = Raised(error)
         else:
             self._singleflight.back_off(self._wanted.queue_key)
             log_raised(f"{quoted(self._wanted.key)} could not be refreshed; it is recomputed when it expires", error)
+
+    def _obstacle_behind(self, error: Exception) -> str | None:
+        """Return why the call has failed, if that would not have happened to the caller."""
+        if isinstance(error, _ArgumentsChangedError):
+            return "an argument changed during a call"
+        if any(isinstance(text, str) and _WRONG_THREAD in text for text in error.args):
+            return "it uses a database connection of another thread"
+        if self._context is not None and (missing := self._context.describe_missing(error)):
+            return f"it needs {missing} of its request"
+
+        objects = objects_of_call(self._factory)
+        # Among too many objects, nothing is known of a client.
+        if (client := describe_held(objects, is_closed_client, if_too_many=None)) is not None:
+            return f"{client} was closed during a call"
+        return None
 
     def _end(self, slot: Slot) -> None:
         self._singleflight.end_refresh(slot)

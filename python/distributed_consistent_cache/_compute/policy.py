@@ -54,6 +54,13 @@ def _seconds_or_zero(name: str, duration: Any) -> float:
         ) from None
 
 
+def _check_background(background: Any, *, has_refresh: bool) -> None:
+    if background is not None and not isinstance(background, bool):
+        raise TypeError(f"background must be a bool or None, not {type(background).__name__}; nothing was done")
+    if background and not has_refresh:
+        raise ValueError("background=True requires soft_timeout or refresh_ahead; nothing was done")
+
+
 class Policy(NamedTuple):
     """When a value is computed, and how long it is stored."""
 
@@ -81,6 +88,8 @@ class Policy(NamedTuple):
     on_new: Callable[[], None] | None = None
     # Seconds that a caller with a stale value waits for its refresh, which runs in the background.
     soft_timeout: float | None = None
+    # Whether a refresh runs in the background. None decides by what the factory uses.
+    background: bool | None = None
     # For a call in the background: how long it may keep its lease.
     background_seconds: float | None = None
     # For a memoized call: returns whether its arguments, which the caller may have changed, still have its key.
@@ -102,6 +111,7 @@ class Policy(NamedTuple):
         verify: Any = 0.0,
         inherit: Any = True,
         soft_timeout: Any = None,
+        background: Any = None,
     ) -> Policy:
         """Validate the arguments of `get_or_compute`. Raises TypeError or ValueError."""
         if on_error not in ("raise", "stale"):
@@ -116,6 +126,7 @@ class Policy(NamedTuple):
             raise ValueError(
                 "soft_timeout requires stale, the seconds that a value may be used after its ttl; nothing was done"
             )
+        _check_background(background, has_refresh=soft_timeout is not None or refresh_ahead is not None)
 
         for name, part in (("refresh_ahead", refresh_ahead), ("jitter", jitter)):
             if part is not None and not (hasattr(part, "__float__") and 0 <= float(part) < 1):
@@ -141,6 +152,7 @@ class Policy(NamedTuple):
             verify=float(verify or 0),
             inherit=inherit,
             soft_timeout=None if soft_timeout is None else _seconds_or_zero("soft_timeout", soft_timeout),
+            background=background,
         )
 
     @classmethod
@@ -155,10 +167,11 @@ class Policy(NamedTuple):
         """Validate the arguments of `get_or_compute_many`, whose tags may be a function of the key."""
         if options.get("verify"):
             raise TypeError("verify is for get_or_compute and memoize, not for get_or_compute_many; nothing was done")
-        if options.get("soft_timeout") is not None:
-            raise TypeError(
-                "soft_timeout is for get_or_compute and memoize, not for get_or_compute_many; nothing was done"
-            )
+        for name in ("soft_timeout", "background"):
+            if options.get(name) is not None:
+                raise TypeError(
+                    f"{name} is for get_or_compute and memoize, not for get_or_compute_many; nothing was done"
+                )
         if callable(tags):
             return cls.of(ttl, **options)._replace(tags_by_key=tags)
         return cls.of(ttl, tags=tags, **options)

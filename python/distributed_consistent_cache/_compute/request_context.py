@@ -1,4 +1,4 @@
-"""What a background call of `soft_timeout` takes from the request that starts it. No framework is imported.
+"""What a background call takes from the request that starts it. No framework is imported.
 
   context variables   their values, such as a tenant. If one holds a session or a request, the caller must compute
   Django              also the language, time zone and URLconf, but not its connections
@@ -20,12 +20,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 from .._drivers import django_db
 from .._drivers.runner import Call
-from .refresh import is_filled, is_harmless, is_resource, may_hold
+from .refresh import ASGIREF_LOCAL, has_hidden_locals, is_harmless
+from .resources import describe_held, is_callers_resource, is_filled, is_resource, may_hold
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
 
-_ASGIREF_LOCAL: Final = "asgiref.local"
 # Variables that a background call does without: those of Flask, of asgiref's threads, and of Sentry and Datadog.
 _DROPPED_VARIABLES: Final = frozenset(
     {"flask.app_ctx", "flask.request_ctx"}
@@ -40,16 +40,23 @@ class RequestContext:
     """A copy of the caller's context."""
 
     def __init__(self) -> None:
-        # False if the call might give another result, or use something of the request.
-        self.is_complete = not django_db.has_tenant_schema()
+        # Why the call might give another result, or use something of the request. None if it would not.
+        self.obstacle: str | None = None
+        self._locale: list[contextlib.AbstractContextManager[Any]] = []
+        if has_hidden_locals():
+            self.obstacle = "the request's state cannot be copied from this version of asgiref (3.8 or later is needed)"
+            self._locale = _django_locale()
+        if django_db.has_tenant_schema():
+            self.obstacle = "its database connection selects a tenant"
+
         self._variables: dict[contextvars.ContextVar[Any], Any] = {}
         for variable, value in contextvars.copy_context().items():
-            if variable.name == _ASGIREF_LOCAL:
+            if variable.name == ASGIREF_LOCAL:
                 self._add_asgiref_local(variable, value)
             elif variable.name == "decimal_context":
                 self._variables[variable] = value.copy()
             elif variable.name not in _DROPPED_VARIABLES and not is_harmless(variable.name):
-                self.is_complete &= not may_hold([value], is_resource)
+                self._check(variable, [value])
                 self._variables[variable] = _snapshot(value)
 
         has_app_context = getattr(sys.modules.get("flask"), "has_app_context", None)
@@ -61,23 +68,44 @@ class RequestContext:
         is_own = getattr(storage, "thread_id", None) in (None, threading.get_ident())
         if is_own and classes.isdisjoint(_PER_THREAD_CLASSES):
             # A catalog of translations is too large to search for each call.
-            self.is_complete &= "NullTranslations" in classes or not may_hold(values, is_resource)
+            if "NullTranslations" not in classes:
+                self._check(variable, values)
             self._variables[variable] = _snapshot(storage)
+
+    def _check(self, variable: contextvars.ContextVar[Any], values: Iterable[Any]) -> None:
+        if self.obstacle is None and (resource := describe_held(values, is_callers_resource)):
+            self.obstacle = f"the context variable {variable.name!r} holds {resource}"
 
     @contextlib.contextmanager
     def entered(self) -> Iterator[None]:
         """Fill the empty context of a background call."""
         for variable, value in self._variables.items():
             # Newer versions of asgiref show the data only to the thread that it is tagged with.
-            is_tagged = variable.name == _ASGIREF_LOCAL and hasattr(value, "thread_id")
+            is_tagged = variable.name == ASGIREF_LOCAL and hasattr(value, "thread_id")
             variable.set(type(value)(threading.get_ident(), value.data) if is_tagged else value)
 
-        with contextlib.nullcontext() if self._flask is None else self._flask.entered():
+        with contextlib.ExitStack() as stack:
+            for override in self._locale:
+                stack.enter_context(override)
+            if self._flask is not None:
+                stack.enter_context(self._flask.entered())
             yield
 
-    def has_caused(self, error: Exception) -> bool:
-        """Return whether a call has failed because it needs something that was left out, such as `g.db`."""
-        return self._flask is not None and isinstance(error, AttributeError) and error.name in self._flask.left_out
+    def describe_missing(self, error: Exception) -> str | None:
+        """Name what was left out, such as `g.db`, if a call has failed because it needs that."""
+        if self._flask is not None and isinstance(error, AttributeError) and error.name in self._flask.left_out:
+            return f"g.{error.name}"
+        return None
+
+
+def _django_locale() -> list[contextlib.AbstractContextManager[Any]]:
+    """Return context managers that activate the caller's language and time zone."""
+    if not django_db.is_used():
+        return []
+
+    from django.utils import timezone, translation
+
+    return [translation.override(translation.get_language()), timezone.override(timezone.get_current_timezone())]
 
 
 class _FlaskContext:

@@ -13,7 +13,7 @@ import pickle
 from collections.abc import AsyncIterator, Awaitable, Iterator
 from typing import Any, Final, NamedTuple
 
-from .refresh import is_resource, may_hold
+from .resources import is_resource, may_hold
 
 # Stands for a result that only the caller that computed it may use.
 UNSHAREABLE: Final = object()

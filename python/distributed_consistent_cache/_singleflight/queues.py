@@ -140,12 +140,11 @@ class SingleFlight:
         self.queues: dict[str, OrderedDict[Waiter, None] | _MissPlaceholder] = {}
         self.abandoned = AbandonedWaits()
         self._background = BackgroundSlots()
-        # The code of the factories that have failed in the background for lack of their request, or whose
-        # arguments have changed there.
-        self.request_bound: set[object] = set()
+        # By the code of a factory that has failed because it ran in the background: the reason.
+        self.request_bound: dict[object, str] = {}
         # By key: until when it backs off after a failed factory.
         self._backoff_until: dict[str, float] = {}
-        self._logged_errors: set[type] = set()
+        self._logged_errors: set[object] = set()
         # By generation key: the generation of a namespace that this process saw last, and its timestamp.
         self.generations: dict[str, tuple[str, int]] = {}
         # By function: the timestamp of its last in-process `invalidate_all`. The key None stands for all others.
@@ -362,8 +361,8 @@ class SingleFlight:
         scans = self._scans
         return scans.get(function, scans[None])
 
-    def should_log(self, kind: type) -> bool:
-        """Return True the first time that an error type is seen, and False afterwards."""
+    def should_log(self, kind: object) -> bool:
+        """Return True the first time that an error type or a function is seen, and False afterwards."""
         with _lock:
             was_logged = kind in self._logged_errors
             self._logged_errors.add(kind)

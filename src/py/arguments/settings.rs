@@ -48,7 +48,7 @@ impl Syntax {
             "compression" => Self::WordOrOff,
             "serializer" => Self::Serializer,
             "soft_timeout" => Self::SecondsOrOff,
-            "bypass" => Self::Flag,
+            "background" | "bypass" => Self::Flag,
 
             // The settings of the integrations.
             "ignore_delete_many_errors" | "ignore_exceptions" | "redis_backend_use_ssl" | "spans" | "ssl" => Self::Flag,

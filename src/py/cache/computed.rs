@@ -37,12 +37,16 @@ impl Cache {
     ///
     /// soft_timeout: with `stale`, an expired value is recomputed in the
     /// background. The caller waits at most this many seconds, which may be 0,
-    /// and then gets the old value, unless that was invalidated. If the factory
-    /// holds a session or a request, the caller computes instead.
+    /// and then gets the old value, unless that was invalidated.
     ///
     /// refresh_ahead: a fraction of the TTL, such as 0.8; a later hit starts a
-    /// refresh in the background. If the factory holds a session or a request,
-    /// or context variables are set, that call refreshes the value itself.
+    /// refresh in the background.
+    ///
+    /// background: whether those two may run the factory in the background.
+    /// With None, the caller computes instead if the factory uses a database
+    /// connection, a request or an unknown object that can be closed, and for
+    /// `refresh_ahead` alone also if context variables are set. True skips
+    /// these checks. With False, the caller always computes.
     ///
     /// jitter: the largest fraction by which
     /// each TTL is randomly shortened. negative_ttl: the TTL when the value is
@@ -67,9 +71,9 @@ impl Cache {
     ///
     /// >>> cache.get_or_compute("answer", lambda: 6 * 7, ttl=60)
     /// 42
-    #[pyo3(signature = (key, factory, *, ttl, stale=None, refresh_ahead=None, on_error=Given(None), timeout=None, jitter=None, negative_ttl=None, tags=Given(None), copy=None, verify=None, inherit=None, soft_timeout=None))]
+    #[pyo3(signature = (key, factory, *, ttl, stale=None, refresh_ahead=None, on_error=Given(None), timeout=None, jitter=None, negative_ttl=None, tags=Given(None), copy=None, verify=None, inherit=None, soft_timeout=None, background=None))]
     #[pyo3(
-        text_signature = "($self, key, factory, *, ttl, stale=None, refresh_ahead=None, on_error=\"raise\", timeout=None, jitter=0.0, negative_ttl=None, tags=(), copy=None, verify=0.0, inherit=True, soft_timeout=None)"
+        text_signature = "($self, key, factory, *, ttl, stale=None, refresh_ahead=None, on_error=\"raise\", timeout=None, jitter=0.0, negative_ttl=None, tags=(), copy=None, verify=0.0, inherit=True, soft_timeout=None, background=None)"
     )]
     #[expect(
         clippy::too_many_arguments,
@@ -91,6 +95,7 @@ impl Cache {
         verify: Option<&Bound<'py, PyAny>>,
         inherit: Option<&Bound<'py, PyAny>>,
         soft_timeout: Option<&Bound<'py, PyAny>>,
+        background: Option<&Bound<'py, PyAny>>,
     ) -> PyResult<Bound<'py, PyAny>> {
         let options = slf.get().read_options(None, copy)?;
         let read = ReadThrough {
@@ -116,6 +121,7 @@ impl Cache {
                 ("verify", verify),
                 ("inherit", inherit),
                 ("soft_timeout", soft_timeout),
+                ("background", background),
             ];
             let py = slf.py();
             let callbacks = callbacks()?;

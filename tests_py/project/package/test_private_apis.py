@@ -92,7 +92,7 @@ def test_django_backend_makes_keys_with_key_func():
 # ---- SQLAlchemy
 
 
-def test_sqlalchemy_marks_a_mapped_class_with_sa_class_manager():
+def test_row_of_a_mapped_class_keeps_a_refresh_in_its_request():
     class Base(orm.DeclarativeBase):
         pass
 
@@ -110,7 +110,6 @@ def test_sqlalchemy_marks_a_mapped_class_with_sa_class_manager():
     table = sqlalchemy.Table("other", Base.metadata, sqlalchemy.Column("id", sqlalchemy.Integer, primary_key=True))
     Base.registry.map_imperatively(Imperative, table)
     for kind in (Declared, Imperative):
-        assert kind._sa_class_manager is sqlalchemy.inspect(kind).class_manager
         assert not may_be_refreshed_later(kind())
 
 

@@ -13,7 +13,7 @@ from ... import _core
 from ..._base import misses
 from ..._compute.dependencies import inheriting
 from ..._compute.get_or_compute import resume
-from ..._compute.refresh import may_hold
+from ..._compute.resources import may_hold
 from ..._compute.usual_miss import recipe_of
 from ..._core import CacheError, _ComputeOps, _NoHit
 from ..._drivers.runner import run_async
