@@ -986,6 +986,11 @@ class _ComputeOps:
         a `_NoHit` for Python code if the factory has not run.
         """
     @staticmethod
+    def track_hits(cache: Cache[Any], has_changes: Callable[[], bool], note_miss: Callable[[str], None]) -> None:
+        """Keeps the native hit path of a cache that tracks transactions, for the
+        calls in which `has_changes()` is False.
+        """
+    @staticmethod
     def disable_fast_paths(cache: Cache[Any]) -> None:
         """Makes every memoized call of this cache go through Python from now on."""
 

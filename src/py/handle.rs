@@ -138,6 +138,8 @@ pub(crate) struct Cache {
     pub(crate) background: Option<Arc<Background>>,
     /// Memoized calls, `get_or_compute` and namespaces skip the native hit path, because Python code must see them.
     pub(crate) memoizes_in_python: AtomicBool,
+    /// Set if it tracks transactions, and no subclass of the program overrides `get`.
+    pub(crate) transaction_hooks: Once<TransactionHooks>,
     /// How many computations are recording their dependencies.
     pub(crate) recordings: AtomicIsize,
     pub(crate) foreign_calls: ForeignCalls,
@@ -149,6 +151,14 @@ pub(crate) struct Cache {
     pub(crate) waits: AtomicBool,
     /// If only some of its framework backends wait: the method `get` of the `ContextVar` that marks their calls.
     pub(crate) call_waits: Once<Py<PyAny>>,
+}
+
+/// The Python functions that let a cache with tracked transactions use the hit path. They refer to no cache.
+pub(crate) struct TransactionHooks {
+    /// Returns whether the caller's open transactions have changed a database or a cache.
+    pub(crate) has_changes: Py<PyAny>,
+    /// Records that the caller has missed a key.
+    pub(crate) note_miss: Py<PyAny>,
 }
 
 /// The parts of a cache that one call needs, checked to be usable in this process.
@@ -209,6 +219,7 @@ impl Cache {
             generation,
             background,
             memoizes_in_python: AtomicBool::new(false),
+            transaction_hooks: Once::new(),
             recordings: AtomicIsize::new(0),
             foreign_calls: ForeignCalls::new(),
             local_nodes: Once::new(),
@@ -239,6 +250,7 @@ impl Cache {
             generation: AtomicU32::new(process::generation()),
             background: cache.background.clone(),
             memoizes_in_python: AtomicBool::new(false),
+            transaction_hooks: Once::new(),
             recordings: AtomicIsize::new(0),
             foreign_calls: ForeignCalls::new(),
             local_nodes,

@@ -18,7 +18,8 @@ from .._keys.key_function import check_keys
 from .._operations import single_trip
 from .._operations.generation_keys import tag_key
 from .._operations.generations import ROOT, Path
-from .._transactions.state import has_written
+from .._transactions.own_calls import note_miss
+from .._transactions.state import has_written, tracked
 from .background import Refresh
 from .bypass import call_uncached, is_bypassed
 from .computation import ABSENT, Computation
@@ -35,6 +36,16 @@ if TYPE_CHECKING:
     from .._drivers.driver import Driver
 
 _MISS: Final = -1
+
+
+def already_read(cache: Cache[Any], key: str, no_hit: _NoHit) -> tuple[tuple[Any, int], _Fill | None] | None:
+    """Return what `read` would, if the native hit path has read the key."""
+    if (found := no_hit.found) is None:
+        return None
+
+    if found[1] == _MISS and type(cache) is not Cache and cache in tracked:
+        note_miss(key)
+    return found, no_hit.fill
 
 
 async def read(
@@ -76,7 +87,7 @@ async def resume(
 
     tags = options.get("tags")
     known_tags = [tag for tag in tags if isinstance(tag, str)] if isinstance(tags, tuple | list) else ()
-    found, fill = (no_hit.found, no_hit.fill) if no_hit.found else await read(driver, key, copy, path, known_tags)
+    found, fill = already_read(driver.cache, key, no_hit) or await read(driver, key, copy, path, known_tags)
 
     is_hit = found[1] != _MISS and not has_written(driver.cache)
     serves_any_hit = options.get("stale") is options.get("refresh_ahead") is None

@@ -86,12 +86,12 @@ def _search(objects: Iterable[Any], matches: Callable[[Any], bool]) -> dict[int,
     return None
 
 
-def is_resource(held: object) -> bool:
+def is_resource(held: Any) -> bool:
     """Return whether an object can be closed, is a request, or may be attached to a session."""
     kind = type(held)
     if kind.__module__.startswith(_OPAQUE_MODULES):
         return False
-    if isinstance(held, dict) and _is_request_data(held):
+    if issubclass(kind, dict) and _is_request_data(held):
         return True
 
     own = getattr(held, "__dict__", {})

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Generic, NamedTuple, ParamSp
 from .._by_name import reduce_function
 from .._compute.bypass import call_uncached, is_bypassed
 from .._compute.dependencies import inheriting
-from .._compute.get_or_compute import read, resolve
+from .._compute.get_or_compute import already_read, read, resolve
 from .._compute.overwrite import prime, recompute
 from .._compute.policy import NEVER_FRESH, Policy, parse_tags
 from .._core import Cache, CacheError, QuorumError, SerializationError, _BoundMemo, _Memo, _NoHit, _StatsOps
@@ -226,7 +226,7 @@ class Memoized(_Memo, Generic[_Params, _Result]):
         path = await find_path(driver, names, Purpose.FILL, no_hit.generation_keys) if names else ROOT
         key = path.prefix + text
         tags = self._results.known_tags(path)
-        found, fill = (no_hit.found, no_hit.fill) if no_hit.found else await read(driver, key, self._copy, path, tags)
+        found, fill = already_read(self._cache, key, no_hit) or await read(driver, key, self._copy, path, tags)
         next(self._calls)
 
         value, timestamp = found

@@ -1,6 +1,7 @@
 """The methods that a tracked cache overrides.
 
 The native methods have no hook, so `track` changes the class of the cache. Other caches pay nothing.
+The hits of memoized functions and namespaces stay native while the caller's transactions have changed nothing.
 """
 
 from __future__ import annotations
@@ -14,10 +15,11 @@ from .._drivers.driver import needs_guard
 from .._drivers.sync_driver import SyncDriver, run_sync
 from .._operations.entries import Entries
 from .._transactions import hooks, view, writes
-from .._transactions.own_calls import note_misses
-from .._transactions.state import repeat_at_end, tracked
+from .._transactions.own_calls import note_miss
+from .._transactions.state import has_changes, repeat_at_end, tracked
 from .._transactions.view import MISS, is_hidden, own_entry, own_put
 from ..aio import AsyncCache
+from . import locations
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -35,7 +37,10 @@ _LAG_SECONDS_MAX: Final = 600
 
 
 def track(cache: Cache[Any] | AsyncCache[Any], lags: Lags, lag: Any) -> None:
-    """Make a cache follow the transactions of the database with these `lags`. Raises TypeError or ValueError."""
+    """Make a cache follow the transactions of the database with these `lags`. Raises TypeError or ValueError.
+
+    For the cache of a framework backend, that also applies to the other backends at its location.
+    """
     lag_us = parse_lag(lag)
     cache = cache.cache if isinstance(cache, AsyncCache) else cache
     if not isinstance(cache, Cache):
@@ -45,11 +50,24 @@ def track(cache: Cache[Any] | AsyncCache[Any], lags: Lags, lag: Any) -> None:
             "A namespace is tracked with its cache"
         )
 
-    _ComputeOps.disable_fast_paths(cache)
+    _track_one(cache, lags, lag_us)
+    for other in locations.add_tracking(cache, lags, lag_us):
+        _track_one(other, lags, max(lag_us, lags.get(other, 0)))
+
+
+def track_with_location(cache: Cache[Any], location: locations.Location) -> None:
+    """Track the new cache of a backend whenever another at its location is tracked, now or later."""
+    for tracking in locations.add_cache(cache, location):
+        _track_one(cache, tracking.lags, max(tracking.lag_us, tracking.lags.get(cache, 0)))
+
+
+def _track_one(cache: Cache[Any], lags: Lags, lag_us: int) -> None:
     _GuardOps.keep_tombstones_for_snapshots(cache, lag_us)
-    if not isinstance(cache, Tracked):
-        base: type = type(cache)
+    base: Any = type(cache)
+    if not issubclass(base, Tracked):
         cache.__class__ = _tracked_class(base)
+        if base.get is Cache.get:
+            _ComputeOps.track_hits(cache, has_changes, note_miss)
 
     tracked[cache] = max(lag_us, tracked.get(cache, 0))
     lags[cache] = lag_us
@@ -82,7 +100,7 @@ class Tracked(_Base):  # type: ignore[misc]
 
         found = super().get(key, default, read_quorum=read_quorum, **kwargs)
         if found[1] == MISS:
-            note_misses([key])
+            note_miss(key)
         return found
 
     def _get_here(self, key: str, default: Any, read_quorum: Any, copy: Any = None) -> Any:
@@ -91,14 +109,14 @@ class Tracked(_Base):  # type: ignore[misc]
 
         found = super()._get_here(key, default, read_quorum, copy)
         if found is None or found[1] == MISS:
-            note_misses([key])
+            note_miss(key)
         return found
 
     def __contains__(self, key: str) -> bool:
         if is_hidden(self, key):
             return own_put(self, key) is not None
         if not (is_present := bool(super().__contains__(key))):
-            note_misses([key])
+            note_miss(key)
         return is_present
 
     def ttl(self, key: str) -> Any:

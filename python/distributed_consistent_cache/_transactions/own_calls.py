@@ -101,6 +101,11 @@ def note_misses(keys: Iterable[str]) -> None:
     _misses.set((_Miss(set(keys)), *_misses.get()[: _MISSES_MAX - 1]))
 
 
+def note_miss(key: str) -> None:
+    """`note_misses` for one key."""
+    note_misses((key,))
+
+
 def note_query() -> None:
     """Record that the caller reads from the database."""
     for miss in _misses.get():

@@ -10,6 +10,7 @@ import contextlib
 import enum
 import time
 import weakref
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from .._base.context import context_variable
@@ -44,10 +45,32 @@ class Outcome(enum.Enum):
     """Some writes may be committed and others not, so neither a deferred value nor the older one can be trusted."""
 
 
+class _JoinedLags(Mapping["Cache[Any]", int]):
+    """Each cache's longest lag on several databases. It is no copy: a backend's cache may open inside a transaction."""
+
+    def __init__(self, databases: tuple[Mapping[Cache[Any], int], ...]) -> None:
+        self.databases = databases
+
+    def __contains__(self, cache: object) -> bool:
+        # The first one usually has every cache.
+        return cache in self.databases[0] or any(cache in lags for lags in self.databases)
+
+    def __getitem__(self, cache: Cache[Any]) -> int:
+        if cache not in self:
+            raise KeyError(cache)
+        return max(lags.get(cache, 0) for lags in self.databases)
+
+    def __iter__(self) -> Iterator[Cache[Any]]:
+        return iter({cache: None for lags in self.databases for cache in list(lags)})
+
+    def __len__(self) -> int:
+        return sum(1 for _ in self)
+
+
 class Transaction:
     """One database transaction, as the caches that track its database see it."""
 
-    def __init__(self, lags: Lags, owner: object) -> None:
+    def __init__(self, lags: Mapping[Cache[Any], int], owner: object) -> None:
         """owner: its connection or session. If that is garbage collected, the transaction counts as ended."""
         self.lags = lags
         self.is_open = True
@@ -80,11 +103,10 @@ class Transaction:
 
     def join(self, lags: Lags) -> None:
         """Extend the transaction to another database."""
-        if lags is not self.lags:
-            merged = weakref.WeakKeyDictionary(self.lags)
-            merged.update({cache: max(lag, merged.get(cache, 0)) for cache, lag in list(lags.items())})
-            self.lags = merged
-            _read_clocks(merged, self._begin_timestamps)
+        joined = self.lags.databases if isinstance(self.lags, _JoinedLags) else (self.lags,)
+        if not any(lags is other for other in joined):
+            self.lags = _JoinedLags((*joined, lags))
+            _read_clocks(lags, self._begin_timestamps)
 
     def as_of(self, cache: Cache[Any]) -> int:
         """Return the timestamp up to which its reads include every commit."""
@@ -199,6 +221,14 @@ def has_written(cache: Cache[Any]) -> bool:
     return False
 
 
+def has_changes() -> bool:
+    """Return whether a read of the caller may differ from one outside its transactions. Each native hit asks this."""
+    for transaction in _transactions.get():  # A generator would slow every hit down.
+        if transaction.is_open and (transaction.changes or transaction.is_dirty()):
+            return True
+    return False
+
+
 def repeat_at_end(cache: Cache[Any], name: object, step: Step, *, only_if_written: bool = False) -> None:
     """Run a step at the end of each open transaction. Of several steps with one name, the last is run."""
     for transaction in open_for(cache):
@@ -219,7 +249,7 @@ def suspended() -> Iterator[None]:
             _is_suspended.reset(flag_token)
 
 
-def note_lag(lags: Lags) -> None:
+def note_lag(lags: Mapping[Cache[Any], int]) -> None:
     """Record that the running computations read from a database with these lags."""
     for reads in _reads.get():
         reads.lag_us = max(reads.lag_us, lags.get(reads.cache, 0))

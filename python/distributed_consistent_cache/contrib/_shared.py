@@ -21,10 +21,14 @@ from .._compute.dependencies import disable_inheritance, share_dependencies
 from .._core import CacheError, SerializationError, ValueTooLargeError, _CacheInfo, _StallOps
 from .._runtime.green import holding
 from .._singleflight.queues import counting
+from .._tracking.tracked import track_with_location
+from . import _locations
 from ._stalls import CALL_WAITS, Stalls
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
+
+    from .._tracking.locations import Location
 
 _LOG: Final = logging.getLogger("distributed_consistent_cache")
 # How often a failed creation of the cache is retried, and how often each type of error is logged.
@@ -201,10 +205,20 @@ class Shared:
                 if not self._inherits:
                     disable_inheritance(cache)
                 _core._GuardOps.shorten_tombstones(cache)
+                track_with_location(cache, self._entries_location())
                 with self._lock:
                     self._configure_waiting(cache)
                     self.open_cache = cache
             return self.open_cache
+
+    def _entries_location(self) -> Location:
+        kind = kind_of(self._location)
+        if kind == "servers":
+            return _locations.of_servers(self._location, self._options)
+        if kind == "host":
+            return _locations.of_local(str(self._location), self._options)
+        # In one process, only aliases have the same entries.
+        return frozenset({self._owner or self})
 
     def _create(self) -> Cache[Any]:
         if self._owner is not None:

@@ -29,7 +29,7 @@ from .._transactions.thread_pool import follow_anyio_threads
 from ..aio import AsyncCache
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
     from datetime import timedelta
 
     from sqlalchemy.ext.asyncio import AsyncEngine
@@ -69,9 +69,10 @@ def track_transactions(
     Invalidations are repeated after the commit, and a result loses to every invalidation since its transaction began. A
     transaction that has written bypasses cached results and stores none.
 
+    cache: for the `cache` of a framework backend, it covers every backend with the same location and `prefix`.
     lag: the seconds, 0 to 600, by which this engine's reads may be behind, as on a read replica.
 
-    Raises TypeError or ValueError for an invalid argument.
+    Raises TypeError or ValueError for an invalid argument, and RuntimeError for an unsupported version of SQLAlchemy.
     """
     engine = getattr(engine, "sync_engine", engine)
     if not isinstance(engine, Engine):
@@ -329,7 +330,7 @@ def _has_rows(session: Session) -> bool:
     return any(not state.expired for state in session.identity_map.all_states())
 
 
-def _begin_session(session: Session, lags: Lags) -> Transaction:
+def _begin_session(session: Session, lags: Mapping[Cache[Any], int]) -> Transaction:
     # A connection that the session was given may have a transaction already, which outlives the session's.
     outer = _OPEN.get(session.bind) if isinstance(session.bind, Connection) else None
     transaction = outer or Transaction(lags, session)

@@ -7,7 +7,7 @@ use pyo3::types::{PyDict, PyString};
 
 use super::callbacks::callbacks;
 use crate::arguments::convert::Given;
-use crate::handle::Cache;
+use crate::handle::{Cache, TransactionHooks};
 use crate::hit::generations::SeenGenerations;
 use crate::hit::read_through::{Freshness, NoHit, ReadThrough, is_verified};
 use crate::miss::{BlockingMiss, MissOutcome, Recipe};
@@ -213,6 +213,14 @@ impl ComputeOps {
         let miss = BlockingMiss { cache, key, recipe };
         let (MissOutcome::Value(result) | MissOutcome::Unusual(result)) = miss.run(no_hit, || call(factory, None))?;
         Ok(result)
+    }
+
+    /// Keeps the native hit path of a cache that tracks transactions, for the
+    /// calls in which `has_changes()` is False.
+    #[staticmethod]
+    fn track_hits(cache: &Cache, has_changes: Py<PyAny>, note_miss: Py<PyAny>) {
+        let hooks = TransactionHooks { has_changes, note_miss };
+        cache.transaction_hooks.get_or_init(|| hooks);
     }
 
     /// Makes every memoized call of this cache go through Python from now on.

@@ -7,3 +7,4 @@ pub(crate) mod lookup;
 pub(crate) mod memo;
 pub(crate) mod namespace;
 pub(crate) mod read_through;
+mod transactions;

@@ -37,7 +37,7 @@ impl Scope {
         let mut atoms = Atoms::new();
         let mut prefix = KeyText::new();
         let is_usual = options.quorum.is_none() && key.is_exact_instance_of::<PyString>();
-        if !is_usual || atoms.add(key.as_borrowed()).is_none() || !Cache::reads_natively(self.cache.bind(py)) {
+        if !is_usual || atoms.add(key.as_borrowed()).is_none() || !Cache::hits_natively(self.cache.bind(py))? {
             return Ok(None);
         }
 
@@ -63,7 +63,11 @@ impl Scope {
             #[inline(always)]
             |found| match found? {
                 Lookup::Unknown => Ok(None),
-                found => Ok(Some(reader.entry(found, default)?.into_any())),
+                Lookup::Miss => {
+                    self.cache.get().note_native_miss(prefix.bytes(), key)?;
+                    Ok(Some(reader.entry(Lookup::Miss, default)?.into_any()))
+                }
+                found @ Lookup::Hit(..) => Ok(Some(reader.entry(found, default)?.into_any())),
             },
         )
     }

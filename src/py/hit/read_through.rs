@@ -216,7 +216,7 @@ impl ReadThrough<'_> {
         seen: &mut SeenGenerations,
     ) -> PyResult<bool> {
         match self.levels {
-            _ if !Cache::reads_natively(cache) || cache.get().is_recorded(cache.py()) => Ok(false),
+            _ if !Cache::hits_natively(cache)? || cache.get().is_recorded(cache.py()) => Ok(false),
             Some(levels) => levels.write_prefix(reader, text.insert(KeyText::new()), seen),
             None => Ok(true),
         }

@@ -19,8 +19,9 @@ def track_transactions(cache: Any, *, lag: float | timedelta = 0) -> None:
     Invalidations are repeated after the commit, and a result loses to every invalidation since its transaction began. A
     transaction that has written bypasses cached results and stores none.
 
-    cache: a `Cache`, an `AsyncCache`, or an instance of this backend such as `django.core.cache.cache`. lag: the
-    seconds, 0 to 600, by which reads may be behind, as on a read replica.
+    cache: a `Cache`, an `AsyncCache`, or an instance of this backend such as `django.core.cache.cache`. For a backend,
+    it covers every backend and alias with the same location and `prefix`. lag: the seconds, 0 to 600, by which reads
+    may be behind, as on a read replica.
 
     Raises TypeError or ValueError for an invalid argument.
     """
