@@ -9,6 +9,8 @@ import contextlib
 import sys
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from .._base.foreign import has_private
+
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
 
@@ -49,7 +51,11 @@ def has_tenant_schema() -> bool:
 def is_loop_of_one_call(loop: object) -> bool:
     """Return whether an event loop ends with its request, as for an async view of Django or Flask under WSGI."""
     async_to_sync = getattr(sys.modules.get("asgiref.sync"), "AsyncToSync", None)
-    return loop in getattr(async_to_sync, "loop_thread_executors", ())
+    if async_to_sync is None:
+        return False
+
+    effect = "a background refresh of an async view under WSGI is cancelled when its request ends"
+    return has_private(async_to_sync, "loop_thread_executors", effect) and loop in async_to_sync.loop_thread_executors
 
 
 @contextlib.asynccontextmanager

@@ -20,6 +20,8 @@ from sqlalchemy import Connection, Engine, event
 from sqlalchemy.orm import Session
 from sqlalchemy.util import concurrency
 
+from .._base.foreign import require_private
+from .._drivers.event_loop import running_loop_or_none
 from .._tracking import ending
 from .._tracking.tracked import track
 from .._transactions import mysql
@@ -54,6 +56,7 @@ _JOINED: Final[weakref.WeakSet[Connection]] = weakref.WeakSet()
 _OLDEST: Final[weakref.WeakKeyDictionary[Session, Transaction]] = weakref.WeakKeyDictionary()
 # Keys in `Connection.info` and `Session.info`.
 _COMMITTING: Final = "distributed_consistent_cache.committing"
+_AUTOCOMMIT: Final = "distributed_consistent_cache.autocommit"
 _OUTCOME: Final = "distributed_consistent_cache.outcome"
 _CONNECTIONS: Final = "distributed_consistent_cache.connections"
 # An event loop holds only weak references to its tasks.
@@ -78,6 +81,7 @@ def track_transactions(
     if not isinstance(engine, Engine):
         raise TypeError(f"engine must be an Engine or an AsyncEngine, not {type(engine).__name__}; nothing is tracked")
 
+    _check_private_names()
     with _install_lock:
         lags = _LAGS.get(engine.dialect, weakref.WeakKeyDictionary())
         track(cache, lags, lag)
@@ -86,6 +90,18 @@ def track_transactions(
             _LAGS[engine.dialect] = lags
             _wrap_commits(engine.dialect)
         _listen()
+
+
+def _check_private_names() -> None:
+    """Raise RuntimeError unless SQLAlchemy has the names for which there is no public hook."""
+    effect = "transactions cannot be tracked"
+    require_private(Connection, "_is_autocommit_isolation", effect)
+    require_private(Session, "_identity_lookup", effect)
+
+    for name in ("check_modified", "all_states"):
+        require_private(Session().identity_map, name, effect)
+    for name in ("in_greenlet", "await_only") if _has_greenlet() else ():
+        require_private(concurrency, name, effect)
 
 
 @functools.cache
@@ -135,7 +151,7 @@ def _run(endings: list[ending.Ending]) -> None:
 
 
 def _is_in_async_call() -> bool:
-    return asyncio._get_running_loop() is not None and _has_greenlet() and concurrency.in_greenlet()
+    return running_loop_or_none() is not None and _has_greenlet() and concurrency.in_greenlet()
 
 
 @functools.cache
@@ -162,7 +178,7 @@ def _is_autocommit(connection: Connection) -> bool:
 
     # The driver may have been set up directly.
     if _is_mysql(connection) and not connection.invalidated:
-        mode = mysql.autocommit_of(connection.connection.driver_connection)
+        mode = _mysql_autocommit(connection)
         if mode is not None:
             return mode
 
@@ -171,6 +187,29 @@ def _is_autocommit(connection: Connection) -> bool:
     is_sqlite_autocommit = connection.dialect.name == "sqlite" and getattr(driver, "isolation_level", "") is None
     autocommit = getattr(driver, "autocommit", None)
     return autocommit is True or (is_sqlite_autocommit and autocommit is not False)
+
+
+def _mysql_autocommit(connection: Connection) -> bool | None:
+    driver: Any = connection.connection.driver_connection
+    if (mode := mysql.autocommit_of(driver)) is not None or not hasattr(driver, "in_transaction"):
+        return mode
+
+    # In mysql-connector, reading this attribute is a query. `info` lasts as long as the driver's connection.
+    if _AUTOCOMMIT not in connection.info:
+        connection.info[_AUTOCOMMIT] = bool(driver.autocommit)
+    return bool(connection.info[_AUTOCOMMIT])
+
+
+def _check_remembered_autocommit(connection: Connection, sql: str, kind: Kind) -> None:
+    """Forget the mode of a mysql-connector connection if a statement shows that it may have changed."""
+    if (mode := connection.info.get(_AUTOCOMMIT)) is None:
+        return
+
+    # A write opens a transaction only without autocommit, and the server's reply tells that.
+    driver: Any = connection.connection.driver_connection
+    is_contradicted = kind is Kind.WRITE and bool(driver.in_transaction) == mode
+    if is_contradicted or "autocommit" in sql.lower():
+        del connection.info[_AUTOCOMMIT]
 
 
 def _session_of(connection: Connection) -> Session | None:
@@ -225,6 +264,7 @@ def _after_statement(connection: Connection, _cursor: Any, sql: str, *_: Any) ->
 
     kind = kind_of(sql)
     if _is_mysql(connection) and kind not in (Kind.COMMIT, Kind.ROLLBACK):
+        _check_remembered_autocommit(connection, sql, kind)
         _follow_implicit_commit(connection, sql, kind)
     if kind is Kind.READ:
         return

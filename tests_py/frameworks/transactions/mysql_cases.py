@@ -10,6 +10,7 @@ import pytest
 import sqlalchemy as sa
 from django.conf import settings
 from django.db import connections
+from pymysql.constants.SERVER_STATUS import SERVER_STATUS_IN_TRANS
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
@@ -212,3 +213,57 @@ def test_async_session_stores_the_committed_value(cache, other, case):
 
     asyncio.run(main())
     assert cache.get_value("row") == 1
+
+
+class LikeMySQLConnector:
+    """A connection whose `autocommit` is a query, as in mysql-connector."""
+
+    get_autocommit = None
+
+    def __init__(self, *, autocommit):
+        self.real = pymysql.connect(unix_socket=SOCKET, user="root", database="shop", autocommit=autocommit)
+        self.queries = 0
+
+    def __getattr__(self, name):
+        return getattr(self.real, name)
+
+    @property
+    def autocommit(self):
+        self.queries += 1
+        with self.real.cursor() as cursor:
+            cursor.execute("SELECT @@session.autocommit")
+            return cursor.fetchone()[0] == 1
+
+    @property
+    def in_transaction(self):
+        return bool(self.real.server_status & SERVER_STATUS_IN_TRANS)
+
+
+@pytest.mark.parametrize("autocommit", [False, True])
+@pytest.mark.parametrize("change", ["statement", "driver"])
+def test_autocommit_that_is_a_query_is_read_once_for_each_change(cache, autocommit, change):
+    driver = LikeMySQLConnector(autocommit=autocommit)
+    engine = sa.create_engine("mysql+pymysql://", creator=lambda: driver)
+    track_transactions(cache, engine)
+
+    def set_survives_rollback():
+        cache.set("row", 0)
+        with engine.connect() as connection:
+            for _ in range(3):
+                connection.exec_driver_sql(WRITE)
+            cache.set("row", 1)
+        return cache.get_value("row") == 1
+
+    assert [set_survives_rollback() for _ in range(3)] == [autocommit] * 3
+    assert driver.queries == 1
+
+    if change == "statement":
+        with engine.connect() as connection:
+            connection.exec_driver_sql(f"SET autocommit = {int(not autocommit)}")
+    else:
+        driver.real.autocommit(not autocommit)
+        set_survives_rollback()
+
+    assert set_survives_rollback() is not autocommit
+    assert driver.queries == 2
+    engine.dispose()

@@ -22,6 +22,7 @@ from distributed_consistent_cache._compute.refresh import Call, may_outlive_requ
 from distributed_consistent_cache._keys.closures import _fingerprint
 from distributed_consistent_cache._keys.libraries import has_fixed_key
 from distributed_consistent_cache._keys.values import text_of
+from distributed_consistent_cache.contrib.sqlalchemy import track_transactions
 
 
 def base_names(value):
@@ -111,6 +112,19 @@ def test_row_of_a_mapped_class_keeps_a_refresh_in_its_request():
     Base.registry.map_imperatively(Imperative, table)
     for kind in (Declared, Imperative):
         assert not may_be_refreshed_later(kind())
+
+
+@pytest.mark.parametrize(
+    ("owner", "name"),
+    [(sqlalchemy.Connection, "_is_autocommit_isolation"), (orm.Session, "_identity_lookup")],
+)
+def test_tracking_is_refused_without_a_private_name_of_sqlalchemy(monkeypatch, owner, name):
+    cache = Cache(nodes=1)
+    monkeypatch.delattr(owner, name)
+
+    with pytest.raises(RuntimeError, match=f"{name}, so transactions cannot be tracked"):
+        track_transactions(cache, sqlalchemy.create_engine("sqlite://"))
+    assert type(cache) is Cache
 
 
 # ---- attrs

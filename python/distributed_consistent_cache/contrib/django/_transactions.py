@@ -19,6 +19,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
 from django.db.backends.utils import CursorWrapper
 
+from ..._base.foreign import has_private
 from ..._tracking import ending
 from ..._tracking.tracked import track
 from ..._transactions import mysql, own_calls
@@ -167,7 +168,9 @@ def _discard(connection: Any, call: Callable[[], None]) -> None:
 def _is_only_in_test_case(connection: Any) -> bool:
     """Return whether all open atomic blocks are those of a `TestCase`. In production, the next one is a transaction."""
     blocks = connection.atomic_blocks
-    return bool(blocks) and all(getattr(block, "_from_testcase", False) for block in blocks)
+    if not blocks or not has_private(blocks[0], "_from_testcase", "a TestCase counts as a transaction of the site"):
+        return False
+    return all(block._from_testcase for block in blocks)
 
 
 def _run_as_write(cursor: Any, call: Callable[[], Any]) -> Any:
