@@ -60,6 +60,13 @@ def test_a_whole_request_has_latency_and_cpu_for_each_side():
     assert "measured round trip" in round_trip[0]
 
 
+@pytest.mark.slow
+@outside.needs("server")
+def test_the_framework_rows_compare_with_their_peers():
+    rows = table("peers", "track_transactions", "Flask-Caching")
+    assert [row[1].split()[0] for row in rows] == ["without", "without", "SimpleCache"]
+
+
 @pytest.mark.timing
 @outside.needs("server")
 @outside.needs("django_redis")
