@@ -24,9 +24,10 @@ use dcc_core::system::parker::Parker;
 const UNANSWERED_MAX: u32 = 128;
 
 /// The barrier of one connection. Its times are from [`steady_now_us`].
+#[derive(Clone)]
 pub struct PushBarrier {
     connection: Arc<Connection>,
-    ping: Commands,
+    ping: Arc<Commands>,
     /// How long the server may be silent before callers stop waiting.
     timeout: Duration,
     /// A forked child uses neither the connection nor the lock.
@@ -72,7 +73,7 @@ impl PushBarrier {
         };
         Arc::ptr_eq(connection.info(), handshake).then(|| Self {
             connection,
-            ping,
+            ping: Arc::new(ping),
             timeout,
             generation: generation(),
             progress: Arc::new(Mutex::new(progress)),
@@ -86,7 +87,28 @@ impl PushBarrier {
     }
 
     /// Sends a `PING`, unless one was sent since `since_us`. Returns whether there is one now.
+    ///
+    /// A task's `PING` is sent in the next turn of its event loop, so all tasks of that turn share one.
     pub fn send(&self, since_us: u64) -> bool {
+        let Some(event_loop) = EventLoop::current() else {
+            return self.send_now(since_us);
+        };
+
+        let progress = self.progress.lock();
+        let is_sent = progress.sent_us >= since_us;
+        let has_room = progress.unanswered < UNANSWERED_MAX;
+        drop(progress);
+
+        if !is_sent && has_room {
+            let barrier = self.clone();
+            event_loop.defer(move || {
+                barrier.send_now(since_us);
+            });
+        }
+        is_sent || has_room
+    }
+
+    fn send_now(&self, since_us: u64) -> bool {
         let mut progress = self.progress.lock();
         if progress.sent_us >= since_us {
             return true;
@@ -133,6 +155,9 @@ impl PushBarrier {
             }
             return;
         };
+
+        // The caller's `PING` is not pending before it is sent.
+        event_loop.run_deferred();
 
         let waker = poll_fn(|context| Poll::Ready(event_loop.waker_for_threads(context.waker()))).await;
         let Some(limit) = self.add_waiter(since_us, waker) else {

@@ -60,6 +60,7 @@ struct Inner {
     connections: Mutex<BTreeMap<Token, Registration>>,
     last_token: AtomicUsize,
     timers: Arc<Timers>,
+    deferred: Mutex<Vec<Box<dyn FnOnce() + Send>>>,
 }
 
 #[derive(Clone)]
@@ -148,6 +149,7 @@ impl EventLoop {
             poll,
             waker,
             connections: Mutex::default(),
+            deferred: Mutex::default(),
             last_token,
             timers: Arc::default(),
         };
@@ -246,6 +248,19 @@ impl EventLoop {
         self.inner.timers.sleep_until(Instant::now() + duration)
     }
 
+    /// Makes a send on another connection wait for the next [`EventLoop::write`], as the loop's own commands do.
+    pub(super) fn defer(&self, send: impl FnOnce() + Send + 'static) {
+        self.inner.deferred.lock().push(Box::new(send));
+    }
+
+    /// Makes the deferred sends now.
+    pub(super) fn run_deferred(&self) {
+        let deferred = std::mem::take(&mut *self.inner.deferred.lock());
+        for send in deferred {
+            send();
+        }
+    }
+
     /// A waker with which any thread can wake a task of this loop.
     pub(super) fn waker_for_threads(&self, task: &task::Waker) -> task::Waker {
         let task = task.clone();
@@ -304,6 +319,8 @@ impl EventLoop {
     /// Writes queued commands, fires timers, and closes connections that timed out or were replaced. Returns the time
     /// until it must be called again if nothing arrives.
     pub fn write(&self) -> Option<Duration> {
+        self.run_deferred();
+
         let now = Instant::now();
         if self.inner.has_overdue_connection(now) {
             // The replies may have arrived while the loop was running tasks.

@@ -279,3 +279,25 @@ def test_block_cannot_be_entered_twice_at_once():
     block = Cache(nodes=1).fresh()
     with block, pytest.raises(RuntimeError, match="already in use"):
         block.__enter__()
+
+
+def test_requests_of_one_turn_of_an_event_loop_share_their_barrier(single, connect):
+    cache = connect(single)
+    cache.put("key", 1)
+    reader = AsyncCache(cache)
+
+    async def request():
+        async with reader.fresh():
+            assert await reader.get_value("key") == 1
+
+    async def requests():
+        await asyncio.gather(*(request() for _ in range(50)))
+
+    def pings():
+        single.pings.clear()
+        runner.run(requests())
+        return b"".join(single.pings).count(b"PING")
+
+    with asyncio.Runner() as runner:
+        # Background work sends some too.
+        assert min(pings() for _ in range(5)) <= 2
