@@ -174,6 +174,29 @@ def test_node_failure_and_recovery_show_within_two_seconds(cache: Cache, server:
         wait_for_text(page, "#nodes tr:nth-child(4)", "live")
 
 
+OVERPRINTED_LABELS = """() => {
+    const labels = [...document.querySelectorAll("#arcs text")].filter(
+        (label) => label.checkVisibility({ visibilityProperty: true }));
+    const overlap = (a, b) => a.left < b.right && b.left < a.right && a.top < b.bottom && b.top < a.bottom;
+    return labels.flatMap((one, at) => labels.slice(0, at)
+        .filter((other) => overlap(one.getBoundingClientRect(), other.getBoundingClientRect()))
+        .map((other) => [one.textContent, other.textContent]));
+}"""
+
+
+@pytest.mark.parametrize("nodes", [10, 100])
+def test_ring_labels_do_not_overprint_when_neighbours_fail(nodes: int, open_page: Any) -> None:
+    with Cache(nodes, 3, gossip_interval=None) as cache:
+        for node in (0, 1, 2, 3, nodes - 1):
+            cache.fail_node(node)
+        page = open_page(cache.serve())
+
+        assert page.evaluate(OVERPRINTED_LABELS) == []
+        assert page.locator("#ring .down").first.is_visible()
+        assert f"Nodes 0, 1, 2, 3, {nodes - 1}: failed" in page.locator("#verdict").text_content()
+        leave(page)
+
+
 def test_added_and_removed_nodes_are_shown(cache: Cache, server: Server, open_page: Any) -> None:
     page = open_page(server)
     cache.add_node()
