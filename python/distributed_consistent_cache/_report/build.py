@@ -62,7 +62,7 @@ def read_report(cache: Cache[Any]) -> Report:
     report = {
         "prefix": survey["prefix"],
         "time": survey["time_ms"] / 1000,
-        "window_seconds": (survey["time_ms"] - survey["since_ms"]) / 1000,
+        "window_seconds": _window_seconds(survey, summaries),
         "malformed_summaries": malformed,
         **_process_totals(summaries),
         **_release_totals(summaries),
@@ -89,6 +89,13 @@ def _newest(stored: Iterable[_core._StoredSummary]) -> tuple[list[Summary], int]
             newest[source] = summary
 
     return sorted(newest.values(), key=lambda summary: summary.time_ms), len(malformed)
+
+
+def _window_seconds(survey: "_core._Survey", summaries: list[Summary]) -> float:
+    """Return the time that the summaries cover. It is less than the survey's if all processes are new."""
+    started_ms = min((summary.started_ms for summary in summaries), default=0)
+    since_ms = max(survey["since_ms"], started_ms)
+    return max(0, survey["time_ms"] - since_ms) / 1000
 
 
 def _server_row(status: ServerStatus, info: str) -> dict[str, Any]:

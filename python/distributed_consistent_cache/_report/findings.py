@@ -242,7 +242,7 @@ def _process_findings(report: Mapping[str, Any]) -> Iterator[_Finding]:
 
     # The summaries are on the servers, so an outage hides them.
     if not report["processes"] and any(server["state"] != "down" for server in report["servers"]):
-        text = f"No process has published a summary in the last {duration(report['window_seconds'])}."
+        text = "No process has published a summary recently."
         action = "Use the cache and wait 10 seconds. Check that the application does not set report_interval=None."
         yield _Finding(_NOTICE, 0, "no_summaries", text, action)
 

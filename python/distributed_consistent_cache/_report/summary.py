@@ -88,6 +88,8 @@ class Summary(NamedTuple):
     process: bytes
     version: str
     pid: int | None
+    # When the process began to count, or 0 if its release does not publish that.
+    started_ms: int
     time_ms: int
     cleared_ms: int
     pending: int
@@ -118,6 +120,7 @@ def parse(process: bytes, data: bytes) -> Summary | None:
             process=process,
             version=_version(fields.get("version", _UNVERSIONED)),
             pid=_integer(fields["pid"]) if "pid" in fields else None,
+            started_ms=_integer(fields.get("started_ms", 0)),
             time_ms=time_ms,
             cleared_ms=_integer(fields["cleared_ms"]),
             pending=_integer(fields["pending"]),

@@ -51,8 +51,12 @@ def ago(report: Mapping[str, Any], time: float) -> str:
 
 def headline(report: Mapping[str, Any]) -> str:
     """Say which cache, processes and time a report covers."""
+    prefix = f'Prefix "{report["prefix"]}"'
+    if not report["processes"]:
+        return f"{prefix}, no active process"
+
     processes = f"{report['processes']:,} process{'' if report['processes'] == 1 else 'es'}"
-    return f'Prefix "{report["prefix"]}", {processes}, last {duration(report["window_seconds"])}'
+    return f"{prefix}, {processes}, last {duration(report['window_seconds'])}"
 
 
 def facts(report: Mapping[str, Any]) -> list[tuple[str, str, str]]:
@@ -64,7 +68,7 @@ def facts(report: Mapping[str, Any]) -> list[tuple[str, str, str]]:
     verified = f"of {report['verified']:,} verified hits" if report["verified"] else "no hit was checked with verify="
 
     return [
-        ("Hit rate", percent(report["hits"], calls) if calls else "-", hit_sources),
+        ("Hit rate", percent(report["hits"], calls) if calls else "-", hit_sources if calls else "no calls"),
         ("Calls", f"{calls:,}", f"{report['misses']:,} missed"),
         ("Compute time saved", duration(report["saved_seconds"]), f"{duration(report['compute_seconds'])} spent"),
         (

@@ -9,6 +9,7 @@ import pytest
 
 from distributed_consistent_cache import Cache, __version__
 from distributed_consistent_cache._report import metrics
+from distributed_consistent_cache._report.tables import headline
 from operations.report.summaries import close, stored
 from support import topologies
 from support.connecting import open_local
@@ -146,6 +147,27 @@ def test_summary_is_published_again_when_a_full_server_evicts_it(start_server, c
     run_publisher(cache)
     server.ask("DEL", *server.ask("KEYS", "*~report:*"))
     poll(lambda: stored(server), "the summary again")
+
+
+def test_report_covers_only_the_time_since_its_first_process_started(server, connect, report):
+    cache = connect(server.url, report_interval=120)
+    cache.get("key")
+    close(server, cache)
+
+    names = server.ask("KEYS", "*~report:*")
+    summary = json.loads(stored(server)[0])
+    started_ms = summary["time_ms"] - 5000
+    server.ask("DEL", *names)
+    server.ask("HSET", names[0], "worker", json.dumps(summary | {"started_ms": started_ms}))
+
+    found = report(server.url)
+    assert found["window_seconds"] == pytest.approx(found["time"] - started_ms / 1000, abs=0.01)
+
+
+def test_report_without_a_process_names_no_time(server, connect, report):
+    connect(server.url, report_interval=None).put("key", 1)
+
+    assert headline(report(server.url)).endswith('", no active process')
 
 
 def test_publishing_can_be_turned_off(server, connect, report):
