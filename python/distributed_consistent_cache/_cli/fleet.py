@@ -167,7 +167,7 @@ as_json = server_fields
 
 
 def status_text(said: dict[str, Any]) -> str:
-    """Format a table of the servers, followed by the address and the problems of each."""
+    """Format a table of the servers, followed by the version, the address and the problems of each."""
     servers = said["servers"]
     not_live = sum(server["state"] != "live" for server in servers)
 
@@ -181,7 +181,6 @@ def status_text(said: dict[str, Any]) -> str:
             server["policy"] or "-",
             _or_dash(server.get("evictions"), "{:,}".format),
             "unknown" if server["missed"] is None else f"{server['missed']:,}",
-            server["version"] or "-",
         ]
         for server in servers
     ]
@@ -189,14 +188,13 @@ def status_text(said: dict[str, Any]) -> str:
     lines = [
         _headline(len(servers), said["replicas"], not_live) + ("; keys are moving" if said.get("rebalancing") else ""),
         "",
-        tables(
-            ["server", "state", "round trip", "used", "limit", "policy", "evictions", "missed", "version"], rows, left=2
-        ),
+        tables(["server", "state", "round trip", "used", "limit", "policy", "evictions", "missed"], rows, left=2),
         "",
     ]
 
     for server in servers:
-        lines.append(wrapped(f"server {server['id']}: {server.get('url', server['address'])}"))
+        version = f" ({server['version']})" if server["version"] else ""
+        lines.append(wrapped(f"server {server['id']}{version}: {server.get('url', server['address'])}"))
         problems = [server["trouble"], *(advice for advice in server["advice"] if advice not in server["trouble"])]
         lines.extend(wrapped(f"  {problem}") for problem in problems if problem)
     return "\n".join(lines)
@@ -236,16 +234,18 @@ def check_text(said: dict[str, Any]) -> str:
 
     width = len(f"{said['keys']:,}")
     counts = [f"{said[kind]:>{width},} {text}" for kind, text in KINDS.items() if said[kind]]
-    rows = [[sample["key"], sample["is"], ", ".join(map(str, sample["on"]))] for sample in said["named"]]
+    # A key on a dead server is no sample of a difference.
+    differing = [sample for sample in said["named"] if sample["is"] != "unknown"]
+    rows = [[sample["key"], sample["is"], ", ".join(map(str, sample["on"]))] for sample in differing]
     samples = tables(["sample key", "replicas", "on servers"], rows, left=3)
-    advice = _advice_for_down(said["down"]) if said.get("down") else HOW_TO_MEND
+    advice = wrapped(f"{_advice_for_down(said['down'])} Then check again.") if said.get("down") else HOW_TO_MEND
     return "\n".join([f"{said['keys']:,} keys:", *counts, *(["", samples] if rows else []), "", advice])
 
 
 def _advice_for_down(servers: list[int]) -> str:
     names = ", ".join(map(str, servers))
     subject = f"Server {names} is down. Start it" if len(servers) == 1 else f"Servers {names} are down. Start each"
-    return wrapped(f"{subject}, or take it out with `dccache fleet remove ID`. Then check again.")
+    return f"{subject}, or take it out with `dccache fleet remove ID`."
 
 
 KINDS: Final[Mapping[str, str]] = {
@@ -261,13 +261,16 @@ def _repair(arguments: argparse.Namespace, cache: Cache[Any]) -> Said:
     report = _with_progress(arguments, lambda progress: _core.repair_servers(cache, progress=progress))
     servers = [server_fields(server) for server in cache.servers()]
     result = {"well": report.converged, "replicas": cache.replicas, "servers": servers}
-    return result, lambda result: f"{ENDS[result['well']]}\n\n{status_text(result)}"
+    return result, lambda result: f"{wrapped(_repair_outcome(result))}\n\n{status_text(result)}"
 
 
-ENDS: Final[Mapping[bool, str]] = {
-    True: "All servers are up and in sync.",
-    False: "The repair is incomplete: a server is down or out of memory.",
-}
+def _repair_outcome(result: dict[str, Any]) -> str:
+    if result["well"]:
+        return "All servers are up and in sync."
+
+    down = [server["id"] for server in result["servers"] if server["state"] == "down"]
+    cause = _advice_for_down(down) if down else "Check that each server has free memory and accepts writes."
+    return f"The repair is incomplete. {cause}"
 
 
 def _add(arguments: argparse.Namespace, cache: Cache[Any]) -> Said:

@@ -156,7 +156,9 @@ def fetch(url: str, path: str, **query: str) -> str:
         raise UnreachableError(f"unexpected response from {escaped_url}: not UTF-8") from error
     except (OSError, http.client.HTTPException, ValueError) as error:
         reason = getattr(error, "reason", None) or error
-        raise UnreachableError(f"no cache answers at {escaped_url}: {escape_text(str(reason))}") from error
+        is_refused = isinstance(reason, ConnectionRefusedError)
+        why = "connection refused. The process must call Cache.serve" if is_refused else escape_text(str(reason))
+        raise UnreachableError(f"no cache answers at {escaped_url}: {why}") from error
 
 
 def _opener(url: str) -> urllib.request.OpenerDirector:

@@ -10,14 +10,15 @@ Invariant: a server that is in use is never stopped.
 
 import argparse
 import json
+import logging
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final, TypeAlias
 
 from .. import Cache, CacheError
 from .._base.options import local_name
-from .._base.text import duration, escape_strings, print_error, quoted, size, tables, wrapped
+from .._base.text import duration, escape_strings, escape_text, print_error, quoted, size, tables, wrapped
 from .._core import _label
 
 if sys.platform != "win32":
@@ -38,6 +39,8 @@ SECONDS_TO_END: Final = 0.25
 # JSON keeps the released states. The table uses the terms of `dccache fleet status`.
 _STATE_LABELS: Final = {"down": "down", "failed": "down (fail_node)", "cut off": "unreachable"}
 
+FAILED_ON_PURPOSE: Final = "After fail_node, a node stays down until a client calls recover_node, or the cache stops."
+CRASHED: Final = "The supervisor restarts a server that has crashed. If it stays down, read {log}"
 NOT_IN_SYNC: Final = "Not all replicas are in sync. Wait for exit code 0 before you stop another server."
 NOT_REPAIRED: Final = (
     "The supervisor is gone, or is from an earlier release, so only clients repair. Run `dccache fleet repair --server "
@@ -79,6 +82,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(arguments: argparse.Namespace) -> int:
     """Run the action and print its result."""
     parser: argparse.ArgumentParser = arguments.parser
+    if arguments.action != "start":
+        # Server problems are part of the output, so do not log them too.
+        logging.getLogger("distributed_consistent_cache").addHandler(logging.NullHandler())
+
     try:
         if sys.platform == "win32":
             raise CacheError(
@@ -204,11 +211,22 @@ def _status(arguments: argparse.Namespace) -> Said:
     if not server["runs"]:
         return server | {"name": arguments.name}, _not_running(arguments.name), EXIT_NOT_SO
 
-    text = _status_text(escape_strings(server))
-    if any(node["state"] == "up" and node["sync"] != "live" for node in server["nodes"]):
-        is_repaired = supervisor.is_held_exclusively(folder / supervisor.SUPERVISOR_LOCK)
-        text += f"\n\n{wrapped(NOT_IN_SYNC if is_repaired else NOT_REPAIRED)}"
+    advice = map(wrapped, _advice(server["nodes"], folder))
+    text = "\n\n".join([_status_text(escape_strings(server)), *advice])
     return server, text, 0 if server["well"] else EXIT_NOT_SO
+
+
+def _advice(nodes: list[dict[str, Any]], folder: Path) -> Iterator[str]:
+    """Yield what to do about the nodes that are down or not in sync."""
+    states = {node["state"] for node in nodes}
+    if states & {"failed", "cut off"}:
+        yield FAILED_ON_PURPOSE
+    if "down" in states:
+        yield CRASHED.format(log=escape_text(str(folder / supervisor.LOG)))
+
+    if any(node["state"] == "up" and node["sync"] != "live" for node in nodes):
+        is_repaired = supervisor.is_held_exclusively(folder / supervisor.SUPERVISOR_LOCK)
+        yield NOT_IN_SYNC if is_repaired else NOT_REPAIRED
 
 
 def _status_text(cache: dict[str, Any]) -> str:
@@ -245,11 +263,11 @@ def _stop(arguments: argparse.Namespace) -> Said:
 
     server = look(folder)
     if server["runs"]:
-        return (
-            server,
-            f"The server is in use. It stops {supervisor.IDLE_SECONDS:g} seconds after its last user.",
-            EXIT_NOT_SO,
+        text = (
+            f"Not stopped yet: the local cache {quoted(arguments.name)} is in use. "
+            f"It stops {supervisor.IDLE_SECONDS:g} seconds after its last client closes."
         )
+        return server, wrapped(text), EXIT_NOT_SO
 
     # Exit code 0 also if nothing ran, so that a script can stop a cache without asking first.
     text = (

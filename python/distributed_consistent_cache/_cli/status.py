@@ -41,7 +41,8 @@ def summary(stats: dict[str, Any]) -> str:
 
     reasons = sorted(stats["misses_by_reason"].items(), key=lambda pair: -pair[1])
     miss_reasons = ", ".join(f"{_label(name)} {count:,}" for name, count in reasons if count)
-    unseen_label = "missed writes awaiting repair" if on_servers else "writes not yet on every replica"
+    writes = "write" if stats["unseen_writes"] == 1 else "writes"
+    unseen_label = f"missed {writes} awaiting repair" if on_servers else f"{writes} not yet on every replica"
     unseen = f"{counted(stats, 'unseen_writes')} {unseen_label}"
     event_counts = f"{stats['evictions']:,} evictions" + (
         f", {stats['fleet']['retries']:,} retries" if on_servers else ""

@@ -22,7 +22,8 @@ def test_a_server_that_was_started_stays_until_it_is_stopped() -> None:
     with open_local("shop") as cache:
         cache.put("key", "value")
         used = run("stop", "shop")
-        assert (used.returncode, used.stdout) == (3, "The server is in use. It stops 10 seconds after its last user.\n")
+        assert used.returncode == 3
+        assert used.stdout.startswith("Not stopped yet: the local cache 'shop' is in use. It stops 10 seconds")
         assert cache.get("key")[0] == "value"
     said = json.loads(run("start", "shop", "--json").stdout)
     assert (said["name"], said["runs"], said["stays"], said["bytes_max"]) == ("shop", True, True, 64 << 20)
@@ -37,6 +38,16 @@ def test_a_mistyped_name_is_reported_with_the_running_ones() -> None:
     with open_local("shop"):
         for action in ("status", "stop"):
             assert run(action, "shpo").stdout == "There is no local cache named 'shpo'. Running: 'shop'.\n"
+
+
+def test_status_says_how_to_recover_a_failed_node_and_logs_nothing() -> None:
+    with open_local("shop", nodes=2) as cache:
+        cache.fail_node(1)
+        status = run("status", "shop")
+        listed = run("list")
+
+    assert (status.returncode, status.stderr, listed.stderr) == (3, "", "")
+    assert "until a client calls recover_node" in status.stdout
 
 
 def test_list_shows_running_servers_with_escaped_names() -> None:

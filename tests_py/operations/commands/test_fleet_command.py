@@ -176,6 +176,18 @@ def test_check_names_a_dead_server_and_advises_no_repair(three: list[servers.Ser
     assert (done.returncode, fits(done.stdout)) == (3, True)
     assert f"Server {dead} is down. Start it" in done.stdout
     assert "repair" not in done.stdout
+    assert "sample key" not in done.stdout
+
+
+def test_repair_names_the_dead_server_that_keeps_it_incomplete(three: list[servers.Server]) -> None:
+    with connect([server.url for server in three]) as cache:
+        dead = next(server.id for server in cache.servers() if server.address == three[1].url)
+    three[1].kill()
+
+    done = run("repair", "--server", urls_of(three))
+
+    assert (done.returncode, fits(done.stdout)) == (3, True)
+    assert done.stdout.startswith(f"The repair is incomplete. Server {dead} is down. Start it")
 
 
 def test_status_is_unhealthy_while_keys_are_moving(three: list[servers.Server]) -> None:

@@ -285,6 +285,7 @@ class TestWithoutACache:
         done = run(*command, "--url", unused)
         assert (done.returncode, done.stdout) == (1, "")
         assert done.stderr.startswith(f"error: no cache answers at {unused}: ")
+        assert "must call Cache.serve" in done.stderr
         assert len(done.stderr.splitlines()) == 1
 
     def test_a_missing_url_is_reported(self, command: list[str]) -> None:
