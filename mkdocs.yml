@@ -19,6 +19,7 @@ nav:
       - tutorial.md
       - architecture.md
       - requirements.md
+      - case-study.md
       - comparison.md
   - Guides:
       - values.md
@@ -53,6 +54,10 @@ nav:
       - API:
           - reference/index.md
           - reference/cache.md
+          - reference/cache-entries.md
+          - reference/cache-memoize.md
+          - reference/cache-nodes.md
+          - reference/cache-monitor.md
           - reference/async-cache.md
           - reference/nodes.md
           - reference/parts.md

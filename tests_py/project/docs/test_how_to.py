@@ -15,6 +15,7 @@ from distributed_consistent_cache import Cache
 from support import outside, servers
 from support.connecting import TIMEOUT_SECONDS
 from support.manual import block, commands, dccache, page
+from support.paths import DOCS
 
 
 @pytest.fixture
@@ -97,7 +98,8 @@ def test_the_tables_of_options_have_each_option_with_its_default() -> None:
 
 
 def test_the_reference_lists_each_member_of_cache_in_one_group() -> None:
-    groups = re.findall(r"^::: Cache: (.*)", page("reference/cache"), re.MULTILINE)
+    pages = "".join(path.read_text(encoding="utf-8") for path in DOCS.glob("reference/cache*.md"))
+    groups = re.findall(r"^::: Cache: (.*)", pages, re.MULTILINE)
 
     assert sorted(" ".join(groups).split()) == sorted(name for name in vars(Cache) if not name.startswith("_"))
 

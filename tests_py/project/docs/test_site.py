@@ -132,7 +132,7 @@ def test_the_reference_has_every_public_name(site: Path) -> None:
 
 
 def test_the_reference_shows_examples_as_code_and_aliases_by_their_documented_names(site: Path) -> None:
-    text = (site / "reference" / "cache.html").read_text(encoding="utf-8")
+    text = "".join(page.read_text(encoding="utf-8") for page in site.glob("reference/cache*.html"))
     assert ("language-pycon" in text, "<blockquote>" in text, ">_Seconds<" in text) == (True, False, False)
 
 
