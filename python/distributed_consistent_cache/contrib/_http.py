@@ -23,6 +23,11 @@ ALL_PAGES: Final = "pages"
 _STATUSES: Final = {200, 203, 204, 300, 301, 302, 307, 308, 404, 405, 410, 414, 501}
 # Statuses that `stale-if-error` applies to.
 ERROR_STATUSES: Final = {500, 502, 503, 504}
+# Statuses that say that a URL has no page for any client, and those that refuse or redirect at least this client.
+_GONE_STATUSES: Final = {404, 410, 451}
+REFUSAL_STATUSES: Final = _GONE_STATUSES | {301, 302, 303, 307, 308, 401, 402, 403}
+# Statuses that bring new content.
+_CONTENT_STATUSES: Final = {200, 203, 204}
 # Larger ages and lifetimes are capped at this value, which stands for infinity.
 _SECONDS_MAX: Final = 2.0**31
 _SAFE_METHODS: Final = {"GET", "HEAD", "OPTIONS", "QUERY", "TRACE"}
@@ -136,6 +141,11 @@ class Page(NamedTuple):
         length = by_name(self.headers).get("content-length")
         return None if length is None else int(length)
 
+    @property
+    def is_public(self) -> bool:
+        """Whether clients with different cookies share the page."""
+        return _CREDENTIALS not in self.varies and "cookie" not in self.varies
+
     def age(self, now: float) -> int:
         """Return the current age (4.2.3) in whole seconds."""
         return max(0, int(now - self.made_at))
@@ -200,6 +210,16 @@ class Request:
         limit = self.cache_control.get("stale-if-error")
         return "no-cache" not in self.cache_control and (limit is None or now < page.stale_at + _parse_seconds(limit))
 
+    def withdraws(self, page: Page, status: int, now: float) -> bool:
+        """Return whether the app's response to this request ends a stored page of its URL, for use after errors too."""
+        if self.matches(page):
+            return status in REFUSAL_STATUSES or status in _CONTENT_STATUSES
+
+        # The page is for other clients, and the app may be refusing only this one. So it stays while it is fresh.
+        if page.is_fresh(now):
+            return status == 410
+        return status in (_GONE_STATUSES if self.credentials else REFUSAL_STATUSES)
+
     def variant_key(self, page: Page) -> str:
         """Return the key of the variant for this request, given a page of the same URL that does not match."""
         values = repr([self.headers.get(name, "") for name in page.varies])
@@ -241,6 +261,8 @@ class Request:
             return None
         if cache_control.keys() & {"no-store", "private", "no-cache"}:
             return None
+        if not (cache_control.keys() & {"s-maxage", "max-age"} or "expires" in headers):
+            return None
 
         # Stricter than 3.5, which also accepts s-maxage: apps send that for its lifetime, on protected routes too.
         if "public" not in cache_control:
@@ -254,8 +276,6 @@ class Request:
         age = _parse_seconds(headers.get("age", "").partition(",")[0].strip())
         made_at = min(requested_at - age, date)
         stale_at = made_at + _freshness_lifetime(cache_control, headers, date)
-        if stale_at <= received_at:
-            return None
 
         modified_at = int(_date_or(headers.get("last-modified", ""), date))
         unstored = _UNSTORED_HEADERS.union(_split_list(headers.get("connection", "").lower()))
@@ -264,4 +284,7 @@ class Request:
         ]
         vary_values = {name: self.headers.get(name, "") for name in sorted(varies)}
         tags = [ALL_PAGES, self.path, *_split_list(headers.get("cache-tag", ""))]
-        return Page(status, stored_headers, b"", made_at, stale_at, modified_at, vary_values, tags)
+        page = Page(status, stored_headers, b"", made_at, stale_at, modified_at, vary_values, tags)
+
+        # A page that is stale already may still replace an error.
+        return page if page.is_fresh(received_at) or received_at < page.usable_until() else None

@@ -3,9 +3,11 @@
     app.add_middleware(CacheMiddleware, cache=cache)      # stores `Cache-Control: max-age=60` for a minute
 
 A hit is answered with the stored page, or with 304. Concurrent misses are coalesced: the first calls the app, and the
-others get its response. If that response is not cacheable, each of them calls the app itself.
+others get its response. If that response is not cacheable, each of them calls the app itself. `_http_coalescing.py`
+decides which requests take part.
 
-A page with `stale-if-error` is kept that much longer. It is sent when the app fails, unless it was invalidated.
+A page with `stale-if-error` is kept that much longer. It is sent when the app fails, unless it was invalidated, or a
+later response has withdrawn it.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ import asyncio
 import time
 from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from .._base.text import quoted
 from .._compute.bypass import is_bypassed
@@ -28,7 +30,8 @@ from .._drivers.event_loop import running_loop
 from .._drivers.runner import Raised, run_async
 from .._runtime.threads import log_raised
 from ..aio import AsyncCache
-from ._http import ERROR_STATUSES, Page, Request, by_name, not_modified_headers
+from ._http import ERROR_STATUSES, REFUSAL_STATUSES, Page, Request, by_name, not_modified_headers
+from ._http_coalescing import Coalescing
 from ._http_credentials import parse_header_names
 from ._shared import Shared, check_flag
 
@@ -45,12 +48,6 @@ _Result = TypeVar("_Result")
 # With these extensions, the app could send data that the middleware does not see.
 _BYPASS_EXTENSIONS: Final = {"http.response.pathsend", "http.response.zerocopysend", "http.response.trailers"}
 _BODY_BYTES_MAX: Final = 1_048_576
-# After one of these, a later error must not bring the stored page back.
-_WITHDRAWN_STATUSES: Final = {401, 403, 404, 410}
-# Requests are not coalesced for this long after an uncacheable response. The second constant bounds the number of keys
-# that are tracked.
-_UNCACHEABLE_SECONDS: Final = 60.0
-_UNCACHEABLE_KEYS_MAX: Final = 10_000
 
 # The middleware stores a page itself, with the page's own TTL and tags.
 _COALESCE_ONLY: Final = Policy(
@@ -69,6 +66,9 @@ class CacheMiddleware:
     A request with credentials, such as a token, an API key or a cookie, shares no page with other clients unless the
     response has `Cache-Control: public`. credential_headers: the names of more headers that identify a client.
 
+    Concurrent misses of a page call the app once. A request with a cookie takes part only if this worker has seen a
+    public page at its URL, and one with other credentials never does.
+
     fresh_requests: with True, each HTTP request runs in `cache.fresh()`, so it sees every earlier write.
 
     Workers with different `credential_headers` share no pages. The cache's serializer must accept bytes.
@@ -79,7 +79,8 @@ class CacheMiddleware:
 
     With `stale-if-error=600`, a page is kept ten minutes longer. It is then sent in place of an exception or a 500,
     502, 503 or 504, unless it was invalidated or has `must-revalidate`. Each request still tries the app, and can ask
-    for a shorter time.
+    for a shorter time. With `max-age=0`, the page is used only for errors. It is deleted when the app answers with a
+    redirect, 401 to 404, 410, 451 or content that cannot be stored.
 
     A response is not stored if it has `private`, `no-store`, `no-cache`, `Set-Cookie` or `Vary: *`, is incomplete, or
     was invalidated while it was rendered. Requests with `Range` or `no-store` bypass the cache.
@@ -108,8 +109,7 @@ class CacheMiddleware:
         # Used only to count and log failures; it creates no cache.
         self._shared = Shared("", {})
         self.failures = self._shared.failures
-        # By key and names of credentials: until when such requests are not coalesced.
-        self._uncacheable_until: dict[tuple[str, tuple[str, ...]], float] = {}
+        self._coalescing = Coalescing()
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
         """Handle a request."""
@@ -123,39 +123,56 @@ class CacheMiddleware:
 
     async def _handle(self, scope: Message, receive: Receive, send: Send) -> None:
         request = Request(scope, self._credential_headers)
-        if not request.is_cacheable or is_bypassed(self.cache.cache):
-            send_response = partial(self._send_and_invalidate, request.path, send) if request.is_unsafe else send
-            await self.app(scope, receive, send_response)
-            return
+        if request.is_unsafe:
+            await self.app(scope, receive, partial(self._send_and_invalidate, request.path, send))
+        elif request.method not in {"GET", "HEAD"} or is_bypassed(self.cache.cache):
+            await self.app(scope, receive, send)
+        elif request.is_cacheable:
+            await self._handle_cacheable(request, scope, receive, send)
+        else:
+            await self._call_and_withdraw(request, None, scope, receive, send)
 
-        key, page = await self._lookup(request)
+    async def _handle_cacheable(self, request: Request, scope: Message, receive: Receive, send: Send) -> None:
+        stored = await self._lookup(request)
+        page = stored.page
+        if page is not None:
+            self._coalescing.note_page(request, page)
+
         if page is not None and page.is_fresh(time.time()) and "no-cache" not in request.cache_control:
             await _send_stored(page, request, send)
         elif "only-if-cached" in request.cache_control:
             await _send(send, 504, [(b"content-length", b"0")], b"")
         elif page is None or page.usable_until() == page.stale_at:
-            await self._miss(key, request, scope, receive, send)
+            await self._miss(stored, request, scope, receive, send)
         else:
             guard = _StaleIfError(request, send, self._lookup)
-            await guard.run(self._miss(key, request, scope, receive, guard.send))
+            await guard.run(self._miss(stored, request, scope, receive, guard.send))
 
-    async def _miss(self, key: str, request: Request, scope: Message, receive: Receive, send: Send) -> None:
+    async def _miss(self, stored: _Stored, request: Request, scope: Message, receive: Receive, send: Send) -> None:
+        app = partial(self._call_and_withdraw, request, stored) if stored.by_key else self.app
         if request.method == "HEAD":
             # The response has no body that other requests could use.
-            await self.app(scope, receive, send)
-        else:
-            call = _AppCall(self.app, scope, receive, send, request, self._body_max)
-            await self._call_app(key, call, request, send)
+            await app(scope, receive, send)
+            return
 
-    async def _lookup(self, request: Request) -> tuple[str, Page | None]:
-        """Return the key for a request, and its stored page if that is fresh, or usable after an error."""
-        page = await self._get(request.key)
-        if page is None or request.matches(page):
-            return request.key, page
+        if stored.page is not None and not stored.page.is_fresh(stored.page.made_at):
+            self._coalescing.note_unshared(stored.key, request)
+        call = _AppCall(app, scope, receive, send, request, self._body_max)
+        await self._call_app(stored.key, call, request, send)
 
-        key = request.variant_key(page)
+    async def _lookup(self, request: Request) -> _Stored:
+        """Read the pages of a request's URL."""
+        first = await self._get(request.key)
+        if first is None:
+            return _Stored(request.key, None, {})
+        if request.matches(first):
+            return _Stored(request.key, first, {request.key: first})
+
+        key = request.variant_key(first)
         page = await self._get(key)
-        return key, page if page is not None and request.matches(page) else None
+        if page is None or not request.matches(page):
+            return _Stored(key, None, {request.key: first})
+        return _Stored(key, page, {request.key: first, key: page})
 
     async def _get(self, key: str) -> Page | None:
         found = await self._or_none(self.cache.get(key))
@@ -184,38 +201,39 @@ class CacheMiddleware:
             await self._or_none(self._store_late(call, call.page))
 
     async def _respond(self, key: str, call: _AppCall, request: Request, send: Send) -> None:
-        # Browsers send their cookies for public pages too. With other credentials, a page is rarely worth waiting for.
-        must_call_app = "no-cache" in request.cache_control or request.credentials not in {(), ("cookie",)}
         page = None
-        if not (must_call_app or self._is_uncacheable(key, call.request)):
+        if "no-cache" not in request.cache_control and self._coalescing.applies(key, request):
             page = await self._coalesce(key, call)
             if page is not None and not request.matches(page):
                 key = request.variant_key(page)
-                page = await self._coalesce(key, call)
+                page = await self._coalesce(key, call) if self._coalescing.applies(key, request) else None
 
         if call.task is None and page is not None and request.matches(page):
             await _send_stored(page, request, send)
         elif (page := await self._generate(key, call)) is not None:
             await _send_new(page, call.headers, request, send)
 
-    def _is_uncacheable(self, key: str, request: Request) -> bool:
-        return self._uncacheable_until.get((key, request.credentials), 0.0) > time.monotonic()
-
     async def _coalesce(self, key: str, call: _AppCall) -> Page | None:
         """Return the page that the first of several concurrent misses produces, which may be this call."""
 
         async def generate() -> Page | None:
             # The request that this one waited for may have found the page uncacheable.
-            return None if self._is_uncacheable(key, call.request) else await self._generate(key, call)
+            return await self._generate(key, call) if self._coalescing.applies(key, call.request) else None
 
         async def coalesce() -> tuple[Any]:
             # In a tuple, so that the runner does not raise the app's exception among those of the cache.
             return (await self._or_none(resolve(self._driver, key, generate, _COALESCE_ONLY, None)),)
 
-        (page,) = await run_async(coalesce())
-        if type(page) is Raised:
-            raise page.error
-        return None if page is None else _if_fresh(Page(*page))
+        (result,) = await run_async(coalesce())
+        if type(result) is Raised:
+            raise result.error
+        if result is None:
+            return None
+
+        page = Page(*result)
+        self._coalescing.note_page(call.request, page)
+        # The entry's TTL is not enough: it starts when the write arrives, and follows the server's clock.
+        return page if page.is_fresh(time.time()) else None
 
     async def _generate(self, key: str, call: _AppCall) -> Page | None:
         """Call the app unless this request already has, and store the page."""
@@ -227,24 +245,28 @@ class CacheMiddleware:
         call.as_of = self.cache.cache.now()
 
         async with Fills(self._driver, _STORE) as fills:
-            # A response that was uncacheable just now is not worth a lease, which other processes would wait for.
-            is_guarded = not self._is_uncacheable(key, call.request)
+            # A response that was uncacheable just now is not worth a fill.
+            is_guarded = not self._coalescing.was_unshared(key, call.request)
             if is_guarded:
-                await self._or_none(fills.begin([key]))
+                # Other processes wait for a lease.
+                begin = fills.begin if self._coalescing.applies(key, call.request) else fills.begin_unleased
+                await self._or_none(begin([key]))
 
             page = await call.begin(Dependencies(inherits=self._inherit).recording(self.cache.cache))
+            self._note_response(call, page)
             if page is not None:
-                self._uncacheable_until.pop((key, call.request.credentials), None)
                 await self._or_none(self._store(call, page, fills) if is_guarded else self._store_late(call, page))
-                return page
+            return page
 
-            if fills.has_value(key) and call.status in _WITHDRAWN_STATUSES and not call.request.credentials:
-                await fills.remove_older(key, call.as_of)
+    def _note_response(self, call: _AppCall, page: Page | None) -> None:
+        # An error or a 304 does not show whether the URL is public.
+        if page is not None or (0 < call.status < 500 and call.status != 304):
+            self._coalescing.note_page(call.request, page)
 
-        if len(self._uncacheable_until) >= _UNCACHEABLE_KEYS_MAX:
-            self._uncacheable_until.clear()
-        self._uncacheable_until[key, call.request.credentials] = time.monotonic() + _UNCACHEABLE_SECONDS
-        return None
+        if page is not None and page.is_fresh(time.time()):
+            self._coalescing.note_shared(call.key, call.request)
+        else:
+            self._coalescing.note_unshared(call.key, call.request)
 
     # ---- storing and invalidating pages
 
@@ -262,6 +284,21 @@ class CacheMiddleware:
             await fills.begin([call.key])
             await self._store(call, page, fills)
 
+    async def _call_and_withdraw(
+        self, request: Request, stored: _Stored | None, scope: Message, receive: Receive, send: Send
+    ) -> None:
+        """Call the app, and delete the pages that its response withdraws. stored: None if they were not looked up."""
+        as_of = self.cache.cache.now()
+
+        async def withdraw_and_send(message: Message) -> None:
+            if message["type"] == "http.response.start" and (stored or message["status"] in REFUSAL_STATUSES):
+                message["headers"] = list(message.get("headers", ()))
+                for key in _withdrawn_keys(request, stored or await self._lookup(request), message):
+                    await Fills(self._driver, _STORE).remove_older(key, as_of)
+            await send(message)
+
+        await self.app(scope, receive, withdraw_and_send)
+
     async def _send_and_invalidate(self, path: str, send: Send, message: Message) -> None:
         """Send the response to an unsafe request. If it succeeded, first invalidate the pages of its path."""
         if message["type"] == "http.response.start" and message["status"] < 400:
@@ -277,12 +314,33 @@ class CacheMiddleware:
             return None
 
 
+class _Stored(NamedTuple):
+    """The stored pages of a URL that are fresh, or usable after an error."""
+
+    # The key for the request, and the page that matches the request.
+    key: str
+    page: Page | None
+    # Also has the URL's first page, through which its variants are found.
+    by_key: dict[str, Page]
+
+
+def _withdrawn_keys(request: Request, stored: _Stored, start: Message) -> list[str]:
+    """Return the keys to delete, given the first message of the app's response."""
+    now = time.time()
+    status = start["status"]
+    keys = [key for key, page in stored.by_key.items() if request.withdraws(page, status, now)]
+
+    if keys and request.is_cacheable and request.draft(status, start["headers"], now, now) is not None:
+        # The response to a GET overwrites its page. That to a HEAD confirms the page, if it has the same status.
+        is_kept = request.method == "GET" or (stored.page is not None and stored.page.status == status)
+        return [key for key in keys if not (is_kept and key == stored.key)]
+    return keys
+
+
 class _StaleIfError:
     """Sends a stored page in place of the app's error."""
 
-    def __init__(
-        self, request: Request, send: Send, lookup: Callable[[Request], Awaitable[tuple[str, Page | None]]]
-    ) -> None:
+    def __init__(self, request: Request, send: Send, lookup: Callable[[Request], Awaitable[_Stored]]) -> None:
         self._request = request
         self._send = send
         self._lookup = lookup
@@ -311,7 +369,7 @@ class _StaleIfError:
 
     async def _replace(self) -> None:
         # The page may have been invalidated while the app ran.
-        _, page = await self._lookup(self._request)
+        page = (await self._lookup(self._request)).page
         if page is not None and self._request.accepts_on_error(page, time.time()):
             self._is_replaced = True
             await _send_stored(page, self._request, self._send)
@@ -448,11 +506,6 @@ def _without_bypass_extensions(scope: Message) -> Iterator[None]:
         yield
     finally:
         scope["extensions"] = offered
-
-
-def _if_fresh(page: Page) -> Page | None:
-    # The entry's TTL is not enough: it starts when the write arrives, and follows the server's clock.
-    return page if page.is_fresh(time.time()) else None
 
 
 async def _send_stored(page: Page, request: Request, send: Send) -> None:

@@ -86,8 +86,10 @@ def test_ordinary_header_is_no_credential(header):
     assert site.get("bob", {header: "2"}) == "ada"
 
 
-def test_public_page_is_made_once_for_all_clients():
+def test_page_that_is_known_to_be_public_is_made_once_for_all_clients():
     site = Site("public, max-age=60")
+    site.get("first visitor", {})
+    site.cache.clear_tag("pages")
 
     assert set(site.get_concurrently(clients_with("Cookie"))) == {"ada"}
     assert site.get("bob", {"X-API-Key": "2"}) == "ada"

@@ -83,6 +83,63 @@ def test_withdrawn_page_replaces_no_error(site, why):
     assert site.get("/") == [503]
 
 
+@pytest.mark.parametrize("headers", [{}, {"Cookie": "_ga=1"}, {"Range": "bytes=0-"}])
+@pytest.mark.parametrize("status", [302, 403, 410, 451])
+def test_refusal_withdraws_a_public_page_also_after_an_error(site, status, headers):
+    site.cache_control += ", public"
+    site.get("/")
+    site.age = 100
+    site.status = 503
+    assert site.get("/") == ["1"]
+
+    site.status = status
+    assert site.get("/", headers=headers) == [status]
+    site.status = 503
+    assert site.get("/") == [503]
+
+
+def test_page_that_became_private_replaces_no_error(site):
+    site.get("/")
+    site.age = 100
+    site.cache_control = "private"
+    assert site.get("/") == ["2"]
+
+    site.status = 503
+    assert site.get("/") == [503]
+
+
+@pytest.mark.parametrize(("status", "after_error"), [(410, 503), (404, 503), (403, "1"), (200, "1"), (429, "1")])
+def test_response_to_a_user_withdraws_the_page_of_visitors_only_if_it_is_gone(site, status, after_error):
+    site.get("/")
+    site.age = 100
+    site.status = status
+    site.get("/", headers={"Cookie": "session=ada"})
+
+    site.status = 503
+    assert site.get("/") == [after_error]
+
+
+def test_page_that_is_stale_at_once_is_stored_only_for_errors(site):
+    site.cache_control = "max-age=0, stale-if-error=600"
+    assert site.get("/") + site.get("/") + site.get("/") == ["1", "2", "3"]
+
+    site.status = 503
+    assert site.get("/") == ["3"]
+    site.status = 404
+    assert site.get("/") == [404]
+    site.status = 503
+    assert site.get("/") == [503]
+
+
+@pytest.mark.parametrize("directives", ["max-age=0, must-revalidate", "max-age=0, private", "public"])
+def test_stale_if_error_alone_does_not_make_a_response_cacheable(site, directives):
+    site.cache_control = f"{directives}, stale-if-error=600"
+    site.get("/")
+
+    site.status = 503
+    assert site.get("/") == [503]
+
+
 def test_pages_wait_for_one_slow_function(site, monkeypatch):
     monkeypatch.setattr(wait_limits, "_HOLDER_SECONDS", 0)
     calls = []
