@@ -33,6 +33,34 @@ def test_polars_frames_have_one_key_only_if_they_are_equal():
         key_for(pl.LazyFrame())
 
 
+def test_polars_nulls_and_nanoseconds_count_at_every_depth():
+    pl = pytest.importorskip("polars")
+    key_for = Cache(nodes=1).memoize(lambda data: None).key_for
+    time = pl.Datetime("ns")
+
+    lists = [[[], [1]], [None, [1]], [[None], [1]], [[1], []], [[1], None]]
+    columns = [pl.Series(rows) for rows in lists]
+    columns += [pl.Series([rows]) for rows in lists]
+    columns += [pl.Series(rows).to_frame("a").to_struct() for rows in lists]
+    columns += [pl.Series(rows, dtype=pl.Array(pl.Int64, 1)) for rows in ([None, [1]], [[None], [1]], [[0], [1]])]
+
+    for number in (1, 2) if hasattr(pl, "Map") else ():
+        for pair in ({"key": 0, "value": number}, {"key": number, "value": 0}):
+            pairs = pl.Series([[pair]]).cast(pl.List(pl.Struct({"key": time, "value": time})))
+            columns += [pairs.cast(pl.Map(time, time)), pairs.cast(pl.Map(time, time)).implode()]
+        columns.append(pl.Series([number]).cast(time).ext.to(pl.Extension("shop.time", time)))
+
+    assert len({key_for(column) for column in columns}) == len(columns)
+
+
+def test_polars_before_1_0_is_refused(monkeypatch):
+    pl = pytest.importorskip("polars")
+    monkeypatch.setattr(pl, "__version__", "0.20.31")
+
+    with pytest.raises(TypeError, match=r"upgrade to 1\.0"):
+        Cache(nodes=1).memoize(lambda data: None).key_for(pl.DataFrame({"a": [1]}))
+
+
 MODULE = """
 from common import cache
 {header}
