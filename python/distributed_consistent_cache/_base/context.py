@@ -13,6 +13,8 @@ import threading
 from contextvars import ContextVar, Token
 from typing import Final, Generic, TypeVar, cast
 
+from .foreign import has_private
+
 T = TypeVar("T")
 
 _probe: Final[ContextVar[object]] = ContextVar("dcc_probe")
@@ -70,5 +72,7 @@ class _Uninherited(Generic[T]):
 def context_variable(name: str, default: T) -> ContextVar[T]:
     """Return a variable that has its default in a new thread. Use only its `get`, `set` and `reset`."""
     if getattr(sys.flags, "thread_inherit_context", False):
+        effect = "a new thread counts as part of its creator's transaction or computation"
+        has_private(threading.Thread(name="probe"), "_context", effect)
         return cast("ContextVar[T]", _Uninherited(name, default))
     return ContextVar(name, default=default)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import enum
 import functools
+import sys
 from typing import TYPE_CHECKING, Any, Final
 
 from . import polars_frames
@@ -71,11 +72,21 @@ def _pydantic_secret(secret: Any) -> object:
     return digest(repr(value))
 
 
+@functools.cache
+def _attrs_probe() -> object:
+    """Return a frozen instance without fields. It shows what attrs adds, so that no private name is needed."""
+    return sys.modules["attr"].make_class("Probe", [], frozen=True, cache_hash=True)()
+
+
 def _attrs_instance(instance: Any) -> object:
     cls = type(instance)
     fields = cls.__attrs_attrs__
     # Attributes that are not fields count too, as a subclass or `__attrs_post_init__` may set them.
-    others = getattr(instance, "__dict__", {}).keys() - {field.name for field in fields} - {"_attrs_cached_hash"}
+    others = getattr(instance, "__dict__", {}).keys() - {field.name for field in fields}
+    if others and "attr" in sys.modules:
+        # The cached hash does not.
+        others -= vars(_attrs_probe()).keys()
+
     names = [name for name in others if not isinstance(getattr(cls, name, None), functools.cached_property)]
     return {name: getattr(instance, name, ...) for name in (*names, *(field.name for field in fields if field.eq))}
 
@@ -188,4 +199,5 @@ def has_fixed_key(cls: type) -> bool:
         return bool(getattr(cls, "model_config", {}).get("frozen"))
     if not {("django", "Model"), ("django", "AnonymousUser")}.isdisjoint(_bases(cls)):
         return True
-    return getattr(cls.__setattr__, "__name__", "") == "_frozen_setattrs"
+    is_attrs_class = hasattr(cls, "__attrs_attrs__") and "attr" in sys.modules
+    return is_attrs_class and cls.__setattr__ is type(_attrs_probe()).__setattr__

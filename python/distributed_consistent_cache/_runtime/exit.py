@@ -20,6 +20,7 @@ import sys
 import threading
 from typing import TYPE_CHECKING, Any, Final
 
+from .._base.foreign import has_private
 from .._core import _deliver_pending, _has_pending, _Sigterm
 from .green import unpatched
 from .threads import log_raised
@@ -115,8 +116,9 @@ def after_failed_call() -> None:
 
 
 # The hook that `concurrent.futures` uses. It raises if the interpreter is already ending.
-with contextlib.suppress(AttributeError, RuntimeError):
-    threading._register_atexit(_deliver)  # type: ignore[attr-defined]
+if has_private(threading, "_register_atexit", "a child of multiprocessing may exit with undelivered invalidations"):
+    with contextlib.suppress(RuntimeError):
+        threading._register_atexit(_deliver)  # type: ignore[attr-defined]
 _watch_hosts()
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_watch_hosts)

@@ -12,6 +12,7 @@ import sys
 import weakref
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
+from .._base.foreign import warn_missing
 from .._core import _LoopExecutor
 
 if TYPE_CHECKING:
@@ -32,14 +33,25 @@ class Gate(Protocol):
     def release(self) -> object: ...
 
 
+def _warn_if_imported(module: str, missing_name: str) -> None:
+    # A module that another thread is still importing has no `get_hub` yet.
+    if hasattr(sys.modules.get(module), "get_hub"):
+        warn_missing(missing_name, "each call to a server blocks all greenlets of its thread")
+
+
 class _Gevent:
     """What the driver needs of gevent."""
 
     @staticmethod
     def hub() -> Any:
         """Return the hub of this thread, unless there is none or the caller is the hub itself."""
-        local = sys.modules.get("gevent._hub_local")
-        hub = local.get_hub_if_exists() if local else None
+        # The public `get_hub` would create one.
+        find_hub = getattr(sys.modules.get("gevent._hub_local"), "get_hub_if_exists", None)
+        if find_hub is None:
+            _warn_if_imported("gevent", "gevent._hub_local.get_hub_if_exists")
+            return None
+
+        hub = find_hub()
         return None if hub is None or hub.dead or sys.modules["greenlet"].getcurrent() is hub else hub
 
     def __init__(self) -> None:
@@ -61,7 +73,12 @@ class _Eventlet:
     @staticmethod
     def hub() -> Any:
         """See `_Gevent.hub`."""
-        hub = getattr(getattr(sys.modules.get("eventlet.hubs"), "_threadlocal", None), "hub", None)
+        local = getattr(sys.modules.get("eventlet.hubs"), "_threadlocal", None)
+        if local is None:
+            _warn_if_imported("eventlet.hubs", "eventlet.hubs._threadlocal")
+            return None
+
+        hub = getattr(local, "hub", None)
         return None if hub is None or sys.modules["greenlet"].getcurrent() is hub.greenlet else hub
 
     def __init__(self) -> None:
