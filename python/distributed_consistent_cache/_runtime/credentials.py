@@ -23,7 +23,7 @@ def start(provider: Callable[[], object], slot: "_CredentialSlot", must_succeed:
     """Fetch the first credentials on the caller's thread, then start the refresh thread."""
     pause = REFRESH_SECONDS
     try:
-        slot.store(*_fetch(provider))
+        slot.store(*fetch_login(provider))
     except Exception:
         if must_succeed:
             raise
@@ -51,7 +51,7 @@ def _refresh(provider: Callable[[], object], slot: "_CredentialSlot", pause: flo
         nonlocal pause
         pause = REFRESH_SECONDS
         try:
-            slot.store(*_fetch(provider))
+            slot.store(*fetch_login(provider))
         except BaseException:  # noqa: BLE001 - there is no caller to raise it to
             log_raised("the credentials callable raised; the cache keeps the last credentials and tries again")
             pause = min(pause, _RETRY_SECONDS)
@@ -61,7 +61,7 @@ def _refresh(provider: Callable[[], object], slot: "_CredentialSlot", pause: flo
     calls.close()
 
 
-def _fetch(provider: Callable[[], object]) -> tuple[str | None, str]:
+def fetch_login(provider: Callable[[], object]) -> tuple[str | None, str]:
     """Return the username and password from a provider. An error names only the result's type: it may be a secret."""
     try:
         result = provider()

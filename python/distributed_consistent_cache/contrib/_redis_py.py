@@ -13,19 +13,33 @@ import redis
 from redis.cluster import ClusterNode
 from redis.sentinel import SentinelManagedSSLConnection
 
+from .._base.foreign import require_private
+from .._base.options import trim
+from .._runtime.credentials import fetch_login
+from .._runtime.threads import log_raised
+
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
 
     from .._core import _Deployment, _Endpoint
 
 
-def make_client(deployment: _Deployment, options: Mapping[str, Any], *, has_blocking_pool: bool) -> Any:
-    """Return a `Redis` or a `RedisCluster`. options: arguments of its connection pool."""
+def make_client(
+    deployment: _Deployment,
+    options: Mapping[str, Any],
+    *,
+    has_blocking_pool: bool,
+    credentials: Callable[[], object] | None,
+) -> Any:
+    """Return a `Redis` or a `RedisCluster`. options: arguments of its connection pool. credentials: the cache's."""
     endpoint = deployment.data_nodes[0]
     pool_class = redis.BlockingConnectionPool if has_blocking_pool else redis.ConnectionPool
 
     def build(*, trims_login: bool) -> Any:
         arguments = {**options, **_connection_arguments(endpoint, trims_login=trims_login)}
+        if credentials is not None:
+            arguments["credential_provider"] = _RotatingLogin(credentials, endpoint, is_trimmed=trims_login)
+
         if deployment.service is not None:
             return _sentinel_client(deployment, arguments, trims_login=trims_login)
         if deployment.is_cluster:
@@ -88,9 +102,7 @@ def _connection_arguments(endpoint: _Endpoint, *, trims_login: bool) -> dict[str
         "socket_connect_timeout": endpoint.connect_timeout,
     }
 
-    if endpoint.has_rotating_login:
-        arguments["credential_provider"] = _RotatingLogin(endpoint, is_trimmed=trims_login)
-    elif login := endpoint.login(trimmed=trims_login):
+    if not endpoint.has_rotating_login and (login := endpoint.login(trimmed=trims_login)):
         arguments["username"], arguments["password"] = login
 
     if endpoint.has_tls:
@@ -108,22 +120,39 @@ def _connection_arguments(endpoint: _Endpoint, *, trims_login: bool) -> dict[str
 
 
 class _RotatingLogin(redis.CredentialProvider):
-    """Gives each new connection the credentials that the cache has fetched last."""
+    """Fetches the credentials for each new connection. The cache's may be old: a forked child may never use it."""
 
-    def __init__(self, endpoint: _Endpoint, *, is_trimmed: bool) -> None:
+    def __init__(self, credentials: Callable[[], object], endpoint: _Endpoint, *, is_trimmed: bool) -> None:
+        self._credentials = credentials
         self._endpoint = endpoint
         self._is_trimmed = is_trimmed
 
     def get_credentials(self) -> tuple[str, str]:
-        username, password = self._endpoint.login(trimmed=self._is_trimmed) or (None, "")
-        return username or "default", password
+        last_username, last_password = self._endpoint.login(trimmed=self._is_trimmed) or (None, "")
+        try:
+            username, password = fetch_login(self._credentials)
+        except Exception:  # noqa: BLE001 - as in the cache, the last credentials may still work
+            log_raised("the credentials callable raised; the raw client tries the cache's last credentials")
+            return last_username or "default", last_password
+
+        # The last username is the URL's, if the callable gives none.
+        username = username or last_username or "default"
+        return (_trim(username), _trim(password)) if self._is_trimmed else (username, password)
+
+
+def _trim(secret: str) -> str:
+    """Remove what the cache removes: whitespace, and a byte order mark, also one that was read as Latin-1."""
+    return trim(secret.removeprefix("\xef\xbb\xbf"))
 
 
 def _tls_connection_class(endpoint: _Endpoint, base: type) -> type:
     """Return a connection class that checks certificates as the cache does.
 
     redis-py always trusts the system's CAs, and refuses the URL's host name at a node that announces an IP address.
+    It has no public hook for the TLS context.
     """
+    for cls in (redis.Connection, base):
+        require_private(cls, "_connect", "the raw client cannot check certificates as the cache does, and was not made")
 
     def connect_as(connection: Any, name: str) -> ssl.SSLSocket:
         context = _tls_context(endpoint)

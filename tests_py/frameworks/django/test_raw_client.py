@@ -111,6 +111,87 @@ def test_client_has_the_login_certificates_and_pool_options(backend, start_serve
     assert (client.connection_pool.max_connections, client.connection_pool.timeout) == (2, 7)
 
 
+def test_each_connection_gets_the_current_credentials(backend, start_server):
+    server = start_server()
+    passwords = []
+    backend(server.url, USERNAME="app", credentials=lambda: passwords[-1] if passwords else "", connect_timeout=None)
+
+    for password in ("first", "second"):
+        server.ask("ACL", "SETUSER", "app", "on", "resetpass", f">{password}", "~*", "+@all")
+        passwords.append(password)
+        client = get_redis_connection("raw")
+        client.connection_pool.disconnect()
+        assert client.acl_whoami() == "app"
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="needs fork")
+def test_forked_child_that_uses_only_the_client_gets_the_current_credentials(start_server, run_program):
+    server = start_server()
+    server.ask("ACL", "SETUSER", "app", "on", ">first", "~*", "+@all")
+    run_program(f"""
+        import os
+        from django.conf import settings
+        settings.configure(SECRET_KEY="of tests")
+        from distributed_consistent_cache.contrib.django import Cache
+
+        password = "first"
+        options = {{"credentials": lambda: ("app", password), "timeout": {TIMEOUT_SECONDS}}}
+        client = Cache({server.url!r}, {{"OPTIONS": options}}).client.get_client()
+        client.execute_command("ACL", "SETUSER", "app", "resetpass", ">second")
+
+        if os.fork() == 0:
+            password = "second"
+            os._exit(client.incr("jobs", 7))
+        assert os.waitstatus_to_exitcode(os.wait()[1]) == 7
+    """)
+
+
+FLUSHES = {
+    "flushall": lambda client: client.flushall(),
+    "flushdb": lambda client: client.flushdb(asynchronous=True),
+    "command": lambda client: client.execute_command("flushdb"),
+    "pipeline": lambda client: client.pipeline().flushall().execute()[0],
+}
+
+
+@pytest.mark.parametrize("flush", FLUSHES)
+def test_next_read_of_every_backend_sees_a_flush(backend, start_server, flush):
+    url = start_server().url
+    backends = [backend(url, prefix="sessions:", track_transactions=True), backend(url)]
+
+    for number in range(20):
+        for cache in backends:
+            assert cache.get("user") is None
+            cache.set("user", number)
+            assert [cache.get("user"), cache.get("user")] == [number, number]
+        assert FLUSHES[flush](get_redis_connection("raw")) is True
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("topology", [topologies.Cluster, topologies.Sentinels])
+def test_next_read_sees_a_flush_in_each_topology(backend, topology):
+    keys = [f"user:{number}" for number in range(10)]
+
+    with topology() as deployment, backend(deployment.url).cache:
+        cache = caches["raw"]
+        for number in range(20):
+            assert cache.get_many(keys) == {}
+            cache.set_many(dict.fromkeys(keys, number))
+            assert cache.get_many(keys) == cache.get_many(keys) == dict.fromkeys(keys, number)
+            assert get_redis_connection("raw").flushall() is True
+
+
+def test_tls_client_is_refused_if_redis_py_has_no_hook_for_the_checks(backend, start_server, pem, monkeypatch):
+    _, port = start_tls(start_server, pem)
+    backend(f"rediss://localhost:{port}?{tls_query(pem)}")
+    for cls in redis.SSLConnection.__mro__:
+        if "_connect" in vars(cls):
+            monkeypatch.delattr(cls, "_connect")
+
+    with pytest.raises(RuntimeError, match=r"Connection\._connect, so the raw client cannot check certificates"):
+        get_redis_connection("raw")
+
+
 @pytest.mark.parametrize(("host", "ca"), [("127.0.0.1", "ca.pem"), ("localhost", "me.pem")])
 def test_client_refuses_a_certificate_that_the_cache_refuses(backend, start_server, pem, monkeypatch, host, ca):
     _, port = start_tls(start_server, pem)

@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import logging
 import re
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from ..._base.options import lower_case
-from ..._core import _CacheInfo, _Deployment
+from ..._core import CacheError, _CacheInfo, _Deployment, _ServerOps
 from .._redis_classes import path_of
+from .._shared import Shared
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from .._shared import Shared
+    from collections.abc import Callable, Mapping
 
 _LOG: Final = logging.getLogger("distributed_consistent_cache")
 # Arguments of redis-py's pool that mean nothing to the cache, but that the application's own commands may rely on.
@@ -43,6 +43,8 @@ class RawClients:
         It is for the application's own keys: cached entries have other names and another format. It is a `RedisCluster`
         on a Cluster, and always uses primaries. Both arguments are accepted for django-redis, and have no effect.
 
+        After its `flushall()` or `flushdb()`, the next read of this process finds no flushed entry.
+
         Raises NotImplementedError, and logs it once, on a fleet, on an in-process cache and without redis-py.
         """
         cache = self._shared.cache()
@@ -58,6 +60,9 @@ class RawClients:
                 return client
 
         client = self._make_client(deployment)
+        for command in ("FLUSHALL", "FLUSHDB"):
+            _after_reply(client, command, _refresh_caches)
+
         _clients.append((source, client))
         return client
 
@@ -81,7 +86,30 @@ class RawClients:
         has_blocking_pool = path_of(pool_class).endswith(".BlockingConnectionPool")
         if has_blocking_pool and "timeout" in pool_options:
             options["timeout"] = pool_options["timeout"]
-        return make_client(deployment, options, has_blocking_pool=has_blocking_pool)
+
+        credentials = self._shared._options.get("credentials")
+        return make_client(deployment, options, has_blocking_pool=has_blocking_pool, credentials=credentials)
+
+
+def _after_reply(client: Any, command: str, action: Callable[[], None]) -> None:
+    """Run an action after each reply to a command, in pipelines too. On a Cluster, each node's reply counts."""
+    is_cluster = hasattr(client, "cluster_response_callbacks")
+    parse = (client.cluster_response_callbacks if is_cluster else client.response_callbacks).get(command)
+
+    def callback(reply: object, **options: Any) -> object:
+        action()
+        return reply if parse is None else parse(reply, **options)
+
+    client.set_response_callback(command, callback)
+
+
+def _refresh_caches() -> None:
+    """Make all backends notice a flush now. Their URLs do not tell which of them use the flushed server."""
+    for cache in Shared.open_caches():
+        # It may be closed.
+        with contextlib.suppress(CacheError):
+            if _CacheInfo.is_on_servers(cache):
+                _ServerOps.refresh(cache)
 
 
 def _refuse(reason: str) -> NoReturn:
