@@ -8,14 +8,16 @@ result is pending.
 
 from __future__ import annotations
 
+import functools
 import logging
+import math
 import pkgutil
 from collections.abc import Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
-from celery import states
+from celery import exceptions, states
 from celery.backends.base import KeyValueStoreBackend
 from celery.canvas import maybe_signature
 from celery.exceptions import BackendStoreError, ChordError, ImproperlyConfigured
@@ -23,14 +25,17 @@ from kombu.utils.encoding import bytes_to_str
 from kombu.utils.functional import retry_over_time
 
 from .. import _core
+from .._base.foreign import require_private
 from .._base.options import is_local_url, parse_options, trim
 from .._core import QuorumError
 from .._drivers.sync_driver import SyncDriver, run_sync
 from .._from_url import local_query
 from ._chord import Chord
 from ._misses import UNREACHABLE, confirm_misses
+from ._polling import polls
 from ._redis_settings import credentials_of, is_sentinel_url, mentions_tls, security_query, sentinel_query, with_query
 from ._shared import LOCAL, Shared, as_ttl
+from ._task_progress import Progress
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -40,6 +45,10 @@ _LOG: Final = logging.getLogger("distributed_consistent_cache")
 _SEND_SECONDS: Final = 30.0
 # Another delivery of a task writes at most twice: when it starts, and when it ends.
 _WRITE_CONFLICTS_MAX: Final = 2
+# The longest pause between polls for a caller that wants to see progress.
+_PROGRESS_PAUSE_SECONDS: Final = 0.05
+# Celery has no public hooks in place of these.
+_PRIVATE_OVERRIDES: Final = ("_apply_chord_incr", "_set_with_state", "_store_result")
 
 
 @dataclass
@@ -60,6 +69,10 @@ _delivery: Final[ContextVar[_Delivery | None]] = ContextVar("delivery", default=
 def _on_retry(error: Exception, pauses: Iterator[float], _: int) -> float:
     _LOG.warning("the result backend cannot reach its server, retrying: %s", error)
     return next(pauses)
+
+
+def _pause_max(on_message: object) -> float:
+    return math.inf if on_message is None else _PROGRESS_PAUSE_SECONDS
 
 
 def _with_redis_settings(url: str, conf: Any) -> str:
@@ -87,8 +100,10 @@ class Backend(KeyValueStoreBackend):
     If a result cannot be stored or read, the call raises an error once the `retry_policy` in
     `result_backend_transport_options` gives up.
 
-    That takes 20 seconds by default, and `result_backend_always_retry` also applies. `result.get()` polls twice a
-    second, or at its `interval`.
+    That takes 20 seconds by default, and `result_backend_always_retry` also applies.
+
+    `result.get()` polls. Each pause is a tenth of the time that it has waited, from 1 ms up to its `interval`. Its
+    `on_message` gets every state of the task in order, if that is among the last 1,000 and at most a minute old.
 
     Results are written to every reachable replica, under the prefix "celery:". The cache unpickles nothing itself:
     `result_serializer` and `result_accept_content` apply.
@@ -106,6 +121,9 @@ class Backend(KeyValueStoreBackend):
     def __init__(self, app: Any, url: str | None = None, **kwargs: Any) -> None:
         if not url:
             raise ImproperlyConfigured("the result backend needs a URL, such as dccache+local://NAME")
+
+        for name in _PRIVATE_OVERRIDES:
+            require_private(KeyValueStoreBackend, name, "the result backend cannot work, and was not made")
 
         is_local_fleet = is_local_url(url) and local_query(url).get("nodes") not in {None, 1}
         # With several servers, one that dies may lose the latest count. Celery then polls the results instead.
@@ -132,6 +150,7 @@ class Backend(KeyValueStoreBackend):
 
         self._shared = Shared.of(location, options)
         self._shared.add_backend(waits=False)
+        self._progress = Progress(self._shared)
 
     @property
     def cache(self) -> _core.Cache[Any]:
@@ -188,11 +207,105 @@ class Backend(KeyValueStoreBackend):
                     return result
         return super()._store_result(task_id, result, state, *args, **kwargs)
 
+    def _set_with_state(self, key: str, value: str | bytes, state: str, *args: Any, **kwargs: Any) -> Any:
+        if state not in states.READY_STATES:
+            self._progress.record(key, value)
+        return super()._set_with_state(key, value, state, *args, **kwargs)
+
     def delete(self, key: str) -> None:
         self._call_with_retry("remove", key)
 
     def expire(self, key: str, value: float | None) -> None:
         self._call_with_retry("touch", key, as_ttl(value or None))
+
+    # ---- waiting for results
+
+    def wait_for_pending(
+        self,
+        result: Any,
+        timeout: float | None = None,
+        interval: float | None = 0.5,
+        no_ack: bool = True,
+        on_message: Callable[[Any], object] | None = None,
+        on_interval: Callable[[], object] | None = None,
+        callback: Any = None,
+        propagate: bool = True,
+    ) -> Any:
+        """Wait for an `AsyncResult`, and return its value."""
+        # A subclass may have replaced `wait_for` with a method that takes only Celery's arguments.
+        progress = {} if on_message is None else {"on_message": on_message}
+        meta = self.wait_for(
+            result.id, timeout=timeout, interval=interval, no_ack=no_ack, on_interval=on_interval, **progress
+        )
+        result._maybe_set_cache(meta)
+        return result.maybe_throw(propagate=propagate, callback=callback)
+
+    def wait_for(
+        self,
+        task_id: str,
+        timeout: float | None = None,
+        interval: float | None = 0.5,
+        no_ack: bool = True,
+        on_interval: Callable[[], object] | None = None,
+        on_message: Callable[[Any], object] | None = None,
+    ) -> Any:
+        """Return a task's final state. Raises Celery's TimeoutError."""
+        for _ in polls({task_id}, timeout, interval, on_interval, _pause_max(on_message)):
+            meta = self.get_task_meta(task_id)
+            if on_message is not None:
+                self._report_progress([task_id], on_message)
+
+            if meta["status"] in states.READY_STATES:
+                if on_message is not None:
+                    on_message(meta)
+                return meta
+        raise exceptions.TimeoutError("The operation timed out.")
+
+    def get_many(
+        self,
+        task_ids: Iterable[str],
+        timeout: float | None = None,
+        interval: float | None = 0.5,
+        no_ack: bool = True,
+        on_message: Callable[[Any], object] | None = None,
+        on_interval: Callable[[], object] | None = None,
+        max_iterations: int | None = None,
+        READY_STATES: Any = states.READY_STATES,  # noqa: N803 - Celery's name
+    ) -> Iterator[tuple[str, Any]]:
+        """Yield the id and final state of each task as it ends. Raises Celery's TimeoutError."""
+        get_many = functools.partial(super().get_many, no_ack=no_ack, READY_STATES=READY_STATES)
+        if max_iterations:
+            yield from get_many(
+                task_ids,
+                timeout,
+                interval,
+                on_message=on_message,
+                on_interval=on_interval,
+                max_iterations=max_iterations,
+            )
+            return
+
+        pending = {bytes_to_str(task_id) for task_id in task_ids}
+        for _ in polls(pending, timeout, interval, on_interval, _pause_max(on_message)):
+            ready = dict(get_many(list(pending), interval=0, max_iterations=1))
+            if on_message is not None:
+                self._report_progress(pending, on_message)
+
+            pending.difference_update(ready)
+            for task_id, meta in ready.items():
+                if on_message is not None:
+                    on_message(meta)
+                yield task_id, meta
+            if not pending:
+                return
+        raise exceptions.TimeoutError(f"Operation timed out ({timeout})")
+
+    def _report_progress(self, task_ids: Iterable[str], on_message: Callable[[Any], object]) -> None:
+        """Report the new unfinished states. Read the results first, so that no state follows a final one."""
+        for payload in self._progress.unseen([self.get_key_for_task(task_id) for task_id in task_ids]):
+            meta = self.decode_result(payload)
+            if meta["status"] not in states.READY_STATES:
+                on_message(meta)
 
     # ---- chords: Celery runs the callback when `incr` returns how many results the group has
 
