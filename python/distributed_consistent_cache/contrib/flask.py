@@ -14,6 +14,7 @@ from flask import request_tearing_down
 
 from .._base import misses
 from .._base.options import parse_options
+from ._redis_flask import location_from_redis_settings, warn_if_ignored
 from ._shared import signing_keys, wants_key
 from .cachelib import Cache
 
@@ -27,6 +28,9 @@ def cache(app: Flask, config: dict[str, Any], args: list[Any] | str, options: di
     CACHE_ARGS: the location; see `Cache`. CACHE_OPTIONS: its other arguments. Values on a network are signed with a key
     derived from the app's SECRET_KEY, unless the options say otherwise.
 
+    Without a location, the CACHE_REDIS_* settings name the servers. If they cannot be used, or if there are none, a
+    warning says so, and each process has a private cache.
+
     CACHE_THRESHOLD, CACHE_IGNORE_ERRORS and CACHE_SERIALIZER are ignored: use the option `serializer`. `clear()`
     affects only the keys with CACHE_KEY_PREFIX.
     """
@@ -34,7 +38,12 @@ def cache(app: Flask, config: dict[str, Any], args: list[Any] | str, options: di
         args = [args]
 
     options = {"key_prefix": config["CACHE_KEY_PREFIX"], **parse_options(options), "ignore_delete_many_errors": True}
-    location = args[0] if args else options.get("location", "")
+    if args or "location" in options:
+        warn_if_ignored(config, args[0] if args else options["location"])
+    else:
+        options["location"] = location_from_redis_settings(config, options, has_secret_key=bool(app.secret_key))
+
+    location = args[0] if args else options["location"]
     if app.secret_key and wants_key(location, options):
         # Flask lists the oldest key first.
         older = reversed(app.config.get("SECRET_KEY_FALLBACKS") or [])
