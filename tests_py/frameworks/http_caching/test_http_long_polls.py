@@ -7,12 +7,12 @@ import pytest
 from starlette.responses import Response
 
 from distributed_consistent_cache import Cache
+from distributed_consistent_cache._compute import wait_limits
 from distributed_consistent_cache.contrib.starlette import CacheMiddleware
 
 ADA = {"Cookie": "session=ada"}
 BOB = {"Cookie": "session=bob"}
-# Below the 30 s after which a waiting request takes over.
-DEADLINE_SECONDS = 20
+DEADLINE_SECONDS = 60
 
 
 class Inbox:
@@ -48,7 +48,9 @@ class Inbox:
 
 
 @pytest.fixture(params=["one worker", "two workers"])
-def inbox(request, connect, start_server):
+def inbox(request, connect, start_server, monkeypatch):
+    # A waiting request must not get its response by taking over.
+    monkeypatch.setattr(wait_limits, "_TAKEOVER_SECONDS", 3600.0)
     if request.param == "one worker":
         return Inbox([Cache(nodes=1)] * 2)
 
