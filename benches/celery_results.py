@@ -23,17 +23,18 @@ BACKENDS = ("redis", "dccache")
 WARM_UP_ROUNDS = 5
 
 
+def sleep(seconds: float) -> None:
+    """The task."""
+    time.sleep(seconds)
+
+
 def make_app(name: str, socket: str) -> Any:
     """Return an app with its own queue, and the task `sleep`."""
     url = f"redis+socket://{socket}"
     backend = f"dccache+unix://{socket}" if name == "dccache" else url
     app = Celery(name, broker=url, backend=backend, set_as_current=False)
     app.conf.task_default_queue = name
-
-    @app.task(name="sleep", shared=False)
-    def sleep(seconds: float) -> None:
-        time.sleep(seconds)
-
+    app.task(name="sleep", shared=False)(sleep)
     return app
 
 

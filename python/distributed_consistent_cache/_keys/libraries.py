@@ -199,5 +199,8 @@ def has_fixed_key(cls: type) -> bool:
         return bool(getattr(cls, "model_config", {}).get("frozen"))
     if not {("django", "Model"), ("django", "AnonymousUser")}.isdisjoint(_bases(cls)):
         return True
-    is_attrs_class = hasattr(cls, "__attrs_attrs__") and "attr" in sys.modules
-    return is_attrs_class and cls.__setattr__ is type(_attrs_probe()).__setattr__
+    if not (hasattr(cls, "__attrs_attrs__") and "attr" in sys.modules):
+        return False
+
+    frozen_setattr: object = type(_attrs_probe()).__setattr__
+    return cls.__setattr__ is frozen_setattr

@@ -125,7 +125,8 @@ class Shared:
     def open_caches() -> list[Cache[Any]]:
         """Return the caches that the backends of this process have opened."""
         # A subclass keeps its own list.
-        instances = dict.fromkeys(shared for cls in (Shared, *Shared.__subclasses__()) for shared in cls._all)
+        classes: list[type[Shared]] = [Shared, *Shared.__subclasses__()]
+        instances = dict.fromkeys(shared for cls in classes for shared in cls._all)
         return [shared.open_cache for shared in instances if shared.open_cache is not None]
 
     def __init__(self, location: str | list[str], options: dict[str, Any], *, inherits: bool = True) -> None:

@@ -8,7 +8,6 @@ result is pending.
 
 from __future__ import annotations
 
-import functools
 import logging
 import math
 import pkgutil
@@ -21,6 +20,7 @@ from celery import exceptions, states
 from celery.backends.base import KeyValueStoreBackend
 from celery.canvas import maybe_signature
 from celery.exceptions import BackendStoreError, ChordError, ImproperlyConfigured
+from celery.result import ResultSet
 from kombu.utils.encoding import bytes_to_str
 from kombu.utils.functional import retry_over_time
 
@@ -261,33 +261,27 @@ class Backend(KeyValueStoreBackend):
                 return meta
         raise exceptions.TimeoutError("The operation timed out.")
 
-    def get_many(
+    def iter_native(
         self,
-        task_ids: Iterable[str],
+        result: Any,
         timeout: float | None = None,
         interval: float | None = 0.5,
         no_ack: bool = True,
         on_message: Callable[[Any], object] | None = None,
         on_interval: Callable[[], object] | None = None,
-        max_iterations: int | None = None,
-        READY_STATES: Any = states.READY_STATES,  # noqa: N803 - Celery's name
     ) -> Iterator[tuple[str, Any]]:
-        """Yield the id and final state of each task as it ends. Raises Celery's TimeoutError."""
-        get_many = functools.partial(super().get_many, no_ack=no_ack, READY_STATES=READY_STATES)
-        if max_iterations:
-            yield from get_many(
-                task_ids,
-                timeout,
-                interval,
-                on_message=on_message,
-                on_interval=on_interval,
-                max_iterations=max_iterations,
-            )
-            return
+        """Yield the id and final state of each task of a group as it ends. Raises Celery's TimeoutError."""
+        self._ensure_not_eager()
+        pending = set()
+        for member in result.results or ():
+            if isinstance(member, ResultSet):
+                # Celery waits for the members of a nested group itself.
+                yield member.id, member.results
+            else:
+                pending.add(member.id)
 
-        pending = {bytes_to_str(task_id) for task_id in task_ids}
         for _ in polls(pending, timeout, interval, on_interval, _pause_max(on_message)):
-            ready = dict(get_many(list(pending), interval=0, max_iterations=1))
+            ready = dict(self.get_many(list(pending), interval=0, no_ack=no_ack, max_iterations=1))
             if on_message is not None:
                 self._report_progress(pending, on_message)
 

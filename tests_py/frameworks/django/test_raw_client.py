@@ -178,7 +178,7 @@ def test_next_read_sees_a_flush_in_each_topology(backend, topology):
             assert cache.get_many(keys) == {}
             cache.set_many(dict.fromkeys(keys, number))
             assert cache.get_many(keys) == cache.get_many(keys) == dict.fromkeys(keys, number)
-            assert get_redis_connection("raw").flushall() is True
+            assert get_redis_connection("raw").flushall()
 
 
 def test_tls_client_is_refused_if_redis_py_has_no_hook_for_the_checks(backend, start_server, pem, monkeypatch):
