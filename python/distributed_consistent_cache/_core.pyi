@@ -1012,6 +1012,11 @@ class _ServerOps:
         cache, or None if it has no servers.
         """
     @staticmethod
+    def note_lock_taken(cache: Cache[Any]) -> None:
+        """Records that the caller has taken a lock in this cache. If that is on
+        servers, every later read of the process sees all earlier writes.
+        """
+    @staticmethod
     def cut_off(cache: Cache[Any], is_cut_off: bool) -> bool | None:
         """Disconnects this cache from all its servers, or reconnects it.
         Returns whether it was disconnected before, or None if it has no
@@ -1060,6 +1065,9 @@ class _StallOps:
     @staticmethod
     def is_stalled(cache: Cache[Any], key: object) -> bool:
         """Whether all servers of a key are stalled. For anything but a str: all servers."""
+    @staticmethod
+    def outage_seconds(cache: Cache[Any]) -> float:
+        """The seconds since the latest outage began, or 0 if every server answers."""
     @staticmethod
     def is_worth_waiting(cache: Cache[Any], has_waited: bool) -> bool:
         """Whether a failed call should try again. One that `has_waited` also
@@ -1112,6 +1120,12 @@ class _ScanOps:
     @staticmethod
     def live(cache: Cache[Any], keys: list[str]) -> list[str]:
         """Those of the keys that have a value. No value is read."""
+    @staticmethod
+    def being_filled(cache: Cache[Any], keys: list[str]) -> list[str]:
+        """Those of the keys without a value that some process is computing."""
+    @staticmethod
+    def being_filled_on_nodes(cache: Cache[Any]) -> list[str]:
+        """The keys that an in-process cache is computing. Empty on servers."""
 
 @final
 class _Deployment:
@@ -1810,8 +1824,9 @@ class Cache(Generic[_Value]):
 
         value, ttl, write_quorum: as in `put`. Returns True if it was stored,
         False if the key has a value. Among concurrent calls one returns True,
-        unless replicas are partitioned or a server loses the entry, so do not
-        use it as a lock. Raises the errors of `put`.
+        unless replicas are partitioned or a server loses the entry. After True,
+        reads see every earlier write, as the holder of a lock needs. Raises the
+        errors of `put`.
 
         >>> cache.add("first", "Ada"), cache.add("first", "Bob")
         (True, False)

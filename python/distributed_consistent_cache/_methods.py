@@ -135,8 +135,9 @@ def add(
 
     value, ttl, write_quorum: as in `put`. Returns True if it was stored,
     False if the key has a value. Among concurrent calls one returns True,
-    unless replicas are partitioned or a server loses the entry, so do not
-    use it as a lock. Raises the errors of `put`.
+    unless replicas are partitioned or a server loses the entry. After True,
+    reads see every earlier write, as the holder of a lock needs. Raises the
+    errors of `put`.
 
     >>> cache.add("first", "Ada"), cache.add("first", "Bob")
     (True, False)

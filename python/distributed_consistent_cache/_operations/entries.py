@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 from .._base import misses
 from .._base.serialized import serialized_once
 from .._base.subclasses import overrides_removes
-from .._core import SerializationError, _EditResult, _seconds, _Verdict
+from .._core import SerializationError, _EditResult, _seconds, _ServerOps, _Verdict
 from .._drivers.driver import past_guard
 from .._transactions.view import MISS, is_key
 from .._transactions.writes import is_timestamp
@@ -188,6 +188,8 @@ class Entries:
         if verdict == _Verdict.UNGUARDED:
             is_added = await cas.add(driver, full_key, value, ttl, write_quorum, skips_unreadable=self.skips_unreadable)
 
+        if is_added:
+            _ServerOps.note_lock_taken(driver.cache)
         if is_added and self.guards:
             guarded_sets.note_added(driver.cache, self.names, key, value, follows_miss=follows_miss)
         self._end_miss(key)

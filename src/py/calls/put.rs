@@ -19,7 +19,9 @@ use crate::runners::asyncio::executor::LoopExecutor;
 use crate::runners::asyncio::pending::LatencyTimer;
 use crate::runners::green::wait_for;
 use crate::runtime::gil::{KeepingGil, Work};
+use crate::runtime::process;
 use dcc_core::model::config::Quorum;
+use dcc_core::model::generation_key::is_generation_key;
 use dcc_core::model::key::Key;
 use dcc_core::model::lifetime::Ttl;
 use dcc_core::model::version::Timestamp;
@@ -100,7 +102,11 @@ impl<'a, 'py> Put<'a, 'py> {
             lifetime: handle.store().lifetime(ttl),
         };
 
+        let may_take_lock = only == Condition::IfAbsent && handle.engine.servers().is_some();
         let finish = move |py: Python<'_>, store: &dyn Store, key: Key<'_>, written: Written| {
+            if may_take_lock && written.0.outcome.newest && !is_generation_key(key.bytes()) {
+                process::note_lock_taken();
+            }
             if warns {
                 timestamps::warn_if_rejected(py, store, key, &written)?;
                 timestamps::warn_if_units_mixed(py, store, key, written.0)?;

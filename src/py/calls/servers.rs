@@ -8,6 +8,7 @@ use crate::engine::Engine;
 use crate::errors::raise;
 use crate::handle::Cache;
 use crate::runtime::native::WithoutGil;
+use crate::runtime::process;
 use crate::runtime::requests::{self, ContextRequests};
 use crate::views::reports::ServerStatus;
 use dcc_core::model::ids::NodeId;
@@ -47,6 +48,15 @@ impl ServerOps {
         let began_us = (!at_first_read).then(|| servers.now_us());
         let outer = requests::current(variable.py());
         Ok(Some(ContextRequests(outer.with_new(servers.freshness(), began_us))))
+    }
+
+    /// Records that the caller has taken a lock in this cache. If that is on
+    /// servers, every later read of the process sees all earlier writes.
+    #[staticmethod]
+    fn note_lock_taken(cache: &Cache) {
+        if matches!(cache.engine, Some(Engine::Servers(_))) {
+            process::note_lock_taken();
+        }
     }
 
     /// Returns another object for this cache, with the same connections.

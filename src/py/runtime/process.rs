@@ -16,7 +16,7 @@ use pyo3::{ffi, prelude::*};
 
 use super::native::{WithoutGil, imported_modules};
 use super::unwinding::Run;
-use super::{interpreter, logging};
+use super::{interpreter, logging, requests};
 use crate::admin::events::Listeners;
 use crate::admin::snapshot::RestoreReport;
 use crate::arguments::credentials::Refresher;
@@ -126,6 +126,17 @@ pub(crate) fn watch(py: Python<'_>) -> PyResult<()> {
 
 fn live_caches() -> Vec<Arc<Background>> {
     LIVE_CACHES.lock().iter().filter_map(Weak::upgrade).collect()
+}
+
+/// Makes every later read of this process see all writes that have returned by now.
+pub(crate) fn note_lock_taken() {
+    let caches = live_caches();
+    let usable = caches.iter().filter(|cache| !cache.is_lost());
+    let servers = usable.filter_map(|cache| cache.engine.servers());
+
+    // Without a near cache, every read is current.
+    let with_near = servers.filter(|servers| servers.near().is_some());
+    requests::begin_after_lock(with_near.map(|servers| servers.freshness()));
 }
 
 /// Whether any cache has pending invalidations.

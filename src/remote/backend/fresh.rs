@@ -62,6 +62,8 @@ impl Freshness {
 #[derive(Clone, Default)]
 pub struct Requests {
     all: Option<Arc<[Arc<FreshRequest>]>>,
+    /// Those that began when any thread of the process last took a lock. Of two for one client, the later one counts.
+    after_lock: Option<Arc<[Arc<FreshRequest>]>>,
     /// The call does not wait out a stall, even if other users of its client do.
     pub fails_fast: bool,
 }
@@ -69,6 +71,7 @@ pub struct Requests {
 impl Requests {
     const NONE: Self = Self {
         all: None,
+        after_lock: None,
         fails_fast: false,
     };
 
@@ -106,11 +109,25 @@ impl Requests {
         }
     }
 
+    /// These requests, for a caller that must also see the writes from before the latest lock.
+    #[inline]
+    #[must_use]
+    pub fn with_lock(mut self, after_lock: &Self) -> Self {
+        self.after_lock.clone_from(&after_lock.all);
+        self
+    }
+
     /// The request of this client, unless it is in sync.
     #[inline]
     pub fn unsynced(&self, freshness: &Freshness) -> Option<&Arc<FreshRequest>> {
-        self.iter()
-            .find(|request| request.belongs_to(freshness) && !request.is_synced.load(Ordering::Acquire))
+        let after_lock = self.after_lock.as_deref().unwrap_or_default();
+        let own = self.iter().find(|request| request.belongs_to(freshness));
+
+        let latest = match after_lock.iter().find(|request| request.belongs_to(freshness)) {
+            Some(shared) if own.is_none_or(|own| own.began_before(shared)) => shared,
+            _ => own?,
+        };
+        (!latest.is_synced.load(Ordering::Acquire)).then_some(latest)
     }
 
     /// Runs calls as part of these requests.
@@ -158,6 +175,12 @@ impl FreshRequest {
     #[inline]
     fn belongs_to(&self, freshness: &Freshness) -> bool {
         std::ptr::eq(&raw const *self.freshness, freshness)
+    }
+
+    /// Whether it has begun, and earlier than the other.
+    #[inline]
+    fn began_before(&self, other: &Self) -> bool {
+        (1..other.began_us.load(Ordering::Acquire)).contains(&self.began_us.load(Ordering::Acquire))
     }
 
     /// When the request began. One that has not yet begun does so at `now_us`.

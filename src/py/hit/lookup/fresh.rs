@@ -22,8 +22,8 @@ impl Reader<'_, '_> {
     #[cold]
     #[inline(never)]
     fn read_if_unsynced(&self, servers: &Servers, key: Key<'_>, visit: Visit<'_>) -> Option<NearLookup> {
-        let requests = requests::in_context(self.py)?;
-        let request = requests.get().0.unsynced(servers.freshness())?;
+        let requests = requests::current(self.py);
+        let request = requests.unsynced(servers.freshness())?;
         Some(servers.client.get_near_unsynced(request, key, true, false, visit))
     }
 
