@@ -123,6 +123,11 @@ impl<R: Runtime> Drop for NodeFill<R> {
 }
 
 impl<R: Runtime> Cluster<R> {
+    /// The keys that are being computed.
+    pub fn keys_being_filled(&self) -> Vec<Box<[u8]>> {
+        self.fills.running.lock().keys().cloned().collect()
+    }
+
     /// Begins to fill a key.
     ///
     /// # Errors

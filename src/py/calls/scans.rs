@@ -2,6 +2,7 @@
 
 use pyo3::prelude::*;
 
+use crate::engine::Engine;
 use crate::errors::raise;
 use crate::handle::Cache;
 use crate::runners::green::wait_for;
@@ -38,6 +39,27 @@ impl ScanOps {
 
         let live = wait_for(py, || block_on(client.live_headers(&keys)))?.map_err(raise)?;
         Ok(live.into_iter().filter_map(|(key, _)| text(key)).collect())
+    }
+
+    /// Those of the keys without a value that some process is computing.
+    #[staticmethod]
+    fn being_filled(py: Python<'_>, cache: &Cache, keys: Vec<String>) -> PyResult<Vec<String>> {
+        let client = &cache.on_servers()?.client;
+        let keys: Vec<_> = keys.iter().filter_map(|key| Key::new(key.as_bytes()).ok()).collect();
+
+        let found = wait_for(py, || block_on(client.being_filled(&keys)))?.map_err(raise)?;
+        Ok(found.into_iter().filter_map(text).collect())
+    }
+
+    /// The keys that an in-process cache is computing. Empty on servers.
+    #[staticmethod]
+    fn being_filled_on_nodes(cache: &Cache) -> PyResult<Vec<String>> {
+        let Engine::Nodes(cluster) = cache.engine()? else {
+            return Ok(Vec::new());
+        };
+
+        let keys = cluster.keys_being_filled().into_iter();
+        Ok(keys.filter_map(|key| String::from_utf8(key.into()).ok()).collect())
     }
 }
 

@@ -4,8 +4,9 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use super::Client;
+use crate::backend::leases::LeaseRequest;
 use crate::backend::scan::Scan;
-use crate::backend::{Backend, Fetch, RepairReport, Replica};
+use crate::backend::{Backend, Fetch, RepairReport, Replica, ReplicaContent};
 use crate::near::Sample;
 use crate::protocol::member::State;
 use crate::protocol::record::Header;
@@ -131,6 +132,28 @@ impl<B: Backend> Client<B> {
             .zip(outcomes)
             .filter_map(|(key, outcome)| Some((*key, outcome.ok()?.lookup.header()?)));
         Ok(live.collect())
+    }
+
+    /// Those of the keys without a value that some process is computing, or has stored just now.
+    ///
+    /// # Errors
+    /// [`Error::Closed`].
+    pub async fn being_filled<'k>(&self, keys: &[Key<'k>]) -> Result<Vec<Key<'k>>, Error> {
+        self.backend.ready().await?;
+
+        // A fill that began on a tombstone has no placeholder. No fill has the ticket 0, so this releases nothing.
+        let probes: Vec<_> = keys.iter().map(|&key| LeaseRequest::release(key, 0)).collect();
+        let leases = self.backend.lease(&probes).await;
+        let replicas = self.backend.inspect(keys).await;
+
+        let is_in_use = |replica: &Replica| {
+            replica.content == ReplicaContent::Placeholder || replica.header().is_some_and(|held| !held.is_remove())
+        };
+        let found = keys
+            .iter()
+            .zip(leases.iter().zip(&replicas))
+            .filter(|(_, (lease, replicas))| lease.is_taken || replicas.iter().any(is_in_use));
+        Ok(found.map(|(&key, _)| key).collect())
     }
 
     /// Calls `visit_page` with pages of the keys that match a pattern of literals and stars. It reads no record, so

@@ -23,19 +23,27 @@ if TYPE_CHECKING:
 _BATCH_KEYS: Final = 500
 
 
-def scan(shared: Shared, stalls: Stalls, pattern: str, *, is_strict: bool) -> Iterator[list[str]]:
-    """Yield batches of the full keys that match. If the cache fails, it raises if `is_strict`, or ends early."""
+def scan(
+    shared: Shared, stalls: Stalls, pattern: str, *, is_strict: bool, with_fills: bool = False
+) -> Iterator[list[str]]:
+    """Yield batches of the full keys that match. If the cache fails, it raises if `is_strict`, or ends early.
+
+    with_fills: also keys that have no value yet, but are being computed.
+    """
     matches = compile_pattern(pattern).fullmatch
     try:
         cache = shared.cache()
         # A deferred put is not in the cache yet.
         deferred = deferred_keys(cache)
         yield from _batches(filter(matches, deferred))
+        if with_fills:
+            # A computation that ends before this has stored its value for the scan to find.
+            yield from _batches(filter(matches, _ScanOps.being_filled_on_nodes(cache)))
 
         is_on_servers = _CacheInfo.is_on_servers(cache)
         candidates = _matching(shared, stalls, pattern) if is_on_servers else cache
         for batch in _batches(key for key in candidates if matches(key) and key not in deferred):
-            if live := _live(shared, stalls, batch) if is_on_servers else batch:
+            if live := _live(shared, stalls, batch, with_fills=with_fills) if is_on_servers else batch:
                 yield live
     except CacheError as error:
         shared.record_failure(error)
@@ -56,11 +64,13 @@ def _matching(shared: Shared, stalls: Stalls, pattern: str) -> list[str]:
                 raise
 
 
-def _live(shared: Shared, stalls: Stalls, keys: list[str]) -> list[str]:
+def _live(shared: Shared, stalls: Stalls, keys: list[str], *, with_fills: bool) -> list[str]:
     """Return the keys that may have a value: all of them if a server has not answered."""
     cache = shared.cache()
     failed_reads = _StallOps.failed_reads(cache)
     live = _ScanOps.live(cache, keys)
+    if with_fills and len(live) < len(keys):
+        live += _ScanOps.being_filled(cache, list(set(keys).difference(live)))
     return keys if stalls.is_miss_in_doubt(cache, failed_reads) else live
 
 
@@ -77,12 +87,15 @@ def delete_matching(
     The scan is repeated when a tracked transaction commits: until then, other workers store values from the old rows.
     """
 
+    def batches() -> Iterator[list[str]]:
+        return scan(shared, stalls, pattern, is_strict=is_strict, with_fills=True)
+
     def delete_outdated(keys: list[str]) -> int:
         outdated = [key for key in keys if not any(changes.is_final(key) for changes in all_changes)]
         return delete(outdated) if outdated else 0
 
     async def delete_again(driver: Driver) -> None:
-        await driver.in_thread(lambda: sum(map(delete_outdated, scan(shared, stalls, pattern, is_strict=is_strict))))
+        await driver.in_thread(lambda: sum(map(delete_outdated, batches())))
 
     # The scan reports a cache that cannot be opened.
     with contextlib.suppress(CacheError):
@@ -90,4 +103,4 @@ def delete_matching(
         all_changes = [transaction.changes_of(cache) for transaction in open_for(cache)]
         repeat_at_end(cache, (delete_matching, pattern), delete_again, only_if_written=True)
 
-    return sum(map(delete, scan(shared, stalls, pattern, is_strict=is_strict)))
+    return sum(map(delete, batches()))
