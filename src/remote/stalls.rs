@@ -1,5 +1,7 @@
 //! What a framework backend needs to wait out a stall. `contrib/_stalls.py` has the rules.
 
+use std::time::Duration;
+
 use super::backend::Backend;
 use super::backend::fresh::Requests;
 use super::engine::Servers;
@@ -23,6 +25,23 @@ impl Servers {
     /// Whether it is worth waiting for any of the servers.
     pub fn availability(&self) -> Availability {
         self.backend().transport().availability(|_| true)
+    }
+
+    /// The time since the latest outage began: the shortest for which any server has not answered. Zero if all do.
+    pub fn outage_duration(&self) -> Duration {
+        let backend = self.backend();
+        let roster = backend.roster();
+        let servers = roster.servers.iter();
+        let durations = servers.filter_map(|server| backend.transport().unanswered_for(server.id()));
+
+        // A client that has found no primary yet knows only its Sentinels.
+        let without_primary = || {
+            backend
+                .transport()
+                .longest_unanswered()
+                .filter(|_| roster.servers.is_empty())
+        };
+        durations.min().or_else(without_primary).unwrap_or_default()
     }
 
     /// Whether all servers of a key are stalled. Without a key: all servers of the cache.

@@ -1,11 +1,13 @@
-"""A stall is not an outage: how the framework backends treat a silent server.
+"""A stall is not an outage: how the framework backends treat a server that is silent or restarts.
 
-1. A call on a stored value waits while its server has been silent for less than five seconds. The native module keeps
-   that time for each server (`src/remote/transport/silence.rs`). Refused connections are an outage at once.
+1. A call on a stored value waits while its server has not answered for less than five seconds, and a session's call
+   for eight. The native module keeps that time for each server (`src/remote/transport/silence.rs`), so later calls
+   fail at once.
 2. A miss is checked again only if some read of this process has failed meanwhile, so it usually costs nothing more.
 3. A `set` after a failed read of its key may rest on that false miss. It is not sent to an unreachable server, because
    the journal would retry it over the true value.
-4. Backends that wait can share a cache with backends that do not. The native module then waits only in marked calls.
+4. A write that may be neither stored nor retried raises in a request that changes data (`_web_request.py`).
+5. Backends that wait can share a cache with backends that do not. The native module then waits only in marked calls.
 """
 
 from __future__ import annotations
@@ -32,6 +34,8 @@ Confirm: TypeAlias = "Callable[[list[str]], Awaitable[dict[str, Any]]]"
 
 # The limit of one call, for servers that stall one after another.
 _CALL_SECONDS_MAX: Final = 8.0
+# Longer than a usual failover.
+_SESSION_SECONDS: Final = 8.0
 # A call to a server that is marked down sends nothing, so frequent tries cost the server nothing.
 _PAUSE_SECONDS: Final = 0.05
 # An outage can end between a request's read and its set. A set that comes this soon replaces no value.
@@ -89,9 +93,13 @@ class Stalls:
 
     def holds_write(self, cache: Cache[Any], key: str) -> bool:
         """Return whether a write must go through a `Wait` from its start."""
-        if self.has_false_misses and misses.misses_among(cache, _FAILED, (key,)):
+        if self.has_false_misses and self.has_false_miss(cache, key):
             return True
         return self.waits and _StallOps.is_stalled(cache, key)
+
+    def has_false_miss(self, cache: Cache[Any], key: str) -> bool:
+        """Return whether the caller takes a key outside all namespaces for absent, although no server has said so."""
+        return bool(misses.misses_among(cache, _FAILED, (key,)))
 
     def note_reads(self, cache: Cache[Any] | None, names: misses.Names, keys: Iterable[str]) -> None:
         """Record that the caller has found these keys, so its earlier false misses no longer count."""
@@ -102,8 +110,8 @@ class Stalls:
 class Wait:
     """The tries of one call.
 
-    is_page: it does not wait in a stall. outage_seconds: it tries for so long in an outage too, and a read that fails
-    then raises; None for a call that falls back. names: the namespace of its keys.
+    is_page: it does not wait in a stall. is_session: it waits longer, and whatever the cause of the failure. raises: a
+    failed read or a skipped set raises. names: the namespace of its keys.
     """
 
     def __init__(
@@ -112,13 +120,15 @@ class Wait:
         stalls: Stalls,
         *,
         is_page: bool = False,
-        outage_seconds: float | None = None,
+        is_session: bool = False,
+        raises: bool = False,
         names: misses.Names = (),
     ) -> None:
         self.driver = driver
         self.stalls = stalls
         self._waits_in_stall = stalls.waits and not is_page
-        self._outage_seconds = outage_seconds
+        self._is_session = is_session
+        self._raises = raises
         self.names = names
         self._started_at = time.monotonic()
         self._slept_seconds = 0.0
@@ -169,7 +179,7 @@ class Wait:
         try:
             found = await self.run(functools.partial(confirm, keys))
         except UNREACHABLE:
-            if self._outage_seconds is not None:
+            if self._raises:
                 raise
             self.note_false_misses(keys)
             return {}
@@ -193,18 +203,23 @@ class Wait:
         try:
             found = await self.run(functools.partial(confirm, list(failed_at)))
         except UNREACHABLE:
-            if len(failed_at) == len(keys):
+            if self._raises or len(failed_at) == len(keys):
                 raise
             return set(failed_at)
 
         skipped = {key for key in found if self._waits_in_stall and failed_at[key] >= recent_since}
         self.stalls.note_reads(cache, self.names, failed_at.keys() - skipped)
+        if skipped and self._raises:
+            raise NoLiveNodeError(
+                "the cache server did not answer this caller's read of the key, so its new value may rest on a false "
+                "miss; nothing was stored. Repeat the request"
+            )
         return skipped
 
     async def pause(self) -> bool:
         """Sleep after a failed try. Returns False instead if the call must give up."""
         is_stall = self._has_time() and _StallOps.is_worth_waiting(self.driver.cache, self._slept_seconds > 0)
-        if not is_stall and self._elapsed_seconds() >= (self._outage_seconds or 0):
+        if not is_stall and not self._session_has_time():
             return False
 
         await self._sleep()
@@ -218,6 +233,11 @@ class Wait:
 
     def _has_time(self) -> bool:
         return self._waits_in_stall and self._elapsed_seconds() < _CALL_SECONDS_MAX
+
+    def _session_has_time(self) -> bool:
+        if not self._is_session:
+            return False
+        return max(self._elapsed_seconds(), _StallOps.outage_seconds(self.driver.cache)) < _SESSION_SECONDS
 
     def _elapsed_seconds(self) -> float:
         # A test may have frozen the clock.

@@ -8,9 +8,12 @@ from .._base import misses
 from .._core import CacheError, SerializationError, ValueTooLargeError
 from .._drivers.sync_driver import SyncDriver, run_sync
 from .._operations.entries import Entries
+from . import _flask_sessions as sessions
+from ._misses import UNREACHABLE
 from ._near_reads import read_near
 from ._stalls import Wait
-from ._waiting import WaitingDriver, run_waiting
+from ._waiting import UNRETRIED, WaitingDriver, run_waiting
+from ._web_request import changes_data
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection
@@ -29,7 +32,8 @@ class StoredValues:
     """The values of a cache, or of one namespace.
 
     raises: a failed call raises instead of falling back. page_prefixes: how the framework's own keys for pages begin.
-    waits: see `Shared.add_backend`.
+    waits: see `Shared.add_backend`. Without it, no call raises. raises_in_requests: if no server answers, the calls of
+    sessions raise, and so do the writes of a request that changes data.
     """
 
     def __init__(
@@ -40,6 +44,7 @@ class StoredValues:
         waits: bool = True,
         guards_sets: bool = False,
         raises: bool = False,
+        raises_in_requests: bool = True,
         page_prefixes: tuple[str, ...] = (),
     ) -> None:
         self._shared = shared
@@ -49,6 +54,7 @@ class StoredValues:
         self._names = (namespace,) if namespace else ()
         self._guards_sets = guards_sets
         self._raises = raises
+        self._raises_in_requests = raises_in_requests and waits and shared.is_multiprocess
         self._page_prefixes = page_prefixes
 
     def get(self, key: str) -> Any:
@@ -115,8 +121,11 @@ class StoredValues:
     def _end_read(self, keys: Collection[str], found: dict[str, Any], failed_reads: int) -> dict[str, Any]:
         """Check the misses of a read if they may be false, and record its result."""
         cache = self._shared.open_cache
+        # If the cache cannot be opened, the check reports the reason.
         if len(found) < len(keys) and (
-            self._raises if cache is None else self._stalls.is_miss_in_doubt(cache, failed_reads)
+            (self._raises or sessions.is_session_call())
+            if cache is None
+            else self._stalls.is_miss_in_doubt(cache, failed_reads)
         ):
             found = found | self._recheck([key for key in keys if key not in found])
 
@@ -125,12 +134,14 @@ class StoredValues:
 
     def _recheck(self, keys: list[str]) -> dict[str, Any]:
         is_page = all(map(self._is_page, keys))
+        is_session = sessions.is_session_call()
         try:
-            driver = self._driver(is_page=is_page)
+            driver = self._driver(is_page=is_page, raises=is_session or (self._raises and not is_page))
             return run_sync(driver.wait.recheck(keys, driver.confirm))
         except CacheError as error:
             self._shared.record_failure(error)
-            if self._raises and not is_page:
+            sessions.note_failed_read()
+            if (self._raises and not is_page) or (is_session and self._raises_in_requests):
                 raise
             return {}
 
@@ -144,8 +155,10 @@ class StoredValues:
     def write(self, operation: Callable[..., Awaitable[Any]], *args: Any, fallback: Any = None) -> Any:
         """Run a method of `Entries`. Returns `fallback` if the cache fails."""
         is_page = operation is Entries.set and self._is_page(args[0])
+        is_strict = self._raises and not is_page
+        needs_answer = not is_page and self._needs_answer(operation)
         try:
-            driver = self._driver(is_page=is_page)
+            driver = self._driver(is_page=is_page, raises=is_strict or needs_answer)
             return run_sync(run_waiting(driver, operation, Entries(driver, self._names, self._guards_sets), args))
         except CacheError as error:
             if isinstance(error, SerializationError) and operation in {Entries.add, *_REMOVES}:
@@ -155,15 +168,20 @@ class StoredValues:
             self._shared.record_failure(error)
             if isinstance(error, ValueTooLargeError) and operation in _REMOVES:
                 self.write(_REMOVES[operation], args[0])
-            if self._raises and not is_page:
+            if is_strict or (needs_answer and isinstance(error, UNREACHABLE)):
                 raise
             return fallback
+
+    def _needs_answer(self, operation: Callable[..., Awaitable[Any]]) -> bool:
+        if not self._raises_in_requests:
+            return False
+        return sessions.is_session_call() or (operation.__name__ in UNRETRIED and changes_data())
 
     def _is_page(self, key: object) -> bool:
         return isinstance(key, str) and key.startswith(self._page_prefixes)
 
-    def _driver(self, *, is_page: bool) -> WaitingDriver:
-        outage_seconds = 0.0 if self._raises and not is_page else None
+    def _driver(self, *, is_page: bool, raises: bool) -> WaitingDriver:
+        is_session = self._stalls.waits and sessions.is_session_call()
         plain = SyncDriver(self._shared.cache())
-        wait = Wait(plain, self._stalls, is_page=is_page, outage_seconds=outage_seconds, names=self._names)
+        wait = Wait(plain, self._stalls, is_page=is_page, is_session=is_session, raises=raises, names=self._names)
         return WaitingDriver(wait)

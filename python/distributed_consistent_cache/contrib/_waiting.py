@@ -41,6 +41,9 @@ KINDS: Final = {
     **dict.fromkeys(("delete", "delete_many", "remove", "remove_many", "clear"), Kind.DELETE),
 }
 
+# The writes that may be lost if no server answers. The journal retries every delete, but creates no key.
+UNRETRIED: Final = frozenset({"set", "set_many", "add", "replace", "incr", "incr_number", "touch", "persist", "rename"})
+
 
 class WaitingReads(Driver):
     """A driver whose reads do not take a silent server for a miss. `wait.driver` makes the reads themselves."""

@@ -40,9 +40,10 @@ class Cache(BaseCache):
     In a Flask app, each request sees every earlier write: see `Cache.fresh`. `fresh_requests=False` turns that off.
     With `inherit=False`, no computed result on `cache` is invalidated with the results that it has used.
 
-    A call waits while its server has been silent for less than 5 seconds, unless the options have a `timeout` or
-    `ignore_exceptions=True`. After that, or if connections are refused, reads miss and writes return False. With
-    `ignore_exceptions=False` they raise CacheError instead. `failures` counts failed calls by error type.
+    A call waits while its server has not answered for less than 5 seconds, unless the options have a `timeout` or
+    `ignore_exceptions=True`. After that, reads miss and writes return False. But in Flask, the calls of a session raise
+    CacheError, and so do all writes but deletes in a request such as a POST. With `ignore_exceptions=False` all calls
+    raise, and with True none. `failures` counts failed calls by error type.
 
     A negative timeout expires at once. `set_many` returns the keys that it stored. `inc` and `dec` accept only
     integers, and return None in an outage. If a value is too large, `set` deletes the key's old value.

@@ -8,6 +8,7 @@ process creates the value.
 
 from __future__ import annotations
 
+import threading
 from collections import deque
 from typing import TYPE_CHECKING, Any, Final
 
@@ -15,7 +16,7 @@ from dogpile.cache.api import NO_VALUE, CacheBackend, CachedValue, CacheMutex
 
 from .._base.options import parse_options
 from .._compute.policy import system_random
-from .._core import CacheError, _FillOps
+from .._core import CacheError, _FillOps, _ServerOps
 from .._operations.entries import Entries
 from .._runtime import green
 from ._shared import TTL_MAX_SECONDS, Shared, as_ttl
@@ -48,8 +49,8 @@ class Backend(CacheBackend):
     process may take to create a value before another may try; 10 by default. The others are arguments of
     `Cache.connect`, `Cache.local` or `Cache`.
 
-    A call waits while its server has been silent for less than 5 seconds, unless `timeout` is given. After that, or if
-    connections are refused, reads miss and writes are dropped. `failures` counts failed calls by error type.
+    A call waits while its server has not answered for less than 5 seconds, unless `timeout` is given. After that, reads
+    miss, and a `set` deletes the key's old value when the server is back. `failures` counts failed calls by error type.
 
     Adding or removing a region's `serializer` turns its existing entries into misses.
     """
@@ -58,7 +59,9 @@ class Backend(CacheBackend):
         options = parse_options(arguments)
         self._lock_timeout = options.pop("lock_timeout", 10)
         self._shared = Shared.of(options.pop("location", ""), options)
-        self._values = StoredValues(self._shared)
+        self._values = StoredValues(self._shared, raises_in_requests=False)
+        # Each thread that holds a mutex, with its key.
+        self._creators: set[tuple[int, str]] = set()
         self.failures = self._shared.failures
 
     @property
@@ -71,7 +74,7 @@ class Backend(CacheBackend):
 
     def get_mutex(self, key: str) -> CacheMutex | None:
         # Within one process, dogpile's own thread lock is enough.
-        return _Mutex(self._shared, key, self._lock_timeout) if self._shared.is_multiprocess else None
+        return _Mutex(self._shared, key, self._lock_timeout, self._creators) if self._shared.is_multiprocess else None
 
     def get(self, key: str) -> Any:
         return _value(self._values.get(key))
@@ -89,13 +92,21 @@ class Backend(CacheBackend):
         self.set_serialized(key, tuple(value))
 
     def set_serialized(self, key: str, value: Any) -> None:
-        self._values.write(Entries.set, key, value, None)
+        if not self._values.write(Entries.set, key, value, None):
+            self._invalidate([key])
 
     def set_multi(self, mapping: Mapping[str, Any]) -> None:
         self.set_serialized_multi({key: tuple(value) for key, value in mapping.items()})
 
     def set_serialized_multi(self, mapping: Mapping[str, Any]) -> None:
-        self._values.write(Entries.set_many, mapping, None)
+        self._invalidate(self._values.write(Entries.set_many, mapping, None, fallback=mapping))
+
+    def _invalidate(self, unstored_keys: Iterable[str]) -> None:
+        """Delete keys whose set has failed, because a delete is always retried. `get_or_create` invalidates nothing."""
+        thread = threading.get_ident()
+        outdated = [key for key in unstored_keys if (thread, key) not in self._creators]
+        if outdated and self._shared.is_multiprocess:
+            self.delete_multi(outdated)
 
     def delete(self, key: str) -> None:
         self._values.write(Entries.remove, key)
@@ -107,13 +118,15 @@ class Backend(CacheBackend):
 class _Mutex(CacheMutex):
     """A lease on creating a key's value. Not a strict lock: while the cache is unavailable, all callers get it."""
 
-    def __init__(self, shared: Shared, key: str, seconds: float) -> None:
+    def __init__(self, shared: Shared, key: str, seconds: float, creators: set[tuple[int, str]]) -> None:
         self._shared = shared
         self._key = key
+        self._creators = creators
         # A lease must have an expiry.
         self._lease_ms = int(min(as_ttl(seconds), TTL_MAX_SECONDS) * 1000)
         # All threads of a region share one mutex. The first to acquire it is normally the first to release it.
-        self._holders: deque[int] = deque()
+        # Each has its ticket and its thread.
+        self._holders: deque[tuple[int, int]] = deque()
 
     def _lease(self, holder: int, lease_ms: int) -> bool:
         """Take the lease for `lease_ms` milliseconds, or release it with 0. Returns whether this holder has it."""
@@ -133,11 +146,19 @@ class _Mutex(CacheMutex):
             green.sleep(pause_seconds)
             pause_seconds = min(2 * pause_seconds, _POLL_SECONDS_MAX)
 
-        self._holders.append(holder)
+        # dogpile reads the key again, and must see the value of the previous holder.
+        if (cache := self._shared.open_cache) is not None:
+            _ServerOps.note_lock_taken(cache)
+
+        thread = threading.get_ident()
+        self._holders.append((holder, thread))
+        self._creators.add((thread, self._key))
         return True
 
     def release(self) -> None:
-        self._lease(self._holders.popleft(), 0)
+        holder, thread = self._holders.popleft()
+        self._creators.discard((thread, self._key))
+        self._lease(holder, 0)
 
     def locked(self) -> bool:
         return not self._lease(0, 0)

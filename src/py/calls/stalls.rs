@@ -51,6 +51,13 @@ impl StallOps {
         servers.is_stalled(key.map(str::as_bytes))
     }
 
+    /// The seconds since the latest outage began, or 0 if every server answers.
+    #[staticmethod]
+    fn outage_seconds(cache: &Cache) -> PyResult<f64> {
+        let servers = cache.engine()?.servers();
+        Ok(servers.map_or(f64::INFINITY, |servers| servers.outage_duration().as_secs_f64()))
+    }
+
     /// Whether a failed call should try again. One that `has_waited` also
     /// waits for a server that has taken over from the stalled one.
     #[staticmethod]

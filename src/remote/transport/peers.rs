@@ -6,12 +6,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption, Guard};
 
 use super::denials::Denials;
 use super::plan::PeerProfile;
-use super::silence::{Availability, STALL_MAX, Silence};
+use super::silence::{Availability, STALL_MAX, Silence, may_be_stall};
 use crate::protocol::member::Member;
 use dcc_core::model::hybrid_clock::steady_now_us;
 use dcc_core::model::ids::NodeId;
@@ -90,10 +91,22 @@ impl Peer {
 
     /// Whether it is worth waiting for this server.
     pub(super) fn availability(&self, now_us: u64) -> Availability {
-        match self.main.health().down {
-            Some((since, why)) if !why.is_timeout() || since.elapsed() >= STALL_MAX => Availability::Outage,
-            _ => self.silence.availability(now_us),
+        let health = self.main.health();
+        match health.down {
+            Some((since, _)) if since.elapsed() >= STALL_MAX => Availability::Outage,
+            Some((_, why)) if !may_be_stall(&why, health.connections > 0) => Availability::Outage,
+            Some(_) => match self.silence.availability(now_us) {
+                Availability::Outage => Availability::Outage,
+                _ => Availability::Stalled,
+            },
+            None => self.silence.availability(now_us),
         }
+    }
+
+    /// For how long this server has not answered, if it does not.
+    pub(super) fn unanswered_for(&self, now_us: u64) -> Option<Duration> {
+        let down_for = self.main.health().down.map(|(since, _)| since.elapsed());
+        down_for.max(self.silence.duration(now_us))
     }
 
     /// The connection for a batch.

@@ -1,4 +1,5 @@
-//! Tells a stall from an outage, for the framework backends: how long a server has left requests unanswered.
+//! Tells a stall from an outage, for the framework backends: how long a server has left requests unanswered. A server that
+//! was reachable and now refuses connections counts as silent, because it is probably restarting.
 //!
 //! The time belongs to the server. Calls and heartbeats all feed it, so a call that begins late waits only for the
 //! rest. Writes are timed apart, because a server that pauses them still answers heartbeats.
@@ -9,8 +10,9 @@ use std::time::Duration;
 use crate::protocol::edit::Change;
 use crate::protocol::request::Request;
 use dcc_core::model::generation_key::is_generation_key;
+use dcc_resp::wire::{ConnectionError, ServerErrorKind};
 
-/// A server that is silent for longer has an outage. It covers a fork for a snapshot, a slow command and a paused VM.
+/// A server that is silent for longer has an outage. It covers a fork for a snapshot, a slow command and a restart.
 pub(super) const STALL_MAX: Duration = Duration::from_secs(5);
 
 /// Timeouts that are further apart than this belong to different stalls. Heartbeats come every second.
@@ -21,7 +23,7 @@ const GAP_MAX_US: u64 = 3_000_000;
 pub enum Availability {
     /// No request has timed out lately.
     Answering,
-    /// It refuses connections, or has been silent for too long.
+    /// It has been silent for too long, or refuses connections and was never reached.
     Outage,
     /// It answers heartbeats, but a stall has just ended or holds up writes. A failed call may succeed soon.
     Resuming,
@@ -93,18 +95,30 @@ impl Silence {
         self.reads.since_us.load(Ordering::Relaxed) != 0
     }
 
+    /// For how long reads or writes have gone unanswered, if they do.
+    pub(super) fn duration(&self, now_us: u64) -> Option<Duration> {
+        self.reads.duration(now_us).max(self.writes.duration(now_us))
+    }
+
     /// What the timeouts say about the server.
     pub(super) fn availability(&self, now_us: u64) -> Availability {
-        let of_reads = self.reads.duration(now_us);
-        if of_reads.max(self.writes.duration(now_us)) >= Some(STALL_MAX) {
+        if self.duration(now_us) >= Some(STALL_MAX) {
             Availability::Outage
-        } else if of_reads.is_some() {
+        } else if self.reads.duration(now_us).is_some() {
             Availability::Stalled
         } else if self.reads.is_recent(now_us) || self.writes.is_recent(now_us) {
             Availability::Resuming
         } else {
             Availability::Answering
         }
+    }
+}
+
+/// Whether a server that fails in this way may answer again within seconds. `was_reached`: it has had a connection.
+pub(super) fn may_be_stall(why: &ConnectionError, was_reached: bool) -> bool {
+    match why {
+        ConnectionError::Refused(error) => error.kind == ServerErrorKind::Loading,
+        _ => why.is_timeout() || was_reached,
     }
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::RespTransport;
 use super::peers::BatchKind;
-use super::silence::{Availability, STALL_MAX, needs_first_reply};
+use super::silence::{Availability, STALL_MAX, may_be_stall, needs_first_reply};
 use crate::protocol::request::Request;
 use crate::protocol::transport::{ServerBatch, Transport, TransportError};
 use dcc_core::model::ids::NodeId;
@@ -40,6 +40,19 @@ impl RespTransport {
             .unwrap_or(Availability::Outage)
     }
 
+    /// For how long a server has not answered, if it does not.
+    pub(crate) fn unanswered_for(&self, server: NodeId) -> Option<Duration> {
+        if self.is_cut_off.load(Ordering::Relaxed) {
+            return Some(Duration::MAX);
+        }
+        self.peers.get(server)?.unanswered_for(self.now_us())
+    }
+
+    /// The longest [`RespTransport::unanswered_for`] of all servers and Sentinels.
+    pub(crate) fn longest_unanswered(&self) -> Option<Duration> {
+        self.peers.all().keys().filter_map(|&id| self.unanswered_for(id)).max()
+    }
+
     #[inline]
     pub(super) fn kind_of(&self, batch: &ServerBatch<'_>) -> BatchKind {
         if !batch.requests.iter().any(Request::is_write) {
@@ -67,19 +80,20 @@ impl RespTransport {
         }
     }
 
-    /// Records a batch that has failed after this time, if the server's silence is the cause.
+    /// Records a batch that has failed after this time, if the server's silence or restart is the cause.
     #[cold]
     pub(super) fn note_failure(&self, batch: &ServerBatch<'_>, kind: BatchKind, waited: Duration) {
         let Some(peer) = self.peers.get(batch.server) else {
             return;
         };
-        if matches!(batch.reply, Err(TransportError::Refused(_))) {
-            return;
-        }
+        let was_reached = peer.main.health().connections > 0;
+        let is_unanswered = match peer.connection(kind).health().down {
+            Some((_, why)) => may_be_stall(&why, was_reached),
+            // The breaker is closed if the server has resumed just now.
+            None => waited >= self.timeout && !matches!(batch.reply, Err(TransportError::Refused(_))),
+        };
 
-        // The breaker is closed if the server has resumed just now.
-        let breaker = peer.connection(kind).health().down;
-        if breaker.map_or(waited >= self.timeout, |(_, why)| why.is_timeout()) {
+        if is_unanswered {
             let now_us = self.now_us();
             let sent_us = now_us.saturating_sub(u64::try_from(waited.as_micros()).unwrap_or(u64::MAX));
             peer.silence.note_timeout(kind != BatchKind::Read, sent_us, now_us);

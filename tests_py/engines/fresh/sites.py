@@ -81,6 +81,31 @@ def django_site(url, options, *, is_fresh):
     check(job, cache.cache, caches["writer"], is_fresh=is_fresh)
 
 
+def sessions_outside_a_request(url, options):
+    """As Channels reads them."""
+    import django
+    from django.conf import settings
+
+    entry = {"BACKEND": "distributed_consistent_cache.contrib.django.Cache", "LOCATION": url}
+    settings.configure(
+        SECRET_KEY="of tests",
+        CACHES={"default": entry | {"OPTIONS": options}, "writer": entry | {"OPTIONS": options | {"near": None}}},
+        DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}},
+        INSTALLED_APPS=["django.contrib.sessions"],
+    )
+    django.setup()
+    from django.contrib.sessions.backends import cache, cached_db
+    from django.core.cache import caches
+
+    wait_until(lambda: caches["default"].cache.stats().near.hears_all)
+    for engine in (cache, cached_db):
+        session = engine.SessionStore("a-session-key")
+        for load in (session.load, lambda session=session: asyncio.run(session.aload())):
+            for number in range(5):
+                caches["writer"].set(session.cache_key, {"number": number})
+                assert [load(), load()] == [{"number": number}] * 2
+
+
 def flask_site(url, options, *, is_fresh):
     import flask
     import flask_caching

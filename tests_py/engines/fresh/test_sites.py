@@ -9,6 +9,10 @@ def test_page_is_old_only_if_fresh_requests_are_turned_off(single, options, run_
     run_program(f"from engines.fresh import sites; sites.{site}({single.url!r}, {options}, is_fresh={is_fresh})")
 
 
+def test_session_is_read_freshly_outside_the_handler_of_django(single, options, run_program):
+    run_program(f"from engines.fresh import sites; sites.sessions_outside_a_request({single.url!r}, {options})")
+
+
 def test_each_greenlet_has_its_own_request(single, options, run_program):
     pytest.importorskip("gevent")
     run_program(f"""

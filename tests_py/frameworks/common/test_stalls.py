@@ -70,6 +70,21 @@ def writes_paused(servers):
             server.ask("CLIENT", "UNPAUSE")
 
 
+@contextlib.contextmanager
+def restarting(servers):
+    for server in servers:
+        server.ask("SAVE")
+    for server in servers:
+        server.kill()
+    # The client checks a connection before use only if it has been idle.
+    time.sleep(0.05)
+    try:
+        yield
+    finally:
+        for server in servers:
+            server.start(saved=True)
+
+
 @pytest.fixture
 def topology(request, start_server):
     """A URL, and the servers that have its data."""
@@ -122,6 +137,8 @@ def cases(url):
     ("topology", "fault", "seconds"),
     [
         ("single", stalled, 1),
+        pytest.param("single", restarting, 1, marks=pytest.mark.timing),
+        pytest.param("fleet", restarting, 1, marks=pytest.mark.timing),
         *(
             pytest.param(name, fault, 3, marks=pytest.mark.timing)
             for name in ("single", "sentinel", "cluster", "fleet")
@@ -217,7 +234,7 @@ def test_process_that_starts_in_a_stall_writes_and_loses_nothing(start_server, b
 
 
 @pytest.mark.timing
-@pytest.mark.parametrize("fault", [stalled, writes_paused])
+@pytest.mark.parametrize("fault", [stalled, writes_paused, restarting])
 def test_five_seconds_belong_to_the_server_and_not_to_each_call(start_server, fault):
     server = start_server()
     cache = django_backend(server.url, near=None)
@@ -253,15 +270,14 @@ def test_pages_results_and_explicit_options_do_not_wait(start_server):
 
 @pytest.mark.timing
 @each_backend
-def test_refused_connections_are_an_outage_at_once(start_server, backend):
+def test_server_that_was_never_reached_is_an_outage_at_once(start_server, backend):
     server = start_server()
-    cache = backend(server.url, near=None)
-    assert cache.set("key", 1)
-
     server.kill()
+
     began = time.monotonic()
+    cache = backend(server.url, near=None)
     assert (cache.set("key", 2), cache.get("key"), cache.add("new", 1)) == (False, None, False)
-    assert time.monotonic() - began < 1
+    assert time.monotonic() - began < 2
 
 
 @each_backend

@@ -13,7 +13,8 @@ from django.test import override_settings
 from django.views.decorators.cache import cache_page
 
 from distributed_consistent_cache import CacheError, NoLiveNodeError
-from distributed_consistent_cache.contrib.django import Cache, _outages
+from distributed_consistent_cache.contrib import _stalls
+from distributed_consistent_cache.contrib.django import Cache
 from support import servers
 from support.connecting import TIMEOUT_SECONDS
 from support.helpers import wait_until
@@ -46,8 +47,13 @@ def server():
 
 @pytest.fixture
 def wait(monkeypatch):
-    """`wait(0.1)` sets how many seconds a call waits for the server."""
-    return lambda seconds: monkeypatch.setattr(_outages, "_WAIT_SECONDS", seconds)
+    """`wait(0.1)` sets how many seconds a call waits at most for the server."""
+
+    def set_limits(seconds):
+        monkeypatch.setattr(_stalls, "_SESSION_SECONDS", seconds)
+        monkeypatch.setattr(_stalls, "_CALL_SECONDS_MAX", seconds)
+
+    return set_limits
 
 
 def call(style, target, method, *args):
@@ -137,7 +143,7 @@ def test_other_entries_raise_only_for_sessions(server, style, wait, alias):
 
 
 def test_creating_a_session_in_an_outage_fails_at_the_first_call(server, style, wait):
-    wait(FOREVER)
+    wait(0.1)
     server.kill()
     session = SessionStore()
     with pytest.raises(NoLiveNodeError):
@@ -172,10 +178,9 @@ def test_waiting_greenlet_lets_others_run(server, run_program):
     program = f"""
         import logging, os, signal
         import gevent
-        from distributed_consistent_cache.contrib.django import Cache, _outages
+        from distributed_consistent_cache.contrib.django import Cache
 
         logging.disable()
-        _outages._WAIT_SECONDS = 60
         cache = Cache({server.url!r}, {{"OPTIONS": {{"IGNORE_EXCEPTIONS": False, "near": None, "unsigned": True}}}})
         cache.set("key", "value")
         os.kill({server.process.pid}, signal.SIGSTOP)

@@ -1,6 +1,7 @@
 """The Django backend has the methods of django-redis, and passes its tests for them."""
 
 import asyncio
+import inspect
 import os
 import subprocess
 import sys
@@ -259,6 +260,73 @@ def test_a_lock_does_not_expire_by_default_and_belongs_to_its_thread(connect):
         assert isinstance(pool.submit(lock.release).exception(), LockError)
         with pytest.raises(LockError, match="no timeout"):
             lock.extend(1)
+
+
+def test_lock_has_every_public_method_of_redis_py(connect):
+    theirs = pytest.importorskip("redis.lock").Lock
+    methods = [name for name, member in vars(theirs).items() if inspect.isfunction(member) and name[0] != "_"]
+    lock = connect().lock("lock")
+
+    for name in methods:
+        expected = list(inspect.signature(getattr(theirs, name)).parameters)[1:]
+        assert list(inspect.signature(getattr(lock, name)).parameters) == expected, name
+    assert "do_release" in methods
+
+
+def test_lock_is_extended_and_released_with_the_token_of_another_object(connect, location):
+    cache = connect(location, clock=ManualClock())
+    first = cache.lock("lock", timeout=100)
+    second = cache.lock("lock", timeout=200)
+    assert (first.do_acquire("token"), second.do_acquire("other")) == (True, False)
+
+    second.local.token = b"token"
+    assert (second.do_extend(50, False), cache.ttl("lock")) == (True, 150)
+    assert (second.do_reacquire(), cache.ttl("lock")) == (True, 200)
+
+    with pytest.raises(LockNotOwnedError):
+        second.do_release("other")
+    second.do_release("token")
+    assert not first.locked()
+
+
+def test_block_that_outlasts_its_lock_raises_unless_told_not_to(connect, caplog):
+    cache = connect()
+    with pytest.raises(LockNotOwnedError), cache.lock("lock"):
+        cache.delete("lock")
+
+    with cache.lock("lock", raise_on_release_error=False):
+        cache.delete("lock")
+    assert "cannot release" in caplog.text
+
+
+@pytest.mark.parametrize("place", ["process", "server", "fleet"])
+@pytest.mark.parametrize("was_deleted", [False, True])
+def test_delete_pattern_stops_a_running_computation(connect, place, was_deleted):
+    urls = [server.url for server in servers.three()]
+    cache = connect({"process": uuid.uuid4().hex, "server": urls[0], "fleet": urls}[place])
+    if was_deleted:
+        cache.set("user:1", "older")
+        cache.delete("user:1")
+
+    def compute():
+        with ThreadPoolExecutor(1) as pool:
+            assert pool.submit(cache.delete_pattern, "user:*").result() == 0
+        return "old"
+
+    assert [cache.get_or_set(key, compute) for key in ("user:1", "other")] == ["old", "old"]
+    assert cache.get_many(["user:1", "other"]) == {"other": "old"}
+
+
+def test_delete_pattern_does_not_renew_tombstones(connect, start_server):
+    server = start_server()
+    cache = connect(server.url)
+    cache.set("user:1", 1)
+    assert cache.delete_pattern("user:*") == 1
+    name = next(name for name in server.ask("KEYS", "*:1:user:1") if name.count(b":") == 4)
+    server.ask("PERSIST", name)
+
+    assert cache.delete_pattern("user:*") == 0
+    assert server.ask("TTL", name) == -1
 
 
 def test_a_lock_is_not_taken_from_a_worker_with_another_signing_key(connect):

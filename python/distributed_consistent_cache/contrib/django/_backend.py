@@ -56,12 +56,13 @@ class Cache(_GetOrSet, _RedisExtensions):
     A `set` or `add` after a miss stores nothing if another request has deleted the key since that miss. The option
     `guard_sets=False` turns that off.
 
-    A call waits while its server has been silent for less than 5 seconds, unless OPTIONS have a timeout or
-    IGNORE_EXCEPTIONS=True. Pages and computed results do not wait. A longer silence, or a refusal, is an outage.
+    A call waits while its server has not answered for less than 5 seconds, unless OPTIONS have a timeout or
+    IGNORE_EXCEPTIONS=True. Pages and computed results do not wait, and sessions always wait until 8 seconds.
 
-    In an outage, reads miss and writes are skipped. Calls for sessions wait up to 8 seconds instead,
-    and then raise CacheError. So do all calls but those for pages and computed results, in the entry that holds the
-    sessions or with IGNORE_EXCEPTIONS=False. `failures` counts failed calls by error type.
+    After that, reads miss and writes are skipped. But these raise CacheError: calls for sessions; writes other than
+    deletes in a request such as a POST, unless IGNORE_EXCEPTIONS=True; and all calls but those for pages and computed
+    results, in the entry that holds the sessions or with IGNORE_EXCEPTIONS=False. `failures` counts failed calls by
+    error type.
     `clear()` clears the whole LOCATION.
 
     Raises ImproperlyConfigured for an invalid LOCATION or option.
@@ -130,6 +131,11 @@ class Cache(_GetOrSet, _RedisExtensions):
         if self._guards_sets and (cache := self._shared.open_cache) is not None:
             misses.note_read(cache, (), full_key, is_found=value is not MISSED)
         return default if value is MISSED else value
+
+    def _follows_failed_read(self, key: str) -> bool:
+        """Return whether the caller has missed a key because no server answered, and has not stored it since."""
+        cache = self._shared.open_cache
+        return cache is not None and self._stalls.has_false_miss(cache, self.make_key(key))
 
     def has_key(self, key: str, version: int | None = None) -> Any:
         return self._run(Call(Operations.has_key, (self.make_and_validate_key(key, version=version),)), key)

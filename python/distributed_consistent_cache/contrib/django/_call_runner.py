@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import time
 from typing import TYPE_CHECKING, Any, Final
 
@@ -11,16 +12,20 @@ from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 from django.core.exceptions import SynchronousOnlyOperation
 
 from ... import _core
-from ..._core import CacheError, SerializationError, ValueTooLargeError
+from ..._base.options import parse_options
+from ..._core import CacheError, SerializationError, ValueTooLargeError, _ServerOps
 from ..._drivers.async_driver import AsyncDriver
 from ..._drivers.sync_driver import SyncDriver, run_sync
+from .._misses import UNREACHABLE
 from .._shared import TTL_MAX_SECONDS, as_ttl
 from .._stalls import Failure, Stalls, await_marked, call_marked
 from . import _direct as direct
 from ._operations import Call
-from ._outages import is_strict, run_call
+from ._outages import is_part_of_edit, is_strict, run_call
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from ... import AsyncCache
     from .._shared import Shared
 
@@ -34,6 +39,18 @@ class _CallRunner(BaseCache):
     _is_strict: bool
     _guards_sets: bool
     _driver: SyncDriver | None
+    # The setting OPTIONS.
+    _given_options: Mapping[str, Any]
+
+    @functools.cached_property
+    def _ignores_exceptions(self) -> bool:
+        return bool(parse_options(self._given_options).get("ignore_exceptions"))
+
+    def _needs_answer(self, call: Call, key: object) -> bool:
+        """Return whether a call raises if no server answers. key: see `_run`."""
+        if is_strict(key, by_default=self._is_strict):
+            return True
+        return is_part_of_edit(call, key) and not self._ignores_exceptions
 
     def _ttl(self, timeout: Any) -> float:
         """Convert a timeout to a TTL in seconds. 0 or less means that the value must not be stored."""
@@ -42,7 +59,7 @@ class _CallRunner(BaseCache):
 
     def _run(self, call: Call, key: object = None, first_failure: Failure | None = None) -> Any:
         """Run a call. key: the caller's key, if the call has only one. It decides what an outage does."""
-        raises = is_strict(key, by_default=self._is_strict)
+        raises = self._needs_answer(call, key)
         try:
             if (driver := self._driver) is None:
                 driver = self._driver = SyncDriver(self._shared.cache())
@@ -50,10 +67,10 @@ class _CallRunner(BaseCache):
                 run_call(driver, self._stalls, call, key, first_failure, guards=self._guards_sets, raises=raises)
             )
         except CacheError as error:
-            return self._fall_back(call, error, raises=raises)
+            return self._fall_back(call, key, error)
 
     async def _run_async(self, call: Call, key: object = None, first_failure: Failure | None = None) -> Any:
-        raises = is_strict(key, by_default=self._is_strict)
+        raises = self._needs_answer(call, key)
         try:
             driver = AsyncDriver(self._shared.async_cache or await self._open_async_cache())
             return await run_call(
@@ -63,7 +80,7 @@ class _CallRunner(BaseCache):
             # Pickling a queryset queries the database.
             return await sync_to_async(self._run, thread_sensitive=True)(call, key)
         except CacheError as error:
-            return self._fall_back(call, error, raises=raises)
+            return self._fall_back(call, key, error)
 
     def _is_miss_in_doubt(self, key: object, failed_reads_before: int) -> bool:
         if (cache := self._shared.open_cache) is None:
@@ -103,6 +120,8 @@ class _CallRunner(BaseCache):
                     result = call_marked(write.blocking, cache, self._guards_sets, *args)
                 else:
                     result = write.blocking(cache, self._guards_sets, *args)
+                if write is direct.ADD and result is True:
+                    _ServerOps.note_lock_taken(cache)
             except ValueTooLargeError:
                 # The operation of a put removes the old value.
                 pass
@@ -131,6 +150,8 @@ class _CallRunner(BaseCache):
                     result = await await_marked(write.awaited, request, async_cache.cache, self._guards_sets, *args)
                 else:
                     result = await write.awaited(request, async_cache.cache, self._guards_sets, *args)
+                if write is direct.ADD and result is True:
+                    _ServerOps.note_lock_taken(async_cache.cache)
             except SynchronousOnlyOperation:
                 # Pickling a queryset queries the database.
                 return await sync_to_async(self._write, thread_sensitive=True)(write, key, *args)
@@ -147,12 +168,13 @@ class _CallRunner(BaseCache):
         # Creating the cache may block.
         return await asyncio.to_thread(self._shared.open_async_cache)
 
-    def _fall_back(self, call: Call, error: CacheError, *, raises: bool) -> Any:
+    def _fall_back(self, call: Call, key: object, error: CacheError) -> Any:
         if isinstance(error, SerializationError):
             # A value that cannot be pickled is the caller's mistake.
             raise error.__cause__ or error
 
         self._shared.record_failure(error)
-        if raises:
+        is_unanswered = isinstance(error, UNREACHABLE)
+        if self._needs_answer(call, key) if is_unanswered else is_strict(key, by_default=self._is_strict):
             raise error
         return call.fallback

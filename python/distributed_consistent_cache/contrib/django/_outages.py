@@ -1,8 +1,9 @@
 """Which calls of the backend wait for an unreachable server, and which raise. `contrib/_stalls.py` defines a stall.
 
                                       in a stall    in an outage
-  a call of the session engine        waits         waits, then raises
+  a call of the session engine        waits         waits for the outage's first 8 s, then raises
   a cached page or template fragment  falls back    falls back
+  a write in a POST, except a delete  waits         raises, unless IGNORE_EXCEPTIONS is True
   any other call                      waits         as IGNORE_EXCEPTIONS says; by default, raises in the sessions' entry
 
 Django deletes a visitor's cookie if the read of the session misses, so that read must outlast a failover too.
@@ -18,7 +19,8 @@ from ..._base.options import parse_options
 from ..._drivers.async_driver import AsyncDriver
 from .._misses import UNREACHABLE
 from .._stalls import Failure, Stalls, Wait
-from .._waiting import KINDS, Kind, WaitingDriver, WaitingReads, run_waiting
+from .._waiting import KINDS, UNRETRIED, Kind, WaitingDriver, WaitingReads, run_waiting
+from .._web_request import changes_data
 from ._operations import Call, Operations
 from ._sessions import SESSION_ENGINE, is_session_call, note_unreachable
 
@@ -27,14 +29,8 @@ if TYPE_CHECKING:
 
     from ..._drivers.driver import Driver
 
-# Longer than a restart or a usual failover. A request can wait three times within a web server's usual 30 s.
-_WAIT_SECONDS: Final = 8.0
-
 # Django's own keys for pages and template fragments.
 _PAGE_PREFIXES: Final = ("views.decorators.cache.", "template.cache.")
-
-# The calls with which Django creates a session. There is nothing to lose yet, so they wait only in a stall.
-_CREATES_SESSION: Final = (Operations.has_key, Operations.add)
 
 
 def is_strict_entry(location: object, params: Mapping[str, Any]) -> bool:
@@ -57,6 +53,11 @@ def is_strict_entry(location: object, params: Mapping[str, Any]) -> bool:
 def is_strict(key: object, *, by_default: bool) -> bool:
     """Return whether a call raises in an outage. key: as the caller gave it, or anything but a str for several keys."""
     return (by_default and not _is_page(key)) or is_session_call()
+
+
+def is_part_of_edit(call: Call, key: object) -> bool:
+    """Return whether a call is a write that an outage would lose, in a request that changes data."""
+    return call.operation.__name__ in UNRETRIED and not _is_page(key) and changes_data()
 
 
 def _is_page(key: object) -> bool:
@@ -82,13 +83,10 @@ async def get_after_miss(operations: Operations, key: str, default: Any) -> Any:
 async def run_call(
     plain: Driver, stalls: Stalls, call: Call, key: object, first_failure: Failure | None, *, guards: bool, raises: bool
 ) -> Any:
-    """Run a call until its server answers. Raises its last error when the time is up. raises: see `is_strict`."""
+    """Run a call until its server answers. Raises its last error when the time is up. raises: see `Wait`."""
     operation, args, _ = call
-    outage_seconds = None
-    if raises:
-        outage_seconds = 0.0 if operation in _CREATES_SESSION and is_session_call() else _WAIT_SECONDS
     is_page = _is_page(key) and KINDS.get(operation.__name__) is not Kind.DELETE
-    wait = Wait(plain, stalls, is_page=is_page, outage_seconds=outage_seconds)
+    wait = Wait(plain, stalls, is_page=is_page, is_session=is_session_call(), raises=raises)
     driver = _AsyncWaitingDriver(wait) if type(plain) is AsyncDriver else WaitingDriver(wait)
 
     try:

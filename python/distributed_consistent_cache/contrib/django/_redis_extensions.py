@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from django.utils.module_loading import import_string
 
+from .._web_request import changes_data
 from ._call_runner import _CallRunner
 from ._full_keys import _FullKeys
 from ._operations import Call, Operations
@@ -17,7 +18,7 @@ from ._raw_client import RawClients
 from ._scans import delete_matching, scan
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Iterator
 
     from ... import _core
     from .lock import Lock
@@ -29,8 +30,6 @@ _PLACEHOLDER: Final = "\0"
 class _RedisExtensions(_FullKeys, _CallRunner):
     # The setting REVERSE_KEY_FUNCTION: a function, its import path, or None.
     _reverse_key_function: Any
-    # The setting OPTIONS.
-    _given_options: Mapping[str, Any]
 
     @functools.cached_property
     def client(self) -> RawClients:
@@ -86,13 +85,18 @@ class _RedisExtensions(_FullKeys, _CallRunner):
     def delete_pattern(
         self, pattern: str, version: int | None = None, prefix: str | None = None, *, itersize: int | None = None
     ) -> int:
-        """Delete the keys that `keys` would find, and return their number. prefix: replaces KEY_PREFIX."""
+        """Delete the keys that `keys` would find, and return their number. prefix: replaces KEY_PREFIX.
+
+        A running computation of a matching key does not store its result.
+        """
         full_pattern = self._full_pattern(pattern, version, self.key_prefix if prefix is None else prefix)
 
         def delete(keys: list[str]) -> Any:
             return self._run(Call(Operations.delete_many, (keys,), 0))
 
-        return delete_matching(self._shared, self._stalls, full_pattern, delete, is_strict=self._is_strict)
+        # A failed scan is not retried.
+        is_strict = self._is_strict or (changes_data() and not self._ignores_exceptions)
+        return delete_matching(self._shared, self._stalls, full_pattern, delete, is_strict=is_strict)
 
     def _full_pattern(self, pattern: str, version: int | None, prefix: str) -> str:
         """Return the glob pattern for full keys."""
@@ -109,6 +113,7 @@ class _RedisExtensions(_FullKeys, _CallRunner):
         blocking_timeout: float | None = None,
         *,
         thread_local: bool = True,
+        raise_on_release_error: bool = True,
     ) -> Lock:
         """Return a lock with the semantics of redis-py's; see `Lock`. Raises NotImplementedError on a fleet."""
         # It imports redis-py if that is installed, which is slow.
@@ -124,6 +129,7 @@ class _RedisExtensions(_FullKeys, _CallRunner):
             blocking=blocking,
             blocking_timeout=blocking_timeout,
             thread_local=thread_local,
+            raise_on_release_error=raise_on_release_error,
         )
 
     def _cache_for_locks(self) -> _core.Cache[Any]:

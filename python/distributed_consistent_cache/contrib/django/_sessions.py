@@ -2,6 +2,9 @@
 
 The engine catches every error of that read. It then treats the visitor as logged out, and deletes the cookie. Its
 methods are therefore wrapped, to raise the error of this backend again. Other backends are not affected.
+
+This engine and `cached_db` read a session freshly, also outside Django's handler, as Channels does.
+`cached_db` has the database to fall back on, so an outage fails none of its calls.
 """
 
 from __future__ import annotations
@@ -11,10 +14,17 @@ import contextvars
 import functools
 from typing import TYPE_CHECKING, Any, Final
 
+from django.contrib.sessions.backends import cached_db
 from django.contrib.sessions.backends.cache import SessionStore
+
+from .._web_request import DJANGO_REQUEST
+from ._requests import begin_session_read
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
+
+    # A block around a method of the session store that it is given.
+    Block = Callable[[Any], contextlib.AbstractContextManager[None]]
 
 SESSION_ENGINE: Final = "django.contrib.sessions.backends.cache"
 
@@ -48,33 +58,69 @@ def _raising_failures(store: Any) -> Iterator[None]:
         raise failures[0]
 
 
-def _wrapped(method: Callable[..., Any]) -> Callable[..., Any]:
+def _loading(store: Any) -> contextlib.AbstractContextManager[None]:
+    begin_session_read()
+    return _raising_failures(store)
+
+
+@contextlib.contextmanager
+def _falling_back() -> Iterator[None]:
+    """Keep failed writes from raising in a request that changes data."""
+    token = DJANGO_REQUEST.set(None)
+    try:
+        yield
+    finally:
+        DJANGO_REQUEST.reset(token)
+
+
+def _loading_with_database(_store: Any) -> contextlib.AbstractContextManager[None]:
+    begin_session_read()
+    return _falling_back()
+
+
+@contextlib.contextmanager
+def _saving_with_database(store: Any) -> Iterator[None]:
+    with _falling_back():
+        yield
+
+    # A set after a failed read is not retried, so the cache would keep the older session. A delete is.
+    follows_failed_read = getattr(store._cache, "_follows_failed_read", None)
+    if follows_failed_read is not None and follows_failed_read(store.cache_key):
+        store._cache.delete(store.cache_key)
+
+
+def _wrap(store: Any, name: str, block: Block) -> None:
+    """Run a method of a session store, and its async form, inside a block."""
+    method = getattr(store, name)
+
     @functools.wraps(method)
     def wrapper(self: Any, *args: Any, **kwargs: Any) -> Any:
-        with _raising_failures(self):
+        with block(self):
             return method(self, *args, **kwargs)
 
-    return wrapper
+    setattr(store, name, wrapper)
 
+    # Django has the async methods from 5.1 on.
+    if (async_method := getattr(store, f"a{name}", None)) is None:
+        return
 
-def _wrapped_async(method: Callable[..., Any]) -> Callable[..., Any]:
-    @functools.wraps(method)
-    async def wrapper(self: Any, *args: Any, **kwargs: Any) -> Any:
-        with _raising_failures(self):
-            return await method(self, *args, **kwargs)
+    @functools.wraps(async_method)
+    async def async_wrapper(self: Any, *args: Any, **kwargs: Any) -> Any:
+        with block(self):
+            return await async_method(self, *args, **kwargs)
 
-    return wrapper
+    setattr(store, f"a{name}", async_wrapper)
 
 
 def wrap_session_engine() -> None:
-    """Wrap the engine, once."""
+    """Wrap the engines, once."""
     store: Any = SessionStore
     if hasattr(store, "_dcc_is_wrapped"):
         return
     store._dcc_is_wrapped = True
 
-    for name in ("load", "save", "exists", "delete"):
-        setattr(store, name, _wrapped(getattr(store, name)))
-        # Django has the async methods from 5.1 on.
-        if hasattr(store, f"a{name}"):
-            setattr(store, f"a{name}", _wrapped_async(getattr(store, f"a{name}")))
+    _wrap(store, "load", _loading)
+    for name in ("save", "exists", "delete"):
+        _wrap(store, name, _raising_failures)
+    _wrap(cached_db.SessionStore, "load", _loading_with_database)
+    _wrap(cached_db.SessionStore, "save", _saving_with_database)

@@ -9,12 +9,13 @@ Invariant: no method reports success unless the server confirmed it. A stall is 
 from __future__ import annotations
 
 import functools
+import logging
 import math
 import threading
 import time
 import uuid
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Literal, Self
+from typing import TYPE_CHECKING, Any, Final, Literal, Self
 
 from ..._base.text import quoted
 from ..._drivers.sync_driver import SyncDriver, run_sync
@@ -45,13 +46,18 @@ except ImportError:
 
 __all__ = ["Lock", "LockError", "LockNotOwnedError"]
 
+_LOG: Final = logging.getLogger("distributed_consistent_cache")
+
 
 class Lock:
     """A lock that is shared by all processes that share the cache. It is not reentrant.
 
     timeout: seconds after which the lock expires; None for never. sleep: seconds between attempts. blocking: whether
     `acquire` waits. blocking_timeout: the longest wait in seconds; None for no limit. thread_local: with False, another
-    thread may release the lock.
+    thread may release the lock. raise_on_release_error: with False, a `with` block that outlasts its lock only logs
+    a warning.
+
+    Its holder's reads see every write of the previous holder, in any cache.
 
     Its methods raise CacheError while the server is down. Without redis-py, import the lock exceptions from this
     module. A lock that was signed with another key counts as held.
@@ -68,6 +74,7 @@ class Lock:
         blocking: bool,
         blocking_timeout: float | None,
         thread_local: bool,
+        raise_on_release_error: bool = True,
     ) -> None:
         self._open_cache = open_cache
         self._stalls = stalls or Stalls(waits=False)
@@ -76,6 +83,8 @@ class Lock:
         self.sleep = sleep
         self.blocking = blocking
         self.blocking_timeout = blocking_timeout
+        self.thread_local = thread_local
+        self.raise_on_release_error = raise_on_release_error
         self.local = threading.local() if thread_local else SimpleNamespace()
         self.local.token = None
 
@@ -85,7 +94,15 @@ class Lock:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self.release()
+        try:
+            self.release()
+        except LockError as error:
+            if self.raise_on_release_error:
+                raise
+            _LOG.warning("%s", error)
+
+    def register_scripts(self) -> None:
+        """Accepted for redis-py. The cache loads its scripts when it connects."""
 
     def acquire(
         self,
@@ -103,15 +120,20 @@ class Lock:
         blocking_timeout = self.blocking_timeout if blocking_timeout is None else blocking_timeout
         deadline = math.inf if blocking_timeout is None else time.monotonic() + blocking_timeout
         token = uuid.uuid4().hex if token is None else token
+        token = token.encode() if isinstance(token, str) else token
 
-        # An unreadable entry blocks the lock: its holder may be a worker that already has the next SECRET_KEY.
-        while not self._write("add", _as_text(token), as_ttl(self.timeout or None)):
+        while not self.do_acquire(token):
             if not blocking or time.monotonic() + sleep > deadline:
                 return False
             green.sleep(sleep)
 
-        self.local.token = token.encode() if isinstance(token, str) else token
+        self.local.token = token
         return True
+
+    def do_acquire(self, token: str | bytes) -> bool:
+        """Try once to take the lock for a token, which this object does not remember."""
+        # An unreadable entry blocks the lock: its holder may be a worker that already has the next SECRET_KEY.
+        return self._write("add", _as_text(token), as_ttl(self.timeout or None))
 
     def locked(self) -> bool:
         """Return whether any process holds the lock."""
@@ -128,27 +150,35 @@ class Lock:
         After a CacheError, the call may be repeated.
         """
         token = self._token("release")
-        timestamp = self._timestamp_if_held(token)
-        is_released = timestamp is not None and self._remove(timestamp)
+        try:
+            self.do_release(token)
+        except LockNotOwnedError:
+            self._forget(token)
+            raise
+        self._forget(token)
 
-        # Without thread_local, another thread may have acquired the lock by now.
-        if self.local.token == token:
-            self.local.token = None
-        if not is_released:
+    def do_release(self, expected_token: str | bytes) -> None:
+        """Release the lock that was taken with a token, in any process. Raises LockNotOwnedError if it has another."""
+        timestamp = self._timestamp_if_held(expected_token)
+        if timestamp is None or not self._remove(timestamp):
             raise self._not_owned("release")
 
     def extend(self, additional_time: float, replace_ttl: bool = False) -> Literal[True]:
         """Add seconds to the lock's TTL, or replace the TTL. Raises as `release` does, or if it has no timeout."""
-        token = self._token("extend")
-        if not self.timeout:
-            raise LockError(f"cannot extend the lock {quoted(self.name)}: it has no timeout")
+        self._check_timeout("extend")
+        return self.do_extend(additional_time, replace_ttl)
 
+    def do_extend(self, additional_time: float, replace_ttl: bool) -> Literal[True]:
+        """`extend`, whatever this object's `timeout` is. Raises LockNotOwnedError if the held lock has no TTL."""
+        token = self._token("extend")
         timestamp = self._timestamp_if_held(token)
         remaining = run_sync(self._driver().ttl(self.name))
         if timestamp is None or remaining == MISS:
             raise self._not_owned("extend")
+        if remaining is None:
+            raise LockNotOwnedError(f"cannot extend the lock {quoted(self.name)}: it was taken without a timeout")
 
-        ttl = as_ttl(additional_time if replace_ttl else as_ttl(remaining) + additional_time)
+        ttl = as_ttl(additional_time if replace_ttl else remaining + additional_time)
         # `touch` has no condition, so it could extend the next holder's lock.
         if ttl > 0 and not self._write("compare_and_put", _as_text(token), timestamp, ttl=ttl):
             raise self._not_owned("extend")
@@ -156,7 +186,22 @@ class Lock:
 
     def reacquire(self) -> Literal[True]:
         """Reset the lock's TTL to its timeout. Raises as `extend` does."""
-        return self.extend(self.timeout or 0, replace_ttl=True)
+        self._check_timeout("reacquire")
+        return self.do_reacquire()
+
+    def do_reacquire(self) -> Literal[True]:
+        """`reacquire`, without the check that this object has a `timeout`."""
+        return self.do_extend(self.timeout or 0, replace_ttl=True)
+
+    def _check_timeout(self, action: str) -> None:
+        self._token(action)
+        if not self.timeout:
+            raise LockError(f"cannot {action} the lock {quoted(self.name)}: it has no timeout")
+
+    def _forget(self, token: str | bytes) -> None:
+        # Without thread_local, another thread may have acquired the lock by now.
+        if self.local.token == token:
+            self.local.token = None
 
     def _token(self, action: str) -> str | bytes:
         token: str | bytes | None = getattr(self.local, "token", None)
@@ -172,7 +217,7 @@ class Lock:
         return entry.timestamp if entry.is_present and entry.value == _as_text(token) else None
 
     def _driver(self) -> WaitingDriver:
-        return WaitingDriver(Wait(SyncDriver(self._open_cache()), self._stalls, outage_seconds=0))
+        return WaitingDriver(Wait(SyncDriver(self._open_cache()), self._stalls, raises=True))
 
     def _read(self) -> Entry:
         return run_sync(read_or_skip(self._driver(), self.name))
