@@ -64,6 +64,7 @@ impl Steps {
         PutRequest {
             only,
             by_clock,
+            now_ms: 1 << 40,
             uses_metadata: false,
             ..PutRequest::copy(KEY.into(), record, keep_ms, self.cleared)
         }

@@ -17,12 +17,14 @@ use distributed_consistent_cache::remote::client::Client;
 use distributed_consistent_cache::remote::connect::Options;
 use distributed_consistent_cache::remote::fleet::Fleet;
 use distributed_consistent_cache::remote::fleet::topology::Topology;
+use distributed_consistent_cache::remote::protocol::budget::{Reservation, Term};
 use distributed_consistent_cache::remote::protocol::durability::{Checkpoint, EpochReport, StoredEpoch};
 use distributed_consistent_cache::remote::protocol::edit::{Change, Claim, Edit, IfMissing};
 use distributed_consistent_cache::remote::protocol::member::{MemberId, State};
+use distributed_consistent_cache::remote::protocol::put::Overwrite;
 use distributed_consistent_cache::remote::protocol::record::{Header, Record};
 use distributed_consistent_cache::remote::protocol::request::{
-    LeaseKind, PutRequest, Request, Response, ResyncTarget, Sweep,
+    LeaseKind, PutRequest, PutResult, Request, Response, ResyncTarget, Sweep,
 };
 use distributed_consistent_cache::remote::protocol::transport::{ServerBatch, Transport, TransportError};
 use distributed_consistent_cache::remote::transport::RespTransport;
@@ -189,6 +191,7 @@ fn ask(chance: &mut Rng) -> Request<'static> {
                     && !uses_metadata
                     && chance.permille(700),
                 by_clock: chance.permille(200),
+                now_ms: (1 << 42) + chance.below(6),
                 cleared,
                 uses_metadata,
                 is_hint_only: only == Condition::Copy && !missed.is_empty() && chance.permille(500),
@@ -348,6 +351,55 @@ fn touch_and_increment_scripts_match_their_model() {
             }
         }
         assert!(done > 300, "only {done} edits changed a record");
+    });
+}
+
+#[test]
+fn add_judges_expiry_by_the_time_of_its_writer() {
+    // By the server's clock, this lock has expired long ago.
+    let lifetime = Lifetime::new(0, Some(Duration::from_secs(30)));
+    let add = |timestamp, now_ms| {
+        let version = Version::put(Timestamp::new(timestamp).expect("small"), 1).with_expiry(lifetime);
+        let record = Record::without_value(Header::new(version, now_ms, Form::Raw));
+        Request::Put(PutRequest {
+            only: Condition::IfAbsent,
+            now_ms,
+            ..PutRequest::copy(b"lock"[..].into(), record, None, None)
+        })
+    };
+
+    with_each(&[], |server| {
+        let responses = Compared::new(server).send(&[add(1, 0), add(2, 29_999), add(3, 30_000)]);
+        let is_added = |response| matches!(response, &Response::Put(PutResult::Before(_)));
+        assert_eq!(responses.iter().map(is_added).collect::<Vec<_>>(), [true, false, true]);
+    });
+}
+
+#[test]
+fn reservations_and_overwrites_match_their_model() {
+    with_each(&[], |server| {
+        let both = Compared::new(server);
+        let mut chance = Rng::new(7);
+        let mut now_us = 1 << 50;
+        let mut granted = 0;
+        for _ in 0..500 {
+            let term = [Term::Short, Term::Long][chance.below(2) as usize];
+            now_us += chance.below(Term::Short.period_us());
+            now_us -= u64::from(chance.permille(10)) * 3 * Term::Long.period_us();
+            let cost_us = chance.below(term.period_us());
+
+            let overwrite = Overwrite {
+                header: Header::clear(version(&mut chance).timestamp, 1),
+                server_ttl_ms: 3_600_000,
+                only_replaces: chance.permille(500),
+            };
+            let responses = both.send(&[
+                Request::Reserve(0, Reservation { term, now_us, cost_us }),
+                Request::Overwrite(vec![chance.bits() as u8].into(), overwrite),
+            ]);
+            granted += u32::from(matches!(responses[0], Response::Number(Some(1))));
+        }
+        assert!((100..400).contains(&granted), "{granted} of 500 were granted");
     });
 }
 

@@ -84,9 +84,10 @@ class Floor:
         self._queue(self._script("counter", [key], [], COUNTER_BYTES) + _command("DEL", _generation_key(key)))
 
     def delete(self, key: str) -> None:
-        """Read the value, and write a delete record and a tombstone."""
-        script = self._script("single", [f"dcc:gone:{key:>29}", key], [_generation_key(key)], TOMBSTONE_BYTES)
-        self._queue(_command("GET", key) + script)
+        """Write a delete record, and replace the value by a tombstone."""
+        names = (f"dcc:gone:{key:>29}", key)
+        sets = b"".join(_command("SET", name, bytes(TOMBSTONE_BYTES), "GET", "PX", 70_000) for name in names)
+        self._queue(sets + _command("DEL", _generation_key(key)))
 
     def send(self) -> None:
         """Send the queued requests, each after the replies to the one before."""

@@ -865,6 +865,11 @@ class _GuardOps:
         the key's miss. Returns a verdict for each.
         """
     @staticmethod
+    def remove_other_value(cache: Cache[Any], key: str, value: Any, executor: _LoopExecutor | None = None) -> bool:
+        """Deletes the key's value unless it equals this one, whose set was
+        rejected. Returns True.
+        """
+    @staticmethod
     def deleted_since(
         cache: Cache[Any], keys: list[str], misses: list[int], is_add: bool, executor: _LoopExecutor | None = None
     ) -> list[bool]:
@@ -877,6 +882,11 @@ class _GuardOps:
     ) -> bool:
         """Records that keys are about to be deleted, and for each whether that
         releases a lock. Returns True.
+        """
+    @staticmethod
+    def overflow_records(key: str) -> list[str]:
+        """Returns the keys whose last writes stand in for this key's tombstone,
+        if a server had no room for that.
         """
     @staticmethod
     def shorten_tombstones(cache: Cache[Any]) -> None:

@@ -14,8 +14,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::backend::leases::{LeaseOutcome, LeaseRequest, Renewal};
 use super::backend::{
-    Backend, Fetch, PendingDependents, ReadOutcome, Reads, RepairReport, Replica, Roster, ServerState, Shared,
-    WriteOptions, WriteOutcome,
+    Backend, Fetch, NativeDelete, PendingDependents, ReadOutcome, Reads, RepairReport, Replica, Roster, ServerState,
+    Shared, WriteOptions, WriteOutcome,
 };
 use super::deployment::Deployment;
 use super::fleet::Fleet;
@@ -344,14 +344,26 @@ impl Backend for SelectedBackend {
         self.deployment.read_and_write(keys, writes, options)
     }
 
+    fn delete_by_arrival(
+        &self,
+        delete: NativeDelete<'_>,
+    ) -> impl Future<Output = Option<(Reads, Vec<Result<WriteOutcome, Error>>)>> {
+        self.deployment.delete_by_arrival(delete)
+    }
+
+    async fn touch_on_coordinator(&self, key: Key<'_>, lifetime: Lifetime) -> Result<bool, Error> {
+        chosen!(self, backend => backend.touch_on_coordinator(key, lifetime).await)
+    }
+
     async fn increment(
         &self,
         counter: &Write<'_>,
         creates: bool,
         verified: Option<(Header, i64)>,
         quorum: Option<Quorum>,
+        dependents: &mut PendingDependents,
     ) -> Result<Option<Edited>, Error> {
-        chosen!(self, backend => backend.increment(counter, creates, verified, quorum).await)
+        chosen!(self, backend => backend.increment(counter, creates, verified, quorum, dependents).await)
     }
 
     async fn lease(&self, requests: &[LeaseRequest<'_>]) -> Vec<LeaseOutcome> {

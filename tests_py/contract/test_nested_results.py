@@ -430,3 +430,30 @@ def test_recursion_reaches_depth_200(cache, kind):
 
     fibonacci = {"memoize": memoized, "async memoize": awaited, "async get_or_compute": awaited_by_key}
     assert run(fibonacci.get(kind, by_key)(200)) == 280571172992510140037611932413038677189525
+
+
+def test_add_invalidates_the_results_that_used_its_key_unless_it_fails(cache):
+    computed = []
+
+    def page():
+        computed.append(cache.get_or_compute("price", lambda: 3, ttl=600))
+        return computed[-1]
+
+    assert cache.get_or_compute("page", page, ttl=600) == 3
+    assert not cache.add("price", 4)
+    assert (cache.get_or_compute("page", page, ttl=600), computed) == (3, [3])
+
+    # The page outlives the price.
+    assert cache.touch("price", 0.001)
+    wait_until(lambda: "price" not in cache)
+    assert cache.add("price", 4)
+    assert cache.get_or_compute("page", page, ttl=600) == 4
+
+
+def test_incr_invalidates_the_results_that_used_its_key(cache):
+    def page():
+        return cache.get_or_compute("visits", lambda: 0, ttl=600)
+
+    for visits in range(3):
+        assert cache.get_or_compute("page", page, ttl=600) == visits
+        cache.incr("visits")

@@ -306,13 +306,12 @@ class Fills:
         # No write will compare the snapshot with the key's last invalidation.
         as_of = self._as_of(self.timestamp(key))
         try:
-            history = await self._driver.native(_GuardOps.last_writes, [key])
+            history = await self._driver.native(_GuardOps.last_writes, [key, *_GuardOps.overflow_records(key)])
             (is_deleted,) = await self._driver.native(_GuardOps.deleted_since, [key], [as_of], is_add=False)
         except CacheError:
             return None
 
-        (last_write,) = history.writes
-        has_changed = is_deleted or max(last_write.timestamp, history.cleared) > as_of
+        has_changed = is_deleted or max(history.cleared, *(write.timestamp for write in history.writes)) > as_of
         return None if has_changed or self._is_outdated(key, as_of) else stamps
 
     def is_unstorable(self, key: str) -> bool:

@@ -141,15 +141,21 @@ async def _decide(
     }
     undecided = {path.prefix + key: missed_at for key, missed_at in missed.items() if key not in verdicts}
 
+    # The native module deletes the other value of a set that it rejects itself.
+    rejected_here = list(verdicts)
     found: list[_Verdict] = []
     if not may_store or open_for(cache) or overrides(cache, "put"):
         lost = await _find_lost(driver, undecided, is_add=is_add)
         found = [_Verdict.LOST if key in lost else _Verdict.UNGUARDED for key in undecided]
+        rejected_here += (key.removeprefix(path.prefix) for key in lost)
     else:
         puts = [(key, items[key.removeprefix(path.prefix)], missed_at) for key, missed_at in undecided.items()]
         for part in single_trip.in_parts(puts):
             found += await driver.native(_GuardOps.put_after_misses, part, ttl, is_add)
     verdicts.update(zip([key for key in missed if key not in verdicts], found, strict=True))
+
+    for key in () if is_add else rejected_here:
+        await driver.native(_GuardOps.remove_other_value, path.prefix + key, items[key])
 
     for key, verdict in verdicts.items():
         if verdict == _Verdict.LOST:

@@ -58,22 +58,30 @@ async def record(driver: Driver, event: Event, keys: Iterable[str]) -> None:
 
 
 async def locks_among(driver: Driver, keys: list[str]) -> set[str]:
-    """Return the keys that an `add` has taken since their last delete."""
-    records = [record_key(event, key) for key in keys for event in (Event.ADDED, Event.DELETED)]
+    """Return those of one or more keys that an `add` has taken since their last delete."""
+    names = [name for key in keys for name in _lock_history_keys(key)]
     try:
-        writes = (await driver.native(_GuardOps.last_writes, [*records, *keys])).writes
+        writes = (await driver.native(_GuardOps.last_writes, names)).writes
     except CacheError:
         return set()
 
     # The record of an `add` outlives that of a delete, because a lock may be held for long.
     known_since = driver.cache.now() - horizon_us(driver.cache)
-    # The last delete may have been dated by a faster clock. The value and its record are dated by the same one.
-    return {
-        key
-        for key, added, deleted, last in zip(keys, writes[::2], writes[1::2], writes[len(records) :], strict=False)
-        if added.timestamp > max(deleted.timestamp, known_since)
-        or (not last.is_remove and 0 <= last.timestamp <= added.timestamp)
-    }
+    step = len(names) // len(keys)
+    locks = set()
+    for index, key in enumerate(keys):
+        last, added, *deletes = writes[index * step : (index + 1) * step]
+        is_added_last = added.timestamp > max(known_since, *(deleted.timestamp for deleted in deletes))
+        # The last delete may have been dated by a faster clock. The value and its record are dated by the same one.
+        if is_added_last or (not last.is_remove and 0 <= last.timestamp <= added.timestamp):
+            locks.add(key)
+    return locks
+
+
+def _lock_history_keys(key: str) -> list[str]:
+    """Return a key, the record of its `add`, and the records that may have the time of its delete."""
+    deleted = record_key(Event.DELETED, key)
+    return [key, record_key(Event.ADDED, key), deleted, *_GuardOps.overflow_records(deleted)]
 
 
 class Guard(NamedTuple):

@@ -3,7 +3,8 @@
 `hooks.py` says when each applies. Each makes the call that it stands for with tracking suspended. Invalid arguments
 are passed on, so that the native method reports them.
 
-  put, before a database write   acts at once; loses only to another context's delete since the transaction began
+  put, before a database write   acts at once; loses only to another context's delete since the transaction began,
+                                 and then deletes a value that differs from its own
   put, after one                 is deferred
   remove                         acts at once, and is repeated, unless it releases a lock that `add` took
   add, incr, compare-and-swap    act at once, unless the key has a deferred put
@@ -18,7 +19,7 @@ from operator import index
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
 from .._base.serialized import original
-from .._core import CacheError, _FillOps, _seconds
+from .._core import CacheError, _FillOps, _GuardOps, _seconds
 from . import history, own_calls, view
 from .changes import Applied
 from .history import Event, Guard
@@ -64,10 +65,11 @@ async def put(
         view.defer_put(cache, key, load, None if timestamp is None else index(timestamp), seconds)
         return True
 
-    if (since := view.deletes_after(cache, key)) is None:
-        return False
+    since = view.deletes_after(cache, key)
     with suspended():
-        if timestamp is None:
+        if since is None:
+            is_stored = False
+        elif timestamp is None:
             is_stored = await history.put_unless_lost(
                 driver,
                 key,
@@ -79,6 +81,10 @@ async def put(
             # An older timestamp, such as a version number, decides by itself.
             has_lost = timestamp > since and await _is_deleted(driver, key, since)
             is_stored = not has_lost and await native_put()
+
+        if not is_stored and timestamp is None:
+            # The value that has won may be older than this one.
+            await driver.native(_GuardOps.remove_other_value, key, value)
 
     if is_stored:
         view.note_applied(cache, key)

@@ -53,14 +53,11 @@ pub fn is_namespace_of(generation_key: &[u8], key: &[u8]) -> bool {
     std::str::from_utf8(generation_key).is_ok_and(|text| text.match_indices(NAMESPACE).any(contains_key))
 }
 
-/// Whether a write invalidates the results that have used its key, unless it is a fill. An `add` replaces nothing.
+/// Whether a write invalidates the results that have used its key, unless it is a fill. An `add` does too: a
+/// result can outlive the value that it has used.
 #[inline]
 pub fn is_invalidation(write: &Write<'_>) -> bool {
-    let may_replace = !matches!(
-        write.only,
-        Condition::Copy | Condition::IfAbsent | Condition::IfAbsentAgain
-    );
-    may_replace && !write.key.bytes().starts_with(TAG)
+    write.only != Condition::Copy && !write.key.bytes().starts_with(TAG)
 }
 
 /// The generation key of a key. It is in this cluster slot, so that one pipeline can change both.

@@ -8,6 +8,9 @@
 //! a *delete record*: the tombstone of a key of its own, which is written first and read last. If neither shows a
 //! delete, the value is written just above the one that won. Any delete after that check is newer still.
 //!
+//! A set that loses may still carry the newest row: its caller may have changed that row itself. Nobody can tell, so a
+//! different value that the key has by then is deleted. Plain Redis would not have kept it either.
+//!
 //! Invariant: a missing delete record never rejects a set. Without one, the set behaves as a plain put.
 
 use crate::model::error::Error;
@@ -66,7 +69,39 @@ pub fn record_name(key: Key<'_>, deletion: Deletion) -> Vec<u8> {
     name
 }
 
-/// Whether a key is the name of a delete record. Those are left out of statistics.
+/// How many overflow records there are of each kind. They take about 100 kB.
+const OVERFLOW_RECORDS: u64 = 1024;
+
+const OVERFLOW_PREFIX: &str = "dcc:gone:o";
+
+/// How an overflow record is written. The two kinds are apart, so that a late native command lowers no other record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Overflow {
+    /// By the put script, which keeps the highest timestamp.
+    Compared,
+    /// By a native command.
+    ByArrival,
+}
+
+/// The name of the *overflow record* that a key shares with many others. It has the time of the last delete among them
+/// that a server had no room to keep a tombstone for. No set loses to it, only a result from an older snapshot.
+pub fn overflow_name(key: Key<'_>, overflow: Overflow) -> Vec<u8> {
+    let kind = if overflow == Overflow::Compared { 'c' } else { 'a' };
+    format!("{OVERFLOW_PREFIX}{kind}{}", key.hash().0 % OVERFLOW_RECORDS).into_bytes()
+}
+
+/// The names of both overflow records of a key.
+pub fn overflow_names(key: Key<'_>) -> [Vec<u8>; 2] {
+    [Overflow::Compared, Overflow::ByArrival].map(|overflow| overflow_name(key, overflow))
+}
+
+/// Whether a key is the name of an overflow record.
+#[inline]
+pub fn is_overflow_record(key: &[u8]) -> bool {
+    key.starts_with(OVERFLOW_PREFIX.as_bytes())
+}
+
+/// Whether a key is the name of a delete record or an overflow record. Those are left out of statistics.
 #[inline]
 pub fn is_delete_record(key: &[u8]) -> bool {
     key.starts_with(RECORD_PREFIX.as_bytes())
@@ -89,7 +124,7 @@ pub fn record_writes(names: &[Vec<u8>], at: Timestamp) -> Result<Vec<Write<'_>>,
 pub enum Verdict {
     /// The value was stored, or a concurrent write has replaced it at once.
     Stored,
-    /// The key was deleted since the miss. Nothing changed.
+    /// The key was deleted since the miss. A set has deleted a value that differs from its own.
     Lost,
     /// An `add` met a value. Nothing changed.
     Present,
@@ -153,20 +188,73 @@ impl History {
 /// # Errors
 /// Those of [`GuardedStore::versions`].
 pub async fn histories(engine: &impl GuardedStore, keys: &[Key<'_>]) -> Result<Vec<History>, Error> {
-    let mut names = Vec::with_capacity(2 * keys.len());
+    read_histories(engine, keys, false).await
+}
+
+/// Reads the histories of keys for results from older snapshots. An overflow record counts as an invalidation.
+///
+/// # Errors
+/// Those of [`GuardedStore::versions`].
+pub async fn histories_for_snapshots(engine: &impl GuardedStore, keys: &[Key<'_>]) -> Result<Vec<History>, Error> {
+    read_histories(engine, keys, true).await
+}
+
+async fn read_histories(
+    engine: &impl GuardedStore,
+    keys: &[Key<'_>],
+    counts_overflow: bool,
+) -> Result<Vec<History>, Error> {
+    let records_per_key = if counts_overflow { 4 } else { 2 };
+    let mut names = Vec::with_capacity(records_per_key * keys.len());
     for &key in keys {
-        names.extend([Deletion::Invalidation, Deletion::Release].map(|deletion| engine.record_key(key, deletion)));
+        names.extend([Deletion::Release, Deletion::Invalidation].map(|deletion| engine.record_key(key, deletion)));
+        if counts_overflow {
+            names.extend(overflow_names(key));
+        }
     }
     let records = names.iter().map(|name| Key::new(name)).collect::<Result<Vec<_>, _>>()?;
     let (versions, cleared) = engine.versions(keys, &records).await?;
 
-    let record_time = |index: usize| versions[keys.len() + index].map(|version| version.timestamp);
-    let history = |index| History {
-        last: versions[index],
-        invalidated: record_time(2 * index).max(cleared),
-        released: record_time(2 * index + 1),
+    let (lasts, records) = versions.split_at(keys.len());
+    let history = |(&last, records): (&Option<Version>, &[Option<Version>])| {
+        let mut times = records.iter().map(|record| record.map(|record| record.timestamp));
+        let released = times.next().flatten();
+        History {
+            last,
+            invalidated: times.max().flatten().max(cleared),
+            released,
+        }
     };
-    Ok((0..keys.len()).map(history).collect())
+    Ok(lasts.iter().zip(records.chunks(records_per_key)).map(history).collect())
+}
+
+/// The remove of a key's `last` write, if that is another value than a rejected put has. It spares any later write.
+fn removal_of_other<'a>(put: &Write<'a>, last: Option<Version>) -> Option<Write<'a>> {
+    let is_other = |last: &Version| last.kind() == Kind::Put && last.digest != put.version.digest;
+    let other = last.filter(is_other)?;
+    Some(Write::remove(put.key, other.timestamp))
+}
+
+async fn remove_all(engine: &impl GuardedStore, removes: &[Write<'_>]) -> Result<(), Error> {
+    if !removes.is_empty() {
+        for outcome in Box::pin(engine.write_each(removes)).await {
+            outcome?;
+        }
+    }
+    Ok(())
+}
+
+/// Deletes the values that differ from these puts, which the caller has rejected by a guard of its own.
+///
+/// # Errors
+/// Those of [`GuardedStore::versions`], and the first error of a remove.
+pub async fn remove_other_values(engine: &impl GuardedStore, puts: &[Write<'_>]) -> Result<(), Error> {
+    let keys: Vec<_> = puts.iter().map(|put| put.key).collect();
+    let (versions, _) = engine.versions(&keys, &[]).await?;
+
+    let pairs = puts.iter().zip(versions);
+    let removes: Vec<_> = pairs.filter_map(|(put, last)| removal_of_other(put, last)).collect();
+    remove_all(engine, &removes).await
 }
 
 /// Whether a miss at this time still guards a set. One from the future was dated by a clock that has been corrected
@@ -252,12 +340,18 @@ pub async fn put_after_misses(
                 result => result?,
             };
 
+            let mut removes = Vec::new();
             for (index, history) in std::mem::take(&mut to_check).into_iter().zip(key_histories) {
-                match after_check(puts[index], history, now) {
+                let put = puts[index];
+                match after_check(put, history, now) {
                     Ok(write) => to_write.push((index, write)),
                     Err(verdict) => verdicts[index] = verdict,
                 }
+                if verdicts[index] == Verdict::Lost && put.only != Condition::IfAbsent {
+                    removes.extend(removal_of_other(&put, history.last));
+                }
             }
+            remove_all(engine, &removes).await?;
         }
         if to_write.is_empty() {
             break;

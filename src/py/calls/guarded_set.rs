@@ -13,9 +13,12 @@ use crate::runners::asyncio::executor::LoopExecutor;
 use crate::runners::asyncio::pending::LatencyTimer;
 use crate::runtime::gil::Work;
 use dcc_core::model::error::Error;
+use dcc_core::model::lifetime::Lifetime;
 use dcc_core::model::version::{Kind, Timestamp, Version};
 use dcc_core::model::write::Condition;
-use dcc_core::store::guarded_set::{Deletion, GuardedStore, Verdict, histories, is_recent, put_after_misses};
+use dcc_core::store::guarded_set::{
+    Deletion, GuardedStore, Verdict, histories, is_recent, overflow_names, put_after_misses, remove_other_values,
+};
 use dcc_core::system::block_on::block_on;
 use dcc_core::telemetry::counters::Call;
 use dcc_core::values::ValueCodec;
@@ -102,6 +105,11 @@ async fn put(engine: &impl GuardedStore, codec: &ValueCodec, puts: &[OwnedPut]) 
     Ok(verdicts.into_iter().map(SetVerdict::from).collect())
 }
 
+async fn remove_others(engine: &impl GuardedStore, puts: &[OwnedPut]) -> Result<bool, Error> {
+    let puts = puts.iter().map(OwnedPut::write).collect::<Result<Vec<_>, _>>()?;
+    remove_other_values(engine, &puts).await.map(|()| true)
+}
+
 async fn would_lose(
     engine: &impl GuardedStore,
     keys: &[Vec<u8>],
@@ -181,6 +189,36 @@ impl GuardOps {
         caller.run_plain(move || async move { put(&servers.client, &codec, &puts).await })
     }
 
+    /// Deletes the key's value unless it equals this one, whose set was
+    /// rejected. Returns True.
+    #[staticmethod]
+    #[pyo3(signature = (cache, key, value, executor=None))]
+    fn remove_other_value(
+        cache: &Bound<'_, Cache>,
+        key: &Bound<'_, PyAny>,
+        value: &Bound<'_, PyAny>,
+        executor: Option<&LoopExecutor>,
+    ) -> Reply {
+        let handle = cache.get().handle()?;
+        let encoded = handle.format.encode(value)?;
+        let stamp = Stamp {
+            timestamp: Timestamp::default(),
+            by_clock: false,
+            only: Condition::Always,
+            lifetime: Lifetime::NONE,
+        };
+        let puts = [OwnedPut::new(convert::key(key)?, encoded.value()?, stamp)];
+
+        let servers = match handle.engine {
+            Engine::Nodes(cluster) => {
+                let is_long = are_many(&**cluster, puts.len());
+                return on_nodes_releasing_if(cache.py(), is_long, || block_on(remove_others(&**cluster, &puts)));
+            }
+            Engine::Servers(servers) => Arc::clone(servers),
+        };
+        Caller::writing(cache, executor).run_plain(move || async move { remove_others(&servers.client, &puts).await })
+    }
+
     /// Returns for each key whether a set or an add would lose, after a miss
     /// with the timestamp in `misses`.
     #[staticmethod]
@@ -233,6 +271,14 @@ impl GuardOps {
             servers.client.record_deletes(&hashed_keys(&keys)?, &deletions).await?;
             Ok(true)
         })
+    }
+
+    /// Returns the keys whose last writes stand in for this key's tombstone,
+    /// if a server had no room for that.
+    #[staticmethod]
+    fn overflow_records(key: &Bound<'_, PyAny>) -> PyResult<Vec<String>> {
+        let names = overflow_names(convert::key(key)?);
+        Ok(names.iter().map(|name| String::from_utf8_lossy(name).into()).collect())
     }
 
     /// Makes the tombstones of all deletes without a timestamp short-lived.

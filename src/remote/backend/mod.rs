@@ -39,8 +39,8 @@ use dcc_core::model::write::Write;
 use leases::{LeaseOutcome, LeaseRequest, Renewal};
 pub(crate) use outcome::foreign_key;
 pub use outcome::{
-    Fetch, Lookup, PendingDependents, ReadOutcome, Reads, RepairReport, Replica, ReplicaContent, Retention,
-    WriteOptions, WriteOutcome,
+    Fetch, Lookup, NativeDelete, PendingDependents, ReadOutcome, Reads, RepairReport, Replica, ReplicaContent,
+    Retention, WriteOptions, WriteOutcome,
 };
 pub use problem::Problem;
 pub use roster::{Roster, ServerState};
@@ -193,6 +193,15 @@ pub trait Backend {
         async { (Reads::new(), None) }
     }
 
+    /// Gives a value a new expiry time on the replica that adds to counters, so that no increment outruns the change.
+    /// Returns whether it did. For a backend that replicates by itself.
+    ///
+    /// # Errors
+    /// Those of a write.
+    fn touch_on_coordinator(&self, _key: Key<'_>, _lifetime: Lifetime) -> impl Future<Output = Result<bool, Error>> {
+        async { Ok(false) }
+    }
+
     /// Reads keys and then applies writes: in one round trip with [`Backend::decides_on_server`].
     fn read_and_write<'a>(
         &self,
@@ -207,8 +216,17 @@ pub trait Backend {
         }
     }
 
+    /// [`Backend::read_and_write`] for a framework's delete, without a script. `None` if the key is unchanged, and the
+    /// caller must use that method.
+    fn delete_by_arrival(
+        &self,
+        _delete: NativeDelete<'_>,
+    ) -> impl Future<Output = Option<(Reads, Vec<Result<WriteOutcome, Error>>)>> {
+        async { None }
+    }
+
     /// Adds to a counter on its server: see `writes::increment`. `None` if the caller must read the key and write on a
-    /// condition; nothing has changed then.
+    /// condition; nothing has changed then. For `dependents`, see [`Backend::write_and_find_dependents`].
     ///
     /// # Errors
     /// Those of a write. After [`Error::Quorum`], the number may have been added.
@@ -218,6 +236,7 @@ pub trait Backend {
         creates: bool,
         verified: Option<(Header, i64)>,
         quorum: Option<Quorum>,
+        dependents: &mut PendingDependents,
     ) -> impl Future<Output = Result<Option<Edited>, Error>>;
 
     /// Takes or releases stampede-protection leases, and reads the keys' headers after that.

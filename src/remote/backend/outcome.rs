@@ -1,6 +1,7 @@
 //! The arguments and results of a backend's operations.
 
 use super::leases::{Guard, TtlExtension};
+use super::tombstones::Allowance;
 use crate::protocol::member::State;
 use crate::protocol::record::{ForeignData, Header, Record};
 use crate::protocol::request::{Request, Response};
@@ -10,6 +11,7 @@ use dcc_core::model::ids::NodeId;
 use dcc_core::model::key::Key;
 use dcc_core::model::node_set::NodeSet;
 use dcc_core::model::version::Version;
+use dcc_core::model::write::Write;
 use dcc_core::store::Outcome;
 use dcc_core::telemetry::counters::Miss;
 
@@ -125,7 +127,7 @@ impl Replica {
     }
 }
 
-/// How long a deployment keeps the tombstone of a remove: see [`tombstones`](super::tombstones).
+/// How long the tombstone of a remove is kept: see [`tombstones`](super::tombstones).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Retention {
     /// Short in a framework's cache, and otherwise as configured.
@@ -159,6 +161,8 @@ pub struct WriteOptions {
     pub removes_current: bool,
     /// How long the tombstones of removes are kept.
     pub retention: Retention,
+    /// What the budgets allow those tombstones.
+    pub allowance: Allowance,
     /// The removes follow their delete records.
     pub has_delete_records: bool,
     /// The write adds to a counter, so it must not be repeated.
@@ -174,6 +178,19 @@ impl WriteOptions {
             ..Self::default()
         }
     }
+}
+
+/// A framework's delete of one key.
+#[derive(Clone, Copy, Debug)]
+pub struct NativeDelete<'a> {
+    /// The write of its delete record.
+    pub record: Write<'a>,
+    /// The remove of the key.
+    pub remove: Write<'a>,
+    /// What the budgets allow both.
+    pub allowance: Allowance,
+    /// Whether the caller needs the value that the key had.
+    pub needs_value: bool,
 }
 
 /// What a fleet's writes leave to do for the results that depend on their keys.

@@ -9,8 +9,7 @@ use dcc_core::model::generation_key;
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::key::Key;
 use dcc_core::model::value::Form;
-use dcc_core::model::write::Write;
-use dcc_core::store::guarded_set::{RECORD_MS, is_delete_record};
+use dcc_core::model::write::{Condition, Write};
 use dcc_core::values::layout::tags_of;
 use dcc_resp::wire::{ServerError, ServerErrorKind};
 
@@ -19,6 +18,9 @@ pub(crate) const RETRIES_MAX: u32 = 8;
 
 /// How often a clear is repeated when it loses to a concurrent clear.
 pub(crate) const CLEAR_TRIES: u32 = 4;
+
+/// How the error of a full server begins. `contrib/_full_server.py` looks for it too.
+const NO_ROOM: &str = "it has no room for";
 
 /// The header of a write's record.
 #[inline]
@@ -40,14 +42,10 @@ pub(crate) fn written_ms(now_ms: u64, cleared: Option<Header>, options: &WriteOp
         .unwrap_or(now_ms.max(after_clear_ms).max(options.earliest_ms))
 }
 
-/// The tombstone TTL of a key, where `configured_ms` is the cache's.
+/// The server-side TTL of a put script's record. Without a tombstone TTL, it only replaces another record.
 #[inline]
-pub(crate) fn tombstone_ms(key: Key<'_>, configured_ms: u64) -> u64 {
-    if is_delete_record(key.bytes()) {
-        RECORD_MS
-    } else {
-        configured_ms
-    }
+pub(crate) fn server_ttl_ms(header: Header, now_ms: u64, tombstone_ms: Option<u64>) -> Option<u64> {
+    tombstone_ms.map_or(Some(0), |ms| header.server_ttl_ms(now_ms, ms).map(|ms| ms.max(1)))
 }
 
 /// The request that adds the number in `counter` to the key's counter, at a time and after a clear. With a tombstone
@@ -96,6 +94,12 @@ pub(crate) fn invalidates(write: &Write<'_>, options: &WriteOptions) -> bool {
     options.is_increment || is_new && generation_key::is_invalidation(write)
 }
 
+/// Whether a write is an `add`. Many fail, and must then leave the results that have used their key.
+#[inline]
+pub(crate) const fn is_add(write: &Write<'_>) -> bool {
+    matches!(write.only, Condition::IfAbsent | Condition::IfAbsentAgain)
+}
+
 /// Raises a write's version above `stored` if they differ only in their TTL, so that the later TTL decision wins.
 /// Returns whether the write is now the newer one.
 pub(crate) fn outrank(write: &mut Write<'_>, stored: Header, options: &WriteOptions) -> bool {
@@ -119,8 +123,13 @@ pub(crate) const fn unacknowledged() -> Error {
 /// The error for a server that is full and does not evict.
 pub(crate) fn no_room(server: NodeId, key: Key<'_>) -> Error {
     let key = quote_key(key.bytes());
-    let why = format!("it has no room for {key}: set maxmemory-policy to allkeys-lru, or raise maxmemory");
+    let why = format!("{NO_ROOM} {key}: set maxmemory-policy to allkeys-lru, or raise maxmemory");
     Error::Server { server, why }
+}
+
+/// Whether an error is from [`no_room`].
+pub(crate) fn is_no_room(error: &Error) -> bool {
+    matches!(error, Error::Server { why, .. } if why.starts_with(NO_ROOM))
 }
 
 /// The error for a write that a server answered with an error.

@@ -10,7 +10,11 @@ use std::pin::pin;
 use super::put::VALUE_BYTES_MAX;
 use super::{Client, single};
 use crate::backend::leases::Renewal;
-use crate::backend::{Backend, Lookup, ReadOutcome, Reads, Retention, WriteOptions, WriteOutcome};
+use crate::backend::tombstones::{RECORDED_TOMBSTONE_MS, TombstoneTtl};
+use crate::backend::{
+    Backend, Lookup, NativeDelete, PendingDependents, ReadOutcome, Reads, Retention, WriteOptions, WriteOutcome,
+};
+use crate::protocol::edit::Edited;
 use crate::protocol::record::{Header, Record};
 use dcc_core::model::config::Quorum;
 use dcc_core::model::dictionary::{Dictionary, DictionaryId, DictionaryRegistry};
@@ -111,8 +115,8 @@ impl<B: Backend> Client<B> {
     }
 
     /// Sets a new TTL for a value that was just found with the header `held`.
-    async fn touch_held(&self, key: Key<'_>, held: Header, lifetime: Lifetime) -> Result<bool, Error> {
-        if let Some(lifetime) = lifetime.after(held.version.lifetime) {
+    async fn touch_held(&self, key: Key<'_>, held: Header, wanted: Lifetime) -> Result<bool, Error> {
+        if let Some(lifetime) = wanted.after(held.version.lifetime) {
             let renewed = Header {
                 version: held.version.with_expiry(lifetime),
                 ..held
@@ -128,7 +132,7 @@ impl<B: Backend> Client<B> {
         let Lookup::Hit(Record { header, value }) = self.read(key).await? else {
             return Ok(false);
         };
-        let Some(lifetime) = lifetime.after(header.version.lifetime) else {
+        let Some(lifetime) = wanted.after(header.version.lifetime) else {
             return Ok(false);
         };
 
@@ -139,7 +143,15 @@ impl<B: Backend> Client<B> {
             since_ms: Some(header.written_ms),
             ..WriteOptions::default()
         };
-        Ok(self.write(write, &options).await?.newest)
+        let outcome = self.write(write, &options).await?;
+        if outcome.newest || !outcome.was_live {
+            return Ok(outcome.newest);
+        }
+
+        // The key has a newer value by now, as a busy counter always has.
+        let is_touched = Box::pin(self.backend.touch_on_coordinator(key, wanted)).await;
+        self.invalidate(key);
+        is_touched
     }
 
     /// Reads keys and applies an operation to each. A touch is for one key. `None` if the server cannot decide.
@@ -239,7 +251,7 @@ impl<B: Backend> Client<B> {
         let written = {
             let send = pin!(async {
                 let written;
-                (reads, written) = self.backend.read_and_write(to_read, &writes, &options).await;
+                (reads, written) = self.send_edits(to_read, &writes, &options).await;
                 written
             });
             self.write_through(&writes, &options, send).await
@@ -251,6 +263,35 @@ impl<B: Backend> Client<B> {
             applied.push(outcome.newest && (outcome.was_live || write.value.is_some()));
         }
         Ok((reads, applied))
+    }
+
+    /// Reads keys, and then applies adds or removes within the budgets of tombstones.
+    async fn send_edits(
+        &self,
+        keys: &[Key<'_>],
+        writes: &[Write<'_>],
+        options: &WriteOptions,
+    ) -> (Reads, Vec<Result<WriteOutcome, Error>>) {
+        let allowance = self.allowance(writes, options).await;
+
+        // Only a framework's delete has this TTL, and only if it tracks no transactions, which need exact timestamps.
+        if let [record, remove] = *writes
+            && self.tombstone_ttl(&remove, options) == TombstoneTtl::Short(RECORDED_TOMBSTONE_MS)
+        {
+            let delete = NativeDelete {
+                record,
+                remove,
+                allowance,
+                needs_value: !keys.is_empty(),
+            };
+            if let Some(result) = self.backend.delete_by_arrival(delete).await {
+                return result;
+            }
+        }
+
+        let limited = self.with_allowance(writes, options, allowance).await;
+        let options = limited.as_ref().unwrap_or(options);
+        self.backend.read_and_write(keys, writes, options).await
     }
 
     /// Adds to a counter on its server. `creates` is the TTL of a new counter; without it, a missing key stays missing.
@@ -281,21 +322,14 @@ impl<B: Backend> Client<B> {
             let put = put.only(Condition::IfAbsent);
 
             let mut edited = None;
+            let mut dependents = PendingDependents::default();
             let mut send = async || {
-                let result = backend.increment(&put, creates.is_some(), verified, quorum).await;
+                let result = backend
+                    .increment(&put, creates.is_some(), verified, quorum, &mut dependents)
+                    .await;
                 let outcome = result.map(|result| {
                     edited = result;
-                    let applied = edited.as_ref().filter(|edited| edited.is_done);
-                    let sum = applied.and_then(|edited| edited.record.as_ref());
-                    let version = sum.map_or(put.version, |sum| sum.header.version);
-                    WriteOutcome {
-                        version,
-                        newest: sum.is_some(),
-                        was_live: true,
-                        was_numbered: false,
-                        reached: 1,
-                        is_on_stand_in: false,
-                    }
+                    increment_outcome(&put, edited.as_ref())
                 });
                 vec![outcome]
             };
@@ -305,6 +339,8 @@ impl<B: Backend> Client<B> {
                 ..WriteOptions::default()
             };
             let written = single(self.write_through(&[put], &options, pin!(send())).await);
+            self.remove_generation_keys(&dependents.generation_keys).await;
+
             let is_rejected = written.as_ref().is_ok_and(|written| !written.newest);
             if !is_rejected {
                 self.count_write(&put, written.clone())?;
@@ -334,6 +370,20 @@ impl<B: Backend> Client<B> {
             }
         }
         Ok(IncrementOutcome::Undecided)
+    }
+}
+
+/// An increment as a write. It counts as rejected unless a server has stored the sum.
+fn increment_outcome(counter: &Write<'_>, edited: Option<&Edited>) -> WriteOutcome {
+    let applied = edited.filter(|edited| edited.is_done);
+    let sum = applied.and_then(|edited| edited.record.as_ref());
+    WriteOutcome {
+        version: sum.map_or(counter.version, |sum| sum.header.version),
+        newest: sum.is_some(),
+        was_live: true,
+        was_numbered: false,
+        reached: 1,
+        is_on_stand_in: false,
     }
 }
 

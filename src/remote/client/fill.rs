@@ -24,7 +24,7 @@ use dcc_core::model::lifetime::{RemainingTtl, Ttl};
 use dcc_core::model::version::Timestamp;
 use dcc_core::model::write::Write;
 use dcc_core::store::fill::{Computed, FillStart};
-use dcc_core::store::guarded_set::histories;
+use dcc_core::store::guarded_set::histories_for_snapshots;
 use dcc_core::values::{Packed, ValueCodec};
 
 /// Each renewal is a script call, and a round trip must end well within the timeout.
@@ -309,7 +309,7 @@ impl<B: Backend> Client<B> {
     }
 
     /// Cancels the fills from database snapshots that their keys' records cannot judge: a tombstone may have expired
-    /// before its delete record, or be from before the clock stepped back.
+    /// before its delete record, have been beyond the budget, or be from before the clock stepped back.
     async fn cancel_outdated_snapshots(&self, fills: &mut [(Fill, Option<Computed>)]) {
         let mut keys = Vec::new();
         let mut unchecked = Vec::new();
@@ -325,7 +325,7 @@ impl<B: Backend> Client<B> {
                 .any(|(_, held)| self.backend.is_ahead(held.version.timestamp))
             {
                 fill.guard.clear();
-            } else if age_ms > RECORDED_TOMBSTONE_MS / 2 {
+            } else if age_ms > RECORDED_TOMBSTONE_MS / 2 || fill.guard.iter().any(|(_, held)| held.is_placeholder()) {
                 keys.push(Key::stored(&fill.key));
                 unchecked.push((as_of, &mut fill.guard));
             }
@@ -334,7 +334,10 @@ impl<B: Backend> Client<B> {
             return;
         }
 
-        let mut found = histories(self, &keys).await.unwrap_or_default().into_iter();
+        let mut found = histories_for_snapshots(self, &keys)
+            .await
+            .unwrap_or_default()
+            .into_iter();
         for (as_of, guard) in unchecked {
             if found.next().is_none_or(|history| history.beats(as_of, false)) {
                 guard.clear();

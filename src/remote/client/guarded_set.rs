@@ -122,7 +122,8 @@ impl<B: Backend> Client<B> {
             .collect();
 
         if !writes.is_empty() {
-            self.backend.write_many(&writes, &WriteOptions::default()).await;
+            let options = self.within_budget(&writes, &WriteOptions::default()).await;
+            self.backend.write_many(&writes, &options.unwrap_or_default()).await;
         }
     }
 

@@ -6,6 +6,7 @@
 //! Invariant: a read fills the near cache only if the key was not invalidated after the read began, and a write
 //! invalidates its key before it returns. So a process always reads its own writes.
 
+mod budget;
 pub mod check;
 mod count_keys;
 mod counting;
@@ -53,6 +54,7 @@ pub struct Client<B> {
     pub(super) profile: Profile,
     /// Whether the application uses guarded sets, which need a delete record for each repeated remove too.
     pub(super) records_deletes: AtomicBool,
+    pub(super) budgets: budget::Budgets,
 }
 
 impl<B: Backend> Client<B> {
@@ -66,6 +68,7 @@ impl<B: Backend> Client<B> {
             counters,
             profile,
             records_deletes: AtomicBool::new(false),
+            budgets: budget::Budgets::default(),
         }
     }
 
@@ -219,6 +222,12 @@ impl<B: Backend> Client<B> {
         options: &WriteOptions,
     ) -> Result<Vec<Result<WriteOutcome, Error>>, Error> {
         self.backend.ready().await?;
+
+        let mut limited = None;
+        if writes.iter().any(|write| write.value.is_none()) {
+            limited = self.within_budget(writes, options).await;
+        }
+        let options = limited.as_ref().unwrap_or(options);
 
         let mut dependents = PendingDependents::default();
         let outcomes = {

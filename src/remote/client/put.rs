@@ -1,12 +1,14 @@
 //! The puts that callers make: `put`, with or without a condition or tags, and `put_many`. The third way to store a
 //! value is a fill.
 
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+
 use super::{Client, single};
 use crate::backend::{Backend, WriteOptions, WriteOutcome};
 use dcc_core::model::config::Quorum;
 use dcc_core::model::error::{Error, quote_key};
 use dcc_core::model::key::Key;
-use dcc_core::model::version::Version;
+use dcc_core::model::version::{Timestamp, Version};
 use dcc_core::model::write::{Condition, Write};
 use dcc_core::store::Outcome;
 use dcc_core::store::retry::{Attempt, Written, retry_after_skew};
@@ -24,6 +26,15 @@ const MEMORY_DIVISOR: u64 = 4;
 
 /// Values up to this size skip the check against the servers' memory.
 const ALWAYS_FITS_BYTES: u64 = 64 << 10;
+
+/// So many retries of a put take the clock's timestamp, which is enough against other puts and a faster clock.
+const UNLED_RETRIES: u32 = 2;
+
+/// A later retry is dated at most this far ahead.
+const LEAD_MAX_US: u64 = 1_000_000;
+
+/// No server runs the increment script faster.
+const INCREMENT_US_MIN: u64 = 8;
 
 impl<B: Backend> Client<B> {
     /// Compresses, signs and writes a value with its encoded tags. A put that lost only to clock skew is repeated.
@@ -126,13 +137,30 @@ impl<B: Backend> Client<B> {
     ) -> Result<Written, Error> {
         let find_reason =
             |tried: Attempt| async move { Ok(self.why_refused(put.key, tried.timestamp, tried.by_clock).await) };
+        let rejected_us = self.backend.now_us();
+        let retries = &AtomicU32::new(0);
         let retry = || async move {
-            let put = self.dated_now(put);
+            let mut put = self.dated_now(put);
+            if retries.fetch_add(1, Relaxed) >= UNLED_RETRIES {
+                let elapsed_us = self.backend.now_us().saturating_sub(rejected_us);
+                put.version.timestamp = self.ahead_of_busy_writers(put.version.timestamp, elapsed_us);
+            }
             let outcome = self.write_one(codec.pack_with(put, tags)?.write(), quorum).await?;
             Ok(Attempt::of(&put, outcome))
         };
 
         retry_after_skew(Attempt::of(&put, rejected), put.only, find_reason, retry).await
+    }
+
+    /// A timestamp for a put that has kept losing for this long. A busy counter gets a newer one during every round
+    /// trip, so the put is dated for its arrival. The lead counts from the time, so contending puts do not add up theirs.
+    fn ahead_of_busy_writers(&self, next: Timestamp, elapsed_us: u64) -> Timestamp {
+        let lead_us = elapsed_us.min(LEAD_MAX_US);
+        let arrival_us = self.backend.time_us() + lead_us;
+
+        // While a counter is dated ahead, each increment adds one microsecond, and takes the server several.
+        let counted_up_us = next.get() + lead_us / INCREMENT_US_MIN;
+        Timestamp::new(arrival_us.max(counted_up_us)).unwrap_or(next)
     }
 
     /// The size of an entry, or [`Error::ValueTooLarge`] if one of its servers could not hold it.

@@ -120,6 +120,10 @@ impl<B: Backend> Client<B> {
                     None if write.by_clock && generation_key::is_generation_key(write.key.bytes()) => {
                         self.invalidation_for(timestamp, true, None)
                     }
+                    // A full server has kept a stored value. A pending put would hide it until there is room.
+                    None if digest.is_some() && result.as_ref().is_err_and(writes::is_no_room) => {
+                        Invalidation::RemoveResult
+                    }
                     None => self.invalidation_for(timestamp, write.by_clock, digest),
                 };
                 let is_removed = matches!(
@@ -149,7 +153,7 @@ impl<B: Backend> Client<B> {
     fn retry_effects_of_replaced(&self, write: &Write<'_>, invalidation: Invalidation, options: &WriteOptions) {
         let journal = &self.backend.shared().journal;
 
-        // A fill or an `add` can take the place of a failed write, but does not delete the key's generation key as that
+        // A fill can take the place of a failed write, but does not delete the key's generation key as that
         // would have.
         if journal.has_work()
             && !writes::invalidates(write, options)
@@ -359,6 +363,7 @@ impl<B: Backend> Client<B> {
             earliest_ms: backend.repeated_tombstone_ms(),
             ..WriteOptions::default()
         };
+        let options = self.within_budget(&writes, &options).await.unwrap_or(options);
         let results = backend.write_many(&writes, &options).await;
 
         let BatchProgress { done, rejected } = progress;

@@ -4,6 +4,7 @@
 //! ```text
 //!   read.rs, write.rs, clear.rs     the operations
 //!   put_request.rs                  the header, TTL and checks of each write
+//!   delete.rs                       a framework's delete, without a script
 //!   edit.rs                         leases, touches and counters, which a script decides
 //!   route.rs                        sends each request to its slot's owner; follows redirects
 //!   layout.rs, slot_map.rs          the primaries and their slots
@@ -18,6 +19,7 @@
 
 mod clear;
 mod cluster;
+mod delete;
 mod edit;
 mod heartbeat;
 mod hints;
@@ -39,7 +41,8 @@ use arc_swap::ArcSwap;
 
 use super::backend::leases::{LeaseOutcome, LeaseRequest, Renewal};
 use super::backend::{
-    Backend, Fetch, ReadOutcome, Reads, RepairReport, Replica, Roster, Shared, WriteOptions, WriteOutcome,
+    Backend, Fetch, NativeDelete, PendingDependents, ReadOutcome, Reads, RepairReport, Replica, Roster, Shared,
+    WriteOptions, WriteOutcome,
 };
 use super::protocol::edit::Edited;
 use super::protocol::keyspace::Keyspace;
@@ -118,6 +121,7 @@ pub struct Deployment<T> {
     /// How many heartbeats and maintenance ticks have run. Some requests are sent only in every second one.
     heartbeats: AtomicU64,
     ticks: AtomicU64,
+    native_deletes: delete::NativeDeletes,
 }
 
 impl<T: Transport> Deployment<T> {
@@ -132,6 +136,7 @@ impl<T: Transport> Deployment<T> {
             layout_lock: Mutex::new(()),
             heartbeats: AtomicU64::new(0),
             ticks: AtomicU64::new(0),
+            native_deletes: delete::NativeDeletes::default(),
         };
         deployment.update(|layout| deployment.config.seeds.reset(layout));
         deployment
@@ -288,12 +293,20 @@ impl<T: Transport> Backend for Deployment<T> {
         self.write_after_reads(keys, writes, options)
     }
 
+    fn delete_by_arrival(
+        &self,
+        delete: NativeDelete<'_>,
+    ) -> impl Future<Output = Option<(Reads, Vec<Result<WriteOutcome, Error>>)>> {
+        self.delete_natively(delete)
+    }
+
     async fn increment(
         &self,
         counter: &Write<'_>,
         creates: bool,
         verified: Option<(Header, i64)>,
         _: Option<Quorum>,
+        _: &mut PendingDependents,
     ) -> Result<Option<Edited>, Error> {
         self.add_to_counter(counter, creates, verified).await.map(Some)
     }

@@ -34,6 +34,18 @@ pub(super) fn write_error(server: NodeId, write: &Write<'_>, response: Result<Re
     }
 }
 
+/// Whether a write may be applied while its generation key still exists, by the replies to both of their requests.
+pub(super) const fn may_leave_generation_key(write: &RoutedReply, generation_key: &RoutedReply) -> bool {
+    let is_gone = matches!(generation_key.response, Ok(Response::Done | Response::Head(None)));
+    match write.response {
+        Ok(Response::Put(PutResult::ConditionFailed(_))) => false,
+        // A redirect may have delayed the write until after the other request.
+        _ if write.is_migrating => true,
+        Ok(_) => !is_gone,
+        Err(_) => false,
+    }
+}
+
 /// A write in progress.
 struct PendingWrite<'a> {
     write: Write<'a>,
@@ -143,7 +155,6 @@ impl<T: Transport> Deployment<T> {
             batch.push(self.begin_write(write, options.guards.get(index), now_ms));
         }
 
-        let has_budget = self.reserve_tombstones(writes, options);
         let mut unread = keys;
         let mut reads = Vec::new();
         let mut follow_ups = self.fill_follow_ups(writes, options);
@@ -153,12 +164,14 @@ impl<T: Transport> Deployment<T> {
             for key in unread {
                 requests.push(Request::Read(Cow::Borrowed(key.bytes())));
             }
-            let puts_delete_generation_keys = self.add_puts(&mut requests, &mut batch, has_budget, options);
+            let puts_delete_generation_keys = self.add_puts(&mut requests, &mut batch, options);
             let put_count = requests.len() - unread.len();
-            if !puts_delete_generation_keys {
-                let open = batch.iter().filter(|pending| pending.result.is_none());
-                requests.extend(open.filter_map(|pending| self.generation_key_deletion(&pending.write, options)));
-            }
+            let has_own_request = |write: &Write<'_>| {
+                (!puts_delete_generation_keys || writes::is_add(write)) && writes::invalidates(write, options)
+            };
+            let is_due = |pending: &&PendingWrite<'_>| pending.result.is_none() && has_own_request(&pending.write);
+            let due = batch.iter().filter(is_due);
+            requests.extend(due.map(|pending| self.generation_key_request(&pending.write)));
             requests.append(&mut follow_ups);
 
             let mut replies = self.route(requests, RouteMode::ReadsClear).await;
@@ -171,13 +184,9 @@ impl<T: Transport> Deployment<T> {
             let mut behind = Vec::new();
             let mut deletions = replies.split_off(put_count).into_iter();
             for (pending, reply) in batch.iter_mut().filter(|pending| pending.result.is_none()).zip(replies) {
-                let has_deletion = !puts_delete_generation_keys && writes::invalidates(&pending.write, options);
-                let deletion = has_deletion.then(|| deletions.next()).flatten();
-                // A redirect may have delayed the write until after the deletion.
-                if let Some(deletion) = deletion
-                    && (reply.is_migrating || reply.response.is_ok() && deletion.response.is_err())
-                {
-                    late_deletions.extend(self.generation_key_deletion(&pending.write, options));
+                let deletion = has_own_request(&pending.write).then(|| deletions.next()).flatten();
+                if deletion.is_some_and(|deletion| may_leave_generation_key(&reply, &deletion)) {
+                    late_deletions.push(Request::Delete(self.generation_key(pending.write.key).into()));
                 }
 
                 if matches!(reply.response, Ok(Response::Put(PutResult::Ahead))) && !pending.was_ahead {
@@ -244,13 +253,19 @@ impl<T: Transport> Deployment<T> {
         }
     }
 
-    /// The request that invalidates the results that have used a write's key. It must follow the write.
-    fn generation_key_deletion(&self, write: &Write<'_>, options: &WriteOptions) -> Option<Request<'static>> {
-        writes::invalidates(write, options).then(|| Request::Delete(self.generation_key(write.key).into()))
+    /// The request that invalidates the results that have used a write's key. It must follow the write. An `add` only
+    /// looks for the generation key, which seldom exists.
+    fn generation_key_request(&self, write: &Write<'_>) -> Request<'static> {
+        let generation_key = self.generation_key(write.key).into();
+        if writes::is_add(write) {
+            Request::Head(generation_key)
+        } else {
+            Request::Delete(generation_key)
+        }
     }
 
     /// Repeats the deletions of generation keys, and leaves those that fail to the journal.
-    async fn delete_again(&self, deletions: Vec<Request<'_>>) {
+    pub(super) async fn delete_again(&self, deletions: Vec<Request<'_>>) {
         let replies = self.route(deletions.clone(), RouteMode::Plain).await;
         for (deletion, reply) in deletions.iter().zip(replies) {
             if reply.response.is_err()
@@ -280,7 +295,6 @@ impl<T: Transport> Deployment<T> {
         &self,
         requests: &mut Vec<Request<'a>>,
         batch: &mut [PendingWrite<'a>],
-        has_budget: bool,
         options: &WriteOptions,
     ) -> bool {
         let layout = self.layout.load();
@@ -288,7 +302,6 @@ impl<T: Transport> Deployment<T> {
             layout: &layout,
             options,
             now_ms: self.now_ms(),
-            has_budget,
             deletes_generation_keys: !layout.is_cluster && self.transport.ignores_slots(),
         };
 

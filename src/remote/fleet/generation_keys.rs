@@ -18,6 +18,7 @@ struct GenerationKeyLookup {
     write_index: usize,
     generation_key: Vec<u8>,
     is_remove: bool,
+    is_increment: bool,
     is_found: bool,
     /// How many of the generation key's owners have not answered.
     unanswered: usize,
@@ -50,6 +51,8 @@ impl GenerationKeySearch {
         let mut dependents = PendingDependents::default();
         for lookup in self.0 {
             let was_result = match acceptance(lookup.write_index) {
+                // The replica that decides has applied it, even if a later sum has overtaken its copy.
+                Acceptance::Rejected if lookup.is_increment => false,
                 Acceptance::Rejected => continue,
                 Acceptance::Accepted { replaced } => replaced.is_some_and(|header| header.version.lifetime.is_result()),
                 Acceptance::OnStandIn => true,
@@ -97,6 +100,7 @@ impl<T: Transport> Fleet<T> {
                 write_index: index,
                 generation_key,
                 is_remove,
+                is_increment: options.is_increment,
                 is_found: false,
                 unanswered,
             });

@@ -47,6 +47,7 @@ use dcc_core::model::error::Error;
 use dcc_core::model::hash::KeyHash;
 use dcc_core::model::ids::{NodeId, PartitionId};
 use dcc_core::model::key::Key;
+use dcc_core::model::lifetime::Lifetime;
 use dcc_core::model::node_set::NodeSet;
 use dcc_core::model::write::Write;
 use discovery::ForeignRecord;
@@ -232,8 +233,13 @@ impl<T: Transport> Backend for Fleet<T> {
         _: bool,
         verified: Option<(Header, i64)>,
         quorum: Option<Quorum>,
+        dependents: &mut PendingDependents,
     ) -> Result<Option<Edited>, Error> {
-        self.add_to_counter(counter, verified, quorum).await
+        self.add_to_counter(counter, verified, quorum, dependents).await
+    }
+
+    fn touch_on_coordinator(&self, key: Key<'_>, lifetime: Lifetime) -> impl Future<Output = Result<bool, Error>> {
+        self.touch_and_copy(key, lifetime)
     }
 
     fn lease(&self, requests: &[LeaseRequest<'_>]) -> impl Future<Output = Vec<LeaseOutcome>> {

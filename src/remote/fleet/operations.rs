@@ -6,8 +6,8 @@ use super::Fleet;
 use super::batch::{FanOut, newest};
 use super::view::View;
 use crate::backend::leases::{LeaseOutcome, LeaseRequest, Renewal};
-use crate::backend::{Backend, Replica, WriteOptions, writes};
-use crate::protocol::edit::Edited;
+use crate::backend::{Backend, PendingDependents, Replica, WriteOptions, writes};
+use crate::protocol::edit::{Change, Edit, Edited};
 use crate::protocol::member::State;
 use crate::protocol::record::{Header, Record};
 use crate::protocol::request::{LeaseKind, Request, Response};
@@ -17,6 +17,7 @@ use dcc_core::model::error::Error;
 use dcc_core::model::hash::KeyFingerprint;
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::key::Key;
+use dcc_core::model::lifetime::Lifetime;
 use dcc_core::model::node_set::NodeSet;
 use dcc_core::model::value::Value;
 use dcc_core::model::write::Write;
@@ -81,6 +82,49 @@ impl<T: Transport> Fleet<T> {
         are_renewed
     }
 
+    /// Gives a value a new expiry time on the replica that decides, and copies it to the others. Later sums inherit it.
+    pub(super) async fn touch_and_copy(&self, key: Key<'_>, lifetime: Lifetime) -> Result<bool, Error> {
+        let view = self.view();
+        let coordinator = view.coordinator(view.owners(key.hash()));
+        let Some(coordinator) = coordinator.filter(|&id| view.state(id) == State::Live) else {
+            return Ok(false);
+        };
+
+        let touch = Edit {
+            change: Change::Touch {
+                lifetime,
+                tombstone_ms: view.topology.tombstone_ms,
+                before_ms: u64::MAX,
+            },
+            cleared: view.cleared,
+            now_ms: self.now_ms(),
+        };
+        let mut fan_out = FanOut::default();
+        fan_out.add(coordinator, 0, Request::Edit(key.bytes().into(), Box::new(touch)));
+        fan_out.add(coordinator, 0, Request::Read(key.bytes().into()));
+
+        // A replica that has restarted may hold an old value, which must not be copied.
+        let replies = self.execute(fan_out).await.into_iter();
+        let mut responses = replies.map(|reply| reply.response.filter(|_| reply.state == State::Live));
+        if !matches!(responses.next().flatten(), Some(Response::Edited(edited)) if edited.is_done) {
+            return Ok(false);
+        }
+
+        if let Some(Response::Record(Some(Record { header, value }))) = responses.next().flatten()
+            && !header.is_remove()
+            && !header.is_placeholder()
+        {
+            let copy = Write::new(key, header.version, Some(Value::stored(&value, header.form)));
+            let options = WriteOptions {
+                as_copy: true,
+                since_ms: Some(header.written_ms),
+                ..Default::default()
+            };
+            self.write_replicas(&[copy], &options, None).await.pop().transpose()?;
+        }
+        Ok(true)
+    }
+
     /// Adds the number in `counter` to the key's counter on the replica that decides, and copies the sum to the others.
     /// Creates no counter, since that replica may have evicted one that others have. `None` if it cannot be trusted;
     /// nothing has changed then.
@@ -89,6 +133,7 @@ impl<T: Transport> Fleet<T> {
         counter: &Write<'_>,
         verified: Option<(Header, i64)>,
         quorum: Option<Quorum>,
+        dependents: &mut PendingDependents,
     ) -> Result<Option<Edited>, Error> {
         let view = self.view();
         let key = counter.key;
@@ -138,11 +183,12 @@ impl<T: Transport> Fleet<T> {
                 quorum,
                 as_copy: true,
                 since_ms: Some(header.written_ms),
+                is_increment: true,
                 ..Default::default()
             };
 
             // The deciding replica has the sum, so no error may say that nothing was written.
-            match self.write_replicas(&[sum], &options, None).await.pop() {
+            match self.write_replicas(&[sum], &options, Some(dependents)).await.pop() {
                 Some(Err(error @ Error::Quorum { .. })) => return Err(error),
                 Some(Err(_)) => return Err(writes::unacknowledged()),
                 _ => {}

@@ -16,17 +16,20 @@
 //! restore the first header, which can be a fill's guard. So a value is not stored again. A tombstone is, with a new
 //! write time, because a full server takes a hint only after a deletion.
 
+mod outcome;
+
 use std::borrow::Cow;
 
 use smallvec::SmallVec;
 
 use super::Fleet;
 use super::batch::{FanOut, ReplicaReply, newest};
-use super::generation_keys::{Acceptance, GenerationKeySearch};
+use super::generation_keys::GenerationKeySearch;
 use super::reconcile::Admission;
 use super::stand_ins::may_stand_in;
 use super::view::View;
 use crate::backend::leases::Guard;
+use crate::backend::tombstones::{Allowance, TombstoneTtl};
 use crate::backend::writes::{self, RETRIES_MAX};
 use crate::backend::{Backend, PendingDependents, WriteOptions, WriteOutcome, foreign_key};
 use crate::protocol::member::{MemberId, State};
@@ -58,6 +61,7 @@ struct PendingWrite<'a> {
     /// The guard, if the write is a fill.
     guard: Option<Guard>,
     now_ms: u64,
+    tombstone_ttl: TombstoneTtl,
     /// The time that the write is dated with, which is after the latest clear.
     written_ms: u64,
     /// A clear has changed that time since the last round, so what the owners have accepted counts as cleared.
@@ -90,10 +94,11 @@ struct PendingWrite<'a> {
 }
 
 impl<'a> PendingWrite<'a> {
-    fn new(write: Write<'a>, guard: Option<Guard>, now_ms: u64) -> Self {
+    fn new(write: Write<'a>, guard: Option<Guard>, now_ms: u64, tombstone_ttl: TombstoneTtl) -> Self {
         Self {
             write,
             now_ms,
+            tombstone_ttl,
             written_ms: now_ms,
             is_redated: false,
             missed_clear: false,
@@ -193,6 +198,18 @@ impl<'a> PendingWrite<'a> {
         self.queue_puts(&targets, index, view, options, fan_out);
     }
 
+    /// The TTL of the write's tombstone. The budget applies only if no owner can be left with the removed value.
+    fn tombstone_ms(&self, view: &View, options: &WriteOptions) -> Option<u64> {
+        let reaches_all = || {
+            let mut owners = view.owners(self.write.key.hash());
+            self.hinted.is_empty() && owners.all(|id| view.state(id) == State::Live)
+        };
+        let is_limited = options.allowance != Allowance::Full && reaches_all();
+
+        let allowance = if is_limited { options.allowance } else { Allowance::Full };
+        self.tombstone_ttl.ms(allowance, view.topology.tombstone_ms)
+    }
+
     /// Queues the write for each of these owners.
     fn queue_puts(
         &self,
@@ -215,7 +232,7 @@ impl<'a> PendingWrite<'a> {
         };
         // Once one owner has accepted the write, the others must not reject its timestamp.
         let is_checked = self.write.by_clock && self.accepted.is_empty();
-        let tombstone_ms = writes::tombstone_ms(self.write.key, view.topology.tombstone_ms);
+        let tombstone_ms = self.tombstone_ms(view, options);
 
         for &server in targets {
             let is_hint_only = self.accepted.contains(server) && !header.is_remove() && !self.is_redated;
@@ -226,11 +243,12 @@ impl<'a> PendingWrite<'a> {
                     header,
                     value: Cow::Borrowed(value.map_or(&[], |value| value.bytes())),
                 },
-                server_ttl_ms: header.server_ttl_ms(self.now_ms, tombstone_ms).map(|ms| ms.max(1)),
+                server_ttl_ms: writes::server_ttl_ms(header, self.now_ms, tombstone_ms),
                 only: if is_hint_only { Condition::Copy } else { only },
                 guard: self.guard_of(server).filter(|_| self.stage == Stage::Decide),
                 removes_current: false,
                 by_clock: is_checked && !view.is_slow(server),
+                now_ms: self.now_ms,
                 cleared: view.cleared,
                 uses_metadata: true,
                 missed: missed.clone(),
@@ -351,33 +369,6 @@ impl<'a> PendingWrite<'a> {
         self.stage == Stage::StandIn && self.result.is_none()
     }
 
-    fn is_acknowledged(&self) -> bool {
-        matches!(self.result, Some(Ok(outcome)) if outcome.newest)
-    }
-
-    fn acceptance(&self) -> Acceptance {
-        if self.accepted.is_empty() {
-            Acceptance::Rejected
-        } else if self.stage == Stage::StandIn {
-            Acceptance::OnStandIn
-        } else {
-            Acceptance::Accepted { replaced: self.before }
-        }
-    }
-
-    fn acknowledged(&self) -> WriteOutcome {
-        let was_live = self.before.is_some_and(|before| !before.is_miss_at(self.now_ms));
-        let was_numbered = self.before.is_some_and(|before| before.has_version_number());
-        WriteOutcome {
-            version: self.write.version,
-            newest: true,
-            was_live,
-            was_numbered,
-            reached: self.accepted.len() as u8,
-            is_on_stand_in: self.stage == Stage::StandIn,
-        }
-    }
-
     /// Raises the write's version above `newer` if the write was decided later and only sorts lower. Returns whether it
     /// did.
     fn outrank(&mut self, newer: Header, options: &WriteOptions) -> bool {
@@ -386,24 +377,6 @@ impl<'a> PendingWrite<'a> {
             return false;
         }
         writes::outrank(&mut self.write, newer, options)
-    }
-
-    fn rejection_error(&self, options: &WriteOptions, ahead: Option<NodeId>) -> Error {
-        if let Some(rejection) = &self.rejection {
-            return rejection.clone();
-        }
-
-        match ahead {
-            Some(server) if !self.may_be_applied => writes::clock_behind(server),
-            _ if self.may_be_applied => {
-                let required = options.quorum.and_then(|quorum| quorum.required(1)).unwrap_or(1);
-                Error::Quorum {
-                    required: required.into(),
-                    reached: 0,
-                }
-            }
-            _ => Error::NoLiveNode,
-        }
     }
 }
 
@@ -420,7 +393,8 @@ impl<T: Transport> Fleet<T> {
         let quorum = options.quorum.unwrap_or(self.shared.settings.write_quorum);
         let mut batch = Vec::with_capacity(writes.len());
         for (index, &write) in writes.iter().enumerate() {
-            let mut pending = PendingWrite::new(write, options.guards.get(index).cloned(), now_ms);
+            let tombstone_ttl = self.shared.tombstones.ttl_of(&write, options, true);
+            let mut pending = PendingWrite::new(write, options.guards.get(index).cloned(), now_ms, tombstone_ttl);
             pending.may_stand_in = dependents.is_some() && may_stand_in(&write, options, quorum);
 
             // Such a timestamp came from a wrong clock that has since been corrected. The caller detects that and
@@ -457,18 +431,7 @@ impl<T: Transport> Fleet<T> {
                 }
                 batch[reply.index].on_reply(reply);
             }
-            for pending in &mut batch {
-                pending.advance(options);
-                if pending.silent && pending.write.value.is_none() {
-                    pending.written_ms = pending.written_ms.max(self.repeated_tombstone_ms());
-                }
-            }
-
-            // One heartbeat finds all servers that are down. Trying each as a stand-in would take a timeout each.
-            if batch.iter().any(PendingWrite::seeks_stand_in) {
-                self.shared.request_heartbeat();
-                let _ = Box::pin(self.refresh_if_stale()).await;
-            }
+            self.advance_writes(&mut batch, options).await;
         }
 
         let retries = |pending: &PendingWrite<'_>| u64::from(pending.tries) + u64::from(pending.silent);
@@ -506,6 +469,22 @@ impl<T: Transport> Fleet<T> {
             None => Err(quorum_error(0)),
         });
         results.collect()
+    }
+
+    /// After a round: chooses the next stage of each write.
+    async fn advance_writes(&self, batch: &mut [PendingWrite<'_>], options: &WriteOptions) {
+        for pending in batch.iter_mut() {
+            pending.advance(options);
+            if pending.silent && pending.write.value.is_none() {
+                pending.written_ms = pending.written_ms.max(self.repeated_tombstone_ms());
+            }
+        }
+
+        // One heartbeat finds all servers that are down. Trying each as a stand-in would take a timeout each.
+        if batch.iter().any(PendingWrite::seeks_stand_in) {
+            self.shared.request_heartbeat();
+            let _ = Box::pin(self.refresh_if_stale()).await;
+        }
     }
 
     /// Deletes what these writes have replaced from the stand-ins that have not handed it back yet. They would serve it

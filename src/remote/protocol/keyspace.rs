@@ -147,6 +147,7 @@ impl Keyspace {
             }
             Request::Guard(key, ..) | Request::Edit(key, _) | Request::Delete(key) => Some(self.slot(key)),
             Request::Put(put) => Some(self.slot(&put.key)),
+            Request::Overwrite(key, _) => Some(self.slot(key)),
             Request::Lease { kind, .. } => Some(slot_of(&[&self.lease(*kind)])),
             Request::Clear(number, _)
             | Request::ReadClearState(number)
@@ -154,6 +155,7 @@ impl Keyspace {
             | Request::SetSweep(number, _)
             | Request::AdvanceWatermark(number)
             | Request::SetCheckpoint(number, _)
+            | Request::Reserve(number, _)
             | Request::ReadEpoch(number)
             | Request::SetEpoch(number, ..)
             | Request::ReadHistory(number)

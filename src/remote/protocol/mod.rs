@@ -3,13 +3,14 @@
 //!
 //! Invariant: key names and record bytes are a released format (`docs/compatibility.md`).
 
+pub mod budget;
 pub mod durability;
 pub mod edit;
 pub mod eviction;
 pub mod keyspace;
 pub mod member;
 pub mod monitoring;
-mod put;
+pub mod put;
 pub mod record;
 mod reports;
 pub mod request;

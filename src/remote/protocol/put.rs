@@ -11,6 +11,12 @@ use dcc_core::model::write::Condition;
 /// has read that record.
 pub const REPLACING_TOMBSTONE_MS: u64 = 2_000;
 
+/// A full server replaces a value by one that is longer by at most this fraction of itself, plus these bytes. That is
+/// about what its allocator rounds a size up by.
+pub const SIMILAR_SIZE_DIVISOR: usize = 8;
+/// See [`SIMILAR_SIZE_DIVISOR`].
+pub const SIMILAR_SIZE_BYTES: usize = 64;
+
 /// A conditional write of one record.
 #[derive(Clone, Debug)]
 pub struct PutRequest<'a> {
@@ -28,6 +34,8 @@ pub struct PutRequest<'a> {
     pub removes_current: bool,
     /// The timestamp is a clock's, so the server rejects it if it is more than `AHEAD_MAX_MS` ahead.
     pub by_clock: bool,
+    /// The writer's time, by which the stored value may have expired. The server's own clock may differ.
+    pub now_ms: u64,
     /// The latest clear that the client knows of.
     pub cleared: Option<Header>,
     /// The script also reads the server's own clear record, and updates it from `cleared`. A deployment cannot do that,
@@ -51,6 +59,7 @@ impl<'a> PutRequest<'a> {
             guard: self.guard,
             removes_current: self.removes_current,
             by_clock: self.by_clock,
+            now_ms: self.now_ms,
             cleared: self.cleared,
             uses_metadata: self.uses_metadata,
             missed: self.missed,
@@ -59,9 +68,9 @@ impl<'a> PutRequest<'a> {
         }
     }
 
-    /// Whether this is a deployment's tombstone with a TTL of 0, which is stored only in place of another record.
+    /// Whether this is a tombstone with a TTL of 0, which is stored only in place of another record.
     pub fn only_replaces(&self) -> bool {
-        self.server_ttl_ms == Some(0) && !self.uses_metadata && self.record.header.is_remove()
+        self.server_ttl_ms == Some(0) && self.record.header.is_remove()
     }
 
     /// A copy of a record that another replica has.
@@ -79,6 +88,7 @@ impl<'a> PutRequest<'a> {
             guard: None,
             removes_current: false,
             by_clock: false,
+            now_ms: 0,
             cleared,
             uses_metadata: true,
             missed: Vec::new(),
@@ -88,6 +98,17 @@ impl<'a> PutRequest<'a> {
     }
 }
 
+/// A tombstone that one native command stores, without a comparison of versions.
+#[derive(Clone, Copy, Debug)]
+pub struct Overwrite {
+    /// The tombstone.
+    pub header: Header,
+    /// The server-side TTL.
+    pub server_ttl_ms: u64,
+    /// A missing key stays missing.
+    pub only_replaces: bool,
+}
+
 /// The result of a put.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PutResult {
@@ -95,7 +116,8 @@ pub enum PutResult {
     Before(Option<Header>),
     /// The record was stored in place of this one: see [`Header::is_before_clock_step`].
     Replaced(Header),
-    /// The server is full. An older value was deleted, because a miss is better than a stale value.
+    /// The server is full. A stored value stays, unless this is a copy. Any other older record was deleted, because a
+    /// miss is better than a stale result.
     NoRoom,
     /// The timestamp is too far ahead of the server's clock. Nothing changed.
     Ahead,

@@ -6,11 +6,13 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
+use super::budget::Reservation;
 use super::durability::{Checkpoint, EpochReport, Persistence, Replication, StoredEpoch};
 use super::edit::{Change, Edit, Edited};
 use super::eviction::{KeyUsage, UsageMetric};
 use super::member::MemberId;
 use super::monitoring::Monitoring;
+use super::put::Overwrite;
 pub use super::put::{PutRequest, PutResult, REPLACING_TOMBSTONE_MS};
 pub use super::record::AHEAD_MAX_MS;
 use super::record::{Header, Record};
@@ -109,6 +111,8 @@ pub enum Request<'a> {
     AdvanceWatermark(MetadataKey),
     /// Stores a checkpoint: [`Response::Done`].
     SetCheckpoint(MetadataKey, Checkpoint),
+    /// Takes memory for tombstones from a budget: [`Response::Number`] with 1, or 0 if too little is left.
+    Reserve(MetadataKey, Reservation),
     /// `WAIT`: [`Response::Number`] with the replicas that have every write up to that one.
     Wait {
         /// How many replicas to wait for.
@@ -158,6 +162,8 @@ pub enum Request<'a> {
     Edit(Bytes<'a>, Box<Edit>),
     /// Deployment: deletes a generation key, without a tombstone. [`Response::Done`].
     Delete(Bytes<'a>),
+    /// Deployment: stores a tombstone in place of whatever a key holds. [`Response::Record`] with that.
+    Overwrite(Bytes<'a>, Overwrite),
     /// Deployment: the server's mode and role. [`Response::Hello`].
     Hello,
     /// Deployment: the server's clock. [`Response::Time`].
@@ -322,7 +328,7 @@ impl Request<'_> {
     pub(crate) fn reads_value(&self) -> bool {
         match self {
             Self::Edit(_, edit) => matches!(edit.change, Change::Increment { .. }),
-            other => matches!(other, Self::Read(_)),
+            other => matches!(other, Self::Read(_) | Self::Overwrite(..)),
         }
     }
 
@@ -420,6 +426,8 @@ impl Request<'_> {
             Self::ReadClearState(metadata) => Request::ReadClearState(metadata),
             Self::ReadClearRecord(metadata) => Request::ReadClearRecord(metadata),
             Self::Delete(key) => Request::Delete(own(key)),
+            Self::Overwrite(key, overwrite) => Request::Overwrite(own(key), overwrite),
+            Self::Reserve(metadata, reservation) => Request::Reserve(metadata, reservation),
             Self::Purge(key, cleared) => Request::Purge(own(key), cleared),
             Self::SetSweep(metadata, sweep) => Request::SetSweep(metadata, sweep),
             Self::ProbeWrite(metadata) => Request::ProbeWrite(metadata),

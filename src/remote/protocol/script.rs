@@ -44,6 +44,8 @@ pub(crate) enum Script {
     Touch,
     /// Adds to a counter.
     Increment,
+    /// Takes memory for tombstones from a budget.
+    Reserve,
     /// Sets the place of records in the eviction order.
     SetUsage,
     /// Reads the hint of one key for one member.
@@ -56,7 +58,7 @@ pub(crate) fn texts() -> impl Iterator<Item = String> {
     SOURCES.into_iter().map(move |source| assembler.assemble(source))
 }
 
-const SOURCES: [&str; 17] = [
+const SOURCES: [&str; 18] = [
     include_str!("scripts/put.lua"),
     include_str!("scripts/forget.lua"),
     include_str!("scripts/heartbeat.lua"),
@@ -72,6 +74,7 @@ const SOURCES: [&str; 17] = [
     include_str!("scripts/claim.lua"),
     include_str!("scripts/touch.lua"),
     include_str!("scripts/increment.lua"),
+    include_str!("scripts/reserve.lua"),
     include_str!("scripts/set_usage.lua"),
     include_str!("scripts/hint.lua"),
 ];

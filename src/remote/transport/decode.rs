@@ -84,8 +84,8 @@ impl Decoder<'_> {
 
     /// The response for an error that concerns only its request.
     fn error(&self, request: &Request<'_>, text: &[u8]) -> Result<Response, ServerError> {
-        // Only a key that another program uses has another type.
-        if text.starts_with(b"WRONGTYPE") {
+        // Only a key that another program uses has another type. An overwrite has changed nothing then.
+        if text.starts_with(b"WRONGTYPE") && !matches!(request, Request::Overwrite(..)) {
             return Ok(Response::ForeignData);
         }
 
@@ -119,6 +119,8 @@ impl Decoder<'_> {
             _ if matches!(request, Request::Slots) && error.said.contains("cluster support disabled") => {
                 Ok(Response::Failed(Arc::new(error)))
             }
+            // The put script takes over, and meets any lasting error again.
+            _ if matches!(request, Request::Overwrite(..)) => Ok(Response::Failed(Arc::new(error))),
             _ if matches!(request, Request::ClusterInfo | Request::NodeName) => Ok(Response::Failed(Arc::new(error))),
             _ if is_optional(request) && error.kind != ServerErrorKind::NoScript => {
                 Ok(Response::Failed(Arc::new(error)))
@@ -138,10 +140,11 @@ impl Decoder<'_> {
     fn response(&self, request: &Request<'_>, reply: Reply<'_>) -> Option<Response> {
         let keyspace = &self.transport.keyspace;
         Some(match (request, reply) {
-            (Request::Read(_), Reply::Null) => Response::Record(None),
-            (Request::Read(_), Reply::Bytes(bytes)) => Record::parse(bytes).map_or(Response::ForeignData, |record| {
-                Response::Record(Some(record.into_owned()))
-            }),
+            (Request::Read(_) | Request::Overwrite(..), Reply::Null) => Response::Record(None),
+            (Request::Read(_) | Request::Overwrite(..), Reply::Bytes(bytes)) => Record::parse(bytes)
+                .map_or(Response::ForeignData, |record| {
+                    Response::Record(Some(record.into_owned()))
+                }),
             (Request::Head(_), Reply::Bytes(b"") | Reply::Null) => Response::Head(None),
             (Request::Head(_) | Request::Guard(..), Reply::Bytes(bytes)) => {
                 Header::parse(bytes).map_or(Response::ForeignData, |header| Response::Head(Some(header)))
@@ -270,6 +273,7 @@ fn number_response(request: &Request<'_>, reply: Reply<'_>) -> Option<Response> 
         Request::KeyCount => text(&reply).map(info::keys),
         Request::ClientLimit => field(reply, b"maxmemory-clients").and_then(|limit| number(&limit)),
         Request::Wait { .. } | Request::Touch(_) | Request::Usage(..) | Request::SetUsage(..) => number(&reply),
+        Request::Reserve(..) => number(&reply),
         _ => return None,
     }))
 }

@@ -40,6 +40,7 @@ impl Command {
             | Request::Head(_)
             | Request::ReadClearRecord(_)
             | Request::Scan(..)
+            | Request::Overwrite(..)
             | Request::Delete(_) => None,
             Request::Put(_) | Request::Edit(..) | Request::Guard(..) | Request::Renew { .. } => None,
             Request::Clear(..) | Request::Lease { .. } | Request::DeleteUpTo(..) | Request::StoreTopology(_) => None,

@@ -251,6 +251,7 @@ impl Encoder<'_> {
             }
             Request::Head(key) => self.head(key),
             Request::Edit(key, edit) => self.edit(key, edit),
+            Request::Overwrite(key, overwrite) => self.overwrite(key, overwrite),
             Request::Renew {
                 key,
                 held,

@@ -52,6 +52,13 @@ impl Encoder<'_> {
                 let command = self.out.command(b"HINCRBY", 3).argument(&keyspace.metadata(*number));
                 command.argument(b"watermark").argument(b"1");
             }
+            Request::Reserve(number, reservation) => {
+                let command = self.call_script(Script::Reserve, &[&keyspace.metadata(*number)], 4);
+                command.argument(reservation.term.field());
+                for us in [reservation.now_us, reservation.cost_us, reservation.term.period_us()] {
+                    command.number(us.cast_signed());
+                }
+            }
             Request::Wait { replicas, ms } => {
                 self.out
                     .command(b"WAIT", 2)

@@ -5,6 +5,7 @@ use smallvec::SmallVec;
 use super::encode::{Encoder, RECORDS_MAX};
 use super::plan::Encoding;
 use super::put_batch::{BATCH_PUTS_MIN, are_short, is_batch, share_options};
+use crate::protocol::put::Overwrite;
 use crate::protocol::record::{DIGEST, MAGIC, STAMP};
 use crate::protocol::request::{PutRequest, Request};
 use crate::protocol::script::Script;
@@ -101,6 +102,19 @@ impl Encoder<'_> {
         }
     }
 
+    /// A `SET` that returns what the key held.
+    pub(super) fn overwrite(&mut self, key: &[u8], overwrite: &Overwrite) {
+        self.out.command(b"SET", 5 + usize::from(overwrite.only_replaces));
+        self.out.argument_of(&self.keyspace.name_parts(key));
+        self.out.argument(&overwrite.header.to_bytes());
+
+        if overwrite.only_replaces {
+            self.out.argument(b"XX");
+        }
+        self.out.argument(b"GET").argument(b"PX");
+        self.server_ttl(Some(overwrite.server_ttl_ms));
+    }
+
     /// One script call for puts that share their arguments.
     fn puts(&mut self, puts: &[&PutRequest<'_>], values: Values<'_>) {
         let first = puts[0];
@@ -113,7 +127,7 @@ impl Encoder<'_> {
             keys += 1 + usize::from(put.generation_key_slot.is_some());
         }
         keys += usize::from(matches!(values, Values::Staged(_)));
-        let arguments = 4 + member_ids.len() + puts.len() + 2 * with_options.len();
+        let arguments = 5 + member_ids.len() + puts.len() + 2 * with_options.len();
         self.begin_script(Script::Put, keys, arguments);
         self.put_keys(puts, values);
 
@@ -133,6 +147,7 @@ impl Encoder<'_> {
         };
         self.out.argument(if first.by_clock { b"1" } else { b"" });
         self.header_or_none(first.cleared);
+        self.out.number(first.now_ms as i64);
         for member_id in member_ids {
             self.out.argument(member_id.to_string().as_bytes());
         }
@@ -205,6 +220,7 @@ impl Encoder<'_> {
 /// Whether two puts agree in the arguments that a script call has only once.
 fn share_arguments(one: &PutRequest<'_>, other: &PutRequest<'_>) -> bool {
     (one.by_clock, one.cleared, one.uses_metadata) == (other.by_clock, other.cleared, other.uses_metadata)
+        && one.now_ms == other.now_ms
         && one.missed == other.missed
 }
 

@@ -118,13 +118,6 @@ impl PeerProfile {
             && !is_paused(&self.native_paused_us)
     }
 
-    /// Whether the script is sure to take a record for a value.
-    fn is_live(&self, held: Header, put: &PutRequest<'_>) -> bool {
-        self.time_us()
-            .is_some_and(|now_us| !held.is_miss_at((now_us + CLOCK_MARGIN_US) / 1000))
-            && put.cleared.is_none_or(|cleared| !cleared.clears(&held))
-    }
-
     /// The encoding of a put that the script must decide.
     fn scripted(&self, put: &PutRequest<'_>, ticket: &impl Fn(&[u8]) -> Option<u64>) -> Encoding {
         let is_staged = put.record.value.len() >= STAGED_BYTES_MIN && !is_paused(&self.staging_paused_us);
@@ -133,6 +126,11 @@ impl PeerProfile {
             .flatten()
             .map_or(Encoding::Usual, |ticket| Encoding::Staged { ticket })
     }
+}
+
+/// Whether the script takes a record for a value.
+fn is_live(held: Header, put: &PutRequest<'_>) -> bool {
+    !held.is_miss_at(put.now_ms) && put.cleared.is_none_or(|cleared| !cleared.clears(&held))
 }
 
 fn is_paused(until_us: &AtomicU64) -> bool {
@@ -302,7 +300,7 @@ impl Plan {
             },
         };
 
-        match held.filter(|&held| profile.is_live(held, put)) {
+        match held.filter(|&held| is_live(held, put)) {
             Some(held) => responses[index] = Some(Response::Put(PutResult::ConditionFailed(Some(held)))),
             None => self.undecided.push((index, None)),
         }

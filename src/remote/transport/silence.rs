@@ -127,6 +127,7 @@ pub(super) fn may_be_stall(why: &ConnectionError, was_reached: bool) -> bool {
 pub(super) fn needs_first_reply(request: &Request<'_>) -> bool {
     match request {
         Request::Edit(_, edit) => matches!(edit.change, Change::Increment { .. }),
+        Request::Overwrite(..) => true,
         Request::Put(put) => {
             let header = put.record.header;
             let is_stored_value = !header.is_remove() && put.guard.is_none() && !header.version.lifetime.is_result();

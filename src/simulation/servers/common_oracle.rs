@@ -48,6 +48,8 @@ pub(super) struct CommonOracle {
     pub(super) has_cleared: bool,
     pub(super) fresh: FreshOracle,
     pub(super) deletes: Vec<Delete>,
+    /// The key of each guarded set, and the time up to which it may have deleted another value because it was rejected.
+    pub(super) deleting_sets: Vec<(Vec<u8>, Timestamp)>,
     /// The row in each nested result, whose value is its index here.
     rows: Vec<Row>,
 }

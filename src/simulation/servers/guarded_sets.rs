@@ -3,7 +3,7 @@
 //! | | |
 //! |---|---|
 //! | S4 | A set or an add is not stored if a delete began after its miss, and was acknowledged before the set began. |
-//! | S5 | It loses only if a delete or a clear had not ended at its miss. An add does not lose to a release. |
+//! | S5 | It loses only if a delete, a clear or a rejected set had not ended at its miss. An add does not lose to a release. |
 //!
 //! These calls have keys of their own, which the other oracles do not see.
 
@@ -13,6 +13,7 @@ use crate::servers::common_oracle::Delete;
 use dcc_core::model::error::Error;
 use dcc_core::model::key::Key;
 use dcc_core::model::value::Value;
+use dcc_core::model::version::Timestamp;
 use dcc_core::model::write::{Condition, Write};
 use dcc_core::store::guarded_set::{Deletion, Verdict, put_after_misses};
 use dcc_core::values::borrowed::OwnedValue;
@@ -34,10 +35,23 @@ impl<S: CallObserver> Process<S> {
         let put = Write::put(key, missed_at, Value::new(&value)?)
             .only(condition)
             .by_clock(true);
+        let number = {
+            let sets = &mut self.network.borrow_mut().common_oracle.deleting_sets;
+            sets.push((key.bytes().to_vec(), Timestamp::MAX));
+            sets.len() - 1
+        };
         let verdict = put_after_misses(&self.client, &self.codec, &[put]).await?[0];
 
         let span = self.span_since(began_us);
+        let ended = (verdict == Verdict::Lost && !is_add).then(|| self.backend().next_timestamp());
         let network = &mut *self.network.borrow_mut();
+        let sets = &mut network.common_oracle.deleting_sets;
+        sets[number].1 = Timestamp::default();
+        let may_follow_rejected_set = sets
+            .iter()
+            .any(|(other, until)| other == key.bytes() && *until > missed_at);
+        sets[number].1 = ended.unwrap_or_default();
+
         let what = format!(
             "{span:?} {condition:?} of {} after a miss at {missed_at}: {verdict:?}",
             key.bytes().escape_ascii()
@@ -49,6 +63,7 @@ impl<S: CallObserver> Process<S> {
         let mut deletes = network.common_oracle.deletes.iter().filter(is_relevant);
         let invariant = match verdict {
             _ if !S::is_undisturbed(network) || network.common_oracle.has_cleared => return Ok(()),
+            Verdict::Lost if may_follow_rejected_set => return Ok(()),
             Verdict::Lost if !deletes.any(|delete| delete.ended.is_none_or(|(at, _)| at > missed_at)) => "S5",
             Verdict::Stored | Verdict::Unguarded
                 if deletes

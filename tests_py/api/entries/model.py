@@ -41,10 +41,24 @@ class Model:
         return self.values.get(key)
 
     def set(self, caller, key, value):
-        if self.misses[caller].pop(key, None):
-            return False
-        self.values[key] = value
-        return True
+        if not self._deletes_since_miss(caller, key):
+            return self.put(caller, key, value)
+
+        if self.values.get(key, value) != value:
+            del self.values[key]
+            self._note_for_misses(key, "rejected set")
+        return False
+
+    def _deletes_since_miss(self, caller, key):
+        """End the caller's miss. Returns the kinds of deletes since then, or None without a miss."""
+        deletes = self.misses[caller].pop(key, None)
+        # A rejected set leaves no delete record, so a refill hides it.
+        return deletes - {"rejected set"} if deletes and key in self.values else deletes
+
+    def _note_for_misses(self, key, kind):
+        for misses in self.misses.values():
+            if key in misses:
+                misses[key].add(kind)
 
     def set_many(self, caller, items):
         return sorted(key for key, value in items.items() if not self.set(caller, key, value))
@@ -54,8 +68,8 @@ class Model:
         return True
 
     def add(self, caller, key, value):
-        deletes = self.misses[caller].pop(key, None)
-        if key in self.values or "invalidation" in (deletes or ()):
+        deletes = self._deletes_since_miss(caller, key)
+        if key in self.values or "invalidation" in (deletes or ()) or deletes == {"rejected set"}:
             return False
 
         self.values[key] = value
@@ -94,9 +108,7 @@ class Model:
         self.shared_locks.discard(key)
 
         self.misses[caller].pop(key, None)
-        for misses in self.misses.values():
-            if key in misses:
-                misses[key].add("release" if is_release else "invalidation")
+        self._note_for_misses(key, "release" if is_release else "invalidation")
         return self.values.pop(key, None) is not None
 
     def clear(self, caller):

@@ -71,8 +71,12 @@ def test_a_set_from_an_old_snapshot_loses_to_a_delete_behind_a_refill():
         cache.delete("key")
         cache.set("key", "new")
 
-        assert not reader.run(cache.set, "key", "old")
+        assert not reader.run(cache.set, "key", "new")
         assert cache.get_value("key") == "new"
+
+        # Either value may be the older one.
+        assert not reader.run(cache.set, "key", "other")
+        assert cache.get_value("key") is None
 
 
 def test_django_treats_an_unreadable_value_as_absent():

@@ -31,7 +31,31 @@ def test_batch_that_overwrites_a_key_adds_nothing_to_a_full_server(site, style):
     site.ask("CONFIG", "SET", "maxmemory", 1)
     with pytest.raises(CacheError, match="maxmemory"):
         style.run(style.of(cache).put_many(dict.fromkeys(rows(0, 100), VALUE)))
-    # The old values are gone too, because they are stale.
+    assert cache.get_many(rows(0, 100)).keys() == set(rows(0, 10))
+    assert all(len(keys) == 10 for keys in keys_of(site))
+
+
+@pytest.mark.parametrize("ttl", [None, 600])
+def test_full_server_replaces_a_value_of_similar_size_and_keeps_it_if_a_longer_one_fails(site, ttl):
+    cache = site.connect(near=None)
+    cache.put("session", VALUE, ttl=ttl)
+    site.ask("CONFIG", "SET", "maxmemory", 1)
+    assert cache.put("session", VALUE + b"one more visit", ttl=ttl)
+
+    with pytest.raises(CacheError, match="no room"):
+        cache.put("session", VALUE + VALUE[::-1], ttl=ttl)
+    assert cache.get_value("session") == VALUE + b"one more visit"
+    assert cache.wait_for_invalidations(60)
+    assert cache.get_value("session") == VALUE + b"one more visit"
+    assert all((left == -1) == (ttl is None) for left in site.ask("TTL", "dcc:session"))
+
+
+def test_failed_put_on_a_full_server_deletes_a_computed_result(site):
+    cache = site.connect(near=None)
+    cache.get_or_compute("row", lambda: "old", ttl=600)
+    site.ask("CONFIG", "SET", "maxmemory", 1)
+    with pytest.raises(CacheError, match="no room"):
+        cache.put("row", VALUE)
     assert not any(keys_of(site))
 
 
@@ -107,4 +131,4 @@ def test_other_kinds_of_full_server_remove_and_give_advice(start, error, connect
             cache.put("row 1", "new")
         with pytest.raises(CacheError, match="no room"):
             cache.incr("counter")
-    assert list(reader.get_many(rows(0, 3))) == ["row 2"]
+    assert list(reader.get_many(rows(0, 3))) == ["row 1", "row 2"]

@@ -107,17 +107,16 @@ def test_batch_leaves_the_key_of_another_program_alone(start, connect, foreign, 
     assert server.ask("DUMP", "dcc:key 5") == before
 
 
-def test_batch_on_a_full_server_deletes_the_old_values(each_release, connect):
+def test_batch_on_a_full_server_replaces_and_removes_values(each_release, connect):
     server = each_release
     with connect(server.url, near=None) as cache:
         assert cache.put_many(dict.fromkeys(KEYS, "old")) == []
         server.ask("CONFIG", "SET", "maxmemory-policy", "noeviction")
         server.ask("CONFIG", "SET", "maxmemory", 1)
 
-        with pytest.raises(CacheError, match="maxmemory"):
-            cache.put_many(dict.fromkeys(KEYS[:10], "new"), ttl=600)
+        assert cache.put_many(dict.fromkeys(KEYS[:10], "new"), ttl=600) == []
         assert cache.remove_many(KEYS[10:]) == 10
-        assert values_of(cache) == [None] * len(KEYS)
+        assert values_of(cache) == ["new"] * 10 + [None] * 10
 
 
 def test_batch_invalidates_the_results_that_used_its_keys(start, connect):

@@ -88,7 +88,7 @@ def test_scripts_read_only_the_header_of_a_large_record(start, connect):
     assert [words for words in commands if words[0] in (b"get", b"mget")] == [[b"get", b"dcc:c"]]
 
 
-def test_full_server_refuses_a_large_value_and_deletes_the_old_one(start, connect):
+def test_full_server_refuses_a_large_value_and_keeps_the_old_one(start, connect):
     server = start("--maxmemory-policy", "noeviction")
     with connect(server.url, near=None) as cache:
         assert cache.put("key", "old")
@@ -97,7 +97,7 @@ def test_full_server_refuses_a_large_value_and_deletes_the_old_one(start, connec
         log_commands(server)
         with pytest.raises(CacheError, match="maxmemory"):
             cache.put("key", VALUE)
-        assert "key" not in cache
+        assert cache.get_value("key") == "old"
     assert (large_script_calls(server), staged(server)) == ([], [])
 
 

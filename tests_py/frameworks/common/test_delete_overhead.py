@@ -8,11 +8,13 @@ import pytest
 import sqlalchemy
 
 from distributed_consistent_cache import Cache
+from distributed_consistent_cache._core import _GuardOps
 from distributed_consistent_cache.contrib import cachelib, dogpile
 from distributed_consistent_cache.contrib.django import Cache as Backend
 from distributed_consistent_cache.contrib.sqlalchemy import track_transactions
 from support import servers
-from support.connecting import TIMEOUT_SECONDS
+from support.connecting import TIMEOUT_SECONDS, open_cache, wait_until_live
+from support.helpers import wait_until
 
 # Long keys fill a server with few calls.
 pytestmark = pytest.mark.filterwarnings("ignore:Cache key will cause errors")
@@ -124,6 +126,41 @@ def test_deletes_of_missing_keys_evict_nothing(server, backend, policy):
     assert b"evicted_keys:0\r" in server.ask("INFO", "stats")
 
 
+@pytest.mark.parametrize("way", ["many clients", "tracked", "fleet", "Cache"])
+def test_budget_of_deletes_holds_for_every_kind_of_client(server, engine, way):
+    with contextlib.ExitStack() as stack:
+        members = [server]
+        if way == "fleet":
+            members.append(servers.Server("--maxmemory", "8mb"))
+            stack.callback(members[-1].kill)
+        urls = " ".join(member.url for member in members)
+
+        # Each client stays within the budget that it would have alone.
+        for client in range(20 if way == "many clients" else 1):
+            with open_cache(urls, guard_sets=True) as cache:
+                wait_until_live(cache)
+                if way != "Cache":
+                    _GuardOps.shorten_tombstones(cache)
+                if way == "tracked":
+                    track_transactions(cache, engine)
+
+                for batch in range(4 if way == "many clients" else 80):
+                    cache.remove_many([f"{client}:{batch}:{number:010000}" for number in range(10)])
+
+        for member in members:
+            assert b"evicted_keys:0\r" in member.ask("INFO", "stats")
+            assert 0 < len(member.ask("KEYS", "dcc:*:*:000*")) < 250
+
+
+def test_fleet_stores_every_tombstone_that_a_missing_replica_needs(server):
+    other = servers.Server("--maxmemory", "8mb")
+    with open_cache([server.url, other.url], replicas=2) as cache:
+        wait_until_live(cache)
+        other.kill()
+        cache.remove_many(MANY_KEYS)
+    assert server.ask("TTL", f"dcc:{MANY_KEYS[-1]}") > 3000
+
+
 def test_delete_beyond_the_budget_still_beats_a_fill_and_a_swap(server, backend, cache):
     backend.set("swapped", "old")
     _, timestamp = cache.get(":1:swapped")
@@ -135,16 +172,43 @@ def test_delete_beyond_the_budget_still_beats_a_fill_and_a_swap(server, backend,
 
     assert cache.get_or_compute(":1:filled", compute, ttl=60) == "outdated"
     assert backend.get_many(["swapped", "filled"]) == {}
-    assert server.ask("DBSIZE") < 10
+    assert server.ask("KEYS", "dcc::1:0*") == []
 
 
-def test_tracked_cache_keeps_its_tombstones_for_the_lag_even_beyond_the_budget(server, backend, engine):
+def test_tracked_cache_keeps_its_tombstones_for_the_lag(server, backend, engine):
     track_transactions(backend.cache, engine, lag=100)
     backend.delete("key")
     assert ttls(server) == [70, 170, 170]
 
-    backend.delete_many(MANY_KEYS)
-    assert server.ask("TTL", f"dcc::1:{MANY_KEYS[-1]}") > 100
+
+@pytest.mark.parametrize("deleter", ["tracked", "untracked", "single delete", "Cache"])
+def test_result_from_a_snapshot_loses_to_a_delete_beyond_the_budget(server, backend, cache, engine, deleter):
+    track_transactions(cache, engine, lag=30)
+    if deleter == "tracked":
+        track_transactions(backend.cache, engine, lag=30)
+
+    if deleter == "Cache":
+        cache.remove_many([*MANY_KEYS, *(key[1:] for key in MANY_KEYS), ":1:deleted"])
+    elif deleter == "single delete":
+        # A refusal holds for a second.
+        wait_until(lambda: delete_beyond_the_budget(server, backend))
+    else:
+        backend.delete_many(["deleted", *MANY_KEYS])
+    assert not server.ask("EXISTS", "dcc::1:deleted")
+
+    def read():
+        with engine.connect() as connection:
+            return connection.scalar(sqlalchemy.text("SELECT 1"))
+
+    assert cache.get_or_compute(":1:deleted", read, ttl=60) == 1
+    assert ":1:deleted" not in cache
+
+
+def delete_beyond_the_budget(server, backend):
+    server.ask("DEL", "dcc::1:deleted", *server.ask("KEYS", "dcc:dcc:gone:*"))
+    backend.delete_many(["x" * 60_000 + str(number) for number in range(20)])
+    backend.delete("deleted")
+    return not server.ask("EXISTS", "dcc::1:deleted")
 
 
 def test_result_from_a_snapshot_loses_to_a_delete_whose_tombstone_has_expired(server, backend, cache, engine):

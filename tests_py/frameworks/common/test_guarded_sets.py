@@ -139,12 +139,24 @@ def test_set_or_add_after_a_miss_loses_to_a_delete(site):
         if refill:
             fill(site, key, refill)
         assert getattr(slow, method)(key, "old") is False, key
-        assert site.request().get(key) == refill, key
+        assert site.request().get(key) == (refill if method == "add" else None), key
         # The miss has had its set.
         assert slow.set(key, "next")
         assert site.request().get(key) == "next"
     # An add that meets the refill has failed as it always does.
     assert 6 <= site.cache.stats().sets_lost <= len(cases) - 1
+
+
+@everywhere()
+def test_rejected_set_deletes_another_value_and_keeps_an_equal_one(site):
+    for refill, expected in (("admin", None), ("guest", "guest")):
+        editor = site.request()
+        assert editor.get(refill) is None
+        site.request().delete(refill)
+        fill(site, refill, refill)
+
+        assert editor.set(refill, "guest") is False
+        assert site.request().get(refill) == expected
 
 
 @everywhere()
@@ -212,7 +224,7 @@ def test_set_loses_to_a_release_too(site):
     slow, editor = site.request(), site.request()
     assert (slow.get("row"), editor.add("row", "admin"), editor.delete("row")) == (None, True, True)
     fill(site, "row", "guest")
-    assert (slow.set("row", "admin"), editor.get("row")) == (False, "guest")
+    assert (slow.set("row", "admin"), editor.get("row")) == (False, None)
 
 
 @everywhere("django", "async django", "cachelib")
@@ -228,7 +240,7 @@ def test_bulk_set_stores_the_keys_that_were_not_deleted(site):
     fill(site, "refilled", "new")
     fill(site, "filled", "new")
     assert sorted(slow.set_many(dict.fromkeys(keys, "old"))) == (keys[:2] if is_django else sorted(keys[2:]))
-    assert get_many(other, keys) == {"refilled": "new", "filled": "old", "calm": "old", "unread": "old"}
+    assert get_many(other, keys) == {"filled": "old", "calm": "old", "unread": "old"}
     assert site.cache.stats().sets_lost == 2
 
 
@@ -245,7 +257,7 @@ def test_every_kind_of_miss_and_delete_in_django_counts(site):
         assert not slow.has_key(key)
         delete(site.request(), key)
         fill(site, key, "new")
-        assert (slow.set(key, "old"), slow.get(key)) == (False, "new"), key
+        assert (slow.set(key, "old"), slow.get(key)) == (False, None), key
 
 
 @on_one_server("django", "async django")
@@ -325,7 +337,7 @@ def test_delete_that_is_retried_after_an_outage_still_counts():
         server.start()
         wait_until(lambda: server.ask("KEYS", "*:1:key"))
         wait_until(lambda: site.request().set("key", "new"))
-        assert (slow.set("key", "old"), slow.get("key")) == (False, "new")
+        assert (slow.set("key", "old"), slow.get("key")) == (False, None)
     server.kill()
 
 
@@ -345,7 +357,7 @@ def test_retried_delete_counts_although_its_key_was_filled_before_the_retry(serv
         assert in_thread(lambda: cache.set("key", "new"))
         proxy.heal()
         wait_until(lambda: deleter.stats().journal["pending"] == 0)
-        assert (cache.set("key", "old"), cache.get_value("key")) == (False, "new")
+        assert (cache.set("key", "old"), cache.get_value("key")) == (False, None)
 
 
 def test_tasks_do_not_share_their_misses():

@@ -141,6 +141,13 @@ def compare(seed, alias, contexts, reference):
             else:
                 check("the result", ours, theirs)
         check("the content", caches[alias].get_many(KEYS), reference.cache.get_many(KEYS))
+
+        # Whether a later set loses to a rejected one depends on timestamps. A real delete makes that certain.
+        while reference.dropped:
+            key = reference.dropped.pop()
+            steps.append((number, "delete", key))
+            context.call(alias, "delete", [key], is_async=False)
+            run_theirs(number, "delete", key)
     for number, context in enumerate(contexts):
         if context.atomic:
             transaction_step(number, "end", True)

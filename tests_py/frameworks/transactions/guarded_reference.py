@@ -43,7 +43,7 @@ class Guarded:
         else:
             self._note_invalidation(context, key)
 
-    def _loses(self, context, key, *, is_add=False):
+    def _loses(self, context, key, value, *, is_add=False):
         missed, deletes = self._missed[context].get(key), self._invalidated if is_add else self._deleted
         self._forget(context, key)
         if missed is None or max(deletes.get(key, -1), deletes.get(None, -1)) < missed:
@@ -56,6 +56,8 @@ class Guarded:
             # The transaction's own rule rejects it.
             return False
         self._reference.differences[RACED] += 1
+        if not is_add:
+            self._reference.reject(key, value)
         return True
 
     def _lose_counter(self, context, key, value, timeout):
@@ -78,10 +80,10 @@ class Guarded:
                     records.pop(context, None)
                 self._locks.pop(None, None)
             case ("set" | "add", key, value, timeout) if timeout != 0:
-                if self._loses(context, key, is_add=name == "add"):
+                if self._loses(context, key, value, is_add=name == "add"):
                     return self._lose_counter(context, key, value, timeout)
             case ("set_many", values, timeout):
-                lost = [key for key in values if self._loses(context, key)]
+                lost = [key for key in values if self._loses(context, key, values[key])]
                 return lost + self._call(context, name, {k: v for k, v in values.items() if k not in lost}, timeout)
             case ("get_or_set", key, *_):
                 self._forget(context, key)

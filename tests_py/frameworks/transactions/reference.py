@@ -37,11 +37,19 @@ class Reference:
         self.deletes = collections.defaultdict(dict)
         # The keys that `add` has stored since their last delete.
         self.locks = set()
+        # The keys whose values rejected sets have deleted.
+        self.dropped = []
         self.on_repeated_delete = lambda context, key: None
 
     def ttl(self, key, version=None):
         seconds = self.redis.ttl(self.cache.make_key(key, version))
         return None if seconds == -1 else max(0, seconds)
+
+    def reject(self, key, value):
+        """Delete a key's value, unless it equals that of a rejected set."""
+        if self.cache.get(key, value) != value:
+            self.cache.delete(key)
+            self.dropped.append(key)
 
     # ---- transactions
 
@@ -119,6 +127,7 @@ class Reference:
             return True
         if transaction and self._last_delete(key, lambda other: other != context) > self.deletes_after(context, key):
             self.differences[LOST] += 1
+            self.reject(key, value)
             return False
         self.cache.set(key, value, timeout)
         self._note_stored(context, key)

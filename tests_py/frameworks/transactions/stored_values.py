@@ -61,7 +61,7 @@ class StoredValueCases:
                         db.elsewhere(scope.set, "key", "new")
                     results = scope.set("key", "old"), scope.put("key", "old", cache.now()), scope.put_many({"key": 0})
                 assert results == (False, False, ["key"]), (scope, name)
-                assert scope.get_value("key") == ("new" if is_refilled else None), (scope, name)
+                assert scope.get_value("key") is None, (scope, name)
 
     @pytest.mark.parametrize(("lag", "is_stored"), [(0, True), (300, False)])
     def test_set_loses_to_an_earlier_delete_only_within_the_lag(self, db, cache, lag, is_stored):

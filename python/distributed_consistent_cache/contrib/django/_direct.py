@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from ..._base import misses
 from ..._core import (
+    CacheError,
     SerializationError,
     _CacheOps,
     _Counter,
@@ -22,6 +23,7 @@ from ..._core import (
     _Verdict,
 )
 from ..._operations.single_trip import had_value
+from .._full_server import did_not_fit
 from ._operations import Call, Operations
 
 if TYPE_CHECKING:
@@ -50,7 +52,10 @@ def _put(cache: Cache[Any], guards_sets: bool, key: str, value: Any, ttl: float)
     if ttl <= 0:
         return UNTRIED
     if not guards_sets or (miss := misses.miss_of(cache, key)) is None:
-        return cache.put(key, value, ttl=ttl)
+        try:
+            return cache.put(key, value, ttl=ttl)
+        except CacheError as error:
+            return _after_failed_put(error)
     if miss.lost is not None:
         return UNTRIED
 
@@ -62,12 +67,22 @@ async def _put_async(request: Request, cache: Cache[Any], guards_sets: bool, key
     if ttl <= 0:
         return UNTRIED
     if not guards_sets or (miss := misses.miss_of(cache, key)) is None:
-        return await request(_CacheOps.put, cache, key, value, None, ttl, None)
+        try:
+            return await request(_CacheOps.put, cache, key, value, None, ttl, None)
+        except CacheError as error:
+            return _after_failed_put(error)
     if miss.lost is not None:
         return UNTRIED
 
     verdicts = await request(_GuardOps.put_after_misses, cache, [(key, value, miss.timestamp)], ttl, False)
     return _finish_guarded_put(cache, key, value, ttl, verdicts)
+
+
+def _after_failed_put(error: CacheError) -> Any:
+    if not did_not_fit(error):
+        raise error
+    # The operation decides about the old value.
+    return UNTRIED
 
 
 def _finish_guarded_put(cache: Cache[Any], key: str, value: Any, ttl: float, verdicts: list[_Verdict]) -> bool | Call:

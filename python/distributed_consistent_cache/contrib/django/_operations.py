@@ -13,11 +13,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ..._base import misses
 from ..._base.serialized import original
-from ..._core import ValueTooLargeError, _SerializedOnce
+from ..._core import CacheError, _SerializedOnce
 from ..._operations.cas import Increment, read_or_skip
 from ..._operations.entries import Entries
 from ..._transactions import view
 from ..._transactions.state import suspended
+from .._full_server import did_not_fit
+from ._sessions import is_session_call
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Coroutine, Mapping
@@ -72,9 +74,10 @@ class Operations(Entries):
             return await self.delete(key)
         try:
             return await super().set(key, value, ttl)
-        except ValueTooLargeError:
-            # The old value must not outlive the attempt to replace it.
-            await self.remove(key)
+        except CacheError as error:
+            # The old value must not outlive the attempt to replace it. But that would end a session.
+            if did_not_fit(error) and not is_session_call():
+                await self.remove(key)
             raise
 
     async def set_many(self, items: Mapping[str, Any], ttl: Any = None) -> list[str]:
@@ -83,8 +86,9 @@ class Operations(Entries):
             return []
         try:
             return await super().set_many(items, ttl)
-        except ValueTooLargeError:
-            await self.remove_many(items)
+        except CacheError as error:
+            if did_not_fit(error):
+                await self.remove_many(items)
             raise
 
     async def add(self, key: str, value: Any, ttl: Any = None, write_quorum: Any = None) -> bool:

@@ -1,6 +1,7 @@
 //! The values of `$NAME` in the Lua scripts. A value that Rust uses too is imported from its one definition.
 
 use crate::protocol::edit::TOUCH_SLACK_MS;
+use crate::protocol::put::{SIMILAR_SIZE_BYTES, SIMILAR_SIZE_DIVISOR};
 use crate::protocol::record::{
     CLOCK_HIGH, CLOCK_LEAD_MAX_MS, DIGEST, EXPIRED_GRACE_MIN_MS, EXPIRED_GRACE_MS, FORM, HAS_TAGS, HEADER_BYTES,
     Header, LIFETIME, MAGIC, SHORT_RECORD_BYTES, STAMP, WRITTEN,
@@ -41,6 +42,8 @@ pub(super) fn constants() -> Vec<(&'static str, String)> {
         ("FORM_FIRST", FORM + 1),
         ("SHORT_RECORD_BYTES", SHORT_RECORD_BYTES),
         ("UNCUT_RECORD_BYTES", UNCUT_RECORD_BYTES),
+        ("SIMILAR_SIZE_DIVISOR", SIMILAR_SIZE_DIVISOR),
+        ("SIMILAR_SIZE_BYTES", SIMILAR_SIZE_BYTES),
         ("NUMBER_BYTES", size_of::<i64>()),
         ("COUNTER_END_OFFSET", COUNTER_READ_BYTES - 1),
         ("RANK_END_OFFSET", RANK_READ_BYTES - 1),

@@ -4,8 +4,8 @@
 --         then the keys to delete afterwards: generation keys, and last the staging key
 --   ARGV  the number of those members, or without a metadata key '', 'batch' or 'short batch';
 --         the number of records, 'staged' or 'refused';
---         '1' if a clock made the timestamps or ''; the latest clear that the client knows or ''; the member ids; the records;
---         then a TTL in milliseconds or '' and a condition, either once or for each record
+--         '1' if a clock made the timestamps or ''; the latest clear that the client knows or ''; its time in milliseconds;
+--         the member ids; the records; then a TTL in milliseconds or '' and a condition, either once or for each record
 --
 -- A large record comes alone, and only its header is an argument. It is under the staging key, or a full server has refused it there.
 -- A condition is '' for none, 'copy' for a repeat of an earlier write, 'current' for a remove without a timestamp, or one of
@@ -17,7 +17,7 @@
 -- In a short batch, the previous header may be followed by its value.
 -- Without changing a record, it returns 'unstaged' if the staging key is gone, or 'unmoved' if it may not be renamed.
 
-local kind, by_clock, known_clear, fixed_arguments = ARGV[1], ARGV[3] ~= '', ARGV[4], 4
+local kind, by_clock, known_clear, fixed_arguments = ARGV[1], ARGV[3] ~= '', ARGV[4], 5
 local is_batch = kind == 'batch' or kind == 'short batch'
 local has_metadata = kind ~= '' and not is_batch
 local members = has_metadata and tonumber(kind) or 0
@@ -64,16 +64,28 @@ end
 -- A full server rejects only a script's first write. After a DEL it would accept the rest of the batch.
 local is_full = ARGV[2] == 'refused'
 
+-- Readers go by the clients' time, so a server with a fast clock must not take a held lock for expired.
+local writer_ms = tonumber(ARGV[5])
+
 -- Stores an accepted record in place of `held`. Returns nil, or the answer for its failure.
-local function write(key, record, keep_ms, held)
+local function write(key, record, keep_ms, held, is_copy)
   local failure = is_full and 'room'
   if staging then
     failure = move_staged(staging, key, record, keep_ms)
   elseif not is_full then
     failure = store(key, record, keep_ms)
   end
-  if failure == 'room' then is_full, failure = true, store_on_full(key, record, keep_ms, held, members > 0) end
-  return failure
+  if failure ~= 'room' then return failure end
+
+  is_full = true
+  if is_tombstone(record) then return remove_on_full(key, record, keep_ms, held, members > 0) end
+  if not held or is_tombstone(held) then return 'room' end
+
+  local has_value = not is_over(held, writer_ms)
+  if has_value and short_records and replace_on_full(key, record, keep_ms) then return nil end
+  -- As on plain Redis, a failed write leaves a stored value, which may be a session. A copy is of a write that has succeeded.
+  if is_copy or is_result(held) or not has_value then redis.call('DEL', key) end
+  return 'room'
 end
 
 -- Returns the answer for one record and, unless that was rejected, the header that the key has now.
@@ -89,7 +101,7 @@ local function put(key, record, keep_ms, condition)
   if condition == 'hint' then return held or '', held and not is_newer(new, held) and held or new end
 
   local is_plain = condition == '' or condition == 'current'
-  if not is_plain and not is_copy and not is_met(condition, held, new, now_us) then return 'unmet' .. (held or '') end
+  if not is_plain and not is_copy and not is_met(condition, held, new, now_us, writer_ms) then return 'unmet' .. (held or '') end
   if keep_ms == '0' then
     if not held then return '' end
     keep_ms = '$REPLACING_TOMBSTONE_MS'
@@ -97,7 +109,7 @@ local function put(key, record, keep_ms, condition)
 
   -- The replicas of a fleet must all apply one order, whatever their clocks say.
   local has_stepped = held and not has_metadata and (by_clock or is_postdated(new)) and is_before_clock_step(held, now_us)
-  if has_stepped and by_clock then return write(key, record, keep_ms, held) or 'replaced' .. held end
+  if has_stepped and by_clock then return write(key, record, keep_ms, held, is_copy) or 'replaced' .. held end
 
   if condition == 'current' and held and takes_timestamp(new, held) then
     new = with_timestamp_of(new, held)
@@ -124,7 +136,7 @@ local function put(key, record, keep_ms, condition)
   if (survives_clear or has_stepped) and written_ms(held) > written_ms(new) then
     record = with_written_ms(record, written_ms(held))
   end
-  local failure = write(key, record, keep_ms, held)
+  local failure = write(key, record, keep_ms, held, is_copy)
   if failure then return failure end
   return held or '', new
 end

@@ -13,7 +13,7 @@ impl Server {
             Request::Read(key) | Request::Head(key) | Request::Renew { key, .. } | Request::Purge(key, _) => {
                 memory.records.contains_key(&**key)
             }
-            Request::Guard(key, ..) | Request::Edit(key, _) | Request::Delete(key) => {
+            Request::Guard(key, ..) | Request::Edit(key, _) | Request::Delete(key) | Request::Overwrite(key, _) => {
                 memory.records.contains_key(&**key)
             }
             Request::Put(put) => memory.records.contains_key(&*put.key),
@@ -26,6 +26,7 @@ impl Server {
             | Request::SetEpoch(number, ..)
             | Request::AdvanceWatermark(number)
             | Request::SetCheckpoint(number, _)
+            | Request::Reserve(number, _)
             | Request::ReadHistory(number)
             | Request::SetHistory(number, _)
             | Request::ProbeWrite(number) => memory.metadata(*number).is_some(),

@@ -18,6 +18,7 @@ use dcc_core::model::version::Timestamp;
 use dcc_core::model::version::Version;
 use dcc_embedded::runtime::simulated::Rng;
 use dcc_remote::fleet::topology::Topology;
+use dcc_remote::protocol::budget::Term;
 use dcc_remote::protocol::durability::{EpochReport, Persistence, Promotion, Replication};
 use dcc_remote::protocol::member::{MemberId, Rank};
 use dcc_remote::protocol::record::{Header, Record};
@@ -42,6 +43,8 @@ struct Metadata {
     sweep: Option<Sweep>,
     history: Option<u64>,
     epoch: EpochReport,
+    /// When each budget of tombstones is whole again.
+    refilled_us: BTreeMap<Term, u64>,
     /// The promotion that the last heartbeat found.
     promoted_from: Option<Promotion>,
     caught_up: BTreeMap<MemberId, u64>,
@@ -321,6 +324,8 @@ impl Server {
                 return Response::ClearState(ClearState { cleared, sweep: None });
             }
             Request::Edit(key, edit) => return self.edit(&key, &edit, now_us),
+            Request::Overwrite(key, overwrite) => return self.overwrite_blindly(&key, overwrite, now_us),
+            Request::Reserve(number, reservation) => return self.reserve(number, reservation),
             Request::Replication => return Response::Replication(self.replication),
             Request::Persistence => return Response::Persistence(self.persistence),
             Request::ClientLimit | Request::KeysWithoutTtl => return Response::Number(None),

@@ -1,4 +1,4 @@
-//! The model of `put.lua` and `guard.lua`.
+//! The model of `put.lua`, `guard.lua` and `reserve.lua`, and of the native `SET` of a tombstone.
 
 use super::{LOST, Server, record_newest};
 use dcc_core::model::generation_key;
@@ -7,11 +7,14 @@ use dcc_core::model::key::Key;
 use dcc_core::model::known::Known;
 use dcc_core::model::version::{Timestamp, Version};
 use dcc_core::model::write::Condition;
+use dcc_remote::protocol::budget::Reservation;
 use dcc_remote::protocol::member::MemberId;
-use dcc_remote::protocol::record::{Header, Record};
+use dcc_remote::protocol::put::{Overwrite, SIMILAR_SIZE_BYTES, SIMILAR_SIZE_DIVISOR};
+use dcc_remote::protocol::record::{HEADER_BYTES, Header, Record};
 use dcc_remote::protocol::request::{
-    AHEAD_MAX_MS, FILL_LEASE_MS, PLACEHOLDER_MS, PutRequest, PutResult, REPLACING_TOMBSTONE_MS,
+    AHEAD_MAX_MS, FILL_LEASE_MS, MetadataKey, PLACEHOLDER_MS, PutRequest, PutResult, REPLACING_TOMBSTONE_MS, Response,
 };
+use dcc_resp::wire::ServerError;
 
 /// Whether a put's guard and condition hold at this time of the server.
 fn is_met(put: &PutRequest<'_>, held: Option<Header>, time_us: u64) -> bool {
@@ -29,7 +32,7 @@ fn is_met(put: &PutRequest<'_>, held: Option<Header>, time_us: u64) -> bool {
         && held.is_some_and(|held| !is_ahead(held.version.timestamp) && !held.has_version_number());
 
     put.guard.is_none_or(|guard| held == Some(guard))
-        && put.only.holds(new.version, known.at(time_us / 1000))
+        && put.only.holds(new.version, known.at(put.now_ms))
         && (is_own_retry || !is_replaced)
 }
 
@@ -47,6 +50,37 @@ impl Server {
         self.memory.records.insert(key.to_vec(), entry);
         self.changed.keys.push(key.to_vec());
         placeholder
+    }
+
+    pub(super) fn reserve(&mut self, number: MetadataKey, reservation: Reservation) -> Response {
+        let Reservation { term, now_us, cost_us } = reservation;
+        let stored_us = self
+            .memory
+            .metadata(number)
+            .and_then(|metadata| metadata.refilled_us.get(&term).copied());
+        let stored_us = stored_us.filter(|&stored_us| stored_us <= now_us + 2 * term.period_us());
+
+        let refilled_us = stored_us.unwrap_or(0).max(now_us) + cost_us;
+        let is_granted = refilled_us <= now_us + term.period_us();
+        if is_granted && !self.is_full {
+            self.memory.metadata_mut(number).refilled_us.insert(term, refilled_us);
+        }
+        Response::Number(Some(is_granted.into()))
+    }
+
+    pub(super) fn overwrite_blindly(&mut self, key: &[u8], overwrite: Overwrite, now_us: u64) -> Response {
+        if self.is_full {
+            return Response::Failed(ServerError::of(b"OOM command not allowed").into());
+        }
+
+        let held = self.held(key, now_us).cloned();
+        if held.is_some() || !overwrite.only_replaces {
+            let until_us = now_us + overwrite.server_ttl_ms * 1000;
+            let entry = (Record::without_value(overwrite.header), Some(until_us));
+            self.memory.records.insert(key.to_vec(), entry);
+            self.changed.keys.push(key.to_vec());
+        }
+        Response::Record(held)
     }
 
     pub(super) fn put_and_invalidate(&mut self, put: PutRequest<'static>, now_us: u64) -> PutResult {
@@ -100,6 +134,7 @@ impl Server {
         }
         if put.only_replaces() {
             if held.is_none() {
+                record_newest(&mut self.refused, &put.key, version);
                 return PutResult::Before(None);
             }
             put.server_ttl_ms = Some(REPLACING_TOMBSTONE_MS);
@@ -130,8 +165,15 @@ impl Server {
         }
 
         let is_remove = put.record.header.is_remove();
-        if is_newer && self.is_full && !(is_remove && held.is_some()) {
-            if held.is_some_and(|held| !held.is_remove()) {
+        let value = held.filter(|held| !held.is_miss_at(put.now_ms));
+        let fits = if is_remove {
+            held.is_some()
+        } else {
+            value.is_some() && self.has_similar_size(&put)
+        };
+        if is_newer && self.is_full && !fits {
+            let is_kept = put.only != Condition::Copy && value.is_some_and(|held| !held.version.lifetime.is_result());
+            if !is_kept && held.is_some_and(|held| !held.is_remove()) {
                 self.evict_record(&put.key);
             }
             record_newest(&mut self.refused, &put.key, version);
@@ -150,6 +192,13 @@ impl Server {
             self.overwrite(put, rival, now_us);
         }
         replaced.map_or(PutResult::Before(held), PutResult::Replaced)
+    }
+
+    /// Whether a put's record takes about as much memory as the stored one, or less.
+    fn has_similar_size(&self, put: &PutRequest<'_>) -> bool {
+        let bytes = HEADER_BYTES + put.record.value.len();
+        let held_bytes = HEADER_BYTES + self.memory.records[&*put.key].0.value.len();
+        bytes - bytes / SIMILAR_SIZE_DIVISOR < held_bytes + SIMILAR_SIZE_BYTES
     }
 
     /// Stores the record of an accepted put in place of `held`.

@@ -66,6 +66,8 @@ local function stored_lifetime_bytes(header)
   return struct.pack('>I4I4', high % 2^31, low)
 end
 
+local function is_result(header) return lifetime_words(header) >= 2^31 end
+
 local function times_shortened(header) return math.floor(lifetime_words(header) / $SHORTENED_UNIT) end
 
 -- NEVER_MS if the value has no TTL.

@@ -10,19 +10,18 @@ local function has_prefix(text, prefix) return text:sub(1, #prefix) == prefix en
 local function without_prefix(text, prefix) return text:sub(#prefix + 1) end
 
 -- Whether 'absent' or a version allows a write to replace a stored record.
-local function may_replace(condition, held, new, now_us)
+local function may_replace(condition, held, new, now_us, writer_ms)
   if condition ~= 'absent' then
     -- After the clock has stepped back, a later write can have a lower timestamp than the expected version.
     local is_replaced = is_postdated(new) and is_ahead(condition, now_us) and not is_ahead(held, now_us)
     return not is_newer(held, condition) and not (is_replaced and not has_version_number(held))
   end
-  local now_ms = now_us(new) / 1000
-  return is_over(held, now_ms)
+  return is_over(held, writer_ms)
 end
 
-local function is_met(condition, held, new, now_us)
+local function is_met(condition, held, new, now_us, writer_ms)
   if has_prefix(condition, 'guard ') then return held == without_prefix(condition, 'guard ') end
   if not held then return true end
-  if not has_prefix(condition, 'again ') then return may_replace(condition, held, new, now_us) end
-  return is_same_version(held, new) or may_replace(without_prefix(condition, 'again '), held, new, now_us)
+  if not has_prefix(condition, 'again ') then return may_replace(condition, held, new, now_us, writer_ms) end
+  return is_same_version(held, new) or may_replace(without_prefix(condition, 'again '), held, new, now_us, writer_ms)
 end

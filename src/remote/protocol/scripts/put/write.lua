@@ -6,13 +6,19 @@ local function takes_timestamp(new, held) return not is_placeholder(held) and (h
 -- A repeat of a remove must change the header, to cancel fills.
 local function repeated_remove(new, held) return with_written_ms(new, math.max(written_ms(new), written_ms(held) + 1)) end
 
--- A write to a full server. Returns nil if it counts as done, or 'room'.
-local function store_on_full(key, record, keep_ms, held, needs_hints)
-  if not is_tombstone(record) then
-    -- A miss is better than a stale value. A tombstone stays.
-    if held and not is_tombstone(held) then redis.call('DEL', key) end
-    return 'room'
-  end
+-- Replaces a value on a full server, if the new one has a similar size. Returns whether it did.
+local function replace_on_full(key, record, keep_ms)
+  local last = math.max(#record - math.floor(#record / $SIMILAR_SIZE_DIVISOR) - $SIMILAR_SIZE_BYTES, 0)
+  if redis.call('GETRANGE', key, last, last) == '' then return false end
+
+  -- A write that changes nothing lets the next one pass: see even_if_full. After a DEL, a second refusal would lose the value.
+  local left_ms = redis.call('PTTL', key)
+  if left_ms < 0 then even_if_full(key) else redis.call('PEXPIRE', key, string.format('%.0f', left_ms)) end
+  return not store(key, record, keep_ms)
+end
+
+-- A remove on a full server. Returns nil if it counts as done, or 'room'.
+local function remove_on_full(key, record, keep_ms, held, needs_hints)
   -- A tombstone takes no more room than what it replaces. After the DEL, most servers accept it: see even_if_full.
   if held then
     redis.call('DEL', key)
