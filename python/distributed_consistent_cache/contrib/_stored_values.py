@@ -5,10 +5,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from .._base import misses
-from .._core import CacheError, SerializationError, ValueTooLargeError
+from .._core import CacheError, SerializationError
 from .._drivers.sync_driver import SyncDriver, run_sync
 from .._operations.entries import Entries
 from . import _flask_sessions as sessions
+from ._full_server import did_not_fit
 from ._misses import UNREACHABLE
 from ._near_reads import read_near
 from ._stalls import Wait
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
     from ._shared import Shared
 
 _MISS: Final = (None, -1)
-# When a new value is too large, the old one must not stay.
+# When a new value does not fit, the old one must not stay.
 _REMOVES: Final[dict[object, Callable[..., Awaitable[Any]]]] = {
     Entries.set: Entries.remove,
     Entries.set_many: Entries.remove_many,
@@ -166,9 +167,11 @@ class StoredValues:
                 raise error.__cause__ or error  # noqa: B904 - it keeps its own cause
 
             self._shared.record_failure(error)
-            if isinstance(error, ValueTooLargeError) and operation in _REMOVES:
+            # Deleting the old value of a session would end it.
+            keeps_old_session = did_not_fit(error) and sessions.is_session_call()
+            if did_not_fit(error) and operation in _REMOVES and not keeps_old_session:
                 self.write(_REMOVES[operation], args[0])
-            if is_strict or (needs_answer and isinstance(error, UNREACHABLE)):
+            if is_strict or (needs_answer and (keeps_old_session or isinstance(error, UNREACHABLE))):
                 raise
             return fallback
 

@@ -4,11 +4,14 @@ import asyncio
 import random
 
 import django
+import flask
 import pytest
 from django.conf import settings
 from django.contrib.sessions.backends.cache import SessionStore
 
 from distributed_consistent_cache import CacheError
+from distributed_consistent_cache.contrib import cachelib
+from distributed_consistent_cache.contrib._flask_sessions import wrap_session_interface
 from distributed_consistent_cache.contrib.django import Cache as Backend
 from support import servers
 from support.connecting import TIMEOUT_SECONDS
@@ -71,3 +74,25 @@ def test_django_deletes_the_old_value_if_the_new_one_has_no_room(server, backend
 
     write(backend)
     assert backend.get("page") is None
+
+
+def test_flask_deletes_an_old_page_but_keeps_a_session_if_the_new_value_has_no_room(server):
+    backend = cachelib.Cache(server.url, **OPTIONS)
+
+    class Sessions:
+        def open_session(self):
+            return backend.get("session")
+
+        def save_session(self, value):
+            backend.set("session", value)
+
+    sessions = Sessions()
+    wrap_session_interface(sessions)
+    with backend.cache, flask.Flask(__name__).test_request_context():
+        backend.set_many({"page": "old", "session": "ada"})
+        server.ask("CONFIG", "SET", "maxmemory", 1)
+
+        assert not backend.set("page", LONG)
+        with pytest.raises(CacheError, match="no room"):
+            sessions.save_session(LONG)
+        assert backend.get_many("page", "session") == [None, "ada"]
