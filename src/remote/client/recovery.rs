@@ -11,7 +11,7 @@
 //!    newer record alone and creates no key, so the order among clients does not matter. An increment is never
 //!    repeated, but a replayed put includes this client's later increments.
 //! 4. Until all clients have had time for that, the server is quarantined: older results are misses, and reads of older
-//!    stored values wait (`validate_reads.rs`).
+//!    stored values wait (`validate_reads.rs`). They do not wait after a mere stall, which loses no acknowledged write.
 //! 5. If a writer may have ended, or a journal has overflowed, replay is not enough. A new epoch then makes all results
 //!    misses with one write (`recovery/epoch.rs`). Stored values stay as the server has them.
 //!

@@ -167,7 +167,10 @@ impl<B: Backend> Client<B> {
 
     /// Waits for the end of the quarantine of these keys' servers. Returns whether there was one since `read_us`.
     pub(super) async fn wait_for_replays(&self, keys: &[Key<'_>], read_us: u64) -> bool {
-        let must_wait = |since_us| keys.iter().any(|&key| self.has_suspect_owner(key, None, since_us));
+        let must_wait = |since_us| {
+            keys.iter()
+                .any(|&key| self.has_suspect_owner(key, None, since_us, false))
+        };
         let was_quarantined = must_wait(read_us);
         self.wait_while(must_wait, self.backend.now_us() + WAIT_MAX_US).await;
         was_quarantined
@@ -272,14 +275,15 @@ impl<B: Backend> Client<B> {
             || backend
                 .last_clear()
                 .is_none_or(|cleared| header.written_ms > cleared.written_ms + 1);
-        self.has_suspect_owner(key, is_dated.then_some(header), read_us)
+        let is_result = header.version.lifetime.is_result() || header.has_tags;
+        self.has_suspect_owner(key, is_dated.then_some(header), read_us, is_result)
     }
 
-    fn has_suspect_owner(&self, key: Key<'_>, header: Option<Header>, read_us: u64) -> bool {
+    fn has_suspect_owner(&self, key: Key<'_>, header: Option<Header>, read_us: u64, is_result: bool) -> bool {
         let backend = &self.backend;
         let history = &self.backend.shared().history;
         let partition = backend.partition_of(key);
-        let is_suspect = |&server: &_| history.is_suspect(server, Some(partition), header, read_us);
+        let is_suspect = |&server: &_| history.is_suspect_as(server, Some(partition), header, read_us, is_result);
         backend.owners_of(partition).iter().any(is_suspect)
     }
 }

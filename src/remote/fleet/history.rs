@@ -42,7 +42,10 @@ impl<T: Transport> Fleet<T> {
         for (index, (member, batch)) in view.topology.members.iter().zip(batches).enumerate() {
             let (_, timed) = &mut replies[index];
             let (Some(TimedHeartbeat { heartbeat, link, .. }), Ok(reply)) = (timed, &batch.reply) else {
-                self.shared.history.note_failure(&member.address);
+                // A later answer may be from after the outage.
+                let answered_us = Some(self.transport.answered_us(batch.server)).filter(|&at_us| at_us <= sent_us);
+                let history = &self.shared.history;
+                history.note_failure_after(&member.address, answered_us.unwrap_or(0));
                 continue;
             };
 

@@ -108,6 +108,11 @@ pub trait Transport {
         true
     }
 
+    /// When a server last answered a batch without an error, by [`Transport::now_us`]. 0 if that is unknown.
+    fn answered_us(&self, _server: NodeId) -> u64 {
+        0
+    }
+
     /// Closes the connections to a server. The next request resolves its name again.
     fn reconnect(&self, _server: NodeId) {}
 

@@ -31,6 +31,7 @@ impl ClockReading {
         QuarantinePeriod {
             before_us: self.server_us,
             until_us: self.monotonic_us + duration_us,
+            spares_stored_values: false,
         }
     }
 }
@@ -49,6 +50,8 @@ pub(super) struct QuarantinePeriod {
     pub(super) before_us: u64,
     /// When it ends, by this process's clock.
     pub(super) until_us: u64,
+    /// The server has lost nothing, so only writes that raised are missing. Plain Redis would never get those.
+    pub(super) spares_stored_values: bool,
 }
 
 impl Quarantine {
@@ -91,5 +94,6 @@ pub(super) fn first_quarantine(current: &Observation, time: ClockReading) -> Opt
     Some(QuarantinePeriod {
         before_us: began_us,
         until_us: time.monotonic_us + left_us.min(WITHOUT_OUTAGE_US),
+        spares_stored_values: false,
     })
 }

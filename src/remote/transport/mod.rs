@@ -200,7 +200,9 @@ impl Transport for RespTransport {
 
         for (batch, exchange) in batches.iter_mut().zip(&mut exchanges) {
             batch.reply = exchange.finish(self, batch).await;
-            if batch.reply.is_err() {
+            if batch.reply.is_ok() {
+                self.note_answer(batch.server);
+            } else {
                 self.note_failure(batch, exchange.kind, exchange.began.elapsed());
             }
         }
@@ -243,6 +245,10 @@ impl Transport for RespTransport {
 
     fn ignores_slots(&self) -> bool {
         !self.enforces_slots()
+    }
+
+    fn answered_us(&self, server: NodeId) -> u64 {
+        self.peers.get(server).map_or(0, |peer| peer.silence.answered_us())
     }
 
     fn reconnect(&self, server: NodeId) {

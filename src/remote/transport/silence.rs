@@ -72,6 +72,7 @@ impl Timeouts {
 pub(super) struct Silence {
     reads: Timeouts,
     writes: Timeouts,
+    answered_us: AtomicU64,
 }
 
 impl Silence {
@@ -87,6 +88,17 @@ impl Silence {
         if is_write || self.reads.end() {
             self.writes.end();
         }
+    }
+
+    /// Records a reply that is no error.
+    #[inline]
+    pub(super) fn note_answer(&self, now_us: u64) {
+        self.answered_us.store(now_us, Ordering::Relaxed);
+    }
+
+    /// The time of the last [`Silence::note_answer`], or 0.
+    pub(super) fn answered_us(&self) -> u64 {
+        self.answered_us.load(Ordering::Relaxed)
     }
 
     /// Whether the last read or heartbeat has timed out.

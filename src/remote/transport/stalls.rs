@@ -80,6 +80,14 @@ impl RespTransport {
         }
     }
 
+    /// Records a batch that has succeeded.
+    #[inline]
+    pub(super) fn note_answer(&self, server: NodeId) {
+        if let Some(peer) = self.peers.all().get(&server) {
+            peer.silence.note_answer(self.now_us());
+        }
+    }
+
     /// Records a batch that has failed after this time, if the server's silence or restart is the cause.
     #[cold]
     pub(super) fn note_failure(&self, batch: &ServerBatch<'_>, kind: BatchKind, waited: Duration) {

@@ -280,6 +280,42 @@ def test_server_that_was_never_reached_is_an_outage_at_once(start_server, backen
     assert time.monotonic() - began < 2
 
 
+@pytest.mark.timing
+@pytest.mark.parametrize("backend", ["django", "cachelib-prefix"])
+def test_stall_does_not_hold_reads_for_another_second(start_server, backend):
+    server = start_server()
+    cache = BACKENDS[backend](server.url, near=None)
+    assert cache.set("key", 1)
+
+    server.stop()
+    threading.Timer(2, server.resume).start()
+    began = time.monotonic()
+    assert cache.get("key") == 1
+    assert time.monotonic() - began < 2.8
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("topology", ["fleet"], indirect=True)
+def test_stall_of_a_busy_fleet_for_a_second_does_not_cost_two(topology):
+    url, servers = topology
+    cache = django_backend(url, near=None)
+    assert cache.set("key", 1)
+
+    waits = []
+    # The stalls begin at different moments between two heartbeats.
+    for step in range(5):
+        time.sleep(2 + step / 5)
+        # A stall counts from each server's last answer. For an unused server, that is the last heartbeat.
+        assert cache.set_many({f"other-{number}": 1 for number in range(30)}) == []
+        with ThreadPoolExecutor(1) as pool, stalled(servers):
+            began = time.monotonic()
+            read = pool.submit(cache.get, "key")
+            time.sleep(1)
+        assert read.result() == 1
+        waits.append(time.monotonic() - began)
+    assert sum(seconds > 1.8 for seconds in waits) <= 1, waits
+
+
 @each_backend
 def test_set_after_a_failed_read_is_not_retried_but_any_other_is(start_server, backend):
     cache = backend(start_server().url, timeout=TIMEOUT_SECONDS)

@@ -3,7 +3,7 @@
 //!
 //! Every client then repeats its own invalidations (`journal.rs`). It cannot know when the other clients have done so.
 //! It therefore *quarantines* the server for as long as they need: computed results from before are misses, and reads
-//! of stored values wait.
+//! of stored values wait. After an outage of a server that has kept its data, they do not.
 //!
 //! | file | job |
 //! |---|---|
@@ -81,8 +81,13 @@ impl History {
 
     /// Records that a heartbeat to this server failed.
     pub fn note_failure(&self, name: &str) {
+        self.note_failure_after(name, 0);
+    }
+
+    /// [`History::note_failure`] for a server that answered another call at `answered_us`, before that heartbeat.
+    pub(crate) fn note_failure_after(&self, name: &str, answered_us: u64) {
         if let Some(known) = self.servers.lock().known.get_mut(name) {
-            known.has_failed = true;
+            known.outage_since_us.get_or_insert(known.last.sent_us.max(answered_us));
         }
     }
 

@@ -32,7 +32,8 @@ pub(super) struct ServerHistory {
     pub(super) saved_us: u64,
     /// The first of the latest heartbeats that all found it without a replica.
     pub(super) alone_since_us: Option<u64>,
-    pub(super) has_failed: bool,
+    /// If a heartbeat has failed since `last`: the earliest time at which that outage can have begun.
+    pub(super) outage_since_us: Option<u64>,
     /// The last heartbeat found the same watermark as the one before.
     pub(super) is_watermark_idle: bool,
     /// A heartbeat has read its stored epoch. The first ones to a cluster node may not know where that is.
@@ -52,7 +53,7 @@ pub(super) fn store_observation(servers: &mut HistoryState, current: &Observatio
         positions: VecDeque::new(),
         saved_us: 0,
         alone_since_us: None,
-        has_failed: false,
+        outage_since_us: None,
         is_watermark_idle: false,
         has_shown_epoch: false,
         epoch_location: None,
@@ -82,7 +83,7 @@ pub(super) fn store_observation(servers: &mut HistoryState, current: &Observatio
     };
 
     known.last = current.clone();
-    known.has_failed = false;
+    known.outage_since_us = None;
     known.saved_us = match current.persistence {
         Some(Persistence::Snapshot(at_s)) => at_s
             .saturating_mul(1_000_000)

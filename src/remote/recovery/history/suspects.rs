@@ -41,7 +41,7 @@ impl HistoryState {
 
         let inherited = current.promoted_from().and_then(|from| self.inherited_until_us(from));
         let is_long = |since_us: u64| now_us.saturating_sub(since_us) > TOLERATED_US;
-        let had_outage = known.is_some_and(|known| known.has_failed && is_long(known.last.sent_us));
+        let had_outage = known.and_then(|known| known.outage_since_us).is_some_and(is_long);
         let quarantine_us = match inherited {
             Some((until_us, true)) if has_changed && is_long(until_us) => Some(AFTER_OUTAGE_US),
             _ if had_outage => Some(AFTER_OUTAGE_US),
@@ -52,17 +52,33 @@ impl HistoryState {
 
         match quarantine_us {
             _ if is_harmless => None,
-            Some(quarantine_us) => Some(time.quarantine_for(quarantine_us)),
+            Some(quarantine_us) => Some(QuarantinePeriod {
+                spares_stored_values: !has_changed && self.has_only_stalled(current),
+                ..time.quarantine_for(quarantine_us)
+            }),
             // No record is suspect, but heartbeats stay frequent: only they show a clear record that is stored
             // again.
             None if has_changed => Some(QuarantinePeriod {
                 before_us: 0,
                 until_us: now_us + WITHOUT_OUTAGE_US,
+                spares_stored_values: false,
             }),
             None if known.is_some_and(|known| known.has_shown_epoch) => None,
             None if self.has_imported_epoch(current) => None,
             None => first_quarantine(current, time),
         }
+    }
+
+    /// Whether a server in its known history has every acknowledged write. It may not if the outage has interrupted the
+    /// replays after a loss. A fleet also acknowledges writes that a member misses.
+    fn has_only_stalled(&self, current: &Observation) -> bool {
+        let Some(known) = self.known.get(&current.name) else {
+            return false;
+        };
+
+        let mut periods = self.quarantined.iter().map(|quarantine| &quarantine.period);
+        let was_replaying = periods.any(|period| !period.spares_stored_values && period.until_us > known.last.sent_us);
+        !was_replaying && !current.is_fleet_member && !current.lacks_history_info()
     }
 
     /// Drops the quarantines that ended long ago, and adds one for this server if there is a `new` period.
@@ -113,12 +129,25 @@ impl History {
         header: Option<Header>,
         now_us: u64,
     ) -> bool {
+        self.is_suspect_as(server, slot, header, now_us, true)
+    }
+
+    /// [`History::is_suspect`] for a record that is known to be a computed result, or a stored value.
+    pub(crate) fn is_suspect_as(
+        &self,
+        server: NodeId,
+        slot: Option<PartitionId>,
+        header: Option<Header>,
+        now_us: u64,
+        is_result: bool,
+    ) -> bool {
         let servers = self.servers.lock();
         let written_us = header.map_or(0, written_us_of);
 
         let is_quarantined = servers.quarantined.iter().any(|quarantine| {
             let period = &quarantine.period;
-            now_us < period.until_us && written_us < period.before_us && quarantine.covers(server, slot)
+            let applies = now_us < period.until_us && (is_result || !period.spares_stored_values);
+            applies && written_us < period.before_us && quarantine.covers(server, slot)
         });
         let unverified = servers.unverified.get(&server);
         is_quarantined || unverified.is_some_and(|server| server.has_lost || !server.is_harmless)

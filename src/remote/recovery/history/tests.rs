@@ -274,3 +274,29 @@ fn empty_restart_and_a_new_replica_cause_no_quarantine() {
     assert_eq!((loss.map(|loss| loss.intact_until_us), is_suspect), (Some(None), false));
     assert_eq!(after(&observation(4, 1, 8, 30, None)), (None, false));
 }
+
+#[test]
+fn outage_quarantines_stored_values_only_if_the_server_has_restarted() {
+    for (run, has_restarted) in [(1, false), (2, true)] {
+        let history = History::default();
+        history.observe(&observation(1, 1, 7, 10, None), at(SECOND), false);
+        history.note_failure("");
+        history.observe(&observation(4, run, 7, 10, None), at(4 * SECOND), false);
+
+        let is_suspect = |is_result| history.is_suspect_as(0, None, None, 4 * SECOND, is_result);
+        assert_eq!((is_suspect(true), is_suspect(false)), (true, has_restarted));
+    }
+}
+
+#[test]
+fn outage_counts_from_the_last_answer_before_its_first_failed_heartbeat() {
+    for (answered_us, is_quarantined) in [(0, true), (2 * SECOND, false)] {
+        let history = History::default();
+        history.observe(&observation(1, 1, 7, 10, None), at(SECOND), false);
+        history.note_failure_after("", answered_us);
+        history.note_failure_after("", 2 * SECOND);
+        history.observe(&observation(3, 1, 7, 10, None), at(3 * SECOND), false);
+
+        assert_eq!(history.is_suspect(0, None, None, 3 * SECOND), is_quarantined);
+    }
+}

@@ -141,6 +141,13 @@ impl Losses {
             .any(|loss| shards >> loss.shard & 1 == 1 && loss.at_us >= since_us)
     }
 
+    /// Whether any shard has had an outage since `since_us`, after which clients may not have retried by `now_us`.
+    pub(super) fn is_retry_delayed(&self, since_us: u64, now_us: u64) -> bool {
+        self.outages
+            .iter()
+            .any(|&(_, until_us)| until_us + REPLAY_US >= since_us && now_us <= until_us + REPLAY_US)
+    }
+
     /// Whether a client that had to repeat an invalidation from `since_us` on may have been kept from that until `now_us`.
     pub(super) fn is_replay_delayed(&self, client: usize, shards: u64, since_us: u64, now_us: u64) -> bool {
         let overlaps = |until_us| until_us + REPLAY_US >= since_us && now_us <= until_us + REPLAY_US;

@@ -115,6 +115,10 @@ impl Oracle {
         let is_unaware =
             entry.outcome == Outcome::Failed && awake_us > 0 && fetched_us < awake_us + REPLAY_STALENESS_US;
 
+        // Stored values do not wait for the retry of a change that raised. Plain Redis never gets that change.
+        let awaits_retry =
+            entry.outcome == Outcome::Failed && !is_result && self.losses.is_retry_delayed(from_us, fetched_us);
+
         // A client that never saw the old primary cannot tell that a failover is recent, so stored values do not wait.
         let failover_us = self.losses.failed_over_us(shards);
         let is_first_contact = |(&(client, shard), &reached_us): (&(usize, usize), &u64)| {
@@ -145,6 +149,7 @@ impl Oracle {
                 .losses
                 .is_replay_delayed(change.client, shards, from_us, fetched_us)
             && !is_unaware
+            && !awaits_retry
             && !starts_in_failover
             && !lacks_clear_record
     }
