@@ -56,6 +56,8 @@ def test_each_kind_of_lock_makes_reads_current(links, connect, options):
     with contextlib.suppress(NotImplementedError):
         backend.lock("probe")
         locks["django lock"] = lambda key: backend.lock(key).acquire()
+        raw_client = backend.client.get_client()
+        locks["raw lock"] = lambda key: raw_client.lock(options["prefix"] + "raw:" + key, timeout=60).acquire()
 
     old_reads = []
     with backend.cache, store.cache, region.cache:

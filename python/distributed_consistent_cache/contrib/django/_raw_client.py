@@ -43,7 +43,8 @@ class RawClients:
         It is for the application's own keys: cached entries have other names and another format. It is a `RedisCluster`
         on a Cluster, and always uses primaries. Both arguments are accepted for django-redis, and have no effect.
 
-        After its `flushall()` or `flushdb()`, the next read of this process finds no flushed entry.
+        After its `flushall()` or `flushdb()`, the next read of this process finds no flushed entry. Its `lock()` makes
+        reads current, as the backend's does.
 
         Raises NotImplementedError, and logs it once, on a fleet, on an in-process cache and without redis-py.
         """
@@ -62,6 +63,9 @@ class RawClients:
         client = self._make_client(deployment)
         for command in ("FLUSHALL", "FLUSHDB"):
             _after_reply(client, command, _refresh_caches)
+        # redis-py's `lock()` is a SET, whose reply does not show that it had NX.
+        for command in ("SET", "SETNX"):
+            _after_reply(client, command, functools.partial(_ServerOps.note_lock_taken, cache))
 
         _clients.append((source, client))
         return client
