@@ -22,6 +22,8 @@ mod fills;
 #[cfg(feature = "fleet")]
 mod fleet;
 #[cfg(feature = "fleet")]
+mod fleet_membership;
+#[cfg(feature = "fleet")]
 mod fleet_rules;
 #[cfg(all(feature = "fleet", unix))]
 mod fleet_servers;

@@ -9,7 +9,7 @@
 use std::sync::Arc;
 
 use super::Fleet;
-use super::history::HeartbeatReply;
+use super::history::{HeartbeatReply, heartbeats};
 use super::topology::Topology;
 use crate::protocol::request::{Request, Response};
 use crate::protocol::transport::{ServerBatch, Transport, send_request};
@@ -28,14 +28,18 @@ impl<T: Transport> Fleet<T> {
     pub(super) async fn newer_topology(&self, replies: &mut [HeartbeatReply]) -> Option<Topology> {
         let mut foreign = None;
         let newer = loop {
-            let ranks = replies
-                .iter()
-                .filter_map(|(id, reply)| Some((*id, reply.as_ref()?.heartbeat.topology)));
-            let newest = ranks
-                .max_by_key(|&(_, rank)| rank)
-                .filter(|&(_, rank)| rank > self.view().topology.rank());
-            let Some((server, rank)) = newest else { break None };
-            let Some(topology) = self.fetch_topology(server).await else {
+            let newest = heartbeats(replies)
+                .max_by_key(|(_, heartbeat)| heartbeat.known_topology())
+                .filter(|(_, heartbeat)| heartbeat.known_topology() > self.view().topology.rank());
+            let Some((server, heartbeat)) = newest else { break None };
+
+            let rank = heartbeat.known_topology();
+            let request = if heartbeat.has_evicted_topology() {
+                Request::TopologyCopy
+            } else {
+                Request::Topology
+            };
+            let Some(topology) = self.fetch_topology(server, request).await else {
                 break None;
             };
             if self.accept(&topology, replies) {
@@ -48,7 +52,10 @@ impl<T: Transport> Fleet<T> {
                 addresses,
             });
             for (id, reply) in replies.iter_mut() {
-                if reply.take_if(|reply| reply.heartbeat.topology == rank).is_some() {
+                if reply
+                    .take_if(|reply| reply.heartbeat.known_topology() == rank)
+                    .is_some()
+                {
                     foreign.holders.insert(*id);
                 }
             }
@@ -58,10 +65,22 @@ impl<T: Transport> Fleet<T> {
         newer
     }
 
-    async fn fetch_topology(&self, server: NodeId) -> Option<Topology> {
-        match send_request(&self.transport, server, Request::Topology).await? {
+    async fn fetch_topology(&self, server: NodeId, request: Request<'static>) -> Option<Topology> {
+        match send_request(&self.transport, server, request).await? {
             Response::Topology(text) => Topology::parse(&text?),
             _ => None,
+        }
+    }
+
+    /// Before a record is known: makes the older entries misses if a server has evicted keys. It may have evicted the
+    /// record, and their newer versions may be on servers that this client does not know.
+    pub(super) fn distrust_after_evictions(&self, batches: &[ServerBatch<'_>]) {
+        let has_evicted = |batch: &ServerBatch<'_>| {
+            let last = batch.reply.as_ref().ok().and_then(|reply| reply.responses.last());
+            matches!(last, Some(Response::Number(Some(1..))))
+        };
+        if batches.iter().any(has_evicted) {
+            self.view.rcu(|view| view.distrusting_older_records());
         }
     }
 
@@ -77,9 +96,9 @@ impl<T: Transport> Fleet<T> {
         if given.number > 0 {
             // All of our servers may have been replaced while this process was frozen. One that got in sync in its
             // current run holds no backup, so its record is our fleet's.
-            let mut heartbeats = replies.iter().filter_map(|(_, reply)| Some(&reply.as_ref()?.heartbeat));
-            let has_own_record = heartbeats
-                .any(|heartbeat| heartbeat.topology == topology.rank() && heartbeat.synced_member_id().is_some());
+            let has_own_record = heartbeats(replies).any(|(_, heartbeat)| {
+                heartbeat.known_topology() == topology.rank() && heartbeat.synced_member_id().is_some()
+            });
             return self.shares_a_member(topology) || has_own_record;
         }
 
@@ -147,7 +166,7 @@ impl<T: Transport> Fleet<T> {
         let Some(given) = self.view().topology.members.first().cloned() else {
             return;
         };
-        let Some(mut stored) = self.fetch_topology(given.member_id.id).await else {
+        let Some(mut stored) = self.fetch_topology(given.member_id.id, Request::Topology).await else {
             return;
         };
 

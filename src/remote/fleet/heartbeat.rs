@@ -12,12 +12,13 @@
 use std::sync::Arc;
 
 use super::Fleet;
-use super::history::{HeartbeatReply, TimedHeartbeat};
+use super::history::{HeartbeatReply, TimedHeartbeat, heartbeats};
+use super::repair::SETTLED_MS;
 use super::topology::Topology;
 use super::view::View;
 use crate::backend::skew::{self, ClockOffset, ClockSample};
 use crate::backend::{Backend, HEARTBEAT_AGE_MAX_MS};
-use crate::protocol::member::{Member, MemberId, Rank, State};
+use crate::protocol::member::{Member, MemberId, State};
 use crate::protocol::request::{Heartbeat, Request, Response};
 use crate::protocol::transport::{BatchReply, ServerBatch, Transport};
 use dcc_core::model::error::Error;
@@ -39,6 +40,17 @@ impl<T: Transport> Fleet<T> {
         Ok(())
     }
 
+    /// Runs after a write that began with this view. Returns the view's membership record if that has been replaced, and
+    /// the write took so long that a rebalance may not have waited for it, as when the process was paused.
+    pub(super) async fn outdated_membership<'v>(&self, view: &'v View) -> Option<&'v Topology> {
+        if self.transport.now_us().saturating_sub(view.refreshed_us) < SETTLED_MS * 1000 {
+            return None;
+        }
+
+        let _ = Box::pin(self.refresh_if_stale()).await;
+        Some(&*view.topology).filter(|&topology| *topology != *self.view().topology)
+    }
+
     /// Updates the view if a server did not respond (`None`), or responded on a new connection.
     pub(super) fn note_reply(&self, from: NodeId, reply: Option<&BatchReply>) {
         if self.view().changes_link(from, reply) {
@@ -57,6 +69,7 @@ impl<T: Transport> Fleet<T> {
             Request::ReadEpoch(0),
         ];
         requests.extend(self.shared.journal.has_dropped_since(0).then_some(Request::Persistence));
+        requests.extend((view.topology.number == 0).then_some(Request::Evictions));
         let batches = member_ids
             .iter()
             .map(|member_id| ServerBatch::new(member_id.id, requests.clone()))
@@ -81,6 +94,7 @@ impl<T: Transport> Fleet<T> {
         let clocks = skew::resample(&self.transport, samples, sent_us, received_us).await;
 
         self.observe_members(&view, &batches, &mut replies, sent_us);
+        self.distrust_after_evictions(&batches);
         let newer = self.newer_topology(&mut replies).await;
         self.record_heartbeats(&member_ids, &replies, &clocks, sent_us);
         self.shared
@@ -89,13 +103,9 @@ impl<T: Transport> Fleet<T> {
 
         self.after_clear(view.cleared);
         self.propagate_clear(&replies);
-        let ranks: Vec<_> = replies
-            .iter()
-            .filter_map(|(id, reply)| Some((*id, reply.as_ref()?.heartbeat.topology)))
-            .collect();
         match newer {
             Some(topology) => self.adopt(topology),
-            None => self.propagate_topology(&ranks).await,
+            None => self.propagate_topology(&replies).await,
         }
         self.review_eviction_risk();
 
@@ -193,17 +203,18 @@ impl<T: Transport> Fleet<T> {
         }
     }
 
-    /// Sends our membership record to the servers that have an older one.
-    async fn propagate_topology(&self, ranks: &[(NodeId, Rank)]) {
+    /// Sends our membership record to the servers that have an older one, or lack its copy.
+    async fn propagate_topology(&self, replies: &[HeartbeatReply]) {
         let view = self.view();
         let our_rank = view.topology.rank();
-        if self.shared.settings.read_only || ranks.iter().any(|&(_, rank)| rank > our_rank) {
+        let has_newer = heartbeats(replies).any(|(_, heartbeat)| heartbeat.known_topology() > our_rank);
+        if self.shared.settings.read_only || has_newer {
             return;
         }
 
         if view.topology.number == 0 {
             // No responding server has a record. Without a majority, one of the others might.
-            if ranks.len() > view.members().len() / 2 {
+            if heartbeats(replies).count() > view.members().len() / 2 {
                 let first = Topology {
                     number: 1,
                     ..Topology::clone(&view.topology)
@@ -214,9 +225,10 @@ impl<T: Transport> Fleet<T> {
         }
 
         let text = view.topology.to_text();
-        let behind = ranks.iter().filter(|(_, rank)| *rank < our_rank);
-        let store = |&(id, _): &(NodeId, Rank)| ServerBatch::new(id, vec![Request::StoreTopology(Arc::clone(&text))]);
-        let batches: Vec<_> = behind.map(store).collect();
+        let batches: Vec<_> = heartbeats(replies)
+            .filter(|(_, heartbeat)| heartbeat.topology != our_rank || heartbeat.topology_copy != our_rank)
+            .map(|(id, _)| ServerBatch::new(id, vec![Request::StoreTopology(Arc::clone(&text))]))
+            .collect();
         if !batches.is_empty() {
             self.transport.send_no_reply(batches);
         }

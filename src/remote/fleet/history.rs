@@ -20,6 +20,13 @@ pub(super) struct TimedHeartbeat {
 /// A server, and its heartbeat response if it gave one.
 pub(super) type HeartbeatReply = (NodeId, Option<TimedHeartbeat>);
 
+/// The servers that responded, and their responses.
+pub(super) fn heartbeats(replies: &[HeartbeatReply]) -> impl Iterator<Item = (NodeId, &Heartbeat)> {
+    replies
+        .iter()
+        .filter_map(|(id, reply)| Some((*id, &reply.as_ref()?.heartbeat)))
+}
+
 impl<T: Transport> Fleet<T> {
     /// Tells the client's history about each member of `view`. Call it before the view is updated from `replies`.
     pub(super) fn observe_members(

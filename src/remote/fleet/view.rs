@@ -20,6 +20,7 @@ use crate::protocol::request::{Heartbeat, Memory, MissedWrites, Response};
 use crate::protocol::transport::BatchReply;
 use dcc_core::model::hash::KeyHash;
 use dcc_core::model::ids::{NodeId, PartitionId};
+use dcc_core::model::node_set::NodeSet;
 use dcc_core::ring::Ring;
 
 /// What this client knows about one server.
@@ -54,6 +55,8 @@ pub struct View {
     pub refreshed_us: u64,
     /// The latest clear that any server reported.
     pub cleared: Option<Header>,
+    /// Records from before `since_us` are misses, because the membership record is unknown and may have been evicted.
+    distrusts_older: bool,
     present: Arc<Ring>,
     next: Option<Arc<Ring>>,
     members: Vec<MemberState>,
@@ -84,6 +87,7 @@ impl View {
             since_us: now_us,
             refreshed_us: 0,
             cleared: None,
+            distrusts_older: false,
             present: Arc::new(present),
             next: next.map(Arc::new),
         }
@@ -164,6 +168,24 @@ impl View {
     /// The state of a server. One that is not a member counts as down, so it gets no requests.
     pub fn state(&self, id: NodeId) -> State {
         self.member(id).map_or(State::Down, |member| member.state)
+    }
+
+    /// Whether a rebalance can lose a write that these servers have accepted, with hints for the `hinted` ones. Its scan
+    /// may already have passed a server that is leaving. `outdated` is the record that the write was sent under, if a
+    /// whole rebalance can have passed since.
+    pub(super) fn may_lose(
+        &self,
+        hash: KeyHash,
+        accepted: NodeSet,
+        hinted: NodeSet,
+        outdated: Option<&Topology>,
+    ) -> bool {
+        let has_missed_owner = outdated.is_some_and(|outdated| {
+            let was_addressed =
+                |id| accepted.union(hinted).contains(id) && outdated.member_id(id) == self.topology.member_id(id);
+            !self.owners(hash).all(was_addressed)
+        });
+        has_missed_owner || !accepted.iter().any(|id| self.topology.keeps(id))
     }
 
     /// The owner that evaluates the condition of a conditional write. All clients must choose the same one, so it is
@@ -346,11 +368,25 @@ impl View {
         self.cleared.is_some_and(|cleared| cleared.clears(header))
     }
 
-    /// Turns a response with a cleared record into a miss.
+    /// This view, in which the records from before it are misses until a membership record is adopted.
+    #[must_use]
+    pub(super) fn distrusting_older_records(&self) -> Self {
+        Self {
+            distrusts_older: self.topology.number == 0,
+            ..self.clone()
+        }
+    }
+
+    fn is_distrusted(&self, header: &Header) -> bool {
+        self.distrusts_older && header.written_ms < self.since_us.saturating_add_signed(self.ahead_us()) / 1000
+    }
+
+    /// Turns a response with a cleared or distrusted record into a miss.
     pub(super) fn after_clear(&self, response: Response) -> Response {
+        let is_void = |header: &Header| self.is_cleared(header) || self.is_distrusted(header);
         match response {
-            Response::Record(Some(record)) if self.is_cleared(&record.header) => Response::Record(None),
-            Response::Head(Some(header)) if self.is_cleared(&header) => Response::Head(None),
+            Response::Record(Some(record)) if is_void(&record.header) => Response::Record(None),
+            Response::Head(Some(header)) if is_void(&header) => Response::Head(None),
             response => response,
         }
     }

@@ -27,6 +27,7 @@ use super::batch::{FanOut, ReplicaReply, newest};
 use super::generation_keys::GenerationKeySearch;
 use super::reconcile::Admission;
 use super::stand_ins::may_stand_in;
+use super::topology::Topology;
 use super::view::View;
 use crate::backend::leases::Guard;
 use crate::backend::tombstones::{Allowance, TombstoneTtl};
@@ -407,6 +408,7 @@ impl<T: Transport> Fleet<T> {
             batch.push(pending);
         }
 
+        let first_view = self.view();
         let mut search = GenerationKeySearch::default();
         for round in 0_u32.. {
             let view = self.view();
@@ -452,12 +454,22 @@ impl<T: Transport> Fleet<T> {
             Box::pin(self.reconcile(split, None, Admission::IfRoom)).await;
         }
 
-        self.check_quorum(batch, quorum)
+        let outdated = self.outdated_membership(&first_view).await;
+        self.check_quorum(batch, quorum, outdated)
     }
 
-    /// The results of finished writes. One that too few owners have accepted is an error.
-    fn check_quorum(&self, batch: Vec<PendingWrite<'_>>, quorum: Quorum) -> Vec<Result<WriteOutcome, Error>> {
-        let required = quorum.required(self.view().topology.replicas).unwrap_or(1);
+    /// The results of finished writes. One is an error if too few owners have accepted it, or if a rebalance can lose it.
+    fn check_quorum(
+        &self,
+        batch: Vec<PendingWrite<'_>>,
+        quorum: Quorum,
+        outdated: Option<&Topology>,
+    ) -> Vec<Result<WriteOutcome, Error>> {
+        let view = self.view();
+        let required = quorum.required(view.topology.replicas).unwrap_or(1);
+        let may_be_lost = |pending: &PendingWrite<'_>| {
+            view.may_lose(pending.write.key.hash(), pending.accepted, pending.hinted, outdated)
+        };
         let quorum_error = |reached: u8| Error::Quorum {
             required: required.into(),
             reached: reached.into(),
@@ -465,6 +477,7 @@ impl<T: Transport> Fleet<T> {
 
         let results = batch.into_iter().map(|pending| match pending.result {
             Some(Ok(outcome)) if outcome.newest && outcome.reached < required => Err(quorum_error(outcome.reached)),
+            Some(Ok(outcome)) if outcome.newest && may_be_lost(&pending) => Err(quorum_error(0)),
             Some(result) => result,
             None => Err(quorum_error(0)),
         });

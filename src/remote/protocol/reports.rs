@@ -35,6 +35,8 @@ pub struct Heartbeat {
     pub cleared: Option<Header>,
     /// The rank of its membership record, or zeros if it has none.
     pub topology: Rank,
+    /// The rank of the copy of that record in its metadata key, or zeros if it has none.
+    pub topology_copy: Rank,
     /// It can store more without evicting.
     pub has_room: bool,
     /// It can be read without affecting its eviction order.
@@ -48,6 +50,21 @@ impl Heartbeat {
     pub(crate) fn synced_member_id(&self) -> Option<MemberId> {
         let (run, member_id) = self.synced_as?;
         (run == self.run).then_some(member_id)
+    }
+
+    /// Whether it has evicted its membership record, so that the copy counts. A restored backup is not in sync, and its
+    /// record may have been deleted on purpose.
+    pub(crate) fn has_evicted_topology(&self) -> bool {
+        self.topology == Rank::default() && self.synced_member_id().is_some()
+    }
+
+    /// The rank of the membership record that it holds or has evicted.
+    pub(crate) fn known_topology(&self) -> Rank {
+        if self.has_evicted_topology() {
+            self.topology_copy
+        } else {
+            self.topology
+        }
     }
 }
 

@@ -148,6 +148,8 @@ pub enum Request<'a> {
     EndResync(ResyncTarget, u64),
     /// Fleet: stores a membership record if it is newer. [`Response::Topology`] with the one that is stored afterwards.
     StoreTopology(Arc<str>),
+    /// Fleet: reads the copy of the membership record in the metadata key. [`Response::Topology`].
+    TopologyCopy,
     /// Fleet: the number of keys, of all programs. [`Response::Number`].
     KeyCount,
     /// Fleet: marks keys as used. [`Response::Number`] with how many of them exist.
@@ -345,6 +347,7 @@ impl Request<'_> {
                 | Self::Head(_)
                 | Self::Scan(..)
                 | Self::Topology
+                | Self::TopologyCopy
                 | Self::Heartbeat(_)
                 | Self::Hints(_)
                 | Self::Hint(..)
@@ -416,6 +419,7 @@ impl Request<'_> {
             Self::BeginResync(target, ticket) => Request::BeginResync(target, ticket),
             Self::EndResync(target, ticket) => Request::EndResync(target, ticket),
             Self::StoreTopology(text) => Request::StoreTopology(text),
+            Self::TopologyCopy => Request::TopologyCopy,
             Self::KeyCount => Request::KeyCount,
             Self::Touch(keys) => Request::Touch(keys),
             Self::Usage(metric, key) => Request::Usage(metric, own(key)),

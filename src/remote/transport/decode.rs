@@ -174,7 +174,9 @@ impl Decoder<'_> {
             (Request::Scan(..), Reply::List(page)) => keys(keyspace, page)?,
             (Request::Hints(_), Reply::List(hints)) => Response::Hints(hint_pairs(keyspace, hints)),
             (Request::Hints(_), Reply::Null) => Response::Hints(Vec::new()),
-            (Request::Topology | Request::StoreTopology(_), reply) => Response::Topology(text(&reply).map(Arc::from)),
+            (Request::Topology | Request::TopologyCopy | Request::StoreTopology(_), reply) => {
+                Response::Topology(text(&reply).map(Arc::from))
+            }
             (Request::Renew { .. }, Reply::Number(flag)) => Response::Renewed(flag == 1),
             (Request::Lease { .. }, Reply::Number(flag)) => Response::Lease(flag == 1),
             (Request::Hello, reply) => Response::Hello(self.hello(reply)),
@@ -433,6 +435,7 @@ fn hint_pairs<'a>(keyspace: &Keyspace, hints: impl Iterator<Item = Reply<'a>>) -
 fn heartbeat<'a>(mut fields: impl Iterator<Item = Reply<'a>>, info: &ServerInfo) -> Option<Heartbeat> {
     let time_us = time_us(&mut fields)?;
     let topology = fields.next()?;
+    let topology_copy = fields.next()?;
 
     let sync_state = fields.next()?;
     let mut sync_state = from_utf8(sync_state.bytes()?).ok()?.split(' ');
@@ -481,6 +484,7 @@ fn heartbeat<'a>(mut fields: impl Iterator<Item = Reply<'a>>, info: &ServerInfo)
         missed,
         cleared,
         topology: rank(topology.bytes()?),
+        topology_copy: rank(topology_copy.bytes()?),
         // Without INFO, assume that there is room.
         has_room: memory.as_ref().is_none_or(Memory::has_room),
         memory,

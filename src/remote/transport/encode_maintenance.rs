@@ -170,8 +170,13 @@ impl Encoder<'_> {
             Request::BeginResync(target, ticket) => self.resync(b"begin", *target, *ticket),
             Request::EndResync(target, ticket) => self.resync(b"end", *target, *ticket),
             Request::StoreTopology(text) => {
-                self.call_script(Script::StoreTopology, &[&keyspace.membership_record()], 1)
+                let keys = [&keyspace.membership_record()[..], &keyspace.metadata(0)];
+                self.call_script(Script::StoreTopology, &keys, 1)
                     .argument(text.as_bytes());
+            }
+            Request::TopologyCopy => {
+                let command = self.out.command(b"HGET", 2).argument(&keyspace.metadata(0));
+                command.argument(b"ring");
             }
             Request::Touch(keys) => {
                 self.out.command(b"TOUCH", keys.len());

@@ -1,6 +1,6 @@
--- A fleet member's state: its time, the first line of its membership record, its sync state, its clear record, its memory (used
--- bytes, limit and policy; '' if INFO is refused), and three fields for each member that has ever missed a write: its id,
--- the number of its hints or -1 if hints were lost, and when it last caught up.
+-- A fleet member's state: its time, the first lines of its membership record and of that record's copy, its sync state, its
+-- clear record, its memory (used bytes, limit and policy; '' if INFO is refused), and three fields for each member that has ever
+-- missed a write: its id, the number of its hints or -1 if hints were lost, and when it last caught up.
 --
 --   KEYS  the metadata key, the membership record, the hints of each member         ARGV  the member ids
 
@@ -29,7 +29,7 @@ if promoted and promoted ~= known.promoted then
 end
 
 local answer = {
-  now[1], now[2], first, known.filled or '', known.cleared or '',
+  now[1], now[2], first, (known.ring or ''):match('[^\n]*'), known.filled or '', known.cleared or '',
   said('used_memory:(%d+)'), said('maxmemory:(%d+)'), said('maxmemory_policy:([%w-]+)'),
 }
 

@@ -5,6 +5,7 @@
 //! ```
 
 mod edits;
+mod membership;
 mod migration;
 pub(super) mod recovery;
 mod usage;
@@ -17,7 +18,6 @@ use dcc_core::model::hash::KeyHash;
 use dcc_core::model::version::Timestamp;
 use dcc_core::model::version::Version;
 use dcc_embedded::runtime::simulated::Rng;
-use dcc_remote::fleet::topology::Topology;
 use dcc_remote::protocol::budget::Term;
 use dcc_remote::protocol::durability::{EpochReport, Persistence, Promotion, Replication};
 use dcc_remote::protocol::member::{MemberId, Rank};
@@ -39,6 +39,7 @@ struct Metadata {
     resync_ticket: Option<u64>,
     filled: Option<(u64, MemberId)>,
     in_sync_since_s: u64,
+    topology_copy: Option<(Rank, Arc<str>)>,
     cleared: Option<Header>,
     sweep: Option<Sweep>,
     history: Option<u64>,
@@ -266,13 +267,8 @@ impl Server {
             Request::Usage(_, key) => self.usage(&key, now_us),
             Request::SetUsage(_, usages) => self.set_usage(usages, now_us),
             Request::Topology => self.topology(),
-            Request::StoreTopology(text) => {
-                let rank = Topology::parse(&text).map(|topology| topology.rank());
-                if self.rank() < rank {
-                    self.memory.topology = rank.zip(Some(text));
-                }
-                self.topology()
-            }
+            Request::TopologyCopy => self.topology_copy(),
+            Request::StoreTopology(text) => self.store_topology(text),
             Request::Lease { kind, holder, ms } => {
                 let held = self.memory.leases.get(&kind);
                 let is_free = held.is_none_or(|&(other, until_us)| other == holder || until_us <= now_us);
@@ -386,14 +382,6 @@ impl Server {
         }
     }
 
-    fn topology(&self) -> Response {
-        Response::Topology(self.memory.topology.as_ref().map(|(_, text)| Arc::clone(text)))
-    }
-
-    fn rank(&self) -> Option<Rank> {
-        self.memory.topology.as_ref().map(|(rank, _)| *rank)
-    }
-
     /// The last clear in its current metadata.
     pub fn clear_record(&self) -> Option<Header> {
         self.memory.metadata.as_ref().and_then(|metadata| metadata.cleared)
@@ -447,6 +435,11 @@ impl Server {
                 .filter(|missed| missed.keys != Some(0))
                 .collect(),
             topology: self.rank().unwrap_or_default(),
+            topology_copy: metadata
+                .topology_copy
+                .as_ref()
+                .map(|(rank, _)| *rank)
+                .unwrap_or_default(),
             caught_up: member_ids
                 .iter()
                 .filter_map(|id| Some((*id, *metadata.caught_up.get(id)?)))

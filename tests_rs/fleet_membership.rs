@@ -1,0 +1,141 @@
+//! Changes of a fleet's membership beside evictions and paused clients, step by step on modelled servers.
+
+use distributed_consistent_cache::Error;
+use distributed_consistent_cache::remote::backend::{Backend, Settings};
+use distributed_consistent_cache::remote::client::Client;
+use distributed_consistent_cache::remote::fleet::Fleet;
+use distributed_consistent_cache::remote::fleet::topology::Topology;
+use distributed_consistent_cache::remote::protocol::transport::Transport;
+use distributed_consistent_cache::simulation::servers::direct::Direct;
+use distributed_consistent_cache::simulation::servers::model::Server;
+use distributed_consistent_cache::system::block_on::block_on;
+
+use crate::fleet::{client_of, connect, get, pair, put};
+
+const UNACKNOWLEDGED: Error = Error::Quorum {
+    required: 1,
+    reached: 0,
+};
+
+/// A new client whose URL names the first `count` servers. It has repaired nothing.
+fn new_client(servers: &Direct, count: usize, replicas: u8) -> Client<Fleet<Direct>> {
+    let list = Topology::first(&servers.addresses()[..count], replicas, 3_600_000).expect("valid");
+    client_of(servers.another_client(), Settings::default(), list)
+}
+
+fn names() -> impl Iterator<Item = String> {
+    (0..20).map(|number| format!("user:{number}"))
+}
+
+fn put_all(client: &Client<Fleet<Direct>>, value: &str, timestamp: u64) {
+    for name in names() {
+        put(client, &name, value, timestamp).expect("written");
+    }
+}
+
+fn assert_all_are(client: &Client<Fleet<Direct>>, value: &str) {
+    for name in names() {
+        assert_eq!(get(client, &name).as_deref(), Ok(value), "{name}");
+    }
+}
+
+fn finish_rebalance(client: &Client<Fleet<Direct>>) {
+    assert!(block_on(client.sync()).expect("open").complete);
+}
+
+fn evict_topologies(servers: &Direct) {
+    servers.servers.borrow_mut().iter_mut().for_each(Server::evict_topology);
+}
+
+#[test]
+fn new_client_reads_no_removed_server_after_the_record_was_evicted() {
+    let servers = Direct::new(3);
+    let client = connect(&servers, 3);
+    put_all(&client, "old", 1);
+    block_on(client.backend.remove_server(2)).expect("a majority");
+    finish_rebalance(&client);
+    put_all(&client, "new", 2);
+
+    evict_topologies(&servers);
+    let late = new_client(&servers, 3, 3);
+    assert_all_are(&late, "new");
+    assert_eq!(late.backend.view().topology, client.backend.view().topology);
+}
+
+#[test]
+fn new_client_finds_a_joined_server_after_the_record_was_evicted() {
+    let servers = Direct::new(2);
+    let client = connect(&servers, 1);
+    servers.add();
+    block_on(client.backend.add_server("sim:2", 1)).expect("a majority");
+    finish_rebalance(&client);
+    put_all(&client, "new", 2);
+
+    evict_topologies(&servers);
+    assert_all_are(&new_client(&servers, 2, 1), "new");
+}
+
+#[test]
+fn heartbeat_restores_an_evicted_copy_of_the_record() {
+    let (servers, client) = pair();
+    servers.servers.borrow_mut()[0].evict_metadata();
+    block_on(client.backend.heartbeat());
+    block_on(client.backend.heartbeat());
+
+    let view = client.backend.view();
+    assert_eq!(view.members()[0].heartbeat.topology_copy, view.topology.rank());
+}
+
+#[test]
+fn client_that_finds_no_record_on_an_evicting_server_reads_only_later_values() {
+    let (servers, client) = pair();
+    put(&client, "user:1", "cleared", 1).expect("written");
+    servers.add();
+    block_on(client.backend.add_server("sim:2", 1)).expect("a majority");
+    client.backend.transport().cut_off_from.borrow_mut().push(1);
+    block_on(client.clear()).expect("written");
+
+    // The only server that the new client reaches has missed the clear, and knows nothing of the one that joined.
+    evict_topologies(&servers);
+    servers.servers.borrow_mut()[1].evict_metadata();
+    servers.servers.borrow_mut()[0].is_up = false;
+    block_on(servers.sleep(2_000));
+    let late = new_client(&servers, 2, 2);
+    assert!(get(&late, "user:1").is_err());
+
+    put(&late, "user:1", "later", 2).expect("written");
+    assert_eq!(get(&late, "user:1").as_deref(), Ok("later"));
+}
+
+#[test]
+fn put_is_not_acknowledged_if_only_a_leaving_server_accepted_it() {
+    let (servers, client) = pair();
+    block_on(client.backend.remove_server(1)).expect("a majority");
+    servers.servers.borrow_mut()[0].is_up = false;
+    assert_eq!(put(&client, "user:1", "new", 2).err(), Some(UNACKNOWLEDGED));
+}
+
+#[test]
+fn put_is_not_acknowledged_if_its_client_was_paused_while_its_owner_was_removed() {
+    let servers = Direct::new(1);
+    let paused = connect(&servers, 1);
+    let other = connect(&servers, 1);
+    servers.after_round_trip(move |servers| {
+        servers.add();
+        block_on(other.backend.add_server("sim:1", 1)).expect("a majority");
+        finish_rebalance(&other);
+        block_on(other.backend.remove_server(0)).expect("a majority");
+        finish_rebalance(&other);
+    });
+
+    // The client cannot tell whether its put arrived before the pause or after it.
+    assert_eq!(put(&paused, "user:1", "new", 2).err(), Some(UNACKNOWLEDGED));
+    put(&paused, "user:1", "new", 2).expect("the new owner is known");
+}
+
+#[test]
+fn put_is_acknowledged_after_a_pause_without_a_rebalance() {
+    let (servers, client) = pair();
+    servers.after_round_trip(|servers| block_on(servers.sleep(10_000)));
+    assert!(put(&client, "user:1", "new", 2).expect("written").newest);
+}
