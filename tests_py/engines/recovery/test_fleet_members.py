@@ -1,4 +1,4 @@
-"""Members of a fleet that fail over, refuse writes or pause."""
+"""Members of a fleet that fail over, refuse writes, pause, or evict the membership record."""
 
 import contextlib
 
@@ -55,6 +55,21 @@ def test_member_that_refuses_writes_does_not_stop_the_repair_of_others(start):
     cache.put_many(dict.fromkeys(keys, "new"))
     away.start(saved=True)
     wait_until(lambda: all(b"new" in (record or b"") for record in away.ask("MGET", *(f"dcc:{key}" for key in keys))))
+
+
+def test_new_client_reads_no_removed_server_after_the_membership_record_was_evicted(start):
+    site = start(3)
+    keys = [f"row {number}" for number in range(30)]
+    with site.connect() as cache:
+        cache.put_many(dict.fromkeys(keys, "old"), 1)
+        cache.remove_server(2)
+        wait_until(lambda: cache.sync().converged and len(cache.servers()) == 2)
+        cache.put_many(dict.fromkeys(keys, "new"), 2)
+    assert site.ask("DEL", "dcc:~ring") == [1, 1, 1]
+
+    late = site.connect()
+    assert (len(late.servers()), late.get_many(keys)) == (2, dict.fromkeys(keys, ("new", 2)))
+    wait_until(lambda: sum(site.ask("EXISTS", "dcc:~ring")) == 2)
 
 
 @pytest.mark.timing
