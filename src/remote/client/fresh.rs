@@ -8,6 +8,7 @@
 //!
 //! A server queues a write's invalidation before it acknowledges the write. So the reply to a `PING` that is sent after
 //! the request began follows the invalidations of all earlier writes. A clear invalidates no key, so its record is read.
+//! A server with I/O threads needs a second `PING` (`resp/wire/barrier.rs`), for which only a later hit waits.
 //!
 //! Invariant: a request uses an entry of the near cache only if one of these holds.
 //!
@@ -25,7 +26,7 @@ use super::Client;
 use crate::backend::fresh::FreshRequest;
 use crate::backend::{Backend, Lookup, ReadOutcome, Roster};
 use crate::near::{NearLookup, Usage};
-use crate::protocol::member::State;
+use crate::protocol::member::{MemberId, State};
 use crate::protocol::transport::Transport;
 use dcc_core::model::error::Error;
 use dcc_core::model::generation_key;
@@ -122,7 +123,7 @@ impl<B: Backend> Client<B> {
             // Any read brings the clear record along. The caller's own read reports a failure.
             let _ = self.peek(first).await;
         }
-        self.wait_for_barriers(&round).await;
+        self.wait_for_barriers(&round, |_| true).await;
     }
 
     /// Whether only the barriers of the caller's request keep the near cache from serving this key's value. Sends them.
@@ -180,7 +181,9 @@ impl<B: Backend> Client<B> {
         keys: &[Key<'_>],
         outcomes: &[Result<ReadOutcome, Error>],
     ) {
-        self.wait_for_barriers(round).await;
+        // This read has its values from the servers, so it need not take longer than one round trip.
+        let is_quick = |server| !self.backend.transport().is_barrier_slow(server);
+        self.wait_for_barriers(round, is_quick).await;
         if round.owners.iter().all(|owner| round.request.passed.contains(owner)) {
             return;
         }
@@ -199,7 +202,8 @@ impl<B: Backend> Client<B> {
         }
     }
 
-    async fn wait_for_barriers(&self, round: &BarrierRound) {
+    /// Waits for the barriers of those owners that `is_awaited` selects, and records all that have passed.
+    async fn wait_for_barriers(&self, round: &BarrierRound, is_awaited: impl Fn(MemberId) -> bool) {
         let BarrierRound {
             request,
             began_us,
@@ -218,7 +222,8 @@ impl<B: Backend> Client<B> {
             return;
         }
 
-        for server in outstanding().filter(|server| owners.contains(server.id())) {
+        for server in outstanding().filter(|server| owners.contains(server.id()) && is_awaited(server.member.member_id))
+        {
             transport.wait_for_barrier(server.member.member_id, *began_us).await;
         }
         for server in outstanding() {

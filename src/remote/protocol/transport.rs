@@ -131,6 +131,11 @@ pub trait Transport {
         async {}
     }
 
+    /// Whether a barrier needs a second round trip on this server, and so ends later than a read that it goes along with.
+    fn is_barrier_slow(&self, _server: MemberId) -> bool {
+        false
+    }
+
     /// Whether the near cache has applied every invalidation that this server sent before `since_us`.
     fn has_barrier_passed(&self, _server: MemberId, _since_us: u64) -> bool {
         false

@@ -274,6 +274,11 @@ impl Transport for RespTransport {
         }
     }
 
+    fn is_barrier_slow(&self, server: MemberId) -> bool {
+        let listener = self.barriers.find(server);
+        listener.is_some_and(|listener| listener.barrier.takes_two_round_trips())
+    }
+
     fn has_barrier_passed(&self, server: MemberId, since_us: u64) -> bool {
         let listener = self.barriers.find(server);
         listener.is_some_and(|listener| listener.barrier.has_passed(since_us))

@@ -1,12 +1,15 @@
 //! A barrier for push messages: any thread or task sends a `PING` on a listener's connection, and waits until the
 //! listener's thread has read the reply. Used by fresh requests, and by the first call of an idle client.
 //!
+//! A server with I/O threads can answer that `PING` first, but has queued the earlier pushes by the time it reads the
+//! next command. So its reply is followed by a second `PING`, and only the reply to that one counts.
+//!
 //! Invariant: once a time has passed the barrier, every push that the server queued before that time has been applied.
 //! A caller never reads the connection, so a wait that times out leaves it open.
 
 use std::future::poll_fn;
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
@@ -27,13 +30,20 @@ const UNANSWERED_MAX: u32 = 128;
 #[derive(Clone)]
 pub struct PushBarrier {
     connection: Arc<Connection>,
-    ping: Arc<Commands>,
-    /// How long the server may be silent before callers stop waiting.
-    timeout: Duration,
     /// A forked child uses neither the connection nor the lock.
     generation: u32,
-    progress: Arc<Mutex<Progress>>,
-    on_pass: Arc<dyn Fn(u64) + Send + Sync>,
+    pings: Arc<Pings>,
+}
+
+/// What the callers share with the thread that reads the replies.
+struct Pings {
+    /// Weak, because the connection owns the callbacks of its requests.
+    connection: Weak<Connection>,
+    ping: Commands,
+    /// How long the server may be silent before callers stop waiting.
+    timeout: Duration,
+    progress: Mutex<Progress>,
+    on_pass: Box<dyn Fn(u64) + Send + Sync>,
 }
 
 struct Progress {
@@ -71,14 +81,23 @@ impl PushBarrier {
             is_closed: false,
             waiters: Vec::new(),
         };
+        let pings = Pings {
+            connection: Arc::downgrade(&connection),
+            ping,
+            timeout,
+            progress: Mutex::new(progress),
+            on_pass: Box::new(on_pass),
+        };
         Arc::ptr_eq(connection.info(), handshake).then(|| Self {
             connection,
-            ping: Arc::new(ping),
-            timeout,
             generation: generation(),
-            progress: Arc::new(Mutex::new(progress)),
-            on_pass: Arc::new(on_pass),
+            pings: Arc::new(pings),
         })
+    }
+
+    /// Whether a time needs two round trips to pass.
+    pub fn takes_two_round_trips(&self) -> bool {
+        self.connection.info().may_delay_pushes()
     }
 
     /// Whether it belongs to this process. A forked child must call no other method.
@@ -94,7 +113,7 @@ impl PushBarrier {
             return self.send_now(since_us);
         };
 
-        let progress = self.progress.lock();
+        let progress = self.pings.progress.lock();
         let is_sent = progress.sent_us >= since_us;
         let has_room = progress.unanswered < UNANSWERED_MAX;
         drop(progress);
@@ -109,7 +128,7 @@ impl PushBarrier {
     }
 
     fn send_now(&self, since_us: u64) -> bool {
-        let mut progress = self.progress.lock();
+        let mut progress = self.pings.progress.lock();
         if progress.sent_us >= since_us {
             return true;
         }
@@ -126,24 +145,12 @@ impl PushBarrier {
         progress.unanswered += 1;
         drop(progress);
 
-        let Ok(request) = self.connection.send(&self.ping, self.timeout) else {
-            self.close();
-            return false;
-        };
-
-        // An error reply follows the earlier pushes too.
-        let progress = Arc::clone(&self.progress);
-        let on_pass = Arc::clone(&self.on_pass);
-        request.when_complete(Box::new(move || {
-            on_pass(sent_us);
-            note_reply(&progress, sent_us);
-        }));
-        true
+        self.pings.send(sent_us, self.takes_two_round_trips())
     }
 
     /// Whether every push from before `since_us` has been applied.
     pub fn has_passed(&self, since_us: u64) -> bool {
-        self.progress.lock().passed_us >= since_us
+        self.pings.progress.lock().passed_us >= since_us
     }
 
     /// Waits until `since_us` has passed, the server has been silent for the timeout, or the barrier is closed.
@@ -166,7 +173,7 @@ impl PushBarrier {
 
         let mut timer = pin!(event_loop.sleep(limit));
         poll_fn(|context| {
-            let is_pending = self.progress.lock().is_pending(since_us);
+            let is_pending = self.pings.progress.lock().is_pending(since_us);
             if is_pending {
                 timer.as_mut().poll(context)
             } else {
@@ -178,18 +185,47 @@ impl PushBarrier {
 
     /// Returns how long the caller may wait, or `None` if it must not.
     fn add_waiter(&self, since_us: u64, waker: Waker) -> Option<Duration> {
-        let mut progress = self.progress.lock();
+        let mut progress = self.pings.progress.lock();
         if !progress.is_pending(since_us) {
             return None;
         }
 
-        let limit = self.timeout.checked_sub(progress.silent_since.elapsed())?;
+        let limit = self.pings.timeout.checked_sub(progress.silent_since.elapsed())?;
         progress.waiters.push((since_us, waker));
         Some(limit)
     }
 
     /// Ends all waits. The listener calls it when it stops reading the connection.
     pub fn close(&self) {
+        self.pings.close();
+    }
+}
+
+impl Pings {
+    /// Sends a `PING` for the time `sent_us`, and with `needs_second` another after its reply. Returns false if the
+    /// connection has ended.
+    fn send(self: &Arc<Self>, sent_us: u64, needs_second: bool) -> bool {
+        let connection = self.connection.upgrade();
+        let Some(Ok(request)) = connection.map(|connection| connection.send(&self.ping, self.timeout)) else {
+            self.close();
+            return false;
+        };
+
+        // An error reply follows the earlier pushes too.
+        let pings = Arc::clone(self);
+        request.when_complete(Box::new(move || {
+            if needs_second {
+                pings.progress.lock().silent_since = Instant::now();
+                pings.send(sent_us, false);
+            } else {
+                (pings.on_pass)(sent_us);
+                note_reply(&pings.progress, sent_us);
+            }
+        }));
+        true
+    }
+
+    fn close(&self) {
         let mut progress = self.progress.lock();
         progress.is_closed = true;
         let waiters = std::mem::take(&mut progress.waiters);

@@ -42,6 +42,8 @@ enum Step {
     Info,
     ConfigCheck,
     SizeLimit,
+    IoThreads,
+    Cpu,
     NoTouch,
     Persistence,
     Script,
@@ -64,9 +66,12 @@ impl Pipeline {
         }
     }
 
-    fn add_size_limits(&mut self) {
+    fn add_config(&mut self, settings: &Settings) {
         for name in SIZE_LIMITS {
             self.add(Step::SizeLimit, b"CONFIG", &[b"GET", name]);
+        }
+        if settings.on_push.is_some() {
+            self.add(Step::IoThreads, b"CONFIG", &[b"GET", b"io-threads"]);
         }
     }
 }
@@ -110,7 +115,7 @@ impl Handshake<'_> {
 
         if checks_config && self.permissions.config() == ConfigAccess::Allowed {
             let mut second = Pipeline::default();
-            second.add_size_limits();
+            second.add_config(self.settings);
             // A distant server may have needed nearly all the time for the first round trip.
             exchange(second, deadline.at_least(self.settings.connect_timeout / 2))?;
         }
@@ -163,12 +168,15 @@ impl Handshake<'_> {
             ConfigAccess::Unknown if self.login.is_some() => {
                 pipeline.add(Step::ConfigCheck, b"EVAL", &[CONFIG_CHECK, b"0"])
             }
-            ConfigAccess::Unknown | ConfigAccess::Allowed => pipeline.add_size_limits(),
+            ConfigAccess::Unknown | ConfigAccess::Allowed => pipeline.add_config(self.settings),
         }
 
         pipeline.add(Step::NoTouch, b"CLIENT", &[b"NO-TOUCH", b"OFF"]);
         if asks_info {
             pipeline.add(Step::Persistence, b"INFO", &[b"persistence"]);
+        }
+        if asks_info && self.settings.on_push.is_some() {
+            pipeline.add(Step::Cpu, b"INFO", &[b"cpu"]);
         }
 
         for script in &self.settings.scripts {
@@ -294,8 +302,21 @@ fn apply_reply(
 
             info.run_id = info_field(&text, "run_id:").map(str::to_owned);
             info.started_us = longest_uptime_us(&text).map_or(0, |uptime_us| began_us.saturating_sub(uptime_us));
+            info.has_io_threads = io_threads_in_server_section(&text, info.release());
         }
-        Step::SizeLimit => info.value_bytes_max = info.value_bytes_max.into_iter().chain(parse_size_limit(reply)).min(),
+        Step::IoThreads => {
+            if parse_setting(reply) == Some(1) {
+                info.has_io_threads = Some(false);
+            }
+        }
+        Step::Cpu => {
+            // Valkey lists each of its threads here since 9.1, also where `CONFIG` is hidden.
+            let text = text(reply);
+            if info_field(&text, "used_active_time_main_thread:").is_some() {
+                info.has_io_threads = Some(info_field(&text, "used_active_time_io_thread_1:").is_some());
+            }
+        }
+        Step::SizeLimit => info.value_bytes_max = info.value_bytes_max.into_iter().chain(parse_setting(reply)).min(),
         Step::NoTouch => info.has_no_touch = true,
         Step::Persistence => {
             let text = text(reply);
@@ -404,18 +425,27 @@ fn info_field<'a>(info: &'a str, prefix: &str) -> Option<&'a str> {
     info.lines().find_map(|line| line.strip_prefix(prefix))
 }
 
+/// What `INFO server` says about I/O threads that run beside the main thread.
+fn io_threads_in_server_section(info: &str, release: (u32, u32)) -> Option<bool> {
+    if let Some(version) = info_field(info, "valkey_version:") {
+        // Valkey starts its threads under load, so they count until its settings rule them out.
+        return Some(!version.starts_with("7."));
+    }
+    info_field(info, "io_threads_active:").map(|active| active != "0" && release.0 >= 8)
+}
+
 /// The server reports the difference of two times in whole seconds.
 fn longest_uptime_us(info: &str) -> Option<u64> {
     let uptime_s: u32 = info_field(info, "uptime_in_seconds:")?.parse().ok()?;
     Some((u64::from(uptime_s) + 1) * 1_000_000)
 }
 
-fn parse_size_limit(reply: Reply<'_>) -> Option<u64> {
+fn parse_setting(reply: Reply<'_>) -> Option<u64> {
     let (Reply::Map(setting) | Reply::List(setting)) = reply else {
         return None;
     };
     let (_, value) = setting.pairs().next()?;
-    text(value).parse().ok().filter(|&bytes| bytes > 0)
+    text(value).parse().ok().filter(|&number| number > 0)
 }
 
 /// The start of another service's reply. It may echo the request, so it is cut before `AUTH`.

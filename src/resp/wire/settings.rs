@@ -122,6 +122,8 @@ pub struct ServerInfo {
     pub started_us: u64,
     /// The user is known to lack the permission for `CLUSTER INFO` or `CLUSTER MYID`, as with the rule of earlier releases.
     pub denies_cluster_info: bool,
+    /// Whether I/O threads run beside its main thread. `None` if it does not say.
+    pub has_io_threads: Option<bool>,
 }
 
 impl ServerInfo {
@@ -134,6 +136,13 @@ impl ServerInfo {
     pub fn release(&self) -> (u32, u32) {
         let mut numbers = self.version.split('.').map(|number| number.parse().unwrap_or(0));
         (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0))
+    }
+
+    /// Whether it may answer a `PING` before it pushes the invalidation of a write that it has already acknowledged.
+    /// The I/O threads of Redis and Valkey can since version 8, when they began to run beside the main thread.
+    pub fn may_delay_pushes(&self) -> bool {
+        let has_concurrent_threads = matches!(self.software.as_str(), "redis" | "valkey") && self.release().0 >= 8;
+        self.has_io_threads.unwrap_or(has_concurrent_threads)
     }
 
     /// Whether it has `SET IFEQ`. Other software is not tried, because it might ignore the condition.
