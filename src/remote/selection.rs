@@ -374,8 +374,12 @@ impl Backend for SelectedBackend {
         chosen!(self, backend => backend.scan(server, cursor, pattern).await)
     }
 
-    async fn clear(&self) -> Result<(), Error> {
-        chosen!(self, backend => backend.clear().await)
+    async fn clear(&self, late_us: u64) -> Result<(), Error> {
+        chosen!(self, backend => backend.clear(late_us).await)
+    }
+
+    async fn begin_sweep(&self, until_us: u64) {
+        chosen!(self, backend => backend.begin_sweep(until_us).await);
     }
 
     async fn heartbeat(&self) {

@@ -87,6 +87,23 @@ def test_an_entry_is_read_and_invalidated_by_the_other_release(workers, name):
             catch_up(writer, other)
 
 
+def test_first_write_after_the_other_releases_clear_finds_no_value():
+    with own_site("single") as ((server,), start), start(OLD) as old, start(NEW) as new:
+        # No client can sweep, so the cleared records stay.
+        server.ask("SET", "site:~repairs", "another client", "EX", 600)
+        wait_until(lambda: server.ask("HEXISTS", "site:~ledger", "sweep"))
+
+        for writer, other in itertools.permutations([old, new]):
+            counter, lock = new_key(), new_key()
+            writer("cache.incr(key, 10)", key=counter)
+            other("cache.clear()")
+            assert writer("cache.incr(key)", key=counter) == 1
+
+            assert writer("cache.add(key, 1)", key=lock)
+            other("cache.clear()")
+            assert writer("cache.add(key, 2)", key=lock)
+
+
 def test_values_keep_their_type_timestamp_and_ttl(workers):
     writer, other = workers
     prefix, values = new_key(), VALUES | {"large": random.randbytes(300_000)}

@@ -14,8 +14,8 @@ use dcc_core::model::hybrid_clock::{CLOCK_TIMESTAMP_MIN_US, ManualClock};
 use dcc_core::model::version::Timestamp;
 
 /// The measured offset jitters by a few milliseconds with each heartbeat. The TTL clock ignores changes up to this
-/// size, or a remaining TTL could exceed the original one.
-const OFFSET_JITTER_US: u64 = 50_000;
+/// size, or a remaining TTL could exceed the original one. It also dates writes, so a clear must lead by more.
+pub(super) const OFFSET_JITTER_US: u64 = 10_000;
 
 /// This process's estimate of server time.
 #[derive(Debug, Default)]
@@ -59,7 +59,7 @@ impl Clock {
             let before_us = self.time_us(now_us);
             let was_synchronized = self.synchronized_from_us.load(Ordering::Relaxed) > 0;
             self.set_offset(common_offset_us(offsets.clone()));
-            if was_synchronized && before_us > self.time_us(now_us) + AHEAD_MAX_MS * 1000 {
+            if was_synchronized && before_us > self.time_us(now_us) {
                 self.reached_us.fetch_max(before_us, Ordering::Relaxed);
             }
 

@@ -6,11 +6,13 @@
 //! Invariant: every method may be called from any thread, and finishes after a bounded number of round trips.
 
 pub mod activity;
+pub(crate) mod clears;
 mod clock;
 mod counts;
 pub mod fresh;
 mod holds;
 pub mod leases;
+pub(crate) mod nested_caches;
 mod outcome;
 mod problem;
 mod roster;
@@ -251,12 +253,18 @@ pub trait Backend {
         pattern: Option<&[u8]>,
     ) -> impl Future<Output = Option<(Vec<Vec<u8>>, u64)>>;
 
-    /// Invalidates everything written so far by storing a clear record.
+    /// Stores a clear record, which invalidates everything that was written until `late_us` ago: see `clears.rs`.
     ///
     /// # Errors
     /// [`Error::NoLiveNode`] if no server stored the clear record, so nothing was cleared. [`Error::Quorum`] if other
     /// clients may not see it yet.
-    fn clear(&self) -> impl Future<Output = Result<(), Error>>;
+    fn clear(&self, late_us: u64) -> impl Future<Output = Result<(), Error>>;
+
+    /// Begins to delete the records that the latest clear covers, and stops soon after this process's clock reads
+    /// `until_us`. [`Backend::repair_tick`] does the rest.
+    fn begin_sweep(&self, _until_us: u64) -> impl Future<Output = ()> {
+        async {}
+    }
 
     /// Asks every server for its state. Call it every [`HEARTBEAT_MS`].
     fn heartbeat(&self) -> impl Future<Output = ()>;
@@ -333,37 +341,16 @@ pub trait Backend {
     }
 
     /// The write time of a tombstone that is sent again. It differs from the first one's, which can be the guard of a
-    /// fill that an evicted write has cancelled. Other writes of the seconds after a clear all share one write time.
+    /// fill that an evicted write has cancelled.
     fn repeated_tombstone_ms(&self) -> u64 {
         let now_ms = self.now_ms();
-        let follows_clear = self
-            .last_clear()
-            .is_some_and(|cleared| now_ms <= cleared.written_ms + 1);
-        if follows_clear { self.clear_horizon_ms() } else { now_ms }
-    }
+        let Some(cleared) = self.last_clear().filter(|cleared| now_ms <= cleared.written_ms + 1) else {
+            return now_ms;
+        };
 
-    /// The latest write time that a `clear` must cover if it starts now.
-    fn clear_horizon_ms(&self) -> u64 {
-        // Dated ahead, so that it also covers earlier writes of clients whose clocks run fast. Those may be dated after
-        // an earlier clear from a faster server, whose clear record a failover has lost.
-        let clock = &self.shared().clock;
-        let fastest_ms = (self.time_us() + clock.spread_us()).max(clock.reached_us()) / 1000;
-        (fastest_ms + AHEAD_MAX_MS).max(self.now_ms())
-    }
-
-    /// The clear record for a `clear` that starts now.
-    fn next_clear(&self) -> Header {
-        let written_ms = self.clear_horizon_ms();
-
-        let mut timestamp = self.next_timestamp();
-        if timestamp.get() > self.time_us() + 1_000 {
-            // The clock has gone back, so all clients count up from the same timestamp. Two clears must not get one
-            // clear record.
-            timestamp = Timestamp::new(timestamp.get() + self.transport().ticket() % 1_000).unwrap_or(timestamp);
-        }
-
-        let after_last_clear_ms = self.last_clear().map_or(0, |known| known.written_ms + 1);
-        Header::clear(timestamp, written_ms.max(after_last_clear_ms))
+        // Until the date of a clear, all other writes share one write time.
+        let elapsed_ms = self.time_us().saturating_sub(cleared.version.timestamp.get()) / 1000;
+        cleared.written_ms + elapsed_ms.max(2)
     }
 
     /// Records that the application uses the client. An idle one has its near cache confirmed, without waiting.

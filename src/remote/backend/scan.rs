@@ -2,6 +2,7 @@
 //!
 //! A key appears once for each server that has it, and a server may return it twice.
 
+use super::nested_caches::NestedCaches;
 use super::{Backend, Roster, ServerState};
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::node_set::NodeSet;
@@ -14,6 +15,8 @@ pub(crate) struct Scan {
     index: usize,
     cursor: u64,
     pattern: Option<Box<[u8]>>,
+    /// The nested caches on the server being scanned, if their keys are left out.
+    nested: Option<NestedCaches>,
     /// The servers that were scanned to the end.
     pub scanned: NodeSet,
 }
@@ -33,6 +36,7 @@ impl Scan {
             index: 0,
             cursor: 0,
             pattern: None,
+            nested: None,
             scanned: NodeSet::new(),
         }
     }
@@ -40,6 +44,12 @@ impl Scan {
     /// Lets the servers leave out the keys that do not match a pattern of literals and stars.
     pub(crate) fn matching(mut self, pattern: &[u8]) -> Self {
         self.pattern = Some(pattern.into());
+        self
+    }
+
+    /// Leaves out the keys of caches whose prefix starts with this one's. Pages are empty while it looks for those.
+    pub(crate) fn without_nested_caches(mut self) -> Self {
+        self.nested = Some(NestedCaches::default());
         self
     }
 
@@ -51,20 +61,38 @@ impl Scan {
     /// The next page and the server that it is from. A server that stops answering is skipped.
     pub(crate) async fn next_page(&mut self, backend: &impl Backend) -> Option<(NodeId, Vec<Vec<u8>>)> {
         while let Some(&server) = self.servers.get(self.index) {
-            let page = backend.scan(server, self.cursor, self.pattern.as_deref()).await;
-            self.cursor = page.as_ref().map_or(0, |(_, next)| *next);
-            if self.cursor == 0 {
-                self.index += 1;
+            if let Some(nested) = self.nested.as_mut().filter(|nested| !nested.is_complete()) {
+                if nested.search_page(backend, server).await.is_some() {
+                    return Some((server, Vec::new()));
+                }
+                self.next_server();
+                continue;
             }
 
-            if let Some((keys, next)) = page {
-                if next == 0 {
-                    self.scanned.insert(server);
-                }
-                return Some((server, keys));
+            let Some((mut keys, next)) = backend.scan(server, self.cursor, self.pattern.as_deref()).await else {
+                self.next_server();
+                continue;
+            };
+            if let Some(nested) = &self.nested {
+                keys.retain(|key| !nested.owns(key));
             }
+
+            self.cursor = next;
+            if next == 0 {
+                self.scanned.insert(server);
+                self.next_server();
+            }
+            return Some((server, keys));
         }
         None
+    }
+
+    fn next_server(&mut self) {
+        self.index += 1;
+        self.cursor = 0;
+        if let Some(nested) = &mut self.nested {
+            *nested = NestedCaches::default();
+        }
     }
 }
 

@@ -65,20 +65,25 @@ pub(crate) struct ClockSample {
 /// each server.
 ///
 /// A heartbeat ends with its last reply, so one silent server makes the times of all others a timeout old. A client
-/// without an earlier estimate would date its writes that much too early.
+/// without an earlier estimate would date its writes that much too early. The same holds if its process was paused
+/// during its first heartbeat, or connecting was slow, so a slow first sample is never the only one.
 pub(crate) async fn resample(
     transport: &impl Transport,
     samples: Vec<ClockSample>,
     sent_us: u64,
     received_us: u64,
 ) -> Vec<Option<ClockOffset>> {
-    // If all have answered, another round trip would be as slow.
     let has_silent = samples.iter().any(|sample| sample.time_us.is_none());
-    let error_max_us = TOLERATED_ERROR_US.max(received_us.saturating_sub(sent_us) / 2);
+    let round_trip_us = received_us.saturating_sub(sent_us);
+    let error_max_us = TOLERATED_ERROR_US.max(round_trip_us / 2);
     let if_imprecise = |sample: &ClockSample| {
         let mut clock = sample.estimate;
         clock.update(sample.time_us?, sent_us, received_us);
-        (has_silent && clock.error_us > error_max_us).then_some(clock)
+
+        // Otherwise, if all have answered, another round trip would be as slow.
+        let is_slow_first = sample.estimate.ahead_us.is_none() && round_trip_us > TOLERATED_ERROR_US;
+        let is_delayed = has_silent && clock.error_us > error_max_us;
+        (is_slow_first || is_delayed).then_some(clock)
     };
     let mut clocks: Vec<_> = samples.iter().map(if_imprecise).collect();
 

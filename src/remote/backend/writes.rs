@@ -2,10 +2,11 @@
 
 use super::WriteOptions;
 use crate::protocol::edit::{Change, Edit, IfMissing};
-use crate::protocol::record::{Header, Record};
+use crate::protocol::record::{Header, Record, UNKNOWN_CLEAR_MAX_MS};
 use crate::protocol::request::Request;
 use dcc_core::model::error::{Error, quote_key};
 use dcc_core::model::generation_key;
+use dcc_core::model::hybrid_clock::is_past_clock_timestamp;
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::key::Key;
 use dcc_core::model::value::Form;
@@ -15,9 +16,6 @@ use dcc_resp::wire::{ServerError, ServerErrorKind};
 
 /// How often a write is sent again after it met a clear, or a version that it should replace.
 pub(crate) const RETRIES_MAX: u32 = 8;
-
-/// How often a clear is repeated when it loses to a concurrent clear.
-pub(crate) const CLEAR_TRIES: u32 = 4;
 
 /// How the error of a full server begins. `contrib/_full_server.py` looks for it too.
 const NO_ROOM: &str = "it has no room for";
@@ -40,6 +38,19 @@ pub(crate) fn written_ms(now_ms: u64, cleared: Option<Header>, options: &WriteOp
     options
         .since_ms
         .unwrap_or(now_ms.max(after_clear_ms).max(options.earliest_ms))
+}
+
+/// The time at which a value was read from its source, as far as its timestamp tells. A fill and a guarded set have the
+/// time of their miss. The write is dated with it, so that a clear since then covers it, even an unknown one.
+#[inline]
+pub(crate) fn origin_ms(write: &Write<'_>, now_ms: u64, time_us: u64) -> u64 {
+    let timestamp = write.version.timestamp;
+    if write.by_clock || write.value.is_none() || !is_past_clock_timestamp(timestamp) {
+        return now_ms;
+    }
+
+    let age_ms = time_us.saturating_sub(timestamp.get()) / 1000;
+    now_ms.saturating_sub(age_ms.min(UNKNOWN_CLEAR_MAX_MS))
 }
 
 /// The server-side TTL of a put script's record. Without a tombstone TTL, it only replaces another record.

@@ -88,7 +88,7 @@ impl<B: Backend> Client<B> {
         self.backend.ready().await?;
         let roster = self.backend.roster();
         let counts = &self.backend.shared().counts;
-        let mut scan = Scan::new(&roster);
+        let mut scan = Scan::new(&roster).without_nested_caches();
         let mut seen = HashSet::new();
         let mut checked = Checked::default();
 

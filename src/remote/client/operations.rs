@@ -6,10 +6,11 @@ use std::time::Duration;
 use super::Client;
 use crate::backend::leases::LeaseRequest;
 use crate::backend::scan::Scan;
-use crate::backend::{Backend, Fetch, RepairReport, Replica, ReplicaContent};
+use crate::backend::{Backend, Fetch, RepairReport, Replica, ReplicaContent, clears};
 use crate::near::Sample;
 use crate::protocol::member::State;
 use crate::protocol::record::Header;
+use crate::protocol::transport::Transport;
 use dcc_core::model::error::Error;
 use dcc_core::model::generation_key;
 use dcc_core::model::hash::KeyFingerprint;
@@ -168,6 +169,10 @@ impl<B: Backend> Client<B> {
     ) -> Result<(), Error> {
         self.backend.ready().await?;
         let mut scan = Scan::new(&self.backend.roster()).matching(pattern);
+        // A pattern that begins with text names its keys, as on plain Redis, and is spared the second scan.
+        if pattern.starts_with(b"*") {
+            scan = scan.without_nested_caches();
+        }
         let mut seen = HashSet::new();
 
         while let Some((_, names)) = scan.next_page(&self.backend).await {
@@ -185,16 +190,29 @@ impl<B: Backend> Client<B> {
         self.backend.roster().check_covered(scan.scanned, why)
     }
 
-    /// Invalidates everything written so far. If no server stores the clear record, the clear is retried in the
-    /// background.
+    /// Invalidates everything written so far, and waits until no new write can count as cleared. If no server stores
+    /// the clear record, the clear is retried in the background.
     ///
     /// # Errors
     /// [`Error::Closed`], and those of [`Backend::clear`].
     pub async fn clear(&self) -> Result<(), Error> {
+        let backend = &self.backend;
+        self.store_clear(None).await?;
+
+        let until_us = clears::passed_at_us(backend);
+        backend.begin_sweep(until_us).await;
+        let remaining_us = until_us.saturating_sub(backend.now_us());
+        backend.transport().sleep(remaining_us.div_ceil(1000)).await;
+        Ok(())
+    }
+
+    /// Stores the record of a new clear, or of the one that failed after it began at `failed_us`.
+    pub(super) async fn store_clear(&self, failed_us: Option<u64>) -> Result<(), Error> {
         self.backend.ready().await?;
         let journal = &self.backend.shared().journal;
-        let began_us = self.backend.now_us();
-        let result = self.backend.clear().await;
+        let now_us = self.backend.now_us();
+        let began_us = failed_us.unwrap_or(now_us);
+        let result = self.backend.clear(now_us.saturating_sub(began_us)).await;
 
         // A clear record that one server has stored is spread to the others.
         if let Ok(()) | Err(Error::Quorum { reached: 1.., .. }) = result {
@@ -228,11 +246,23 @@ impl<B: Backend> Client<B> {
             let newer = newest.filter(|held| held.version > version && !held.version.is_same_value(version));
 
             let at_ms = self.backend.shared().clock.time_us(at_us) / 1000;
-            if let Some(stale_ms) = newer.map_or(Some(0), |held| at_ms.checked_sub(held.written_ms)) {
+            if let Some(stale_ms) = newer.map_or(Some(0), |held| at_ms.checked_sub(stored_ms(held)?)) {
                 near.meter().note(stale_ms);
             }
         }
     }
+}
+
+/// When a record was stored. `None` if it may have been dated back by an unknown time, as a result is by its computation.
+fn stored_ms(header: Header) -> Option<u64> {
+    let timestamp = header.version.timestamp;
+    if !hybrid_clock::is_clock_timestamp(timestamp) {
+        return Some(header.written_ms);
+    }
+
+    let timestamp_ms = timestamp.get() / 1000;
+    let is_dated_back = header.version.lifetime.is_result() || timestamp_ms + clears::LEAD_MS < header.written_ms;
+    (header.is_remove() || !is_dated_back).then_some(header.written_ms.max(timestamp_ms))
 }
 
 fn newest_version(replicas: &[Replica]) -> Option<Version> {

@@ -239,9 +239,11 @@ impl<B: Backend> Client<B> {
 
         self.verify_histories().await;
         let roster = self.backend.roster();
-        if shared.journal.needs_clear() && roster.confirmed().next().is_some() {
+        if let Some(failed_us) = shared.journal.pending_clear_us()
+            && roster.confirmed().next().is_some()
+        {
             // If it fails, it stays pending.
-            let _ = self.clear().await;
+            let _ = self.store_clear(Some(failed_us)).await;
         }
         if roster.up().next().is_some() {
             self.repeat(shared.journal.pending(None)).await;
@@ -455,7 +457,7 @@ impl<B: Backend> Client<B> {
 
             let is_current = stored == Some(history_id);
             if !is_current && !is_cleared && (has_lost || stored.is_some() && !is_harmless) {
-                if self.clear().await.is_err() {
+                if self.store_clear(None).await.is_err() {
                     continue;
                 }
                 log::warn!(target: LOG_TARGET, "a server has restarted or failed over, so the cache was cleared (on_data_loss=\"clear\")");

@@ -1,8 +1,8 @@
 //! `clear()` on a deployment, and the background work that follows it.
 //!
 //! A clear stores one clear record on each primary, and readers ignore older records. One client then scans each
-//! primary once and deletes those records. That frees their memory, and keeps them from returning if the clear record
-//! is ever evicted.
+//! primary and deletes those records. That frees their memory, and keeps them from returning if the clear record
+//! is ever evicted. The clearing client begins this sweep while it waits for the clear's date (`backend/clears.rs`).
 
 use std::borrow::Cow;
 use std::sync::atomic::Ordering;
@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use super::Deployment;
 use super::layout::Primary;
 use super::route::{RouteMode, RoutedReply};
-use crate::backend::{Backend, writes};
+use crate::backend::{Backend, clears};
 use crate::protocol::member::State;
 use crate::protocol::record::Header;
 use crate::protocol::request::{ClearState, LeaseKind, MetadataKey, Request, Response, Sweep};
@@ -39,16 +39,12 @@ struct ScanPage {
 impl<T: Transport> Deployment<T> {
     /// Stores a new clear record on every primary. If only some store it, the call fails, because a client that reaches
     /// only the others still reads the cleared records. [`Deployment::maintain`] then copies the clear record to them.
-    pub(super) async fn store_clear(&self) -> Result<(), Error> {
-        for tries_left in (0..writes::CLEAR_TRIES).rev() {
-            let clear = self.next_clear();
-            let metadata_keys: Vec<_> = self
-                .layout
-                .load()
-                .primaries
-                .iter()
-                .filter_map(|primary| primary.metadata)
-                .collect();
+    pub(super) async fn store_clear(&self, late_us: u64) -> Result<(), Error> {
+        let lead_ms = self.clear_lead_ms().await;
+
+        for tries_left in (0..clears::TRIES).rev() {
+            let clear = clears::next_record(self, lead_ms, late_us);
+            let metadata_keys = self.metadata_keys();
             let requests = metadata_keys
                 .iter()
                 .map(|&metadata| Request::Clear(metadata, clear))
@@ -91,6 +87,25 @@ impl<T: Transport> Deployment<T> {
             break;
         }
         Ok(())
+    }
+
+    /// How far ahead a clear must be dated. Asks the primaries, because a client may have started since the last heartbeat.
+    async fn clear_lead_ms(&self) -> u64 {
+        let requests = self.metadata_keys().into_iter().map(Request::ReadClearState).collect();
+        let replies = self.route(requests, RouteMode::Plain).await;
+
+        let has_legacy_clients =
+            |reply: &RoutedReply| matches!(reply.response, Ok(Response::ClearState(state)) if state.has_legacy_clients);
+        if replies.iter().any(has_legacy_clients) {
+            clears::LEGACY_LEAD_MS
+        } else {
+            clears::LEAD_MS
+        }
+    }
+
+    fn metadata_keys(&self) -> Vec<MetadataKey> {
+        let layout = self.layout.load();
+        layout.primaries.iter().filter_map(|primary| primary.metadata).collect()
     }
 
     /// Whether a client has used this prefix on these servers, as far as the last heartbeat showed.
@@ -139,6 +154,29 @@ impl<T: Transport> Deployment<T> {
             }
         }
 
+        self.sweep_all(requests, sweeps, self.now_us() + SWEEP_US).await;
+    }
+
+    /// Begins the sweep for the clear that this client has just stored.
+    pub(super) async fn sweep_after_clear(&self, until_us: u64) {
+        let layout = self.layout.load_full();
+        let sweep = Sweep {
+            cleared_ms: layout.cleared.map_or(0, |cleared| cleared.written_ms),
+            ..Sweep::default()
+        };
+
+        let primaries = layout.primaries.iter();
+        let sweeps = primaries.filter_map(|primary| Some((primary.id(), primary.metadata?, sweep)));
+        self.sweep_all(Vec::new(), sweeps.collect(), until_us).await;
+    }
+
+    /// Sends requests, and then continues these sweeps if no other client is sweeping.
+    async fn sweep_all(
+        &self,
+        mut requests: Vec<Request<'_>>,
+        sweeps: Vec<(NodeId, MetadataKey, Sweep)>,
+        until_us: u64,
+    ) {
         if !sweeps.is_empty() {
             let holder = self.ticket.load(Ordering::Relaxed);
             requests.push(Request::Lease {
@@ -155,11 +193,11 @@ impl<T: Transport> Deployment<T> {
         let has_lease = replies
             .last()
             .is_some_and(|reply| matches!(reply.response, Ok(Response::Lease(true))));
-        let Some(cleared) = layout.cleared.filter(|_| has_lease) else {
+        let Some(cleared) = self.last_clear().filter(|_| has_lease) else {
             return;
         };
 
-        let share_us = SWEEP_US / sweeps.len() as u64;
+        let share_us = until_us.saturating_sub(self.now_us()) / sweeps.len() as u64;
         for (server, metadata, sweep) in sweeps {
             self.sweep(server, metadata, cleared, sweep, self.now_us() + share_us)
                 .await;
@@ -168,6 +206,9 @@ impl<T: Transport> Deployment<T> {
 
     /// Continues the sweep of one primary, and stores how far it got.
     async fn sweep(&self, server: NodeId, metadata: MetadataKey, cleared: Header, mut sweep: Sweep, until_us: u64) {
+        let search = self.nested.advance(self, server, sweep.cleared_ms, until_us);
+        let Some(nested) = search.await else { return };
+
         for _ in 0..SWEEP_PAGES {
             let mut page = self.scan_page(server, sweep.cursor).await;
             if sweep.cursor != 0 && page.as_ref().is_some_and(|page| page.run != sweep.run) {
@@ -178,8 +219,10 @@ impl<T: Transport> Deployment<T> {
                 return;
             };
 
+            let cleared = clears::for_purge(self, cleared);
             let purges = keys
                 .into_iter()
+                .filter(|key| !nested.owns(key))
                 .map(|key| Request::Purge(Cow::Owned(key), cleared))
                 .collect();
             let replies = self.route(purges, RouteMode::Background).await;

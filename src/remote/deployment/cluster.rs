@@ -15,16 +15,13 @@ use super::layout::{Layout, Primary};
 use super::report::HeartbeatReport;
 use super::slot_map::{NodeView, OwnerState, SlotMap};
 use crate::backend::{Backend, Problem};
+use crate::protocol::keyspace::{NUMBERED_METADATA_KEYS, metadata_key_in};
 use crate::protocol::member::State;
-use crate::protocol::request::{ClusterNode, MetadataKey, Request, SlotReport};
-use crate::protocol::slot::{Slot, slot_of};
+use crate::protocol::request::{ClusterNode, Request, SlotReport};
+use crate::protocol::slot::{SLOTS, Slot, slot_of};
 use crate::protocol::transport::{ServerBatch, Transport};
 use dcc_core::model::ids::NODES_MAX;
 use dcc_core::system::warn_once::warn_once;
-
-/// How many metadata key names are tried to find one in each primary's slots. Enough for a primary with 1 % of the
-/// slots.
-const METADATA_KEYS: MetadataKey = 1024;
 
 /// While no primary serves, a seed is dialled again in one of this many heartbeats. It may be a load balancer.
 const REDIAL_ROUNDS: u64 = 4;
@@ -371,12 +368,24 @@ impl<T: Transport> Deployment<T> {
     /// which migrates with its slot, is always among them.
     fn assign_metadata_keys(&self, layout: &mut Layout) {
         let mut assigned = vec![None; usize::from(NODES_MAX)];
-        for number in 0..METADATA_KEYS {
+        for number in 0..NUMBERED_METADATA_KEYS {
             if layout.slots.owners().all(|&id| assigned[usize::from(id)].is_some()) {
                 break;
             }
             if let Some(&id) = layout.slots.owner(slot_of(&[&self.config.keyspace.metadata(number)])) {
                 assigned[usize::from(id)].get_or_insert(number);
+            }
+        }
+
+        // A hash tag in the prefix decides the slot of every name. The other primaries then hold no keys.
+        if layout.slots.owners().any(|&id| assigned[usize::from(id)].is_none()) {
+            for slot in 0..SLOTS {
+                if let Some(&id) = layout.slots.owner(slot)
+                    && assigned[usize::from(id)].is_none()
+                    && slot_of(&[&self.config.keyspace.metadata(metadata_key_in(slot))]) == slot
+                {
+                    assigned[usize::from(id)] = Some(metadata_key_in(slot));
+                }
             }
         }
 

@@ -35,7 +35,7 @@ pub(super) struct Primary {
     pub(super) confirmed_us: u64,
     pub(super) clock: ClockOffset,
     pub(super) memory: Option<Memory>,
-    /// Its metadata key. `None` if it owns the slot of none.
+    /// Its metadata key. `None` if it can hold no key of the cache.
     pub(super) metadata: Option<MetadataKey>,
     /// What that key held at the last heartbeat, if it could be read.
     pub(super) clear_state: Option<ClearState>,

@@ -5,6 +5,7 @@
 //!   read.rs, write.rs, clear.rs     the operations
 //!   put_request.rs                  the header, TTL and checks of each write
 //!   delete.rs                       a framework's delete, without a script
+//!   unknown_clear.rs                a write whose script did not know the latest clear
 //!   edit.rs                         leases, touches and counters, which a script decides
 //!   route.rs                        sends each request to its slot's owner; follows redirects
 //!   layout.rs, slot_map.rs          the primaries and their slots
@@ -31,6 +32,7 @@ mod report;
 mod route;
 mod sentinel;
 mod slot_map;
+mod unknown_clear;
 mod votes;
 mod write;
 
@@ -40,6 +42,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use arc_swap::ArcSwap;
 
 use super::backend::leases::{LeaseOutcome, LeaseRequest, Renewal};
+use super::backend::nested_caches::NestedSearches;
 use super::backend::{
     Backend, Fetch, NativeDelete, PendingDependents, ReadOutcome, Reads, RepairReport, Replica, Roster, Shared,
     WriteOptions, WriteOutcome,
@@ -122,6 +125,8 @@ pub struct Deployment<T> {
     heartbeats: AtomicU64,
     ticks: AtomicU64,
     native_deletes: delete::NativeDeletes,
+    /// The caches whose keys the sweep leaves alone.
+    nested: NestedSearches,
 }
 
 impl<T: Transport> Deployment<T> {
@@ -137,6 +142,7 @@ impl<T: Transport> Deployment<T> {
             heartbeats: AtomicU64::new(0),
             ticks: AtomicU64::new(0),
             native_deletes: delete::NativeDeletes::default(),
+            nested: NestedSearches::default(),
         };
         deployment.update(|layout| deployment.config.seeds.reset(layout));
         deployment
@@ -322,8 +328,12 @@ impl<T: Transport> Backend for Deployment<T> {
         }
     }
 
-    fn clear(&self) -> impl Future<Output = Result<(), Error>> {
-        self.store_clear()
+    fn clear(&self, late_us: u64) -> impl Future<Output = Result<(), Error>> {
+        self.store_clear(late_us)
+    }
+
+    fn begin_sweep(&self, until_us: u64) -> impl Future<Output = ()> {
+        self.sweep_after_clear(until_us)
     }
 
     fn heartbeat(&self) -> impl Future<Output = ()> {

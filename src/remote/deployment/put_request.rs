@@ -40,7 +40,12 @@ impl<T: Transport> Deployment<T> {
             now_ms,
             ..
         } = *round;
-        let header = writes::header_of(&write, writes::written_ms(now_ms, layout.cleared, options));
+        let origin_ms = if write.by_clock || options.as_copy {
+            now_ms
+        } else {
+            writes::origin_ms(&write, now_ms, self.time_us())
+        };
+        let header = writes::header_of(&write, writes::written_ms(origin_ms, layout.cleared, options));
         let ttl = self.shared.tombstones.ttl_of(&write, options, false);
         let tombstone_ms = ttl.ms(options.allowance, self.config.tombstone_ms);
         let server_ttl_ms = writes::server_ttl_ms(header, now_ms, tombstone_ms);

@@ -28,6 +28,9 @@ const BACKOFF_MAX_MS: u64 = 50;
 /// How long the target of a redirect stays in the layout if it owns no slot.
 const WANTED_US: u64 = 10_000_000;
 
+/// For this long after a clear, every read brings the clear record along.
+const CLEAR_SERIES_US: u64 = 2_000_000;
+
 /// What a call adds to its requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RouteMode {
@@ -298,6 +301,7 @@ impl<T: Transport> Deployment<T> {
 
         let reads_clear = mode == RouteMode::ReadsClear || self.shared.freshness.needs_clear_record();
         for batch in batches.iter_mut().filter(|batch| !batch.is_asking) {
+            let reads_clear = reads_clear || self.may_meet_another_clear(layout, &batch.requests);
             // A heartbeat that got `CLUSTERDOWN` has not read the clear record.
             let primary = layout
                 .primary(batch.server)
@@ -307,6 +311,14 @@ impl<T: Transport> Deployment<T> {
             }
         }
         (batches, indexes)
+    }
+
+    /// Whether these requests read values shortly after a clear. Clears come in series, and a read that does not know of
+    /// the next one could return what a write has stored before it learned of that clear and was repeated.
+    #[inline]
+    fn may_meet_another_clear(&self, layout: &Layout, requests: &[Request<'_>]) -> bool {
+        let is_recent = |cleared: Header| self.time_us().abs_diff(cleared.version.timestamp.get()) < CLEAR_SERIES_US;
+        layout.cleared.is_some_and(is_recent) && requests.iter().any(Request::reads_value)
     }
 
     /// Whether a cluster node's reply may be from another cluster, so that it must not be used. No write has been

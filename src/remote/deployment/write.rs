@@ -1,8 +1,8 @@
 //! A deployment's writes: one put-if-newer script on the key's primary.
 //!
 //! The script names only the record's key, so it cannot see the server's clear record. The client passes the latest
-//! clear that it knows, and reads the clear record in the same pipeline. If that reveals a newer clear, the write is
-//! dated after it and repeated.
+//! clear that it knows, and reads the clear record in the same pipeline. If that reveals a newer clear, the write may
+//! have to be repeated or undone: see `unknown_clear.rs`.
 
 use std::borrow::Cow;
 
@@ -10,11 +10,12 @@ use super::Deployment;
 use super::layout::Layout;
 use super::put_request::PutRound;
 use super::route::{ClearRead, RouteMode, RoutedReply};
+use super::unknown_clear::{ClearVerdict, SentWrite};
 use crate::backend::leases::{Guard, LeaseRequest, Renewal, TtlExtension};
 use crate::backend::writes::{self, RETRIES_MAX};
 use crate::backend::{Backend, ReadOutcome, WriteOptions, WriteOutcome, foreign_key};
 use crate::protocol::record::Header;
-use crate::protocol::request::{PutResult, Request, Response};
+use crate::protocol::request::{PutResult, REPLACING_TOMBSTONE_MS, Request, Response};
 use crate::protocol::transport::{Transport, TransportError};
 use crate::recovery::invalidation::Invalidation;
 use dcc_core::model::error::Error;
@@ -49,8 +50,11 @@ pub(super) const fn may_leave_generation_key(write: &RoutedReply, generation_key
 /// A write in progress.
 struct PendingWrite<'a> {
     write: Write<'a>,
-    /// The header of the last try.
+    /// The header of the last try, and whether its script took the timestamp for a clock's.
     header: Header,
+    by_clock: bool,
+    /// The covered record that it has replaced, although it should have been cancelled.
+    revived: Option<Header>,
     guard: Option<Header>,
     tries: u32,
     /// A server has found it ahead of its clock.
@@ -58,7 +62,7 @@ struct PendingWrite<'a> {
     result: Option<Result<WriteOutcome, Error>>,
 }
 
-impl PendingWrite<'_> {
+impl<'a> PendingWrite<'a> {
     const fn rejected(&self, was_live: bool) -> WriteOutcome {
         WriteOutcome::rejected(self.write.version, was_live)
     }
@@ -86,22 +90,33 @@ impl PendingWrite<'_> {
         };
 
         self.tries += 1;
-        let may_retry = self.tries <= RETRIES_MAX;
+        let sent = SentWrite {
+            write: &self.write,
+            header: self.header,
+            by_clock: self.by_clock,
+            options,
+        };
+        match (result, sent.verdict(result, cleared)) {
+            (PutResult::NoRoom | PutResult::Ahead, _) | (_, ClearVerdict::Stands) => {}
+            (_, ClearVerdict::Repeat) if self.tries <= RETRIES_MAX => return None,
+            (_, ClearVerdict::Repeat | ClearVerdict::Cancelled) => return Some(Ok(self.rejected(false))),
+            (_, ClearVerdict::Undo(held)) => {
+                self.revived = Some(held);
+                return Some(Ok(self.rejected(false)));
+            }
+        }
+
+        let is_live = |held: Header| !held.is_miss_at(now_ms) && !held.is_cleared_by(cleared);
         let stored = match result {
             PutResult::NoRoom => return Some(Err(writes::no_room(server, key))),
             PutResult::Ahead => return Some(Err(writes::clock_behind(server))),
-            // The script judged by an older clear, and what it stored counts as cleared.
-            _ if self.header.is_cleared_by(cleared) => {
-                let is_retried = may_retry && !writes::follows_read(&self.write, options);
-                return (!is_retried).then(|| Ok(self.rejected(false)));
-            }
             PutResult::Cleared(_) => return Some(Ok(self.rejected(false))),
             PutResult::ConditionFailed(held) => return Some(Ok(self.rejected(held.is_some()))),
             PutResult::Replaced(stored) => {
                 return Some(Ok(WriteOutcome {
                     version: self.write.version,
                     newest: true,
-                    was_live: !stored.is_miss_at(now_ms),
+                    was_live: is_live(stored),
                     was_numbered: false,
                     reached: 1,
                     is_on_stand_in: false,
@@ -115,9 +130,21 @@ impl PendingWrite<'_> {
         } else {
             self.write.version
         };
+        let stored = stored.filter(|stored| !stored.is_cleared_by(cleared));
+        self.outcome_over(stored, version, now_ms, options).map(Ok)
+    }
+
+    /// The outcome of a write that met `stored`, and has `version` if it won. `None` if it must be sent again.
+    fn outcome_over(
+        &mut self,
+        stored: Option<Header>,
+        version: Version,
+        now_ms: u64,
+        options: &WriteOptions,
+    ) -> Option<WriteOutcome> {
         if let Some(newer) = stored.filter(|stored| stored.version > version) {
-            let is_retried = may_retry && writes::outrank(&mut self.write, newer, options);
-            return (!is_retried).then(|| Ok(self.rejected(!newer.is_miss_at(now_ms))));
+            let is_retried = self.tries <= RETRIES_MAX && writes::outrank(&mut self.write, newer, options);
+            return (!is_retried).then(|| self.rejected(!newer.is_miss_at(now_ms)));
         }
 
         // Clocks that have gone back count up from the same timestamp. A tag is cleared only if the timestamp of its
@@ -125,19 +152,33 @@ impl PendingWrite<'_> {
         let is_plain_put = self.write.value.is_some() && self.write.only == Condition::Always && self.guard.is_none();
         let is_tied = |stored: Header| stored.version.timestamp == version.timestamp && stored.version != version;
         if self.write.by_clock && is_plain_put && stored.is_some_and(is_tied) {
-            return Some(Ok(self.rejected(true)));
+            return Some(self.rejected(true));
         }
 
         let was_live = stored.is_some_and(|stored| stored.version < version && !stored.is_miss_at(now_ms));
         let was_numbered = stored.is_some_and(|stored| stored.has_version_number());
-        Some(Ok(WriteOutcome {
+        Some(WriteOutcome {
             version,
             newest: true,
             was_live,
             was_numbered,
             reached: 1,
             is_on_stand_in: false,
-        }))
+        })
+    }
+
+    /// The request that lets the clear cover this write, if it has revived a covered record.
+    fn take_undo(&mut self) -> Option<Request<'a>> {
+        let written_ms = self.revived.take()?.written_ms;
+        Some(Request::Renew {
+            key: Cow::Borrowed(self.write.key.bytes()),
+            held: self.header,
+            header: Header {
+                written_ms,
+                ..self.header
+            },
+            server_ttl_ms: Some(REPLACING_TOMBSTONE_MS),
+        })
     }
 }
 
@@ -194,6 +235,7 @@ impl<T: Transport> Deployment<T> {
                     behind.push(reply.server);
                 } else {
                     pending.result = pending.on_reply(reply, &layout, now_ms, options);
+                    follow_ups.extend(pending.take_undo());
                 }
                 self.shared.counts.add_retries(pending.result.is_none().into());
             }
@@ -215,6 +257,8 @@ impl<T: Transport> Deployment<T> {
         let mut pending = PendingWrite {
             write,
             header: writes::header_of(&write, now_ms),
+            by_clock: false,
+            revived: None,
             guard: guard.and_then(|guard| guard.first()).map(|&(_, header)| header),
             tries: 0,
             was_ahead: false,
@@ -308,6 +352,7 @@ impl<T: Transport> Deployment<T> {
         for pending in batch.iter_mut().filter(|pending| pending.result.is_none()) {
             let request = self.put_request(pending.write, pending.guard, &round);
             pending.header = request.record.header;
+            pending.by_clock = request.by_clock;
             requests.push(Request::Put(request));
         }
         round.deletes_generation_keys

@@ -147,7 +147,9 @@ impl<T: Transport> Fleet<T> {
             match batch.reply.as_ref().map(|reply| &reply.responses[..]) {
                 Ok([Response::Topology(Some(_)), ..]) => return,
                 // Only a deployment's clients store a sweep.
-                Ok([_, Response::ClearState(state)]) if state.sweep.is_some() => in_use = in_use.or(Some(server)),
+                Ok([_, Response::ClearState(state)]) if state.sweep.is_some() || state.has_legacy_clients => {
+                    in_use = in_use.or(Some(server))
+                }
                 _ => {}
             }
         }

@@ -23,6 +23,7 @@ mod recency;
 mod reconcile;
 mod repair;
 mod stand_ins;
+mod sweep;
 pub mod topology;
 pub mod view;
 mod write;
@@ -256,8 +257,8 @@ impl<T: Transport> Backend for Fleet<T> {
         }
     }
 
-    fn clear(&self) -> impl Future<Output = Result<(), Error>> {
-        self.clear_members()
+    fn clear(&self, late_us: u64) -> impl Future<Output = Result<(), Error>> {
+        self.clear_members(late_us)
     }
 
     fn heartbeat(&self) -> impl Future<Output = ()> {

@@ -6,7 +6,7 @@ use super::Fleet;
 use super::batch::{FanOut, newest};
 use super::view::View;
 use crate::backend::leases::{LeaseOutcome, LeaseRequest, Renewal};
-use crate::backend::{Backend, PendingDependents, Replica, WriteOptions, writes};
+use crate::backend::{Backend, PendingDependents, Replica, WriteOptions, clears, writes};
 use crate::protocol::edit::{Change, Edit, Edited};
 use crate::protocol::member::State;
 use crate::protocol::record::{Header, Record};
@@ -279,11 +279,11 @@ impl<T: Transport> Fleet<T> {
 
     /// Stores a clear record on every server that is up. A server that is down gets it later from any client's
     /// heartbeat.
-    pub(super) async fn clear_members(&self) -> Result<(), Error> {
-        for _ in 0..writes::CLEAR_TRIES {
+    pub(super) async fn clear_members(&self, late_us: u64) -> Result<(), Error> {
+        for _ in 0..clears::TRIES {
             let view = self.view();
             let mut fan_out = FanOut::default();
-            let clear = self.next_clear();
+            let clear = clears::next_record(self, clears::FLEET_LEAD_MS, late_us);
             for server in view.up() {
                 fan_out.add(server, 0, Request::Clear(0, clear));
             }

@@ -16,12 +16,12 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 
 use super::Fleet;
-use super::batch::FanOut;
 use super::eviction_order::{Backlog, CopyOrder, ScannedKey, halves};
 use super::recency::KEYS_PER_TRIP;
 use super::reconcile::Admission;
 use super::topology::Topology;
 use super::view::{MemberState, View};
+use crate::backend::nested_caches::NestedSearches;
 use crate::backend::scan::Scan;
 use crate::backend::{Backend, HEARTBEAT_AGE_MAX_MS, RepairReport};
 use crate::protocol::member::{MemberId, State};
@@ -88,6 +88,8 @@ pub(super) struct RepairState {
     /// The index of the server that the scrub is scanning, and its cursor.
     scrub_index: AtomicUsize,
     scrub_cursor: AtomicU64,
+    /// The caches whose keys the scrub leaves alone.
+    nested: NestedSearches,
 }
 
 impl RepairState {
@@ -207,15 +209,9 @@ impl<T: Transport> Fleet<T> {
             return self.repair.set_scrub_position(next_index, 0);
         };
         let server = member.member_id.id;
-        let Some(Response::Keys(keys, next)) = self.request(server, Request::Scan(cursor, None)).await else {
+        let Some((keys, next)) = self.swept_page(&self.repair.nested, server, cursor).await else {
             return;
         };
-
-        if view.cleared.is_some() {
-            let mut fan_out = FanOut::new(true);
-            fan_out.add(server, 0, Request::Sweep(keys.clone()));
-            self.execute(fan_out).await;
-        }
 
         let candidates = keys.into_iter().map(|key| (key, None)).collect();
         self.reconcile(candidates, Some(server), Admission::IfRoom).await;

@@ -396,6 +396,10 @@ impl<T: Transport> Fleet<T> {
         for (index, &write) in writes.iter().enumerate() {
             let tombstone_ttl = self.shared.tombstones.ttl_of(&write, options, true);
             let mut pending = PendingWrite::new(write, options.guards.get(index).cloned(), now_ms, tombstone_ttl);
+            if pending.guard.is_some() {
+                // Its replicas may all lack a clear that came during the computation.
+                pending.written_ms = writes::origin_ms(&write, now_ms, self.time_us());
+            }
             pending.may_stand_in = dependents.is_some() && may_stand_in(&write, options, quorum);
 
             // Such a timestamp came from a wrong clock that has since been corrected. The caller detects that and

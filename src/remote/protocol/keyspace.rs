@@ -21,6 +21,14 @@ use dcc_core::model::hash::KeyFingerprint;
 /// The first byte of our own keys, after the prefix.
 const INTERNAL: u8 = b'~';
 
+/// This many metadata keys are named by their number. That is enough to find one in a primary with 1 % of the slots.
+pub(crate) const NUMBERED_METADATA_KEYS: MetadataKey = 1024;
+
+/// The number of the metadata key that a hash tag puts into `slot`, for a primary that owns no other.
+pub(crate) const fn metadata_key_in(slot: Slot) -> MetadataKey {
+    NUMBERED_METADATA_KEYS + slot
+}
+
 /// The key names of one cache.
 #[derive(Clone, Debug)]
 pub struct Keyspace {
@@ -81,10 +89,14 @@ impl Keyspace {
     /// The hash that holds a server's clear record and, in a fleet, its sync state and hint counts.
     pub fn metadata(&self, number: MetadataKey) -> Cow<'_, [u8]> {
         if number == 0 {
-            Cow::Borrowed(&self.metadata)
-        } else {
-            self.internal_name(&format!("ledger:{number}")).into()
+            return Cow::Borrowed(&self.metadata);
         }
+
+        let mut name = self.internal_name(&format!("ledger:{number}"));
+        if let Some(slot) = number.checked_sub(NUMBERED_METADATA_KEYS) {
+            name.extend(plain_tag_for(slot));
+        }
+        name.into()
     }
 
     /// The membership record.
@@ -177,6 +189,17 @@ pub(crate) fn prefix_of_metadata(name: &[u8]) -> Option<&str> {
     // With two tildes it is a user's key.
     let is_internal = matches!(kind, "ledger" | "report") && number.parse::<u64>().is_ok();
     (is_internal && !prefix.ends_with(char::from(INTERNAL))).then_some(prefix)
+}
+
+/// The pattern of the keys that may be the metadata key of a cache with a longer prefix.
+pub(crate) const NESTED_METADATA_PATTERN: &[u8] = b"*~ledger*";
+
+/// What the longer prefix adds, if this key has the name of such a metadata key.
+pub(crate) fn nested_prefix_of(key: &[u8]) -> Option<&[u8]> {
+    const NAME: &[u8] = b"~ledger";
+    let start = key.windows(NAME.len()).rposition(|part| part == NAME)?;
+    let is_metadata = matches!(key[start + NAME.len()..], [] | [b':', b'0'..=b'9', ..]);
+    (is_metadata && start > 0).then(|| &key[..start])
 }
 
 #[cfg(test)]

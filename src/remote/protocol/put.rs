@@ -126,3 +126,14 @@ pub enum PutResult {
     /// This clear is newer than the record, or than its clock timestamp. Nothing changed.
     Cleared(Header),
 }
+
+impl PutResult {
+    /// The header that the put met, if it got that far.
+    pub(crate) const fn held(self) -> Option<Header> {
+        match self {
+            Self::Before(held) | Self::ConditionFailed(held) => held,
+            Self::Replaced(held) => Some(held),
+            Self::NoRoom | Self::Ahead | Self::Cleared(_) => None,
+        }
+    }
+}

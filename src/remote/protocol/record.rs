@@ -73,6 +73,10 @@ pub const AHEAD_MAX_MS: u64 = 5_000;
 /// A clock's timestamp is at most this much later than its write time: the clock may have followed a faster one.
 pub(super) const CLOCK_LEAD_MAX_MS: u64 = AHEAD_MAX_MS + 1_000;
 
+/// A client that writes knows every clear that is older than this: its last heartbeat, plus a slow request. So a write
+/// that stems from an earlier read or record is dated as that was, but no further back than this.
+pub const UNKNOWN_CLEAR_MAX_MS: u64 = 4_000;
+
 const WRITTEN_MAX: u64 = (1 << 48) - 1;
 
 /// The upper half of a stamp is at least this if a clock made it. Rounding up moves the limit by 26 minutes of 2001.

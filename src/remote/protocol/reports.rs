@@ -115,6 +115,9 @@ pub struct ClearState {
     pub cleared: Option<Header>,
     /// The latest sweep.
     pub sweep: Option<Sweep>,
+    /// A client before 0.4.0 has run since the last clear. Those keep their sweep in another field, which they create
+    /// within a second if it is missing.
+    pub has_legacy_clients: bool,
 }
 
 /// A hash of a cluster node's id, which stays the same when the node restarts or gets another address.

@@ -176,7 +176,8 @@ pub enum Request<'a> {
     ReadClearState(MetadataKey),
     /// Reads a clear record without its sweep. Every write to a deployment is followed by this.
     ReadClearRecord(MetadataKey),
-    /// Deployment: deletes a record that this clear covers. [`Response::Done`].
+    /// Deletes a record that this clear covers, or that is from before a step back of the clock. The clear's timestamp
+    /// must be the current time. [`Response::Done`].
     Purge(Bytes<'a>, Header),
     /// Deployment: stores the progress of a sweep. [`Response::Done`].
     SetSweep(MetadataKey, Sweep),

@@ -129,7 +129,7 @@ struct Entries {
     dropped_until_us: u64,
     /// A write was acknowledged since the replicas were last asked to confirm.
     is_unconfirmed: bool,
-    /// When a clear failed.
+    /// When the latest clear began that has failed.
     clear_since_us: Option<u64>,
     /// Why the servers lack an invalidation that no journal has.
     epoch_cause: Option<EpochCause>,
@@ -499,16 +499,21 @@ impl Journal {
     }
 
     /// Makes a clear of the whole cache pending.
-    pub(crate) fn request_clear(&self, now_us: u64) {
+    pub(crate) fn request_clear(&self, began_us: u64) {
         self.change(|entries| {
-            entries.clear_since_us = Some(now_us);
+            entries.clear_since_us = entries.clear_since_us.max(Some(began_us));
             entries.is_given_up = false;
         });
     }
 
     /// Whether a clear is pending.
     pub fn needs_clear(&self) -> bool {
-        self.has_work() && self.entries.lock().clear_since_us.is_some()
+        self.pending_clear_us().is_some()
+    }
+
+    /// When the pending clear began, if there is one.
+    pub(crate) fn pending_clear_us(&self) -> Option<u64> {
+        self.has_work().then(|| self.entries.lock().clear_since_us)?
     }
 
     /// Records a clear that began at `began_us`.

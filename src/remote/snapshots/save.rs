@@ -80,7 +80,7 @@ impl Servers {
         Ok(Saving {
             servers: self,
             output: Some(output),
-            scan: Scan::new(&self.backend().roster()),
+            scan: Scan::new(&self.backend().roster()).without_nested_caches(),
             seen: HashSet::new(),
             found: Vec::new(),
             entry_bytes: BLOCK_BYTES,

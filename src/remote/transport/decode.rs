@@ -189,12 +189,8 @@ impl Decoder<'_> {
             (Request::Monitor(_), reply) => Response::Strings(words(reply, 2)),
             (Request::ReadEpoch(_), Reply::List(fields)) => Response::Epoch(self.epoch(fields)?),
             (Request::ReadHistory(_), reply) => Response::History(number(&reply)),
-            (Request::ReadClearState(_) | Request::ReadClearRecord(_), Reply::List(mut fields)) => {
-                let cleared = fields.next()?.bytes().and_then(|bytes| Header::parse(bytes).ok());
-                Response::ClearState(ClearState {
-                    cleared,
-                    sweep: fields.next().and_then(|field| sweep(text(&field)?)),
-                })
+            (Request::ReadClearState(_) | Request::ReadClearRecord(_), Reply::List(fields)) => {
+                Response::ClearState(clear_state(fields)?)
             }
             (Request::Slots, Reply::List(ranges)) => Response::Slots(Box::new(self.slots(ranges)?)),
             (Request::ClusterInfo, reply) => cluster_info(&reply),
@@ -403,7 +399,16 @@ fn sweep(text: &str) -> Option<Sweep> {
     Some(Sweep {
         cleared_ms: numbers.next()??,
         cursor: numbers.next()??,
-        run: numbers.next().unwrap_or(Some(0))?,
+        run: numbers.next()??,
+    })
+}
+
+/// The fields `cleared`, `swept` and `sweep` of a metadata key, or only the first.
+fn clear_state<'a>(mut fields: impl Iterator<Item = Reply<'a>>) -> Option<ClearState> {
+    Some(ClearState {
+        cleared: fields.next()?.bytes().and_then(|bytes| Header::parse(bytes).ok()),
+        sweep: fields.next().and_then(|field| sweep(text(&field)?)),
+        has_legacy_clients: fields.next().is_some_and(|field| field.bytes().is_some()),
     })
 }
 

@@ -75,9 +75,10 @@ impl Encoder<'_> {
         match request {
             Request::ReadClearState(number) => {
                 self.out
-                    .command(b"HMGET", 3)
+                    .command(b"HMGET", 4)
                     .argument(&keyspace.metadata(*number))
                     .argument(b"cleared")
+                    .argument(b"swept")
                     .argument(b"sweep");
             }
             Request::ReadClearRecord(number) => {
@@ -95,21 +96,15 @@ impl Encoder<'_> {
                     .out
                     .command(b"HSET", 3)
                     .argument(&keyspace.metadata(*number))
-                    .argument(b"sweep");
-                // Earlier releases parse only two words. They must recognize a complete sweep.
-                let run = if sweep.run == 0 {
-                    String::new()
-                } else {
-                    format!(" {}", sweep.run)
-                };
-                command.argument(format!("{} {}{run}", sweep.cleared_ms, sweep.cursor).as_bytes());
+                    .argument(b"swept");
+                command.argument(format!("{} {} {}", sweep.cleared_ms, sweep.cursor, sweep.run).as_bytes());
             }
             Request::ProbeWrite(number) => {
                 self.out
                     .command(b"HSETNX", 3)
                     .argument(&keyspace.metadata(*number))
-                    .argument(b"sweep")
-                    .argument(b"0 0");
+                    .argument(b"swept")
+                    .argument(b"0 0 0");
             }
             Request::Slots => _ = self.out.command(b"CLUSTER", 1).argument(b"SLOTS"),
             Request::ClusterInfo => _ = self.out.command(b"CLUSTER", 1).argument(b"INFO"),

@@ -23,24 +23,15 @@ pub(super) fn push_delay_us(keys: &[Vec<u8>]) -> u64 {
 /// Clients have the new slot map this long after a migration, and know of a change this long after it.
 const NOTICE_US: u64 = 2_000_000;
 
-/// To a server whose clock is further behind, a put's timestamp is sent as if it were the user's.
-const SLOW_CLOCK_US: u64 = 2_500_000;
-
 /// When the migrations and evictions that concern a key last ended. `u64::MAX` during a migration.
 #[derive(Clone, Copy, Default)]
 pub(super) struct FreshLimits {
     /// A migration of the key's slot. A request waits only for the barrier of the owner that it knows.
     pub(super) slot_us: Option<u64>,
-    /// From or to the key's shard. A writer may find no record of a clear there.
-    pub(super) shard_us: Option<u64>,
     /// Of any slot. A request reads the clear record on one shard, where the clear may have used another metadata key.
     pub(super) cluster_us: Option<u64>,
     /// The eviction of a clear record. It is missing until a client that knows it stores it again.
     pub(super) clear_evicted_us: Option<u64>,
-    /// The key's shard has too few slots to hold a clear record.
-    pub(super) lacks_metadata_key: bool,
-    /// How far the servers' clocks differ.
-    pub(super) skew_us: u64,
 }
 
 impl FreshLimits {
@@ -57,15 +48,7 @@ impl FreshLimits {
     fn may_lack(self, record: &ChangeRecord, now_us: u64) -> bool {
         let is_evicted =
             self.clear_evicted_us >= Some(record.started.began_us) && is_recent(self.clear_evicted_us, now_us);
-        let is_unrecorded = self.lacks_metadata_key && is_recent(Some(record.applied_us), now_us);
-        record.started.change == Change::Clear && (is_evicted || is_unrecorded)
-    }
-
-    /// Whether `record` is a clear that may also cover a later put.
-    fn may_clear(self, record: &ChangeRecord, put: &PendingChange) -> bool {
-        record.started.change == Change::Clear
-            && (is_recent(self.shard_us, record.started.began_us) || self.may_lack(record, put.began_us))
-            && is_recent(Some(record.applied_us), put.began_us)
+        record.started.change == Change::Clear && is_evicted
     }
 }
 
@@ -116,19 +99,8 @@ impl FreshOracle {
         // The read must show that change, or one that had not returned when that one began.
         let is_shown = |change: &PendingChange| found == (change.change == Change::Put).then_some(&change.value[..]);
         let is_fresh = changes().any(|record| record.applied_us >= latest.began_us && is_shown(&record.started));
-        let is_cleared = found.is_none() && changes().any(|record| limits.may_clear(record, latest));
 
-        // On a slow server, a put that does not know of a clear counts as cleared until its second round trip.
-        let is_running_after_clear = |put: &ChangeRecord| {
-            let mut clears = changes().filter(|record| record.started.change == Change::Clear);
-            put.started.change == Change::Put
-                && put.applied_us >= request.began_us
-                && clears.any(|clear| is_recent(Some(clear.applied_us), put.started.began_us))
-        };
-        let is_being_replaced =
-            found.is_none() && limits.skew_us > SLOW_CLOCK_US && changes().any(is_running_after_clear);
-
-        (!is_fresh && !is_cleared && !is_being_replaced).then(|| Violation {
+        (!is_fresh).then(|| Violation {
             invariant: "S6",
             at_us: request.ended_us,
             what: format!(

@@ -276,12 +276,12 @@ fn fresh_request_may_miss_a_clear_whose_record_was_evicted() {
 }
 
 #[test]
-fn clear_may_remove_a_later_put_on_a_shard_without_a_metadata_key() {
+fn clear_spares_a_later_put_on_a_shard_with_few_slots() {
     assert_full_seeds_pass(&[80_043_593]);
 }
 
 #[test]
-fn overwrite_just_after_a_clear_may_miss_briefly_on_a_shard_with_a_slow_clock() {
+fn overwrite_just_after_a_clear_does_not_miss_on_a_shard_with_a_slow_clock() {
     assert_full_seeds_pass(&[90_097_533]);
 }
 

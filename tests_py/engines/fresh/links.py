@@ -41,6 +41,13 @@ class _LateProxy(Proxy):
         if b"+PONG" not in piece and b"+OK" not in piece:
             self._connection.held = held + piece
             return b""
+        if self._links.answers_before_pushes and not vars(self._connection).pop("is_overtaken", False):
+            pushes, pong, rest = (held + piece).partition(b"+PONG\r\n")
+            if pong and b"+PONG" not in rest:
+                self._connection.held = pushes + rest
+                self._connection.is_overtaken = True
+                return pong
+
         time.sleep(DELAY_SECONDS)
         return held + piece
 
@@ -52,6 +59,8 @@ class LateLinks(contextlib.ExitStack):
         super().__init__()
         self.has_tracking = has_tracking
         self.drops_pongs = False
+        # As I/O threads can, one reply to PING overtakes the pushes.
+        self.answers_before_pushes = False
         self.calls = []
         self.pings = []
 

@@ -79,7 +79,7 @@ def test_sweep_after_a_clear_begins_again_on_a_restarted_server(start):
 
     def is_saved_midway():
         # One tick sweeps at most 20,000 keys, and the next one comes a second later.
-        sweep = server.ask("HGET", "dcc:~ledger", "sweep") or b"0 0"
+        sweep = server.ask("HGET", "dcc:~ledger", "swept") or b"0 0"
         return sweep.split()[1] != b"0" and server.ask("SAVE")
 
     wait_until(is_saved_midway)

@@ -24,8 +24,8 @@ def test_connecting_scans_nothing_and_stores_no_address(start, connect):
         assert cache.sync().converged
     assert "scan" not in calls(server)
     assert set(server.ask("KEYS", "*")) == {b"other", METADATA}
-    assert set(server.ask("HKEYS", METADATA)) == {b"sweep", b"epoch", b"quarantine"}
-    assert re.fullmatch(rb"0 0,\d+:0", b",".join(server.ask("HMGET", METADATA, "sweep", "epoch")))
+    assert set(server.ask("HKEYS", METADATA)) == {b"swept", b"epoch", b"quarantine"}
+    assert re.fullmatch(rb"0 0 0,\d+:0", b",".join(server.ask("HMGET", METADATA, "swept", "epoch")))
 
 
 @pytest.mark.slow
@@ -52,7 +52,7 @@ def test_clear_frees_the_memory_of_its_own_keys_and_then_stops_scanning(start, c
         assert cache.put("after", 1)
     # Another client finishes what the first one left.
     with connect(server.url) as other:
-        wait_until(lambda: re.fullmatch(rb"\d{13} 0", server.ask("HGET", METADATA, "sweep")))
+        wait_until(lambda: re.fullmatch(rb"\d{13} 0 0", server.ask("HGET", METADATA, "swept")))
         assert set(server.ask("KEYS", "*")) - {b"dcc:~repairs"} == {b"other", b"dcc:after", METADATA}
         before = calls(server)
         run_background_ticks(other, 2)

@@ -10,6 +10,7 @@ import pytest
 from distributed_consistent_cache.contrib import cachelib
 from distributed_consistent_cache.contrib.django import Cache as Backend
 from support.connecting import TIMEOUT_SECONDS
+from support.helpers import wait_until
 from support.shifted_clock import NEEDS_A_SHIM, ShiftedServer
 
 pytestmark = NEEDS_A_SHIM
@@ -152,6 +153,17 @@ def test_clear_covers_the_values_from_before_the_step(site):
     site.django.clear()
     assert site.django.get("key") is None
     assert (site.django.set("key", "new", TTL), site.django.get("key")) == (True, "new")
+
+
+@pytest.mark.parametrize("worker", ["new"])
+def test_sweep_of_a_new_worker_deletes_the_values_from_before_the_step(site):
+    site.django.set("key", "old", TTL)
+    site.step_back()
+
+    site.django.clear()
+    assert site.django.set("later", "new", TTL)
+    wait_until(lambda: site.django.get("key") is None)
+    assert site.django.get("later") == "new"
 
 
 @pytest.mark.parametrize("worker", ["new"])

@@ -83,11 +83,6 @@ impl ServerSet for Nodes {
             oracle.reach_primary(message.client, node / 2, events.now_us());
         }
 
-        let is_clear = |request: &Request<'_>| matches!(request, Request::Clear(..));
-        if message.requests.iter().any(is_clear) {
-            oracle.receive_clear_record(events.now_us());
-        }
-
         let answer = |request| nodes.answer(node, request, message.is_asking, now, &mut events.rng);
         message.requests.into_iter().map(answer).collect()
     }

@@ -43,7 +43,7 @@ pub(super) struct Entry {
     pub(super) returned_us: u64,
     /// Its client has ended normally, and logged no error.
     pub(super) is_delivered: bool,
-    /// If it failed: how far another client's clock may be ahead of all that its own has seen. Its retry goes by timestamps.
+    /// For a clear or a failed change, which go by dates: how far another client's clock may be ahead of all that its own has seen.
     pub(super) unseen_us: u64,
     /// It is a put that failed before its client had a server's time, so it cannot be dated.
     pub(super) is_undated: bool,

@@ -98,8 +98,9 @@ fn run_to_end(world: &mut World<Nodes>, faults_end_us: u64) {
     let end_us = faults_end_us + RECOVERY_US + 2 * TIMEOUT_US;
     world.run_until(end_us);
     if world.tasks.unfinished() > world.plans.len() {
-        // A read may be waiting for the end of a quarantine.
-        world.run_until(end_us + oracle::QUARANTINE_US);
+        // A read may be waiting for the end of a quarantine, and a clear for its date.
+        let clear_wait_us = world.network.borrow().oracle.clear_wait_us();
+        world.run_until(end_us + oracle::QUARANTINE_US + clear_wait_us);
     }
 
     // Each client has a background task, and an exit may still be waiting for a replica.

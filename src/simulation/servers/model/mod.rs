@@ -312,12 +312,16 @@ impl Server {
                 let state = |metadata: &Metadata| ClearState {
                     cleared: metadata.cleared,
                     sweep: metadata.sweep,
+                    has_legacy_clients: false,
                 };
                 return Response::ClearState(self.memory.metadata(number).map(state).unwrap_or_default());
             }
             Request::ReadClearRecord(number) => {
                 let cleared = self.memory.metadata(number).and_then(|metadata| metadata.cleared);
-                return Response::ClearState(ClearState { cleared, sweep: None });
+                return Response::ClearState(ClearState {
+                    cleared,
+                    ..ClearState::default()
+                });
             }
             Request::Edit(key, edit) => return self.edit(&key, &edit, now_us),
             Request::Overwrite(key, overwrite) => return self.overwrite_blindly(&key, overwrite, now_us),
@@ -349,7 +353,11 @@ impl Server {
             Request::KeyCount => return Response::Number(Some(self.memory.records.len() as u64)),
             Request::SetHistory(number, id) => self.memory.metadata_mut(number).history = Some(id),
             Request::Delete(key) => self.purge(&key, Header::clear(Timestamp::MAX, u64::MAX), now_us),
-            Request::Purge(key, cleared) => self.purge(&key, cleared, now_us),
+            Request::Purge(key, cleared) => {
+                let is_stepped = |held: &Header| held.is_before_clock_step(cleared.version.timestamp.get());
+                let held = self.held(&key, now_us).map(|held| held.header);
+                self.purge(&key, held.filter(is_stepped).unwrap_or(cleared), now_us);
+            }
             Request::SetSweep(number, sweep) => self.memory.metadata_mut(number).sweep = Some(sweep),
             Request::ProbeWrite(number) => {
                 self.memory.metadata_mut(number).sweep.get_or_insert_default();

@@ -5,10 +5,9 @@ use crate::servers::call::{Change, GENERATION_KEY, Span};
 use crate::servers::deployment::history::{Entry, Outcome};
 use crate::servers::network::TIMEOUT_US;
 use crate::servers::process::RECOVERY_US;
-use dcc_remote::protocol::request::AHEAD_MAX_MS;
 
-/// How far a clear record is dated ahead.
-const CLEAR_AHEAD_US: u64 = AHEAD_MAX_MS * 1000 + TIMEOUT_US;
+/// How far a clear record is dated ahead, apart from the clocks' skew: its lead, and the error of its client's estimate.
+const CLEAR_AHEAD_US: u64 = 2 * TIMEOUT_US;
 
 impl Oracle {
     pub(super) fn miss_violation(
@@ -71,16 +70,11 @@ impl Oracle {
 
         match other.change {
             Change::Remove => !put.supersedes(other, skew_us) && !put.follows_retry_of(other, skew_us),
-            // A clear that raised is retried, or copied to the shards that lack it, until the clients have recovered.
+            // A clear that raised keeps its date, and has not waited for it.
             Change::Clear if other.outcome == Outcome::Failed => {
-                let ended_us = other.span.ended_us.max(self.clear_received_us) + TIMEOUT_US;
-                let grace_us = self.clear_grace_us(key, other, ended_us) + skew_us;
-                !put.follows_retry_of(other, skew_us) || put.span.began_us <= ended_us + grace_us
+                put.span.began_us <= other.returned_us.saturating_add(CLEAR_AHEAD_US + 2 * self.skew_us)
             }
-            Change::Clear => !put.supersedes(
-                other,
-                self.clear_grace_us(key, other, other.span.ended_us) + self.skew_us,
-            ),
+            Change::Clear => !put.supersedes(other, self.skew_us),
             // A failed put of a generation key removes it.
             Change::Put if key == GENERATION_KEY && other.outcome == Outcome::Failed => {
                 !put.follows_retry_of(other, skew_us)
@@ -117,22 +111,5 @@ impl Oracle {
         self.losses.has_epoch_cause_since(since_us)
             || fill.span.ended_us <= self.doubted_until_us
             || self.changes_of(key).any(is_retried)
-    }
-
-    /// For how long after a clear a put may be dropped. That needs a primary without the clear record, which is dated ahead.
-    fn clear_grace_us(&self, key: &[u8], clear: &Entry, ended_us: u64) -> u64 {
-        let span = Span { ended_us, ..clear.span };
-        let shards = self.range(key).shards;
-        let is_lost =
-            self.losses.lost_us(span, shards).is_some() || self.losses.clear_record_evicted_us(span).is_some();
-        let has_migrated = self.migrations_since(clear.recovered_from_us, shards).next().is_some();
-
-        if is_lost || has_migrated && self.disturbed != 0 {
-            CLEAR_AHEAD_US
-        } else if has_migrated || self.lacks_metadata_key(key) {
-            RECOVERY_US
-        } else {
-            0
-        }
     }
 }

@@ -33,14 +33,10 @@ use crate::servers::network::{EPOCH_US, TIMEOUT_US};
 use crate::servers::process::RECOVERY_US;
 use dcc_remote::near;
 use dcc_remote::protocol::keyspace::Keyspace;
-use dcc_remote::protocol::request::MetadataKey;
-use dcc_remote::protocol::slot::{Slot, slot_of};
+use dcc_remote::protocol::slot::Slot;
 
 /// The longest quarantine of a server.
 pub(super) const QUARANTINE_US: u64 = 1_500_000;
-
-/// How many names clients try for a shard's metadata key.
-const METADATA_KEYS: MetadataKey = 1024;
 
 #[derive(Clone, Copy, Default)]
 struct ClientState {
@@ -90,8 +86,6 @@ pub(super) struct Oracle {
     reached_us: BTreeMap<(usize, usize), u64>,
     /// Until when a client may have doubted all results, because it found a server without an epoch.
     doubted_until_us: u64,
-    /// When a server last received a clear record: from a clear, from its retry, or as a copy.
-    clear_received_us: u64,
     /// How far the servers' clocks differ.
     skew_us: u64,
     fastest_us: i64,
@@ -138,7 +132,6 @@ impl Oracle {
             failed_over: 0,
             added: 0,
             doubted_until_us: 0,
-            clear_received_us: 0,
             reached_us: BTreeMap::new(),
             recovered_us: if plan.lost_permille > 0 {
                 plan.faults_end_us + RECOVERY_US
@@ -184,8 +177,14 @@ impl Oracle {
         self.reached_us.entry((client, shard)).or_insert(now_us);
     }
 
-    pub(super) const fn receive_clear_record(&mut self, now_us: u64) {
-        self.clear_received_us = now_us;
+    /// How much longer a running clear may wait because the servers' clocks differ.
+    pub(super) fn clear_wait_us(&self) -> u64 {
+        let is_running = |entry: &Entry| entry.change == Change::Clear && entry.returned_us == u64::MAX;
+        if self.history.iter().any(is_running) {
+            self.skew_us
+        } else {
+            0
+        }
     }
 
     pub(super) const fn disturb_shard(&mut self, shard: usize) {
@@ -227,11 +226,8 @@ impl Oracle {
         };
         FreshLimits {
             slot_us: range.migrated_us,
-            shard_us: last_us(range.shards),
             cluster_us: last_us(u64::MAX),
             clear_evicted_us: self.losses.last_clear_record_eviction_us(),
-            lacks_metadata_key: self.lacks_metadata_key(key),
-            skew_us: self.skew_us,
         }
     }
 
@@ -329,9 +325,11 @@ impl Oracle {
         entry.span = span;
         entry.outcome = outcome;
         entry.returned_us = span.ended_us;
-        if outcome == Outcome::Failed {
-            let client = self.clients[span.client];
+        let client = self.clients[span.client];
+        if outcome == Outcome::Failed || entry.change == Change::Clear {
             entry.unseen_us = client.fastest_us.map_or(0, |seen_us| seen_us.abs_diff(self.fastest_us));
+        }
+        if outcome == Outcome::Failed {
             entry.is_undated = client
                 .clock_synced_us
                 .is_none_or(|at_us| span.began_us <= at_us + TIMEOUT_US);
@@ -370,7 +368,11 @@ impl Oracle {
         {
             self.check_failure(span, keys[0]);
         }
-        self.check_duration(span, &keys);
+
+        // A clear waits for its date, which is ahead by the clocks' spread and by the error of its client's estimate.
+        if !is_clear {
+            self.check_duration(span, &keys);
+        }
     }
 
     fn changes_of(&self, key: &[u8]) -> impl DoubleEndedIterator<Item = &Entry> {
@@ -384,13 +386,6 @@ impl Oracle {
         self.ranges
             .iter()
             .filter(move |range| range.migrated_us >= Some(since_us) && range.shards & shards != 0)
-    }
-
-    /// Whether the key's shard has too few slots for a metadata key. Its clients learn of a clear only by heartbeats.
-    fn lacks_metadata_key(&self, key: &[u8]) -> bool {
-        let owner = self.range(key).owner;
-        let mut slots = (0..METADATA_KEYS).map(|number| slot_of(&[&self.keyspace.metadata(number)]));
-        slots.all(|slot| self.range_at(slot).owner != owner)
     }
 
     fn range(&self, key: &[u8]) -> RangeState {

@@ -1,0 +1,78 @@
+//! The date of a clear. A clear record covers every record whose write time is up to its own.
+//!
+//! ```text
+//!   clear() begins      its date      clear() returns
+//!   ------|----- lead -----|---------------|------------>  server time
+//!     covered                                 not covered, even if the writer has not learned of the clear
+//! ```
+//!
+//! The lead covers earlier writes of clients whose clocks are a little ahead. The call then waits until its date has
+//! passed, like the commit wait of Spanner (Corbett et al., 2012). A client that knows the clear dates its writes after
+//! it. One that does not may still act on a covered record, so what it derives from a read is dated back: see
+//! [`UNKNOWN_CLEAR_MAX_MS`](crate::protocol::record::UNKNOWN_CLEAR_MAX_MS).
+//!
+//! Invariant: a clear covers every write that began before it, and none that began after it returned.
+
+use super::Backend;
+use super::clock::OFFSET_JITTER_US;
+use crate::protocol::record::{AHEAD_MAX_MS, Header};
+use crate::protocol::transport::Transport;
+use dcc_core::model::version::Timestamp;
+
+/// How often a clear is repeated when it loses to a concurrent clear.
+pub(crate) const TRIES: u32 = 4;
+
+/// The usual lead: twice the error that a client tolerates in its write times.
+pub(crate) const LEAD_MS: u64 = 2 * OFFSET_JITTER_US / 1000;
+
+/// The lead in a fleet, which cannot tell whether it has clients before 0.4.0. Those tolerate an error of 50 ms.
+pub(crate) const FLEET_LEAD_MS: u64 = 60;
+
+/// The lead while a deployment has clients before 0.4.0. They date nothing back, so the clear must cover whatever they
+/// write until they learn of it. The call does not wait for this date.
+pub(crate) const LEGACY_LEAD_MS: u64 = AHEAD_MAX_MS;
+
+/// The record for a clear that the application called `late_us` ago. Only a retry is late.
+pub(crate) fn next_record(backend: &impl Backend, lead_ms: u64, late_us: u64) -> Header {
+    let clock = &backend.shared().clock;
+    let time_us = backend.time_us();
+    let fastest_us = (time_us + clock.uncertainty_us()).saturating_sub(late_us);
+    let lifetime_ms = backend.now_ms().saturating_sub(late_us / 1000);
+    let written_ms = (fastest_us.max(clock.reached_us()) / 1000 + lead_ms).max(lifetime_ms);
+
+    let known = backend.last_clear();
+    let has_begun_since = |known: &Header| (written_ms * 1000..=time_us).contains(&known.version.timestamp.get());
+    if let Some(later) = known.filter(has_begun_since) {
+        return later;
+    }
+
+    let mut timestamp_us = backend.next_timestamp().get();
+    if timestamp_us > time_us + 1_000 {
+        // The clock has gone back, so all clients count up from the same timestamp. Two clears must not get one record.
+        timestamp_us += backend.transport().ticket() % 1_000;
+    }
+    let timestamp = Timestamp::new(timestamp_us.saturating_sub(late_us)).unwrap_or(Timestamp::MAX);
+
+    let after_known_ms = known.map_or(0, |known| known.written_ms + 1);
+    Header::clear(timestamp, written_ms.max(after_known_ms))
+}
+
+/// The time of this process's clock from which every client dates its writes after the clear that was just stored.
+///
+/// A date that is further ahead than the usual lead is not waited for. Writers then learn of the clear from their first
+/// write, and repeat that.
+pub(crate) fn passed_at_us(backend: &impl Backend) -> u64 {
+    let date_us = backend
+        .last_clear()
+        .map_or(0, |cleared| (cleared.written_ms + 1) * 1000);
+    let lead_max_us = backend.shared().clock.uncertainty_us() + (FLEET_LEAD_MS + 1) * 1000;
+    let remaining_us = (date_us + OFFSET_JITTER_US).saturating_sub(backend.time_us());
+
+    backend.now_us() + remaining_us.min(lead_max_us + OFFSET_JITTER_US)
+}
+
+/// The argument of [`Request::Purge`](crate::protocol::request::Request::Purge) for a clear: its date, and the time.
+pub(crate) fn for_purge(backend: &impl Backend, cleared: Header) -> Header {
+    let now = Timestamp::new(backend.time_us()).unwrap_or(Timestamp::MAX);
+    Header::clear(now, cleared.written_ms)
+}

@@ -1,0 +1,68 @@
+//! Deletes the records that a clear covers, as the scrub comes by them.
+
+use std::borrow::Cow;
+
+use super::Fleet;
+use super::batch::FanOut;
+use crate::backend::nested_caches::NestedSearches;
+use crate::backend::{Backend, clears};
+use crate::protocol::member::State;
+use crate::protocol::record::Header;
+use crate::protocol::request::{Request, Response};
+use crate::protocol::transport::Transport;
+use dcc_core::model::hash::KeyHash;
+use dcc_core::model::ids::NodeId;
+
+/// The time that one tick spends on looking for nested caches, which also delays the next heartbeat.
+const SEARCH_US: u64 = 100_000;
+
+/// For this long after a clear, records from before a step back of the clock count as cleared. The scrub never ends, and
+/// a later step must not delete anything.
+const RECENT_CLEAR_US: u64 = 60_000_000;
+
+impl<T: Transport> Fleet<T> {
+    /// A page of a server's keys and the next cursor, after deleting their cleared records. `None` if there is none yet.
+    pub(super) async fn swept_page(
+        &self,
+        searches: &NestedSearches,
+        server: NodeId,
+        cursor: u64,
+    ) -> Option<(Vec<Vec<u8>>, u64)> {
+        let cleared = self.last_clear();
+        let cleared_ms = cleared.map_or(0, |cleared| cleared.written_ms);
+        let nested = searches
+            .advance(self, server, cleared_ms, self.now_us() + SEARCH_US)
+            .await?;
+
+        let Response::Keys(mut keys, next) = self.request(server, Request::Scan(cursor, None)).await? else {
+            return None;
+        };
+        keys.retain(|key| !nested.owns(key));
+        if next == 0 {
+            searches.reset(server);
+        }
+
+        if let Some(cleared) = cleared {
+            self.sweep(server, &keys, cleared).await;
+        }
+        Some((keys, next))
+    }
+
+    async fn sweep(&self, server: NodeId, keys: &[Vec<u8>], cleared: Header) {
+        let mut fan_out = FanOut::new(true);
+        fan_out.add(server, 0, Request::Sweep(keys.to_vec()));
+
+        let age_us = self.time_us().checked_sub(cleared.version.timestamp.get());
+        if age_us.is_some_and(|age_us| age_us < RECENT_CLEAR_US) {
+            // On all replicas at once, or the scrub would copy such a record back.
+            let view = self.view();
+            let purge = clears::for_purge(self, cleared);
+            for key in keys {
+                for owner in view.owners(KeyHash::of(key)).filter(|&id| view.state(id) > State::Down) {
+                    fan_out.add(owner, 0, Request::Purge(Cow::Borrowed(key), purge));
+                }
+            }
+        }
+        self.execute(fan_out).await;
+    }
+}

@@ -1,0 +1,138 @@
+"""A clear removes every write that began before it, and none that began after it returned."""
+
+import pytest
+
+from distributed_consistent_cache import CacheError
+from support.helpers import run_background_ticks, wait_until
+
+METADATA = "dcc:~ledger"
+
+
+@pytest.fixture(params=[1, 3], ids=["single", "fleet"])
+def site(request, start):
+    return start(request.param)
+
+
+@pytest.fixture
+def clients(site):
+    """Two clients. A third seems to be sweeping, so cleared records stay on the servers."""
+    clients = site.connect(near=None), site.connect(near=None)
+    site.ask("SET", "dcc:~repairs", "another client", "EX", 600)
+    return clients
+
+
+@pytest.mark.parametrize("loss", [("FLUSHALL",), ("HDEL", METADATA, "cleared")], ids=["flush", "eviction"])
+def test_later_writes_survive_when_the_clear_record_is_lost_and_stored_again(site, style, loss):
+    old = site.connect()
+    old.set("page", "old")
+    style.run(style.of(old).clear())
+    site.ask(*loss)
+
+    new = site.connect(near=None)
+    assert (new.set("session", "ada"), new.add("lock", 1), new.incr("count"), new.incr("count")) == (True, True, 1, 2)
+    run_background_ticks(old, 2)
+    wait_until(lambda: all(site.ask("HGET", METADATA, "cleared")))
+    run_background_ticks(new)
+
+    for cache in (old, new):
+        assert [cache.get_value(key) for key in ("page", "session", "lock", "count")] == [None, "ada", 1, 2]
+
+
+def test_retried_clear_spares_what_was_written_after_it_raised(site, connect):
+    site.ask("ACL", "SETUSER", "deploy", "on", ">secret", "~*", "+@all")
+    deploy = connect([f"unix://deploy:secret@{server.socket}" for server in site.servers], replicas=len(site.servers))
+    worker = site.connect(near=None)
+    worker.set("page", "old")
+
+    site.ask("ACL", "SETUSER", "deploy", "-evalsha", "-eval")
+    with pytest.raises(CacheError):
+        deploy.clear()
+    raised_us = worker.now()
+    # A clear covers a little more than the past, for clocks that differ.
+    wait_until(lambda: worker.now() > raised_us + 1_000_000)
+    worker.set("session", "ada")
+
+    site.ask("ACL", "SETUSER", "deploy", "+@all")
+    wait_until(lambda: worker.get_value("page") is None)
+    assert worker.get_value("session") == "ada"
+
+
+def test_first_write_after_a_clear_of_another_client_is_sent_once(start):
+    site = start(1, "--slowlog-log-slower-than", "0", "--slowlog-max-len", "10000")
+    cache, other = site.connect(near=None), site.connect(near=None)
+    other.clear()
+    site.ask("SLOWLOG", "RESET")
+
+    assert cache.set("key", 1)
+    commands = [entry[3] for entry in site.servers[0].ask("SLOWLOG", "GET", 10_000)]
+    assert sum(command[0] == b"EVALSHA" and b"dcc:key" in command for command in commands) == 1
+
+
+FIRST_WRITES = {
+    "put of a lower version": (lambda cache: cache.put("key", 2, 3), True, 2),
+    "incr": (lambda cache: cache.incr("key"), 1, 1),
+    "compare_and_put": (lambda cache: cache.compare_and_put("key", 2, 7), False, None),
+    "add": (lambda cache: cache.add("key", 2), True, 2),
+    "delete": (lambda cache: cache.delete("key"), False, None),
+    "touch": (lambda cache: cache.touch("key", 600), False, None),
+}
+
+
+@pytest.mark.parametrize("name", FIRST_WRITES)
+def test_first_write_after_a_clear_of_another_client_finds_no_value(start, name):
+    write, result, value = FIRST_WRITES[name]
+    site = start(1)
+    site.ask("SET", "dcc:~repairs", "another client", "EX", 600)
+    cache, other = site.connect(near=None), site.connect(near=None)
+    cache.put("key", 100, 7)
+    other.clear()
+
+    assert write(cache) == result
+    assert other.get_value("key") == value
+
+
+def test_counter_restarts_after_a_clear_of_another_client(clients):
+    cache, other = clients
+    assert [cache.incr("count", 10), cache.incr("count", 10)] == [10, 20]
+    other.clear()
+
+    assert [cache.incr("count"), other.incr("count")] == [1, 2]
+
+
+def test_computation_that_overlaps_a_clear_of_another_client_is_not_stored(clients):
+    cache, other = clients
+
+    assert cache.get_or_compute("page", lambda: other.clear() or "old", ttl=600) == "old"
+    assert other.get_value("page") is None
+
+
+def test_value_that_was_read_before_a_clear_of_another_client_is_rejected(clients):
+    cache, other = clients
+    read_us = cache.now()
+    other.clear()
+
+    assert not cache.put("row", "old", read_us)
+    assert other.get_value("row") is None
+
+
+def test_clear_deletes_the_records_of_a_small_cache_before_it_returns(start):
+    site = start(1)
+    cache = site.connect()
+    cache.put_many(dict.fromkeys(map("row {}".format, range(100)), 1))
+
+    cache.clear()
+    assert site.ask("KEYS", "dcc:row*") == [[]]
+
+
+def test_cache_neither_lists_nor_clears_one_with_a_longer_prefix(site, tmp_path):
+    shop, sessions = site.connect(prefix="shop:"), site.connect(prefix="shop:sessions:", near=None)
+    sessions.set("ada", 1)
+    # The second name only looks like a metadata key.
+    shop.put_many({"page": 1, "pa~ledger": 2})
+
+    assert (sorted(shop), len(shop), list(sessions)) == (["page", "pa~ledger"], 2, ["ada"])
+    assert shop.save(tmp_path / "snapshot").entries == 2
+
+    shop.clear()
+    wait_until(lambda: run_background_ticks(shop) or not any(site.ask("KEYS", "shop:pa*")))
+    assert sessions.get_value("ada") == 1
