@@ -208,3 +208,22 @@ fn rejected_add_does_not_fail_because_of_a_concurrent_remove() {
     let result = block_on(client.write(add.only(Condition::IfAbsent), &WriteOptions::default()));
     assert_eq!(result.map(|outcome| outcome.newest), Ok(false));
 }
+
+/// That heartbeat shows the server's time from before the pause. After a failover, the other client would replay its put
+/// over one that was dated by that time.
+#[test]
+fn put_after_a_pause_in_the_first_heartbeat_is_dated_after_an_earlier_put() {
+    let servers = Direct::new(1);
+    servers.servers.borrow_mut()[0].ahead_us = -300_000;
+    let other = connect(&servers);
+
+    let paused = new_client(&servers);
+    servers.after_round_trip(move |servers| {
+        block_on(servers.sleep(900));
+        put(&other);
+        block_on(servers.sleep(100));
+    });
+    block_on(paused.backend.heartbeat());
+
+    assert!(paused.backend.next_timestamp() > stored_timestamp(&servers, key()));
+}
