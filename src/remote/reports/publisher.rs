@@ -30,6 +30,8 @@ pub(crate) struct Publisher {
     /// Identifies this process's summaries. 0 until the first heartbeat.
     pub(crate) process: AtomicU64,
     pub(crate) period: AtomicU64,
+    /// When this process began to count, by the servers' clock.
+    pub(crate) started_ms: AtomicU64,
     /// When the last summary was due, and when the last one with new counts was, by this process's clock.
     pub(crate) due_us: AtomicU64,
     pub(crate) used_us: AtomicU64,
@@ -43,6 +45,7 @@ impl Publisher {
             settings,
             process: AtomicU64::new(0),
             period: AtomicU64::new(0),
+            started_ms: AtomicU64::new(0),
             due_us: AtomicU64::new(0),
             used_us: AtomicU64::new(0),
             kept: ArcSwap::default(),
@@ -58,7 +61,13 @@ impl Publisher {
 
     /// Makes a forked child a process of its own.
     pub(crate) fn in_child(&self) {
-        for number in [&self.process, &self.period, &self.due_us, &self.used_us] {
+        for number in [
+            &self.process,
+            &self.period,
+            &self.started_ms,
+            &self.due_us,
+            &self.used_us,
+        ] {
             number.store(0, Relaxed);
         }
         self.kept.store(Arc::default());

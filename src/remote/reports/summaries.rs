@@ -31,6 +31,8 @@ struct Summary {
     version: &'static str,
     pid: u32,
     time_ms: u64,
+    /// When the process began to count.
+    started_ms: u64,
     /// The time of the latest clear, or 0.
     cleared_ms: u64,
     pending: u64,
@@ -71,20 +73,43 @@ impl Servers {
 
     /// This process's id, and the period that it is counting.
     fn process_and_period(&self) -> (u64, Period) {
-        let Publisher { process, period, .. } = &self.publisher;
+        let Publisher {
+            process,
+            period,
+            started_ms,
+            ..
+        } = &self.publisher;
+        _ = started_ms.compare_exchange(0, self.backend().time_us() / 1000, Relaxed, Relaxed);
         _ = process.compare_exchange(0, self.backend().transport().ticket(), Relaxed, Relaxed);
         _ = period.compare_exchange(0, self.current_period(), Relaxed, Relaxed);
         (process.load(Relaxed), period.load(Relaxed))
     }
 
-    /// Makes the summary of the period that is being counted, and keeps it in case a server evicts it.
+    /// The summary of the period that is being counted.
     fn new_summary(&self) -> Option<PublishedSummary> {
-        let backend = self.backend();
         let (_, period) = self.process_and_period();
-        let settings = self.publisher.settings?;
-        let time_ms = backend.time_us() / 1000;
+        let shows_keys = self.publisher.settings?.shows_keys;
         // Without a server for it, the counts must stay marked as new.
         self.summary_server(period)?;
+
+        let time_ms = self.backend().time_us() / 1000;
+        let keys = self.profile().summary(shows_keys, self.client.near_hits(), time_ms);
+        self.summary_of(period, keys, time_ms)
+    }
+
+    /// Starts the period `next`. Returns the last summary of the old one, if it has new counts.
+    fn end_period(&self, next: Period) -> Option<PublishedSummary> {
+        let shows_keys = self.publisher.settings?.shows_keys;
+        let time_ms = self.backend().time_us() / 1000;
+        let keys = self.profile().end_period(shows_keys, self.client.near_hits(), time_ms);
+        let ended = self.publisher.period.swap(next, Relaxed);
+        self.summary_of(ended, keys?, time_ms)
+    }
+
+    /// Makes a summary, and keeps it in case a server evicts it.
+    fn summary_of(&self, period: Period, keys: KeysSummary, time_ms: u64) -> Option<PublishedSummary> {
+        let backend = self.backend();
+        let settings = self.publisher.settings?;
 
         let mut near_scope = self.near().and_then(|near| near.scope_report(backend.now_us()));
         if let Some(scope) = near_scope.as_mut().filter(|_| !settings.shows_keys) {
@@ -98,6 +123,7 @@ impl Servers {
             version: env!("CARGO_PKG_VERSION"),
             pid: std::process::id(),
             time_ms,
+            started_ms: self.publisher.started_ms.load(Relaxed),
             cleared_ms: backend
                 .last_clear()
                 .map_or(0, |cleared| cleared.version.timestamp.get() / 1000),
@@ -108,10 +134,7 @@ impl Servers {
                 .map(|near| near.report(backend.now_us()).staleness)
                 .unwrap_or_default(),
             near_scope,
-            keys: self
-                .client
-                .profile
-                .summary(settings.shows_keys, self.client.near_hits(), time_ms),
+            keys,
         };
 
         let summary = PublishedSummary {
@@ -152,10 +175,10 @@ impl Servers {
         }
 
         let mut summaries = self.evicted_summaries(now_us).await;
-        summaries.extend(has_new_counts.then(|| self.new_summary()).flatten());
         if current != period {
-            self.client.profile.roll_over(self.backend().time_us() / 1000);
-            publisher.period.store(current, Relaxed);
+            summaries.extend(self.end_period(current));
+        } else if has_new_counts {
+            summaries.extend(self.new_summary());
         }
 
         for batch in summaries.into_iter().filter_map(|summary| self.batch_of(summary)) {

@@ -213,10 +213,16 @@ impl Profile {
         }
     }
 
-    /// Starts a new period.
-    pub fn roll_over(&self, now_ms: u64) {
-        self.state.lock().tally.roll_over(now_ms);
-        self.is_dirty.store(false, Relaxed);
+    /// Starts a new period. Returns the counts of the old one, unless the last summary had them all.
+    /// Both happen under one lock, so that each call is counted in one of the two periods.
+    pub fn end_period(&self, shows_keys: bool, near_hits: impl Fn(usize) -> u64, now_ms: u64) -> Option<KeysSummary> {
+        let mut state = self.state.lock();
+        let summary = self.is_dirty().then(|| {
+            self.restart(near_hits);
+            state.tally.summary(shows_keys, now_ms)
+        });
+        state.tally.roll_over(now_ms);
+        summary
     }
 
     /// Drops the parent's counts, in a forked child.
@@ -228,5 +234,32 @@ impl Profile {
     /// The lock that `fork` must hold.
     pub fn lock(&self) -> &RawLock {
         raw(&self.state)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_miss_is_counted_in_one_period_while_periods_end() {
+        const MISSES: u64 = 20_000;
+        let profile = Profile::new(true);
+        let end_period = || profile.end_period(true, |_| 0, 0).map_or(0, |keys| keys.hottest[0].1);
+
+        let counted = std::thread::scope(|scope| {
+            let reader = scope.spawn(|| {
+                for _ in 0..MISSES {
+                    profile.miss(Key::new(b"user:1").unwrap(), Miss::NeverSeen, || 0);
+                }
+            });
+            let mut counted = 0;
+            while !reader.is_finished() {
+                counted += end_period();
+            }
+            counted
+        });
+
+        assert_eq!(counted + end_period(), MISSES);
     }
 }

@@ -125,7 +125,7 @@ struct GroupSummary {
 #[cfg_attr(not(feature = "monitor"), allow(dead_code, reason = "only serde reads the fields"))]
 pub struct KeysSummary {
     groups: Vec<GroupSummary>,
-    hottest: Vec<(String, u64)>,
+    pub(super) hottest: Vec<(String, u64)>,
     largest: Vec<(String, u64)>,
 }
 
