@@ -13,12 +13,16 @@ use super::Cluster;
 use crate::protocol::{Peer, Request};
 use crate::runtime::{Runtime, Wait};
 use dcc_core::model::error::Error;
+use dcc_core::model::generation_key;
 use dcc_core::model::key::Key;
 use dcc_core::model::known::Known;
 use dcc_core::model::lifetime::{Lifetime, RemainingTtl, Ttl};
+use dcc_core::model::value::Value;
 use dcc_core::model::version::Version;
 use dcc_core::model::write::{Condition, Write};
 use dcc_core::values::borrowed::BorrowedValue;
+use dcc_core::values::layout::tags_of;
+use dcc_core::values::tags;
 
 /// How often `touch` retries when it keeps losing to newer writes.
 const TOUCH_ATTEMPTS_MAX: u32 = 40;
@@ -113,6 +117,7 @@ impl<R: Runtime> Cluster<R> {
                 continue;
             }
             if self.last_clear() == cleared {
+                self.extend_generation_keys(kept.value(), ttl)?;
                 return Ok(true);
             }
 
@@ -121,6 +126,22 @@ impl<R: Runtime> Cluster<R> {
             return Ok(false);
         }
         Ok(false)
+    }
+
+    /// Makes the generation keys of a value's tags last as long as the value, which has just got this TTL.
+    fn extend_generation_keys(&self, stored: Value<'_>, ttl: Ttl) -> Result<(), Error> {
+        let needed_ms = self.lifetime(ttl).expires_at_ms();
+        let stamps = tags::read(tags_of(stored)).unwrap_or_default();
+
+        // The generation key of an inner result has no TTL.
+        for (name, _) in stamps.iter().filter(|(name, _)| generation_key::key_of(name).is_none()) {
+            let key = Key::stored(name);
+            let held = self.read_newest(key, &mut |_| {})?;
+            if held.is_some_and(|held| held.lifetime.expires_at_ms() < needed_ms) {
+                self.touch(key, ttl)?;
+            }
+        }
+        Ok(())
     }
 
     /// The newest live version of a key. The last call of `visit` received its value.
