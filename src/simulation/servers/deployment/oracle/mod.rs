@@ -15,7 +15,7 @@
 //! | D7 | A read returns no late fill: one whose key was changed while it computed. |
 //! | D8 | No write reaches another cluster. |
 //!
-//! Each exception stands for a limit in `docs/promises.md`. It names its cause, and the keys and the time that the cause affects.
+//! Each exception stands for a limit in `docs/limits.md`. It names its cause, and the keys and the time that the cause affects.
 
 mod availability;
 mod misses;
