@@ -66,6 +66,14 @@ nav:
           - reference/testing.md
           - reference/frameworks.md
           - reference/simulation.md
+      - Behaviour:
+          - reference/computing.md
+          - reference/transactions.md
+          - reference/backends.md
+          - reference/runtime.md
+          - reference/local.md
+          - reference/server-load.md
+          - reference/server-failures.md
       - options.md
       - commands.md
       - performance.md
