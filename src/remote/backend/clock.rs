@@ -204,6 +204,17 @@ mod tests {
     }
 
     #[test]
+    fn uncertainty_covers_the_difference_between_the_servers_clocks() {
+        let offset = |ahead_us| ClockOffset {
+            ahead_us: Some(ahead_us),
+            error_us: 200,
+        };
+        let clock = Clock::default();
+        clock.update([0, 100_000, 700_000].map(offset).into_iter(), NOW);
+        assert_eq!((clock.spread_us(), clock.uncertainty_us()), (700_000, 700_200));
+    }
+
+    #[test]
     fn timestamps_increase_and_exceed_observed_ones() {
         let clock = Clock::default();
         let first = clock.next_timestamp(NOW);

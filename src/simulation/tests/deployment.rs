@@ -345,6 +345,8 @@ struct ScriptedServers {
     primary: Cell<(u64, &'static str)>,
     /// Addresses, separated by spaces.
     unreachable: Cell<&'static str>,
+    /// They say that they are replicas instead.
+    is_demoted: Cell<bool>,
     /// Reads are redirected for 200 ms, and then get `TRYAGAIN`.
     is_migrating: Cell<bool>,
     /// The responses to the next reads, last first.
@@ -367,7 +369,7 @@ impl ScriptedServers {
         match request {
             Request::Hello => Response::Hello(Hello {
                 is_cluster: self.is_cluster,
-                is_primary: true,
+                is_primary: !self.is_demoted.get(),
                 run: 1,
             }),
             Request::Slots => {
@@ -522,6 +524,19 @@ fn one_temporary_error_at_the_deadline_does_not_mark_a_primary_down() {
     assert_eq!(read(&client), Lookup::Miss(Miss::ServerDown));
     client.backend.transport().is_migrating.set(false);
     assert_eq!(read(&client), Lookup::Miss(Miss::NeverSeen));
+}
+
+#[test]
+fn primary_that_has_become_a_replica_is_not_read() {
+    let (client, _) = after_read(Vec::new());
+    let servers = client.backend.transport();
+    servers.reads.take();
+
+    servers.is_demoted.set(true);
+    block_on(servers.sleep(1_000));
+    block_on(client.backend.heartbeat());
+    assert_eq!(read(&client), Lookup::Miss(Miss::ServerDown));
+    assert_eq!(servers.reads.take(), [false; 0]);
 }
 
 #[test]
