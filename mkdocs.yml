@@ -78,6 +78,7 @@ nav:
       - commands.md
       - performance.md
       - promises.md
+      - limits.md
       - Internals:
           - testing.md
           - source/src/embedded/rules.md

@@ -150,7 +150,7 @@ def test_no_table_row_is_rendered_as_text(site: Path, name: Path) -> None:
 
 
 def test_a_link_to_a_file_of_the_repository_shows_it(site: Path) -> None:
-    promises = (site / "promises.html").read_text(encoding="utf-8")
-    (shown,) = set(re.findall(r'href="(source/tests_py/contract/test_bulk[^"#]*)"', promises))
+    page = (site / "testing.html").read_text(encoding="utf-8")
+    (shown,) = set(re.findall(r'href="(source/tests_py/contract/test_bulk[^"#]*)"', page))
     assert "test_bulk.py" in (site / shown).read_text(encoding="utf-8")
-    assert not re.findall(r'href="\.\./(?:src|tests)', promises)
+    assert not re.findall(r'href="\.\./(?:src|tests)', page)
