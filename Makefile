@@ -31,7 +31,7 @@ endif
 IN_PARALLEL := --no-print-directory --jobs=3 PARALLEL=1
 .PHONY: help demo test check test-full test-free-threaded lint bench bench-nodes bench-threads beside simulate faults collide \
   mutants fuzz docs wheel release-check constraints clean tools lint-python rustfmt clippy lint-rust develop \
-  bench-busy bench-docs bench-latency bench-replication bench-fleet test-package test-timing test-left-out cross-check sanitize
+  bench-busy bench-celery bench-docs bench-latency bench-replication bench-fleet test-package test-timing test-left-out cross-check sanitize
 
 help:
 	@sed -n -E 's/^([a-z-]+):.* ## (.*)/\1|\2/p' Makefile | awk -F '|' '{ printf "make %-19s %s\n", $$1, $$2 }'
@@ -91,6 +91,8 @@ bench-threads: $(VENV)/build-tools ## measure how reads scale with threads on fr
 	@tools/bench threads $(BENCH)
 bench-busy: $(VENV)/installed ## measure 1,000 threads on one core against five servers, beside redis-py
 	@$(WITH_SERVER) tools/bench busy $(BENCH)
+bench-celery: $(VENV)/installed $(VENV)/dev-tools ## measure the wait for a Celery result, beside Celery's Redis backend
+	@$(WITH_SERVER) $(BIN)/python benches/celery_results.py $(BENCH)
 bench-replication: $(VENV)/installed ## measure what a full cache loses when nodes fail; BENCH=TRACE_FILE for a real trace
 	@$(WITH_SERVER) $(BIN)/python benches/replication.py $(BENCH)
 bench-fleet: $(VENV)/installed ## measure how an idle client and a resync grow with a fleet, up to 100 servers

@@ -164,6 +164,18 @@ def test_report_covers_only_the_time_since_its_first_process_started(server, con
     assert found["window_seconds"] == pytest.approx(found["time"] - started_ms / 1000, abs=0.01)
 
 
+def test_report_on_a_new_cache_covers_no_time_before_it_was_opened(server, connect, report):
+    opened = time.time()
+    cache = connect(server.url, report_interval=120)
+    cache.get("key")
+    close(server, cache)
+
+    found = report(server.url)
+
+    # The clients only estimate the server's clock. Without a start time, the report covers at least 120 seconds.
+    assert found["window_seconds"] <= found["time"] - opened + 10
+
+
 def test_report_without_a_process_names_no_time(server, connect, report):
     connect(server.url, report_interval=None).put("key", 1)
 
