@@ -264,13 +264,16 @@ def _repair(arguments: argparse.Namespace, cache: Cache[Any]) -> Said:
     return result, lambda result: f"{wrapped(_repair_outcome(result))}\n\n{status_text(result)}"
 
 
+ENDS: Final[Mapping[bool, str]] = {True: "All servers are up and in sync.", False: "The repair is incomplete."}
+
+
 def _repair_outcome(result: dict[str, Any]) -> str:
     if result["well"]:
-        return "All servers are up and in sync."
+        return ENDS[True]
 
     down = [server["id"] for server in result["servers"] if server["state"] == "down"]
     cause = _advice_for_down(down) if down else "Check that each server has free memory and accepts writes."
-    return f"The repair is incomplete. {cause}"
+    return f"{ENDS[False]} {cause}"
 
 
 def _add(arguments: argparse.Namespace, cache: Cache[Any]) -> Said:
