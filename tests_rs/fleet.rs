@@ -474,7 +474,8 @@ fn clear_reaches_a_server_that_was_down_and_a_client_that_missed_it() {
         let other = connect(&servers, 2);
         put(&client, "user:1", "old", 7).expect("written");
         servers.servers.borrow_mut()[down].is_up = false;
-        block_on(client.clear()).expect("one is up");
+        // Without the wait for its date, so that the next put is dated before that.
+        block_on(client.backend.clear(0)).expect("one is up");
         servers.servers.borrow_mut()[down].is_up = true;
         // Neither this client nor one of the servers knows of the clear. Its put must survive anyway.
         assert!(put(&other, "user:2", "new", 3).expect("written").newest);

@@ -170,13 +170,14 @@ fn hint_for_a_silent_replica_does_not_restore_the_header_of_a_tombstone() {
 fn retry_just_after_a_clear_does_not_restore_the_header_of_a_tombstone() {
     let servers = Direct::new(1);
     let client = connect(&servers, 1);
-    block_on(client.clear()).expect("written");
+    // Without the wait for its date, until which all writes share one write time.
+    block_on(client.backend.clear(0)).expect("written");
     block_on(client.write(Write::remove(key("key"), at(6)), &WriteOptions::default())).expect("written");
     let first = held(&servers, 0).expect("stored");
 
     evict(&servers, 0);
     client.invalidate_later(key("key"), at(6), false, false);
-    second(&client);
+    block_on(servers.sleep(10));
     block_on(client.recover());
 
     let repeated = held(&servers, 0).expect("stored again");

@@ -284,7 +284,8 @@ fn quarantine_covers_a_value_that_a_faster_clock_dated_ahead() {
 fn quarantine_covers_a_version_number_that_was_written_just_after_a_clear() {
     let servers = Direct::new(1);
     let client = connect(&servers);
-    block_on(client.clear()).expect("stored");
+    // Without the wait for its date, so that the write is dated ahead.
+    block_on(client.backend.clear(0)).expect("stored");
     let write = Write::put(key("key"), at(7), Value::new(b"value").expect("valid"));
     block_on(connect(&servers).write(write, &WriteOptions::default())).expect("stored");
     assert!(has(&client, "key"));
