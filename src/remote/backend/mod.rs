@@ -41,8 +41,8 @@ use dcc_core::model::write::Write;
 use leases::{LeaseOutcome, LeaseRequest, Renewal};
 pub(crate) use outcome::foreign_key;
 pub use outcome::{
-    Fetch, Lookup, NativeDelete, PendingDependents, ReadOutcome, Reads, RepairReport, Replica, ReplicaContent,
-    Retention, WriteOptions, WriteOutcome,
+    Allowance, Fetch, Lookup, NativeDelete, PendingDependents, ReadOutcome, Reads, RepairReport, Replica,
+    ReplicaContent, Retention, WriteOptions, WriteOutcome,
 };
 pub use problem::Problem;
 pub use roster::{Roster, ServerState};

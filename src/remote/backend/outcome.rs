@@ -1,7 +1,6 @@
 //! The arguments and results of a backend's operations.
 
 use super::leases::{Guard, TtlExtension};
-use super::tombstones::Allowance;
 use crate::protocol::member::State;
 use crate::protocol::record::{ForeignData, Header, Record};
 use crate::protocol::request::{Request, Response};
@@ -137,6 +136,18 @@ pub enum Retention {
     Short,
     /// For `remember_removes`.
     Configured,
+}
+
+/// What the budgets allow the tombstones of one call.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Allowance {
+    /// Their usual TTLs.
+    #[default]
+    Full,
+    /// About a minute at most.
+    Short,
+    /// No new key.
+    OnlyReplacing,
 }
 
 /// Options of a write.

@@ -14,11 +14,12 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
-use super::outcome::{Retention, WriteOptions};
+use super::outcome::{Allowance, Retention, WriteOptions};
 use crate::protocol::budget::Term;
 use dcc_core::model::generation_key;
 use dcc_core::model::write::{Condition, Write};
 use dcc_core::store::guarded_set::{RECORD_MS, is_delete_record, is_overflow_record};
+use dcc_core::system::warn_once::warn_once;
 
 /// The TTL of a tombstone that has a delete record. A guarded set reads that record if its miss is older than a second.
 pub(crate) const RECORDED_TOMBSTONE_MS: u64 = 10_000;
@@ -29,16 +30,13 @@ const TRANSACTION_RECORDS: [&[u8]; 2] = [b"dcc:deleted:", b"dcc:committed:"];
 /// The record by which a transaction recognizes a lock, which may be held for much longer.
 const LOCK_RECORD: &[u8] = b"dcc:added:";
 
-/// What the budgets allow the tombstones of one call.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Allowance {
-    /// Their usual TTLs.
-    #[default]
-    Full,
-    /// About a minute at most.
-    Short,
-    /// No new key.
-    OnlyReplacing,
+const BUDGET_WARNING: &str = "more keys are deleted than the server has room to record. The keys are deleted, but a \
+     concurrent get and set can store an old value again, as on plain Redis. If that matters, use get_or_set or raise \
+     maxmemory";
+
+/// Logs once that deletes have exceeded the budget.
+pub(crate) fn warn_of_spent_budget() {
+    warn_once(BUDGET_WARNING);
 }
 
 /// How long one tombstone is kept.

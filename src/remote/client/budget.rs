@@ -12,18 +12,13 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use super::Client;
-use crate::backend::tombstones::{Allowance, TombstoneTtl};
-use crate::backend::{Backend, WriteOptions};
+use crate::backend::tombstones::{TombstoneTtl, warn_of_spent_budget};
+use crate::backend::{Allowance, Backend, WriteOptions};
 use crate::protocol::budget::{Reservation, Term};
 use crate::protocol::request::{Memory, Request, Response};
 use dcc_core::model::key::Key;
 use dcc_core::model::write::Write;
 use dcc_core::store::guarded_set::{Overflow, is_delete_record, overflow_name, record_writes};
-use dcc_core::system::warn_once::warn_once;
-
-const BUDGET_WARNING: &str = "more keys are deleted than the server has room to record. The keys are deleted, but a \
-     concurrent get and set can store an old value again, as on plain Redis. If that matters, use get_or_set or raise \
-     maxmemory";
 
 /// The server memory of a tombstone, without its key.
 const TOMBSTONE_BYTES: u64 = 120;
@@ -100,7 +95,7 @@ impl<B: Backend> Client<B> {
             short_bytes += long_bytes;
         }
         if short_bytes > 0 && !self.spend(Term::Short, short_bytes, writes[0].key).await {
-            warn_once(BUDGET_WARNING);
+            warn_of_spent_budget();
             allowance = Allowance::OnlyReplacing;
         }
         allowance
