@@ -250,7 +250,7 @@ mod tests {
         let counted = std::thread::scope(|scope| {
             let reader = scope.spawn(|| {
                 for _ in 0..MISSES {
-                    profile.miss(Key::new(b"user:1").unwrap(), Miss::NeverSeen, || 0);
+                    profile.miss(Key::new(b"user:1").expect("short"), Miss::NeverSeen, || 0);
                 }
             });
             let mut counted = 0;
