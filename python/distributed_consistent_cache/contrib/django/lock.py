@@ -169,16 +169,14 @@ class Lock:
         return self.do_extend(additional_time, replace_ttl)
 
     def do_extend(self, additional_time: float, replace_ttl: bool) -> Literal[True]:
-        """`extend`, whatever this object's `timeout` is. Raises LockNotOwnedError if the held lock has no TTL."""
+        """`extend`, whatever this object's `timeout` is. Raises as `release` does."""
         token = self._token("extend")
         timestamp = self._timestamp_if_held(token)
         remaining = run_sync(self._driver().ttl(self.name))
         if timestamp is None or remaining == MISS:
             raise self._not_owned("extend")
-        if remaining is None:
-            raise LockNotOwnedError(f"cannot extend the lock {quoted(self.name)}: it was taken without a timeout")
 
-        ttl = as_ttl(additional_time if replace_ttl else remaining + additional_time)
+        ttl = as_ttl(additional_time if replace_ttl else as_ttl(remaining) + additional_time)
         # `touch` has no condition, so it could extend the next holder's lock.
         if ttl > 0 and not self._write("compare_and_put", _as_text(token), timestamp, ttl=ttl):
             raise self._not_owned("extend")
