@@ -378,10 +378,6 @@ impl Backend for SelectedBackend {
         chosen!(self, backend => backend.clear(late_us).await)
     }
 
-    async fn begin_sweep(&self, until_us: u64) {
-        chosen!(self, backend => backend.begin_sweep(until_us).await);
-    }
-
     async fn heartbeat(&self) {
         if self.is_undecided.load(Ordering::Relaxed) {
             self.decide().await;

@@ -57,18 +57,18 @@ pub(crate) fn next_record(backend: &impl Backend, lead_ms: u64, late_us: u64) ->
     Header::clear(timestamp, written_ms.max(after_known_ms))
 }
 
-/// The time of this process's clock from which every client dates its writes after the clear that was just stored.
+/// How long it takes until every client dates its writes after the clear that was just stored.
 ///
 /// A date that is further ahead than the usual lead is not waited for. Writers then learn of the clear from their first
 /// write, and repeat that.
-pub(crate) fn passed_at_us(backend: &impl Backend) -> u64 {
+pub(crate) fn wait_us(backend: &impl Backend) -> u64 {
     let date_us = backend
         .last_clear()
         .map_or(0, |cleared| (cleared.written_ms + 1) * 1000);
     let lead_max_us = backend.shared().clock.uncertainty_us() + (FLEET_LEAD_MS + 1) * 1000;
     let remaining_us = (date_us + OFFSET_JITTER_US).saturating_sub(backend.time_us());
 
-    backend.now_us() + remaining_us.min(lead_max_us + OFFSET_JITTER_US)
+    remaining_us.min(lead_max_us + OFFSET_JITTER_US)
 }
 
 /// The argument of [`Request::Purge`](crate::protocol::request::Request::Purge) for a clear: its date, and the time.

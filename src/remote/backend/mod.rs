@@ -260,12 +260,6 @@ pub trait Backend {
     /// clients may not see it yet.
     fn clear(&self, late_us: u64) -> impl Future<Output = Result<(), Error>>;
 
-    /// Begins to delete the records that the latest clear covers, and stops soon after this process's clock reads
-    /// `until_us`. [`Backend::repair_tick`] does the rest.
-    fn begin_sweep(&self, _until_us: u64) -> impl Future<Output = ()> {
-        async {}
-    }
-
     /// Asks every server for its state. Call it every [`HEARTBEAT_MS`].
     fn heartbeat(&self) -> impl Future<Output = ()>;
 

@@ -199,10 +199,7 @@ impl<B: Backend> Client<B> {
         let backend = &self.backend;
         self.store_clear(None).await?;
 
-        let until_us = clears::passed_at_us(backend);
-        backend.begin_sweep(until_us).await;
-        let remaining_us = until_us.saturating_sub(backend.now_us());
-        backend.transport().sleep(remaining_us.div_ceil(1000)).await;
+        backend.transport().sleep(clears::wait_us(backend).div_ceil(1000)).await;
         Ok(())
     }
 

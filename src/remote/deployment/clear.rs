@@ -2,7 +2,7 @@
 //!
 //! A clear stores one clear record on each primary, and readers ignore older records. One client then scans each
 //! primary and deletes those records. That frees their memory, and keeps them from returning if the clear record
-//! is ever evicted. The clearing client begins this sweep while it waits for the clear's date (`backend/clears.rs`).
+//! is ever evicted.
 
 use std::borrow::Cow;
 use std::sync::atomic::Ordering;
@@ -40,21 +40,23 @@ impl<T: Transport> Deployment<T> {
     /// Stores a new clear record on every primary. If only some store it, the call fails, because a client that reaches
     /// only the others still reads the cleared records. [`Deployment::maintain`] then copies the clear record to them.
     pub(super) async fn store_clear(&self, late_us: u64) -> Result<(), Error> {
-        let lead_ms = self.clear_lead_ms().await;
+        let mut lead_ms = self.clear_lead_ms();
 
         for tries_left in (0..clears::TRIES).rev() {
             let clear = clears::next_record(self, lead_ms, late_us);
             let metadata_keys = self.metadata_keys();
             let requests = metadata_keys
                 .iter()
-                .map(|&metadata| Request::Clear(metadata, clear))
+                .flat_map(|&metadata| [Request::ReadClearState(metadata), Request::Clear(metadata, clear)])
                 .collect();
             let replies = self.route(requests, RouteMode::Plain).await;
 
+            let sent_lead_ms = lead_ms;
             let mut stored = Vec::new();
             let mut error = Error::NoLiveNode;
             for RoutedReply { server, response, .. } in replies {
                 match response {
+                    Ok(Response::ClearState(state)) if state.has_legacy_clients => lead_ms = clears::LEGACY_LEAD_MS,
                     Ok(Response::Cleared(record)) => stored.push(record),
                     Ok(Response::Failed(why)) => {
                         error = Error::Server {
@@ -74,8 +76,9 @@ impl<T: Transport> Deployment<T> {
 
             let latest = *stored.iter().max_by_key(|record| record.written_ms).ok_or(error)?;
             self.update(|layout| layout.note_clear(latest));
-            if latest != clear && tries_left > 0 {
-                // A concurrent clear won, and writes since then must be cleared too.
+            if (latest != clear || lead_ms != sent_lead_ms) && tries_left > 0 {
+                // A concurrent clear won, and writes since then must be cleared too. Or a client before 0.4.0 has
+                // started since the last heartbeat.
                 continue;
             }
             if stored.len() < metadata_keys.len() {
@@ -89,14 +92,11 @@ impl<T: Transport> Deployment<T> {
         Ok(())
     }
 
-    /// How far ahead a clear must be dated. Asks the primaries, because a client may have started since the last heartbeat.
-    async fn clear_lead_ms(&self) -> u64 {
-        let requests = self.metadata_keys().into_iter().map(Request::ReadClearState).collect();
-        let replies = self.route(requests, RouteMode::Plain).await;
-
-        let has_legacy_clients =
-            |reply: &RoutedReply| matches!(reply.response, Ok(Response::ClearState(state)) if state.has_legacy_clients);
-        if replies.iter().any(has_legacy_clients) {
+    /// How far ahead a clear must be dated, as far as the last heartbeat showed.
+    fn clear_lead_ms(&self) -> u64 {
+        let layout = self.layout.load();
+        let mut states = layout.primaries.iter().filter_map(|primary| primary.clear_state);
+        if states.any(|state| state.has_legacy_clients) {
             clears::LEGACY_LEAD_MS
         } else {
             clears::LEAD_MS
@@ -154,29 +154,6 @@ impl<T: Transport> Deployment<T> {
             }
         }
 
-        self.sweep_all(requests, sweeps, self.now_us() + SWEEP_US).await;
-    }
-
-    /// Begins the sweep for the clear that this client has just stored.
-    pub(super) async fn sweep_after_clear(&self, until_us: u64) {
-        let layout = self.layout.load_full();
-        let sweep = Sweep {
-            cleared_ms: layout.cleared.map_or(0, |cleared| cleared.written_ms),
-            ..Sweep::default()
-        };
-
-        let primaries = layout.primaries.iter();
-        let sweeps = primaries.filter_map(|primary| Some((primary.id(), primary.metadata?, sweep)));
-        self.sweep_all(Vec::new(), sweeps.collect(), until_us).await;
-    }
-
-    /// Sends requests, and then continues these sweeps if no other client is sweeping.
-    async fn sweep_all(
-        &self,
-        mut requests: Vec<Request<'_>>,
-        sweeps: Vec<(NodeId, MetadataKey, Sweep)>,
-        until_us: u64,
-    ) {
         if !sweeps.is_empty() {
             let holder = self.ticket.load(Ordering::Relaxed);
             requests.push(Request::Lease {
@@ -193,11 +170,11 @@ impl<T: Transport> Deployment<T> {
         let has_lease = replies
             .last()
             .is_some_and(|reply| matches!(reply.response, Ok(Response::Lease(true))));
-        let Some(cleared) = self.last_clear().filter(|_| has_lease) else {
+        let Some(cleared) = layout.cleared.filter(|_| has_lease) else {
             return;
         };
 
-        let share_us = until_us.saturating_sub(self.now_us()) / sweeps.len() as u64;
+        let share_us = SWEEP_US / sweeps.len() as u64;
         for (server, metadata, sweep) in sweeps {
             self.sweep(server, metadata, cleared, sweep, self.now_us() + share_us)
                 .await;

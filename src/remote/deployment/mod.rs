@@ -332,10 +332,6 @@ impl<T: Transport> Backend for Deployment<T> {
         self.store_clear(late_us)
     }
 
-    fn begin_sweep(&self, until_us: u64) -> impl Future<Output = ()> {
-        self.sweep_after_clear(until_us)
-    }
-
     fn heartbeat(&self) -> impl Future<Output = ()> {
         self.background_heartbeat()
     }

@@ -115,15 +115,6 @@ def test_value_that_was_read_before_a_clear_of_another_client_is_rejected(client
     assert other.get_value("row") is None
 
 
-def test_clear_deletes_the_records_of_a_small_cache_before_it_returns(start):
-    site = start(1)
-    cache = site.connect()
-    cache.put_many(dict.fromkeys(map("row {}".format, range(100)), 1))
-
-    cache.clear()
-    assert site.ask("KEYS", "dcc:row*") == [[]]
-
-
 def test_cache_neither_lists_nor_clears_one_with_a_longer_prefix(site, tmp_path):
     shop, sessions = site.connect(prefix="shop:"), site.connect(prefix="shop:sessions:", near=None)
     sessions.set("ada", 1)
