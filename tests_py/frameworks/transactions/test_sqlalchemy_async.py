@@ -140,7 +140,8 @@ def test_set_before_a_write_acts_at_once_and_loses_only_to_anothers_delete(run):
                 raise RollbackError
         return {key: value for key, (value, _) in (await cache.get_many(["overwritten", "deleted", "own"])).items()}
 
-    assert run(scenario) == {"overwritten": 1, "deleted": "refilled", "own": 1}
+    # The rejected put has deleted the refill, which may be the older row.
+    assert run(scenario) == {"overwritten": 1, "own": 1}
 
 
 def test_commit_spares_the_next_holder_of_a_lock_and_a_set_after_a_delete(run):
