@@ -106,7 +106,7 @@ faults: $(VENV)/installed $(VENV)/dev-tools ## inject faults into real servers (
 	@PYTHONPATH=tests_py $(WITH_SERVER) $(BIN)/python -m faults $(or $(SCENARIOS),fleet-random) --long --minutes $(or $(MINUTES),30) --seed $(or $(SEED),1)
 collide: tools ## run Rust tests and the simulator with 3-bit key hashes, so that keys collide
 	@tools/collide $(or $(FIRST_SEED),0) $(or $(SEEDS),1000)
-mutants: $(VENV)/dev-tools ## mutation testing: break one rule at a time and expect a failure; takes an hour or two
+mutants: $(VENV)/dev-tools ## mutation testing: break one rule at a time and expect a failure; most mutants share one build
 	@$(WITH_SERVER) $(BIN)/python tests_rs/mutants.py $(MUTANTS)
 sanitize: ## run the tests of the heap under AddressSanitizer; needs nightly Rust
 	@tools/sanitize
