@@ -3,9 +3,10 @@
 //!
 //! Invariant: the quickest in-sync owner of a key is never left out.
 
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
 
 use crate::protocol::transport::ServerBatch;
+use dcc_core::model::atomic::UpdateIf;
 use dcc_core::model::ids::{NODES_MAX, NodeId};
 use dcc_core::model::node_set::NodeSet;
 
@@ -22,12 +23,22 @@ const SLOW_MARGIN_MS: u64 = 10;
 /// The time of a longer batch says more about its size than about the server.
 const SAMPLED_REQUESTS_MAX: usize = 8;
 
-/// The latest reply times of each server, packed into one word.
-pub(super) struct Latencies([AtomicU64; NODES_MAX as usize]);
+/// A read's key is queued for a touch only after its reply, which can be one round of touches later.
+const REMEMBERED_ROUNDS: u32 = 2;
+
+pub(super) struct Latencies {
+    /// The latest reply times of each server, packed into one word.
+    samples: [AtomicU64; NODES_MAX as usize],
+    /// For how many more rounds of touches [`Latencies::was_any_slow`] holds.
+    slow_rounds: AtomicU32,
+}
 
 impl Default for Latencies {
     fn default() -> Self {
-        Self(std::array::from_fn(|_| AtomicU64::new(0)))
+        Self {
+            samples: std::array::from_fn(|_| AtomicU64::new(0)),
+            slow_rounds: AtomicU32::new(0),
+        }
     }
 }
 
@@ -49,7 +60,7 @@ impl Latencies {
     }
 
     fn add(&self, server: NodeId, took_ms: u64) {
-        let samples = &self.0[usize::from(server)];
+        let samples = &self.samples[usize::from(server)];
         let before = samples.load(Relaxed);
         let after = (before << SAMPLE_BITS | took_ms.min(SAMPLE_MS_MAX)) & ((1 << (SAMPLES * SAMPLE_BITS)) - 1);
 
@@ -61,7 +72,7 @@ impl Latencies {
 
     /// A server's latency, in milliseconds.
     fn of(&self, server: NodeId) -> u64 {
-        let packed = self.0[usize::from(server)].load(Relaxed);
+        let packed = self.samples[usize::from(server)].load(Relaxed);
         if packed == 0 {
             return 0;
         }
@@ -77,7 +88,17 @@ impl Latencies {
             return NodeSet::new();
         };
         let is_slow = |&id: &NodeId| self.of(id) > 2 * quickest_ms + SLOW_MARGIN_MS;
-        owners.iter().filter(is_slow).collect()
+        let slow: NodeSet = owners.iter().filter(is_slow).collect();
+        if !slow.is_empty() {
+            self.slow_rounds.store(REMEMBERED_ROUNDS, Relaxed);
+        }
+        slow
+    }
+
+    /// Whether a recent read may have left a slow server. Call it once for each round of touches.
+    pub(super) fn was_any_slow(&self) -> bool {
+        let count_down = |rounds: u32| rounds.checked_sub(1);
+        self.slow_rounds.update_if(Relaxed, Relaxed, count_down).is_ok()
     }
 }
 
@@ -113,6 +134,15 @@ mod tests {
         assert_eq!(slow(&latencies), [1]);
         note(&latencies, 2, &[(0, 0), (1, 0), (2, 0)]);
         assert!(slow(&latencies).is_empty());
+    }
+
+    #[test]
+    fn slow_server_is_remembered_for_two_rounds_of_touches() {
+        let latencies = Latencies::default();
+        note(&latencies, 5, &[(1, 200)]);
+        assert!(!latencies.was_any_slow(), "no read has left it yet");
+        assert_eq!(slow(&latencies), [1]);
+        assert_eq!([(); 3].map(|()| latencies.was_any_slow()), [true, true, false]);
     }
 
     #[test]

@@ -72,6 +72,8 @@ impl<T: Transport> Fleet<T> {
     pub(super) async fn refresh_used_keys(&self) {
         let queued = self.shared.recency.take(usize::MAX);
         self.turnover.note_used(queued.len());
+        // Otherwise it is unknown which replica has served a read, so all are touched.
+        let has_first_served = !self.latencies.was_any_slow();
 
         let mut missing = BTreeSet::new();
         for trip in queued.chunks(KEYS_PER_TRIP) {
@@ -79,10 +81,9 @@ impl<T: Transport> Fleet<T> {
             let mut keys_by_server = BTreeMap::<_, Vec<_>>::new();
             for used in trip {
                 let hash = KeyHash::of(&used.name);
-                let slow = self.slow_owners(hash, &view);
                 let served_by = view
                     .present_owners(hash)
-                    .find(|&id| used.is_served && view.state(id) == State::Live && !slow.contains(id));
+                    .find(|&id| used.is_served && has_first_served && view.state(id) == State::Live);
                 for server in view.owners(hash).filter(|&id| Some(id) != served_by) {
                     keys_by_server.entry(server).or_default().push(&*used.name);
                 }
