@@ -606,7 +606,9 @@ class _EditResult:
         """
     @property
     def timestamp(self) -> int:
-        """The timestamp of that value, or -1. After a successful add, the new one."""
+        """The timestamp of that value, or -1. That of the write after a successful
+        add, or a delete of a value that was not read.
+        """
 
 @final
 class _IncrementResult:

@@ -36,7 +36,8 @@ pub(crate) struct EditOutcome {
     /// The value that the key had, or its SerializationError. None if there
     /// was none, or without `decodes`.
     previous: Option<Py<PyAny>>,
-    /// The timestamp of that value, or -1. After a successful add, the new one.
+    /// The timestamp of that value, or -1. That of the write after a successful
+    /// add, or a delete of a value that was not read.
     timestamp: i64,
 }
 
@@ -121,7 +122,7 @@ fn apply(
 
         let mut outcomes = Vec::with_capacity(results.len());
         for (key, result) in keys.iter().zip(results) {
-            let record = result.before.filter(|_| result.added.is_none());
+            let record = result.before.filter(|_| result.written.is_none());
             let previous_timestamp = record.as_ref().map(|record| record.header.version.timestamp);
             let previous = match record {
                 Some(record) if decodes => Some(value_or_error(cache, key, &record)?.unbind()),
@@ -130,7 +131,7 @@ fn apply(
             outcomes.push(EditOutcome {
                 is_applied: result.is_done,
                 previous,
-                timestamp: signed_timestamp(result.added.or(previous_timestamp)),
+                timestamp: signed_timestamp(result.written.or(previous_timestamp)),
             });
         }
         outcomes.into_py_any(cache.py())

@@ -317,7 +317,7 @@ impl<B: Backend> Client<B> {
         if let Some(results) = self.read_and_apply(codec, &keys, &add).await? {
             for (index, result) in indexes.into_iter().zip(results) {
                 generations[index] = result
-                    .added
+                    .written
                     .or(result.before.map(|record| record.header.version.timestamp));
             }
         }

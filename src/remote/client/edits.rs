@@ -7,6 +7,8 @@
 
 use std::pin::pin;
 
+use smallvec::SmallVec;
+
 use super::put::VALUE_BYTES_MAX;
 use super::{Client, single};
 use crate::backend::leases::Renewal;
@@ -51,8 +53,8 @@ pub enum EditOp {
 pub struct EditResult {
     /// Whether it added, touched or removed a value.
     pub is_done: bool,
-    /// The timestamp of the value that it added.
-    pub added: Option<Timestamp>,
+    /// The timestamp of its write, if that added a value, or removed one that the read has missed: see `late_deletes.rs`.
+    pub written: Option<Timestamp>,
     /// The value that the key had.
     pub before: Option<Record<'static>>,
 }
@@ -186,15 +188,19 @@ impl<B: Backend> Client<B> {
             self.add_or_remove(codec, keys, operation, stamp).await?
         };
 
+        let is_delete = matches!(operation, EditOp::Delete { .. });
+        let is_hit = |read: &Result<ReadOutcome, Error>| read.as_ref().is_ok_and(|read| read.lookup.header().is_some());
+        let has_missed: SmallVec<[bool; 8]> = reads.iter().map(|read| !is_hit(read)).collect();
+
         // A delete only reports whether it found a value. That holds even if its reply has outlasted a stall.
-        if self.is_recovering_since(read_us) && !matches!(operation, EditOp::Delete { .. }) {
+        if self.is_recovering_since(read_us) && !is_delete {
             self.hide_suspect_hits(keys, &mut reads, read_us);
         }
         self.remove_before_epoch(keys, &mut reads).await;
 
         let mut results = Vec::with_capacity(keys.len());
         let mut reads = reads.into_iter();
-        for (&key, is_done) in keys.iter().zip(applied) {
+        for (index, (&key, is_done)) in keys.iter().zip(applied).enumerate() {
             let before = match reads.next() {
                 Some(Ok(ReadOutcome {
                     lookup: Lookup::Hit(record),
@@ -202,8 +208,12 @@ impl<B: Backend> Client<B> {
                 })) => self.unless_invalidated(key, record).await,
                 _ => None,
             };
-            let added = (is_done && matches!(operation, EditOp::Add(..))).then_some(stamp);
-            results.push(EditResult { is_done, added, before });
+            let is_unread = matches!(operation, EditOp::Add(..)) || is_delete && has_missed.get(index) == Some(&true);
+            results.push(EditResult {
+                is_done,
+                written: (is_done && is_unread).then_some(stamp),
+                before,
+            });
         }
         Ok(Some(results))
     }

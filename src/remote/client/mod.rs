@@ -19,6 +19,7 @@ mod fresh;
 pub mod generation_ttls;
 mod get;
 mod guarded_set;
+mod late_deletes;
 mod operations;
 pub(super) mod put;
 mod recency;
@@ -289,6 +290,12 @@ impl<B: Backend> Client<B> {
             }
 
             self.journal_write(write, outcome, options, losses);
+            if write.value.is_none()
+                && write.by_clock
+                && let Ok(outcome) = outcome
+            {
+                outcome.was_live |= self.take_late_delete(write.key).await;
+            }
             if write.value.is_some() && !write.version.lifetime.expires() {
                 shared.note_write_without_ttl();
             }

@@ -233,6 +233,8 @@ impl<B: Backend> Client<B> {
         self.update_epoch(self.backend.now_us(), |_| true).await;
         self.advance_watermarks();
         self.store_checkpoints();
+        let now_us = self.backend.now_us();
+        shared.journal.with_late_deletes(|deletes| deletes.expire(now_us));
         if !self.is_recovering() || shared.settings.read_only {
             return;
         }
@@ -366,7 +368,7 @@ impl<B: Backend> Client<B> {
             ..WriteOptions::default()
         };
         let options = self.within_budget(&writes, &options).await.unwrap_or(options);
-        let results = backend.write_many(&writes, &options).await;
+        let results = self.write_repeats(&writes, &batch, &options).await;
 
         let BatchProgress { done, rejected } = progress;
         for ((write, pending), result) in writes.iter().zip(batch).zip(results) {

@@ -19,6 +19,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use super::invalidation::Invalidation;
+use super::late_deletes::LateDeletes;
 use crate::protocol::record::{Header, Record};
 use dcc_core::model::version::Timestamp;
 use dcc_core::system::lock::{Mutex, RawLock, raw};
@@ -81,6 +82,11 @@ impl PendingInvalidation {
         }
     }
 
+    /// Whether it retries a remove whose caller got an error.
+    pub(crate) fn is_failed_remove(&self) -> bool {
+        self.reason == RepeatReason::Failed && self.invalidation.deleted_at().is_some()
+    }
+
     /// The record that overwrites `held`, unless the clear `cleared` covers it. Only a value is overwritten: a key
     /// without one may have been removed since.
     pub(crate) fn overwrite_of(&self, held: Header, cleared: Option<Header>) -> Option<&Record<'static>> {
@@ -135,6 +141,7 @@ struct Entries {
     epoch_cause: Option<EpochCause>,
     /// Delivery at exit has given up on everything that is pending.
     is_given_up: bool,
+    late_deletes: LateDeletes,
     counts: JournalReport,
 }
 
@@ -526,6 +533,11 @@ impl Journal {
                 entries.dropped_until_us = 0;
             }
         });
+    }
+
+    /// Reads or changes the late deletes.
+    pub(crate) fn with_late_deletes<R>(&self, change: impl FnOnce(&mut LateDeletes) -> R) -> R {
+        change(&mut self.entries.lock().late_deletes)
     }
 
     /// Its size and counters.

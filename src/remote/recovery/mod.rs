@@ -7,5 +7,6 @@ pub(crate) mod epoch;
 pub(crate) mod history;
 pub mod invalidation;
 pub mod journal;
+pub(crate) mod late_deletes;
 pub(crate) mod observation;
 pub(crate) mod quarantine;
