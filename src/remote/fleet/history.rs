@@ -45,6 +45,7 @@ impl<T: Transport> Fleet<T> {
             .map(|(member, (_, reply))| is_in_sync(member, reply.as_ref()))
             .collect();
         let out_of_sync = in_sync.iter().filter(|&&is_in_sync| !is_in_sync).count();
+        let mut has_all_writes = !view.topology.is_rebalancing();
 
         for (index, (member, batch)) in view.topology.members.iter().zip(batches).enumerate() {
             let (_, timed) = &mut replies[index];
@@ -53,6 +54,7 @@ impl<T: Transport> Fleet<T> {
                 let answered_us = Some(self.transport.answered_us(batch.server)).filter(|&at_us| at_us <= sent_us);
                 let history = &self.shared.history;
                 history.note_failure_after(&member.address, answered_us.unwrap_or(0));
+                has_all_writes = false;
                 continue;
             };
 
@@ -86,6 +88,13 @@ impl<T: Transport> Fleet<T> {
             if !may_have_lost_writes {
                 self.restore_evicted_sync_state(&view.members()[index], heartbeat, *link);
             }
+            has_all_writes &= !may_have_lost_writes
+                && heartbeat.synced_member_id() == Some(member.member_id)
+                && heartbeat.missed.is_empty();
+        }
+
+        if has_all_writes {
+            self.shared.history.note_fleet_in_sync();
         }
     }
 

@@ -31,7 +31,7 @@ impl ClockReading {
         QuarantinePeriod {
             before_us: self.server_us,
             until_us: self.monotonic_us + duration_us,
-            spares_stored_values: false,
+            scope: QuarantineScope::All,
         }
     }
 }
@@ -50,8 +50,19 @@ pub(super) struct QuarantinePeriod {
     pub(super) before_us: u64,
     /// When it ends, by this process's clock.
     pub(super) until_us: u64,
+    pub(super) scope: QuarantineScope,
+}
+
+/// Which kinds of record a quarantine applies to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum QuarantineScope {
+    /// The server may have lost acknowledged writes.
+    All,
+    /// A fleet's member has only stalled, but the others may have acknowledged writes meanwhile. So it applies to all
+    /// records, until a heartbeat finds every member in sync.
+    AllUntilInSync,
     /// The server has lost nothing, so only writes that raised are missing. Plain Redis would never get those.
-    pub(super) spares_stored_values: bool,
+    Results,
 }
 
 impl Quarantine {
@@ -94,6 +105,6 @@ pub(super) fn first_quarantine(current: &Observation, time: ClockReading) -> Opt
     Some(QuarantinePeriod {
         before_us: began_us,
         until_us: time.monotonic_us + left_us.min(WITHOUT_OUTAGE_US),
-        spares_stored_values: false,
+        scope: QuarantineScope::All,
     })
 }

@@ -296,7 +296,7 @@ def test_stall_does_not_hold_reads_for_another_second(start_server, backend):
 
 @pytest.mark.timing
 @pytest.mark.parametrize("topology", ["fleet"], indirect=True)
-def test_stall_of_a_busy_fleet_for_a_second_does_not_cost_two(topology):
+def test_stall_of_a_fleet_for_a_second_does_not_cost_two(topology):
     url, servers = topology
     cache = django_backend(url, near=None)
     assert cache.set("key", 1)
@@ -305,15 +305,13 @@ def test_stall_of_a_busy_fleet_for_a_second_does_not_cost_two(topology):
     # The stalls begin at different moments between two heartbeats.
     for step in range(5):
         time.sleep(2 + step / 5)
-        # A stall counts from each server's last answer. For an unused server, that is the last heartbeat.
-        assert cache.set_many({f"other-{number}": 1 for number in range(30)}) == []
         with ThreadPoolExecutor(1) as pool, stalled(servers):
             began = time.monotonic()
             read = pool.submit(cache.get, "key")
             time.sleep(1)
         assert read.result() == 1
         waits.append(time.monotonic() - began)
-    assert sum(seconds > 1.8 for seconds in waits) <= 1, waits
+    assert max(waits) < 1.8, waits
 
 
 @each_backend
@@ -329,6 +327,22 @@ def test_set_after_a_failed_read_is_not_retried_but_any_other_is(start_server, b
 
     assert cache.cache.wait_for_invalidations(60)
     assert [cache.get(key) for key in keys] == [7, 7, 1]
+
+
+@each_backend
+@pytest.mark.parametrize("topology", ["single", "fleet"], indirect=True)
+def test_second_try_of_a_failed_delete_reports_the_value_once(topology, backend):
+    url, _ = topology
+    cache = backend(url, timeout=TIMEOUT_SECONDS)
+    assert cache.set("token", 7)
+    assert cache.get("token") == 7
+
+    with failing(cache.cache):
+        assert (cache.delete("token"), cache.delete("absent")) == (False, False)
+    assert cache.cache.wait_for_invalidations(60)
+
+    assert cache.get("token") is None
+    assert [cache.delete(key) for key in ("absent", "token", "token")] == [False, True, False]
 
 
 def test_set_after_a_failed_incr_is_not_retried(start_server):

@@ -7,7 +7,8 @@ use super::{History, HistoryState, TOLERATED_US};
 use crate::protocol::record::Header;
 use crate::recovery::observation::Observation;
 use crate::recovery::quarantine::{
-    AFTER_OUTAGE_US, ClockReading, Quarantine, QuarantinePeriod, WITHOUT_OUTAGE_US, first_quarantine, written_us_of,
+    AFTER_OUTAGE_US, ClockReading, Quarantine, QuarantinePeriod, QuarantineScope, WITHOUT_OUTAGE_US, first_quarantine,
+    written_us_of,
 };
 use dcc_core::model::ids::{NodeId, PartitionId};
 
@@ -53,7 +54,7 @@ impl HistoryState {
         match quarantine_us {
             _ if is_harmless => None,
             Some(quarantine_us) => Some(QuarantinePeriod {
-                spares_stored_values: !has_changed && self.has_only_stalled(current),
+                scope: self.scope_of(current, has_changed),
                 ..time.quarantine_for(quarantine_us)
             }),
             // No record is suspect, but heartbeats stay frequent: only they show a clear record that is stored
@@ -61,7 +62,7 @@ impl HistoryState {
             None if has_changed => Some(QuarantinePeriod {
                 before_us: 0,
                 until_us: now_us + WITHOUT_OUTAGE_US,
-                spares_stored_values: false,
+                scope: QuarantineScope::All,
             }),
             None if known.is_some_and(|known| known.has_shown_epoch) => None,
             None if self.has_imported_epoch(current) => None,
@@ -69,16 +70,23 @@ impl HistoryState {
         }
     }
 
-    /// Whether a server in its known history has every acknowledged write. It may not if the outage has interrupted the
-    /// replays after a loss. A fleet also acknowledges writes that a member misses.
-    fn has_only_stalled(&self, current: &Observation) -> bool {
+    /// What a server's new quarantine applies to. Even in its known history it may lack acknowledged writes, if the
+    /// outage has interrupted the replays after a loss.
+    fn scope_of(&self, current: &Observation, has_changed: bool) -> QuarantineScope {
         let Some(known) = self.known.get(&current.name) else {
-            return false;
+            return QuarantineScope::All;
         };
 
         let mut periods = self.quarantined.iter().map(|quarantine| &quarantine.period);
-        let was_replaying = periods.any(|period| !period.spares_stored_values && period.until_us > known.last.sent_us);
-        !was_replaying && !current.is_fleet_member && !current.lacks_history_info()
+        let was_replaying =
+            periods.any(|period| period.scope == QuarantineScope::All && period.until_us > known.last.sent_us);
+        if has_changed || was_replaying || current.lacks_history_info() {
+            QuarantineScope::All
+        } else if current.is_fleet_member {
+            QuarantineScope::AllUntilInSync
+        } else {
+            QuarantineScope::Results
+        }
     }
 
     /// Drops the quarantines that ended long ago, and adds one for this server if there is a `new` period.
@@ -146,7 +154,7 @@ impl History {
 
         let is_quarantined = servers.quarantined.iter().any(|quarantine| {
             let period = &quarantine.period;
-            let applies = now_us < period.until_us && (is_result || !period.spares_stored_values);
+            let applies = now_us < period.until_us && (is_result || period.scope != QuarantineScope::Results);
             applies && written_us < period.before_us && quarantine.covers(server, slot)
         });
         let unverified = servers.unverified.get(&server);
@@ -161,6 +169,15 @@ impl History {
     /// Records that a server holds no record from before a loss of data, or is no longer used.
     pub fn verified(&self, server: UnverifiedServer) {
         self.change(|servers| servers.unverified.retain(|_, known| *known != server));
+    }
+
+    /// Records that every member of a fleet has answered one heartbeat, and that none has missed a write.
+    pub(crate) fn note_fleet_in_sync(&self) {
+        for Quarantine { period, .. } in &mut self.servers.lock().quarantined {
+            if period.scope == QuarantineScope::AllUntilInSync {
+                period.scope = QuarantineScope::Results;
+            }
+        }
     }
 
     /// Ends all quarantines.
