@@ -246,7 +246,7 @@ impl<T: Transport> Fleet<T> {
                 || current.owners(KeyHash::of(key)).any(|owner| suspects.contains(owner))
         };
         let order = self.choose_copy_order(suspects).await;
-        let scan = Scan::beginning_with(suspects, &current.roster());
+        let scan = Scan::beginning_with(suspects, &current.roster()).without_nested_caches();
         self.reconcile_all(scan, order, matters, &mut repaired).await;
 
         // Do not wait for a leaving server that is down: that may be why it was removed. Keys that only it holds are

@@ -127,3 +127,15 @@ def test_cache_neither_lists_nor_clears_one_with_a_longer_prefix(site, tmp_path)
     shop.clear()
     wait_until(lambda: run_background_ticks(shop) or not any(site.ask("KEYS", "shop:pa*")))
     assert sessions.get_value("ada") == 1
+
+
+def test_fleets_repair_leaves_a_cache_with_a_longer_prefix_alone(start):
+    site = start(3)
+    shop, sessions = (site.connect(prefix=prefix, replicas=1, near=None) for prefix in ("shop:", "shop:sessions:"))
+    values = {f"user{number}": number for number in range(30)}
+    sessions.put_many(values)
+    run_background_ticks(sessions)
+
+    shop.set("page", 1)
+    shop.sync()
+    assert {key: sessions.get_value(key) for key in values} == values
