@@ -118,7 +118,7 @@ def tables(report: Mapping[str, Any]) -> Iterator[Table]:
         _groups("Other keys, by prefix", "keys", keys),
         Table("Invalidated through a dependency", ["result", "dependency", "misses"], dependencies),
         Table("Hidden keys, estimated", ["kind", "keys", "memory"], hidden),
-        Table("Hottest keys", ["key", "reads"], [[row["key"], f"{row['reads']:,}"] for row in hot]),
+        Table("Hottest keys, estimated", ["key", "reads"], [[row["key"], f"{row['reads']:,}"] for row in hot]),
         Table("Largest keys", ["key", "size"], [[row["key"], size(row["bytes"])] for row in report["largest_keys"]]),
         _servers(report),
         _workers(report),

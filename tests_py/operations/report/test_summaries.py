@@ -232,6 +232,16 @@ def test_summary_and_labels_are_bounded(server, connect, report):
     assert metrics.as_metrics(found).count("\ndcc_report_namespace_calls{") <= metrics.GROUPS_MAX
 
 
+def test_keys_that_were_read_once_are_not_hot(server, connect, report):
+    cache = connect(server.url, report_interval=120)
+    keys = [f"row:{number}" for number in range(3000)]
+    cache.put_many(dict.fromkeys(keys, 1))
+    for key in keys:
+        cache.get(key)
+    close(server, cache)
+    assert {row["reads"] for row in report(server.url)["hottest_keys"]} == {1}
+
+
 def test_hostile_text_is_escaped(server, connect, report, dccache):
     cache = connect(server.url, prefix=f"{HOSTILE}:", report_interval=120)
     cache.namespace(HOSTILE).get_or_compute(HOSTILE, int, ttl=60)

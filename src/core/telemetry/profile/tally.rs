@@ -149,9 +149,12 @@ impl Tally {
         })
     }
 
+    /// Counts a sample that stands for this many reads. A key's first counts as one: it may have been its only read.
     pub(super) fn record_reads(&mut self, key: &[u8], hash: u64, reads: u64) {
-        let candidate = self.hot.entry(hash).or_insert_with(|| TopKey::new(key, hash, 0));
-        candidate.amount += reads;
+        self.hot
+            .entry(hash)
+            .and_modify(|candidate| candidate.amount += reads)
+            .or_insert_with(|| TopKey::new(key, hash, 1));
 
         if self.hot.len() > HOT_CANDIDATES_MAX {
             let mut amounts: Vec<_> = self.hot.values().map(|key| (key.amount, key.hash)).collect();
