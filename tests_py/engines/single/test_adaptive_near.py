@@ -36,7 +36,8 @@ def save_sessions(writer, *, until, meanwhile=lambda: None):
     def step():
         for number in range(20):
             writer.set(f"session:{number}", number)
-            meanwhile()
+        # On a slow machine a hit is worth hundreds of pushes. With a hit for each, listening to all keys would pay.
+        meanwhile()
         return until()
 
     wait_until(step)
