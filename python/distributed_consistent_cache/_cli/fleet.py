@@ -254,7 +254,10 @@ KINDS: Final[Mapping[str, str]] = {
     "older": "are outdated on a server",
     "unknown": "cannot be compared, because a server is down",
 }
-HOW_TO_MEND: Final = "`dccache fleet repair` updates the replicas, if their servers have free memory."
+HOW_TO_MEND: Final = (
+    "`dccache fleet repair` updates the replicas, if their servers have free memory.\n"
+    "A full server evicts replicas, and a repair can then drop those keys. Add memory instead."
+)
 
 
 def _repair(arguments: argparse.Namespace, cache: Cache[Any]) -> Said:

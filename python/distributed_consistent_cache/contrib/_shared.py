@@ -94,7 +94,7 @@ def signing_keys(secrets: Iterable[str | bytes]) -> list[bytes]:
 class Shared:
     """The cache of one location and its options, shared by all threads of this process.
 
-    location: what `Cache.from_url` takes, "local:NAME" for `Cache.local`, or a plain name for an in-process cache.
+    location: what `Cache.from_url` takes, "local://NAME" for `Cache.local`, or a plain name for an in-process cache.
     """
 
     _all: ClassVar[list[Shared]] = []

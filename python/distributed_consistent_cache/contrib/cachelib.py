@@ -1,6 +1,6 @@
 """A cachelib backend, for Flask-Session and other users of cachelib.
 
-app.config.update(SESSION_TYPE="cachelib", SESSION_CACHELIB=Cache("local:shop"))
+app.config.update(SESSION_TYPE="cachelib", SESSION_CACHELIB=Cache("local://shop"))
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _PAGE_PREFIXES: Final = ("view//", "_template_fragment_cache_")
 class Cache(BaseCache):
     """A cache with cachelib's API.
 
-    location: "valkey://host,valkey://other" for servers, "local:NAME" for a server shared by the workers of this host,
+    location: "valkey://host,valkey://other" for servers, "local://NAME" for a server shared by this host's workers,
     or any other name for an in-process cache of 64 MiB. default_timeout: seconds; 0 for no expiry.
     ignore_delete_many_errors: if False, `delete_many` raises RuntimeError when the cache is unavailable. key_prefix:
     each prefix has its own keys, and `clear` affects only those. guard_sets: a `set` or `add` after a miss stores

@@ -1,6 +1,6 @@
 """A dogpile.cache backend.
 
-    make_region().configure("distributed_consistent_cache", arguments={"location": "local:shop"})
+    make_region().configure("distributed_consistent_cache", arguments={"location": "local://shop"})
 
 A value and its creation time are stored as plain data. On a miss, `get_or_create` takes a lease, so that only one
 process creates the value.
@@ -44,7 +44,7 @@ def _serialized(stored: Any) -> Any:
 class Backend(CacheBackend):
     """A backend for dogpile regions.
 
-    arguments: `location` is "valkey://host,valkey://other" for servers, "local:NAME" for a server shared by the
+    arguments: `location` is "valkey://host,valkey://other" for servers, "local://NAME" for a server shared by the
     processes of this host, or any other name for an in-process cache of 64 MiB. `lock_timeout` is the seconds that one
     process may take to create a value before another may try; 10 by default. The others are arguments of
     `Cache.connect`, `Cache.local` or `Cache`.

@@ -1,6 +1,6 @@
 """A Flask-Caching backend.
 
-    Cache(app, config={"CACHE_TYPE": "distributed_consistent_cache.contrib.flask.cache", "CACHE_ARGS": ["local:shop"]})
+    Cache(app, config={"CACHE_TYPE": "distributed_consistent_cache.contrib.flask.cache", "CACHE_ARGS": ["local://shop"]})
 
 It is separate from `cachelib.py` because Flask-Caching passes the app only to factories without "cachelib" in their
 path.

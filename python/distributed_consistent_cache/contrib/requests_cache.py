@@ -1,6 +1,6 @@
 """A requests-cache backend. Responses are stored as plain data, in a namespace of the cache.
 
-session = CachedSession(backend=Cache("local:shop"))
+session = CachedSession(backend=Cache("local://shop"))
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 class Cache(BaseCache):
     """A backend for `CachedSession`.
 
-    location: "valkey://host,valkey://other" for servers, "local:NAME" for a server shared by the processes of this
+    location: "valkey://host,valkey://other" for servers, "local://NAME" for a server shared by the processes of this
     host, or any other name for an in-process cache of 64 MiB. cache_name: sessions with the same name share their
     responses. options: arguments of `Cache.connect`, `Cache.local` or `Cache`.
 

@@ -8,8 +8,8 @@
 //! a *delete record*: the tombstone of a key of its own, which is written first and read last. If neither shows a
 //! delete, the value is written just above the one that won. Any delete after that check is newer still.
 //!
-//! A set that loses may still carry the newest row: its caller may have changed that row itself. Nobody can tell, so a
-//! different value that the key has by then is deleted. Plain Redis would not have kept it either.
+//! A set that loses may still carry the newest row: its caller may have changed that row itself. The cache cannot tell,
+//! so a different value that the key has by then is deleted. Plain Redis would not have kept it either.
 //!
 //! Invariant: a missing delete record never rejects a set. Without one, the set behaves as a plain put.
 

@@ -1,6 +1,6 @@
 """A Django cache backend that can replace Django's Redis backend and django-redis.
 
-CACHES = {"default": {"BACKEND": "distributed_consistent_cache.contrib.django.Cache", "LOCATION": "local:shop"}}
+CACHES = {"default": {"BACKEND": "distributed_consistent_cache.contrib.django.Cache", "LOCATION": "local://shop"}}
 """
 
 from ._backend import Cache

@@ -42,10 +42,12 @@ if TYPE_CHECKING:
 class Cache(_GetOrSet, _RedisExtensions):
     """A cache backend, configured by Django's CACHES setting.
 
-    LOCATION: what `Cache.from_url` takes, a list of server URLs, "local:NAME" for `Cache.local`, or a plain name for an
-    in-process cache of 64 MiB. OPTIONS, in any letter case: arguments of `Cache.connect`, `Cache.local` or `Cache`, and
-    the usual options of django-redis and of Django's Redis backend. TIMEOUT, KEY_PREFIX, VERSION and KEY_FUNCTION work
-    as in Django. Values on a network are signed with a key derived from SECRET_KEY, unless OPTIONS say otherwise.
+    LOCATION: what `Cache.from_url` takes, a list of server URLs, "local://NAME" for `Cache.local`, or a plain name for
+    an in-process cache of 64 MiB. OPTIONS, in any letter case: arguments of `Cache.connect`, `Cache.local` or `Cache`,
+    and the usual options of django-redis and of Django's Redis backend. TIMEOUT, KEY_PREFIX, VERSION and KEY_FUNCTION
+    work as in Django.
+
+    Values on a network are signed with a key derived from SECRET_KEY, unless OPTIONS say otherwise.
     The option `track_transactions` is True, or the `lag` in seconds: see `track_transactions`.
 
     Each request sees every earlier write: see `Cache.fresh`. The option `fresh_requests=False` turns that off.
