@@ -38,7 +38,8 @@ pub(crate) fn next_record(backend: &impl Backend, lead_ms: u64, late_us: u64) ->
     let time_us = backend.time_us();
     let fastest_us = (time_us + clock.uncertainty_us()).saturating_sub(late_us);
     let lifetime_ms = backend.now_ms().saturating_sub(late_us / 1000);
-    let written_ms = (fastest_us.max(clock.reached_us()) / 1000 + lead_ms).max(lifetime_ms);
+    let reached_us = clock.reached_us(backend.now_us().saturating_sub(late_us));
+    let written_ms = (fastest_us.max(reached_us) / 1000 + lead_ms).max(lifetime_ms);
 
     let known = backend.last_clear();
     let has_begun_since = |known: &Header| (written_ms * 1000..=time_us).contains(&known.version.timestamp.get());

@@ -31,6 +31,8 @@ pub(crate) struct Clock {
     last_us: AtomicU64,
     /// See [`Clock::reached_us`].
     reached_us: AtomicU64,
+    /// When that time was reached, by this process's clock.
+    stepped_at_us: AtomicU64,
     /// The lowest timestamp that can have been made after a server reported its time. 0 until one has.
     synchronized_from_us: AtomicU64,
 }
@@ -59,8 +61,9 @@ impl Clock {
             let before_us = self.time_us(now_us);
             let was_synchronized = self.synchronized_from_us.load(Ordering::Relaxed) > 0;
             self.set_offset(common_offset_us(offsets.clone()));
-            if was_synchronized && before_us > self.time_us(now_us) {
-                self.reached_us.fetch_max(before_us, Ordering::Relaxed);
+            let has_stepped_back = was_synchronized && before_us > self.time_us(now_us);
+            if has_stepped_back && self.reached_us.fetch_max(before_us, Ordering::Relaxed) < before_us {
+                self.stepped_at_us.store(now_us, Ordering::Relaxed);
             }
 
             let error_us = offsets.clone().map(|offset| offset.error_us).max().unwrap_or(0);
@@ -92,9 +95,11 @@ impl Clock {
         }
     }
 
-    /// The time that the servers' clock had reached before it stepped back, or 0. A clear must cover records up to it.
-    pub(super) fn reached_us(&self) -> u64 {
-        self.reached_us.load(Ordering::Relaxed)
+    /// The time that a clock which has stepped back had reached when this process's read `at_us`, or 0. A clear that began
+    /// then must cover records up to it, and no later ones: even jitter is a step.
+    pub(super) fn reached_us(&self, at_us: u64) -> u64 {
+        let since_us = self.stepped_at_us.load(Ordering::Relaxed).saturating_sub(at_us);
+        self.reached_us.load(Ordering::Relaxed).saturating_sub(since_us)
     }
 
     /// How far an earlier write can be dated ahead of a later one, because their clients followed different servers:
@@ -212,6 +217,20 @@ mod tests {
         let clock = Clock::default();
         clock.update([0, 100_000, 700_000].map(offset).into_iter(), NOW);
         assert_eq!((clock.spread_us(), clock.uncertainty_us()), (700_000, 700_200));
+    }
+
+    #[test]
+    fn step_back_does_not_move_the_date_of_an_earlier_clear() {
+        let offset = |ahead_us| ClockOffset {
+            ahead_us: Some(ahead_us),
+            error_us: 0,
+        };
+        let clock = Clock::default();
+        clock.update([offset(3_000_000)].into_iter(), NOW);
+        clock.update([offset(0)].into_iter(), NOW + 2_000_000);
+
+        assert_eq!(clock.reached_us(NOW + 500_000), NOW + 3_500_000, "before the step");
+        assert_eq!(clock.reached_us(NOW + 2_500_000), NOW + 5_000_000, "after it");
     }
 
     #[test]
