@@ -96,6 +96,9 @@ impl CallObserver for Nodes {
             (Some(key), Err(_), Some(version)) if started.change == Change::Remove || key == GENERATION_KEY => {
                 oracle.record_failure(key, version)
             }
+            (Some(key), Err(_), Some(version)) if started.change == Change::Put => {
+                oracle.record_failed_put(&network, key, version)
+            }
             _ => {}
         }
     }

@@ -190,6 +190,14 @@ impl Oracle {
         *newest = Some(version).max(*newest);
     }
 
+    /// A put failed. If a server has stored it all the same, it replaces the older value, and is lost with that server.
+    pub(super) fn record_failed_put(&mut self, network: &Network, key: &[u8], version: Version) {
+        let mut records = (0..network.nodes.all.len()).filter_map(|server| record(network, server, key));
+        if records.any(|record| record.header.version == version) {
+            self.record_failure(key, version);
+        }
+    }
+
     /// Records that these requests have reached a server after their timeout.
     pub(super) fn record_late_arrival(&mut self, requests: &[Request<'_>], at_us: u64) {
         for request in requests {
