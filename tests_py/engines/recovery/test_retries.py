@@ -10,6 +10,8 @@ from support.helpers import wait_until
 def settle(writer, reader):
     wait_until(lambda: writer.stats().journal["pending"] == 0)
     wait_until_live(writer)
+    # A fleet's servers return one by one. A retry that only the first has taken reaches the others as a hint.
+    wait_until(lambda: writer.sync().converged)
     wait_until_live(reader)
 
 
