@@ -256,7 +256,7 @@ KINDS: Final[Mapping[str, str]] = {
 }
 HOW_TO_MEND: Final = (
     "`dccache fleet repair` updates the replicas, if their servers have free memory.\n"
-    "A full server evicts replicas, and a repair can then drop those keys. Add memory instead."
+    "If they are full, add memory: a repair can drop keys with an evicted replica."
 )
 
 
