@@ -61,9 +61,11 @@ impl Steps {
         };
         let keep_ms = chance.permille(500).then_some(3_600_000);
         let by_clock = is_ahead || chance.permille(500);
+        let has_deadline = only == Condition::IfAbsent && chance.permille(300);
         PutRequest {
             only,
             by_clock,
+            deadline_us: has_deadline.then(|| if chance.permille(500) { 1 } else { 1 << 52 }),
             now_ms: 1 << 40,
             uses_metadata: false,
             ..PutRequest::copy(KEY.into(), record, keep_ms, self.cleared)

@@ -186,6 +186,7 @@ fn ask(chance: &mut Rng) -> Request<'static> {
                 server_ttl_ms: None,
                 only,
                 guard: None,
+                deadline_us: None,
                 removes_current: header.is_remove()
                     && only == Condition::Always
                     && !uses_metadata

@@ -955,11 +955,16 @@ class _DependencyOps:
         """Describes each key's value, or gives None. It does not count as a read."""
     @staticmethod
     def stamp_keys(
-        cache: Cache[Any], used: list[tuple[str, int | None]], ttl: float, executor: _LoopExecutor | None = None
+        cache: Cache[Any],
+        used: list[tuple[str, int | None]],
+        age: float,
+        ttl: float,
+        executor: _LoopExecutor | None = None,
     ) -> list[tuple[str, int] | None]:
         """Returns the stamp of each key's generation key, which is created with
         this TTL if needed. Each key has the timestamp of the value that was used,
-        or None. The result is None if that value may have been invalidated.
+        or None. Those were read at most `age` seconds ago. The result is None if a
+        value may have been invalidated.
         """
     @staticmethod
     def current_generations(

@@ -260,7 +260,7 @@ class Dependencies:
         # On servers, each result has a stamp for its function.
         if function is not None and not _CacheInfo.is_on_servers(driver.cache):
             (stamp,) = _DependencyOps.stamp_keys(
-                driver.cache, [(path.prefix + function, None)], generation_keys.new_seconds(driver.cache)
+                driver.cache, [(path.prefix + function, None)], 0.0, generation_keys.new_seconds(driver.cache)
             )
             self.add(None if stamp is None else [stamp])
 
@@ -273,7 +273,8 @@ class Dependencies:
         results = []
         try:
             for part in single_trip.in_parts(used):
-                results += await driver.native(_DependencyOps.stamp_keys, part, ttl)
+                age = time.monotonic() - self._began
+                results += await driver.native(_DependencyOps.stamp_keys, part, age, ttl)
         except CacheError:
             return None
 

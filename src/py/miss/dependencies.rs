@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use pyo3::IntoPyObjectExt;
 use pyo3::prelude::*;
@@ -159,12 +160,14 @@ impl DependencyOps {
 
     /// Returns the stamp of each key's generation key, which is created with
     /// this TTL if needed. Each key has the timestamp of the value that was used,
-    /// or None. The result is None if that value may have been invalidated.
+    /// or None. Those were read at most `age` seconds ago. The result is None if a
+    /// value may have been invalidated.
     #[staticmethod]
-    #[pyo3(signature = (cache, used, ttl, executor=None))]
+    #[pyo3(signature = (cache, used, age, ttl, executor=None))]
     fn stamp_keys(
         cache: &Bound<'_, Cache>,
         used: Vec<(Bound<'_, PyAny>, Option<u64>)>,
+        age: f64,
         ttl: &Bound<'_, PyAny>,
         executor: Option<&LoopExecutor>,
     ) -> Reply {
@@ -189,9 +192,10 @@ impl DependencyOps {
 
         let codec = Arc::clone(&cache.get().codec);
         let new = new_generation_key(cache, ttl)?;
+        let age = Duration::try_from_secs_f64(age).unwrap_or(Duration::MAX);
         Caller::writing(cache, executor).run_plain(move || async move {
             let used: Vec<_> = hashed_keys(&keys)?.into_iter().zip(seen).collect();
-            let results = servers.client.ensure_generation_keys(&codec, &used, &new).await?;
+            let results = servers.client.ensure_generation_keys(&codec, &used, age, &new).await?;
             let stamps = results
                 .into_iter()
                 .map(|result| result.map(|(key, timestamp)| stamp(key, timestamp)));

@@ -32,14 +32,25 @@ pub(crate) const FLEET_LEAD_MS: u64 = 60;
 /// write until they learn of it. The call does not wait for this date.
 pub(crate) const LEGACY_LEAD_MS: u64 = AHEAD_MAX_MS;
 
-/// The record for a clear that the application called `late_us` ago. Only a retry is late.
-pub(crate) fn next_record(backend: &impl Backend, lead_ms: u64, late_us: u64) -> Header {
+/// The date for a clear that the application called `late_us` ago, unless an earlier clear is dated later.
+fn date_ms(backend: &impl Backend, lead_ms: u64, late_us: u64) -> u64 {
     let clock = &backend.shared().clock;
-    let time_us = backend.time_us();
-    let fastest_us = (time_us + clock.uncertainty_us()).saturating_sub(late_us);
+    let fastest_us = (backend.time_us() + clock.uncertainty_us()).saturating_sub(late_us);
     let lifetime_ms = backend.now_ms().saturating_sub(late_us / 1000);
     let reached_us = clock.reached_us(backend.now_us().saturating_sub(late_us));
-    let written_ms = (fastest_us.max(reached_us) / 1000 + lead_ms).max(lifetime_ms);
+    (fastest_us.max(reached_us) / 1000 + lead_ms).max(lifetime_ms)
+}
+
+/// The date up to which the retry of a clear will cover records. The call began at `failed_us`.
+pub(crate) fn date_of_retry_ms(backend: &impl Backend, failed_us: u64) -> u64 {
+    let after_known_ms = backend.last_clear().map_or(0, |known| known.written_ms + 1);
+    date_ms(backend, FLEET_LEAD_MS, backend.now_us().saturating_sub(failed_us)).max(after_known_ms)
+}
+
+/// The record for a clear that the application called `late_us` ago. Only a retry is late.
+pub(crate) fn next_record(backend: &impl Backend, lead_ms: u64, late_us: u64) -> Header {
+    let time_us = backend.time_us();
+    let written_ms = date_ms(backend, lead_ms, late_us);
 
     let known = backend.last_clear();
     let has_begun_since = |known: &Header| (written_ms * 1000..=time_us).contains(&known.version.timestamp.get());

@@ -11,10 +11,13 @@
 //! in the write's round trip, and then removes it.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use super::Client;
 use super::edits::EditOp;
 use crate::backend::{Backend, Lookup, Replica, WriteOptions};
+use crate::near;
+use crate::protocol::dependency::DEADLINE_US;
 use crate::protocol::transport::Transport;
 use dcc_core::model::config::Quorum;
 use dcc_core::model::error::Error;
@@ -218,8 +221,9 @@ impl<B: Backend> Client<B> {
     }
 
     /// The generation key of each key and its timestamp. Missing generation keys are created. A key comes with the
-    /// timestamp of the value that was used, or with `None` if it is about to be computed. The result is `None` if that
-    /// value may have been invalidated, or if the generation key cannot be stored.
+    /// timestamp of the value that was used, or with `None` if it is about to be computed. The reads of those values
+    /// began at most `age` ago. The result is `None` if a value may have been invalidated, or if its generation key
+    /// cannot be stored.
     ///
     /// # Errors
     /// Those of a write.
@@ -227,23 +231,17 @@ impl<B: Backend> Client<B> {
         &self,
         codec: &ValueCodec,
         used: &[(Key<'_>, Option<Timestamp>)],
+        age: Duration,
         new: &NewGenerationKey,
     ) -> Result<Vec<Option<(Vec<u8>, Timestamp)>>, Error> {
         self.backend.ready().await?;
         let names: Vec<_> = used.iter().map(|&(key, _)| self.backend.generation_key(key)).collect();
         let mut generations = self.read_or_create(codec, &keys_of(&names), new).await?;
 
-        // A generation key from before the value's computation has seen every invalidation of that value. This spares a
-        // round trip, and accepts a value that has expired or was refreshed since it was used.
-        let spread_us = self.backend.shared().clock.uncertainty_us();
-        let now_us = self.backend.time_us();
-        let is_covered = |seen: Timestamp, generation: Timestamp| {
-            is_clock_timestamp(seen) && generation.get().saturating_add(spread_us) < seen.get() && seen.get() <= now_us
-        };
         let is_unconfirmed = |&index: &usize| {
             let (_, seen) = used[index];
             seen.zip(generations[index])
-                .is_some_and(|(seen, generation)| !is_covered(seen, generation))
+                .is_some_and(|(seen, generation)| !self.has_seen_invalidations(generation, seen, age))
         };
 
         let unconfirmed: Vec<_> = (0..used.len()).filter(is_unconfirmed).collect();
@@ -261,6 +259,28 @@ impl<B: Backend> Client<B> {
 
         let pairs = names.into_iter().zip(generations);
         Ok(pairs.map(|(name, timestamp)| Some((name, timestamp?))).collect())
+    }
+
+    /// Whether a generation key was on its servers before any invalidation of a value that was read `age` ago. That
+    /// spares a round trip, and accepts a value that has expired or was refreshed since.
+    fn has_seen_invalidations(&self, generation: Timestamp, value: Timestamp, age: Duration) -> bool {
+        let spread_us = self.backend.shared().clock.uncertainty_us();
+        let now_us = self.backend.time_us();
+        let created_us = generation.get().saturating_add(spread_us);
+        if !is_clock_timestamp(value) || value.get() <= created_us || value.get() > now_us {
+            return false;
+        }
+
+        // The value was valid when its computation began, and until `staleness` before its read.
+        let near_staleness = self.near().map(|near| near.settings().staleness);
+        let staleness = near_staleness
+            .unwrap_or_default()
+            .max(near::Settings::default().staleness);
+        let doubt_us = u64::try_from(age.saturating_add(staleness).as_micros()).unwrap_or(u64::MAX);
+        let valid_us = value.get().max(now_us.saturating_sub(doubt_us));
+
+        // The deadline allows for a faster server, and a slower one meets it later.
+        created_us + DEADLINE_US + 2 * spread_us < valid_us
     }
 
     /// Whether a key's newest record is the value with this timestamp. It may have expired. A stand-in cannot confirm

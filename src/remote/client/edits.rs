@@ -10,6 +10,7 @@ use std::pin::pin;
 use smallvec::SmallVec;
 
 use super::put::VALUE_BYTES_MAX;
+use super::validate_reads::header_of;
 use super::{Client, single};
 use crate::backend::leases::Renewal;
 use crate::backend::tombstones::{RECORDED_TOMBSTONE_MS, TombstoneTtl};
@@ -189,8 +190,10 @@ impl<B: Backend> Client<B> {
         };
 
         let is_delete = matches!(operation, EditOp::Delete { .. });
-        let is_hit = |read: &Result<ReadOutcome, Error>| read.as_ref().is_ok_and(|read| read.lookup.header().is_some());
-        let has_missed: SmallVec<[bool; 8]> = reads.iter().map(|read| !is_hit(read)).collect();
+        let mut has_missed = SmallVec::<[bool; 8]>::new();
+        if is_delete {
+            has_missed.extend(reads.iter().map(|read| header_of(read).is_none()));
+        }
 
         // A delete only reports whether it found a value. That holds even if its reply has outlasted a stall.
         if self.is_recovering_since(read_us) && !is_delete {
@@ -208,7 +211,7 @@ impl<B: Backend> Client<B> {
                 })) => self.unless_invalidated(key, record).await,
                 _ => None,
             };
-            let is_unread = matches!(operation, EditOp::Add(..)) || is_delete && has_missed.get(index) == Some(&true);
+            let is_unread = matches!(operation, EditOp::Add(..)) || has_missed.get(index) == Some(&true);
             results.push(EditResult {
                 is_done,
                 written: (is_done && is_unread).then_some(stamp),

@@ -4,7 +4,8 @@
 //! was sent in.
 
 use super::Client;
-use crate::backend::{Backend, Fetch, Lookup, ReadOutcome, Replica, WriteOptions};
+use crate::backend::{Backend, Fetch, Lookup, ReadOutcome, Replica, WriteOptions, clears};
+use crate::protocol::dependency;
 use crate::protocol::record::{Header, Record};
 use crate::protocol::transport::Transport;
 use crate::recovery::invalidation::Invalidation;
@@ -32,7 +33,7 @@ fn uncached(lookup: Lookup) -> Result<ReadOutcome, Error> {
 }
 
 #[inline]
-fn header_of(outcome: &Result<ReadOutcome, Error>) -> Option<Header> {
+pub(super) fn header_of(outcome: &Result<ReadOutcome, Error>) -> Option<Header> {
     outcome.as_ref().ok()?.lookup.header()
 }
 
@@ -92,15 +93,25 @@ impl<B: Backend> Client<B> {
         }
     }
 
-    /// A key's pending invalidations. A pending clear covers every key, and the retry of a key's write will also delete
-    /// its generation key.
+    /// A key's pending invalidations. A pending clear covers every key up to its date, and the retry of a key's write
+    /// will also delete its generation key.
     fn pending_for(&self, key: Key<'_>) -> Vec<PendingInvalidation> {
         let journal = &self.backend.shared().journal;
         let has_pending = |used: &[u8]| !journal.pending_of(used).is_empty();
-        if journal.needs_clear() || generation_key::key_of(key.bytes()).is_some_and(has_pending) {
+        if generation_key::key_of(key.bytes()).is_some_and(has_pending) {
             return vec![PendingInvalidation::retry(Invalidation::REMOVE_ANY, None)];
         }
-        journal.pending_of(key.bytes())
+
+        let mut pending = journal.pending_of(key.bytes());
+        if let Some(failed_us) = journal.pending_clear_us() {
+            let written_ms = clears::date_of_retry_ms(&self.backend, failed_us);
+            let clear = Invalidation::RemoveOther {
+                written_ms,
+                known: None,
+            };
+            pending.push(PendingInvalidation::retry(clear, None));
+        }
+        pending
     }
 
     /// Replaces each hit that a pending invalidation covers with what the servers will hold after it.
@@ -269,6 +280,10 @@ impl<B: Backend> Client<B> {
 
     fn is_quarantined(&self, key: Key<'_>, header: Header, read_us: u64) -> bool {
         let backend = &self.backend;
+        let header = Header {
+            written_ms: dependency::written_ms(key.bytes(), header),
+            ..header
+        };
         // All writes of the seconds after a clear get the same write time. Without a clock timestamp, their age is
         // unknown.
         let is_dated = is_past_clock_timestamp(header.version.timestamp)

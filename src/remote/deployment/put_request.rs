@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use super::Deployment;
 use super::layout::Layout;
 use crate::backend::{Backend, WriteOptions, skew, writes};
+use crate::protocol::dependency;
 use crate::protocol::record::{Header, Record};
 use crate::protocol::request::PutRequest;
 use crate::protocol::transport::Transport;
@@ -40,7 +41,9 @@ impl<T: Transport> Deployment<T> {
             now_ms,
             ..
         } = *round;
-        let origin_ms = if write.by_clock || options.as_copy {
+        let origin_ms = if dependency::is_created_by(&write) {
+            dependency::EARLIEST_MS
+        } else if write.by_clock || options.as_copy {
             now_ms
         } else {
             writes::origin_ms(&write, now_ms, self.time_us())
@@ -68,6 +71,7 @@ impl<T: Transport> Deployment<T> {
             server_ttl_ms,
             only: if is_copy { Condition::Copy } else { write.only },
             guard,
+            deadline_us: dependency::deadline_us(&write, || self.shared.clock.uncertainty_us()),
             removes_current: options.removes_current && write.only != Condition::Copy,
             by_clock: by_clock && !is_owner_slow(),
             now_ms,

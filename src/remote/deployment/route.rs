@@ -157,13 +157,14 @@ impl<T: Transport> Deployment<T> {
             }
 
             self.shared.counts.add_retries(routing.pending.len() as u64);
-            let now_us = self.now_us();
-            let deadline_us = *deadline_us.get_or_insert(now_us + self.config.timeout_ms * 1000);
             let is_migrating = std::mem::take(&mut routing.is_migrating);
             if !is_migrating && routing.busy.is_empty() && round < IMMEDIATE_ROUNDS {
                 continue;
             }
 
+            // The timeout begins with the first pause. A redirect before it may have waited for another shard.
+            let now_us = self.now_us();
+            let deadline_us = *deadline_us.get_or_insert(now_us + self.config.timeout_ms * 1000);
             if now_us + backoff_ms * 1000 >= deadline_us {
                 // Later calls fail at once, until a heartbeat finds these primaries serving again. A single error is no
                 // reason for that: the time may have gone to another shard.

@@ -33,6 +33,7 @@ use crate::backend::leases::Guard;
 use crate::backend::tombstones::TombstoneTtl;
 use crate::backend::writes::{self, RETRIES_MAX};
 use crate::backend::{Allowance, Backend, PendingDependents, WriteOptions, WriteOutcome, foreign_key};
+use crate::protocol::dependency;
 use crate::protocol::member::{MemberId, State};
 use crate::protocol::record::{Header, Record};
 use crate::protocol::request::{PutRequest, PutResult, Request, Response};
@@ -61,6 +62,8 @@ struct PendingWrite<'a> {
     write: Write<'a>,
     /// The guard, if the write is a fill.
     guard: Option<Guard>,
+    /// The deadline for the owner that evaluates its condition.
+    deadline_us: Option<u64>,
     now_ms: u64,
     tombstone_ttl: TombstoneTtl,
     /// The time that the write is dated with, which is after the latest clear.
@@ -98,9 +101,14 @@ impl<'a> PendingWrite<'a> {
     fn new(write: Write<'a>, guard: Option<Guard>, now_ms: u64, tombstone_ttl: TombstoneTtl) -> Self {
         Self {
             write,
+            deadline_us: None,
             now_ms,
             tombstone_ttl,
-            written_ms: now_ms,
+            written_ms: if dependency::is_created_by(&write) {
+                dependency::EARLIEST_MS
+            } else {
+                now_ms
+            },
             is_redated: false,
             missed_clear: false,
             is_cancelled: false,
@@ -247,6 +255,7 @@ impl<'a> PendingWrite<'a> {
                 server_ttl_ms: writes::server_ttl_ms(header, self.now_ms, tombstone_ms),
                 only: if is_hint_only { Condition::Copy } else { only },
                 guard: self.guard_of(server).filter(|_| self.stage == Stage::Decide),
+                deadline_us: self.deadline_us.filter(|_| self.stage == Stage::Decide),
                 removes_current: false,
                 by_clock: is_checked && !view.is_slow(server),
                 now_ms: self.now_ms,
@@ -400,6 +409,7 @@ impl<T: Transport> Fleet<T> {
                 // Its replicas may all lack a clear that came during the computation.
                 pending.written_ms = writes::origin_ms(&write, now_ms, self.time_us());
             }
+            pending.deadline_us = dependency::deadline_us(&write, || self.shared.clock.uncertainty_us());
             pending.may_stand_in = dependents.is_some() && may_stand_in(&write, options, quorum);
 
             // Such a timestamp came from a wrong clock that has since been corrected. The caller detects that and

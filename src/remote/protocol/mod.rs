@@ -4,6 +4,7 @@
 //! Invariant: key names and record bytes are a released format (`docs/compatibility.md`).
 
 pub mod budget;
+pub mod dependency;
 pub mod durability;
 pub mod edit;
 pub mod eviction;

@@ -30,6 +30,8 @@ pub struct PutRequest<'a> {
     pub only: Condition,
     /// For a fill: the exact header that the key must have.
     pub guard: Option<Header>,
+    /// For an add: after this time of the server, its condition counts as failed.
+    pub deadline_us: Option<u64>,
     /// For a remove without a timestamp: the server stores [`Header::removing`].
     pub removes_current: bool,
     /// The timestamp is a clock's, so the server rejects it if it is more than `AHEAD_MAX_MS` ahead.
@@ -57,6 +59,7 @@ impl<'a> PutRequest<'a> {
             server_ttl_ms: self.server_ttl_ms,
             only: self.only,
             guard: self.guard,
+            deadline_us: self.deadline_us,
             removes_current: self.removes_current,
             by_clock: self.by_clock,
             now_ms: self.now_ms,
@@ -86,6 +89,7 @@ impl<'a> PutRequest<'a> {
             server_ttl_ms,
             only: Condition::Copy,
             guard: None,
+            deadline_us: None,
             removes_current: false,
             by_clock: false,
             now_ms: 0,

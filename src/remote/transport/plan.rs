@@ -110,6 +110,7 @@ impl PeerProfile {
 
         !put.uses_metadata
             && put.generation_key_slot.is_none()
+            && put.deadline_us.is_none()
             && !new.is_remove()
             && put
                 .cleared

@@ -17,6 +17,7 @@ pub(super) fn share_options(one: &PutRequest<'_>, other: &PutRequest<'_>) -> boo
     one.server_ttl_ms == other.server_ttl_ms
         && one.only == other.only
         && one.guard == other.guard
+        && one.deadline_us == other.deadline_us
         && one.removes_current == other.removes_current
         && one.is_hint_only == other.is_hint_only
 }
@@ -41,6 +42,7 @@ fn may_begin_batch(put: &PutRequest<'_>) -> bool {
 
     matches!(put.only, Condition::Always | Condition::Copy | Condition::IfAbsent)
         && put.guard.is_none()
+        && put.deadline_us.is_none()
         && !put.only_replaces()
         && !put.is_hint_only
         && put.cleared.is_none_or(is_earlier)

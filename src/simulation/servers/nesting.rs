@@ -2,6 +2,8 @@
 //!
 //! A hit of a page or a section says that its row was not invalidated, so the oracles take it for a read of that row.
 
+use std::time::Duration;
+
 use super::call::{Nested, Row, Span};
 use super::process::{CallObserver, Process, ReadResult};
 use dcc_core::model::error::Error;
@@ -46,7 +48,7 @@ impl<S: CallObserver> Process<S> {
 
             // The server confirms the hit only after some time, as at the end of a computation.
             self.compute_for(call.compute_us).await;
-            let own = self.stamp_generation(key, Some(version.timestamp)).await?;
+            let own = self.stamp_generation(key, Some(version.timestamp), began_us).await?;
             let stamps = own.zip(tags::read(tags_of(stored)));
             return Ok(stamps.map(|(own, inherited)| (row, [vec![own], inherited].concat())));
         }
@@ -57,7 +59,7 @@ impl<S: CallObserver> Process<S> {
     /// Computes and stores the result at one level, after a miss of its `key`.
     async fn compute_nested(&self, call: &Nested, level: u8, key: Key<'_>) -> Result<Option<NestedResult>, Error> {
         let own = if level < call.level {
-            self.stamp_generation(key, None).await?
+            self.stamp_generation(key, None, self.now_us()).await?
         } else {
             None
         };
@@ -104,14 +106,16 @@ impl<S: CallObserver> Process<S> {
         &self,
         key: Key<'_>,
         seen: Option<Timestamp>,
+        read_us: u64,
     ) -> Result<Option<(Vec<u8>, Timestamp)>, Error> {
         let new = NewGenerationKey {
             value: (b"marker".to_vec(), Form::Raw),
             ttl: Ttl::Forever,
         };
+        let age = Duration::from_micros(self.now_us() - read_us);
         let mut stamps = self
             .client
-            .ensure_generation_keys(&self.codec, &[(key, seen)], &new)
+            .ensure_generation_keys(&self.codec, &[(key, seen)], age, &new)
             .await?;
         Ok(stamps.pop().flatten())
     }

@@ -1,6 +1,7 @@
 //! Integration tests of this crate, one file per subject.
 
 #[cfg(feature = "fleet")]
+mod dependencies;
 mod deployment;
 #[cfg(feature = "fleet")]
 mod idle;

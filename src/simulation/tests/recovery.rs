@@ -25,11 +25,11 @@ use dcc_simulation::servers::direct::Direct;
 
 const HOUR_MS: u64 = 3_600_000;
 
-fn key() -> Key<'static> {
+pub(super) fn key() -> Key<'static> {
     Key::new(b"key").expect("valid")
 }
 
-fn codec() -> ValueCodec {
+pub(super) fn codec() -> ValueCodec {
     ValueCodec::new(&config::Config::new(1, None).expect("valid"))
 }
 
@@ -48,14 +48,24 @@ fn new_client(servers: &Direct) -> Client<Deployment<Direct>> {
     ))
 }
 
-fn connect(servers: &Direct) -> Client<Deployment<Direct>> {
+pub(super) fn connect(servers: &Direct) -> Client<Deployment<Direct>> {
     let client = new_client(servers);
     settle(&client);
     client
 }
 
+/// A client of all servers, with one replica of each key.
+pub(super) fn connect_to_fleet(servers: &Direct) -> Client<Fleet<Direct>> {
+    let list = Topology::first(&servers.addresses(), 1, HOUR_MS).expect("valid");
+    let shared = Shared::new(Settings::default());
+    let client = Client::new(block_on(Fleet::connect(servers.another_client(), shared, list)));
+    block_on(client.sync()).expect("open");
+    settle(&client);
+    client
+}
+
 /// Runs the client's background work for three seconds.
-fn settle(client: &Client<impl Backend>) {
+pub(super) fn settle(client: &Client<impl Backend>) {
     for _ in 0..3 {
         block_on(client.backend.transport().sleep(1_000));
         block_on(client.backend.heartbeat());
@@ -63,7 +73,7 @@ fn settle(client: &Client<impl Backend>) {
     }
 }
 
-fn put(client: &Client<impl Backend>) {
+pub(super) fn put(client: &Client<impl Backend>) {
     let write = Write::put(
         key(),
         client.backend.next_timestamp(),
@@ -84,7 +94,7 @@ fn begin_fill<B: Backend>(client: &Client<B>) -> impl FnOnce(&Client<B>) -> bool
     move |client| block_on(client.end_fills(&codec(), vec![(fill, Some(computed))])) == Ok(vec![Ok(true)])
 }
 
-fn store_result(client: &Client<impl Backend>) {
+pub(super) fn store_result(client: &Client<impl Backend>) {
     let end_fill = begin_fill(client);
     assert!(end_fill(client));
 }
@@ -117,11 +127,7 @@ fn clients_that_follow_the_same_clock_give_a_generation_key_different_timestamps
 #[test]
 fn read_does_not_ask_another_server_to_decide_its_epoch() {
     let servers = Direct::new(2);
-    let list = Topology::first(&servers.addresses(), 1, HOUR_MS).expect("valid");
-    let shared = Shared::new(Settings::default());
-    let client = Client::new(block_on(Fleet::connect(servers.another_client(), shared, list)));
-    block_on(client.sync()).expect("open");
-    settle(&client);
+    let client = connect_to_fleet(&servers);
     store_result(&client);
 
     let other = 1 - usize::from(client.backend.first_owner(key()));
@@ -186,6 +192,22 @@ fn failed_clear_hides_values_before_its_retry() {
     block_on(client.backend.heartbeat());
 
     assert_eq!(block_on(client.read(key())), Ok(Lookup::Miss(Miss::Removed)));
+}
+
+#[test]
+fn failed_clear_does_not_hide_later_values() {
+    let servers = Direct::new(1);
+    let client = connect(&servers);
+
+    servers.servers.borrow_mut()[0].is_up = false;
+    assert!(block_on(client.clear()).is_err());
+    servers.servers.borrow_mut()[0].is_up = true;
+    block_on(servers.sleep(100));
+    block_on(client.backend.heartbeat());
+    put(&client);
+
+    assert!(client.backend.shared().journal.needs_clear());
+    assert!(matches!(block_on(client.read(key())), Ok(Lookup::Hit(_))));
 }
 
 #[test]

@@ -7,6 +7,7 @@ use crate::protocol::record::{
     Header, LIFETIME, MAGIC, SHORT_RECORD_BYTES, STAMP, UNKNOWN_CLEAR_MAX_MS, WRITTEN,
 };
 use crate::protocol::request::{AHEAD_MAX_MS, FILL_LEASE_MS, HINTS_MAX, PLACEHOLDER_MS, REPLACING_TOMBSTONE_MS};
+use dcc_core::model::generation_key;
 use dcc_core::model::hybrid_clock::CLOCK_TIMESTAMP_MIN_US;
 use dcc_core::model::lifetime::Lifetime;
 
@@ -73,6 +74,10 @@ pub(super) fn constants() -> Vec<(&'static str, String)> {
 
     let mut constants = vec![
         ("MARK", escaped(&MAGIC)),
+        (
+            "KEY_GENERATION_PREFIX",
+            generation_key::with_parts_of_key(b"", 0, |[prefix, ..]| escaped(prefix)),
+        ),
         (
             "PLACEHOLDER_FIELDS",
             escaped(&placeholder.to_bytes()[STAMP.start..LIFETIME.end]),

@@ -55,6 +55,8 @@ pub(super) struct Oracle {
     acknowledged: BTreeMap<Vec<u8>, Vec<AcknowledgedWrite>>,
     /// The newest remove of each key that failed, or put of a generation key. Its retry removes older values.
     failed: BTreeMap<Vec<u8>, Option<Version>>,
+    /// The puts that failed, each with a server that has stored it and has lost no data since.
+    stored_failed_puts: Vec<(Vec<u8>, Version, usize)>,
     /// Every value that was ever put, with its keys.
     keys_by_value: BTreeMap<Vec<u8>, BTreeSet<Vec<u8>>>,
     /// When each server last lost data.
@@ -192,10 +194,10 @@ impl Oracle {
 
     /// A put failed. If a server has stored it all the same, it replaces the older value, and is lost with that server.
     pub(super) fn record_failed_put(&mut self, network: &Network, key: &[u8], version: Version) {
-        let mut records = (0..network.nodes.all.len()).filter_map(|server| record(network, server, key));
-        if records.any(|record| record.header.version == version) {
-            self.record_failure(key, version);
-        }
+        let has_it = |&server: &usize| record(network, server, key).is_some_and(|held| held.header.version == version);
+        let holders = (0..network.nodes.all.len()).filter(has_it);
+        let stored = holders.map(|server| (key.to_vec(), version, server));
+        self.stored_failed_puts.extend(stored);
     }
 
     /// Records that these requests have reached a server after their timeout.
@@ -211,6 +213,11 @@ impl Oracle {
     /// Records that a server lost data from before this time.
     pub(super) fn record_data_loss(&mut self, server: usize, at_us: u64) {
         self.lost_us.insert(server, at_us);
+
+        let is_lost = |put: &mut (_, _, usize)| put.2 == server;
+        for (key, version, _) in Vec::from_iter(self.stored_failed_puts.extract_if(.., is_lost)) {
+            self.record_failure(&key, version);
+        }
     }
 
     /// Records that a fault between a client and a server lasted until this time.

@@ -8,6 +8,7 @@ use dcc_core::model::known::Known;
 use dcc_core::model::version::{Timestamp, Version};
 use dcc_core::model::write::Condition;
 use dcc_remote::protocol::budget::Reservation;
+use dcc_remote::protocol::dependency;
 use dcc_remote::protocol::member::MemberId;
 use dcc_remote::protocol::put::{Overwrite, SIMILAR_SIZE_BYTES, SIMILAR_SIZE_DIVISOR};
 use dcc_remote::protocol::record::{HEADER_BYTES, Header, Record};
@@ -32,6 +33,7 @@ fn is_met(put: &PutRequest<'_>, held: Option<Header>, time_us: u64) -> bool {
         && held.is_some_and(|held| !is_ahead(held.version.timestamp) && !held.has_version_number());
 
     put.guard.is_none_or(|guard| held == Some(guard))
+        && put.deadline_us.is_none_or(|deadline_us| time_us <= deadline_us)
         && put.only.holds(new.version, known.at(put.now_ms))
         && (is_own_retry || !is_replaced)
 }
@@ -222,9 +224,10 @@ impl Server {
         let metadata = self.memory.metadata.get_or_insert_default();
         let (count, resync) = metadata.missed.entry(member_id).or_default();
         let hints = self.memory.hints.entry(member_id).or_default();
-        let since_ms = metadata.hinted_since_ms.entry(member_id).or_insert(header.written_ms);
+        let written_ms = dependency::written_ms(key, header);
+        let since_ms = metadata.hinted_since_ms.entry(member_id).or_insert(written_ms);
         if *count == 0 && resync.is_none() {
-            *since_ms = header.written_ms;
+            *since_ms = written_ms;
         }
 
         if *count != hints.len() as u64 {

@@ -12,6 +12,8 @@ local function store_hint(metadata, hints, member, key, header, cleared)
   local count, all, since_ms = missed(metadata, member)
   if not since_ms or count == 0 and not all then
     local first_ms = written_ms(header)
+    -- See `dependency::written_ms`.
+    if key:find('$KEY_GENERATION_PREFIX', 1, true) then first_ms = math.max(first_ms, math.floor(timestamp_us(header) / 1000)) end
     redis.call('HSET', metadata, 'since ' .. member, string.format('%.0f', first_ms))
   end
   -- The hints were evicted, so it is unknown which keys the member missed.

@@ -4,6 +4,7 @@
 --   a version            the stored version is not newer
 --   'again ' and either  the same, or the key has this very write, from an earlier try
 --   'guard ' and header  the key has exactly this header: for a fill
+--   'by <time> ' first   also, the server's time in microseconds is not later
 
 local function has_prefix(text, prefix) return text:sub(1, #prefix) == prefix end
 
@@ -21,6 +22,11 @@ end
 
 local function is_met(condition, held, new, now_us, writer_ms)
   if has_prefix(condition, 'guard ') then return held == without_prefix(condition, 'guard ') end
+  if has_prefix(condition, 'by ') then
+    local deadline_us, rest = condition:match('^by (%d+) (.*)')
+    if now_us(new) > tonumber(deadline_us) then return false end
+    condition = rest
+  end
   if not held then return true end
   if not has_prefix(condition, 'again ') then return may_replace(condition, held, new, now_us, writer_ms) end
   return is_same_version(held, new) or may_replace(without_prefix(condition, 'again '), held, new, now_us, writer_ms)
