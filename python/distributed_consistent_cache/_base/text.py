@@ -13,6 +13,8 @@ from .._core import ServerStatus, mask_tokens
 # The width of a standard terminal.
 WIDTH: Final = 80
 
+LOCAL_NODE_DOWN: Final = "On local://, call recover_node after fail_node: see `dccache local status`."
+
 # Unicode categories that move the cursor, change the reading direction or are invisible: controls, formats, surrogates,
 # private use, and line and paragraph separators.
 _INVISIBLE_CATEGORIES = frozenset({"Cc", "Cf", "Cs", "Co", "Zl", "Zp"})

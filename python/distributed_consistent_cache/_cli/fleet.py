@@ -23,7 +23,7 @@ from typing import Any, Final, TypeAlias
 
 from .. import Cache, CacheError, _core
 from .._base.options import is_local_url, local_name, trim
-from .._base.text import duration, escape_strings, pluralize, print_error, quoted, server_fields, size, tables, wrapped
+from .._base.text import LOCAL_NODE_DOWN, duration, escape_strings, pluralize, print_error, quoted, server_fields, size, tables, wrapped
 from . import watch
 from .progress import Progress
 
@@ -219,7 +219,8 @@ def _check(arguments: argparse.Namespace, cache: Cache[Any]) -> Said:
     # No other server lists the keys whose replicas are all down, so the counts do not show that some were left out.
     result = {"well": keys == found["agree"] and not down, "keys": keys, "down": down, **found}
 
-    return result, _unreplicated_text if cache.replicas == 1 and keys == found["agree"] else check_text
+    text = _unreplicated_text if cache.replicas == 1 and keys == found["agree"] else check_text
+    return result, lambda result: text(result) + _advice_for_local(cache)
 
 
 def _unreplicated_text(result: dict[str, Any]) -> str:
@@ -248,6 +249,11 @@ def _advice_for_down(servers: list[int]) -> str:
     return f"{subject}, or take it out with `dccache fleet remove ID`."
 
 
+def _advice_for_local(cache: Cache[Any]) -> str:
+    is_local = any(server.state == "down" and server.address.startswith("unix://") for server in cache.servers())
+    return f"\n{wrapped(LOCAL_NODE_DOWN)}" if is_local else ""
+
+
 KINDS: Final[Mapping[str, str]] = {
     "agree": "agree",
     "missing": "are missing on a server that should have them",
@@ -264,7 +270,7 @@ def _repair(arguments: argparse.Namespace, cache: Cache[Any]) -> Said:
     report = _with_progress(arguments, lambda progress: _core.repair_servers(cache, progress=progress))
     servers = [server_fields(server) for server in cache.servers()]
     result = {"well": report.converged, "replicas": cache.replicas, "servers": servers}
-    return result, lambda result: f"{wrapped(_repair_outcome(result))}\n\n{status_text(result)}"
+    return result, lambda result: f"{wrapped(_repair_outcome(result))}{_advice_for_local(cache)}\n\n{status_text(result)}"
 
 
 ENDS: Final[Mapping[bool, str]] = {True: "All servers are up and in sync.", False: "The repair is incomplete."}

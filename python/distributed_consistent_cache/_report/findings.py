@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple
 
-from .._base.text import about_server, percent, pluralize, size
+from .._base.text import LOCAL_NODE_DOWN, about_server, percent, pluralize, size
 from .tables import ago, duration
 
 _FINDINGS_MAX: Final = 20
@@ -188,7 +188,10 @@ def _server_findings(report: Mapping[str, Any]) -> Iterator[_Finding]:
         name = f"Server {server['url']}"
         if server["state"] == "down":
             text = f"{about_server(name, server['trouble'] or 'the server is down')}."
-            yield _Finding(_OUTAGE, 0, "server_down", text, "Check the server and the network. Restart or replace it.")
+            action = "Check the server and the network. Restart or replace it."
+            if server["url"].startswith("unix://"):
+                action += f" {LOCAL_NODE_DOWN}"
+            yield _Finding(_OUTAGE, 0, "server_down", text, action)
         elif server["state"] != "live":
             text = f"{name} {_NOT_LIVE[server['state']]}."
             yield _Finding(_NOTICE, 0, "server_not_live", text, "Wait, or run `dccache fleet repair`.")

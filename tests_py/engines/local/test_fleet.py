@@ -317,6 +317,8 @@ def test_command_starts_shows_and_stops_a_fleet(arguments):
     assert status.returncode == 3
     assert all(word in status.stdout for word in ("1/3", "live", "down (fail_node)", "unreachable"))
     assert dccache("fleet", "status", "--server", "local://shop").returncode == 3
+    assert "recover_node" in dccache("fleet", "check", "--server", "local://shop").stdout
+    assert "recover_node" in dccache("report", "--server", "local://shop").stdout
 
     wait_until(lambda: dccache("local", "stop", "shop").returncode == 0)
     for pid in pids:
