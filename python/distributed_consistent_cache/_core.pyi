@@ -1456,7 +1456,7 @@ class Cache(Generic[_Value]):
 
         Stampede protection: when threads, tasks or processes miss a key at
         once, one computes and the others wait. If its process dies, another
-        takes over within 10 seconds; if it hangs, after 30. A caller inside a
+        takes over within 10 seconds, as it does if it hangs. A caller inside a
         computation, a tracked transaction or a Django transaction waits 3
         seconds and then computes too. The result is not stored if the key is
         written, removed or cleared during the computation.
@@ -2440,8 +2440,8 @@ class Cache(Generic[_Value]):
         servers; None for 2, or 1 with one server. remember_removes: seconds for
         which a tombstone rejects older puts. An existing fleet keeps its own.
 
-        prefix: the prefix of all keys on the servers. It must not start with
-        the prefix of another cache there, whose `clear` would delete them.
+        prefix: the prefix of all keys on the servers. If it starts with the
+        prefix of another cache there, a `clear` before 0.4.0 deletes them too.
 
         timeout: seconds that a call waits for a connected server. The server
         then counts as down, and is retried in the background. connect_timeout:

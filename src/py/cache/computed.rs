@@ -20,7 +20,7 @@ impl Cache {
     ///
     /// Stampede protection: when threads, tasks or processes miss a key at
     /// once, one computes and the others wait. If its process dies, another
-    /// takes over within 10 seconds; if it hangs, after 30. A caller inside a
+    /// takes over within 10 seconds, as it does if it hangs. A caller inside a
     /// computation, a tracked transaction or a Django transaction waits 3
     /// seconds and then computes too. The result is not stored if the key is
     /// written, removed or cleared during the computation.

@@ -169,8 +169,8 @@ impl Cache {
     /// servers; None for 2, or 1 with one server. remember_removes: seconds for
     /// which a tombstone rejects older puts. An existing fleet keeps its own.
     ///
-    /// prefix: the prefix of all keys on the servers. It must not start with
-    /// the prefix of another cache there, whose `clear` would delete them.
+    /// prefix: the prefix of all keys on the servers. If it starts with the
+    /// prefix of another cache there, a `clear` before 0.4.0 deletes them too.
     ///
     /// timeout: seconds that a call waits for a connected server. The server
     /// then counts as down, and is retried in the background. connect_timeout:
