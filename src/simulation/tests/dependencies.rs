@@ -9,15 +9,17 @@ use dcc_core::model::value::{Form, Value};
 use dcc_core::model::version::Timestamp;
 use dcc_core::model::write::{Condition, Write};
 use dcc_core::system::block_on::block_on;
-use dcc_remote::backend::{Backend, WriteOptions};
+use dcc_remote::backend::{Backend, Lookup, WriteOptions};
 use dcc_remote::client::Client;
 use dcc_remote::client::dependencies::NewGenerationKey;
 use dcc_remote::protocol::transport::Transport;
 use dcc_simulation::servers::direct::Direct;
 
 fn timestamp_of(client: &Client<impl Backend>, key: Key<'_>) -> Option<Timestamp> {
-    let lookup = block_on(client.read(key)).expect("open");
-    lookup.header().map(|header| header.version.timestamp)
+    match block_on(client.read(key)).expect("open") {
+        Lookup::Hit(record) => Some(record.header.version.timestamp),
+        _ => None,
+    }
 }
 
 fn generation(client: &Client<impl Backend>) -> Option<Timestamp> {
