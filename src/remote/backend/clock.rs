@@ -170,6 +170,13 @@ mod tests {
 
     const NOW: u64 = 1_800_000_000_000_000;
 
+    const fn offset(ahead_us: i64, error_us: u64) -> ClockOffset {
+        ClockOffset {
+            ahead_us: Some(ahead_us),
+            error_us,
+        }
+    }
+
     #[test]
     fn timestamps_are_not_trusted_before_the_first_server_time() {
         for ahead_us in [-3_600_000_000, 3_600_000_000, 300_000] {
@@ -196,38 +203,23 @@ mod tests {
         clock.update([ClockOffset::default()].into_iter(), NOW);
         assert!(!clock.is_plausible(clock.next_timestamp(NOW), NOW));
 
-        clock.update(
-            [ClockOffset {
-                ahead_us: Some(7_000_000),
-                error_us: 0,
-            }]
-            .into_iter(),
-            NOW,
-        );
+        clock.update([offset(7_000_000, 0)].into_iter(), NOW);
         clock.update([ClockOffset::default()].into_iter(), NOW);
         assert_eq!(clock.time_us(NOW), NOW + 7_000_000);
     }
 
     #[test]
     fn uncertainty_covers_the_difference_between_the_servers_clocks() {
-        let offset = |ahead_us| ClockOffset {
-            ahead_us: Some(ahead_us),
-            error_us: 200,
-        };
         let clock = Clock::default();
-        clock.update([0, 100_000, 700_000].map(offset).into_iter(), NOW);
+        clock.update([0, 100_000, 700_000].map(|us| offset(us, 200)).into_iter(), NOW);
         assert_eq!((clock.spread_us(), clock.uncertainty_us()), (700_000, 700_200));
     }
 
     #[test]
     fn step_back_does_not_move_the_date_of_an_earlier_clear() {
-        let offset = |ahead_us| ClockOffset {
-            ahead_us: Some(ahead_us),
-            error_us: 0,
-        };
         let clock = Clock::default();
-        clock.update([offset(3_000_000)].into_iter(), NOW);
-        clock.update([offset(0)].into_iter(), NOW + 2_000_000);
+        clock.update([offset(3_000_000, 0)].into_iter(), NOW);
+        clock.update([offset(0, 0)].into_iter(), NOW + 2_000_000);
 
         assert_eq!(clock.reached_us(NOW + 500_000), NOW + 3_500_000, "before the step");
         assert_eq!(clock.reached_us(NOW + 2_500_000), NOW + 5_000_000, "after it");

@@ -166,8 +166,10 @@ impl Oracle {
     }
 
     /// A heartbeat has found no epoch on a server. At its end, the client asks whether that server may have evicted it.
+    /// If a call has found a new shard, that waits for the next background heartbeat.
     pub(super) const fn find_no_epoch(&mut self, now_us: u64) {
-        self.doubted_until_us = now_us + if self.disturbed == 0 { TIMEOUT_US } else { RECOVERY_US };
+        let is_prompt = self.disturbed == 0 && self.added == 0;
+        self.doubted_until_us = now_us + if is_prompt { TIMEOUT_US } else { RECOVERY_US };
         if self.losses.has_full_servers {
             self.losses.allow_epoch(now_us);
         }
