@@ -23,7 +23,18 @@ from typing import Any, Final, TypeAlias
 
 from .. import Cache, CacheError, _core
 from .._base.options import is_local_url, local_name, trim
-from .._base.text import LOCAL_NODE_DOWN, duration, escape_strings, pluralize, print_error, quoted, server_fields, size, tables, wrapped
+from .._base.text import (
+    LOCAL_NODE_DOWN,
+    duration,
+    escape_strings,
+    pluralize,
+    print_error,
+    quoted,
+    server_fields,
+    size,
+    tables,
+    wrapped,
+)
 from . import watch
 from .progress import Progress
 
@@ -270,7 +281,8 @@ def _repair(arguments: argparse.Namespace, cache: Cache[Any]) -> Said:
     report = _with_progress(arguments, lambda progress: _core.repair_servers(cache, progress=progress))
     servers = [server_fields(server) for server in cache.servers()]
     result = {"well": report.converged, "replicas": cache.replicas, "servers": servers}
-    return result, lambda result: f"{wrapped(_repair_outcome(result))}{_advice_for_local(cache)}\n\n{status_text(result)}"
+    advice = _advice_for_local(cache)
+    return result, lambda result: f"{wrapped(_repair_outcome(result))}{advice}\n\n{status_text(result)}"
 
 
 ENDS: Final[Mapping[bool, str]] = {True: "All servers are up and in sync.", False: "The repair is incomplete."}
