@@ -11,7 +11,6 @@ All connections use loopback TCP, where the sender also pays for the receiver's 
 
 import argparse
 import contextlib
-import itertools
 import os
 import re
 import resource
@@ -24,64 +23,19 @@ from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
-from distributed_consistent_cache import Cache
+import idle_clients
 from distributed_consistent_cache._base.text import table
 from distributed_consistent_cache._cli import loopback
 from distributed_consistent_cache._local import program
+from idle_clients import CASES
 
 PROJECTED_CLIENTS: Final = 10_000
 # With many more, each heartbeat gets slow: an update of shared state visits every thread of its process.
 CLIENTS_PER_PROCESS: Final = 50
 # Long enough for the last client to become idle and to publish its summary.
 SETTLE_SECONDS: Final = 12.0
-
-
-@dataclass(frozen=True)
-class Case:
-    """One row. call_seconds: the time between two reads of a client, or None for no reads."""
-
-    topology: str
-    has_near: bool = True
-    call_seconds: float | None = None
-
-
-CASES: Final = {
-    "single": Case("single"),
-    "single-no-near": Case("single", has_near=False),
-    "single-call-every-5s": Case("single", call_seconds=5.0),
-    "cluster": Case("cluster"),
-    "cluster-no-near": Case("cluster", has_near=False),
-    "fleet": Case("fleet"),
-}
-
-
-def run_clients(case: Case, urls: list[str], count: int) -> None:
-    """Run clients until this process is killed, or its parent ends."""
-    options: dict[str, Any] = {"signing_key": b"k" * 32, "timeout": 20, "connect_timeout": 60}
-    # The writes of the start would make an adaptive near cache stop listening.
-    options |= {"near_adaptive": False} if case.has_near else {"near": None}
-    parent = os.getppid()
-
-    caches = []
-    for _ in range(count):
-        time.sleep(-time.monotonic() % (1 / count))
-        # With one prefix for all processes, the writes of the start would cause half a million pushes.
-        cache: Cache[Any] = Cache.connect(urls, prefix=f"{os.getpid()}:", **options)
-        cache.put_many({f"user:{part}": part for part in range(8)})
-        cache.get("user:0")
-        caches.append(cache)
-    print("connected", flush=True)
-
-    for cache in itertools.cycle(caches):
-        if os.getppid() != parent:
-            return
-        if case.call_seconds is None:
-            time.sleep(1)
-        else:
-            time.sleep(-time.monotonic() % (case.call_seconds / count))
-            cache.get("user:0")
 
 
 @contextlib.contextmanager
@@ -103,7 +57,7 @@ def running_clients(name: str, urls: list[str], count: int, build: str | None) -
     with contextlib.ExitStack() as stack:
         for first in range(0, count, CLIENTS_PER_PROCESS):
             share = min(CLIENTS_PER_PROCESS, count - first)
-            command = [sys.executable, __file__, "--cases", name, "--clients", str(share), "--connect", *urls]
+            command = [sys.executable, idle_clients.__file__, name, str(share), *urls]
             child = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE, env=environment))
             stack.callback(child.kill)
             if child.stdout is None or not child.stdout.readline():
@@ -182,7 +136,6 @@ def main() -> int:
     parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES))
     parser.add_argument("--clients", type=int, default=1_000)
     parser.add_argument("--seconds", type=float, default=20.0, help="how long each case is measured")
-    parser.add_argument("--connect", nargs="+", help=argparse.SUPPRESS)
     arguments = parser.parse_args()
 
     # Leaves the `with` blocks, which stop the servers.
@@ -190,9 +143,6 @@ def main() -> int:
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     with contextlib.suppress(ValueError):
         resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
-    if arguments.connect:
-        run_clients(CASES[arguments.cases[0]], arguments.connect, arguments.clients)
-        return 0
 
     found = program()
     if found is None:

@@ -8,9 +8,11 @@ from types import SimpleNamespace
 
 import pytest
 
+import idle
 from comparison import django_site, report
 from comparison.rows import THIS, Result, Target, figure, interleaved, ratio_max
 from comparison.scheduled import Samples, run_round
+from distributed_consistent_cache._local import program
 from support import outside
 from support.paths import ROOT
 
@@ -65,6 +67,17 @@ def test_a_whole_request_has_latency_and_cpu_for_each_side():
 def test_the_framework_rows_compare_with_their_peers():
     rows = table("peers", "track_transactions", "Flask-Caching")
     assert [row[1].split()[0] for row in rows] == ["without", "without", "SimpleCache"]
+
+
+@pytest.mark.slow
+@outside.needs("server")
+@outside.needs("previous release")
+def test_idle_clients_of_the_previous_release_connect():
+    with (
+        idle.running_servers(program(), "single") as (server,),
+        idle.running_clients("single", [server.url], 1, str(outside.PREVIOUS_RELEASE)),
+    ):
+        assert idle.read_counters([server])["connected_clients"] > 1
 
 
 @pytest.mark.timing
