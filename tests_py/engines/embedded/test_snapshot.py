@@ -663,12 +663,16 @@ def test_ctrl_c_stops_a_restore_and_reports_the_progress(
     path: Path, ctrl_c: Callable[[float], threading.Timer]
 ) -> None:
     filled(200_000, node_capacity="64MiB").save(path)
+    began = time.monotonic()
+    Cache(4, 2, "64MiB", gossip_interval=None).restore(path)
+    restore_seconds = time.monotonic() - began
+
     for attempt in range(30):
         cache = Cache(4, 2, "64MiB", gossip_interval=None)
-        pressed = ctrl_c(0.05 + 0.02 * (attempt % 10))
+        pressed = ctrl_c(restore_seconds * (0.5, 0.3, 0.7, 0.1)[attempt % 4])
         try:
             cache.restore(path)
-            time.sleep(1)
+            time.sleep(1 + restore_seconds)
         except KeyboardInterrupt as interrupt:
             notes = getattr(interrupt, "__notes__", [])
         pressed.join()

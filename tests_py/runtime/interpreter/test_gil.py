@@ -7,6 +7,7 @@ are measured in one run, so that a slow machine is slow for both.
 
 import random
 import sys
+import sysconfig
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -131,6 +132,7 @@ def test_dropping_a_large_cache_releases_the_gil() -> None:
     others_run_on(filled, lambda caches: caches.clear())
 
 
+@pytest.mark.skipif(bool(sysconfig.get_config_var("Py_GIL_DISABLED")), reason="this Python has no GIL to hold")
 def test_measurement_detects_a_call_that_holds_the_gil() -> None:
     runs = [longest_hold(lambda: sum(range(3_000_000))) for _ in range(3)]
     assert max(run.gap / run.took for run in runs) > 0.8
