@@ -412,14 +412,19 @@ impl Oracle {
 
         let last_clear_ms = last_clear(network).map_or(0, |clear| clear.written_ms);
         let is_after_clear = |write: &&AcknowledgedWrite| write.written_ms > last_clear_ms;
+        let is_put_later = |write: &AcknowledgedWrite| ended_us.is_none_or(|ended_us| ended_us > write.at_us);
+        let forgotten = self
+            .writes_of(key)
+            .filter(|write| is_put_later(write) && self.is_missed_and_expired(network, write, owners));
+        // Its repair has also deleted the owner's earlier versions.
+        let forgotten = forgotten.map(|write| write.version).max();
+
         let newer = self.writes_of(key).filter(is_after_clear).find(|write| {
             let can_serve = |&holder: &usize| self.can_serve(network, holder, write, key, owners, is_reachable);
-            let is_put_later = ended_us.is_none_or(|ended_us| ended_us > write.at_us);
             write.version > version
                 && write.at_us < stale_us
                 && write.holders.iter().any(can_serve)
-                && !(is_put_later
-                    && (self.counts_as_evicted(write) || self.is_missed_and_expired(network, write, owners)))
+                && !(is_put_later(write) && (self.counts_as_evicted(write) || Some(write.version) <= forgotten))
         });
         if let Some(newer) = newer.filter(|newer| self.membership_changed_us < newer.at_us.min(stale_us)) {
             let what = format!(
