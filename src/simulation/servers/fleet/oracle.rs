@@ -473,7 +473,11 @@ impl Oracle {
             .iter()
             .map(|server| record(server).filter(is_unexpired))
             .collect();
-        if versions.iter().any(|version| *version != versions[0]) {
+        // Repair gives a short-lived tombstone the full TTL, so its copy can outlive it.
+        let has_expired = |&owner: &usize| network.nodes.all[owner].expired.get(key).copied() == newest_held;
+        let is_expiring = newest_held.is_some_and(|held| held.kind() == Kind::Remove) && owners.iter().any(has_expired);
+        let has_value = versions.iter().flatten().any(|version| version.kind() == Kind::Put);
+        if versions.iter().any(|version| *version != versions[0]) && (has_value || !is_expiring) {
             self.fail(
                 "F3",
                 at_us,

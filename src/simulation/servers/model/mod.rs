@@ -125,6 +125,8 @@ pub struct Server {
     pub evicted: BTreeMap<Vec<u8>, Version>,
     /// For each key, the newest version that it rejected for lack of room, which counts as an eviction.
     pub refused: BTreeMap<Vec<u8>, Version>,
+    /// For each key, the newest version whose server-side TTL has ended.
+    pub expired: BTreeMap<Vec<u8>, Version>,
     /// The newest fill of each key that it accepted. If another replica rejects that, it is deleted, which is like an eviction.
     pub filled: BTreeMap<Vec<u8>, Version>,
     /// The last clear that it ever received.
@@ -210,6 +212,7 @@ impl Server {
         let expired = self.memory.records.iter().filter(is_expired);
         let expired_keys: Vec<_> = expired.map(|(key, _)| key.clone()).collect();
         for key in expired_keys {
+            record_newest(&mut self.expired, &key, self.memory.records[&key].0.header.version);
             self.evict_record(&key);
         }
         self.memory.next_expiry_us = self.memory.expiries_us().min().unwrap_or(u64::MAX);
