@@ -370,13 +370,7 @@ impl Oracle {
         let now_us = read.ended_us;
 
         // Below a version that was evicted or never had room, a value counts as a new write.
-        let servers = &network.nodes.all;
-        let refused = servers
-            .iter()
-            .filter_map(|server| server.refused.get(key))
-            .max()
-            .copied();
-        let evicted = evicted(network, key).max(refused);
+        let evicted = evicted(network, key).max(refused(network, key));
         let Some(stale_us) = read
             .began_us
             .checked_sub(STALENESS_US)
@@ -560,6 +554,12 @@ fn record<'n>(network: &'n Network, server: usize, key: &[u8]) -> Option<&'n Rec
 fn evicted(network: &Network, key: &[u8]) -> Option<Version> {
     let servers = network.nodes.all.iter();
     servers.filter_map(|server| server.evicted.get(key)).max().copied()
+}
+
+/// The newest version of a key that any server had no room for.
+fn refused(network: &Network, key: &[u8]) -> Option<Version> {
+    let servers = network.nodes.all.iter();
+    servers.filter_map(|server| server.refused.get(key)).max().copied()
 }
 
 fn name(key: &[u8]) -> String {
