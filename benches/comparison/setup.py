@@ -13,7 +13,7 @@ from distributed_consistent_cache._cli import loopback
 from distributed_consistent_cache._local import program
 
 # `make bench` builds it.
-PREVIOUS_RELEASE: Final = Path(__file__).parents[2] / "target/released/69f5621/site"
+PREVIOUS_RELEASE: Final = Path(__file__).parents[2] / "target/released/24a2226/site"
 
 
 class Setup(contextlib.ExitStack):

@@ -5,6 +5,7 @@
 It writes `compat/fixtures/NAME/`, and skips features that the release does not have. See CONTRIBUTING.md.
 """
 
+import inspect
 import json
 import sys
 from pathlib import Path
@@ -129,6 +130,17 @@ def _record_hidden(path):
         _write_json(path, records | {"checkpoints": checkpoints()})
 
 
+def _record_samples(path):
+    from . import sample_records
+
+    records = {
+        "overflow": sample_records.write_overflow_record(),
+        "stand_in": sample_records.write_on_a_stand_in(),
+        "local": sample_records.write_local_members(),
+    }
+    _write_json(path, records)
+
+
 def _write_json(path, data):
     path.write_text(json.dumps(data, indent=1, ensure_ascii=False) + "\n", encoding="utf-8")
 
@@ -150,6 +162,8 @@ def main(release):
             _record_nested(folder / f"nested-{name}.json", facts)
     if hasattr(Cache, "fresh"):
         _record_hidden(folder / "hidden-records.json")
+    if "node_entries" in inspect.signature(Cache).parameters:
+        _record_samples(folder / "sample-records.json")
 
 
 if __name__ == "__main__":
