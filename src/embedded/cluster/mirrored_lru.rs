@@ -36,7 +36,7 @@ impl<R: Runtime> Cluster<R> {
     }
 
     #[inline(never)]
-    fn mirror_reads_if_evicting(
+    pub(super) fn mirror_reads_if_evicting(
         &self,
         horizon: &ReadHorizon,
         write: &Write<'_>,

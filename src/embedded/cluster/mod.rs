@@ -31,6 +31,8 @@ pub mod generation_keys;
 mod generation_table;
 pub mod get;
 mod guarded_set;
+#[doc(hidden)]
+pub mod instances;
 mod membership;
 mod metadata_overflow;
 mod mirrored_lru;

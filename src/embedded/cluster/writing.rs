@@ -178,7 +178,7 @@ impl<R: Runtime> Cluster<R> {
     }
 
     #[inline(never)]
-    fn check_packed(&self, key: Key<'_>, value: Value<'_>) -> Result<(), Error> {
+    pub(super) fn check_packed(&self, key: Key<'_>, value: Value<'_>) -> Result<(), Error> {
         let bytes = layout::unpacked_bytes(value);
         // Fast path: the limit is at least the minimum node capacity, and most values are far smaller.
         if bytes <= NODE_BYTES_MIN {
