@@ -18,6 +18,10 @@ export LEFT_OUT := $(CURDIR)/target/stages/left-out
 SOURCES := Cargo.toml .cargo/config.toml $(wildcard Cargo.lock) pyproject.toml $(wildcard README.md LICENSE THIRD-PARTY.txt) \
   $(shell find src python -type f -not -path '*/__pycache__/*' -not -name '*.so')
 
+# After `make demo`, the Python tests use its wheel. Otherwise they use the test build, which has assertions on.
+EXTENSION := $(if $(shell find $(SOURCES) -newer $(VENV)/installed 2>&1),assertions,wheel)
+TEST_BUILD := $(if $(filter wheel,$(EXTENSION)),$(VENV)/installed rust-tests,target/quick-package/installed)
+
 # cargo asks this interpreter what to link against.
 export PYO3_PYTHON := $(abspath $(BIN)/python)
 # Debug information slows the builds, and a panic names its line without it.
@@ -31,7 +35,8 @@ endif
 IN_PARALLEL := --no-print-directory --jobs=3 PARALLEL=1
 .PHONY: help demo test check test-full test-free-threaded lint bench bench-nodes bench-threads beside simulate faults collide \
   mutants fuzz docs wheel release-check constraints clean tools lint-python rustfmt clippy lint-rust develop \
-  bench-busy bench-celery bench-docs bench-latency bench-replication bench-fleet test-package test-timing test-left-out cross-check sanitize
+  bench-busy bench-celery bench-docs bench-latency bench-replication bench-fleet test-package test-timing test-left-out cross-check sanitize \
+  test-changed rust-tests
 
 help:
 	@sed -n -E 's/^([a-z-]+):.* ## (.*)/\1|\2/p' Makefile | awk -F '|' '{ printf "make %-19s %s\n", $$1, $$2 }'
@@ -40,14 +45,17 @@ help:
 demo: $(VENV)/installed ## build the package, install it into .venv and run it on real input
 	@$(WITH_SERVER) $(BIN)/python -m distributed_consistent_cache demo
 
-test: | tools ## the everyday check: lints, types and the deterministic tests, on a quick build
+test: | tools ## the everyday check: lints, types and the deterministic tests
 	@$(STAGE) --begin
 	@$(MAKE) $(IN_PARALLEL) test-package lint-python rustfmt
-	@$(RUN_TESTS) rust python
+	@EXTENSION=$(EXTENSION) $(RUN_TESTS) rust python
 	@$(STAGE) --report
 	@echo "== make test passed; make test-full and make test-timing run the remaining tests"
 
 check: test
+
+test-changed: $(VENV)/dev-tools ## build and run only the tests of what differs from HEAD, or from SINCE=COMMIT
+	@$(WITH_SERVER) tools/test-changed $(or $(SINCE),HEAD) $(TESTS)
 
 develop: $(VENV)/dev-tools ## install the package into .venv as editable; run it again after a change in Rust
 	@rm -f $(VENV)/installed
@@ -56,16 +64,17 @@ develop: $(VENV)/dev-tools ## install the package into .venv as editable; run it
 test-full: | tools ## clippy, and the slow deterministic tests on the release wheel: browser, foreign suites, other Pythons
 	@$(STAGE) --begin
 	@$(MAKE) $(IN_PARALLEL) dist/.built clippy lint-rust cross-check target/free-threaded/installed $(VENV)/uwsgi
-	@# The previous release copies the dependencies of the quick build, so nothing else may write to them.
-	@$(MAKE) --no-print-directory target/quick-package/installed target/released/69f5621/installed
+	@# The previous release copies the dependencies of our builds, so nothing else may write to them.
+	@$(MAKE) --no-print-directory rust-tests target/released/24a2226/installed
 	@$(MAKE) --no-print-directory $(VENV)/docs-tools $(VENV)/installed
+	@$(STAGE) "the hot path uses no code of the simulators" tools/check-hot-path
 	@$(RUN_TESTS) slow lowest-versions newest-python free-threaded
 	@$(STAGE) --report
 	@echo "== make test-full passed"
 
 test-timing: | tools ## the tests that assert on elapsed time or inject random faults; needs an idle machine
 	@$(STAGE) --begin
-	@$(MAKE) $(IN_PARALLEL) dist/.built target/quick-package/installed $(VENV)/uwsgi
+	@$(MAKE) $(IN_PARALLEL) dist/.built rust-tests $(VENV)/uwsgi
 	@$(MAKE) --no-print-directory $(VENV)/installed
 	@$(RUN_TESTS) timing simulators
 	@$(STAGE) --report
@@ -79,7 +88,7 @@ lint: lint-python rustfmt clippy lint-rust ## formatting, lints and types only
 cross-check: | tools ## type-check the extension for macOS and Windows
 	@tools/cross-check aarch64-apple-darwin x86_64-pc-windows-msvc
 
-bench: dist/.built target/released/69f5621/installed ## compare the speed with the fastest Python peers; BENCH=--quick for a short run
+bench: dist/.built target/released/24a2226/installed ## compare the speed with the fastest Python peers; BENCH=--quick for a short run
 	@$(WITH_SERVER) tools/bench peers $(BENCH)
 bench-docs: dist/.built ## measure the speed figures of docs/performance.md, and redraw its tables and charts
 	@$(WITH_SERVER) tools/bench docs $(BENCH)
@@ -136,14 +145,16 @@ lint-python: $(VENV)/dev-tools
 rustfmt: | tools
 	@$(STAGE) "rustfmt" tools/lint-rust fmt
 clippy: $(VENV)/made
-	@$(STAGE) "clippy" tools/lint-rust clippy --workspace
+	@$(STAGE) "clippy" tools/lint-rust clippy --workspace --features dcc-resp/second-parser
 lint-rust: | tools
 	@$(STAGE) "cargo check: each feature alone" tools/check-features
 	@$(STAGE) "cargo check: the fuzz targets" \
 	  cargo check --quiet --manifest-path fuzz/Cargo.toml --no-default-features --target-dir target
 # After the lints, because stubtest and mypy share a cache.
-test-package: target/quick-package/installed lint-python
-	@tools/run-tests package
+test-package: $(TEST_BUILD) lint-python
+	@EXTENSION=$(EXTENSION) tools/run-tests package
+rust-tests: $(VENV)/made
+	@tools/build tests
 
 tools:
 	@tools/prerequisites
@@ -172,7 +183,7 @@ $(VENV)/installed: dist/.built
 dist/.built: $(VENV)/build-tools $(SOURCES)
 	@tools/build release
 target/quick-package/installed: $(VENV)/build-tools $(SOURCES)
-	@tools/build quick
+	@tools/build extension
 target/free-threaded/installed: $(VENV)/build-tools $(SOURCES)
 	@tools/build free-threaded
 # A commit never changes, so this is built once.

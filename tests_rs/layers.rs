@@ -50,6 +50,7 @@ const MAY_USE: &[(&str, &[&str])] = &[
     ("cache", &[]),
     ("cache/monitor", &[]),
     ("py", &[]),
+    ("extension", &[]),
 ];
 
 /// Modules of other crates that a folder must not use, although its crate may.

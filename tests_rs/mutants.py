@@ -218,8 +218,8 @@ def build_test(test: str, scripts: dict[str, str]) -> list[str]:
     """Builds a test, with these texts of Lua scripts. Returns the command that runs it."""
     file, name = test.split("::", 1)
     if file.startswith("tests_py/"):
-        cargo("build", "--package=dcc-py")
-        libraries = (BUILT / "debug").glob("libdcc_py.*")
+        cargo("build", "--package=dcc-extension")
+        libraries = (BUILT / "debug").glob("libdcc_extension.*")
         library = next(path for path in libraries if path.suffix in {".so", ".dylib"})
         copy_with_scripts(library, CRATE / "python" / "distributed_consistent_cache" / "_core.abi3.so", scripts)
         return [sys.executable, "-m", "pytest", "-x", "-p", "no:cacheprovider", test]

@@ -13,6 +13,13 @@ from xml.etree import ElementTree
 
 HEADER = "# How many cases of each test `make test` runs. `make test-full` runs the others. See tools/costly_tests.py."
 ALWAYS_WHOLE = ("mission/", "compat/")
+# The main tests of their features, which keep a case whatever it costs.
+ALWAYS_ONE = {
+    "test_each_kind_of_lock_makes_reads_current",
+    "test_locks_counters_and_strict_quorums_need_a_replica",
+    "test_native_key_equals_the_python_key",
+    "test_puts_and_removes_during_an_outage_are_served_and_handed_back",
+}
 
 
 def durations(report: Path) -> dict[str, dict[str, list[float]]]:
@@ -35,6 +42,8 @@ def main(report: Path, seconds_max: float) -> None:
             continue
 
         kept = {test: sum(total <= seconds_max for total in itertools.accumulate(tests[test])) for test in tests}
+        for test in ALWAYS_ONE & kept.keys():
+            kept[test] = max(kept[test], 1)
         if not any(kept.values()):
             _, quickest = min((seconds[0], test) for test, seconds in tests.items())
             kept[quickest] = 1

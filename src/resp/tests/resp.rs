@@ -1,56 +1,23 @@
-//! The RESP codec, compared with the `redis` crate: replies parse the same however their bytes are split, and commands
-//! are encoded the same.
+//! The RESP codec: replies parse the same however their bytes are split, and no input causes a panic.
 
-use dcc_resp::codec::{Commands, Malformed, Reply, Scanner};
+use dcc_resp::codec::{Malformed, Reply, Scanner};
 use proptest::collection::vec;
 use proptest::prelude::*;
-use redis::Value;
 
-/// Normalizes a reply parsed by the `redis` crate: drops attributes, and merges the types that our codec merges.
-fn normalize(value: Value) -> Value {
-    match value {
-        Value::Okay => Value::SimpleString("OK".to_owned()),
-        Value::BigNumber(digits) => Value::SimpleString(String::from_utf8_lossy(&digits).into_owned()),
-        Value::VerbatimString { text, .. } => Value::BulkString(text.into_bytes()),
-        Value::Attribute { data, .. } => normalize(*data),
-        Value::Array(elements) | Value::Set(elements) => Value::Array(elements.into_iter().map(normalize).collect()),
-        Value::Map(pairs) => Value::Map(
-            pairs
-                .into_iter()
-                .map(|(key, value)| (normalize(key), normalize(value)))
-                .collect(),
-        ),
-        // The first element of a push says its kind.
-        Value::Push { kind, data } => {
-            let kind = Value::BulkString(kind.to_string().into_bytes());
-            Value::Array(std::iter::once(kind).chain(data.into_iter().map(normalize)).collect())
-        }
-        other => other,
-    }
-}
-
-/// Converts a reply parsed by our codec to the same form.
-fn to_redis_value(reply: Reply<'_>) -> Value {
+/// Parses the nested elements of a reply, which are otherwise parsed on demand.
+fn parse_all(reply: Reply<'_>) {
     match reply {
-        Reply::Text(text) => Value::SimpleString(String::from_utf8_lossy(text).into_owned()),
-        Reply::Error(text) => Value::SimpleString(format!("error {}", String::from_utf8_lossy(text))),
-        Reply::Number(number) => Value::Int(number),
-        Reply::Bytes(bytes) => Value::BulkString(bytes.to_vec()),
-        Reply::Null => Value::Nil,
-        Reply::Bool(is_true) => Value::Boolean(is_true),
-        Reply::Double(number) => Value::Double(number),
-        Reply::List(elements) | Reply::Push(elements) => Value::Array(elements.map(to_redis_value).collect()),
-        Reply::Map(elements) => Value::Map(
-            elements
-                .pairs()
-                .map(|(key, value)| (to_redis_value(key), to_redis_value(value)))
-                .collect(),
-        ),
+        Reply::List(elements) | Reply::Push(elements) => elements.for_each(parse_all),
+        Reply::Map(elements) => elements
+            .pairs()
+            .flat_map(|(key, value)| [key, value])
+            .for_each(parse_all),
+        _ => {}
     }
 }
 
 /// Encoded replies of every type.
-fn reply() -> impl Strategy<Value = Vec<u8>> {
+pub(crate) fn reply() -> impl Strategy<Value = Vec<u8>> {
     let line = |kind: char, text: String| format!("{kind}{text}\r\n").into_bytes();
     let blob = |kind: char, bytes: &[u8]| [format!("{kind}{}\r\n", bytes.len()).as_bytes(), bytes, b"\r\n"].concat();
     let leaf = prop_oneof![
@@ -113,16 +80,12 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
     #[test]
-    fn replies_parse_as_in_the_redis_crate(
+    fn replies_end_at_the_same_bytes_when_split(
         replies in vec(reply(), 1..4),
         pieces in vec(1_usize..30, 1..8),
     ) {
         let expected: Vec<usize> = replies.iter().scan(0, |end, reply| { *end += reply.len(); Some(*end) }).collect();
         prop_assert_eq!(reply_ends(&replies.concat(), &pieces), Ok(expected));
-        for reply in &replies {
-            let theirs = redis::parse_redis_value(reply).expect("a reply");
-            prop_assert_eq!(to_redis_value(Reply::of(reply)), normalize(theirs));
-        }
     }
 
     #[test]
@@ -134,30 +97,13 @@ proptest! {
         prop_assert_eq!(&whole, &reply_ends(&corrupted, &[1]), "the result depends on the split");
         if let Ok(&[first, ..]) = whole.as_deref() {
             // Parsing terminates, whatever the reply has become.
-            let _ = to_redis_value(Reply::of(&corrupted[..first]));
+            parse_all(Reply::of(&corrupted[..first]));
         }
     }
 
     #[test]
     fn any_bytes_scan_the_same_when_split(bytes in vec(prop_oneof![proptest::sample::select(&b"+-:$*%|_\r\n0123"[..]), any::<u8>()], 0..40)) {
         prop_assert_eq!(reply_ends(&bytes, &[bytes.len().max(1)]), reply_ends(&bytes, &[1]));
-    }
-
-    #[test]
-    fn commands_encode_as_in_the_redis_crate(arguments in vec(vec(any::<u8>(), 0..300), 0..5), number: i64) {
-        let mut ours = Commands::default();
-        let mut theirs = redis::cmd("SET");
-
-        ours.command(b"SET", arguments.len() + 1);
-        for argument in &arguments {
-            let (head, tail) = argument.split_at(argument.len() / 2);
-            ours.argument_of(&[head, tail]);
-            theirs.arg(argument.as_slice());
-        }
-        ours.number(number);
-
-        prop_assert_eq!(ours.bytes(), theirs.arg(number).get_packed_command());
-        prop_assert_eq!(ours.len(), 1);
     }
 }
 
