@@ -7,6 +7,9 @@
 //!
 //! On free-threaded Python, "holding the GIL" means being attached to the interpreter, which excludes no other thread.
 
+// Its doc comments are Python docstrings, and `cargo test --doc` ignores the manifest's `doctest = false`.
+#![cfg(not(doctest))]
+
 mod admin;
 mod arguments;
 mod bulk;
