@@ -10,7 +10,9 @@ use distributed_consistent_cache::model::lifetime::Ttl;
 use distributed_consistent_cache::model::value::{Form, Value};
 use distributed_consistent_cache::model::version::{Timestamp, Version};
 use distributed_consistent_cache::model::write::{Condition, Write};
-use distributed_consistent_cache::remote::backend::{Backend, Lookup, Settings, Shared, WriteOptions, WriteOutcome};
+use distributed_consistent_cache::remote::backend::{
+    Backend, Lookup, Settings, Shared, WriteKind, WriteOptions, WriteOutcome,
+};
 use distributed_consistent_cache::remote::client::Client;
 use distributed_consistent_cache::remote::fleet::Fleet;
 use distributed_consistent_cache::remote::fleet::topology::Topology;
@@ -527,15 +529,9 @@ fn clock_timestamp_from_before_a_clear_is_rejected_but_a_write_without_one_succe
     // Restored entries are copies of earlier writes, so their timestamps may predate the clear.
     let write = Write::put(key("restored"), before, Value::new(b"value").expect("valid"));
     assert!(
-        block_on(client.write(
-            write,
-            &WriteOptions {
-                as_copy: true,
-                ..WriteOptions::default()
-            }
-        ))
-        .expect("written")
-        .newest
+        block_on(client.write(write, &WriteOptions::of(WriteKind::Restore)))
+            .expect("written")
+            .newest
     );
     assert_eq!(get(&other, "restored").as_deref(), Ok("value"));
 }
@@ -650,7 +646,7 @@ fn touch_does_not_revive_a_cleared_entry_and_its_memory_is_freed() {
     block_on(client.clear()).expect("written");
     let options = WriteOptions {
         since_ms: Some(record.written_ms),
-        ..WriteOptions::default()
+        ..WriteOptions::of(WriteKind::Rewrite)
     };
     let write = Write::put(key("user:1"), at(7), Value::new(b"old").expect("valid"));
     assert!(!block_on(client.write(write, &options)).expect("answered").newest);

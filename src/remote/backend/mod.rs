@@ -20,6 +20,7 @@ pub(crate) mod scan;
 mod shared;
 pub(crate) mod skew;
 pub mod tombstones;
+pub(crate) mod write_kind;
 pub(crate) mod writes;
 
 use std::sync::Arc;
@@ -48,6 +49,7 @@ pub use problem::Problem;
 pub use roster::{Roster, ServerState};
 pub(crate) use shared::EPOCH_LOG_TARGET;
 pub use shared::{OnDataLoss, Settings, Shared};
+pub use write_kind::WriteKind;
 
 /// The interval between two heartbeats of a client.
 pub const HEARTBEAT_MS: u64 = 1_000;

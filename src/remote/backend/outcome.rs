@@ -1,6 +1,7 @@
 //! The arguments and results of a backend's operations.
 
 use super::leases::{Guard, TtlExtension};
+use super::write_kind::{WriteKind, WriteRules};
 use crate::protocol::member::State;
 use crate::protocol::record::{ForeignData, Header, Record};
 use crate::protocol::request::{Request, Response};
@@ -10,7 +11,7 @@ use dcc_core::model::ids::NodeId;
 use dcc_core::model::key::Key;
 use dcc_core::model::node_set::NodeSet;
 use dcc_core::model::version::Version;
-use dcc_core::model::write::Write;
+use dcc_core::model::write::{Condition, Write};
 use dcc_core::store::Outcome;
 use dcc_core::telemetry::counters::Miss;
 
@@ -134,8 +135,6 @@ pub enum Retention {
     Default,
     /// About a minute, because no put with a user's timestamp has to lose to it.
     Short,
-    /// For `remember_removes`.
-    Configured,
 }
 
 /// What the budgets allow the tombstones of one call.
@@ -153,10 +152,10 @@ pub enum Allowance {
 /// Options of a write.
 #[derive(Clone, Debug, Default)]
 pub struct WriteOptions {
+    /// Why the writes are made.
+    pub kind: WriteKind,
     /// How many replicas must acknowledge it. `None` uses the configured write quorum.
     pub quorum: Option<Quorum>,
-    /// It repeats an earlier write, as a restore does, so it does not override a later change of the TTL.
-    pub as_copy: bool,
     /// When the value was first written, in milliseconds since 1970. A clear after that time also removes this write.
     pub since_ms: Option<u64>,
     /// The earliest write time, unless there is a `since_ms`.
@@ -168,19 +167,29 @@ pub struct WriteOptions {
     pub releases: Vec<u64>,
     /// For fills, the generation keys that must outlive their values. Needs `decides_on_server`.
     pub extensions: Vec<TtlExtension>,
-    /// The writes are removes of whatever their keys hold. Needs `decides_on_server`.
-    pub removes_current: bool,
-    /// How long the tombstones of removes are kept.
-    pub retention: Retention,
-    /// What the budgets allow those tombstones.
+    /// What the budgets allow the tombstones of removes.
     pub allowance: Allowance,
-    /// The removes follow their delete records.
-    pub has_delete_records: bool,
-    /// The write adds to a counter, so it must not be repeated.
-    pub is_increment: bool,
 }
 
 impl WriteOptions {
+    /// The default options of a kind.
+    #[inline]
+    pub fn of(kind: WriteKind) -> Self {
+        Self {
+            kind,
+            ..Self::default()
+        }
+    }
+
+    /// What one write of the batch does.
+    #[inline]
+    pub(crate) const fn rules_of(&self, write: &Write<'_>) -> WriteRules {
+        match write.only {
+            Condition::Copy if write.value.is_none() => WriteKind::Bookkeeping.rules(),
+            _ => self.kind.rules(),
+        }
+    }
+
     /// The options of a plain put or remove.
     #[inline]
     pub(crate) fn with_quorum(quorum: Option<Quorum>) -> Self {

@@ -15,9 +15,10 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
 use super::outcome::{Allowance, Retention, WriteOptions};
+use super::write_kind::{Tombstone, WriteKind};
 use crate::protocol::budget::Term;
 use dcc_core::model::generation_key;
-use dcc_core::model::write::{Condition, Write};
+use dcc_core::model::write::Write;
 use dcc_core::store::guarded_set::{RECORD_MS, is_delete_record, is_overflow_record};
 use dcc_core::system::warn_once::warn_once;
 
@@ -105,6 +106,19 @@ impl Tombstones {
             .fetch_max(RECORD_MS.saturating_add(lag_ms), Relaxed);
     }
 
+    /// The kind of a deployment's delete.
+    #[inline]
+    pub(crate) fn kind_of_delete(&self, retention: Retention, has_records: bool) -> WriteKind {
+        let is_short = retention == Retention::Short || self.is_for_framework.load(Relaxed);
+        if !is_short || self.keeps_all() {
+            WriteKind::Delete
+        } else if has_records && self.snapshot_ttl_ms.load(Relaxed) == 0 {
+            WriteKind::FrameworkDelete
+        } else {
+            WriteKind::ShortDelete
+        }
+    }
+
     /// The TTL of a write's tombstone. An expired value is its own.
     #[inline]
     pub(crate) fn ttl_of(&self, write: &Write<'_>, options: &WriteOptions, is_fleet: bool) -> TombstoneTtl {
@@ -119,12 +133,11 @@ impl Tombstones {
         if is_delete_record(key) {
             return TombstoneTtl::Short(RECORD_MS);
         }
-        if self.keeps_all() || options.as_copy || key.starts_with(LOCK_RECORD) {
+        if self.keeps_all() || options.kind == WriteKind::Restore || key.starts_with(LOCK_RECORD) {
             return TombstoneTtl::Configured;
         }
 
-        let snapshot_ttl_ms = self.snapshot_ttl_ms.load(Relaxed);
-        let short_ms = snapshot_ttl_ms.max(RECORD_MS);
+        let short_ms = self.snapshot_ttl_ms.load(Relaxed).max(RECORD_MS);
         if TRANSACTION_RECORDS.iter().any(|prefix| key.starts_with(prefix)) {
             return if is_fleet {
                 TombstoneTtl::Long
@@ -133,15 +146,15 @@ impl Tombstones {
             };
         }
 
-        // A copy removes a result whose tag, dependency or epoch has changed. Neither adds a key.
-        let is_internal = write.only == Condition::Copy || generation_key::is_hidden(key);
-        match options.retention {
-            Retention::Configured => TombstoneTtl::Configured,
+        let tombstone = options.rules_of(write).tombstone;
+        let is_internal = tombstone == Tombstone::Internal || generation_key::is_hidden(key);
+        match tombstone {
+            Tombstone::Configured => TombstoneTtl::Configured,
             _ if is_internal && is_fleet => TombstoneTtl::Configured,
             _ if is_internal => TombstoneTtl::Fixed(short_ms),
             _ if is_fleet => TombstoneTtl::Long,
-            Retention::Default if !self.is_for_framework.load(Relaxed) => TombstoneTtl::Long,
-            _ if options.has_delete_records && snapshot_ttl_ms == 0 => TombstoneTtl::Short(RECORDED_TOMBSTONE_MS),
+            Tombstone::Usual if !self.is_for_framework.load(Relaxed) => TombstoneTtl::Long,
+            Tombstone::Recorded => TombstoneTtl::Short(RECORDED_TOMBSTONE_MS),
             _ => TombstoneTtl::Short(short_ms),
         }
     }

@@ -95,14 +95,13 @@ pub(crate) fn increment<'a>(
 
 /// Whether a write depends on an earlier read. A clear since that read then cancels the write.
 pub(crate) fn follows_read(write: &Write<'_>, options: &WriteOptions) -> bool {
-    options.since_ms.is_some() || !options.guards.is_empty() || write.only.seen().is_some()
+    options.rules_of(write).follows_read() || write.only.seen().is_some()
 }
 
-/// Whether a write invalidates the results that have used its key. A fill, a restore and a new TTL do not.
+/// Whether a write invalidates the results that have used its key.
 #[inline]
 pub(crate) fn invalidates(write: &Write<'_>, options: &WriteOptions) -> bool {
-    let is_new = options.guards.is_empty() && !options.as_copy && options.since_ms.is_none();
-    options.is_increment || is_new && generation_key::is_invalidation(write)
+    options.kind.rules().invalidates() && generation_key::is_invalidation(write)
 }
 
 /// Whether a write is an `add`. Many fail, and must then leave the results that have used their key.
@@ -115,7 +114,7 @@ pub(crate) const fn is_add(write: &Write<'_>) -> bool {
 /// Returns whether the write is now the newer one.
 pub(crate) fn outrank(write: &mut Write<'_>, stored: Header, options: &WriteOptions) -> bool {
     match write.version.lifetime.after(stored.version.lifetime) {
-        Some(lifetime) if !options.as_copy && write.version.may_supersede(stored.version) => {
+        Some(lifetime) if options.rules_of(write).sets_ttl() && write.version.may_supersede(stored.version) => {
             write.version.lifetime = lifetime;
             write.version > stored.version
         }

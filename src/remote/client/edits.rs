@@ -13,9 +13,9 @@ use super::put::VALUE_BYTES_MAX;
 use super::validate_reads::header_of;
 use super::{Client, single};
 use crate::backend::leases::Renewal;
-use crate::backend::tombstones::{RECORDED_TOMBSTONE_MS, TombstoneTtl};
 use crate::backend::{
-    Backend, Lookup, NativeDelete, PendingDependents, ReadOutcome, Reads, Retention, WriteOptions, WriteOutcome,
+    Backend, Lookup, NativeDelete, PendingDependents, ReadOutcome, Reads, Retention, WriteKind, WriteOptions,
+    WriteOutcome,
 };
 use crate::protocol::edit::Edited;
 use crate::protocol::record::{Header, Record};
@@ -144,7 +144,7 @@ impl<B: Backend> Client<B> {
         // The original write time is kept, so that a clear since the read still removes the value.
         let options = WriteOptions {
             since_ms: Some(header.written_ms),
-            ..WriteOptions::default()
+            ..WriteOptions::of(WriteKind::Rewrite)
         };
         let outcome = self.write(write, &options).await?;
         if outcome.newest || !outcome.was_live {
@@ -239,7 +239,7 @@ impl<B: Backend> Client<B> {
         };
         let packed = keys.iter().map(pack).collect::<Result<Vec<_>, Error>>()?;
 
-        let (records, to_read, retention) = match operation {
+        let (records, to_read, kind) = match operation {
             EditOp::Delete {
                 deletions,
                 reads,
@@ -247,18 +247,13 @@ impl<B: Backend> Client<B> {
             } => (
                 self.record_keys(keys, deletions),
                 if *reads { keys } else { &[] },
-                *retention,
+                self.tombstones().kind_of_delete(*retention, !deletions.is_empty()),
             ),
-            _ => (Vec::new(), keys, Retention::Default),
+            _ => (Vec::new(), keys, WriteKind::Plain),
         };
         let mut writes = record_writes(&records, stamp)?;
         writes.extend(packed.iter().map(Packed::write));
-        let options = WriteOptions {
-            removes_current: !matches!(operation, EditOp::Add(..)),
-            retention,
-            has_delete_records: !records.is_empty(),
-            ..WriteOptions::default()
-        };
+        let options = WriteOptions::of(kind);
 
         let mut reads = Vec::new();
         let written = {
@@ -287,9 +282,8 @@ impl<B: Backend> Client<B> {
     ) -> (Reads, Vec<Result<WriteOutcome, Error>>) {
         let allowance = self.allowance(writes, options).await;
 
-        // Only a framework's delete has this TTL, and only if it tracks no transactions, which need exact timestamps.
         if let [record, remove] = *writes
-            && self.tombstone_ttl(&remove, options) == TombstoneTtl::Short(RECORDED_TOMBSTONE_MS)
+            && options.kind == WriteKind::FrameworkDelete
         {
             let delete = NativeDelete {
                 record,
@@ -347,10 +341,7 @@ impl<B: Backend> Client<B> {
                 vec![outcome]
             };
 
-            let options = WriteOptions {
-                is_increment: true,
-                ..WriteOptions::default()
-            };
+            let options = WriteOptions::of(WriteKind::Increment);
             let written = single(self.write_through(&[put], &options, pin!(send())).await);
             self.remove_generation_keys(&dependents.generation_keys).await;
 

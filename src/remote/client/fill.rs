@@ -14,7 +14,7 @@ use std::sync::Arc;
 use super::Client;
 use crate::backend::leases::{DueLease, EXCLUSIVE_US_MAX, Guard, LeaseOutcome, LeaseRequest, TtlExtension};
 use crate::backend::tombstones::RECORDED_TOMBSTONE_MS;
-use crate::backend::{Backend, Shared, WriteOptions, WriteOutcome};
+use crate::backend::{Backend, Shared, WriteKind, WriteOptions, WriteOutcome};
 use crate::protocol::record::Record;
 use crate::protocol::transport::Transport;
 use dcc_core::model::error::Error;
@@ -283,7 +283,7 @@ impl<B: Backend> Client<B> {
                 guards: ready.iter().map(|write| write.fill.guard.clone()).collect(),
                 releases: ready.iter().map(|write| write.fill.ticket.holder).collect(),
                 extensions: extensions.cloned().collect(),
-                ..WriteOptions::default()
+                ..WriteOptions::of(WriteKind::Fill)
             };
 
             let stored = self.store_and_release(&writes, options).await?;
@@ -373,7 +373,7 @@ impl<B: Backend> Client<B> {
         self.extend_ttls(options.extensions).await;
         let only_guards = WriteOptions {
             guards: options.guards,
-            ..WriteOptions::default()
+            ..WriteOptions::of(WriteKind::Fill)
         };
         let stored = self.write_many(writes, &only_guards).await;
 

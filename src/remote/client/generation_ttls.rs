@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use super::Client;
 use crate::backend::leases::{Renewal, TtlExtension};
-use crate::backend::{Backend, Lookup, Shared, WriteOptions};
+use crate::backend::{Backend, Lookup, Shared, WriteKind, WriteOptions};
 use crate::protocol::record::{Header, Record};
 use crate::protocol::transport::Transport;
 use dcc_core::model::generation_key;
@@ -177,7 +177,7 @@ impl<B: Backend> Client<B> {
             // which win over that. The original write time lets a clear win too.
             let options = WriteOptions {
                 since_ms: expiring.iter().map(|key| key.record.header.written_ms).min(),
-                ..WriteOptions::default()
+                ..WriteOptions::of(WriteKind::Rewrite)
             };
             let writes: Vec<_> = expiring.iter().map(Expiring::write).collect();
             self.backend.write_many(&writes, &options).await;

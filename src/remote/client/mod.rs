@@ -282,7 +282,7 @@ impl<B: Backend> Client<B> {
                 *outcome = Err(Error::NoLiveNode);
             }
 
-            if options.removes_current
+            if options.kind.rules().removes_current()
                 && let Ok(outcome) = &outcome
             {
                 // The next put must be newer than a tombstone that has taken the timestamp of a faster clock.

@@ -26,7 +26,8 @@
 use std::sync::Arc;
 
 use super::Client;
-use crate::backend::{Backend, Replica, ReplicaContent, WriteOptions, WriteOutcome, writes};
+use crate::backend::write_kind::Journaled;
+use crate::backend::{Backend, Replica, ReplicaContent, WriteKind, WriteOptions, WriteOutcome, writes};
 use crate::protocol::record::{Header, Record};
 use crate::protocol::request::{Request, Response};
 use crate::protocol::transport::send_request;
@@ -41,7 +42,7 @@ use dcc_core::model::key::Key;
 use dcc_core::model::node_set::NodeSet;
 use dcc_core::model::value::Value;
 use dcc_core::model::version::{Timestamp, Version};
-use dcc_core::model::write::{Condition, Write};
+use dcc_core::model::write::Write;
 
 const LOG_TARGET: &str = "distributed_consistent_cache::remote::client::recovery";
 
@@ -79,12 +80,11 @@ impl<B: Backend> Client<B> {
         options: &WriteOptions,
         losses: u64,
     ) {
-        // A copy repeats an earlier write. A fill invalidates nothing, unless it replaces a value. A lost increment
-        // leaves its counter.
-        let is_fill = !options.guards.is_empty();
-        if options.is_increment || options.as_copy || options.since_ms.is_some() || write.only == Condition::Copy {
-            return;
-        }
+        let is_fill = match options.rules_of(write).journaled {
+            Journaled::Always => false,
+            Journaled::IfReplacing => true,
+            Journaled::Never => return,
+        };
 
         let version = result.as_ref().map_or(write.version, |outcome| outcome.version);
         let timestamp = version.timestamp;
@@ -363,6 +363,7 @@ impl<B: Backend> Client<B> {
         let backend = &self.backend;
         let (writes, batch): (Vec<_>, Vec<_>) = repeats.into_iter().unzip();
         let options = WriteOptions {
+            kind: since_ms.map_or(WriteKind::RepeatedRemove, |_| WriteKind::Rewrite),
             since_ms,
             earliest_ms: backend.repeated_tombstone_ms(),
             ..WriteOptions::default()

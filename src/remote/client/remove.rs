@@ -2,7 +2,7 @@
 
 use super::{Client, single};
 use crate::backend::tombstones::Tombstones;
-use crate::backend::{Backend, Retention, WriteOptions, WriteOutcome};
+use crate::backend::{Backend, WriteKind, WriteOptions, WriteOutcome};
 use dcc_core::model::config::Quorum;
 use dcc_core::model::error::Error;
 use dcc_core::model::key::Key;
@@ -44,7 +44,7 @@ impl<B: Backend> Client<B> {
             self.count_writes(&removes, self.remove_many_by_clock(keys, quorum).await)
         } else {
             let options = WriteOptions {
-                retention: Retention::Configured,
+                kind: WriteKind::DatedRemove,
                 ..WriteOptions::with_quorum(quorum)
             };
             self.count_writes(&removes, self.write_many(&removes, &options).await)
@@ -124,7 +124,11 @@ impl<B: Backend> Client<B> {
             .collect();
         let options = WriteOptions {
             quorum,
-            removes_current,
+            kind: if removes_current {
+                WriteKind::Delete
+            } else {
+                WriteKind::Plain
+            },
             ..WriteOptions::default()
         };
         self.write_many(&removes, &options).await

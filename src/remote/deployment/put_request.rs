@@ -41,9 +41,10 @@ impl<T: Transport> Deployment<T> {
             now_ms,
             ..
         } = *round;
+        let rules = options.rules_of(&write);
         let origin_ms = if dependency::is_created_by(&write) {
             dependency::EARLIEST_MS
-        } else if write.by_clock || options.as_copy {
+        } else if write.by_clock || rules.is_repeat() {
             now_ms
         } else {
             writes::origin_ms(&write, now_ms, self.time_us())
@@ -60,7 +61,7 @@ impl<T: Transport> Deployment<T> {
             owner.is_some_and(|owner| skew::is_slow(owner.clock.skew_us(self.shared.clock.ahead_us())))
         };
 
-        let is_copy = !write.only.is_conditional() && (options.as_copy || options.since_ms.is_some());
+        let is_copy = !write.only.is_conditional() && rules.is_repeat();
         let deletes_generation_key = round.deletes_generation_key_of(&write) && writes::invalidates(&write, options);
         PutRequest {
             key: Cow::Borrowed(write.key.bytes()),
@@ -72,7 +73,7 @@ impl<T: Transport> Deployment<T> {
             only: if is_copy { Condition::Copy } else { write.only },
             guard,
             deadline_us: dependency::deadline_us(&write, || self.shared.clock.uncertainty_us()),
-            removes_current: options.removes_current && write.only != Condition::Copy,
+            removes_current: rules.removes_current(),
             by_clock: by_clock && !is_owner_slow(),
             now_ms,
             cleared: layout.cleared,

@@ -65,7 +65,7 @@ impl SentWrite<'_> {
     fn is_stored(&self, result: PutResult) -> bool {
         match result {
             PutResult::Before(held) => {
-                self.options.removes_current && self.write.only != Condition::Copy
+                self.options.rules_of(self.write).removes_current()
                     || held.is_none_or(|held| held.version <= self.header.version)
             }
             PutResult::Replaced(_) => true,

@@ -125,7 +125,7 @@ impl<'a> PendingWrite<'a> {
             PutResult::Before(stored) => stored,
         };
 
-        let version = if options.removes_current {
+        let version = if options.kind.rules().removes_current() {
             self.header.removing(stored).version
         } else {
             self.write.version

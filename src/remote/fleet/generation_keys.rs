@@ -5,7 +5,7 @@
 use super::Fleet;
 use super::batch::{FanOut, ReplicaReply};
 use super::view::View;
-use crate::backend::{Backend, PendingDependents, WriteOptions, writes};
+use crate::backend::{Backend, PendingDependents, WriteKind, WriteOptions, writes};
 use crate::protocol::member::State;
 use crate::protocol::record::Header;
 use crate::protocol::request::{Request, Response};
@@ -100,7 +100,7 @@ impl<T: Transport> Fleet<T> {
                 write_index: index,
                 generation_key,
                 is_remove,
-                is_increment: options.is_increment,
+                is_increment: options.kind == WriteKind::Increment,
                 is_found: false,
                 unanswered,
             });

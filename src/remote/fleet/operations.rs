@@ -6,7 +6,7 @@ use super::Fleet;
 use super::batch::{FanOut, newest};
 use super::view::View;
 use crate::backend::leases::{LeaseOutcome, LeaseRequest, Renewal};
-use crate::backend::{Backend, PendingDependents, Replica, WriteOptions, clears, writes};
+use crate::backend::{Backend, PendingDependents, Replica, WriteKind, WriteOptions, clears, writes};
 use crate::protocol::edit::{Change, Edit, Edited};
 use crate::protocol::member::State;
 use crate::protocol::record::{Header, Record};
@@ -116,7 +116,7 @@ impl<T: Transport> Fleet<T> {
         {
             let copy = Write::new(key, header.version, Some(Value::stored(&value, header.form)));
             let options = WriteOptions {
-                as_copy: true,
+                kind: WriteKind::Copy,
                 since_ms: Some(header.written_ms),
                 ..Default::default()
             };
@@ -180,10 +180,9 @@ impl<T: Transport> Fleet<T> {
         if edited.is_done {
             let sum = Write::new(key, header.version, Some(Value::stored(value, header.form)));
             let options = WriteOptions {
+                kind: WriteKind::Increment,
                 quorum,
-                as_copy: true,
                 since_ms: Some(header.written_ms),
-                is_increment: true,
                 ..Default::default()
             };
 

@@ -35,11 +35,10 @@ pub(super) const fn is_sloppy(quorum: Quorum) -> bool {
 
 /// Whether a stand-in may take this write. It cannot decide a condition, because it does not know what the owners hold.
 pub(super) fn may_stand_in(write: &Write<'_>, options: &WriteOptions, quorum: Quorum) -> bool {
-    let is_plain = write.only == Condition::Always && options.guards.is_empty();
-    let is_repeat = options.as_copy || options.since_ms.is_some();
+    let is_plain = write.only == Condition::Always && options.kind.rules().may_stand_in();
     let is_computed = write.version.lifetime.is_result() || is_generation_key(write.key.bytes());
 
-    is_sloppy(quorum) && is_plain && !is_repeat && (write.value.is_none() || !is_computed)
+    is_sloppy(quorum) && is_plain && (write.value.is_none() || !is_computed)
 }
 
 /// What the stand-ins of one key know about it.

@@ -236,7 +236,7 @@ impl<'a> PendingWrite<'a> {
         let header = self.header();
         let only = match self.stage {
             Stage::Decide => self.write.only,
-            _ if options.as_copy || options.since_ms.is_some() || self.write.only == Condition::Copy => Condition::Copy,
+            _ if options.rules_of(&self.write).is_repeat() => Condition::Copy,
             _ => Condition::Always,
         };
         // Once one owner has accepted the write, the others must not reject its timestamp.

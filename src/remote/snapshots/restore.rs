@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use crate::backend::{Backend, WriteOptions};
+use crate::backend::{Backend, WriteKind, WriteOptions};
 use crate::engine::Servers;
 use dcc_core::model::dictionary::Dictionary;
 use dcc_core::model::error::Error;
@@ -61,10 +61,7 @@ impl RestoreTarget<'_> {
     }
 
     fn write_all(&self, writes: &[Write<'_>], report: &mut dyn FnMut(RestoreOutcome)) -> Result<(), Error> {
-        let options = WriteOptions {
-            as_copy: true,
-            ..WriteOptions::default()
-        };
+        let options = WriteOptions::of(WriteKind::Restore);
         let results = block_on(self.servers.client.write_many(writes, &options))?;
 
         for (write, result) in writes.iter().zip(results) {
