@@ -8,7 +8,7 @@ import json
 import urllib.request
 from pathlib import Path
 
-from distributed_consistent_cache._local.supervisor import send_command
+from distributed_consistent_cache._local.control import send_command
 from support.helpers import wait_until
 
 from .deployments import holders

@@ -116,14 +116,14 @@ def server_url(location: str) -> str:
     if not is_local_url(location) or sys.platform == "win32":
         return location
 
-    from .._local import folder_of, layout, supervisor
+    from .._local import folder_of, folders, layout
 
     name = local_name(location)
     folder = folder_of(name)
     running = layout.running(folder)
     if running is None:
         raise CacheError(f"no local cache named {quoted(name)} is running: see `dccache local list`")
-    return ",".join(node.url for node in supervisor.nodes_of(folder, running.nodes))
+    return ",".join(node.url for node in folders.nodes_of(folder, running.nodes))
 
 
 def start_server_command(arguments: argparse.Namespace) -> list[str]:

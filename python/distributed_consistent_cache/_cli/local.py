@@ -23,7 +23,7 @@ from .._core import _label
 
 if sys.platform != "win32":
     from .. import _local
-    from .._local import health, layout, supervisor
+    from .._local import control, folders, health, layout, locks, supervisor
 
 # The result of an action: as JSON, as text, and its exit code.
 Said: TypeAlias = tuple[dict[str, Any], str, int]
@@ -106,16 +106,16 @@ def run(arguments: argparse.Namespace) -> int:
 
 def look(folder: Path) -> dict[str, Any]:
     """Return the status of a folder's cache as plain types. Times are seconds, and sizes are bytes on all servers."""
-    settings = supervisor.settings(folder)
+    settings = folders.settings(folder)
     running = layout.running(folder)
     result = {"name": str(settings.get("name", "")), "runs": False, "stays": settings.get("stays") is True}
     if running is None:
         return result
 
-    nodes = supervisor.nodes_of(folder, running.nodes)
+    nodes = folders.nodes_of(folder, running.nodes)
     infos = [_info(node.socket) for node in nodes]
     live_infos = [info for info in infos if info]
-    if not live_infos and not supervisor.is_running(folder):
+    if not live_infos and not control.is_running(folder):
         return result
 
     return result | {
@@ -123,7 +123,7 @@ def look(folder: Path) -> dict[str, Any]:
         "url": ",".join(node.url for node in nodes),
         "version": _version(live_infos[0]) if live_infos else "",
         "seconds": max((int(info["uptime_in_seconds"]) for info in live_infos), default=0),
-        "caches": max(supervisor.count_clients(node.socket) for node in nodes),
+        "caches": max(control.count_clients(node.socket) for node in nodes),
         "bytes_used": sum(int(info["used_memory"]) for info in live_infos),
         "bytes_max": sum(int(info["maxmemory"]) for info in live_infos),
         "evicted": sum(int(info["evicted_keys"]) for info in live_infos),
@@ -143,7 +143,7 @@ def _with_health(cache: dict[str, Any]) -> dict[str, Any]:
 
 
 def _info(socket: Path) -> dict[str, str]:
-    lines = (supervisor.send_command(socket, "INFO") or "").splitlines()
+    lines = (control.send_command(socket, "INFO") or "").splitlines()
     return dict(line.split(":", 1) for line in lines if ":" in line)
 
 
@@ -151,17 +151,17 @@ def _version(info: dict[str, str]) -> str:
     return f"{info.get('server_name', 'redis')} {info.get('valkey_version') or info.get('redis_version')}"
 
 
-def _node_status(node: "supervisor.NodeFiles", info: dict[str, str]) -> dict[str, Any]:
+def _node_status(node: "folders.NodeFiles", info: dict[str, str]) -> dict[str, Any]:
     if info:
         return {"id": node.number, "state": "up", "pid": int(info["process_id"]), "url": node.url}
 
-    states = {supervisor.KILLED: "failed", supervisor.CUT_OFF: "cut off"}
+    states = {folders.KILLED: "failed", folders.CUT_OFF: "cut off"}
     return {"id": node.number, "state": states.get(node.fault() or "", "down"), "pid": None, "url": node.url}
 
 
 def _running_caches() -> list[dict[str, Any]]:
-    folders = sorted(_local.home().glob(f"*/{supervisor.SETTINGS}"))
-    return [cache for cache in (look(path.parent) for path in folders) if cache["runs"]]
+    paths = sorted(_local.home().glob(f"*/{folders.SETTINGS}"))
+    return [cache for cache in (look(path.parent) for path in paths) if cache["runs"]]
 
 
 def _list(_: argparse.Namespace) -> Said:
@@ -198,7 +198,7 @@ def _live_nodes(cache: dict[str, Any]) -> str:
 
 def _not_running(name: str) -> str:
     """Say whether a cache has stopped, or the name is unknown."""
-    if (_local.folder_of(name) / supervisor.SETTINGS).exists():
+    if (_local.folder_of(name) / folders.SETTINGS).exists():
         return wrapped(f"The local cache {quoted(name)} is not running.")
 
     names = ", ".join(quoted(cache["name"]) for cache in _running_caches())
@@ -222,10 +222,10 @@ def _advice(nodes: list[dict[str, Any]], folder: Path) -> Iterator[str]:
     if states & {"failed", "cut off"}:
         yield FAILED_ON_PURPOSE
     if "down" in states:
-        yield CRASHED.format(log=escape_text(str(folder / supervisor.LOG)))
+        yield CRASHED.format(log=escape_text(str(folder / folders.LOG)))
 
     if any(node["state"] == "up" and node["sync"] != "live" for node in nodes):
-        is_repaired = supervisor.is_held_exclusively(folder / supervisor.SUPERVISOR_LOCK)
+        is_repaired = locks.is_held_exclusively(folder / folders.SUPERVISOR_LOCK)
         yield NOT_IN_SYNC if is_repaired else NOT_REPAIRED
 
 
@@ -256,7 +256,7 @@ def _start(arguments: argparse.Namespace) -> Said:
 def _stop(arguments: argparse.Namespace) -> Said:
     folder = _local.folder_of(arguments.name)
     was_running = layout.running(folder) is not None
-    if (folder / supervisor.SETTINGS).exists():
+    if (folder / folders.SETTINGS).exists():
         with layout.change_lock(folder):
             _local.update_settings(folder, stays=False)
             _local.stop(folder, SECONDS_TO_END)

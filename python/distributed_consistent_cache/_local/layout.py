@@ -16,10 +16,10 @@ from typing import Any, Final, NamedTuple
 
 from .._core import CacheError
 from .._runtime.green import sleep
-from . import supervisor
+from . import control, folders, locks
 
 # The holder of the change lock may wait for servers to stop, and then for others to start.
-LOCK_TIMEOUT_SECONDS: Final = 2 * supervisor.START_TIMEOUT_SECONDS
+LOCK_TIMEOUT_SECONDS: Final = 2 * control.START_TIMEOUT_SECONDS
 
 _open_change_locks: set[int] = set()
 
@@ -37,14 +37,14 @@ class Layout(NamedTuple):
 @contextlib.contextmanager
 def change_lock(folder: Path) -> Iterator[None]:
     """Keep all other threads and processes from opening or stopping the cache, and from changing its nodes."""
-    lock = supervisor.open_lock(folder / supervisor.CHANGE_LOCK)
+    lock = locks.open_lock(folder / folders.CHANGE_LOCK)
     _open_change_locks.add(lock)
     try:
         deadline = time.monotonic() + LOCK_TIMEOUT_SECONDS
-        while not supervisor.try_lock(lock, fcntl.LOCK_EX):
+        while not locks.try_lock(lock, fcntl.LOCK_EX):
             if time.monotonic() > deadline:
                 raise CacheError(
-                    f"another process holds {folder / supervisor.CHANGE_LOCK}; nothing was done. Resume or end it"
+                    f"another process holds {folder / folders.CHANGE_LOCK}; nothing was done. Resume or end it"
                 )
             sleep(0.005)
 
@@ -72,32 +72,32 @@ os.register_at_fork(after_in_child=_close_change_locks)
 
 def is_locked(path: Path) -> bool:
     """Return whether a process has locked a file. The caller holds the change lock, or two checks could collide."""
-    lock = supervisor.open_lock(path)
+    lock = locks.open_lock(path)
     try:
-        return not supervisor.try_lock(lock, fcntl.LOCK_EX)
+        return not locks.try_lock(lock, fcntl.LOCK_EX)
     finally:
         _release(lock)
 
 
 def current(folder: Path) -> Layout | None:
     """Return the layout of a cache that is running or open, or None. The caller holds the change lock."""
-    if is_locked(folder / supervisor.LAYOUT):
+    if is_locked(folder / folders.LAYOUT):
         return stored(folder)
 
     # An earlier release runs one server, and knows no layout.
-    return Layout() if supervisor.is_ready(folder / supervisor.SOCKET) else None
+    return Layout() if control.is_ready(folder / folders.SOCKET) else None
 
 
 def stored(folder: Path) -> Layout:
     """Return the layout of the cache that runs in a folder, or that last ran there."""
-    numbers = supervisor.read_json(folder / supervisor.LAYOUT)
+    numbers = folders.read_json(folder / folders.LAYOUT)
     return Layout(numbers.get("nodes", 1), numbers.get("replicas", 1))
 
 
-def store_members(folder: Path, members: supervisor.Members) -> None:
+def store_members(folder: Path, members: folders.Members) -> None:
     """Change the members of a running cache. The caller holds the change lock."""
     fields = {"staying": sorted(members.staying), "leaving": members.leaving, "capacities": members.capacities}
-    replace_json(folder / supervisor.MEMBERS, {"started_nodes": stored(folder).nodes, **fields})
+    replace_json(folder / folders.MEMBERS, {"started_nodes": stored(folder).nodes, **fields})
 
 
 def replace_json(path: Path, fields: dict[str, Any]) -> None:
@@ -109,13 +109,13 @@ def replace_json(path: Path, fields: dict[str, Any]) -> None:
 
 def hold(folder: Path, layout: Layout) -> int:
     """Return a shared lock on the layout file. The first holder stores its layout, and starts without faults."""
-    if not is_locked(folder / supervisor.LAYOUT):
-        (folder / supervisor.MEMBERS).unlink(missing_ok=True)
-        (folder / supervisor.LAYOUT).write_text(json.dumps(layout._asdict()), encoding="utf-8")
-        for node in supervisor.nodes_of(folder):
+    if not is_locked(folder / folders.LAYOUT):
+        (folder / folders.MEMBERS).unlink(missing_ok=True)
+        (folder / folders.LAYOUT).write_text(json.dumps(layout._asdict()), encoding="utf-8")
+        for node in folders.nodes_of(folder):
             node.set_fault(None)
 
-    lock = supervisor.open_lock(folder / supervisor.LAYOUT)
+    lock = locks.open_lock(folder / folders.LAYOUT)
     fcntl.flock(lock, fcntl.LOCK_SH)
     return lock
 

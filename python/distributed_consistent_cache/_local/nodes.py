@@ -11,9 +11,9 @@ from typing import Any, Final
 
 from .._core import Cache, CacheError, _ServerOps
 from .._runtime.green import sleep
-from . import resize, supervisor
+from . import control, folders, resize
+from .folders import CUT_OFF, KILLED, NodeFiles
 from .layout import change_lock
-from .supervisor import CUT_OFF, KILLED, NodeFiles
 
 POLL_SECONDS: Final = 0.02
 # How long other clients need to use a recovered server fully. They reconnect within 0.25 s. With their next heartbeat,
@@ -59,18 +59,18 @@ class LocalNodes:
 
     def _wait_for_other_clients(self, cache: Cache[Any], failing: NodeFiles) -> None:
         """Let other clients find the recently recovered nodes, or a rolling restart would leave them no replica."""
-        others = [files for files in supervisor.nodes_of(self._folder) if files.url != failing.url]
+        others = [files for files in folders.nodes_of(self._folder) if files.url != failing.url]
         seconds = max(map(_seconds_to_rejoin, others), default=0.0)
         if seconds == 0:
             return
 
         # The count must include this client, which may not have connected since a fork.
         _ServerOps.refresh(cache)
-        if supervisor.count_clients(failing.socket) > 1:
+        if control.count_clients(failing.socket) > 1:
             sleep(seconds)
 
     def _resync(self, cache: Cache[Any], node: int, files: NodeFiles) -> None:
-        deadline = time.monotonic() + supervisor.START_TIMEOUT_SECONDS
+        deadline = time.monotonic() + control.START_TIMEOUT_SECONDS
         while (state := _current_state(cache, node)) in {"down", "unheard"}:
             if files.fault() is not None:
                 # Another caller has failed it again.
@@ -78,7 +78,7 @@ class LocalNodes:
             if time.monotonic() > deadline:
                 raise CacheError(
                     f"the server of node {node} does not answer; it is resynced in the background once it does. "
-                    f"See {self._folder / supervisor.LOG}"
+                    f"See {self._folder / folders.LOG}"
                 )
             sleep(POLL_SECONDS)
 
@@ -88,7 +88,7 @@ class LocalNodes:
 
     def _files(self, cache: Cache[Any], node: int) -> NodeFiles:
         addresses = {server.id: server.address for server in cache.servers()}
-        for files in supervisor.nodes_of(self._folder):
+        for files in folders.nodes_of(self._folder):
             if files.url == addresses.get(node):
                 return files
 
@@ -104,7 +104,7 @@ class LocalNodes:
                 previous_fault = files.fault()
                 # Cutting off a killed server does not bring its memory back.
                 files.set_fault(KILLED if previous_fault == KILLED and fault == CUT_OFF else fault)
-                if supervisor.apply_faults(self._folder):
+                if control.apply_faults(self._folder):
                     return
                 files.set_fault(previous_fault)
         except OSError as error:

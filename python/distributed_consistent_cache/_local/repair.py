@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from .._core import Cache, CacheError, NoLiveNodeError, _ServerOps, list_caches, look_at_servers
-from . import layout, supervisor
-from .supervisor import Members, NodeFiles
+from . import control, folders, layout
+from .folders import Members, NodeFiles
 
 POLL_SECONDS: Final = 0.25
 RETRY_SECONDS: Final = 1.0
@@ -59,7 +59,7 @@ class Repairer:
         if self._pids() != self._searched_pids or time.monotonic() >= self._next_search:
             self._search()
 
-        members = supervisor.members_of(self._folder)
+        members = folders.members_of(self._folder)
         if not members.is_resized:
             return
 
@@ -73,7 +73,7 @@ class Repairer:
 
     def _pids(self) -> list[str]:
         pids = []
-        for node in supervisor.nodes_of(self._folder):
+        for node in folders.nodes_of(self._folder):
             with contextlib.suppress(FileNotFoundError):
                 pids.append(node.pid_file.read_text(encoding="utf-8"))
         return pids
@@ -82,7 +82,7 @@ class Repairer:
         """Connect to the caches that have appeared since the last search."""
         started = time.monotonic()
         pids = self._pids()
-        urls = [node.url for node in supervisor.nodes_of(self._folder)]
+        urls = [node.url for node in folders.nodes_of(self._folder)]
 
         unattended = set()
         for prefix in set(list_caches(urls)) - self._clients.keys():
@@ -123,7 +123,7 @@ class Repairer:
     def _follow_members(self, client: Cache[Any]) -> None:
         with layout.change_lock(self._folder):
             _ServerOps.refresh(client)
-            missing, unwanted = self._differences(client, supervisor.members_of(self._folder))
+            missing, unwanted = self._differences(client, folders.members_of(self._folder))
 
             for url in missing:
                 client.add_server(url)
@@ -142,12 +142,12 @@ class Repairer:
         with layout.change_lock(self._folder):
             for client in self._clients.values():
                 _ServerOps.refresh(client)
-            members = supervisor.members_of(self._folder)
+            members = folders.members_of(self._folder)
             drained = self._drained(members)
 
             leaving = [node for node in members.leaving if node not in drained]
             layout.store_members(self._folder, members._replace(leaving=leaving))
-            supervisor.apply_faults(self._folder)
+            control.apply_faults(self._folder)
 
 
 def _addresses(cache: Cache[Any]) -> set[str]:

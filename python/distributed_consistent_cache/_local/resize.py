@@ -15,8 +15,8 @@ from typing import Any, Final
 from .._core import Cache, CacheError, _ServerOps
 from .._from_url import NODES_MAX
 from .._runtime.green import sleep
-from . import layout, supervisor
-from .supervisor import Members, NodeFiles
+from . import control, folders, layout, locks
+from .folders import Members, NodeFiles
 
 POLL_SECONDS: Final = 0.05
 # How long a caller waits for the other prefixes. After that, their keys move in the background.
@@ -39,7 +39,7 @@ def add(folder: Path, start: Start, cache: Cache[Any], capacity: int | None) -> 
             capacities[str(number)] = capacity
 
         layout.store_members(folder, members._replace(staying=[*members.staying, number], capacities=capacities))
-        supervisor.apply_faults(folder)
+        control.apply_faults(folder)
         node = cache.add_server(files.url)
 
     _rebalance(cache)
@@ -50,7 +50,7 @@ def remove(folder: Path, start: Start, cache: Cache[Any], node: int) -> None:
     """Remove a server from the cache. If it is one of several in the folder, move its keys and stop it."""
     _ServerOps.refresh(cache)
     address = next((server.address for server in cache.servers() if server.id == node), None)
-    members = supervisor.members_of(folder)
+    members = folders.members_of(folder)
     number = next((number for number in members.running if NodeFiles(folder, number).url == address), None)
 
     # The last one keeps running, also after the cache has moved to servers from `add_server`.
@@ -76,19 +76,19 @@ def _changing(folder: Path, start: Start) -> Iterator[Members]:
     try:
         with layout.change_lock(folder):
             start(folder)
-            if not supervisor.is_held_exclusively(folder / supervisor.SUPERVISOR_LOCK):
+            if not locks.is_held_exclusively(folder / folders.SUPERVISOR_LOCK):
                 raise CacheError(
                     "the servers' supervisor is from an earlier release; nothing was done. Close the cache in all "
                     "processes, and run `dccache local stop NAME`"
                 )
 
-            members = supervisor.members_of(folder)
+            members = folders.members_of(folder)
             try:
                 yield members
             except (CacheError, ValueError):
-                if supervisor.members_of(folder) != members:
+                if folders.members_of(folder) != members:
                     layout.store_members(folder, members)
-                    supervisor.apply_faults(folder)
+                    control.apply_faults(folder)
                 raise
     except OSError as error:
         raise CacheError(f"cannot change the nodes: {error}; nothing was done. Try again") from error
@@ -103,6 +103,6 @@ def _rebalance(cache: Cache[Any]) -> bool:
 
 def _wait_until_stopped(folder: Path, number: int) -> None:
     deadline = time.monotonic() + WAIT_SECONDS
-    while number in supervisor.members_of(folder).leaving and time.monotonic() < deadline:
+    while number in folders.members_of(folder).leaving and time.monotonic() < deadline:
         sleep(POLL_SECONDS)
-    supervisor.apply_faults(folder)
+    control.apply_faults(folder)

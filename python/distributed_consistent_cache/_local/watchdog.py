@@ -12,14 +12,16 @@ import subprocess
 import sys
 import threading
 import time
+from importlib.machinery import ModuleSpec
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-if TYPE_CHECKING or __package__:
-    from . import supervisor
-else:
-    sys.path.append(str(Path(__file__).parent))
-    import supervisor
+if __name__ == "__main__":
+    # Import this folder's modules without the package, which would load the extension module.
+    __spec__ = ModuleSpec(__name__, None, is_package=True)
+    __path__ = [str(Path(__file__).absolute().parent)]
+
+from . import control, folders, locks, processes, supervisor
 
 POLL_SECONDS: Final = 0.25
 # A service manager that ends all these processes gets this long to reach this one.
@@ -35,7 +37,7 @@ class Watchdog:
         self.program = program
         self.running_lock = running_lock
         # Found in advance, because nothing else leads to them once the folder is deleted.
-        self.servers: dict[int, supervisor.Adopted] = {}
+        self.servers: dict[int, processes.Adopted] = {}
         self.is_repairing = False
 
     def run(self, supervisor_pid: int) -> None:
@@ -64,29 +66,29 @@ class Watchdog:
 
         # A new folder of the same name has other servers.
         if self._has_folder():
-            for files in supervisor.nodes_of(self.folder):
-                if files.number not in self.servers and (found := supervisor.Adopted.find(files)):
+            for files in folders.nodes_of(self.folder):
+                if files.number not in self.servers and (found := processes.Adopted.find(files)):
                     self.servers[files.number] = found
 
     def _has_folder(self) -> bool:
-        return supervisor.file_id(self.folder / supervisor.RUNNING_LOCK) == supervisor.file_id(self.running_lock)
+        return locks.file_id(self.folder / folders.RUNNING_LOCK) == locks.file_id(self.running_lock)
 
     def _start_repair(self) -> None:
-        if not self.is_repairing and len(supervisor.nodes_of(self.folder)) > 1:
+        if not self.is_repairing and len(folders.nodes_of(self.folder)) > 1:
             self.is_repairing = True
             threading.Thread(target=_repair, args=(self.folder,), daemon=True).start()
 
     def _start_supervisor(self) -> bool:
         command = [sys.executable, "-I", "-S", supervisor.__file__, str(self.folder), self.program]
         with contextlib.suppress(OSError, subprocess.TimeoutExpired):
-            return subprocess.run(command, timeout=2 * supervisor.START_TIMEOUT_SECONDS, check=False).returncode == 0
+            return subprocess.run(command, timeout=2 * control.START_TIMEOUT_SECONDS, check=False).returncode == 0
         return False
 
     def _is_used(self) -> bool:
-        with contextlib.suppress(FileNotFoundError), (self.folder / supervisor.USERS_LOCK).open("rb") as users:
-            if not supervisor.try_lock(users.fileno(), fcntl.LOCK_EX):
+        with contextlib.suppress(FileNotFoundError), (self.folder / folders.USERS_LOCK).open("rb") as users:
+            if not locks.try_lock(users.fileno(), fcntl.LOCK_EX):
                 return True
-        return supervisor.is_kept_or_connected(self.folder)
+        return control.is_kept_or_connected(self.folder)
 
 
 def _repair(folder: Path) -> None:

@@ -11,7 +11,7 @@ import sys
 import pytest
 
 from distributed_consistent_cache import Cache, ValueTooLargeError, _local
-from distributed_consistent_cache._local import supervisor
+from distributed_consistent_cache._local import control, folders
 from support import outside, servers
 from support.topologies import poll
 
@@ -32,7 +32,7 @@ def _program(request, monkeypatch):
 
 
 def ask(command):
-    return supervisor.send_command(_local.folder_of("shop") / supervisor.SOCKET, command, seconds=30) or ""
+    return control.send_command(_local.folder_of("shop") / folders.SOCKET, command, seconds=30) or ""
 
 
 def info(field):
@@ -94,7 +94,7 @@ def test_several_stopped_listeners_do_not_add_up():
         for _ in range(4):
             # It never reads, like the listener of a stopped process.
             listener = stack.enter_context(socket.socket(socket.AF_UNIX))
-            listener.connect(str(_local.folder_of("shop") / supervisor.SOCKET))
+            listener.connect(str(_local.folder_of("shop") / folders.SOCKET))
             listener.sendall(b"HELLO 3\r\nCLIENT TRACKING ON BCAST\r\n")
         poll(lambda: info("tracking_clients") == "4", "the listeners")
         check_entries_survive_many_invalidations(cache)

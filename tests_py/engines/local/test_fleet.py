@@ -14,7 +14,7 @@ import pytest
 
 from distributed_consistent_cache import AsyncCache, Cache, CacheError, NodeDownError, NoLiveNodeError, _local
 from distributed_consistent_cache._cli.local import look
-from distributed_consistent_cache._local import supervisor
+from distributed_consistent_cache._local import control
 from support import outside
 from support.connecting import TIMEOUT_SECONDS, open_local, open_url
 from support.helpers import wait_until
@@ -132,7 +132,7 @@ def test_failed_node_stays_down_when_the_supervisor_is_replaced(cache):
 
     kill_and_wait_for_successor("supervisor.py")
 
-    wait_until(lambda: supervisor.apply_faults(_local.folder_of("shop")))
+    wait_until(lambda: control.apply_faults(_local.folder_of("shop")))
     assert (of_nodes("pid"), of_nodes("state")) == (pids, ["failed", "up", "up"])
     cache.recover_node(0)
     assert of_nodes("state") == ["up"] * 3

@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from distributed_consistent_cache import CacheError, QuorumError, _local
-from distributed_consistent_cache._local import supervisor
+from distributed_consistent_cache._local import control, folders
 from support import outside
 from support.connecting import open_local, open_url
 from support.helpers import copies, wait_until
@@ -33,7 +33,7 @@ def test_nodes_are_added_and_removed_with_all_keys_kept():
 
         cache.remove_node(0)
         assert ids(cache) == of_nodes("id") == [1, 2, 3]
-        assert not supervisor.is_ready(_local.folder_of("shop") / supervisor.SOCKET)
+        assert not control.is_ready(_local.folder_of("shop") / folders.SOCKET)
         assert {copies(cache, key) for key in ROWS} == {2}
 
         assert cache.add_node("16MiB") == 0
@@ -66,7 +66,7 @@ def test_removal_completes_after_its_caller_is_killed():
     program = "from distributed_consistent_cache import Cache; Cache.local('shop', timeout=20).remove_node(1)"
 
     with subprocess.Popen([sys.executable, "-c", program]) as caller:
-        wait_until(lambda: supervisor.members_of(_local.folder_of("shop")).staying == [0, 2])
+        wait_until(lambda: folders.members_of(_local.folder_of("shop")).staying == [0, 2])
         caller.kill()
 
     wait_until(lambda: of_nodes("id") == [0, 2])
@@ -107,7 +107,7 @@ def test_node_that_no_majority_accepts_is_stopped_again():
             cache.add_node()
 
         assert ids(cache) == of_nodes("id") == [0, 1]
-        assert not supervisor.is_ready(supervisor.NodeFiles(_local.folder_of("shop"), 2).socket)
+        assert not control.is_ready(folders.NodeFiles(_local.folder_of("shop"), 2).socket)
 
 
 @pytest.mark.slow

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from distributed_consistent_cache import _local
-from distributed_consistent_cache._local import nodes, supervisor
+from distributed_consistent_cache._local import folders, nodes
 from support import outside
 from support.connecting import open_local
 
@@ -24,7 +24,7 @@ def cache():
 
 def record_pauses(monkeypatch, seconds_since_recovery):
     """Stop the clock, and return a list that collects the pauses. All servers must be up during a pause."""
-    files = supervisor.nodes_of(_local.folder_of("shop"))
+    files = folders.nodes_of(_local.folder_of("shop"))
     now = files[0].recovery_file.stat().st_mtime + seconds_since_recovery
     pauses = []
 

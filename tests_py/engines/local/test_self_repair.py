@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from distributed_consistent_cache import CacheError, _local
-from distributed_consistent_cache._local import supervisor
+from distributed_consistent_cache._local import control, folders
 from support import outside
 from support.connecting import open_local
 from support.helpers import wait_until
@@ -49,8 +49,8 @@ def test_restarted_servers_are_refilled_under_every_prefix():
 def test_flushed_server_is_refilled():
     start_and_fill(2)
 
-    for files in supervisor.nodes_of(_local.folder_of("shop")):
-        assert supervisor.send_command(files.socket, "FLUSHALL", seconds=30) == "+OK"
+    for files in folders.nodes_of(_local.folder_of("shop")):
+        assert control.send_command(files.socket, "FLUSHALL", seconds=30) == "+OK"
         wait_until_healthy()
 
     assert rows_found() == len(ROWS)
@@ -121,7 +121,7 @@ def test_next_client_has_the_servers_adopted_if_supervisor_and_watchdog_are_gone
 
     assert rows_found() == len(ROWS)
     assert of_nodes("pid") == pids
-    assert supervisor.is_supervised(_local.folder_of("shop"))
+    assert control.is_supervised(_local.folder_of("shop"))
 
 
 def test_stop_ends_servers_that_have_no_supervisor():

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from distributed_consistent_cache import Cache, CacheError, _local
-from distributed_consistent_cache._local import supervisor
+from distributed_consistent_cache._local import control
 from support import outside
 from support.connecting import open_local
 
@@ -20,7 +20,7 @@ needs_server = outside.needs("server")
 def setting(name: str, what: str) -> str:
     """What the server of a name says of how it is set up."""
     with open_local(name) as cache:
-        told = supervisor.send_command(Path(cache.servers()[0].address.removeprefix("unix://")), "INFO")
+        told = control.send_command(Path(cache.servers()[0].address.removeprefix("unix://")), "INFO")
     return dict(line.split(":", 1) for line in (told or "").splitlines() if ":" in line)[what]
 
 

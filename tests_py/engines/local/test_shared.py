@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from distributed_consistent_cache import Cache, CacheError, _local
-from distributed_consistent_cache._local import supervisor
+from distributed_consistent_cache._local import control, folders
 from support import outside
 from support.connecting import open_local
 from support.helpers import wait_until
@@ -26,12 +26,12 @@ pytestmark = outside.needs("server")
 
 
 def socket_of(name: str) -> Path:
-    return _local.folder_of(name) / supervisor.SOCKET
+    return _local.folder_of(name) / folders.SOCKET
 
 
 def pid_of_server(name: str) -> int:
     """The process of a server; 0 if none answers."""
-    told = supervisor.send_command(socket_of(name), "INFO server") or ""
+    told = control.send_command(socket_of(name), "INFO server") or ""
     return next((int(line.split(":")[1]) for line in told.splitlines() if line.startswith("process_id:")), 0)
 
 
@@ -154,7 +154,7 @@ def test_a_client_restarts_the_server_and_its_supervisor() -> None:
 
         wait_until(lambda: pid_of_server("shop") not in (0, before))
         wait_until(lambda: put(cache, "key", 3))
-        assert supervisor.is_supervised(_local.folder_of("shop"))
+        assert control.is_supervised(_local.folder_of("shop"))
 
 
 @pytest.mark.slow
@@ -196,7 +196,7 @@ def test_a_wrong_option_starts_no_server() -> None:
     for options, error in wrong:
         with pytest.raises(error):
             Cache.local("wrong", **options)
-    assert not supervisor.is_ready(socket_of("wrong"))
+    assert not control.is_ready(socket_of("wrong"))
 
 
 def test_concurrent_misses_of_local_workers_compute_once() -> None:
