@@ -72,6 +72,15 @@ except ImportError as _error:
         raise ImportError(_reason)
 
 
+def _imports_of_native_code() -> None:
+    """Never called. It shows PyInstaller and similar tools the modules that Rust imports by name."""
+    import datetime  # noqa: F401
+    import decimal  # noqa: F401
+
+    from . import _local  # noqa: F401
+    from ._runtime import credentials, green, threads  # noqa: F401
+
+
 __all__ = [
     "Advice",
     "AsyncCache",

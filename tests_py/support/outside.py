@@ -32,7 +32,7 @@ PREVIOUS_RELEASE = ROOT / "target/released/69f5621/site"
 
 PACKAGES = (
     "gunicorn", "celery", "uvicorn", "mkdocs", "cachetools", "cashews", "diskcache", "django_redis", "flask_caching",
-    "gevent",
+    "gevent", "PyInstaller",
 )  # fmt: skip
 
 
@@ -79,6 +79,10 @@ def why_missing(what: str) -> str | None:
         case "/proc":
             if not Path("/proc/self/task").exists():
                 return "this system has no /proc"
+        case "namespaces":
+            command = ["unshare", "--map-root-user", "--pid", "--fork", "--mount-proc", "true"]
+            if not shutil.which("unshare") or subprocess.run(command, capture_output=True, check=False).returncode:
+                return "unshare cannot create namespaces here (Linux with unprivileged user namespaces)"
         case "redis 6.2":
             if not _works(REDIS_6_2):
                 return "DCC_REDIS_6_2 does not name a Redis 6.2 server (conda-forge: redis-server=6.2)"

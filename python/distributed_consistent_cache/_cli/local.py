@@ -23,7 +23,7 @@ from .._core import _label
 
 if sys.platform != "win32":
     from .. import _local
-    from .._local import control, folders, health, layout, locks, supervisor
+    from .._local import control, folders, health, layout, supervisor
 
 # The result of an action: as JSON, as text, and its exit code.
 Said: TypeAlias = tuple[dict[str, Any], str, int]
@@ -35,6 +35,10 @@ EXIT_NOT_SO: Final = 3
 
 # How long `stop` waits for users that are just closing.
 SECONDS_TO_END: Final = 0.25
+# How long `status` waits for the supervisor and for the watchdog, which may be starting on a busy host.
+SECONDS_TO_ANSWER: Final = 15.0
+# The wait if the cache is unhealthy anyway.
+SECONDS_TO_ANSWER_MIN: Final = 1.0
 
 # JSON keeps the released states. The table uses the terms of `dccache fleet status`.
 _STATE_LABELS: Final = {"down": "down", "failed": "down (fail_node)", "cut off": "unreachable"}
@@ -42,10 +46,7 @@ _STATE_LABELS: Final = {"down": "down", "failed": "down (fail_node)", "cut off":
 FAILED_ON_PURPOSE: Final = "After fail_node, a node stays down until a client calls recover_node, or the cache stops."
 CRASHED: Final = "The supervisor restarts a server that has crashed. If it stays down, read {log}"
 NOT_IN_SYNC: Final = "Not all replicas are in sync. Wait for exit code 0 before you stop another server."
-NOT_REPAIRED: Final = (
-    "The supervisor is gone, or is from an earlier release, so only clients repair. Run `dccache fleet repair --server "
-    "local://NAME`."
-)
+NOT_SUPERVISED: Final = "Crashed servers may stay down or empty, because {failure}"
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -74,8 +75,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         subparser.set_defaults(parser=subparser)
 
     parser.epilog = (
-        "Exit code: 0 on success, 3 if `status` finds a server down or not in sync, or `stop` finds it in use, "
-        "1 on failure, 2 for wrong usage, 130 if interrupted."
+        "Exit code: 0 on success, 3 if `status` finds a server down, unsupervised or not in sync, or `stop` finds it "
+        "in use, 1 on failure, 2 for wrong usage, 130 if interrupted."
     )
 
 
@@ -133,13 +134,21 @@ def look(folder: Path) -> dict[str, Any]:
 
 
 def _with_health(cache: dict[str, Any]) -> dict[str, Any]:
-    """Add `well` to the result of `look`, and to each node its `sync` state. This scans the servers for prefixes."""
+    """Add `well` and `supervision_failure` to the result of `look`, and to each node its `sync` state.
+
+    This scans the servers for prefixes.
+    """
     if not cache["runs"]:
         return cache | {"well": False}
 
     states = health.worst_states([node["url"] for node in cache["nodes"]])
     nodes = [node | {"sync": states[node["url"]] if node["state"] == "up" else "down"} for node in cache["nodes"]]
-    return cache | {"nodes": nodes, "well": all(node["sync"] == "live" for node in nodes)}
+
+    folder = Path(nodes[0]["url"].removeprefix("unix://")).parent
+    is_in_sync = all(node["sync"] == "live" for node in nodes)
+    failure = health.supervision_failure(folder, SECONDS_TO_ANSWER if is_in_sync else SECONDS_TO_ANSWER_MIN)
+    is_well = is_in_sync and failure is None
+    return cache | {"nodes": nodes, "well": is_well, "supervision_failure": failure}
 
 
 def _info(socket: Path) -> dict[str, str]:
@@ -211,22 +220,25 @@ def _status(arguments: argparse.Namespace) -> Said:
     if not server["runs"]:
         return server | {"name": arguments.name}, _not_running(arguments.name), EXIT_NOT_SO
 
-    advice = map(wrapped, _advice(server["nodes"], folder))
+    advice = map(wrapped, _advice(server, folder))
     text = "\n\n".join([_status_text(escape_strings(server)), *advice])
     return server, text, 0 if server["well"] else EXIT_NOT_SO
 
 
-def _advice(nodes: list[dict[str, Any]], folder: Path) -> Iterator[str]:
-    """Yield what to do about the nodes that are down or not in sync."""
+def _advice(cache: dict[str, Any], folder: Path) -> Iterator[str]:
+    """Yield what to do about the nodes that are down, unsupervised or not in sync."""
+    if failure := cache["supervision_failure"]:
+        yield NOT_SUPERVISED.format(failure=escape_text(failure))
+
+    nodes = cache["nodes"]
     states = {node["state"] for node in nodes}
     if states & {"failed", "cut off"}:
         yield FAILED_ON_PURPOSE
-    if "down" in states:
+    if "down" in states and not failure:
         yield CRASHED.format(log=escape_text(str(folder / folders.LOG)))
 
     if any(node["state"] == "up" and node["sync"] != "live" for node in nodes):
-        is_repaired = locks.is_held_exclusively(folder / folders.SUPERVISOR_LOCK)
-        yield NOT_IN_SYNC if is_repaired else NOT_REPAIRED
+        yield NOT_IN_SYNC
 
 
 def _status_text(cache: dict[str, Any]) -> str:

@@ -10,6 +10,10 @@ from .locks import is_held_exclusively
 
 START_TIMEOUT_SECONDS: Final = 30.0
 
+# Asks the supervisor or the watchdog for its state. The reply is WELL, or "-" and a failure.
+CHECK: Final = "CHECK"
+WELL: Final = "+WELL"
+
 # Limits on client buffers, as shares of the server's memory. The largest value is a quarter of it.
 # For all clients together. A put counts twice: the server allocates a second query buffer of the value's size.
 CLIENTS_PERCENT: Final = 65
@@ -38,6 +42,31 @@ def send_command(path: Path, command: str, *, seconds: float = 1.0) -> str | Non
             bulk_length = int(first_line[1:])
             return reply.read(bulk_length).decode(errors="replace")
     return None
+
+
+def listen(path: Path) -> socket.socket:
+    """Create a socket for commands, in place of any that a dead process has left."""
+    path.unlink(missing_ok=True)
+
+    listener = socket.socket(socket.AF_UNIX)
+    listener.bind(str(path))
+    path.chmod(0o700)
+    listener.listen()
+    return listener
+
+
+def receive_command(connection: socket.socket) -> str:
+    """Read what `send_command` has sent. The result is empty if the client is silent or gone."""
+    connection.settimeout(1.0)
+    with contextlib.suppress(OSError):
+        return connection.recv(64).decode(errors="replace").strip()
+    return ""
+
+
+def send_reply(connection: socket.socket, reply: str) -> None:
+    """Answer a command with one line, unless the client is gone."""
+    with contextlib.suppress(OSError):
+        connection.sendall(" ".join(reply.splitlines()).encode(errors="replace") + b"\r\n")
 
 
 def is_ready(path: Path) -> bool:

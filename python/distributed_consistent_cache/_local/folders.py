@@ -28,6 +28,9 @@ MEMBERS: Final = "members"
 CHANGE_LOCK: Final = "change"
 # The supervisor's socket. It answers any line once the servers match the files. STOP ends it, if it is unused.
 CONTROL: Final = "ctl"
+# The socket on which the watchdog of several nodes says whether it repairs them.
+REPAIR: Final = "repair"
+INSTALLATIONS: Final = "installations"
 
 # The contents of a fault file.
 KILLED: Final = "killed"
@@ -43,6 +46,13 @@ def read_json(path: Path) -> dict[str, Any]:
         if isinstance(found, dict):
             return found
     return {}
+
+
+def replace_json(path: Path, fields: dict[str, Any]) -> None:
+    """Replace a file atomically. The caller holds CHANGE_LOCK."""
+    temporary = path.with_suffix(".new")
+    temporary.write_text(json.dumps(fields), encoding="utf-8")
+    temporary.replace(path)
 
 
 def settings(folder: Path) -> dict[str, Any]:

@@ -1,14 +1,13 @@
 """The numbers of nodes and replicas of a local cache, on which all its processes must agree.
 
-Invariant: the layout file is written only under the change lock, and only while no process holds its shared lock. It
-keeps the numbers with which the cache was started, so that the same URL opens it after `add_node` and `remove_node`.
+Invariant: the layout file is written only under the change lock, to start the cache or to restore its deleted folder.
+It keeps the numbers with which the cache was started, so that the same URL opens it after `add_node` and `remove_node`.
 """
 
 import contextlib
 import fcntl
 import json
 import os
-import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -97,21 +96,27 @@ def stored(folder: Path) -> Layout:
 def store_members(folder: Path, members: folders.Members) -> None:
     """Change the members of a running cache. The caller holds the change lock."""
     fields = {"staying": sorted(members.staying), "leaving": members.leaving, "capacities": members.capacities}
-    replace_json(folder / folders.MEMBERS, {"started_nodes": stored(folder).nodes, **fields})
+    folders.replace_json(folder / folders.MEMBERS, {"started_nodes": stored(folder).nodes, **fields})
 
 
-def replace_json(path: Path, fields: dict[str, Any]) -> None:
-    """Replace a file atomically."""
-    with tempfile.NamedTemporaryFile("w", dir=path.parent, encoding="utf-8", delete=False) as file:
-        json.dump(fields, file)
-    Path(file.name).replace(path)
+def update_settings(folder: Path, **changes: Any) -> None:
+    """Change the settings that apply whenever the server starts. See `folders.settings`."""
+    before = folders.settings(folder)
+    if before | changes != before:
+        folders.replace_json(folder / folders.SETTINGS, before | changes)
+
+
+def store(folder: Path, layout: Layout) -> None:
+    """Write the layout file in place, because it is also a lock. The caller holds the change lock."""
+    (folder / folders.LAYOUT).write_text(json.dumps(layout._asdict()), encoding="utf-8")
 
 
 def hold(folder: Path, layout: Layout) -> int:
     """Return a shared lock on the layout file. The first holder stores its layout, and starts without faults."""
     if not is_locked(folder / folders.LAYOUT):
         (folder / folders.MEMBERS).unlink(missing_ok=True)
-        (folder / folders.LAYOUT).write_text(json.dumps(layout._asdict()), encoding="utf-8")
+        (folder / folders.INSTALLATIONS).unlink(missing_ok=True)
+        store(folder, layout)
         for node in folders.nodes_of(folder):
             node.set_fault(None)
 

@@ -1,20 +1,26 @@
-"""The processes that a supervisor has started or adopted."""
+"""The processes that a supervisor has started or adopted.
+
+Invariant: a signal goes only to a child that has not been collected, or to a process that is shown to be the server.
+"""
 
 import contextlib
 import fcntl
 import os
 import select
 import signal
+import socket
 import subprocess
+import sys
 import time
 from pathlib import Path
 from typing import Final
 
-from .control import START_TIMEOUT_SECONDS
+from . import logs
+from .control import START_TIMEOUT_SECONDS, send_command
 from .folders import LOG, NodeFiles
-from .locks import try_lock
+from .locks import file_id, try_lock
 
-LOG_BYTES_MAX: Final = 1 << 20
+SHUTDOWN: Final = "SHUTDOWN NOSAVE"
 
 
 class Child:
@@ -25,11 +31,11 @@ class Child:
 
         def write_pid() -> None:
             if pid_file is not None:
-                os.write(pid_file, str(os.getpid()).encode())
+                os.pwrite(pid_file, str(os.getpid()).encode(), 0)
 
+        self.folder = folder
         with (folder / LOG).open("ab") as log:
-            if log.tell() > LOG_BYTES_MAX:
-                log.truncate(0)
+            self.log_offset = log.tell()
 
             # The pipe becomes readable when the process exits.
             self.exit_pipe, child_end = os.pipe()
@@ -39,6 +45,7 @@ class Child:
                     stdin=subprocess.DEVNULL,
                     stdout=log,
                     stderr=log,
+                    cwd="/" if pid_file is None else folder,
                     pass_fds=(*locks, child_end),
                     preexec_fn=write_pid,  # noqa: PLW1509 - this process has one thread
                 )
@@ -58,14 +65,27 @@ class Child:
         self.process.wait()
         os.close(self.exit_pipe)
 
+    def describe_exit(self) -> str:
+        """Return how the process has ended, and its last output. Call it after `kill`."""
+        code = self.process.returncode
+        ending = f"signal {-code}" if code < 0 else f"exit code {code}"
+        output = logs.last_lines(self.folder, self.log_offset)
+        return f"{output} ({ending})" if output else ending
+
 
 class Adopted:
-    """A server that another process has started. The lock on its pid file proves that the id is still its own."""
+    """A server that another process has started, perhaps in another container, where process ids differ."""
 
-    def __init__(self, lock: int, pid: int) -> None:
+    def __init__(self, files: NodeFiles, lock: int) -> None:
         """lock: the open pid file, which this object closes."""
+        self.files = files
         self.lock = lock
-        self.pid = pid
+
+        # Once the folder is deleted, only an open connection leads to a server that cannot be signalled.
+        self.connection = socket.socket(socket.AF_UNIX)
+        self.connection.setblocking(False)
+        if self._verified_pid() is None:
+            self.connection.connect_ex(str(files.hidden_socket if files.hidden_socket.exists() else files.socket))
 
     @classmethod
     def find(cls, files: NodeFiles) -> "Adopted | None":
@@ -75,23 +95,61 @@ class Adopted:
         except OSError:
             return None
 
-        pid = os.read(lock, 32)
-        if pid.isdigit() and not try_lock(lock, fcntl.LOCK_SH):
-            return cls(lock, int(pid))
+        if os.read(lock, 32).isdigit() and not try_lock(lock, fcntl.LOCK_SH):
+            return cls(files, lock)
         os.close(lock)
         return None
 
     def has_exited(self) -> bool:
         """Return whether the process has ended."""
-        return try_lock(self.lock, fcntl.LOCK_SH)
+        is_free = try_lock(self.lock, fcntl.LOCK_SH)
+        fcntl.flock(self.lock, fcntl.LOCK_UN)
+        return is_free
 
     def kill(self) -> None:
         """End the process, and wait for that."""
-        if not self.has_exited():
+        if (pid := self._verified_pid()) is not None:
             with contextlib.suppress(ProcessLookupError):
-                os.kill(self.pid, signal.SIGKILL)
+                os.kill(pid, signal.SIGKILL)
+        elif not self.has_exited():
+            self._request_shutdown()
 
         deadline = time.monotonic() + START_TIMEOUT_SECONDS
         while not self.has_exited() and time.monotonic() < deadline:
             time.sleep(0.002)
+        self.close()
+
+    def close(self) -> None:
+        """Stop watching the process."""
+        self.connection.close()
         os.close(self.lock)
+
+    def _request_shutdown(self) -> None:
+        with contextlib.suppress(OSError):
+            self.connection.sendall(f"{SHUTDOWN}\r\n".encode())
+
+        # Cutting a server off closes that connection. A new folder of the same name has other servers.
+        if file_id(self.files.pid_file) == file_id(self.lock):
+            for path in (self.files.socket, self.files.hidden_socket):
+                send_command(path, SHUTDOWN)
+
+    def _verified_pid(self) -> int | None:
+        """Return the id in the pid file, if it means the running server to this process."""
+        text = os.pread(self.lock, 32, 0)
+        if not text.isdigit() or self.has_exited():
+            return None
+
+        # Only Linux has process namespaces. Elsewhere the lock is proof enough.
+        pid = int(text)
+        return pid if sys.platform != "linux" or _is_server(pid, self.lock) else None
+
+
+def _is_server(pid: int, pid_file: int) -> bool:
+    """Return whether /proc shows that a process has the pid file open, and is neither a supervisor nor a watchdog."""
+    process = Path("/proc", str(pid))
+    with contextlib.suppress(OSError):
+        shows_our_namespace = Path("/proc/self").readlink().name == str(os.getpid())
+        # A server works in the cache's folder.
+        if shows_our_namespace and (process / "cwd").readlink() != Path("/"):
+            return file_id(pid_file) in map(file_id, (process / "fd").iterdir())
+    return False

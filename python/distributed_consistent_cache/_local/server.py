@@ -3,11 +3,15 @@
 import fcntl
 import os
 import time
+from typing import Final
 
 from .control import START_TIMEOUT_SECONDS, is_ready, limit_clients, send_command
 from .folders import NodeFiles
-from .locks import file_id, open_lock
+from .locks import file_id, open_lock, try_lock
 from .processes import Adopted, Child
+
+# Other processes lock a pid file for a moment, to see whether its server runs.
+PID_LOCK_SECONDS: Final = 0.25
 
 
 class Server:
@@ -20,25 +24,6 @@ class Server:
         self.socket = files.hidden_socket if files.hidden_socket.exists() else files.socket
         # An adopted server has its socket already, and keeps running even if it does not answer now.
         self.socket_id = file_id(self.socket) if isinstance(process, Adopted) else None
-
-    @classmethod
-    def start(cls, files: NodeFiles, program: str, locks: list[int]) -> "Server":
-        """Start a process, which inherits `locks`."""
-        location = ["--port", "0", "--unixsocket", str(files.socket), "--unixsocketperm", "700"]
-        memory = ["--maxmemory", str(files.memory_limit()), "--maxmemory-policy", "allkeys-lru"]
-        storage = ["--dir", str(files.folder), "--save", "", "--appendonly", "no"]
-        command = [program, *location, *memory, *storage, "--daemonize", "no"]
-
-        # These files must belong to this process alone, for a supervisor that adopts it.
-        for path in (files.socket, files.hidden_socket, files.pid_file):
-            path.unlink(missing_ok=True)
-
-        pid_file = open_lock(files.pid_file)
-        try:
-            fcntl.flock(pid_file, fcntl.LOCK_EX)
-            return cls(files, Child(files.folder, command, [*locks, pid_file], pid_file))
-        finally:
-            os.close(pid_file)
 
     def wait_until_ready(self, deadline: float) -> bool:
         """Wait until a new server accepts commands, and configure it. Returns False if it never does."""
@@ -70,3 +55,37 @@ class Server:
     def kill(self) -> None:
         """End the process. It has nothing to persist."""
         self.process.kill()
+
+
+def start_server(files: NodeFiles, program: str, locks: list[int]) -> Child:
+    """Start a process, which inherits `locks`."""
+    location = ["--port", "0", "--unixsocket", str(files.socket), "--unixsocketperm", "700"]
+    memory = ["--maxmemory", str(files.memory_limit()), "--maxmemory-policy", "allkeys-lru"]
+    storage = ["--dir", str(files.folder), "--save", "", "--appendonly", "no"]
+    command = [program, *location, *memory, *storage, "--daemonize", "no"]
+
+    # These files must belong to this process alone, for a supervisor that adopts it.
+    for path in (files.socket, files.hidden_socket):
+        path.unlink(missing_ok=True)
+
+    pid_file = _lock_pid_file(files)
+    try:
+        # Overwriting the last id, unlike a new or emptied file, needs no space on a full disk.
+        os.write(pid_file, b"-")
+        os.ftruncate(pid_file, 1)
+        return Child(files.folder, command, [*locks, pid_file], pid_file)
+    finally:
+        os.close(pid_file)
+
+
+def _lock_pid_file(files: NodeFiles) -> int:
+    pid_file = open_lock(files.pid_file)
+    deadline = time.monotonic() + PID_LOCK_SECONDS
+    while not try_lock(pid_file, fcntl.LOCK_EX):
+        if time.monotonic() > deadline:
+            # A child of the last server has inherited the lock.
+            os.close(pid_file)
+            files.pid_file.unlink(missing_ok=True)
+            pid_file = open_lock(files.pid_file)
+        time.sleep(0.002)
+    return pid_file

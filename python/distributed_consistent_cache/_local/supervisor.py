@@ -10,9 +10,9 @@ Invariant: a node has at most one server. The servers outlive a supervisor that 
 import contextlib
 import fcntl
 import os
+import resource
 import select
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -25,11 +25,13 @@ if __name__ == "__main__":
     __spec__ = ModuleSpec(__name__, None, is_package=True)
     __path__ = [str(Path(__file__).absolute().parent)]
 
-from .control import START_TIMEOUT_SECONDS, apply_faults, is_kept_or_connected, is_running, is_supervised
+from . import control, installations, logs
+from .control import START_TIMEOUT_SECONDS, is_kept_or_connected, is_running, is_supervised, send_command
 from .folders import (
     CONTROL,
     KILLED,
     LAYOUT,
+    LOG,
     MEMBERS,
     RUNNING_LOCK,
     SUPERVISOR_LOCK,
@@ -38,9 +40,10 @@ from .folders import (
     nodes_of,
     read_json,
 )
-from .locks import file_id, open_lock, try_lock
+from .installations import Installation
+from .locks import file_id, is_held_exclusively, open_lock, try_lock
 from .processes import Adopted, Child
-from .server import Server
+from .server import Server, start_server
 
 # How long an unused server keeps running, so that a restarted program finds its entries.
 IDLE_SECONDS: Final = 10.0
@@ -50,14 +53,17 @@ RESTART_INTERVAL_SECONDS: Final = 1.0
 # Cleaners of temporary folders delete files that have not been touched for days.
 TOUCH_INTERVAL_SECONDS: Final = 3600.0
 
+DELETED: Final = "its program has been deleted: open the cache from an installation that has one"
+
 
 class Supervisor:
     """Supervises the servers of one folder."""
 
-    def __init__(self, folder: Path, program: str, running_lock: int) -> None:
-        """The caller has taken `running_lock` and the supervisor's lock. Starts nothing."""
+    def __init__(self, folder: Path, program: str, running_lock: int, lock: int) -> None:
+        """The caller has taken `running_lock` and the supervisor's `lock`. Starts nothing."""
         self.folder = folder
-        self.program = program
+        self.installation = Installation(sys.executable, __file__, program)
+        self.lock = lock
         self.running_lock = running_lock
         self.users = open_lock(folder / USERS_LOCK)
         self.last_users_mtime = 0
@@ -70,11 +76,16 @@ class Supervisor:
         self.servers: dict[int, Server] = {}
         # The earliest time at which a node's server may start again.
         self.next_start: dict[int, float] = {}
+        # Why a node's server did not start, until it does.
+        self.failures: dict[int, str] = {}
+        # After each failure, the next of the installed programs gets its turn.
+        self.failed_rounds = 0
 
+        self.watchdog_failure: str | None = None
         self.watchdog: Child | None = None
         self.next_watchdog_start = 0.0
 
-        self._listen()
+        self.control = control.listen(self.folder / CONTROL)
 
     def run(self) -> int:
         """Keep the servers running until they are unused. Returns the exit code: 1 if one does not start at first.
@@ -83,16 +94,24 @@ class Supervisor:
         """
         self._adopt()
         has_entries = bool(self.servers)
-        is_started = self._start_missing() or has_entries
+        if not (self._start_missing() or has_entries):
+            self._stop()
+            print(next(iter(self.failures.values())), file=sys.stderr)
+            return 1
 
-        if is_started:
+        # The starter reads the standard error only until now.
+        with contextlib.suppress(OSError), (self.folder / LOG).open("ab") as log:
+            os.dup2(log.fileno(), sys.stderr.fileno())
+
+        self._keep_watchdog()
+        while self._step():
+            if self._is_replaced():
+                return 0
             self._keep_watchdog()
-            while self._step():
-                self._keep_watchdog()
-                self._touch_files()
+            self._touch_files()
 
         self._stop()
-        return 0 if is_started else 1
+        return 0
 
     def _adopt(self) -> None:
         """Take over the servers of a supervisor that has died. `_reconcile` stops those that are no longer members."""
@@ -112,16 +131,28 @@ class Supervisor:
     def _keep_watchdog(self) -> None:
         if self.watchdog is not None and self.watchdog.has_exited():
             self.watchdog.kill()
+            logs.write(self.folder, f"the watchdog has ended with status {self.watchdog.process.returncode}")
             self.watchdog = None
         if self.watchdog is not None or time.monotonic() < self.next_watchdog_start:
             return
 
         self.next_watchdog_start = time.monotonic() + RESTART_INTERVAL_SECONDS
-        script = Path(__file__).with_name("watchdog.py")
-        arguments = [str(self.folder), self.program, str(os.getpid()), str(self.running_lock)]
-        with contextlib.suppress(OSError):
-            command = [sys.executable, "-I", "-S", str(script), *arguments]
-            self.watchdog = Child(self.folder, command, [self.running_lock, self.layout_lock])
+        try:
+            self.watchdog = self._start_watchdog()
+            self.watchdog_failure = None
+        except (OSError, subprocess.SubprocessError) as error:
+            failure = f"the watchdog failed to start: {error}"
+            if failure != self.watchdog_failure:
+                logs.write(self.folder, failure)
+            self.watchdog_failure = failure
+
+    def _start_watchdog(self) -> Child:
+        commands = installations.commands(self.folder, self.installation, "watchdog")
+        if not commands:
+            raise FileNotFoundError(DELETED)
+
+        arguments = [str(self.folder), self.installation.server, str(os.getpid()), str(self.running_lock)]
+        return Child(self.folder, [*commands[0], *arguments], [self.running_lock, self.layout_lock])
 
     def _stop(self) -> None:
         # First, or it would start another supervisor.
@@ -136,15 +167,6 @@ class Supervisor:
         # A new user waits for the `users` lock, and must then find the layout free.
         self.control.close()
         os.close(self.layout_lock)
-
-    def _listen(self) -> None:
-        path = self.folder / CONTROL
-        path.unlink(missing_ok=True)
-
-        self.control = socket.socket(socket.AF_UNIX)
-        self.control.bind(str(path))
-        path.chmod(0o700)
-        self.control.listen()
 
     def _step(self) -> bool:
         """Wait for a command, a server's exit or a timer, and react. Returns whether to keep running."""
@@ -163,27 +185,34 @@ class Supervisor:
 
         if not (self.folder / CONTROL).exists():
             self.control.close()
-            self._listen()
+            self.control = control.listen(self.folder / CONTROL)
         return self._reconcile() and self._was_used_recently()
 
     def _has_folder(self) -> bool:
         """Return False if the folder was deleted. A new one may exist, with other servers."""
         return file_id(self.folder / RUNNING_LOCK) == file_id(self.running_lock)
 
+    def _is_replaced(self) -> bool:
+        """Return whether another supervisor has taken over the servers, because this one's lock file was deleted."""
+        path = self.folder / SUPERVISOR_LOCK
+        return file_id(path) != file_id(self.lock) and is_held_exclusively(path) and self._has_folder()
+
     def _handle_command(self) -> bool:
         """Answer one client of the control socket. Returns whether to keep running."""
         with self.control.accept()[0] as connection:
-            connection.settimeout(POLL_SECONDS)
-            command = b""
-            with contextlib.suppress(OSError):
-                command = connection.recv(64).strip()
-
-            is_stopped = command == b"STOP" and not self._is_used()
+            command = control.receive_command(connection)
+            is_stopped = command == "STOP" and not self._is_used()
             keeps_running = not is_stopped and self._reconcile()
 
-            with contextlib.suppress(OSError):
-                connection.sendall(b"+OK\r\n" if keeps_running else b"+STOPPING\r\n")
+            if not keeps_running:
+                control.send_reply(connection, "+STOPPING")
+            else:
+                control.send_reply(connection, self._health() if command == control.CHECK else "+OK")
         return keeps_running
+
+    def _health(self) -> str:
+        failures = [self.failures.get(node.number) for node in self._missing_nodes()]
+        return next((f"-{failure}" for failure in (*failures, self.watchdog_failure) if failure), control.WELL)
 
     def _reconcile(self) -> bool:
         """Make the servers match the members and the fault files. Returns whether to keep running."""
@@ -198,8 +227,9 @@ class Supervisor:
             if is_unwanted:
                 # It has not crashed, so `recover_node` and `add_node` need not wait.
                 self.next_start.pop(node, None)
-
-            if is_unwanted or server.is_lost():
+                self.servers.pop(node).kill()
+            elif server.is_lost():
+                logs.write(self.folder, f"the server of node {node} has ended, or has lost its socket")
                 self.servers.pop(node).kill()
             else:
                 server.set_reachable(is_reachable=fault is None)
@@ -218,16 +248,48 @@ class Supervisor:
         now = time.monotonic()
         due = {node.number: node for node in self._missing_nodes() if self.next_start.get(node.number, 0.0) <= now}
 
-        for node, files in due.items():
-            self.next_start[node] = now + RESTART_INTERVAL_SECONDS
-            with contextlib.suppress(OSError, subprocess.SubprocessError):
-                self.servers[node] = Server.start(files, self.program, [self.running_lock, self.layout_lock])
+        logs.limit_size(self.folder)
+        if not due:
+            return True
 
         for node in due:
-            if node in self.servers and not self.servers[node].wait_until_ready(now + START_TIMEOUT_SECONDS):
-                self.servers.pop(node).kill()
+            self.next_start[node] = now + RESTART_INTERVAL_SECONDS
+            self.failures.pop(node, None)
 
-        return all(node in self.servers for node in due)
+        program = self._choose_program()
+        reasons = dict.fromkeys(due, DELETED) if program is None else self._start_servers(due, program)
+        for node, reason in reasons.items():
+            self.failures[node] = f"{program or 'the server'} failed to start for node {node}: {reason}"
+            logs.write(self.folder, self.failures[node])
+
+        self.failed_rounds += bool(reasons)
+        return not reasons
+
+    def _choose_program(self) -> str | None:
+        programs = installations.servers(self.folder, self.installation)
+        return programs[self.failed_rounds % len(programs)] if programs else installations.server_on_path()
+
+    def _start_servers(self, due: dict[int, NodeFiles], program: str) -> dict[int, str]:
+        """Start servers, and wait until they are ready. Returns the reason for each node whose server is not."""
+        deadline = time.monotonic() + START_TIMEOUT_SECONDS
+        children = {}
+        reasons = {}
+        for node, files in due.items():
+            try:
+                children[node] = start_server(files, program, [self.running_lock, self.layout_lock])
+            except (OSError, subprocess.SubprocessError) as error:
+                reasons[node] = getattr(error, "strerror", None) or str(error)
+
+        for node, child in children.items():
+            server = Server(due[node], child)
+            if server.wait_until_ready(deadline):
+                self.servers[node] = server
+                continue
+
+            silence = "" if child.has_exited() else f"no answer within {START_TIMEOUT_SECONDS:g} seconds: "
+            child.kill()
+            reasons[node] = silence + child.describe_exit()
+        return reasons
 
     def _touch_files(self) -> None:
         if time.monotonic() - self.last_touched < TOUCH_INTERVAL_SECONDS:
@@ -280,22 +342,44 @@ def main(folder: Path, program: str) -> int:
     if child == 0:
         # Unblock signals that the parent process had blocked.
         signal.pthread_sigmask(signal.SIG_SETMASK, [])
-        return Supervisor(folder, program, running_lock).run()
+        return Supervisor(folder, program, running_lock, lock).run()
 
-    while not apply_faults(folder):
+    while send_command(folder / CONTROL, "PING", seconds=START_TIMEOUT_SECONDS) != "+OK":
         if os.waitpid(child, os.WNOHANG) != (0, 0):
             return 1
         time.sleep(0.005)
     return 0
 
 
-if __name__ == "__main__":
-    # Leave the caller's session, so that signals such as Ctrl-C do not reach the server. A group leader cannot.
+def detach_from_starter() -> None:
+    """Undo what this process has inherited from a worker, and would pass on to the servers."""
+    # Leave its session, so that signals such as Ctrl-C do not reach the server. A group leader cannot.
     if os.getpgrp() != os.getpid():
         os.setsid()
 
-    # Keep neither the caller's files nor its working directory in use.
+    # Keep neither its files nor its working directory in use.
     os.closerange(3, min(os.sysconf("SC_OPEN_MAX"), 1 << 20))
-    arguments = Path(sys.argv[1]).absolute(), str(Path(sys.argv[2]).absolute())
     os.chdir("/")
-    sys.exit(main(*arguments))
+    os.umask(0o077)
+
+    # While SIGCHLD is ignored, the id of a child that has ended can be reused at once.
+    for number in (signal.SIGCHLD, signal.SIGTERM):
+        signal.signal(number, signal.SIG_DFL)
+
+    # A soft limit that suits one job would end a server that runs for months.
+    for limit in (resource.RLIMIT_CPU, resource.RLIMIT_AS, resource.RLIMIT_DATA, resource.RLIMIT_FSIZE):
+        with contextlib.suppress(OSError, ValueError):
+            _, hard = resource.getrlimit(limit)
+            resource.setrlimit(limit, (hard, hard))
+
+    # Some servers exit if their locale is not installed.
+    os.environ["LC_ALL"] = "C"
+
+
+if __name__ == "__main__":
+    arguments = Path(sys.argv[1]).absolute(), str(Path(sys.argv[2]).absolute())
+    detach_from_starter()
+    try:
+        sys.exit(main(*arguments))
+    except OSError as error:
+        sys.exit(f"the supervisor has failed: {error.strerror or error}")

@@ -3,7 +3,10 @@
 import contextlib
 import json
 import os
+import shutil
 import signal
+import subprocess
+import sys
 from pathlib import Path
 
 from distributed_consistent_cache import _local
@@ -104,3 +107,35 @@ def kill_supervisor_and_watchdog():
     for pid in pids:
         os.kill(pid, signal.SIGKILL)
     wait_until(lambda: not any(map(is_alive, pids)))
+
+
+def run_worker(code, *, setup="pass", url="local://shop", **variables):
+    """Open `cache` in a new process with these environment variables, and run code. Returns its output or its error."""
+    program = (
+        f"import os, sys\nfrom distributed_consistent_cache import Cache, CacheError\n{setup}\n"
+        f"try: cache = Cache.from_url({url!r}, timeout=20)\n"
+        f"except CacheError as error: print(error)\nelse: {code}"
+    )
+    environment = os.environ | {name: str(value) for name, value in variables.items()}
+    return subprocess.check_output([sys.executable, "-c", program], env=environment, text=True, timeout=120).strip()
+
+
+def write_script(path, body):
+    path.parent.mkdir(exist_ok=True)
+    path.write_text(f"#!/bin/sh\n{body}\n")
+    path.chmod(0o755)
+    return str(path)
+
+
+def copy_package(release):
+    """Install the package in a folder for PYTHONPATH. The extension module is only linked."""
+
+    def copy(source, target):
+        (os.symlink if source.endswith(".so") else shutil.copy2)(source, target)
+
+    package = Path(_local.__file__).parents[1]
+    return shutil.copytree(package, release / package.name, copy_function=copy)
+
+
+def log_text():
+    return (_local.folder_of("shop") / "log").read_text()

@@ -38,6 +38,7 @@ def test_server_is_private_to_its_user_and_persists_nothing(temporary: Path) -> 
     assert {path.name for path in folder.iterdir()} == {
         "change",
         "ctl",
+        "installations",
         "keeper",
         "layout",
         "log",
