@@ -135,11 +135,14 @@ def _open(name: str, nodes: int | None, replicas: int | None, bytes_max: int | N
     folder = folder_of(name)
     location.make_private_folder(folder)
 
-    with change_lock(folder):
+    with change_lock(folder), contextlib.ExitStack() as on_error:
         if nodes is not None:
             _stop_other_layout(name, nodes, replicas)
 
         user = User(folder, program)
+        # An exception keeps this frame alive.
+        on_error.callback(user.release)
+
         # From here on, an idle supervisor cannot end.
         user.hold_users_lock()
         nodes = nodes or 1
@@ -154,6 +157,7 @@ def _open(name: str, nodes: int | None, replicas: int | None, bytes_max: int | N
         user.hold_layout()
         user.remember_files()
         start(folder)
+        on_error.pop_all()
 
     if running is None:
         location.warn_if_misplaced()

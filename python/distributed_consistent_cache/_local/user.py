@@ -77,6 +77,10 @@ class User:
         # The mtime tells the supervisor about a user that comes and goes between two checks.
         os.utime(descriptor)
 
+    def release(self) -> None:
+        """Give up the locks."""
+        self._locks.clear()
+
     def _holds(self, name: str) -> bool:
         return name in self._locks and self._locks[name].file_id == locks.file_id(self.folder / name)
 
