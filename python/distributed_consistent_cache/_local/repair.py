@@ -54,6 +54,8 @@ class Repairer:
         self._listed: dict[str, set[str]] = {}
         # The prefixes that wait for a visit.
         self._due: list[str] = []
+        # The prefixes whose clients have seen a rebalance.
+        self._rebalanced: set[str] = set()
 
         # The members and the servers for which all prefixes were last made due.
         self._members: Members | None = None
@@ -157,6 +159,9 @@ class Repairer:
 
     def _end_visits(self, members: Members) -> None:
         for index, (prefix, client) in enumerate(list(self._clients.items())):
+            if any(_ServerOps.rebalancing(client)):
+                self._rebalanced.add(prefix)
+
             is_overdue = time.monotonic() - self._visited_at[prefix] > VISIT_SECONDS_MAX
             if self._has_work(client, members):
                 gives_way = is_overdue and len(self._clients) == CLIENTS_MAX
@@ -164,12 +169,20 @@ class Repairer:
                 gives_way = index >= IDLE_CLIENTS_MAX or (is_overdue and bool(self._listed))
 
             if gives_way or self._needs_application(client):
-                self._listed[prefix] = _addresses(client)
-                del self._clients[prefix], self._visited_at[prefix]
-                client.close()
+                self._end_visit(prefix)
                 if index >= IDLE_CLIENTS_MAX:
                     # Its last heartbeat may predate a change of the servers, so an observer looks again.
                     self._due.append(prefix)
+
+    def _end_visit(self, prefix: str) -> None:
+        with self._clients.pop(prefix) as client, contextlib.suppress(CacheError):
+            self._listed[prefix] = _addresses(client)
+            del self._visited_at[prefix]
+
+            if prefix in self._rebalanced:
+                self._rebalanced.remove(prefix)
+                # The records of former owners are deleted after the rebalance, and closing would interrupt that.
+                client.sync()
 
     def _has_work(self, cache: Cache[Any], members: Members) -> bool:
         """Return whether a prefix needs a client. A server that is down needs none until it is back."""

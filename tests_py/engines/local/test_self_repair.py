@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from distributed_consistent_cache import CacheError, _local
+from distributed_consistent_cache import _local
 from distributed_consistent_cache._local import control, folders
 from support import outside
 from support.connecting import open_local
@@ -176,18 +176,22 @@ def test_worker_of_the_previous_release_uses_adopted_servers_and_fails_a_node():
 
 @pytest.mark.slow
 @outside.needs("previous release")
-def test_servers_of_the_previous_releases_supervisor_are_used_but_not_resized():
+def test_servers_of_the_previous_releases_supervisor_are_used_resized_and_adopted():
     run_previous_release("cache.put('old', 1, 1)")
 
     with open_local("shop", nodes=3) as cache:
         cache.fail_node(0)
         cache.recover_node(0)
         assert cache.get("old") == (1, 1)
-        assert not pids_of("watchdog.py")
         wait_until_healthy()
 
-        with pytest.raises(CacheError, match="earlier release; nothing was done"):
-            cache.add_node()
+        assert cache.add_node() == 3
+        pids = of_nodes("pid")
+        kill_supervisor_and_watchdog()
+
+        with open_local("shop") as adopter:
+            wait_until_healthy()
+            assert (adopter.get("old"), of_nodes("pid")) == ((1, 1), pids)
 
     wait_until(lambda: dccache("local", "stop", "shop").returncode == 0)
 
