@@ -23,7 +23,7 @@ from .._core import _label
 
 if sys.platform != "win32":
     from .. import _local
-    from .._local import health, layout, supervisor
+    from .._local import control, folders, health, layout, supervisor
 
 # The result of an action: as JSON, as text, and its exit code.
 Said: TypeAlias = tuple[dict[str, Any], str, int]
@@ -35,6 +35,10 @@ EXIT_NOT_SO: Final = 3
 
 # How long `stop` waits for users that are just closing.
 SECONDS_TO_END: Final = 0.25
+# How long `status` waits for the supervisor and for the watchdog, which may be starting on a busy host.
+SECONDS_TO_ANSWER: Final = 15.0
+# The wait if the cache is unhealthy anyway.
+SECONDS_TO_ANSWER_MIN: Final = 1.0
 
 # JSON keeps the released states. The table uses the terms of `dccache fleet status`.
 _STATE_LABELS: Final = {"down": "down", "failed": "down (fail_node)", "cut off": "unreachable"}
@@ -42,10 +46,7 @@ _STATE_LABELS: Final = {"down": "down", "failed": "down (fail_node)", "cut off":
 FAILED_ON_PURPOSE: Final = "After fail_node, a node stays down until a client calls recover_node, or the cache stops."
 CRASHED: Final = "The supervisor restarts a server that has crashed. If it stays down, read {log}"
 NOT_IN_SYNC: Final = "Not all replicas are in sync. Wait for exit code 0 before you stop another server."
-NOT_REPAIRED: Final = (
-    "The supervisor is gone, or is from an earlier release, so only clients repair. Run `dccache fleet repair --server "
-    "local://NAME`."
-)
+NOT_SUPERVISED: Final = "Crashed servers may stay down or empty, because {failure}"
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -74,8 +75,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         subparser.set_defaults(parser=subparser)
 
     parser.epilog = (
-        "Exit code: 0 on success, 3 if `status` finds a server down or not in sync, or `stop` finds it in use, "
-        "1 on failure, 2 for wrong usage, 130 if interrupted."
+        "Exit code: 0 on success, 3 if `status` finds a server down, unsupervised or not in sync, or `stop` finds it "
+        "in use, 1 on failure, 2 for wrong usage, 130 if interrupted."
     )
 
 
@@ -106,16 +107,16 @@ def run(arguments: argparse.Namespace) -> int:
 
 def look(folder: Path) -> dict[str, Any]:
     """Return the status of a folder's cache as plain types. Times are seconds, and sizes are bytes on all servers."""
-    settings = supervisor.settings(folder)
+    settings = folders.settings(folder)
     running = layout.running(folder)
     result = {"name": str(settings.get("name", "")), "runs": False, "stays": settings.get("stays") is True}
     if running is None:
         return result
 
-    nodes = supervisor.nodes_of(folder, running.nodes)
+    nodes = folders.nodes_of(folder, running.nodes)
     infos = [_info(node.socket) for node in nodes]
     live_infos = [info for info in infos if info]
-    if not live_infos and not supervisor.is_running(folder):
+    if not live_infos and not control.is_running(folder):
         return result
 
     return result | {
@@ -123,7 +124,7 @@ def look(folder: Path) -> dict[str, Any]:
         "url": ",".join(node.url for node in nodes),
         "version": _version(live_infos[0]) if live_infos else "",
         "seconds": max((int(info["uptime_in_seconds"]) for info in live_infos), default=0),
-        "caches": max(supervisor.count_clients(node.socket) for node in nodes),
+        "caches": max(control.count_clients(node.socket) for node in nodes),
         "bytes_used": sum(int(info["used_memory"]) for info in live_infos),
         "bytes_max": sum(int(info["maxmemory"]) for info in live_infos),
         "evicted": sum(int(info["evicted_keys"]) for info in live_infos),
@@ -133,17 +134,25 @@ def look(folder: Path) -> dict[str, Any]:
 
 
 def _with_health(cache: dict[str, Any]) -> dict[str, Any]:
-    """Add `well` to the result of `look`, and to each node its `sync` state. This scans the servers for prefixes."""
+    """Add `well` and `supervision_failure` to the result of `look`, and to each node its `sync` state.
+
+    This scans the servers for prefixes.
+    """
     if not cache["runs"]:
         return cache | {"well": False}
 
     states = health.worst_states([node["url"] for node in cache["nodes"]])
     nodes = [node | {"sync": states[node["url"]] if node["state"] == "up" else "down"} for node in cache["nodes"]]
-    return cache | {"nodes": nodes, "well": all(node["sync"] == "live" for node in nodes)}
+
+    folder = Path(nodes[0]["url"].removeprefix("unix://")).parent
+    is_in_sync = all(node["sync"] == "live" for node in nodes)
+    failure = health.supervision_failure(folder, SECONDS_TO_ANSWER if is_in_sync else SECONDS_TO_ANSWER_MIN)
+    is_well = is_in_sync and failure is None
+    return cache | {"nodes": nodes, "well": is_well, "supervision_failure": failure}
 
 
 def _info(socket: Path) -> dict[str, str]:
-    lines = (supervisor.send_command(socket, "INFO") or "").splitlines()
+    lines = (control.send_command(socket, "INFO") or "").splitlines()
     return dict(line.split(":", 1) for line in lines if ":" in line)
 
 
@@ -151,17 +160,17 @@ def _version(info: dict[str, str]) -> str:
     return f"{info.get('server_name', 'redis')} {info.get('valkey_version') or info.get('redis_version')}"
 
 
-def _node_status(node: "supervisor.NodeFiles", info: dict[str, str]) -> dict[str, Any]:
+def _node_status(node: "folders.NodeFiles", info: dict[str, str]) -> dict[str, Any]:
     if info:
         return {"id": node.number, "state": "up", "pid": int(info["process_id"]), "url": node.url}
 
-    states = {supervisor.KILLED: "failed", supervisor.CUT_OFF: "cut off"}
+    states = {folders.KILLED: "failed", folders.CUT_OFF: "cut off"}
     return {"id": node.number, "state": states.get(node.fault() or "", "down"), "pid": None, "url": node.url}
 
 
 def _running_caches() -> list[dict[str, Any]]:
-    folders = sorted(_local.home().glob(f"*/{supervisor.SETTINGS}"))
-    return [cache for cache in (look(path.parent) for path in folders) if cache["runs"]]
+    paths = sorted(_local.home().glob(f"*/{folders.SETTINGS}"))
+    return [cache for cache in (look(path.parent) for path in paths) if cache["runs"]]
 
 
 def _list(_: argparse.Namespace) -> Said:
@@ -198,7 +207,7 @@ def _live_nodes(cache: dict[str, Any]) -> str:
 
 def _not_running(name: str) -> str:
     """Say whether a cache has stopped, or the name is unknown."""
-    if (_local.folder_of(name) / supervisor.SETTINGS).exists():
+    if (_local.folder_of(name) / folders.SETTINGS).exists():
         return wrapped(f"The local cache {quoted(name)} is not running.")
 
     names = ", ".join(quoted(cache["name"]) for cache in _running_caches())
@@ -211,22 +220,25 @@ def _status(arguments: argparse.Namespace) -> Said:
     if not server["runs"]:
         return server | {"name": arguments.name}, _not_running(arguments.name), EXIT_NOT_SO
 
-    advice = map(wrapped, _advice(server["nodes"], folder))
+    advice = map(wrapped, _advice(server, folder))
     text = "\n\n".join([_status_text(escape_strings(server)), *advice])
     return server, text, 0 if server["well"] else EXIT_NOT_SO
 
 
-def _advice(nodes: list[dict[str, Any]], folder: Path) -> Iterator[str]:
-    """Yield what to do about the nodes that are down or not in sync."""
+def _advice(cache: dict[str, Any], folder: Path) -> Iterator[str]:
+    """Yield what to do about the nodes that are down, unsupervised or not in sync."""
+    if failure := cache["supervision_failure"]:
+        yield NOT_SUPERVISED.format(failure=escape_text(failure))
+
+    nodes = cache["nodes"]
     states = {node["state"] for node in nodes}
     if states & {"failed", "cut off"}:
         yield FAILED_ON_PURPOSE
-    if "down" in states:
-        yield CRASHED.format(log=escape_text(str(folder / supervisor.LOG)))
+    if "down" in states and not failure:
+        yield CRASHED.format(log=escape_text(str(folder / folders.LOG)))
 
     if any(node["state"] == "up" and node["sync"] != "live" for node in nodes):
-        is_repaired = supervisor.is_held_exclusively(folder / supervisor.SUPERVISOR_LOCK)
-        yield NOT_IN_SYNC if is_repaired else NOT_REPAIRED
+        yield NOT_IN_SYNC
 
 
 def _status_text(cache: dict[str, Any]) -> str:
@@ -256,7 +268,7 @@ def _start(arguments: argparse.Namespace) -> Said:
 def _stop(arguments: argparse.Namespace) -> Said:
     folder = _local.folder_of(arguments.name)
     was_running = layout.running(folder) is not None
-    if (folder / supervisor.SETTINGS).exists():
+    if (folder / folders.SETTINGS).exists():
         with layout.change_lock(folder):
             _local.update_settings(folder, stays=False)
             _local.stop(folder, SECONDS_TO_END)
