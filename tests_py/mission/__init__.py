@@ -1,1 +1,1 @@
-"""One test module for each requirement of docs/requirements.md, written as a new user would."""
+"""One test module for each requirement of docs/requirements.md, in its order, written as a new user would."""

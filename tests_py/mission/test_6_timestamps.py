@@ -1,4 +1,4 @@
-"""`put`, `get` and `remove` take and give timestamps, and the write with the highest one wins.
+"""Of conflicting writes, the one with the highest timestamp wins.
 
 This is the same on servers. Of two writes with equal timestamps, a remove wins, and otherwise the same put everywhere.
 """
@@ -8,16 +8,6 @@ import itertools
 import pytest
 
 from .deployments import MISS
-
-
-def test_get_returns_the_value_and_its_timestamp_or_a_miss(cache):
-    assert cache.get("key") == (None, -1)
-
-    assert cache.put("key", "value", 7)
-    assert cache.get("key") == ("value", 7)
-
-    assert cache.remove("key", 8)
-    assert cache.get("key") == (None, -1)
 
 
 def test_last_write_wins_in_any_order_of_arrival(cache):

@@ -1,4 +1,4 @@
-"""A value is any picklable object.
+"""A key is a string, and a value is any picklable object.
 
 Servers on a network also need `signing_key` or `unsigned=True`, because a pickle can run code.
 """
@@ -35,6 +35,17 @@ VALUES = [
     User,
     len,
 ]
+
+
+def test_keys_are_strings(cache):
+    keys = ["user:1", "User:1", "with a space", "Grüße, 世界"]
+    for key in keys:
+        cache.put(key, key, 1)
+    assert [cache.get(key) for key in keys] == [(key, 1) for key in keys]
+
+    for other in (1, b"user:1", ("user", 1), None):
+        with pytest.raises(TypeError, match="key must be str"):
+            cache.put(other, "value", 1)
 
 
 def test_values_come_back_equal_and_of_the_same_type(cache):

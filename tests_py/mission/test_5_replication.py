@@ -1,11 +1,14 @@
-"""Keys are spread evenly over a ring, and one more node takes only its share.
+"""Each entry is on `replicas` nodes. Consistent hashing spreads the keys evenly, and a new node takes only its share.
 
-On servers the placement is stored data, and `add_node` waits 3 seconds until all clients know the new ring.
+On servers, a write goes to all replicas at once, and by default one of them must acknowledge it.
+There the placement is stored data, and `add_node` waits 3 seconds until all clients know the new ring.
 """
 
 from collections import Counter
 
 import pytest
+
+from .deployments import holders
 
 KEYS = [f"key:{number}" for number in range(3000)]
 
@@ -49,3 +52,29 @@ def test_added_node_takes_its_share_and_no_key_is_lost(deployment):
     moved = sum(old != new for old, new in zip(before, after, strict=True))
     assert len(KEYS) / 8 < after.count(added) <= moved < 2 * len(KEYS) / 4
     assert len(cache.get_many(KEYS)) == len(KEYS)
+
+
+@pytest.mark.parametrize("replicas", [1, 2, 4])
+def test_entry_is_on_exactly_its_replicas(deployment, replicas):
+    cache = deployment.open(nodes=4, replicas=replicas)
+
+    for key in KEYS[:30]:
+        cache.put(key, "value", 1)
+
+        assert len(cache.owners(key)) == replicas
+        assert holders(cache, key) == set(cache.owners(key))
+
+
+def test_update_and_remove_reach_every_replica(cache):
+    cache.put("key", "old", 1)
+
+    cache.put("key", "new", 2)
+    assert [cache.node(node).get("key") for node in cache.owners("key")] == [("new", 2)] * 2
+
+    cache.remove("key", 3)
+    assert holders(cache, "key") == set()
+
+
+def test_more_replicas_than_nodes_are_refused(deployment):
+    with pytest.raises(ValueError, match="replicas"):
+        deployment.open(nodes=2, replicas=3)
