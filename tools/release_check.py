@@ -54,6 +54,9 @@ TESTERS = [
 ELF_64_LITTLE_ENDIAN = b"\x7fELF\x02\x01"
 SHT_SYMTAB = 2
 
+# The release workflow installs the same version.
+CARGO_DENY_VERSION = "0.19.0"
+
 PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check")
 MATURIN = ("maturin", "build", "--quiet", "--locked")
 
@@ -107,7 +110,7 @@ def passes(*command: object) -> str:
 
 def cargo_deny() -> Path:
     """The tool that knows licences and faults of crates."""
-    return Path(shutil.which("cargo-deny") or conda("cargo-deny") / "cargo-deny")
+    return Path(shutil.which("cargo-deny") or conda(f"cargo-deny={CARGO_DENY_VERSION}") / "cargo-deny")
 
 
 # ---- the crates
@@ -121,7 +124,7 @@ def licences() -> str:
 def known_faults() -> str:
     """No crate has a fault that the database of RustSec knows."""
     fetch(cargo_deny(), "fetch", "db")
-    return passes(cargo_deny(), "--workspace", "--locked", "check", "--disable-fetch", "advisories")
+    return passes(cargo_deny(), "--workspace", "--locked", "check", "advisories")
 
 
 # ---- what is built
@@ -212,7 +215,7 @@ def installed(built: Path, version: str, python: Path | None) -> str:
     pip = (*PIP, "--python", environment / "bin/python", "install", "--quiet")
     run(*pip, "--no-index", built)
     run(environment / "bin/dccache", "demo")
-    fetch(*pip, *TESTERS)
+    fetch(*pip, "--constraint", ROOT / "constraints.txt", *TESTERS)
     (sources,) = UNPACKED.iterdir()
     return f"the demo, and {last_line(run(environment / 'bin/python', '-m', 'pytest', *PROMISES, cwd=sources))}"
 

@@ -1,4 +1,4 @@
-# Builds what a release publishes, and tries each wheel on a system that it is for. On a tag such as v0.2.0 it publishes them.
+# Builds what a release publishes, and tries each wheel on a system that it is for. On a tag such as v0.5.0 it publishes them.
 name: release
 
 on:
@@ -10,6 +10,10 @@ permissions:
   contents: read
 
 env:
+  # Pinned, so that a new version of a tool cannot stop a release. constraints.txt pins the Python tools.
+  RUST: "1.95.0"
+  MATURIN: v1.17.0
+  CARGO_DENY: "0.19.0"
   PYTHONS: |
     3.14t
     3.11
@@ -23,6 +27,7 @@ jobs:
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v7
+      - run: rustup toolchain install "$RUST" --profile minimal && rustup default "$RUST"
       - name: The tag is the version
         if: github.ref_type == 'tag'
         run: test "${GITHUB_REF_NAME#v}" = "$(cargo pkgid dcc-py | sed 's/.*@//')"
@@ -33,8 +38,9 @@ jobs:
       - uses: Swatinem/rust-cache@v2
       - uses: taiki-e/install-action@v2
         with:
-          tool: cargo-deny
+          tool: cargo-deny@${{ env.CARGO_DENY }}
       - run: sudo apt-get update && sudo apt-get install --yes redis-server
+      - run: python tools/pypi_readme.py
       - run: make release-check PYTHON=python
       - uses: actions/upload-artifact@v7
         with:
@@ -59,22 +65,27 @@ jobs:
       - uses: actions/setup-python@v7
         with:
           python-version: ${{ env.PYTHONS }}
+      - run: python tools/pypi_readme.py
       - uses: PyO3/maturin-action@v1
         with:
+          maturin-version: ${{ env.MATURIN }}
+          rust-toolchain: ${{ env.RUST }}
           target: ${{ matrix.target }}
           manylinux: ${{ matrix.manylinux }}
           args: --profile published --locked --compatibility pypi --out dist
       # The stable ABI does not cover free-threaded Python.
       - uses: PyO3/maturin-action@v1
         with:
+          maturin-version: ${{ env.MATURIN }}
+          rust-toolchain: ${{ env.RUST }}
           target: ${{ matrix.target }}
           manylinux: ${{ matrix.manylinux }}
           args: --profile published --locked --compatibility pypi --out dist --interpreter python3.14t
       - name: Try it on each Python
         if: ${{ !contains(matrix.target, 'musl') }}
         run: |
-          python -m pip install --upgrade 'pip>=25.1'
-          python -m pip install --group build --group release
+          python -m pip install --constraint constraints.txt pip
+          python -m pip install --constraint constraints.txt --group build --group release
           python tools/release_check.py dist/*.whl
       - name: Try it on Alpine
         if: contains(matrix.target, 'musl')
@@ -102,12 +113,17 @@ jobs:
       - uses: actions/setup-python@v7
         with:
           python-version: "3.14"
+      - run: python tools/pypi_readme.py
       - uses: PyO3/maturin-action@v1
         with:
+          maturin-version: ${{ env.MATURIN }}
+          rust-toolchain: ${{ env.RUST }}
           target: x86_64-pc-windows-msvc
           args: --profile published --locked --compatibility pypi --out dist
       - uses: PyO3/maturin-action@v1
         with:
+          maturin-version: ${{ env.MATURIN }}
+          rust-toolchain: ${{ env.RUST }}
           target: x86_64-pc-windows-msvc
           args: --profile published --locked --compatibility pypi --out dist --interpreter ${{ steps.free-threaded.outputs.python-path }}
       - name: Try it on the oldest Python, the newest and the free-threaded one
@@ -118,7 +134,7 @@ jobs:
         run: |
           for python in "$(cygpath "$OLDEST")" python "$(cygpath "$FREE_THREADED")"; do
             "$python" -m pip install --no-index --find-links dist distributed-consistent-cache
-            "$python" -m pip install 'pytest>=9,<10'
+            "$python" -m pip install --constraint constraints.txt pytest
             "$python" tools/try_on_windows.py
             "$python" -m distributed_consistent_cache demo
           done
