@@ -15,12 +15,15 @@ not_in_nav: |
 nav:
   - Start:
       - Overview: index.md
-      - building.md
-      - tutorial.md
+      - installation.md
+      - quickstart.md
       - architecture.md
       - requirements.md
       - case-study.md
+      - performance.md
       - comparison.md
+      - guarantees.md
+      - limits.md
   - Guides:
       - values.md
       - timestamps.md
@@ -43,11 +46,13 @@ nav:
       - servers.md
       - topologies.md
       - fleet.md
-      - memory.md
+      - outages.md
+      - sizing.md
       - signing.md
       - snapshots.md
       - monitoring.md
-      - report.md
+      - errors.md
+      - troubleshooting.md
       - compatibility.md
       - source/CHANGELOG.md
   - Reference:
@@ -74,22 +79,9 @@ nav:
           - reference/local.md
           - reference/server-load.md
           - reference/server-failures.md
-      - options.md
-      - commands.md
-      - performance.md
-      - promises.md
-      - limits.md
-      - Internals:
-          - testing.md
-          - source/src/embedded/rules.md
-          - source/src/remote/fleet/rules.md
-          - Source map: source/src/README.md
-          - source/src/core/README.md
-          - source/src/remote/README.md
-          - source/src/resp/README.md
-          - source/src/simulation/README.md
-          - source/python/README.md
-          - source/src/glossary.md
+      - reference/options.md
+      - reference/commands.md
+      - reference/limits.md
 theme:
   name: material
   font: false

@@ -1,4 +1,4 @@
-"""Measures the speed figures of docs/performance.md, and renders its tables and charts.
+"""Measures the speed figures of docs/performance.md and benches/README.md, and renders their tables and charts.
 
     python benches/publish.py measure                  all sections, into benches/results
     python benches/publish.py measure requests calls   only these; the others keep their saved output
@@ -37,6 +37,7 @@ from publishing.charts import charts
 
 RESULTS: Final = Path(__file__).parent / "results"
 DOCS: Final = Path(__file__).parents[1] / "docs"
+PAGES: Final = (DOCS / "performance.md", Path(__file__).parent / "README.md")
 ROW_SECONDS: Final = 2.0
 QUICK_SCALE: Final = 0.2
 
@@ -102,14 +103,14 @@ def measure(names: Sequence[str], is_quick: bool, baseline: Path) -> None:
 
 
 def rendered(output: saved.Saved) -> dict[Path, str]:
-    """Return the text of the page and of each chart. Raises KeyError for a missing row or peer."""
-    page = DOCS / "performance.md"
+    """Return the text of each page and chart. Raises KeyError for a missing row or peer."""
+    pages = {page: tables.rewrite(page.read_text(encoding="utf-8"), output) for page in PAGES}
     files = {DOCS / "assets" / name: chart for name, chart in charts(output.figures).items()}
-    return {page: tables.rewrite(page.read_text(encoding="utf-8"), output), **files}
+    return pages | files
 
 
 def render() -> None:
-    """Write the page and the charts."""
+    """Write the pages and the charts."""
     try:
         files = rendered(saved.load(RESULTS))
     except KeyError as error:

@@ -82,8 +82,8 @@ def expand_members(group: re.Match[str]) -> str:
 def on_page_markdown(markdown: str, page: Page, config: MkDocsConfig, files: Files) -> str:
     """Point links at site pages. Links to folders and Rust items become plain text."""
     here = page.file.src_uri
-    if here.startswith("source/") and not page.ancestors:
-        # Pages outside the navigation are left out of the search.
+    if here.startswith("source/"):
+        # The search covers only the manual.
         page.meta["search"] = {"exclude": True}
     file = ROOT / here.removeprefix("source/") if here.startswith("source/") else DOCS / here
 

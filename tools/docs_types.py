@@ -1,6 +1,6 @@
 """A griffe extension that prepares the native module's stubs for the API reference.
 
-@overload def get(..)            ->   one `get`, with the first overload's signature
+@overload def get(..)            ->   one `get`, with the signature of its usual overload
 def __new__(cls, nodes: _Int)    ->   the signature of the class:  Cache(nodes: Int)
 ttl: seconds until expiry        ->   `ttl`: seconds until expiry
 >>> cache.get("user:1")          ->   a code block; so does a diagram like this one
@@ -17,7 +17,7 @@ class Types(Extension):
 
     def on_class_members(self, *, cls: Class, **_: Any) -> None:
         """Keep one member per method, in source order."""
-        members = {name: overloads[0] for name, overloads in cls.overloads.items() if overloads} | cls.members
+        members = {name: usual(overloads) for name, overloads in cls.overloads.items() if overloads} | cls.members
         if "__new__" in members:
             members["__init__"] = members.pop("__new__")
             members["__init__"].name = "__init__"
@@ -26,6 +26,14 @@ class Types(Extension):
     def on_package(self, *, pkg: Module, **_: Any) -> None:
         """Process the loaded package."""
         prepare(pkg)
+
+
+def usual(overloads: list[Function]) -> Function:
+    """The first overload that is not only for coroutine functions, with the method's docstring."""
+    first = overloads[0]
+    shown = next((overload for overload in overloads if "Coroutine" not in str(overload.returns)), first)
+    shown.docstring = first.docstring
+    return shown
 
 
 def prepare(subject: Object) -> None:

@@ -37,7 +37,7 @@ def table_rows(page, heading):
 
 
 def documented_methods():
-    rows = table_rows("deployment.md", "Methods by deployment")
+    rows = table_rows("reference/cache-nodes.md", "Methods by deployment")
     return {name: cells for names, *cells in rows for name in re.findall(r"`(.+?)`", names)}
 
 

@@ -1,4 +1,6 @@
-"""Django's `RedisCache`, changed by exactly the differences that docs/django.md lists. Used by `differential.py`.
+"""Django's `RedisCache`, changed by exactly the differences that docs/reference/backends.md lists.
+
+Used by `differential.py`.
 
 Each difference is applied in one place, and counted under its name in the manual.
 """

@@ -17,7 +17,7 @@ def test_every_difference_from_djangos_redis_backend_is_in_the_manual():
     done = subprocess.run(command, cwd=TESTS, capture_output=True, text=True, timeout=170, check=False)
     assert done.returncode == 0, done.stderr
     differences = json.loads(done.stdout)
-    page = (DOCS / "django.md").read_text()
+    page = (DOCS / "reference/backends.md").read_text()
     listed = set(re.findall(r"^\| \*\*(.+?)\*\*", page, re.MULTILINE))
     assert set(differences.pop("unguarded")) == {reference.RESULTS}
     assert set(differences.pop("plain")) == {reference.RESULTS, guarded_reference.RACED}

@@ -20,7 +20,7 @@ from support.manual import commands
 from support.paths import DOCS, ROOT, TESTS
 
 CONTRIBUTING = "../CONTRIBUTING"
-PAGES = ["../README", CONTRIBUTING, *(path.stem for path in DOCS.glob("*.md"))]
+PAGES = ["../README", CONTRIBUTING, *(str(path.relative_to(DOCS).with_suffix("")) for path in DOCS.rglob("*.md"))]
 
 
 def output_of(command: Sequence[str], folder: Path = ROOT) -> str:
@@ -53,7 +53,7 @@ def test_make_develop_passes_a_dry_run() -> None:
 
 @pytest.mark.slow
 def test_the_documented_pip_install_passes_a_dry_run() -> None:
-    (call,) = commands("building", "pip")
+    (call,) = commands("installation", "pip")
     dry_run = ["--dry-run", "--ignore-installed", "--no-build-isolation", "--no-index", "--quiet", "--report", "-"]
 
     report = json.loads(output_of([sys.executable, "-m", "pip", *call, *dry_run]))

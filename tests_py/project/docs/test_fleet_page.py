@@ -1,4 +1,4 @@
-"""The configuration and commands in docs/servers.md and docs/commands.md work on real servers."""
+"""The configuration and commands in docs/servers.md and docs/reference/commands.md work on real servers."""
 
 import re
 import shutil
@@ -63,7 +63,7 @@ def test_documented_tls_configuration_works(tmp_path: Path, connect: Connect) ->
 def test_the_documented_fleet_commands_succeed(connect: Connect) -> None:
     started = [servers.Server() for _ in range(3)]
     where = {"DCCACHE_SERVERS": f"{started[0].url},{started[1].url}", "DCCACHE_PREFIX": "shop:"}
-    calls = commands("commands", "dccache", section="Servers")
+    calls = commands("reference/commands", "dccache", section="Servers")
     assert [call[1] for call in calls] == ["status", "add", "remove", "check", "repair"]
     with connect([server.url for server in started[:2]], prefix="shop:") as cache:
         cache.put("key", 1)

@@ -15,7 +15,7 @@ from distributed_consistent_cache import Cache
 from support import outside, servers
 from support.connecting import TIMEOUT_SECONDS
 from support.manual import block, commands, dccache, page
-from support.paths import DOCS
+from support.paths import DOCS, ROOT
 
 
 @pytest.fixture
@@ -43,10 +43,10 @@ def test_the_example_pytest_file_passes(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("name", "section"),
     [
-        ("building", None),
-        pytest.param("commands", "Local servers", marks=outside.needs("server")),
-        pytest.param("commands", "Entries", marks=outside.needs("server")),
-        pytest.param("testing", None, marks=pytest.mark.slow),
+        ("installation", None),
+        pytest.param("reference/commands", "Local servers", marks=outside.needs("server")),
+        pytest.param("reference/commands", "Entries", marks=outside.needs("server")),
+        pytest.param("../tests_py/README", None, marks=pytest.mark.slow),
     ],
 )
 def test_the_documented_commands_succeed(name: str, section: str | None, tmp_path: Path) -> None:
@@ -60,13 +60,13 @@ def test_the_documented_commands_succeed(name: str, section: str | None, tmp_pat
 def test_the_documented_report_command_succeeds(url: str) -> None:
     with Cache.from_url(url, prefix="shop:") as cache:
         cache.get_or_compute("total", lambda: 84, ttl=60)
-    (call,) = commands("report", "dccache")
+    (call,) = commands("troubleshooting", "dccache")
     assert dccache([url if word.startswith("redis://") else word for word in call], {}) == (0, "")
 
 
 @pytest.mark.parametrize("section", ["A running process", "Snapshots"])
 def test_the_documented_commands_read_a_cache(section: str, tmp_path: Path) -> None:
-    calls = commands("commands", "dccache", section)
+    calls = commands("reference/commands", "dccache", section)
     assert calls
 
     with Cache.from_url("memory://") as cache:
@@ -82,12 +82,12 @@ def test_the_page_of_commands_names_every_command() -> None:
     command = [sys.executable, "-m", "distributed_consistent_cache", "--help"]
     usage = subprocess.check_output(command, text=True, timeout=100)
 
-    documented = set(re.findall(r"dccache (\w+)", page("commands")))
+    documented = set(re.findall(r"dccache (\w+)", page("reference/commands")))
     assert documented == set(re.findall(r"^    (\w+)", usage, re.MULTILINE))
 
 
 def test_the_tables_of_options_have_each_option_with_its_default() -> None:
-    rows = re.findall(r"^\| `(\w+)`[ †]*\| (.*?) \|", page("options"), re.MULTILINE)
+    rows = re.findall(r"^\| `(\w+)`[ †]*\| (.*?) \|", page("reference/options"), re.MULTILINE)
     defaults = {name: re.findall(r"`(.*?)`", cell.replace('"', "'")) for name, cell in rows}
     signatures = [inspect.signature(call).parameters.values() for call in (Cache, Cache.connect, Cache.local)]
     options = [option for signature in signatures for option in signature if option.default is not option.empty]
@@ -102,6 +102,26 @@ def test_the_reference_lists_each_member_of_cache_in_one_group() -> None:
     groups = re.findall(r"^::: Cache: (.*)", pages, re.MULTILINE)
 
     assert sorted(" ".join(groups).split()) == sorted(name for name in vars(Cache) if not name.startswith("_"))
+
+
+def test_each_message_on_the_page_of_errors_is_in_the_source() -> None:
+    texts = re.findall(r"^\| `(.+?)` \|", page("errors"), re.MULTILINE)
+    files = [*ROOT.glob("src/**/*.rs"), *ROOT.glob("python/**/*.py")]
+    source = "".join(file.read_text(encoding="utf-8") for file in files if "tests" not in file.relative_to(ROOT).parts)
+    # Joins the lines of a long string, in Rust and in Python.
+    source = re.sub(r'\\\n *|"\n *f?"', "", source)
+
+    assert texts
+    assert [text for text in texts if text not in source] == []
+
+
+def test_the_snapshot_script_computes_only_in_its_first_run(tmp_path: Path) -> None:
+    script = block("snapshots", "python").replace("12 * 7", "print('computed')")
+    command = [sys.executable, "-c", script]
+
+    outputs = [subprocess.check_output(command, cwd=tmp_path, text=True, timeout=100) for _ in range(2)]
+
+    assert outputs == ["computed\n", ""]
 
 
 USE_DJANGO = """

@@ -2,6 +2,7 @@
 to what is there."""
 
 import ast
+import logging
 import re
 import subprocess
 import sys
@@ -18,8 +19,8 @@ from support.connecting import TIMEOUT_SECONDS
 from support.paths import DOCS, ROOT
 
 README = ROOT / "README.md"
-PAGES = [README, *sorted(DOCS.rglob("*.md"))]
-ARCHITECTURE = DOCS / "architecture.md"
+TEST_METHODS = ROOT / "tests_py/README.md"
+PAGES = [README, *sorted(DOCS.rglob("*.md")), TEST_METHODS]
 README_LINES_MAX = 200
 
 
@@ -112,6 +113,10 @@ def test_an_example_of_a_page_runs(block: Block, tmp_path: Path, monkeypatch: py
     source = source.replace('"local://shop', f'"local://{tmp_path.name}?timeout={TIMEOUT_SECONDS}')
     monkeypatch.setenv("CACHE_KEY", "a secret of 16 to 64 bytes")
     with ExitStack() as stack:
+        # An example may configure logging.
+        logger = logging.getLogger("distributed_consistent_cache")
+        stack.callback(logger.setLevel, logger.level)
+
         urls = {}
         for name in set(SERVER.findall(source)):
             server = servers.Server()
@@ -132,8 +137,8 @@ def close_caches(namespace: dict[str, Any]) -> None:
 
 
 GUIDES = (
-    "asyncio", "deployment", "fleet", "frameworks", "invalidation", "memoize", "memory", "migrate", "monitoring",
-    "near-cache", "nodes", "report", "servers", "signing", "snapshots", "timestamps", "unit-tests", "values",
+    "asyncio", "deployment", "fleet", "frameworks", "invalidation", "memoize", "migrate", "monitoring", "near-cache",
+    "nodes", "servers", "signing", "sizing", "snapshots", "timestamps", "troubleshooting", "unit-tests", "values",
 )  # fmt: skip
 
 
@@ -145,18 +150,18 @@ def test_a_page_for_users_has_examples(page: Path) -> None:
 # The pages with blocks other than Python, and the tests that run those. For `make` and `pip`, see
 # test_build_commands.py.
 OTHER_BLOCK_TESTS = {
-    "building": "project/docs/test_how_to.py",
-    "commands": "project/docs/test_how_to.py",
-    "report": "project/docs/test_how_to.py",
-    "servers": "project/docs/test_fleet_page.py",
-    "testing": "project/docs/test_how_to.py",
-    "tutorial": "project/docs/test_tutorial.py",
+    "docs/installation.md": "project/docs/test_how_to.py",
+    "docs/quickstart.md": "project/docs/test_quickstart.py",
+    "docs/reference/commands.md": "project/docs/test_how_to.py",
+    "docs/servers.md": "project/docs/test_fleet_page.py",
+    "docs/troubleshooting.md": "project/docs/test_how_to.py",
+    "tests_py/README.md": "project/docs/test_how_to.py",
 }
 
 
 def test_each_page_with_shell_or_configuration_blocks_has_a_test() -> None:
     other_block = re.compile(r"^ *```(?!python)\w", re.MULTILINE)
-    names = {page.stem for page in PAGES if page != README and other_block.search(page.read_text(encoding="utf-8"))}
+    names = {name_of(page) for page in PAGES if page != README and other_block.search(page.read_text(encoding="utf-8"))}
 
     assert names == OTHER_BLOCK_TESTS.keys()
 
@@ -176,17 +181,17 @@ def test_the_first_example_of_the_readme_runs_unchanged_without_a_server(tmp_pat
 
 
 def linked_file(cell: str) -> Path:
-    """The file that a cell of the architecture table links to. The link's text must name it."""
+    """The file that a cell of the table of features links to. The link's text must name it."""
     link = re.fullmatch(r"\[(.+)\]\((.+)\)", cell.strip())
     assert link, f"not a link: {cell}"
 
     name, target = link.groups()
     assert target.endswith(f"/{name}")
-    return ARCHITECTURE.parent / target
+    return TEST_METHODS.parent / target
 
 
-def test_each_feature_of_the_architecture_has_a_module_and_a_test() -> None:
-    table = ARCHITECTURE.read_text(encoding="utf-8").partition("| feature | module | test |")[2]
+def test_each_feature_has_a_module_and_a_test() -> None:
+    table = TEST_METHODS.read_text(encoding="utf-8").partition("| feature | module | test |")[2]
     rows = re.findall(r"^\| (.*) \|$", table, re.MULTILINE)
     assert rows
 
@@ -206,6 +211,7 @@ def anchors(page: Path) -> set[str]:
 
 OTHER_PAGES = [ROOT / name for name in ("CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md", "python/README.md")]
 OTHER_PAGES += sorted((ROOT / "src").rglob("*.md"))
+OTHER_PAGES += [ROOT / "benches/README.md", *sorted(ROOT.glob("tests_py/*/README.md"))]
 
 
 @pytest.mark.parametrize("page", [*PAGES, *OTHER_PAGES], ids=name_of)

@@ -3,6 +3,7 @@
 docs/*.md  ->  mkdocs, strict  ->  a folder of pages  ->  a browser that opens them as files
 """
 
+import json
 import os
 import re
 import subprocess
@@ -122,6 +123,21 @@ def test_the_architecture_diagrams_load_without_a_network(site: Path, phone: Any
     assert 0 not in widths
 
 
+def test_the_search_covers_the_manual_and_no_repository_file(site: Path) -> None:
+    entries = json.loads((site / "search/search_index.json").read_text(encoding="utf-8"))["docs"]
+    indexed = {Path(entry["location"].partition("#")[0]) for entry in entries}
+
+    assert indexed == {page for page in PAGES if not page.is_relative_to("source")}
+
+
+def test_the_reference_shows_memoize_as_a_decorator_of_any_function(site: Path) -> None:
+    page = (site / "reference/cache-memoize.html").read_text(encoding="utf-8")
+    signature = page.partition('id="distributed_consistent_cache.Cache.memoize"')[2].partition("</pre>")[0]
+
+    assert "negative_ttl" in signature
+    assert "Coroutine" not in signature
+
+
 def test_the_reference_has_every_public_name(site: Path) -> None:
     text = "".join(page.read_text(encoding="utf-8") for page in (site / "reference").glob("*.html"))
     there = {name.rpartition(".")[2] for name in re.findall(r'id="distributed_consistent_cache\.([\w.]+)"', text)}
@@ -150,7 +166,7 @@ def test_no_table_row_is_rendered_as_text(site: Path, name: Path) -> None:
 
 
 def test_a_link_to_a_file_of_the_repository_shows_it(site: Path) -> None:
-    page = (site / "testing.html").read_text(encoding="utf-8")
-    (shown,) = set(re.findall(r'href="(source/tests_py/contract/test_bulk[^"#]*)"', page))
-    assert "test_bulk.py" in (site / shown).read_text(encoding="utf-8")
+    page = (site / "requirements.html").read_text(encoding="utf-8")
+    (shown,) = set(re.findall(r'href="(source/tests_py/mission/test_extras[^"#]*)"', page))
+    assert "test_extras.py" in (site / shown).read_text(encoding="utf-8")
     assert not re.findall(r'href="\.\./(?:src|tests)', page)

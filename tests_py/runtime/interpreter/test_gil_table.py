@@ -1,4 +1,4 @@
-"""Each call holds or releases the GIL as the tables in `docs/architecture.md` say.
+"""Each call holds or releases the GIL as the tables in `docs/reference/runtime.md` say.
 
 An observer thread counts its turns. The switch interval is so long that it gets one only if a call releases the GIL.
 """
@@ -25,7 +25,7 @@ from distributed_consistent_cache import Cache, Node
 from support.helpers import wait_until
 from support.paths import DOCS
 
-ARCHITECTURE = DOCS / "architecture.md"
+REFERENCE = DOCS / "reference/runtime.md"
 OPERATORS = {"in", "len", "iter"}
 
 # The observer misses some releases of a microsecond, but not this many.
@@ -45,7 +45,7 @@ Call = Callable[[], object]
 
 def read_table(heading: str) -> dict[str, str]:
     """Return the rule for each call in the table with this heading."""
-    table = ARCHITECTURE.read_text(encoding="utf-8").split(f"| calls | {heading} |\n|---|---|\n")[1].split("\n\n")[0]
+    table = REFERENCE.read_text(encoding="utf-8").split(f"| calls | {heading} |\n|---|---|\n")[1].split("\n\n")[0]
     rows = (line.strip("| ").split(" | ") for line in table.splitlines())
     return {name: rule for calls, rule in rows for name in re.findall(r"`(.+?)`", calls)}
 

@@ -1,4 +1,4 @@
-"""What docs/tutorial.md has the reader type is typed, and what it shows is seen.
+"""What docs/quickstart.md has the reader type is typed, and what it shows is seen.
 
 a block of the page   ->  `$ ..`        typed into a terminal; what does not end keeps it, and the next is another
                       ->  `>>> ..`      typed into Python
@@ -97,7 +97,7 @@ class Numbers:
 
 def prepared(folder: Path, port: int) -> tuple[str, dict[str, str]]:
     """The page, for a port that is free, and what its reader has."""
-    page = (DOCS / "tutorial.md").read_text(encoding="utf-8").replace(":8000", f":{port}")
+    page = (DOCS / "quickstart.md").read_text(encoding="utf-8").replace(":8000", f":{port}")
     (folder / "dist").symlink_to(ROOT / "dist")
     (folder / ".curlrc").write_text("silent\nnoproxy = *\n")
     environment = os.environ | {"UVICORN_PORT": str(port), "CURL_HOME": str(folder), "TMPDIR": str(folder)}
@@ -115,7 +115,7 @@ def prepared(folder: Path, port: int) -> tuple[str, dict[str, str]]:
 
 
 @outside.needs("server")
-def test_tutorial_output_matches_the_page(tmp_path: Path) -> None:
+def test_quickstart_output_matches_the_page(tmp_path: Path) -> None:
     (page, environment), numbers, session = prepared(tmp_path, free_port()), Numbers(), ""
     with ExitStack() as open_ones:
         terminal = server = open_ones.enter_context(opened(tmp_path, environment))
