@@ -1,13 +1,16 @@
 //! Changes of a fleet's membership beside evictions and paused clients, step by step on modelled servers.
 
+use std::rc::Rc;
+
 use distributed_consistent_cache::Error;
 use distributed_consistent_cache::remote::backend::{Backend, Settings};
 use distributed_consistent_cache::remote::client::Client;
 use distributed_consistent_cache::remote::fleet::Fleet;
 use distributed_consistent_cache::remote::fleet::topology::Topology;
+use distributed_consistent_cache::remote::protocol::member::Consent;
 use distributed_consistent_cache::remote::protocol::transport::Transport;
 use distributed_consistent_cache::simulation::servers::direct::Direct;
-use distributed_consistent_cache::simulation::servers::model::Server;
+use distributed_consistent_cache::simulation::servers::model::{Memory, Server};
 use distributed_consistent_cache::system::block_on::block_on;
 
 use crate::fleet::{client_of, connect, get, pair, put};
@@ -45,6 +48,109 @@ fn finish_rebalance(client: &Client<Fleet<Direct>>) {
 
 fn evict_topologies(servers: &Direct) {
     servers.servers.borrow_mut().iter_mut().for_each(Server::evict_topology);
+}
+
+fn addresses(client: &Client<Fleet<Direct>>) -> Vec<String> {
+    let view = client.backend.view();
+    view.topology
+        .members
+        .iter()
+        .map(|member| member.address.clone())
+        .collect()
+}
+
+#[test]
+fn all_servers_are_replaced_without_waiting_for_a_rebalance() {
+    for replicas in [1, 2] {
+        let servers = Direct::new(2);
+        let client = connect(&servers, replicas);
+        put_all(&client, "old", 1);
+        for (old, new) in [(0, "sim:2"), (1, "sim:3")] {
+            servers.add();
+            block_on(client.backend.add_server(new, 1)).expect("all are up");
+            block_on(client.backend.remove_server(old)).expect("all are up");
+        }
+        assert_all_are(&client, "old");
+
+        finish_rebalance(&client);
+        assert_eq!(addresses(&client), ["sim:2", "sim:3"]);
+        assert_all_are(&client, "old");
+    }
+}
+
+#[test]
+fn change_waits_for_the_lease_of_another_thread_of_its_client() {
+    let servers = Direct::new(3);
+    let client = Rc::new(connect(&servers, 2));
+    let other_thread = Rc::clone(&client);
+    servers.add();
+    servers.after_round_trip(move |servers| {
+        let began_us = servers.now_us();
+        block_on(other_thread.backend.remove_server(0)).expect("the lease expires");
+        assert!(servers.now_us() - began_us > 2_000_000);
+    });
+
+    block_on(client.backend.add_server("sim:3", 1)).expect("a majority");
+    finish_rebalance(&client);
+    assert_eq!(addresses(&client), ["sim:1", "sim:2", "sim:3"]);
+}
+
+#[test]
+fn lost_majority_is_removed_only_by_force() {
+    let servers = Direct::new(3);
+    let client = connect(&servers, 3);
+    put_all(&client, "kept", 1);
+    for lost in [0, 1] {
+        servers.servers.borrow_mut()[lost].is_up = false;
+    }
+
+    assert!(matches!(
+        block_on(client.backend.remove_server(0)),
+        Err(Error::Quorum { .. })
+    ));
+    assert_eq!(
+        block_on(client.backend.remove_server_with(0, Consent::Force)),
+        Ok(false)
+    );
+    block_on(client.backend.remove_server(1)).expect("the one that stays is up");
+
+    finish_rebalance(&client);
+    assert_eq!(addresses(&client), ["sim:2"]);
+    assert_all_are(&client, "kept");
+}
+
+#[test]
+fn shorter_url_does_not_shrink_a_fleet_whose_servers_have_restarted_empty() {
+    // A digest orders two first records, so several sizes are needed to see both orders.
+    for count in 3..9 {
+        for is_running in [true, false] {
+            let servers = Direct::new(count);
+            let running = connect(&servers, 2);
+            for server in [0, 1] {
+                servers.restart(server, |server| server.memory = Memory::default());
+            }
+            let short = new_client(&servers, 2, 2);
+
+            let full = if is_running {
+                running
+            } else {
+                new_client(&servers, count, 2)
+            };
+            finish_rebalance(&full);
+            block_on(short.backend.heartbeat());
+            assert_eq!(addresses(&full), servers.addresses());
+            assert_eq!(addresses(&short), servers.addresses());
+        }
+    }
+}
+
+#[test]
+fn client_stores_no_first_record_over_one_that_came_after_its_heartbeat() {
+    for (quick, late) in [(1, 2), (2, 1)] {
+        let servers = Direct::new(2);
+        servers.after_round_trip(move |servers| drop(new_client(servers, 2, quick)));
+        assert_eq!(new_client(&servers, 2, late).backend.replicas(), quick);
+    }
 }
 
 #[test]

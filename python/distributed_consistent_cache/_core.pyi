@@ -1051,8 +1051,23 @@ class _ServerOps:
         local cache running.
         """
     @staticmethod
-    def remove_server(cache: Cache[Any], server: int) -> None:
-        """Removes a server from the member list, and stops no local server."""
+    def add_server(cache: Cache[Any], url: str, node: int) -> int:
+        """Adds a server to the member list, under the id `node` if that is free.
+        Returns its id.
+        """
+    @staticmethod
+    def awaited_leavers(cache: Cache[Any]) -> list[int]:
+        """Returns the ids of the leaving servers that are down, and whose keys
+        the rebalance waits for.
+        """
+    @staticmethod
+    def mark_provisional(cache: Cache[Any]) -> None:
+        """Lets a client with more URLs add its other servers to this new cache."""
+    @staticmethod
+    def remove_server(cache: Cache[Any], server: int, *, force: bool = False) -> bool:
+        """Removes a server from the member list, and stops no local server.
+        Returns whether keys are lost with it.
+        """
     @staticmethod
     def peek(cache: Cache[Any]) -> list[ServerStatus]:
         """Like `Cache.servers`, but an idle client stays idle."""
@@ -2172,7 +2187,7 @@ class Cache(Generic[_Value]):
 
         Raises CacheError for an in-process cache, and ClosedError.
         """
-    def add_server(self, url: str) -> int:
+    def add_server(self, url: str, *, force: bool = False) -> int:
         """Adds a server and returns its id. Its share of the keys moves to it
         in the background, or with `sync`. Until then, reads use the
         previous owners.
@@ -2181,19 +2196,26 @@ class Cache(Generic[_Value]):
         seconds. They log in with the credentials of the first server that
         they were given.
 
+        force: as for `remove_server`.
+
         Raises ValueError for an invalid URL or above 100 servers,
         NoLiveNodeError if the server is unreachable or unusable,
         QuorumError if too few servers stored the change (it may still take
         effect), CacheError for an in-process cache, and ClosedError.
         """
-    def remove_server(self, server: _Int) -> None:
+    def remove_server(self, server: _Int, *, force: bool = False) -> None:
         """Removes a server, even one that is down. Its keys are rebalanced in
-        the background, or with `sync`.
+        the background, or with `sync`. If it is down, the keys that only it
+        holds are lost, with a warning.
 
         On `Cache.local` it waits for that, at least 3 seconds, and stops the
         server. If another node is down, both happen after its recovery.
 
         server: its id in `servers()`.
+
+        force: makes the change without a majority of the servers, and stops
+        waiting for one that has failed since its removal. Use it only if they
+        are gone for good: clients that still reach them form a second cache.
 
         Raises ValueError if there is no such server or it is the last, and
         otherwise as `add_server` does.

@@ -239,6 +239,12 @@ pub(crate) fn instantiated(py: Python<'_>, error: PyErr) -> PyErr {
 #[cold]
 pub(crate) fn raise(error: Error) -> PyErr {
     let message = error.to_string();
+    raise_with_message(error, message)
+}
+
+/// The Python exception for an error of the core, with a more precise message.
+#[cold]
+pub(crate) fn raise_with_message(error: Error, message: String) -> PyErr {
     let mut cause = &error;
     if let Error::BrokenOff { cause: inner, .. } = &error {
         cause = inner;

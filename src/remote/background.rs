@@ -1,6 +1,9 @@
 //! The background thread of a cache on servers: heartbeats, recovery, lease renewal, repair, advice and events. One per
 //! cache and process.
+//!
+//! Invariant: a repair delays heartbeats, retries and renewals by one of its round trips at most.
 
+use std::cell::{Cell, RefCell};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -69,7 +72,8 @@ impl Servers {
     /// One round of background work. `initial` holds the servers' states when the thread was started.
     fn tick(self: &Arc<Self>, initial: &[(NodeId, State)], last_repair_us: &mut Option<u64>, last_audit: &mut Instant) {
         let backend = self.backend();
-        let mut reported = self.reported.lock().take();
+        let reported = RefCell::new(self.reported.lock().take());
+        let last_upkeep = Cell::new(None);
         let listen = || {
             self.track_invalidations();
             // Also flushes the near cache periodically where no invalidations arrive.
@@ -78,17 +82,27 @@ impl Servers {
         let report = || {
             let status = self.status();
             log_advice(&status);
-            if let Some(reported) = &mut reported {
+            if let Some(reported) = &mut *reported.borrow_mut() {
                 reported.report(&backend.roster(), status, &self.events);
             }
+            last_upkeep.set(Some(Instant::now()));
         };
 
         // A repair can take minutes. After `close`, another client takes it over when the lease has expired.
         let is_open = || !backend.shared().is_closed();
-        if block_on_while(self.client.tick(last_repair_us, listen, report), is_open).is_none() {
+        let between_round_trips = || {
+            if is_open() && last_upkeep.get().is_some_and(|ended| self.is_upkeep_due(ended)) {
+                block_on_while(self.client.upkeep(listen), is_open);
+                block_on_while(self.publish_if_due(), is_open);
+                report();
+            }
+            is_open()
+        };
+        if block_on_while(self.client.tick(last_repair_us, listen, report), between_round_trips).is_none() {
             return;
         }
 
+        self.review_given_servers();
         self.measure_server_load();
         if last_audit.elapsed() >= AUDIT_EVERY && !backend.shared().activity.skips_checks() {
             block_on(self.audit());
@@ -98,9 +112,18 @@ impl Servers {
 
         let roster = backend.roster();
         let status = self.status();
-        let mut reported = reported.unwrap_or_else(|| ServerEvents::new(&roster, initial, &status));
+        let mut reported = reported
+            .take()
+            .unwrap_or_else(|| ServerEvents::new(&roster, initial, &status));
         reported.report(&roster, status, &self.events);
         *self.reported.lock() = Some(reported);
+    }
+
+    /// Whether a tick would begin now if the last one had `ended` without a repair.
+    fn is_upkeep_due(&self, ended: Instant) -> bool {
+        let backend = self.backend();
+        let is_requested = || backend.shared().take_heartbeat_request();
+        ended.elapsed() >= heartbeat_period(backend) || ended.elapsed() >= EARLY_HEARTBEAT && is_requested()
     }
 
     /// Tells the near cache how busy the servers are, while it receives many pushes.
@@ -142,12 +165,17 @@ fn open(servers: &Weak<Servers>) -> Option<Arc<Servers>> {
         .filter(|servers| !servers.backend().shared().is_closed())
 }
 
+/// The longest pause between two heartbeats.
+fn heartbeat_period(backend: &impl Backend) -> Duration {
+    // A lagging server must be noticed before near-cache entries exceed their staleness bound.
+    let near = backend.shared().settings.near;
+    near.map_or(HEARTBEAT, |near| HEARTBEAT.min(near.staleness / 2))
+}
+
 /// The pause from now until the next heartbeat.
 pub fn heartbeat_pause(backend: &impl Backend) -> Duration {
     let shared = backend.shared();
-    // A lagging server must be noticed before near-cache entries exceed their staleness bound.
-    let near = shared.settings.near;
-    let period = near.map_or(HEARTBEAT, |near| HEARTBEAT.min(near.staleness / 2));
+    let period = heartbeat_period(backend);
     if !shared.activity.is_idle() {
         return period;
     }
@@ -178,6 +206,8 @@ fn run(weak: &Weak<Servers>, initial: &[(NodeId, State)], woken: &Receiver<()>) 
     let mut last_repair_us = None;
     let mut last_audit = Instant::now();
     while let Some(servers) = open(weak) {
+        // One tick serves all the wake-ups from the time of a repair.
+        woken.try_iter().for_each(drop);
         let turn = servers.tick_turn.lock();
         servers.tick(initial, &mut last_repair_us, &mut last_audit);
         drop(turn);

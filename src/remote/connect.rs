@@ -11,9 +11,8 @@ use super::fleet::Fleet;
 use super::fleet::topology::Topology;
 use super::protocol::keyspace::Keyspace;
 use super::protocol::member::State;
-use super::protocol::transport::Transport;
 use super::reports::publisher::Reporting;
-use super::reports::status::warn_if_unused;
+use super::reports::status::log_advice;
 use super::selection::SelectedBackend;
 use super::transport::RespTransport;
 use crate::near;
@@ -21,6 +20,7 @@ use dcc_core::model::config::Quorum;
 use dcc_core::model::error::Error;
 use dcc_core::model::escape::Escaped;
 use dcc_core::model::hybrid_clock::ManualClock;
+use dcc_core::model::ids::NodeId;
 use dcc_core::store::{ShouldContinue, throttled};
 use dcc_core::system::block_on::block_on;
 use dcc_resp::wire::{self, Accepts, Endpoint, Target, parse_urls};
@@ -169,17 +169,15 @@ fn with_given_url(mut error: Error, given: &[Endpoint]) -> Error {
 /// Both backends for these targets. Neither is connected yet.
 fn backends(
     targets: &[Target],
+    ids: Option<&[NodeId]>,
     replicas: u8,
     options: &Options,
     near_adaptive: bool,
     purpose: Purpose,
 ) -> Result<SelectedBackend, Error> {
-    let servers = targets.iter().filter_map(|target| {
-        if let Target::Server(server) = target {
-            Some(server)
-        } else {
-            None
-        }
+    let servers = targets.iter().filter_map(|target| match target {
+        Target::Server(server) => Some(server),
+        Target::Sentinel { .. } => None,
     });
     let given: Vec<Endpoint> = servers.cloned().collect();
     let EntryPoints {
@@ -194,8 +192,11 @@ fn backends(
         .chain(given.is_empty().then_some(template))
         .map(Endpoint::to_string)
         .collect();
-    let topology =
-        Topology::first(&addresses, replicas, tombstone_ms).map_err(|error| with_given_url(error, &given))?;
+    let topology = match ids {
+        Some(ids) => Topology::numbered(ids.iter().copied().zip(addresses), replicas, tombstone_ms),
+        None => Topology::first(&addresses, replicas, tombstone_ms),
+    };
+    let topology = topology.map_err(|error| with_given_url(error, &given))?;
 
     let attempt = ATTEMPT_MIN.max(options.timeout.saturating_mul(4));
     let connect_timeout = options.connect_timeout.map_or(attempt, |limit| limit.min(attempt));
@@ -315,9 +316,25 @@ impl Servers {
         near_adaptive: bool,
         should_continue: ShouldContinue<'_>,
     ) -> Result<Arc<Self>, Error> {
+        Self::connect_numbered(purpose, targets, None, options, near_adaptive, should_continue)
+    }
+
+    /// Connects like [`Servers::connect_for`]. `ids` numbers the targets, for a local cache that has been resized. They
+    /// are a fleet then, even if fewer are left than there are replicas.
+    ///
+    /// # Errors
+    /// Those of [`Servers::connect_while`].
+    pub fn connect_numbered(
+        purpose: Purpose,
+        targets: Vec<Target>,
+        ids: Option<&[NodeId]>,
+        options: Options,
+        near_adaptive: bool,
+        should_continue: ShouldContinue<'_>,
+    ) -> Result<Arc<Self>, Error> {
         let count = u8::try_from(targets.len()).unwrap_or(u8::MAX);
         let replicas = options.replicas.unwrap_or(count.clamp(1, 2));
-        if !(1..=count).contains(&replicas) {
+        if ids.is_none() && !(1..=count).contains(&replicas) {
             return Err(invalid("replicas", replicas, format!("from 1 to {count}")));
         }
         if options.timeout < Duration::from_millis(1) {
@@ -329,7 +346,10 @@ impl Servers {
         }
 
         let reporting = options.reporting.filter(|_| !options.only_looks);
-        let backend = backends(&targets, replicas, &options, near_adaptive, purpose)?;
+        let mut backend = backends(&targets, ids, replicas, &options, near_adaptive, purpose)?;
+        if ids.is_some() {
+            backend.choose_fleet();
+        }
         let servers = Arc::new(Self::new(backend, targets, options.default_ttl, reporting));
         let read_only = options.only_looks;
 
@@ -345,10 +365,9 @@ impl Servers {
         block_on(servers.audit());
 
         if !read_only {
-            if let Some(fleet) = servers.backend().fleet().filter(|_| servers.backend().is_fleet()) {
-                let unused = fleet.unused_addresses();
-                let unused: Vec<_> = unused.iter().map(|address| fleet.transport().url_of(address)).collect();
-                warn_if_unused(&unused, fleet.replicas(), replicas);
+            servers.review_given_servers();
+            if servers.audits.load().iter().any(|audit| audit.shares_host) {
+                log_advice(&servers.status());
             }
             if !servers.backend().is_fleet() && !servers.backend().exists() {
                 // Marks the prefix as in use, even if this process ends before its first background tick.
@@ -374,7 +393,7 @@ impl Servers {
             timeout: ATTEMPT_MIN,
             ..Options::default()
         };
-        let backend = backends(targets, 1, &options, false, Purpose::Monitoring)?;
+        let backend = backends(targets, None, 1, &options, false, Purpose::Monitoring)?;
         let servers = Self::new(backend, targets.to_vec(), None, None);
         block_on(servers.backend().heartbeat());
         servers.find_prefixes(should_continue)

@@ -15,15 +15,11 @@ use super::backend::fresh::Freshness;
 use super::backend::{Backend, ServerState};
 use super::client::Client;
 use super::client::check::Checked;
-use super::protocol::member::State;
-use super::protocol::transport::Transport;
 use super::reports::events::ServerEvents;
 use super::reports::publisher::{Publisher, Reporting};
 pub use super::reports::status::ServerStatus;
-use super::reports::status::same_as;
 use super::selection::SelectedBackend;
 use super::tracking::Trackers;
-use super::transport::endpoint;
 use crate::near::Near;
 use dcc_core::model::dictionary::Dictionary;
 use dcc_core::model::error::Error;
@@ -35,7 +31,7 @@ use dcc_core::system::block_on::{block_on, block_on_while};
 use dcc_core::system::lock::{Mutex, OnlyThread, RawLock, raw, reset_dataless};
 use dcc_core::telemetry::events::Events;
 use dcc_core::telemetry::profile::Profile;
-use dcc_resp::wire::{ConnectionError, Target};
+use dcc_resp::wire::Target;
 
 /// A cache on Valkey or Redis servers. Any number of threads may share it.
 pub struct Servers {
@@ -167,78 +163,6 @@ impl Servers {
         self.status()
     }
 
-    /// Adds a server and returns its number. A single server becomes a fleet.
-    ///
-    /// # Errors
-    /// [`Error::Url`], [`Error::Unreachable`] if it does not answer or cannot be used, [`Error::Invalid`] under
-    /// Sentinel or in a cluster, and [`Error::Quorum`] if too few servers stored the change. The change may then still
-    /// take effect.
-    pub fn add(&self, url: &str) -> Result<NodeId, Error> {
-        let endpoint = endpoint(url)?;
-        let backend = self.backend();
-        let shown = endpoint.url();
-        block_on(backend.ready())?;
-        let fleet = backend.fleet().ok_or_else(|| managed_by_servers(&shown))?;
-
-        let unreachable = |why: ConnectionError| Error::Unreachable {
-            why: format!("{shown}: {why}"),
-        };
-        let (address, run) = fleet.transport().connect_new_server(endpoint).map_err(unreachable)?;
-
-        let roster = backend.roster();
-        let same = roster.servers.iter().find(|server| run != 0 && server.run == run);
-        match same {
-            Some(same) if same.member.address == address && !backend.is_fleet() => return Ok(same.id()),
-            Some(same) if same.member.address != address => {
-                return Err(Error::Unreachable {
-                    why: format!("{shown}: {}", same_as(&fleet.transport().url_of(&same.member.address))),
-                });
-            }
-            _ => {}
-        }
-
-        let is_unusable = |server: &&ServerState| server.state != State::Live || server.run == 0;
-        if !backend.is_fleet()
-            && let Some(single) = backend.roster().servers.iter().find(is_unusable)
-        {
-            let why = "a fleet can only start from a server that is up and reports its run_id in INFO";
-            return Err(Error::Unreachable {
-                why: format!("{}: {why}", fleet.transport().url_of(&single.member.address)),
-            });
-        }
-
-        block_on(backend.convert_to_fleet());
-        block_on(fleet.add_server(&address, 1))?;
-
-        let joined = self
-            .status()
-            .into_iter()
-            .find(|server| server.address == address)
-            .map(|server| server.id);
-        joined.ok_or_else(|| Error::Unreachable {
-            why: format!("{shown}: another process has removed it again"),
-        })
-    }
-
-    /// Removes a server of a fleet. Its keys move to the other servers in the background.
-    ///
-    /// # Errors
-    /// [`Error::NoSuchNode`], [`Error::Invalid`] for the last server, and [`Error::Quorum`] as for [`Servers::add`].
-    pub fn remove(&self, server: NodeId) -> Result<(), Error> {
-        let backend = self.backend();
-        block_on(backend.ready())?;
-        let fleet = backend.fleet().ok_or_else(|| managed_by_servers(&server.to_string()))?;
-        if !backend.is_fleet() {
-            let expected = "a server of a fleet: the only server cannot be removed".to_owned();
-            return Err(Error::Invalid {
-                argument: "server",
-                value: server.to_string(),
-                expected,
-            });
-        }
-        block_on(fleet.remove_server(server))
-    }
-
     /// Compares the replicas of all keys. Changes nothing.
     ///
     /// # Errors
@@ -324,17 +248,6 @@ impl Servers {
     }
 }
 
-/// The error for changing the members of a cluster or of a Sentinel service.
-fn managed_by_servers(server: &str) -> Error {
-    let expected =
-        "added to or removed from a fleet: change a Cluster or a Sentinel service with the servers' own tools";
-    Error::Invalid {
-        argument: "server",
-        value: server.to_owned(),
-        expected: expected.to_owned(),
-    }
-}
-
 /// What the last check found out about a server.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Audit {
@@ -342,4 +255,6 @@ pub(super) struct Audit {
     /// `maxmemory-clients` is 0. `Some(false)` also if it cannot be read, so that it is not asked for again.
     pub(super) lacks_client_limit: Option<bool>,
     pub(super) keys_without_ttl: u64,
+    /// Some of its keys have all their replicas on its host.
+    pub(super) shares_host: bool,
 }

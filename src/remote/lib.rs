@@ -3,6 +3,7 @@
 //! ```text
 //!   engine.rs, store.rs, nodes.rs   `Servers`, which runs the operations; connect.rs creates it
 //!     background.rs, tracking.rs    its threads: the heartbeat, and the invalidation listeners
+//!     members.rs                    adding and removing servers
 //!     reports/, snapshots/          status, statistics and events; save and restore
 //!     stalls.rs                     whether a framework backend should wait for a silent server
 //!   client/                         every operation, the same on every backend
@@ -30,6 +31,7 @@ pub mod deployment;
 pub mod engine;
 pub mod executor;
 pub mod fleet;
+mod members;
 pub mod near;
 mod nodes;
 pub mod protocol;

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | one URL | deployment; fleet from the moment that the server's membership record lists others |
 //! | several URLs | fleet; deployment if the first server to answer is a cluster node |
+//! | the nodes of a local cache that was resized | fleet |
 //! | a Sentinel URL | deployment |
 //!
 //! The choice can only be made once a server answers, which may be long after `connect`. So both backends exist from
@@ -73,6 +74,11 @@ impl SelectedBackend {
             is_fleet: AtomicBool::new(has_several_urls),
             is_undecided: AtomicBool::new(has_several_urls),
         }
+    }
+
+    /// Chooses the fleet now, even for one URL.
+    pub(super) fn choose_fleet(&mut self) {
+        *self.is_fleet.get_mut() = true;
     }
 
     #[inline]

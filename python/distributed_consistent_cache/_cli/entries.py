@@ -8,13 +8,14 @@ import argparse
 import ast
 import json
 import os
+import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
-from .. import Cache, CacheError, SerializationError, _core
+from .. import Cache, CacheError, NoLiveNodeError, SerializationError, _core
 from .._base.options import is_local_url
-from .._base.text import escape_text, print_error
+from .._base.text import escape_text, pluralize, print_error, quoted, wrapped
 from .fleet import EXIT_FAILED, PREFIX_VARIABLE, SERVERS_VARIABLE, server_url, start_server_command
 
 KEY_VARIABLE: Final = "DCCACHE_SIGNING_KEY"
@@ -109,8 +110,28 @@ def _open(arguments: argparse.Namespace, *, creates_cache: bool) -> Cache[Any]:
         "near": None,
         "report_interval": None,
     }
-    # A local cache knows the replicas for a new prefix.
-    return Cache.from_url(locations[0], **options) if is_local else Cache.connect(urls, **options)
+    if is_local:
+        # A local cache knows the nodes and replicas for a new prefix.
+        return Cache.from_url(locations[0], **options)
+
+    is_new = creates_cache and not _has_cache(urls, prefix)
+    cache = Cache.connect(urls, **options)
+    if is_new:
+        # The servers of a larger fleet may have restarted empty.
+        _core._ServerOps.mark_provisional(cache)
+        if not arguments.json:
+            where = pluralize(len(cache.servers()), "server")
+            print(wrapped(f"Started a new cache with the prefix {quoted(prefix)} on {where}."), file=sys.stderr)
+    return cache
+
+
+def _has_cache(urls: list[str], prefix: str) -> bool:
+    try:
+        _core.look_at_servers(urls, prefix=prefix).close()
+    except NoLiveNodeError as error:
+        # The caller reports a server that does not answer, after its longer timeout.
+        return "none has a cache" not in str(error)
+    return True
 
 
 def _add_get_arguments(parser: argparse.ArgumentParser) -> None:

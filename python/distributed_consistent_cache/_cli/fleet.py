@@ -49,6 +49,11 @@ PREFIX_VARIABLE: Final = "DCCACHE_PREFIX"
 EXIT_FAILED: Final = 1
 EXIT_NOT_ALL_WELL: Final = 3
 
+WAITS_FOR: Final = (
+    "The rebalance waits for server {server}, which has the only replica of some keys. Bring it back, or give those "
+    "keys up with `dccache fleet remove {server} --force`."
+)
+
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the command's actions and their options."""
@@ -68,6 +73,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
             subparser.add_argument("url", metavar="URL", help="the new server; it uses the same login as the others")
         if action == "remove":
             subparser.add_argument("server", metavar="ID", type=_server_id, help="the server's id in `status`")
+        if action in {"add", "remove"}:
+            subparser.add_argument(
+                "--force",
+                action="store_true",
+                help="the servers that are down are gone for good: need no majority, and give up a removed one's keys",
+            )
         if action == "repair":
             subparser.add_argument(
                 "--watch",
@@ -208,12 +219,17 @@ def status_text(said: dict[str, Any]) -> str:
         lines.append(wrapped(f"server {server['id']}{version}: {server.get('url', server['address'])}"))
         problems = [server["trouble"], *(advice for advice in server["advice"] if advice not in server["trouble"])]
         lines.extend(wrapped(f"  {problem}") for problem in problems if problem)
+
+    for server in said.get("waits_for", []):
+        lines += ["", wrapped(WAITS_FOR.format(server=server))]
     return "\n".join(lines)
 
 
 def _headline(servers: int, replicas: int, not_live: int) -> str:
     if servers == 1:
         return f"1 server; {'not live' if not_live else 'live'}"
+
+    replicas = min(replicas, servers)
     # Not "1 replica": the primaries of a Cluster may have replicas that the client does not see.
     placement = "each entry written to one of them" if replicas == 1 else f"{replicas} replicas of each entry"
     return f"{servers:,} servers, {placement}; " + (f"{not_live} of them not live" if not_live else "all live")
@@ -229,9 +245,30 @@ def _check(arguments: argparse.Namespace, cache: Cache[Any]) -> Said:
     down = [server.id for server in cache.servers() if server.state == "down"]
     # No other server lists the keys whose replicas are all down, so the counts do not show that some were left out.
     result = {"well": keys == found["agree"] and not down, "keys": keys, "down": down, **found}
+    result["warnings"] = _placement_warnings(cache)
 
     text = _unreplicated_text if cache.replicas == 1 and keys == found["agree"] else check_text
-    return result, lambda result: text(result) + _advice_for_local(cache)
+    return result, lambda result: _with_warnings(text(result) + _advice_for_local(cache), result)
+
+
+def _placement_warnings(cache: Cache[Any]) -> list[str]:
+    """Return the reasons why one failure can cost more keys than the number of replicas suggests."""
+    servers = cache.servers()
+    warnings = [
+        f"server {server.id}: {advice}"
+        for server in servers
+        for advice in server.advice
+        if "replicas on its host" in advice or "replicas are not independent" in advice
+    ]
+    if len(servers) < cache.replicas:
+        warnings.append(
+            f"the fleet has only {pluralize(len(servers), 'server')} for {cache.replicas} replicas: add one"
+        )
+    return warnings
+
+
+def _with_warnings(text: str, result: dict[str, Any]) -> str:
+    return "\n".join([text, *(wrapped(f"Warning: {warning}.") for warning in result["warnings"])])
 
 
 def _unreplicated_text(result: dict[str, Any]) -> str:
@@ -279,10 +316,16 @@ HOW_TO_MEND: Final = (
 
 def _repair(arguments: argparse.Namespace, cache: Cache[Any]) -> Said:
     report = _with_progress(arguments, lambda progress: _core.repair_servers(cache, progress=progress))
-    servers = [server_fields(server) for server in cache.servers()]
-    result = {"well": report.converged, "replicas": cache.replicas, "servers": servers}
+    result = watch.fleet_status(cache)
+    result["well"] = report.converged and not result["rebalancing"]
+    result["warnings"] = _placement_warnings(cache)
     advice = _advice_for_local(cache)
-    return result, lambda result: f"{wrapped(_repair_outcome(result))}{advice}\n\n{status_text(result)}"
+
+    def format_text(result: dict[str, Any]) -> str:
+        outcome = _with_warnings(wrapped(_repair_outcome(result)) + advice, result)
+        return f"{outcome}\n\n{status_text(result)}"
+
+    return result, format_text
 
 
 ENDS: Final[Mapping[bool, str]] = {True: "All servers are up and in sync.", False: "The repair is incomplete."}
@@ -290,15 +333,19 @@ ENDS: Final[Mapping[bool, str]] = {True: "All servers are up and in sync.", Fals
 
 def _repair_outcome(result: dict[str, Any]) -> str:
     if result["well"]:
-        return ENDS[True]
+        return "The server is removed." if result.get("keys_lost") else ENDS[True]
 
     down = [server["id"] for server in result["servers"] if server["state"] == "down"]
+    if down and down == result["waits_for"]:
+        return f"{ENDS[False]} A leaving server is down, and its keys have not moved."
+
+    down = [server for server in down if server not in result["waits_for"]]
     cause = _advice_for_down(down) if down else "Check that each server has free memory and accepts writes."
     return f"{ENDS[False]} {cause}"
 
 
 def _add(arguments: argparse.Namespace, cache: Cache[Any]) -> Said:
-    cache.add_server(arguments.url)
+    cache.add_server(arguments.url, force=arguments.force)
     return _rebalance(arguments, cache)
 
 
@@ -308,10 +355,16 @@ def _remove(arguments: argparse.Namespace, cache: Cache[Any]) -> Said:
         from .._local import resize, start
 
         # A node of a local cache must leave all prefixes, and its server must stop.
-        resize.remove(Path(address.removeprefix("unix://")).parent, start, cache, arguments.server)
+        folder = Path(address.removeprefix("unix://")).parent
+        loses_keys = resize.remove(folder, start, cache, arguments.server, force=arguments.force)
     else:
-        cache.remove_server(arguments.server)
-    return _rebalance(arguments, cache)
+        loses_keys = _core._ServerOps.remove_server(cache, arguments.server, force=arguments.force)
+
+    result, format_text = _rebalance(arguments, cache)
+    result["keys_lost"] = loses_keys
+    if loses_keys:
+        result["warnings"].insert(0, f"server {arguments.server} was down, so the keys that only it held are lost")
+    return result, format_text
 
 
 def _rebalance(arguments: argparse.Namespace, cache: Cache[Any]) -> Said:

@@ -34,7 +34,13 @@ def fleet_status(cache: Cache[Any]) -> dict[str, Any]:
     servers = [server_fields(server) for server in _ServerOps.peek(cache)]
     is_rebalancing = any(_ServerOps.rebalancing(cache))
     is_healthy = all(server["state"] == "live" for server in servers) and not is_rebalancing
-    return {"well": is_healthy, "replicas": cache.replicas, "rebalancing": is_rebalancing, "servers": servers}
+    return {
+        "well": is_healthy,
+        "replicas": cache.replicas,
+        "rebalancing": is_rebalancing,
+        "waits_for": _ServerOps.awaited_leavers(cache),
+        "servers": servers,
+    }
 
 
 def _summary(status: dict[str, Any]) -> str:

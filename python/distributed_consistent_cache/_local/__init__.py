@@ -21,7 +21,7 @@ from .._base.text import quoted
 from .._core import Cache, CacheError, _ServerOps
 from .._from_url import local_options, node_count
 from .._runtime.green import sleep
-from . import control, folders, installations, launch, layout, location
+from . import control, folders, installations, launch, layout, location, resize
 from .launch import HOW_TO_INSTALL as HOW_TO_INSTALL
 from .layout import Layout, change_lock
 from .layout import update_settings as update_settings
@@ -66,11 +66,11 @@ def connect(name: str, bytes_max: int | None, options: dict[str, Any]) -> Cache[
         # The caller may want to recover them.
         options["connect_timeout"] = None
 
-    replicas = min(user.layout.replicas, len(files))
-    cache = Cache.connect([node.url for node in files], replicas=replicas, **options)
+    cache = Cache.connect(resize.member_urls(user.folder, user.layout), replicas=user.layout.replicas, **options)
     # The cache holds the callback, and so the locks, until it is closed or collected.
     cache.on_event(user)
     _ServerOps.set_local_nodes(cache, LocalNodes(user.folder, start))
+    resize.warn_if_renumbered(files, cache)
 
     if all(server.state == "cold" for server in cache.servers()):
         # A new fleet gets in sync only while all servers are up, so that must precede any `fail_node`.

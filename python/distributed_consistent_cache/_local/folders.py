@@ -70,6 +70,8 @@ class Members(NamedTuple):
     capacities: dict[str, int]
     # Whether `add_node` or `remove_node` has been called.
     is_resized: bool
+    # The leaving nodes that no prefix waits for while they are down.
+    given_up: tuple[int, ...] = ()
 
     @property
     def running(self) -> list[int]:
@@ -88,7 +90,9 @@ def members_of(folder: Path, started_nodes: int | None = None) -> Members:
     # After a crash, an earlier release may have started another layout without deleting the file.
     if stored.get("started_nodes") != started_nodes:
         return Members(list(range(started_nodes)), [], {}, is_resized=False)
-    return Members(stored["staying"], stored["leaving"], stored["capacities"], is_resized=True)
+
+    given_up = tuple(stored.get("given_up", []))
+    return Members(stored["staying"], stored["leaving"], stored["capacities"], is_resized=True, given_up=given_up)
 
 
 class NodeFiles:

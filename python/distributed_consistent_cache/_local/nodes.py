@@ -53,9 +53,9 @@ class LocalNodes:
         """Implement `Cache.add_node`."""
         return resize.add(self._folder, self._start, cache, capacity)
 
-    def remove(self, cache: Cache[Any], node: int) -> None:
+    def remove(self, cache: Cache[Any], node: int, force: bool) -> None:
         """Implement `Cache.remove_node` and `Cache.remove_server`."""
-        resize.remove(self._folder, self._start, cache, node)
+        resize.remove(self._folder, self._start, cache, node, force=force)
 
     def _wait_for_other_clients(self, cache: Cache[Any], failing: NodeFiles) -> None:
         """Let other clients find the recently recovered nodes, or a rolling restart would leave them no replica."""

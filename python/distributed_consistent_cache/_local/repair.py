@@ -16,8 +16,8 @@ import traceback
 from pathlib import Path
 from typing import Any, Final
 
-from .._core import Cache, CacheError, NoLiveNodeError, _ServerOps, list_caches, look_at_servers
-from . import control, folders, layout, logs
+from .._core import Cache, CacheError, NoLiveNodeError, QuorumError, _ServerOps, list_caches, look_at_servers
+from . import control, folders, layout, logs, resize
 from .folders import Members, NodeFiles
 
 POLL_SECONDS: Final = 0.25
@@ -152,8 +152,9 @@ class Repairer:
             if self._needs_application(observer) or not (has_work or len(self._clients) < IDLE_CLIENTS_MAX):
                 return
 
-        replicas = min(layout.stored(self._folder).replicas, len(urls))
-        self._clients[prefix] = _ServerOps.connect_for_repair(urls, prefix, replicas)
+        started = layout.stored(self._folder)
+        urls = resize.member_urls(self._folder, started)
+        self._clients[prefix] = _ServerOps.connect_for_repair(urls, prefix, started.replicas)
         self._visited_at[prefix] = time.monotonic()
         del self._listed[prefix]
 
@@ -206,25 +207,33 @@ class Repairer:
     def _is_own(self, address: str) -> bool:
         return address.startswith(f"unix://{self._folder}/")
 
-    def _differences(self, client: Cache[Any], members: Members) -> tuple[list[str], list[int]]:
-        """Return the URLs that a member list lacks, and the ids that must leave it."""
-        wanted = [NodeFiles(self._folder, node).url for node in members.staying]
+    def _differences(self, client: Cache[Any], members: Members) -> tuple[list[NodeFiles], dict[int, bool]]:
+        """Return the nodes that a member list lacks, and the ids that must leave it, each with whether by force."""
+        wanted = [NodeFiles(self._folder, node) for node in members.staying]
+        given_up = [NodeFiles(self._folder, node).url for node in members.given_up]
         listed = {server.address: server.id for server in _ServerOps.peek(client) if self._is_own(server.address)}
         _, leaving = _ServerOps.rebalancing(client)
 
+        unwanted = {}
+        for url in listed.keys() - {node.url for node in wanted}:
+            server = listed[url]
+            if server not in leaving or (url in given_up and _is_held_up_by(server, client)):
+                unwanted[server] = url in given_up
+
         # A cache that has moved to other servers stays there.
-        missing = [url for url in wanted if url not in listed] if listed else []
-        return missing, [server for url, server in listed.items() if url not in wanted and server not in leaving]
+        return [node for node in wanted if listed and node.url not in listed], unwanted
 
     def _follow_members(self, client: Cache[Any]) -> None:
         with layout.change_lock(self._folder):
             _ServerOps.refresh(client)
             missing, unwanted = self._differences(client, folders.members_of(self._folder))
 
-            for url in missing:
-                client.add_server(url)
-            for server in unwanted:
-                client.remove_server(server)
+            for node in missing:
+                # It may need the removal of a failed node first.
+                with contextlib.suppress(QuorumError):
+                    _ServerOps.add_server(client, node.url, node.number)
+            for server in sorted(unwanted, key=unwanted.__getitem__, reverse=True):
+                _ServerOps.remove_server(client, server, force=unwanted[server])
 
     def _drained(self, members: Members) -> list[int]:
         """Return the leaving nodes that no known member list names."""
@@ -245,6 +254,13 @@ class Repairer:
             leaving = [node for node in members.leaving if node not in drained]
             layout.store_members(self._folder, members._replace(leaving=leaving))
             control.apply_faults(self._folder)
+
+
+def _is_held_up_by(leaver: int, cache: Cache[Any]) -> bool:
+    """Return whether a rebalance waits for a leaving server, and for none that stays."""
+    _, leaving = _ServerOps.rebalancing(cache)
+    down = {server.id for server in _ServerOps.peek(cache) if server.state == "down"}
+    return leaver in _ServerOps.awaited_leavers(cache) and down <= set(leaving)
 
 
 def _addresses(cache: Cache[Any]) -> set[str]:

@@ -3,10 +3,12 @@
 The caller changes the folder's members and the member list of its own prefix, so that it sees any error. The repairer
 changes the lists of the other prefixes, and stops a removed server once all its keys have moved.
 
-Invariant: the members and the member lists change only under the change lock.
+Invariant: the members and the member lists change only under the change lock. A node's number is its id in every
+member list.
 """
 
 import contextlib
+import logging
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -25,10 +27,39 @@ WAIT_SECONDS: Final = 30.0
 Start = Callable[[Path], None]
 
 
+class NodeUrls(list[str]):
+    """The URLs of a resized cache. `Cache.connect` gives a new prefix their numbers, and any number of replicas."""
+
+    def __init__(self, nodes: list[NodeFiles]) -> None:
+        """nodes: in the order of their numbers."""
+        super().__init__(node.url for node in nodes)
+        self._node_ids = [node.number for node in nodes]
+
+
+def member_urls(folder: Path, started: layout.Layout) -> list[str]:
+    """Return the URLs with which to connect, so that every prefix has the same nodes."""
+    nodes = folders.nodes_of(folder, started.nodes)
+    is_as_started = [node.number for node in nodes] == list(range(started.nodes))
+    return [node.url for node in nodes] if is_as_started else NodeUrls(nodes)
+
+
+def warn_if_renumbered(nodes: list[NodeFiles], cache: Cache[Any]) -> None:
+    """Warn about a member list that an earlier release has created after a resize."""
+    numbers = {node.url: node.number for node in nodes}
+    if any(numbers.get(server.address, server.id) != server.id for server in _ServerOps.peek(cache)):
+        logging.getLogger("distributed_consistent_cache").warning(
+            "this prefix numbers the nodes differently from `dccache local status`: take their numbers from "
+            "cache.servers(), or start afresh with `dccache local stop NAME`"
+        )
+
+
 def add(folder: Path, start: Start, cache: Cache[Any], capacity: int | None) -> int:
     """Start a server, and move its share of the keys to it. Returns its id."""
     with _changing(folder, start) as members:
-        number = next((node for node in range(NODES_MAX) if node not in members.running), None)
+        # A server from `add_server` has an id too.
+        _ServerOps.refresh(cache)
+        taken = {*members.running, *(server.id for server in cache.servers())}
+        number = next((node for node in range(NODES_MAX) if node not in taken), None)
         if number is None:
             raise ValueError(f"a cache has at most {NODES_MAX} nodes; nothing was done")
 
@@ -40,14 +71,17 @@ def add(folder: Path, start: Start, cache: Cache[Any], capacity: int | None) -> 
 
         layout.store_members(folder, members._replace(staying=[*members.staying, number], capacities=capacities))
         control.apply_faults(folder)
-        node = cache.add_server(files.url)
+        node = _ServerOps.add_server(cache, files.url, number)
 
     _rebalance(cache)
     return node
 
 
-def remove(folder: Path, start: Start, cache: Cache[Any], node: int) -> None:
-    """Remove a server from the cache. If it is one of several in the folder, move its keys and stop it."""
+def remove(folder: Path, start: Start, cache: Cache[Any], node: int, *, force: bool = False) -> bool:
+    """Remove a server from the cache. If it is one of several in the folder, move its keys and stop it.
+
+    Returns whether keys are lost with it.
+    """
     _ServerOps.refresh(cache)
     address = next((server.address for server in cache.servers() if server.id == node), None)
     members = folders.members_of(folder)
@@ -55,19 +89,26 @@ def remove(folder: Path, start: Start, cache: Cache[Any], node: int) -> None:
 
     # The last one keeps running, also after the cache has moved to servers from `add_server`.
     if number is None or members.staying == [number]:
-        _ServerOps.remove_server(cache, node)
-        return
+        return _ServerOps.remove_server(cache, node, force=force)
 
     with _changing(folder, start) as members:
         if members.staying == [number]:
             raise ValueError(f"node {node} is the last one; nothing was done")
-        if number in members.staying:
+
+        changed = members
+        is_staying = number in members.staying
+        if is_staying:
             staying = [other for other in members.staying if other != number]
-            layout.store_members(folder, members._replace(staying=staying, leaving=[*members.leaving, number]))
-            _ServerOps.remove_server(cache, node)
+            changed = members._replace(staying=staying, leaving=[*members.leaving, number])
+        if force or (is_staying and NodeFiles(folder, number).fault()):
+            changed = changed._replace(given_up=(*members.given_up, number))
+
+        layout.store_members(folder, changed)
+        loses_keys = changed != members and _ServerOps.remove_server(cache, node, force=force)
 
     if _rebalance(cache):
         _wait_until_stopped(folder, number)
+    return loses_keys
 
 
 @contextlib.contextmanager

@@ -7,9 +7,10 @@ use pyo3::types::{IntoPyDict, PyDict};
 
 use crate::arguments::connect::{Arguments, connect, parse_url_texts};
 use crate::arguments::convert::{self, Given};
-use crate::errors::raise;
+use crate::errors::{raise, raise_with_message};
 use crate::handle::Cache;
 use crate::runtime::interrupts::{interruptible, with_signals_and_callback};
+use crate::runtime::native::WithoutGil;
 use crate::runtime::unwinding::Run;
 use crate::views::reports::SyncReport;
 use dcc_core::model::error::Error;
@@ -19,6 +20,7 @@ use dcc_core::system::block_on::block_on;
 use dcc_remote::client::check::Copies;
 use dcc_remote::connect::Purpose;
 use dcc_remote::engine::Servers;
+use dcc_remote::protocol::member::Consent;
 use dcc_remote::reports::hidden_keys::HiddenKind;
 use dcc_remote::targets::parse_urls;
 
@@ -56,6 +58,22 @@ pub(crate) fn connect_for_repair(
         ..tool_arguments(prefix, &plain, Purpose::Repair)
     };
     connect(py, urls, arguments)
+}
+
+/// Runs a change of the members without the GIL, and explains its failure.
+pub(crate) fn change_members<T: Send>(
+    py: Python<'_>,
+    cache: &Cache,
+    force: bool,
+    change: impl FnOnce(&Servers, Consent) -> Result<T, Error> + Send,
+) -> PyResult<T> {
+    let servers = cache.on_servers()?;
+    let consent = if force { Consent::Force } else { Consent::Majority };
+
+    py.without_gil(|| change(servers, consent)).map_err(|error| {
+        let message = servers.explain_failed_change(&error);
+        raise_with_message(error, message)
+    })
 }
 
 /// The arguments of a client that reads no values.

@@ -23,6 +23,7 @@ use crate::runtime::package::PackageModule;
 use crate::runtime::unwinding::Run;
 use dcc_core::model::config::{Compression, Config, NODE_BYTES_MAX, Quorum};
 use dcc_core::model::error::Error;
+use dcc_core::model::ids::{NODES_MAX, NodeId};
 use dcc_core::model::lifetime::Ttl;
 use dcc_core::values::ValueCodec;
 use dcc_remote::backend::OnDataLoss;
@@ -77,6 +78,8 @@ pub(crate) struct Arguments<'a, 'py> {
 }
 
 pub(crate) fn connect(py: Python<'_>, urls: &Bound<'_, PyAny>, arguments: Arguments<'_, '_>) -> PyResult<Cache> {
+    // Only `_local.resize.NodeUrls` has this attribute.
+    let ids: Option<Vec<NodeId>> = urls.getattr_opt("_node_ids")?.map(|ids| ids.extract()).transpose()?;
     let urls = parse_url_texts(urls)?;
     let format = Format::new(arguments.serializer, arguments.decode)?;
     let config = parse_codec_config(&arguments)?;
@@ -95,6 +98,7 @@ pub(crate) fn connect(py: Python<'_>, urls: &Bound<'_, PyAny>, arguments: Argume
         .collect::<Result<Vec<_>, _>>()
         .map(|lists| lists.concat());
     let server_count = targets.as_ref().map_or(urls.len(), Vec::len);
+    let server_count = if ids.is_some() { NODES_MAX.into() } else { server_count };
     let options = parse_options(server_count, targets.as_deref().unwrap_or(&[]), arguments)?;
     let mut targets = targets.map_err(|why| raise(Error::Url { why: why.to_string() }))?;
     if cfg!(windows) && targets.iter().any(Target::is_local) {
@@ -115,7 +119,14 @@ pub(crate) fn connect(py: Python<'_>, urls: &Bound<'_, PyAny>, arguments: Argume
     }
 
     let servers = connect_interruptibly(py, move |should_continue| {
-        Servers::connect_for(purpose, targets, options, near_adaptive, should_continue)
+        Servers::connect_numbered(
+            purpose,
+            targets,
+            ids.as_deref(),
+            options,
+            near_adaptive,
+            should_continue,
+        )
     })?;
     let servers = servers.map_err(raise)?;
     if keeps_tombstones {

@@ -4,6 +4,7 @@ use pyo3::prelude::*;
 use pyo3::types::{PyList, PyString};
 
 use crate::admin::node::NodeHandle;
+use crate::admin::servers::change_members;
 use crate::arguments::connect::local_capacity;
 use crate::arguments::convert::{self, Given};
 use crate::engine::Engine;
@@ -127,7 +128,7 @@ impl Cache {
             let url = url
                 .cast::<PyString>()
                 .map_err(|_| convert::wrong_type("url", "str", url))?;
-            return cache.add_server(py, url.to_str()?);
+            return cache.add_server(py, url.to_str()?, false);
         }
 
         let capacity = capacity
@@ -147,7 +148,7 @@ impl Cache {
     fn remove_node(slf: &Bound<'_, Self>, node: &Bound<'_, PyAny>) -> PyResult<()> {
         let py = slf.py();
         if let Engine::Servers(_) = slf.get().engine()? {
-            return Self::remove_server(slf, node);
+            return Self::remove_server(slf, node, false);
         }
 
         let cluster = slf.get().cluster()?;
@@ -232,33 +233,44 @@ impl Cache {
     /// seconds. They log in with the credentials of the first server that
     /// they were given.
     ///
+    /// force: as for `remove_server`.
+    ///
     /// Raises ValueError for an invalid URL or above 100 servers,
     /// NoLiveNodeError if the server is unreachable or unusable,
     /// QuorumError if too few servers stored the change (it may still take
     /// effect), CacheError for an in-process cache, and ClosedError.
-    fn add_server(&self, py: Python<'_>, url: &str) -> PyResult<NodeId> {
-        let servers = self.on_servers()?;
-        py.without_gil(|| servers.add(url)).map_err(raise)
+    #[pyo3(signature = (url, *, force=false))]
+    fn add_server(&self, py: Python<'_>, url: &str, force: bool) -> PyResult<NodeId> {
+        change_members(py, self, force, |servers, consent| servers.add_with(url, None, consent))
     }
 
     /// Removes a server, even one that is down. Its keys are rebalanced in
-    /// the background, or with `sync`.
+    /// the background, or with `sync`. If it is down, the keys that only it
+    /// holds are lost, with a warning.
     ///
     /// On `Cache.local` it waits for that, at least 3 seconds, and stops the
     /// server. If another node is down, both happen after its recovery.
     ///
     /// server: its id in `servers()`.
     ///
+    /// force: makes the change without a majority of the servers, and stops
+    /// waiting for one that has failed since its removal. Use it only if they
+    /// are gone for good: clients that still reach them form a second cache.
+    ///
     /// Raises ValueError if there is no such server or it is the last, and
     /// otherwise as `add_server` does.
-    fn remove_server(slf: &Bound<'_, Self>, server: &Bound<'_, PyAny>) -> PyResult<()> {
+    #[pyo3(signature = (server, *, force=false))]
+    fn remove_server(slf: &Bound<'_, Self>, server: &Bound<'_, PyAny>, force: bool) -> PyResult<()> {
         let py = slf.py();
         let server = convert::int_in_range("server", server, 0..=255, "the id of a server")? as NodeId;
-        let servers = slf.get().on_servers()?;
+        slf.get().on_servers()?;
 
         match slf.get().local_nodes.get() {
-            Some(nodes) => nodes.bind(py).run_method("remove", (slf, server)).map(drop),
-            None => py.without_gil(|| servers.remove(server)).map_err(raise),
+            Some(nodes) => nodes.bind(py).run_method("remove", (slf, server, force)).map(drop),
+            None => change_members(py, slf.get(), force, |servers, consent| {
+                servers.remove_with(server, consent)
+            })
+            .map(drop),
         }
     }
 

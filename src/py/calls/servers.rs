@@ -2,10 +2,9 @@
 
 use pyo3::prelude::*;
 
-use crate::admin::servers::connect_for_repair;
+use crate::admin::servers::{change_members, connect_for_repair};
 use crate::arguments::convert;
 use crate::engine::Engine;
-use crate::errors::raise;
 use crate::handle::Cache;
 use crate::runtime::native::WithoutGil;
 use crate::runtime::process;
@@ -91,11 +90,44 @@ impl ServerOps {
         connect_for_repair(urls, prefix, replicas)
     }
 
-    /// Removes a server from the member list, and stops no local server.
+    /// Adds a server to the member list, under the id `node` if that is free.
+    /// Returns its id.
     #[staticmethod]
-    fn remove_server(cache: &Cache, py: Python<'_>, server: NodeId) -> PyResult<()> {
+    fn add_server(cache: &Cache, py: Python<'_>, url: &str, node: NodeId) -> PyResult<NodeId> {
+        change_members(py, cache, false, |servers, consent| {
+            servers.add_with(url, Some(node), consent)
+        })
+    }
+
+    /// Removes a server from the member list, and stops no local server.
+    /// Returns whether keys are lost with it.
+    #[staticmethod]
+    #[pyo3(signature = (cache, server, *, force=false))]
+    fn remove_server(cache: &Cache, py: Python<'_>, server: &Bound<'_, PyAny>, force: bool) -> PyResult<bool> {
+        let server = convert::int_in_range("server", server, 0..=255, "the id of a server")? as NodeId;
+        change_members(py, cache, force, |servers, consent| {
+            servers.remove_with(server, consent)
+        })
+    }
+
+    /// Returns the ids of the leaving servers that are down, and whose keys
+    /// the rebalance waits for.
+    #[staticmethod]
+    fn awaited_leavers(cache: &Cache) -> PyResult<Vec<usize>> {
+        Ok(cache
+            .on_servers()?
+            .awaited_leavers()
+            .into_iter()
+            .map(usize::from)
+            .collect())
+    }
+
+    /// Lets a client with more URLs add its other servers to this new cache.
+    #[staticmethod]
+    fn mark_provisional(cache: &Cache, py: Python<'_>) -> PyResult<()> {
         let servers = cache.on_servers()?;
-        py.without_gil(|| servers.remove(server)).map_err(raise)
+        py.without_gil(|| servers.mark_provisional());
+        Ok(())
     }
 
     /// Like `Cache.servers`, but an idle client stays idle.

@@ -28,6 +28,10 @@ pub enum Problem {
     NoTime,
     /// It holds the membership record of a fleet that it is not a member of. Holds that fleet's addresses.
     ForeignFleet(Vec<String>),
+    /// Its membership record does not list its address, and it has never been in sync. Holds that record's addresses.
+    UnconfirmedMember(Vec<String>),
+    /// A server of its fleet holds a membership record in the format of a later release.
+    LaterFormat,
 }
 
 impl Problem {
@@ -38,7 +42,7 @@ impl Problem {
 
     /// Whether the server stays unusable until an operator acts.
     pub const fn is_permanent(&self) -> bool {
-        matches!(self, Self::ForeignFleet(_))
+        matches!(self, Self::ForeignFleet(_) | Self::LaterFormat)
     }
 }
 
@@ -64,6 +68,17 @@ impl fmt::Display for Problem {
             ),
             Self::NoTime => f.write_str(
                 "TIME is unavailable, so writes are ordered by each client's own clock: keep the clients' clocks in sync",
+            ),
+            Self::LaterFormat => f.write_str(
+                "a newer release has written the fleet's member list, and this one would place keys differently: \
+                 upgrade distributed-consistent-cache",
+            ),
+            Self::UnconfirmedMember(addresses) => write!(
+                f,
+                "it holds the member list of a fleet that it does not belong to under this address ({}). A member is \
+                 recognised on another route only after its resync: connect to a listed address. If it is no member, \
+                 use another prefix or delete the key <prefix>~ring on it",
+                Escaped(&addresses.join(", "))
             ),
             Self::ForeignFleet(addresses) => write!(
                 f,

@@ -16,15 +16,7 @@ impl<B: Backend> Client<B> {
         let backend = &self.backend;
         let shared = self.backend.shared();
 
-        self.review_activity();
-        shared.take_heartbeat_request();
-        backend.heartbeat().await;
-        self.recover().await;
-        self.review_near();
-        listen();
-        self.renew_fills().await;
-        self.renew_holds().await;
-        self.send_touches().await;
+        self.upkeep(listen).await;
 
         let is_fleet = !backend.decides_on_server();
         let now_us = backend.now_us();
@@ -47,6 +39,22 @@ impl<B: Backend> Client<B> {
             // Start using a repaired server now, not a second later.
             backend.heartbeat().await;
         }
+    }
+
+    /// The part of a tick that cannot wait for a long repair: the heartbeat, retries and renewals.
+    pub(crate) async fn upkeep(&self, listen: impl FnOnce()) {
+        let backend = &self.backend;
+        let shared = self.backend.shared();
+
+        self.review_activity();
+        shared.take_heartbeat_request();
+        backend.heartbeat().await;
+        self.recover().await;
+        self.review_near();
+        listen();
+        self.renew_fills().await;
+        self.renew_holds().await;
+        self.send_touches().await;
 
         let roster = backend.roster();
         let down = roster.servers.len() - roster.up().count();

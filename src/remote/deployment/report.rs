@@ -5,6 +5,7 @@ use std::sync::Arc;
 use crate::backend::Problem;
 use crate::backend::skew::ClockOffset;
 use crate::protocol::durability::{EpochReport, Persistence, Replication};
+use crate::protocol::member::has_later_format;
 use crate::protocol::request::{
     ClearState, ClusterInfo, Hello, Memory, MetadataKey, NodeName, Request, Response, SlotReport,
 };
@@ -68,6 +69,10 @@ impl HeartbeatReport {
                 Response::Persistence(persistence) => report.persistence = persistence,
                 Response::Epoch(epoch) => report.epoch = Some(epoch),
                 Response::ClearState(state) => report.clear_state = Some(state),
+                // The fleet's backend takes over, and refuses it.
+                Response::Topology(Some(text)) if has_later_format(text.as_bytes()) => {
+                    report.listed_members = usize::MAX
+                }
                 // Two lines of settings, then one line per member.
                 Response::Topology(text) => report.listed_members = text.map_or(0, |text| text.lines().skip(2).count()),
                 Response::Slots(slots) if slots.ranges.is_empty() => report.unavailable = Some(Problem::NoSlots),

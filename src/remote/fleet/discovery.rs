@@ -4,22 +4,27 @@
 //! restored staging server would write to production.
 //!
 //! Invariant: a client contacts a record's addresses only if one of the servers that it already uses is a member, or
-//! left the fleet while this client ran. Until then, a server that holds such a record counts as down.
+//! left the fleet while this client ran. Until then, a server that holds such a record counts as down. All servers do
+//! while one holds a record in the format of a later release.
 
 use std::sync::Arc;
 
 use super::Fleet;
 use super::history::{HeartbeatReply, heartbeats};
 use super::topology::Topology;
+use crate::backend::Problem;
+use crate::protocol::member::{Alias, LATER_FORMAT, Member, Rank};
 use crate::protocol::request::{Request, Response};
 use crate::protocol::transport::{ServerBatch, Transport, send_request};
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::node_set::NodeSet;
 
-/// The membership record of another fleet, and our servers that hold it.
+/// A membership record that may not be followed.
 pub(super) struct ForeignRecord {
+    rank: Rank,
+    /// Our servers that count as down because of it.
     pub(super) holders: NodeSet,
-    pub(super) addresses: Vec<String>,
+    pub(super) problem: Problem,
 }
 
 impl<T: Transport> Fleet<T> {
@@ -34,6 +39,16 @@ impl<T: Transport> Fleet<T> {
             let Some((server, heartbeat)) = newest else { break None };
 
             let rank = heartbeat.known_topology();
+            if rank == LATER_FORMAT {
+                let answering = replies.iter_mut().filter_map(|(id, reply)| reply.take().map(|_| *id));
+                foreign = Some(ForeignRecord {
+                    rank,
+                    holders: answering.collect(),
+                    problem: Problem::LaterFormat,
+                });
+                break None;
+            }
+
             let request = if heartbeat.has_evicted_topology() {
                 Request::TopologyCopy
             } else {
@@ -42,14 +57,23 @@ impl<T: Transport> Fleet<T> {
             let Some(topology) = self.fetch_topology(server, request).await else {
                 break None;
             };
-            if self.accept(&topology, replies) {
+            let topology = Box::pin(self.prefer_larger_fleet(topology, replies)).await;
+            if Box::pin(self.accept(&topology, replies)).await {
                 break Some(topology);
             }
 
-            let addresses = topology.members.into_iter().map(|member| member.address).collect();
+            let urls = topology
+                .members
+                .iter()
+                .map(|member| self.transport.url_of(&member.address));
+            let problem = match heartbeat.synced_as {
+                Some(_) => Problem::ForeignFleet(urls.collect()),
+                None => Problem::UnconfirmedMember(urls.collect()),
+            };
             let foreign = foreign.get_or_insert(ForeignRecord {
+                rank,
                 holders: NodeSet::new(),
-                addresses,
+                problem,
             });
             for (id, reply) in replies.iter_mut() {
                 if reply
@@ -65,7 +89,7 @@ impl<T: Transport> Fleet<T> {
         newer
     }
 
-    async fn fetch_topology(&self, server: NodeId, request: Request<'static>) -> Option<Topology> {
+    pub(super) async fn fetch_topology(&self, server: NodeId, request: Request<'static>) -> Option<Topology> {
         match send_request(&self.transport, server, request).await? {
             Response::Topology(text) => Topology::parse(&text?),
             _ => None,
@@ -91,43 +115,76 @@ impl<T: Transport> Fleet<T> {
     }
 
     /// Whether a record may be followed. For the first one, also matches the given servers with their stored addresses.
-    fn accept(&self, topology: &Topology, replies: &[HeartbeatReply]) -> bool {
-        let given = Arc::clone(&self.view().topology);
-        if given.number > 0 {
+    async fn accept(&self, topology: &Topology, replies: &[HeartbeatReply]) -> bool {
+        let ours = Arc::clone(&self.view().topology);
+        if ours.number > 0 {
             // All of our servers may have been replaced while this process was frozen. One that got in sync in its
             // current run holds no backup, so its record is our fleet's.
             let has_own_record = heartbeats(replies).any(|(_, heartbeat)| {
                 heartbeat.known_topology() == topology.rank() && heartbeat.synced_member_id().is_some()
             });
-            return self.shares_a_member(topology) || has_own_record;
-        }
+            if self.shares_a_member(topology) || has_own_record {
+                return true;
+            }
 
-        let mut unused = Vec::new();
-        for server in given.members.iter().filter(|server| !topology.lists(&server.address)) {
-            // The fleet may know it under another name. A member's sync state names its run and its member id. A copy
-            // of its data has the same sync state but another run.
-            let reply = replies.iter().find(|(id, _)| *id == server.member_id.id);
-            let synced_as = reply.and_then(|(_, reply)| reply.as_ref()?.heartbeat.synced_member_id());
-            match topology
-                .members
-                .iter()
-                .find(|member| Some(member.member_id) == synced_as)
+            // Resolving the names again would delay every heartbeat.
+            if self
+                .foreign
+                .load()
+                .as_ref()
+                .is_some_and(|foreign| foreign.rank == topology.rank())
             {
-                Some(member) => self.transport.set_alias(&member.address, &server.address),
-                None => unused.push(server.address.clone()),
+                return false;
             }
         }
 
-        let is_member = unused.len() < given.members.len();
+        let aliases = self.aliases(&ours, topology, replies).await;
+        for alias in &aliases {
+            self.transport.set_alias(&alias.stored, &alias.given);
+        }
+
+        let is_used = |address: &String| topology.lists(address) || aliases.iter().any(|alias| alias.given == *address);
+        let addresses = ours.members.iter().map(|server| server.address.clone());
+        let unused: Vec<_> = addresses.filter(|address| !is_used(address)).collect();
+
+        let is_member = unused.len() < ours.members.len();
         if is_member {
-            self.unused.store(Arc::new(unused));
+            self.unused.store(Some(Arc::new(unused)));
         }
         is_member
     }
 
-    /// The given addresses that the fleet's membership record does not list.
-    pub(crate) fn unused_addresses(&self) -> Arc<Vec<String>> {
-        self.unused.load_full()
+    /// Finds the servers of `ours` that `stored` lists under another address.
+    async fn aliases(&self, ours: &Topology, stored: &Topology, replies: &[HeartbeatReply]) -> Vec<Alias> {
+        let unlisted: Vec<_> = heartbeats(replies)
+            .filter_map(|(id, heartbeat)| Some((ours.address(id)?, heartbeat)))
+            .filter(|(address, _)| !stored.lists(address))
+            .collect();
+        if unlisted.is_empty() {
+            return Vec::new();
+        }
+
+        let given: Vec<_> = unlisted.iter().map(|&(address, _)| address).collect();
+        let listed: Vec<_> = stored.members.iter().map(|member| &*member.address).collect();
+        let mut aliases = self.transport.find_aliases(&given, &listed).await;
+
+        // The address may also be another route to a member. A member's sync state names its run and its member id. A
+        // copy of its data has the same sync state but another run.
+        for (address, heartbeat) in unlisted {
+            let is_synced_as = |member: &&Member| Some(member.member_id) == heartbeat.synced_member_id();
+            if let Some(member) = stored.members.iter().find(is_synced_as)
+                && !ours.lists(&member.address)
+                && aliases
+                    .iter()
+                    .all(|alias| alias.given != address && alias.stored != member.address)
+            {
+                aliases.push(Alias {
+                    stored: member.address.clone(),
+                    given: address.to_owned(),
+                });
+            }
+        }
+        aliases
     }
 
     /// Before the first heartbeat: if one of the given servers already holds this cache as a single server, gives it a

@@ -111,12 +111,13 @@ impl<T: Transport> Fleet<T> {
 
         // Mark the view fresh only now. Until then other threads send their own heartbeat, and so do not use an older
         // membership record.
+        let was_asked = |member: &Member| {
+            member_ids.contains(&member.member_id)
+                && view.topology.address(member.member_id.id) == Some(&member.address)
+        };
         self.view.rcu(|view| {
             let mut view = View::clone(view);
-            let were_all_asked = view
-                .members()
-                .iter()
-                .all(|member| member_ids.contains(&member.member_id));
+            let were_all_asked = view.topology.members.iter().all(was_asked);
             if were_all_asked {
                 view.refreshed_us = view.refreshed_us.max(sent_us);
             }
@@ -215,11 +216,7 @@ impl<T: Transport> Fleet<T> {
         if view.topology.number == 0 {
             // No responding server has a record. Without a majority, one of the others might.
             if heartbeats(replies).count() > view.members().len() / 2 {
-                let first = Topology {
-                    number: 1,
-                    ..Topology::clone(&view.topology)
-                };
-                self.publish(first).await;
+                Box::pin(self.store_first_record()).await;
             }
             return;
         }

@@ -6,26 +6,31 @@
 //! ```
 //!
 //! Invariant: no client uses a record that loses to another one with the same number. Records are created one at a
-//! time, by the client that holds the lease on every responding server and on a majority of those that stay.
+//! time, by the client that holds the lease on every responding server and on a majority of those that stay. An
+//! operator can force a change without that majority.
 
 use std::sync::Arc;
 
 use super::Fleet;
 use super::batch::FanOut;
 use super::topology::Topology;
-use crate::backend::Backend;
-use crate::protocol::member::RebalanceRole;
+use crate::backend::{Backend, Problem};
+use crate::protocol::member::{Consent, Member, RebalanceRole, State, has_later_format};
 use crate::protocol::request::{LeaseKind, Request, Response};
-use crate::protocol::transport::Transport;
+use crate::protocol::transport::{Transport, send_request};
 use dcc_core::model::error::Error;
+use dcc_core::model::escape::Escaped;
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::node_set::NodeSet;
 
 /// How often a change is tried if it gets no lease or no majority. The pause grows with each try.
-const TRIES_MAX: u64 = 12;
+pub(super) const TRIES_MAX: u64 = 12;
 const PAUSE_MS: u64 = 50;
 /// How long a client that dies during a change blocks others. A change takes only a few round trips.
-const CHANGE_LEASE_MS: u64 = 3_000;
+pub(super) const CHANGE_LEASE_MS: u64 = 3_000;
+
+const OTHER_FLEET: &str = "it holds the member list of another fleet with this prefix. If that fleet no longer uses it, \
+                           delete the key <prefix>~ring on it";
 
 impl<T: Transport> Fleet<T> {
     /// Adds a server. Keys are rebalanced in the background, or by [`Backend::sync`].
@@ -34,13 +39,24 @@ impl<T: Transport> Fleet<T> {
     /// [`Error::Invalid`] for an invalid address. [`Error::Quorum`] if too few servers stored the change; it may still
     /// take effect.
     pub async fn add_server(&self, address: &str, weight: u32) -> Result<(), Error> {
+        self.add_server_with(address, weight, None, Consent::Majority).await
+    }
+
+    /// Like [`Fleet::add_server`]. The server gets the id `wanted` if that is free.
+    pub(crate) async fn add_server_with(
+        &self,
+        address: &str,
+        weight: u32,
+        wanted: Option<NodeId>,
+        consent: Consent,
+    ) -> Result<(), Error> {
         let is_done = |topology: &Topology| {
             topology
                 .members
                 .iter()
                 .any(|member| member.address == address && member.role != RebalanceRole::Leaves)
         };
-        self.change_membership(is_done, |topology| topology.with(address, weight))
+        self.change_with(consent, &is_done, &|topology| topology.with_id(address, weight, wanted))
             .await
     }
 
@@ -50,17 +66,36 @@ impl<T: Transport> Fleet<T> {
     /// [`Error::NoSuchNode`], [`Error::Invalid`] for the last server, and [`Error::Quorum`] as for
     /// [`Fleet::add_server`].
     pub async fn remove_server(&self, id: NodeId) -> Result<(), Error> {
-        let Some(member_id) = self.view().topology.member_id(id) else {
-            return self.view().topology.without(id).map(|_| ());
+        self.remove_server_with(id, Consent::Majority).await.map(drop)
+    }
+
+    /// Like [`Fleet::remove_server`]. Returns whether keys are given up, because the server is down. If it was up when
+    /// it began to leave, that needs [`Consent::Force`].
+    ///
+    /// # Errors
+    /// Those of [`Fleet::remove_server`].
+    pub async fn remove_server_with(&self, id: NodeId, consent: Consent) -> Result<bool, Error> {
+        let before = Arc::clone(&self.view().topology);
+        let Some(member_id) = before.member_id(id) else {
+            return before.without(id).map(|_| false);
         };
 
-        let is_done = |topology: &Topology| {
-            topology
-                .members
-                .iter()
-                .all(|member| member.member_id != member_id || member.role == RebalanceRole::Leaves)
+        let is_done = |topology: &Topology| topology.member_id(id) != Some(member_id) || !topology.keeps(id);
+        self.change_with(consent, &is_done, &|topology| topology.without(id))
+            .await?;
+
+        let may_give_up = before.keeps(id) || consent == Consent::Force;
+        Ok(may_give_up && self.has_stranded_keys(id))
+    }
+
+    /// Whether a server is down, and owns keys of which no other replica is in sync.
+    pub(crate) fn has_stranded_keys(&self, id: NodeId) -> bool {
+        let view = self.view();
+        let is_stranded = |partition| {
+            let owners = view.present_owners_of(partition);
+            owners.contains(&id) && owners.iter().all(|&owner| view.state(owner) != State::Live)
         };
-        self.change_membership(is_done, |topology| topology.without(id)).await
+        view.state(id) == State::Down && (0..view.topology.partitions).any(is_stranded)
     }
 
     /// Applies a membership change under the lease, unless `is_done` finds it applied already. Retries on contention.
@@ -69,64 +104,74 @@ impl<T: Transport> Fleet<T> {
         is_done: impl Fn(&Topology) -> bool,
         next_topology: impl Fn(&Topology) -> Result<Topology, Error>,
     ) -> Result<(), Error> {
+        self.change_with(Consent::Majority, &is_done, &next_topology).await
+    }
+
+    async fn change_with(
+        &self,
+        consent: Consent,
+        is_done: &dyn Fn(&Topology) -> bool,
+        next_topology: &dyn Fn(&Topology) -> Result<Topology, Error>,
+    ) -> Result<(), Error> {
+        // Not the process's ticket: its background thread may be ending a rebalance.
+        let holder = self.transport.ticket();
+        let next_unless_done = |current: &Topology| (!is_done(current)).then(|| next_topology(current));
+
         let mut result = Err(Error::NoLiveNode);
         for tries in 1..=TRIES_MAX {
             self.ready().await?;
-            result = self
-                .try_change(|current| (!is_done(current)).then(|| next_topology(current)))
-                .await;
+            result = match self.lease_everywhere(LeaseKind::Change, holder, CHANGE_LEASE_MS).await {
+                Some(granted) if !granted.is_empty() => self.publish_next(granted, consent, next_unless_done).await,
+                _ => Err(Error::NoLiveNode),
+            };
+            self.lease_everywhere(LeaseKind::Change, holder, 0).await;
+
             if !matches!(result, Err(Error::Quorum { .. } | Error::NoLiveNode)) {
                 return result;
             }
-
-            // Jitter, so that competing clients do not retry in step.
-            let jitter_ms = self.transport.ticket() % PAUSE_MS;
-            self.transport.sleep(tries * PAUSE_MS + jitter_ms).await;
+            self.back_off(tries).await;
         }
         result
+    }
+
+    /// Pauses before the next try, with jitter, so that competing clients do not retry in step.
+    pub(crate) async fn back_off(&self, tries: u64) {
+        let jitter_ms = self.transport.ticket() % PAUSE_MS;
+        self.transport.sleep(tries * PAUSE_MS + jitter_ms).await;
     }
 
     /// One attempt at a change, under the lease. `next_topology` derives the next record from the newest, or returns
     /// `None`.
-    async fn try_change(
-        &self,
-        next_topology: impl Fn(&Topology) -> Option<Result<Topology, Error>>,
-    ) -> Result<(), Error> {
-        let granted = self.take_change_lease(CHANGE_LEASE_MS).await;
-        let result = match granted {
-            Some(granted) => self.publish_next(granted, next_topology).await,
-            None => Err(Error::NoLiveNode),
-        };
-        self.take_change_lease(0).await;
-        result
-    }
-
     async fn publish_next(
         &self,
         granted: NodeSet,
+        consent: Consent,
         next_topology: impl Fn(&Topology) -> Option<Result<Topology, Error>>,
     ) -> Result<(), Error> {
         // The previous lease holder may have published a record.
         self.heartbeat().await;
-        let current = Arc::clone(&self.view().topology);
-        if current.number == 0 {
-            return Err(Error::NoLiveNode);
-        }
-        let Some(next) = next_topology(&current) else {
+        let view = self.view();
+        let current = match (view.topology.number, consent) {
+            (0, Consent::Majority) => return Err(Error::NoLiveNode),
+            (0, Consent::Force) => &self.given,
+            _ => &*view.topology,
+        };
+        let Some(next) = next_topology(current) else {
             return Ok(());
         };
         let next = next?;
 
-        let staying = next
-            .members
-            .iter()
-            .filter(|member| member.role == RebalanceRole::Stays)
-            .map(|member| member.member_id.id);
-        let required = staying.clone().count() / 2 + 1;
-        let reached = staying.filter(|id| granted.contains(*id)).count();
+        let voters = if consent == Consent::Force {
+            granted
+        } else {
+            next.voters()
+        };
+        let required = voters.len() / 2 + 1;
+        let reached = voters.iter().filter(|&id| granted.contains(id)).count();
         if reached < required {
             return Err(Error::Quorum { required, reached });
         }
+        self.check_newcomers(current, &next).await?;
 
         let rank = next.rank();
         let reached = self.publish(next).await;
@@ -137,18 +182,54 @@ impl<T: Transport> Fleet<T> {
         }
     }
 
-    /// Takes the change lease on every server that is up, or releases it if `ms` is 0. Returns the servers that granted
-    /// it, or `None` if any refused or none responded.
-    async fn take_change_lease(&self, ms: u64) -> Option<NodeSet> {
-        let view = self.view();
+    /// Checks the servers that `next` adds.
+    async fn check_newcomers(&self, current: &Topology, next: &Topology) -> Result<(), Error> {
+        for member in next.members.iter().filter(|member| !current.lists(&member.address)) {
+            self.transport.set_members(&next.members);
+            if let Some(why) = self.objection_to(member, next).await {
+                let url = self.transport.url_of(&member.address);
+                return Err(Error::Unreachable {
+                    why: format!("{}: {why}; it was not added", Escaped(&url)),
+                });
+            }
+        }
+        Ok(())
+    }
+
+    /// Why a server must not join, by what it stores: it is a member already, of this fleet or of another.
+    async fn objection_to(&self, newcomer: &Member, next: &Topology) -> Option<String> {
+        let ask = |request| send_request(&self.transport, newcomer.member_id.id, request);
+        let Response::Topology(Some(text)) = ask(Request::Topology).await? else {
+            return None;
+        };
+        if has_later_format(text.as_bytes()) {
+            return Some(Problem::LaterFormat.to_string());
+        }
+
+        let theirs = Topology::parse(&text)?;
+        if !self.shares_a_member(&theirs) {
+            // One record would replace the other. That is harmless for a former member, and for a single server.
+            let has_peers = theirs.members.len() > 1 && theirs.lists(&newcomer.address);
+            return (has_peers || theirs.rank() > next.rank()).then(|| OTHER_FLEET.to_owned());
+        }
+
+        let Response::Heartbeat(heartbeat) = ask(Request::Heartbeat(Arc::default())).await? else {
+            return None;
+        };
+        let synced_as = heartbeat.synced_member_id()?;
+        let id = synced_as.id;
+        let is_member = next.member_id(id) == Some(synced_as) && next.address(id) != Some(&newcomer.address);
+        (is_member && next.address(id) == theirs.address(id)).then(|| {
+            format!("it is server {id} under another address. To change its address, remove it, and add it after the rebalance")
+        })
+    }
+
+    /// Takes a lease on every server that is up, or releases it if `ms` is 0. Returns the servers that granted it, or
+    /// `None` if any refused.
+    pub(super) async fn lease_everywhere(&self, kind: LeaseKind, holder: u64, ms: u64) -> Option<NodeSet> {
         let mut fan_out = FanOut::default();
-        for server in view.up() {
-            let lease = Request::Lease {
-                kind: LeaseKind::Change,
-                holder: self.ticket(),
-                ms,
-            };
-            fan_out.add(server, 0, lease);
+        for server in self.view().up() {
+            fan_out.add(server, 0, Request::Lease { kind, holder, ms });
         }
 
         let mut granted = NodeSet::new();
@@ -159,6 +240,6 @@ impl<T: Transport> Fleet<T> {
                 _ => {}
             }
         }
-        (!granted.is_empty()).then_some(granted)
+        Some(granted)
     }
 }

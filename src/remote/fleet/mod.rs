@@ -4,6 +4,7 @@
 //! ```text
 //!   read.rs, write.rs, operations.rs     calls        heartbeat.rs, repair.rs, reconcile.rs     every second
 //!   view.rs          the membership record (topology.rs, membership.rs, discovery.rs) and each member's last heartbeat
+//!   founding.rs      the first membership record
 //!   recency.rs       keeps keys in use on all replicas; eviction_order.rs keeps their order through a repair
 //!   stand_ins.rs     other servers take the place of unreachable owners; latency.rs finds the slow ones
 //!   batch.rs         one message per server
@@ -12,6 +13,7 @@
 mod batch;
 mod discovery;
 mod eviction_order;
+mod founding;
 mod generation_keys;
 mod heartbeat;
 mod history;
@@ -35,8 +37,7 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 
 use super::backend::leases::{LeaseOutcome, LeaseRequest, Renewal};
 use super::backend::{
-    Backend, Fetch, PendingDependents, Problem, ReadOutcome, RepairReport, Replica, Roster, Shared, WriteOptions,
-    WriteOutcome,
+    Backend, Fetch, PendingDependents, ReadOutcome, RepairReport, Replica, Roster, Shared, WriteOptions, WriteOutcome,
 };
 use super::protocol::edit::Edited;
 use super::protocol::member::{MemberId, State};
@@ -63,12 +64,14 @@ pub struct Fleet<T> {
     transport: T,
     shared: Arc<Shared>,
     view: ArcSwap<View>,
-    /// Identifies this process as the holder of the repair and membership leases.
+    /// Identifies this process as the holder of the repair lease.
     ticket: AtomicU64,
     /// A record that the last heartbeat found and did not follow.
     foreign: ArcSwapOption<ForeignRecord>,
-    /// The given addresses that are not members.
-    unused: ArcSwap<Vec<String>>,
+    /// The record that this client stores if the servers have none.
+    given: Topology,
+    /// The given addresses that are not members, until they have been reported.
+    unused: ArcSwapOption<Vec<String>>,
     repair: RepairState,
     turnover: Turnover,
     latencies: Latencies,
@@ -80,6 +83,10 @@ impl<T: Transport> Fleet<T> {
     /// A fleet that has not been contacted yet. Its heartbeats adopt the membership record that the servers in
     /// `initial` hold. If none has one, `initial` becomes the fleet.
     pub fn new(transport: T, shared: Arc<Shared>, initial: Topology) -> Self {
+        let given = Topology {
+            number: 1,
+            ..initial.clone()
+        };
         let initial = Topology { number: 0, ..initial };
         transport.set_members(&initial.members);
 
@@ -89,7 +96,8 @@ impl<T: Transport> Fleet<T> {
             transport,
             shared,
             foreign: ArcSwapOption::empty(),
-            unused: ArcSwap::default(),
+            given,
+            unused: ArcSwapOption::empty(),
             repair: RepairState::default(),
             turnover: Turnover::default(),
             latencies: Latencies::default(),
@@ -146,8 +154,7 @@ impl<T: Transport> Backend for Fleet<T> {
         if let Some(foreign) = &*self.foreign.load() {
             for server in &mut roster.servers {
                 if foreign.holders.contains(server.id()) {
-                    let urls = foreign.addresses.iter().map(|address| self.transport.url_of(address));
-                    server.problem = Some(Problem::ForeignFleet(urls.collect()));
+                    server.problem = Some(foreign.problem.clone());
                 }
             }
         }

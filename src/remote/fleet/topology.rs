@@ -21,6 +21,7 @@ use crate::protocol::member::{Member, MemberId, Rank, RebalanceRole};
 use dcc_core::model::error::Error;
 use dcc_core::model::hash;
 use dcc_core::model::ids::{NODES_MAX, NodeId};
+use dcc_core::model::node_set::NodeSet;
 use dcc_core::ring::Ring;
 
 /// The size limit of a record: enough for 100 servers with long addresses.
@@ -69,7 +70,16 @@ impl Topology {
     pub fn first(addresses: &[String], replicas: u8, tombstone_ms: u64) -> Result<Self, Error> {
         let mut addresses = addresses.to_vec();
         addresses.sort_unstable();
-        let members = (0..=NODES_MAX).zip(addresses).map(|(id, address)| Member {
+        Self::numbered((0..=NODES_MAX).zip(addresses), replicas, tombstone_ms)
+    }
+
+    /// The record of a new fleet whose servers have these ids, in ascending order.
+    pub(crate) fn numbered(
+        servers: impl Iterator<Item = (NodeId, String)>,
+        replicas: u8,
+        tombstone_ms: u64,
+    ) -> Result<Self, Error> {
+        let members = servers.map(|(id, address)| Member {
             member_id: MemberId { id, since: 1 },
             role: RebalanceRole::Stays,
             weight: 1,
@@ -275,6 +285,11 @@ impl Topology {
     /// # Errors
     /// [`Error::Invalid`] if there are already 100 servers, or the address is invalid.
     pub fn with(&self, address: &str, weight: u32) -> Result<Self, Error> {
+        self.with_id(address, weight, None)
+    }
+
+    /// Like [`Topology::with`]. The server gets the id `wanted` if that is free.
+    pub(super) fn with_id(&self, address: &str, weight: u32, wanted: Option<NodeId>) -> Result<Self, Error> {
         let mut next = self.next();
         if let Some(known) = next.members.iter_mut().find(|member| member.address == address) {
             // A leaving server still has its data, so it can simply stay.
@@ -286,7 +301,9 @@ impl Topology {
 
         // The lowest free id moves the fewest keys on the ring.
         let is_free = |id: &NodeId| self.members.iter().all(|member| member.member_id.id != *id);
-        let id = (0..NODES_MAX)
+        let id = wanted
+            .into_iter()
+            .chain(0..NODES_MAX)
             .find(is_free)
             .ok_or_else(|| invalid("servers", "101", "at most 100"))?;
 
@@ -315,11 +332,64 @@ impl Topology {
             });
         };
 
+        let mut others = self.members.iter().filter(|member| member.member_id.id != id);
+        if others.all(|member| member.role == RebalanceRole::Leaves) {
+            let expected = "one of several that stay: the only server cannot be removed, so add another first";
+            return Err(invalid("server", id.to_string(), expected));
+        }
+
         match next.members[position].role {
             RebalanceRole::Joins => _ = next.members.remove(position),
             _ => next.members[position].role = RebalanceRole::Leaves,
         }
         next.validated()
+    }
+
+    /// A later record, in which the servers at `addresses` join, with the settings of `wanted`.
+    pub(super) fn grown_to(&self, wanted: &Self, addresses: &[String]) -> Result<Self, Error> {
+        let mut next = self.clone();
+        for address in addresses {
+            next = next.with(address, 1)?;
+        }
+
+        next.tombstone_ms = wanted.tombstone_ms;
+        // More replicas change no present owner only if every member already holds every key.
+        if self.members.len() <= usize::from(self.replicas) {
+            next.replicas = self.replicas.max(wanted.replicas);
+        }
+        Ok(next)
+    }
+
+    /// If this is a first record and `rival` lists only some of its servers: a record that outranks `rival`. Those
+    /// servers have taken writes for another ring, so they get new member ids, which makes them resync.
+    pub(super) fn overruling(&self, rival: &Self) -> Option<Self> {
+        let lists_all = rival.members.iter().all(|member| self.lists(&member.address));
+        if self.number != 1 || !lists_all || self.members.len() == rival.members.len() {
+            return None;
+        }
+
+        let mut next = self.next();
+        for member in next.members.iter_mut().filter(|member| rival.lists(&member.address)) {
+            member.member_id.since = next.number;
+        }
+        Some(next)
+    }
+
+    /// The servers of which a majority must accept this record: those that stay, or else those that replace them all.
+    /// A server that this record adds has no vote.
+    pub(super) fn voters(&self) -> NodeSet {
+        let with_role = |role| -> NodeSet {
+            let members = self.members.iter().filter(|member| member.role == role);
+            let earlier = members.filter(|member| member.member_id.since < self.number);
+            earlier.map(|member| member.member_id.id).collect()
+        };
+
+        let staying = with_role(RebalanceRole::Stays);
+        if staying.is_empty() {
+            with_role(RebalanceRole::Joins)
+        } else {
+            staying
+        }
     }
 
     /// The next record, after a rebalance: leaving servers are dropped and joining servers stay.

@@ -146,6 +146,11 @@ impl View {
             .copied()
     }
 
+    /// The owners of a partition on the present ring.
+    pub(super) fn present_owners_of(&self, partition: PartitionId) -> &[NodeId] {
+        owners_on(&self.present, partition)
+    }
+
     /// All servers of the present ring, in their order of preference for a key. Its owners come first.
     pub(super) fn preference_list(&self, hash: KeyHash) -> &[NodeId] {
         self.present.preference_list(hash.partition(self.topology.partitions))

@@ -117,6 +117,7 @@ impl Keyspace {
             LeaseKind::Repair => self.internal_name("repairs"),
             LeaseKind::Change => self.internal_name("changes"),
             LeaseKind::Sort => self.internal_name("sorts"),
+            LeaseKind::Provisional => self.internal_name("provisional"),
         }
     }
 

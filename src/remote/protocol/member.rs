@@ -9,6 +9,37 @@ use dcc_core::model::ids::{NODES_MAX, NodeId};
 /// Orders membership records: the record's number, then the digest of its text as a tie-breaker.
 pub type Rank = (u32, u32);
 
+/// The rank of a record in the format of a later release. It outranks every record that this release writes.
+pub(crate) const LATER_FORMAT: Rank = (u32::MAX, u32::MAX);
+
+/// Whether a membership record, or the start of one, has the format of a later release.
+pub(crate) fn has_later_format(text: &[u8]) -> bool {
+    let rest = text.strip_prefix(b"dcc-fleet ").unwrap_or_default();
+    let digits = rest.iter().take_while(|byte| byte.is_ascii_digit());
+    let format = digits.fold(0_u8, |format, digit| {
+        format.saturating_mul(10).saturating_add(digit - b'0')
+    });
+    format > 1
+}
+
+/// Two addresses of one server.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Alias {
+    /// The one in the membership record.
+    pub stored: String,
+    /// The one at which this client reaches it.
+    pub given: String,
+}
+
+/// What a membership change needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Consent {
+    /// A majority of the servers that stay.
+    Majority,
+    /// A majority of the servers that answer. The operator knows that the others are gone for good.
+    Force,
+}
+
 /// Identifies one period of a server's membership. A server that leaves and joins again gets a new id, so hints and
 /// sync state from its earlier membership do not apply to it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -209,6 +209,8 @@ pub enum LeaseKind {
     Change,
     /// Reconciling keys in the order of their idle times.
     Sort,
+    /// Trying out a cache that a command has started, perhaps on only some of the application's servers.
+    Provisional,
 }
 
 impl LeaseKind {

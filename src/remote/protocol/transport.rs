@@ -4,7 +4,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use super::member::{Member, MemberId};
+use super::member::{Alias, Member, MemberId};
 use super::request::{Request, Response};
 use dcc_core::model::ids::NodeId;
 use dcc_resp::wire::ServerError;
@@ -97,6 +97,11 @@ pub trait Transport {
 
     /// Reaches the member with the address `stored` at the address `given` from now on.
     fn set_alias(&self, _stored: &str, _given: &str) {}
+
+    /// Finds the `given` addresses that are other spellings of `stored` ones.
+    fn find_aliases(&self, _given: &[&str], _stored: &[&str]) -> impl Future<Output = Vec<Alias>> {
+        async { Vec::new() }
+    }
 
     /// An address for messages, with the scheme that the user wrote.
     fn url_of(&self, address: &str) -> String {

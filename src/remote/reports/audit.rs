@@ -1,7 +1,8 @@
 //! Checks the server settings that cause trouble only later, for the advice in `servers()`. Runs when connecting, and
 //! then in the background.
 
-use super::status::{CLIENT_LIMIT_ADVICE, VOLATILE_POLICY_ADVICE};
+use super::shared_hosts::servers_at_risk;
+use super::status::{CLIENT_LIMIT_ADVICE, SHARED_HOST_ADVICE, VOLATILE_POLICY_ADVICE};
 use crate::backend::{Backend, ServerState};
 use crate::engine::{Audit, Servers};
 use crate::protocol::member::State;
@@ -72,6 +73,11 @@ impl Servers {
             }
         }
 
+        let at_risk = servers_at_risk(self.backend(), &roster);
+        for audit in &mut audits {
+            audit.shares_host = at_risk.contains(audit.server);
+        }
+
         self.audits.store(audits.into());
         if self.may_evict() || self.backend().shared().settings.read_only {
             self.count_evictions().await;
@@ -87,6 +93,7 @@ impl Servers {
         let findings = [
             (is_volatile(server) && has_keys_without_ttl, VOLATILE_POLICY_ADVICE),
             (audit.lacks_client_limit == Some(true), CLIENT_LIMIT_ADVICE),
+            (audit.shares_host, SHARED_HOST_ADVICE),
         ];
         findings
             .into_iter()

@@ -7,6 +7,7 @@ mod explain;
 pub mod hidden_keys;
 mod observe;
 pub mod publisher;
+mod shared_hosts;
 pub(crate) mod status;
 mod summaries;
 pub mod survey;

@@ -16,6 +16,9 @@ pub(crate) const VOLATILE_POLICY_ADVICE: &str = "its maxmemory-policy evicts onl
 pub(crate) const CLIENT_LIMIT_ADVICE: &str = "invalidations for a stopped process can pile up until they evict every entry: set \
                                maxmemory-clients, for example to 60%, which still allows the largest value";
 
+pub(crate) const SHARED_HOST_ADVICE: &str = "some of its keys have all their replicas on its host, and are lost if that \
+                                             host fails: run fewer servers on each host than there are replicas";
+
 const QUARANTINED: &str = "it has just come back: until all clients have replayed their writes, older \
                            results are misses and reads of older values wait";
 

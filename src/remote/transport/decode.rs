@@ -12,7 +12,7 @@ use super::{RespTransport, run_of};
 use crate::protocol::durability::{EpochReport, StoredEpoch};
 use crate::protocol::edit::Edited;
 use crate::protocol::keyspace::Keyspace;
-use crate::protocol::member::{MemberId, Rank};
+use crate::protocol::member::{LATER_FORMAT, MemberId, Rank, has_later_format};
 use crate::protocol::record::{HEADER_BYTES, Header, Record};
 use crate::protocol::request::{
     ClearState, ClusterNode, Heartbeat, Hello, HintState, Memory, MissedWrites, PutResult, Request, Response,
@@ -175,7 +175,8 @@ impl Decoder<'_> {
             (Request::Hints(_), Reply::List(hints)) => Response::Hints(hint_pairs(keyspace, hints)),
             (Request::Hints(_), Reply::Null) => Response::Hints(Vec::new()),
             (Request::Topology | Request::TopologyCopy | Request::StoreTopology(_), reply) => {
-                Response::Topology(text(&reply).map(Arc::from))
+                // A later format need not be text.
+                Response::Topology(reply.bytes().map(|bytes| String::from_utf8_lossy(bytes).into()))
             }
             (Request::Renew { .. }, Reply::Number(flag)) => Response::Renewed(flag == 1),
             (Request::Lease { .. }, Reply::Number(flag)) => Response::Lease(flag == 1),
@@ -498,6 +499,10 @@ fn heartbeat<'a>(mut fields: impl Iterator<Item = Reply<'a>>, info: &ServerInfo)
 
 /// The rank of a membership record, from its first line.
 fn rank(text: &[u8]) -> Rank {
+    if has_later_format(text) {
+        return LATER_FORMAT;
+    }
+
     let line = text.split(|&byte| byte == b'\n').next().unwrap_or_default();
     let parse = || {
         let numbers = from_utf8(line).ok()?.strip_prefix("dcc-fleet 1 ")?;

@@ -11,6 +11,7 @@
 //! timeout counts from the write to it. A call that makes no progress ends within two timeouts, plus the time to connect
 //! once. Only a write that waits for its first reply takes longer: see `stalls.rs`.
 
+mod aliases;
 pub(crate) mod barriers;
 mod decode;
 mod denials;
@@ -36,7 +37,7 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use super::protocol::keyspace::Keyspace;
-use super::protocol::member::{Member, MemberId};
+use super::protocol::member::{Alias, Member, MemberId};
 use super::protocol::script::texts;
 use super::protocol::transport::{ServerBatch, Transport};
 use barriers::Barriers;
@@ -237,6 +238,10 @@ impl Transport for RespTransport {
 
     fn set_alias(&self, stored: &str, given: &str) {
         self.peers.set_alias(stored, given);
+    }
+
+    fn find_aliases(&self, given: &[&str], stored: &[&str]) -> impl Future<Output = Vec<Alias>> {
+        self.search_aliases(given, stored)
     }
 
     fn url_of(&self, address: &str) -> String {

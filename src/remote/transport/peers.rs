@@ -165,7 +165,7 @@ impl Drop for Peer {
 
 /// All servers of a transport.
 pub(super) struct Peers {
-    settings: Settings,
+    pub(super) settings: Settings,
     /// The servers that the user named, each under the address that the backend knows it by.
     given: ArcSwap<Vec<(String, Endpoint)>>,
     pub(super) deployment: Option<Discovery>,
@@ -364,7 +364,7 @@ impl Peers {
     }
 
     /// How to reach an address, and whether it is a Sentinel.
-    fn endpoint(&self, address: &str) -> Option<(Endpoint, bool)> {
+    pub(super) fn endpoint(&self, address: &str) -> Option<(Endpoint, bool)> {
         let given = self.given.load();
         if let Some((_, endpoint)) = given.iter().find(|(known, _)| known == address) {
             return Some((endpoint.clone(), false));

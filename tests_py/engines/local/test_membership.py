@@ -150,3 +150,37 @@ def test_add_node_on_other_servers_asks_for_a_url(start_server):
 
     with open_url(url, unsigned=True) as cache, pytest.raises(CacheError, match="needs the URL of a running server"):
         cache.add_node()
+
+
+def members(cache):
+    return [(server.id, server.address) for server in cache.servers()], cache.replicas
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("nodes", "removed"), [(4, 1), (2, 0)])
+def test_prefix_that_is_opened_after_a_removal_has_the_same_nodes_and_replicas(nodes, removed):
+    with open_local("shop", nodes=nodes, replicas=2) as first:
+        first.remove_node(removed)
+        wait_until(lambda: removed not in of_nodes("id"))
+
+        with open_local("shop", prefix="reports:") as second:
+            assert members(second) == members(first)
+            second.put_many(ROWS, 1)
+
+            assert first.add_node() == removed
+            wait_until(lambda: members(second) == members(first))
+            wait_until(lambda: {copies(second, key) for key in ROWS} == {2})
+
+
+@pytest.mark.slow
+def test_forced_removal_of_a_failed_majority_applies_to_every_prefix():
+    start_and_fill(3, ["other:"])
+
+    with open_local("shop") as cache:
+        cache.fail_node(0)
+        cache.fail_node(1)
+        cache.remove_server(0, force=True)
+        cache.remove_node(1)
+
+    wait_until(lambda: of_nodes("id") == [2])
+    assert 0 < rows_found("other:") < len(ROWS)

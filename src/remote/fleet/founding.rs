@@ -1,0 +1,131 @@
+//! A fleet's first membership record: which client stores it, and what happens if its URL lists too few servers.
+//!
+//! Servers that restart empty have no record, so the first client to reach them defines the fleet again.
+//!
+//! Invariant: clients that start together agree on one record before they write, however they spell the addresses.
+
+use std::sync::Arc;
+
+use super::Fleet;
+use super::history::{HeartbeatReply, heartbeats};
+use super::membership::{CHANGE_LEASE_MS, TRIES_MAX};
+use super::topology::Topology;
+use crate::protocol::request::{LeaseKind, Request, Response};
+use crate::protocol::transport::{ServerBatch, Transport};
+
+/// The result of asking for the right to store the first record.
+enum Claim {
+    Granted,
+    /// A client with another list is storing its own.
+    Contended,
+    /// A server has a record by now.
+    TooLate,
+}
+
+impl<T: Transport> Fleet<T> {
+    /// Makes the given servers a fleet, unless another client is quicker.
+    pub(super) async fn store_first_record(&self) {
+        // Clients with the same list share the lease, so they do not wait for each other.
+        let (_, digest) = self.given.rank();
+        let holder = u64::from(digest);
+
+        for tries in 1..=TRIES_MAX {
+            let claim = self.claim_first_record(holder).await;
+            if matches!(claim, Claim::Granted) && self.view().topology.number == 0 {
+                self.publish(self.given.clone()).await;
+            }
+            self.lease_everywhere(LeaseKind::Change, holder, 0).await;
+
+            match claim {
+                Claim::Granted => return,
+                Claim::TooLate => return self.shared.request_heartbeat(),
+                Claim::Contended => self.back_off(tries).await,
+            }
+        }
+    }
+
+    async fn claim_first_record(&self, holder: u64) -> Claim {
+        let lease = Request::Lease {
+            kind: LeaseKind::Change,
+            holder,
+            ms: CHANGE_LEASE_MS,
+        };
+        // In this order: the previous holder stores its record before it releases the lease.
+        let batch = |server| ServerBatch::new(server, vec![lease.clone(), Request::Topology]);
+        let batches = self.view().up().map(batch).collect();
+        let batches = self.transport.execute(batches).await;
+
+        let mut claim = Claim::Granted;
+        for reply in batches.into_iter().filter_map(|batch| batch.reply.ok()) {
+            match &reply.responses[..] {
+                [_, Response::Topology(Some(text))] if Topology::parse(text).is_some() => return Claim::TooLate,
+                [Response::Lease(false), _] => claim = Claim::Contended,
+                _ => {}
+            }
+        }
+        claim
+    }
+
+    /// Returns `newer`, unless it has replaced the first record of a larger fleet on servers that had lost that. The
+    /// result is then a record that restores the larger fleet.
+    pub(super) async fn prefer_larger_fleet(&self, newer: Topology, replies: &[HeartbeatReply]) -> Topology {
+        if newer.number > 1 {
+            return newer;
+        }
+        if let Some(restored) = self.view().topology.overruling(&newer) {
+            return restored;
+        }
+
+        for (server, heartbeat) in heartbeats(replies) {
+            let (number, _) = heartbeat.topology;
+            if number == 1
+                && heartbeat.topology != newer.rank()
+                && let Some(rival) = self.fetch_topology(server, Request::Topology).await
+                && let Some(restored) = rival.overruling(&newer)
+            {
+                return restored;
+            }
+        }
+        newer
+    }
+
+    /// Returns the given addresses that the fleet does not use, once, after its record has been found. If a command has
+    /// started the cache on only some of the given servers, the others are added first.
+    pub(crate) async fn review_given_servers(&self) -> Option<Vec<String>> {
+        let found = Arc::clone(&self.view().topology);
+        if found.number == 0 {
+            return None;
+        }
+
+        let mut unused = Arc::unwrap_or_clone(self.unused.swap(None)?);
+        unused.retain(|address| !found.lists(address));
+        let is_subset = !unused.is_empty() && found.members.len() + unused.len() == self.given.members.len();
+        if found.number > 1 || !is_subset || !self.is_provisional().await {
+            return Some(unused);
+        }
+
+        let has_changed = |current: &Topology| current.number > 1;
+        let grown = self.change_membership(has_changed, |current| current.grown_to(&self.given, &unused));
+        if grown.await.is_ok() {
+            unused.retain(|address| !self.view().topology.lists(address));
+        }
+        Some(unused)
+    }
+
+    /// The number of replicas that this client has asked for.
+    pub(crate) const fn given_replicas(&self) -> u8 {
+        self.given.replicas
+    }
+
+    /// Lets a client with more URLs add its other servers, for as long as a tombstone lasts.
+    pub(crate) async fn mark_provisional(&self) {
+        self.lease_everywhere(LeaseKind::Provisional, self.transport.ticket(), self.given.tombstone_ms)
+            .await;
+    }
+
+    async fn is_provisional(&self) -> bool {
+        self.lease_everywhere(LeaseKind::Provisional, self.ticket(), 0)
+            .await
+            .is_none()
+    }
+}
