@@ -46,10 +46,10 @@ def test_every_old_server_can_leave_at_once_but_not_the_last_new_one(start_fleet
 def test_member_at_a_new_address_is_not_added_a_second_time(start_fleet, connect):
     cache, (moved, other, _) = start_fleet(3)
     cache.close()
-    Path(moved.socket).rename(f"{moved.socket}-moved")
+    moved.socket = str(Path(moved.socket).rename(f"{moved.socket}-moved"))
 
     with pytest.raises(NoLiveNodeError, match="it is server 0 under another address"):
-        connect(other.url).add_server(f"{moved.url}-moved")
+        connect(other.url).add_server(moved.url)
     assert moved.ask("KEYS", "dcc:row:*")
 
 
