@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from distributed_consistent_cache import CacheError, QuorumError, _local
-from distributed_consistent_cache._local import supervisor
+from distributed_consistent_cache._local import control, folders
 from support import outside
 from support.connecting import open_local, open_url
 from support.helpers import copies, wait_until
@@ -33,7 +33,7 @@ def test_nodes_are_added_and_removed_with_all_keys_kept():
 
         cache.remove_node(0)
         assert ids(cache) == of_nodes("id") == [1, 2, 3]
-        assert not supervisor.is_ready(_local.folder_of("shop") / supervisor.SOCKET)
+        assert not control.is_ready(_local.folder_of("shop") / folders.SOCKET)
         assert {copies(cache, key) for key in ROWS} == {2}
 
         assert cache.add_node("16MiB") == 0
@@ -66,7 +66,7 @@ def test_removal_completes_after_its_caller_is_killed():
     program = "from distributed_consistent_cache import Cache; Cache.local('shop', timeout=20).remove_node(1)"
 
     with subprocess.Popen([sys.executable, "-c", program]) as caller:
-        wait_until(lambda: supervisor.members_of(_local.folder_of("shop")).staying == [0, 2])
+        wait_until(lambda: folders.members_of(_local.folder_of("shop")).staying == [0, 2])
         caller.kill()
 
     wait_until(lambda: of_nodes("id") == [0, 2])
@@ -107,7 +107,7 @@ def test_node_that_no_majority_accepts_is_stopped_again():
             cache.add_node()
 
         assert ids(cache) == of_nodes("id") == [0, 1]
-        assert not supervisor.is_ready(supervisor.NodeFiles(_local.folder_of("shop"), 2).socket)
+        assert not control.is_ready(folders.NodeFiles(_local.folder_of("shop"), 2).socket)
 
 
 @pytest.mark.slow
@@ -150,3 +150,37 @@ def test_add_node_on_other_servers_asks_for_a_url(start_server):
 
     with open_url(url, unsigned=True) as cache, pytest.raises(CacheError, match="needs the URL of a running server"):
         cache.add_node()
+
+
+def members(cache):
+    return [(server.id, server.address) for server in cache.servers()], cache.replicas
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("nodes", "removed"), [(4, 1), (2, 0)])
+def test_prefix_that_is_opened_after_a_removal_has_the_same_nodes_and_replicas(nodes, removed):
+    with open_local("shop", nodes=nodes, replicas=2) as first:
+        first.remove_node(removed)
+        wait_until(lambda: removed not in of_nodes("id"))
+
+        with open_local("shop", prefix="reports:") as second:
+            assert members(second) == members(first)
+            second.put_many(ROWS, 1)
+
+            assert first.add_node() == removed
+            wait_until(lambda: members(second) == members(first))
+            wait_until(lambda: {copies(second, key) for key in ROWS} == {2})
+
+
+@pytest.mark.slow
+def test_forced_removal_of_a_failed_majority_applies_to_every_prefix():
+    start_and_fill(3, ["other:"])
+
+    with open_local("shop") as cache:
+        cache.fail_node(0)
+        cache.fail_node(1)
+        cache.remove_server(0, force=True)
+        cache.remove_node(1)
+
+    wait_until(lambda: of_nodes("id") == [2])
+    assert 0 < rows_found("other:") < len(ROWS)
