@@ -47,7 +47,7 @@ demo: $(VENV)/installed ## build the package, install it into .venv and run it o
 
 test: | tools ## the everyday check: lints, types and the deterministic tests
 	@$(STAGE) --begin
-	@$(MAKE) $(IN_PARALLEL) test-package lint-python rustfmt
+	@$(MAKE) $(IN_PARALLEL) EXTENSION=$(EXTENSION) test-package lint-python rustfmt
 	@EXTENSION=$(EXTENSION) $(RUN_TESTS) rust python
 	@$(STAGE) --report
 	@echo "== make test passed; make test-full and make test-timing run the remaining tests"
