@@ -54,9 +54,10 @@ _SESSIONS: Final[weakref.WeakKeyDictionary[Connection, weakref.ref[Session]]] = 
 _JOINED: Final[weakref.WeakSet[Connection]] = weakref.WeakSet()
 # The oldest transaction of each session whose rows may still be in its identity map.
 _OLDEST: Final[weakref.WeakKeyDictionary[Session, Transaction]] = weakref.WeakKeyDictionary()
+# The autocommit mode of each mysql-connector connection, where reading it is a query.
+_AUTOCOMMIT: Final[weakref.WeakKeyDictionary[Any, bool]] = weakref.WeakKeyDictionary()
 # Keys in `Connection.info` and `Session.info`.
 _COMMITTING: Final = "distributed_consistent_cache.committing"
-_AUTOCOMMIT: Final = "distributed_consistent_cache.autocommit"
 _OUTCOME: Final = "distributed_consistent_cache.outcome"
 _CONNECTIONS: Final = "distributed_consistent_cache.connections"
 # An event loop holds only weak references to its tasks.
@@ -89,6 +90,8 @@ def track_transactions(
         if engine.dialect not in _LAGS:
             _LAGS[engine.dialect] = lags
             _wrap_commits(engine.dialect)
+            if engine.dialect.name in mysql.VENDORS:
+                _wrap_isolation_level(engine.dialect)
         _listen()
 
 
@@ -194,22 +197,42 @@ def _mysql_autocommit(connection: Connection) -> bool | None:
     if (mode := mysql.autocommit_of(driver)) is not None or not hasattr(driver, "in_transaction"):
         return mode
 
-    # In mysql-connector, reading this attribute is a query. `info` lasts as long as the driver's connection.
-    if _AUTOCOMMIT not in connection.info:
-        connection.info[_AUTOCOMMIT] = bool(driver.autocommit)
-    return bool(connection.info[_AUTOCOMMIT])
+    if driver not in _AUTOCOMMIT:
+        _AUTOCOMMIT[driver] = bool(driver.autocommit)
+    return _AUTOCOMMIT[driver]
+
+
+def _wrap_isolation_level(dialect: Any) -> None:
+    """Forget a connection's mode when its isolation level is set or reset, which switches it without an event."""
+    set_level = dialect.set_isolation_level
+
+    @functools.wraps(set_level)
+    def wrapped(dbapi_connection: Any, level: str) -> None:
+        driver = getattr(dbapi_connection, "driver_connection", dbapi_connection)
+        if driver in _AUTOCOMMIT:
+            del _AUTOCOMMIT[driver]
+        set_level(dbapi_connection, level)
+
+    dialect.set_isolation_level = wrapped
 
 
 def _check_remembered_autocommit(connection: Connection, sql: str, kind: Kind) -> None:
     """Forget the mode of a mysql-connector connection if a statement shows that it may have changed."""
-    if (mode := connection.info.get(_AUTOCOMMIT)) is None:
+    driver: Any = connection.connection.driver_connection
+    if driver not in _AUTOCOMMIT:
         return
 
     # A write opens a transaction only without autocommit, and the server's reply tells that.
-    driver: Any = connection.connection.driver_connection
-    is_contradicted = kind is Kind.WRITE and bool(driver.in_transaction) == mode
+    is_open = bool(driver.in_transaction)
+    is_contradicted = kind is Kind.WRITE and is_open == _AUTOCOMMIT[driver]
     if is_contradicted or "autocommit" in sql.lower():
-        del connection.info[_AUTOCOMMIT]
+        del _AUTOCOMMIT[driver]
+
+    if is_contradicted and is_open and not _transactions_of(connection):
+        _begin(connection)
+    for transaction in _transactions_of(connection) if is_contradicted else ():
+        transaction.has_written = True
+        transaction.may_have_committed |= not is_open
 
 
 def _session_of(connection: Connection) -> Session | None:

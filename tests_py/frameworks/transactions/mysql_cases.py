@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import os
+from concurrent.futures import ThreadPoolExecutor
 
 import django
 import pymysql
@@ -17,7 +18,7 @@ from sqlalchemy.orm import Session
 from distributed_consistent_cache import Cache
 from distributed_consistent_cache.contrib.sqlalchemy import track_transactions
 
-from .databases import WRITE, Counter, Django, SQLAlchemy
+from .databases import READ, WRITE, Counter, Django, SQLAlchemy
 from .races import memoized_read
 
 SOCKET = os.environ["DCC_TEST_MYSQL_SOCKET"]
@@ -262,8 +263,33 @@ def test_autocommit_that_is_a_query_is_read_once_for_each_change(cache, autocomm
             connection.exec_driver_sql(f"SET autocommit = {int(not autocommit)}")
     else:
         driver.real.autocommit(not autocommit)
-        set_survives_rollback()
+        assert not set_survives_rollback()
+        assert cache.get_value("row") == (0 if autocommit else None)
 
     assert set_survives_rollback() is not autocommit
     assert driver.queries == 2
     engine.dispose()
+
+
+@pytest.mark.parametrize("opener", [sa.Engine.connect, Session])
+@pytest.mark.parametrize("use_pure", [False, True])
+def test_isolation_level_starts_a_transaction_of_mysql_connector_in_autocommit_mode(cache, other, opener, use_pure):
+    arguments = {"unix_socket": SOCKET, "autocommit": True} | ({"use_pure": True} if use_pure else {})
+    engine = sa.create_engine("mysql+mysqlconnector://root@/shop", connect_args=arguments)
+    track_transactions(cache, engine)
+    with engine.connect() as connection:
+        connection.execute(sa.text(READ))
+
+    with opener(engine.execution_options(isolation_level="REPEATABLE READ")) as owner:
+        owner.execute(sa.text(READ))
+        other.query(WRITE)
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(cache.delete, "result").result()
+        assert cache.get_or_compute("result", lambda: owner.scalar(sa.text(READ)), ttl=600) == 0
+
+        owner.execute(sa.text(WRITE))
+        cache.set("row", 2)
+        owner.rollback()
+
+    engine.dispose()
+    assert (cache.get_value("row"), cache.get_value("result")) == (0, None)
