@@ -33,6 +33,7 @@ class _Cursor:
     number: int = 0
     # Of the last state's payload, which may be large.
     payload_hash: int | None = None
+    is_finished: bool = False
 
 
 class Progress:
@@ -49,15 +50,30 @@ class Progress:
         if number is not None:
             self._shared.call("put", _state_key(key, number), (number, payload), ttl=_STATE_SECONDS)
 
-    def unseen(self, keys: list[str]) -> list[str | bytes]:
-        """Return the payloads that no earlier call has returned, each task's in order. Some may be final states."""
+    def finish(self, key: str) -> None:
+        """Record that a task's final state has been reported."""
+        self._cursor(key).is_finished = True
+
+    def unfinished(self, keys: list[str]) -> list[str]:
+        """Return the keys for which `finish` has not been called."""
+        # A cursor that is evicted during a wait would have its task reported again.
+        self._cursors.limit = max(self._cursors.limit, 2 * len(keys))
+        return [key for key in keys if not self._cursor(key).is_finished]
+
+    def _cursor(self, key: str) -> _Cursor:
+        cursor: _Cursor = self._cursors.get(key) or _Cursor()
+        self._cursors[key] = cursor
+        return cursor
+
+    def unseen(self, keys: list[str]) -> dict[str, list[str | bytes]]:
+        """Return each key's payloads that no earlier call has returned, in order. Some may be final states."""
         # In this order: a state that has no count afterwards was never logged.
         current = self._read(keys)
         counts = self._read([_count_key(key) for key in current])
 
-        payloads = []
+        payloads = {}
         for key, payload in current.items():
-            cursor = self._cursors[key] = self._cursors.get(key) or _Cursor()
+            cursor = self._cursor(key)
             count = counts.get(_count_key(key))
             if count is not None:
                 new = self._logged(key, count, cursor)
@@ -68,7 +84,7 @@ class Progress:
 
             if new:
                 cursor.payload_hash = hash(new[-1])
-            payloads += new
+            payloads[key] = new
         return payloads
 
     def _logged(self, key: str, count: int, cursor: _Cursor) -> list[str | bytes]:

@@ -38,7 +38,7 @@ from ._shared import LOCAL, Shared, as_ttl
 from ._task_progress import Progress
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator, Sequence
 
 _LOG: Final = logging.getLogger("distributed_consistent_cache")
 # The time that a worker has to send a chord's callback, besides joining the results. Then another one may take over.
@@ -75,6 +75,22 @@ def _pause_max(on_message: object) -> float:
     return math.inf if on_message is None else _PROGRESS_PAUSE_SECONDS
 
 
+def _earlier_tasks(results: list[Any]) -> list[str]:
+    """Return the tasks before these results in their chains and chords, in the order in which they run."""
+    task_ids: dict[str, None] = {}
+    seen = set()
+    pending = [getattr(result, "parent", None) for result in reversed(results)]
+    while pending:
+        result = pending.pop()
+        if isinstance(result, str):
+            task_ids[result] = None
+        elif result is not None and id(result) not in seen:
+            seen.add(id(result))
+            pending += reversed(result.results or ()) if isinstance(result, ResultSet) else [result.id]
+            pending.append(getattr(result, "parent", None))
+    return list(task_ids)
+
+
 def _with_redis_settings(url: str, conf: Any) -> str:
     """Add the TLS and login settings of Celery's Redis backend to a URL."""
     settings = {"username": conf.get("redis_username"), "password": conf.get("redis_password")}
@@ -104,6 +120,7 @@ class Backend(KeyValueStoreBackend):
 
     `result.get()` polls. Each pause is a tenth of the time that it has waited, from 1 ms up to its `interval`. Its
     `on_message` gets every state of the task in order, if that is among the last 1,000 and at most a minute old.
+    It also gets those of the earlier tasks of a chain or chord.
 
     Results are written to every reachable replica, under the prefix "celery:". The cache unpickles nothing itself:
     `result_serializer` and `result_accept_content` apply.
@@ -233,7 +250,9 @@ class Backend(KeyValueStoreBackend):
     ) -> Any:
         """Wait for an `AsyncResult`, and return its value."""
         # A subclass may have replaced `wait_for` with a method that takes only Celery's arguments.
-        progress = {} if on_message is None else {"on_message": on_message}
+        progress: dict[str, Any] = {} if on_message is None else {"on_message": on_message}
+        if on_message is not None and type(self).wait_for is Backend.wait_for:
+            progress["earlier"] = _earlier_tasks([result])
         meta = self.wait_for(
             result.id, timeout=timeout, interval=interval, no_ack=no_ack, on_interval=on_interval, **progress
         )
@@ -248,12 +267,14 @@ class Backend(KeyValueStoreBackend):
         no_ack: bool = True,
         on_interval: Callable[[], object] | None = None,
         on_message: Callable[[Any], object] | None = None,
+        *,
+        earlier: Sequence[str] = (),
     ) -> Any:
-        """Return a task's final state. Raises Celery's TimeoutError."""
-        for _ in polls({task_id}, timeout, interval, on_interval, _pause_max(on_message)):
+        """Return a task's final state. Raises Celery's TimeoutError. earlier: more tasks for `on_message`."""
+        for _ in polls({task_id, *earlier}, timeout, interval, on_interval, _pause_max(on_message)):
             meta = self.get_task_meta(task_id)
             if on_message is not None:
-                self._report_progress([task_id], on_message)
+                self._report_progress([task_id], earlier, on_message)
 
             if meta["status"] in states.READY_STATES:
                 if on_message is not None:
@@ -280,10 +301,12 @@ class Backend(KeyValueStoreBackend):
             else:
                 pending.add(member.id)
 
+        earlier = [] if on_message is None else _earlier_tasks([result, *(result.results or ())])
+        earlier = [task_id for task_id in earlier if task_id not in pending]
         for _ in polls(pending, timeout, interval, on_interval, _pause_max(on_message)):
             ready = dict(self.get_many(list(pending), interval=0, no_ack=no_ack, max_iterations=1))
             if on_message is not None:
-                self._report_progress(pending, on_message)
+                self._report_progress(pending, earlier, on_message)
 
             pending.difference_update(ready)
             for task_id, meta in ready.items():
@@ -294,11 +317,27 @@ class Backend(KeyValueStoreBackend):
                 return
         raise exceptions.TimeoutError(f"Operation timed out ({timeout})")
 
-    def _report_progress(self, task_ids: Iterable[str], on_message: Callable[[Any], object]) -> None:
-        """Report the new unfinished states. Read the results first, so that no state follows a final one."""
-        for payload in self._progress.unseen([self.get_key_for_task(task_id) for task_id in task_ids]):
-            meta = self.decode_result(payload)
-            if meta["status"] not in states.READY_STATES:
+    def _report_progress(
+        self, task_ids: Iterable[str], earlier: Sequence[str], on_message: Callable[[Any], object]
+    ) -> None:
+        """Report the new unfinished states, and the final ones of the earlier tasks.
+
+        Read the results first, so that no state follows a final one.
+        """
+        own_keys = [self.get_key_for_task(task_id) for task_id in task_ids]
+        # Before the earlier tasks, which have ended if one of these has a state.
+        own = self._progress.unseen(own_keys)
+
+        keys = self._progress.unfinished([self.get_key_for_task(task_id) for task_id in earlier])
+        latest = self.mget(keys) if keys else {}
+        unseen = self._progress.unseen(list(latest)) | own
+
+        for key in (*keys, *own_keys):
+            for meta in map(self.decode_result, unseen.get(key, ())):
+                if meta["status"] not in states.READY_STATES:
+                    on_message(meta)
+            if key in latest and (meta := self.decode_result(latest[key]))["status"] in states.READY_STATES:
+                self._progress.finish(key)
                 on_message(meta)
 
     # ---- chords: Celery runs the callback when `incr` returns how many results the group has

@@ -113,6 +113,27 @@ def test_group_reports_the_states_of_all_its_tasks(app, worker):
     assert results_of(messages) == [1, 2, "second", 3, "first"]
 
 
+@pytest.mark.parametrize("is_group", [False, True])
+def test_earlier_tasks_of_a_chain_and_a_chord_are_reported_once_and_in_order(app, worker, is_group):
+    first, left, right, last = (new_result(app) for _ in range(4))
+    left.parent = right.parent = first
+    last.parent = app.GroupResult("header", [left, right])
+    result = app.ResultSet([last]) if is_group else last
+    messages = []
+
+    def run(task, name):
+        report(task, name)
+        app.backend.mark_as_done(task.id, name.upper())
+
+    worker.steps = [lambda: (run(first, "a"), run(left, "b"))]
+    with pytest.raises(exceptions.TimeoutError):
+        result.get(timeout=0.1, on_message=messages.append)
+
+    worker.steps = [lambda: (run(right, "c"), run(last, "d"))]
+    result.get(timeout=10, on_message=messages.append)
+    assert results_of(messages) == list("aAbBcCdD")
+
+
 def test_states_from_a_worker_without_a_log_are_reported_when_they_change(app, worker):
     result = new_result(app)
     messages = []

@@ -335,6 +335,32 @@ def test_a_lock_is_not_taken_from_a_worker_with_another_signing_key(connect):
 
 
 @outside.needs("django_redis")
+def test_lock_gives_the_results_and_errors_of_django_redis(start_server, connect):
+    theirs = pytest.importorskip("django_redis.cache").RedisCache(start_server().url, {})
+
+    def outcome(call, *args, **kwargs):
+        try:
+            return call(*args, **kwargs)
+        except Exception as error:  # noqa: BLE001 - compared
+            return type(error), getattr(error, "lock_name", None)
+
+    def outcomes(cache):
+        for number, token in enumerate([42, 1.5, "é", bytearray(b"a"), True, [1]]):
+            lock = cache.lock(f"token:{number}")
+            yield outcome(lock.acquire, token=token), lock.local.token, lock.owned()
+        yield outcome(cache.lock("token:0").do_release, "42")
+
+        for timeout in (None, 0, 600):
+            lock = cache.lock(f"timeout:{timeout}", None, timeout, 0.1, False, None, None, False)
+            yield outcome(lock.release), outcome(lock.extend, 1), lock.acquire(), outcome(lock.__enter__)
+            yield outcome(lock.extend, 1), outcome(lock.do_extend, 600, True), outcome(lock.reacquire)
+            cache.delete(f"timeout:{timeout}")
+            yield outcome(lock.reacquire), outcome(lock.release)
+
+    assert list(outcomes(connect())) == list(outcomes(theirs))
+    theirs.client.get_client().connection_pool.disconnect()
+
+
 def test_lock_errors_are_those_of_redis_py():
     from redis import exceptions
 

@@ -111,11 +111,15 @@ class _RedisExtensions(_FullKeys, _CallRunner):
         sleep: float = 0.1,
         blocking: bool = True,
         blocking_timeout: float | None = None,
-        *,
+        client: object = None,
         thread_local: bool = True,
+        *,
         raise_on_release_error: bool = True,
     ) -> Lock:
-        """Return a lock with the semantics of redis-py's; see `Lock`. Raises NotImplementedError on a fleet."""
+        """Return a lock with the semantics of redis-py's; see `Lock`. Raises NotImplementedError on a fleet.
+
+        client: accepted for django-redis. The lock is always on the cache's server.
+        """
         # It imports redis-py if that is installed, which is slow.
         from .lock import Lock
 

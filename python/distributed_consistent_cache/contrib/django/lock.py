@@ -15,7 +15,7 @@ import threading
 import time
 import uuid
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Final, Literal, Self
+from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeAlias
 
 from ..._base.text import quoted
 from ..._drivers.sync_driver import SyncDriver, run_sync
@@ -34,8 +34,11 @@ if TYPE_CHECKING:
 
 try:
     # Code that was written for django-redis catches these.
-    from redis.exceptions import LockError, LockNotOwnedError
+    from redis.exceptions import DataError, LockError, LockNotOwnedError
 except ImportError:
+
+    class DataError(TypeError):  # type: ignore[no-redef]
+        """A token has an invalid type."""
 
     class LockError(ValueError):  # type: ignore[no-redef]
         """A lock could not be acquired or released."""
@@ -45,6 +48,8 @@ except ImportError:
 
 
 __all__ = ["Lock", "LockError", "LockNotOwnedError"]
+
+_Token: TypeAlias = str | bytes | bytearray | memoryview | int | float
 
 _LOG: Final = logging.getLogger("distributed_consistent_cache")
 
@@ -90,7 +95,7 @@ class Lock:
 
     def __enter__(self) -> Self:
         if not self.acquire():
-            raise LockError(f"the lock {quoted(self.name)} has another holder; it was not acquired")
+            raise self._error(LockError, f"the lock {quoted(self.name)} has another holder; it was not acquired")
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -109,7 +114,7 @@ class Lock:
         sleep: float | None = None,
         blocking: bool | None = None,
         blocking_timeout: float | None = None,
-        token: str | bytes | None = None,
+        token: _Token | None = None,
     ) -> bool:
         """Take the lock, and return whether that succeeded. The arguments override those of the lock.
 
@@ -119,8 +124,7 @@ class Lock:
         blocking = self.blocking if blocking is None else blocking
         blocking_timeout = self.blocking_timeout if blocking_timeout is None else blocking_timeout
         deadline = math.inf if blocking_timeout is None else time.monotonic() + blocking_timeout
-        token = uuid.uuid4().hex if token is None else token
-        token = token.encode() if isinstance(token, str) else token
+        token = _as_bytes(uuid.uuid4().hex if token is None else token)
 
         while not self.do_acquire(token):
             if not blocking or time.monotonic() + sleep > deadline:
@@ -130,7 +134,7 @@ class Lock:
         self.local.token = token
         return True
 
-    def do_acquire(self, token: str | bytes) -> bool:
+    def do_acquire(self, token: _Token) -> bool:
         """Try once to take the lock for a token, which this object does not remember."""
         # An unreadable entry blocks the lock: its holder may be a worker that already has the next SECRET_KEY.
         return self._write("add", _as_text(token), as_ttl(self.timeout or None))
@@ -157,7 +161,7 @@ class Lock:
             raise
         self._forget(token)
 
-    def do_release(self, expected_token: str | bytes) -> None:
+    def do_release(self, expected_token: _Token) -> None:
         """Release the lock that was taken with a token, in any process. Raises LockNotOwnedError if it has another."""
         timestamp = self._timestamp_if_held(expected_token)
         if timestamp is None or not self._remove(timestamp):
@@ -173,10 +177,12 @@ class Lock:
         token = self._token("extend")
         timestamp = self._timestamp_if_held(token)
         remaining = run_sync(self._driver().ttl(self.name))
-        if timestamp is None or remaining == MISS:
+        if timestamp is None or remaining is None or remaining == MISS:
             raise self._not_owned("extend")
 
-        ttl = as_ttl(additional_time if replace_ttl else as_ttl(remaining) + additional_time)
+        return self._set_ttl(token, timestamp, as_ttl(additional_time if replace_ttl else remaining + additional_time))
+
+    def _set_ttl(self, token: _Token, timestamp: int, ttl: float) -> Literal[True]:
         # `touch` has no condition, so it could extend the next holder's lock.
         if ttl > 0 and not self._write("compare_and_put", _as_text(token), timestamp, ttl=ttl):
             raise self._not_owned("extend")
@@ -189,28 +195,39 @@ class Lock:
 
     def do_reacquire(self) -> Literal[True]:
         """`reacquire`, without the check that this object has a `timeout`."""
-        return self.do_extend(self.timeout or 0, replace_ttl=True)
+        token = self._token("reacquire")
+        if (timestamp := self._timestamp_if_held(token)) is None:
+            raise self._not_owned("reacquire")
+        return self._set_ttl(token, timestamp, as_ttl(self.timeout or 0))
 
     def _check_timeout(self, action: str) -> None:
         self._token(action)
-        if not self.timeout:
-            raise LockError(f"cannot {action} the lock {quoted(self.name)}: it has no timeout")
+        if self.timeout is None:
+            raise self._error(LockError, f"cannot {action} the lock {quoted(self.name)}: it has no timeout")
 
-    def _forget(self, token: str | bytes) -> None:
+    def _forget(self, token: _Token) -> None:
         # Without thread_local, another thread may have acquired the lock by now.
         if self.local.token == token:
             self.local.token = None
 
-    def _token(self, action: str) -> str | bytes:
-        token: str | bytes | None = getattr(self.local, "token", None)
+    def _token(self, action: str) -> _Token:
+        token: _Token | None = getattr(self.local, "token", None)
         if token is None:
-            raise LockError(f"cannot {action} the lock {quoted(self.name)}: it is not acquired")
+            raise self._error(LockError, f"cannot {action} the lock {quoted(self.name)}: it is not acquired")
         return token
 
-    def _not_owned(self, action: str) -> Exception:
-        return LockNotOwnedError(f"cannot {action} the lock {quoted(self.name)}: it has expired or was deleted")
+    def _error(self, kind: type[Exception], message: str) -> Exception:
+        # The constructor of an older redis-py takes no name.
+        error = kind(message)
+        vars(error).update(message=message, lock_name=self.name)
+        return error
 
-    def _timestamp_if_held(self, token: str | bytes) -> int | None:
+    def _not_owned(self, action: str) -> Exception:
+        return self._error(
+            LockNotOwnedError, f"cannot {action} the lock {quoted(self.name)}: it has expired or was deleted"
+        )
+
+    def _timestamp_if_held(self, token: _Token) -> int | None:
         entry = self._read()
         return entry.timestamp if entry.is_present and entry.value == _as_text(token) else None
 
@@ -236,6 +253,17 @@ class Lock:
             return True
 
 
-def _as_text(token: str | bytes) -> str:
+def _as_text(token: _Token) -> str:
     """Return the stored form of a token: text, which every serializer can store."""
-    return (token.encode() if isinstance(token, str) else token).hex()
+    return _as_bytes(token).hex()
+
+
+def _as_bytes(token: _Token) -> bytes:
+    """Return a token as redis-py sends it, so that 42, "42" and b"42" are one token."""
+    if isinstance(token, bytes | bytearray | memoryview):
+        return bytes(token)
+    if isinstance(token, str):
+        return token.encode()
+    if not isinstance(token, bool) and isinstance(token, int | float):
+        return repr(token).encode()
+    raise DataError(f"token must be bytes, a str or a number, not {type(token).__name__}; nothing was done")
