@@ -161,6 +161,15 @@ class Page(NamedTuple):
             return self.stale_at
         return self.stale_at + _parse_seconds(cache_control.get("stale-if-error", ""))
 
+    def is_outdated_by(self, status: int, raw_headers: Iterable[tuple[bytes, bytes]]) -> bool:
+        """Return whether a response without a body, to a HEAD or with 304, describes other content (4.3.5)."""
+        own = by_name(self.headers) | {"content-length": str(len(self.body))}
+        new = by_name(raw_headers)
+        names = ("etag", "last-modified") if status == 304 else ("etag", "last-modified", "content-length")
+        return any(
+            new[name].removeprefix("W/") != own.get(name, "").removeprefix("W/") for name in names if name in new
+        )
+
     def with_body(self, body: bytes) -> Page:
         """Return the page with its body, and with an ETag if it had none."""
         if "etag" in by_name(self.headers):

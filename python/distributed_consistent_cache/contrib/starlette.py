@@ -75,7 +75,8 @@ class CacheMiddleware:
 
     It supports `Vary`, `HEAD`, `If-None-Match` and `If-Modified-Since`, and adds a missing `ETag`. A request with
     `no-cache` refreshes the page, and one with `only-if-cached` gets the page or a 504. Other age directives in
-    requests are ignored. An expired page is rendered again, not revalidated.
+    requests are ignored. An expired page is rendered again, not revalidated. If the app answers a `HEAD` with another
+    `ETag`, `Last-Modified` or `Content-Length`, the page is deleted.
 
     With `stale-if-error=600`, a page is kept ten minutes longer. It is then sent in place of an exception or a 500,
     502, 503 or 504, unless it was invalidated or has `must-revalidate`. Each request still tries the app, and can ask
@@ -329,6 +330,10 @@ def _withdrawn_keys(request: Request, stored: _Stored, start: Message) -> list[s
     now = time.time()
     status = start["status"]
     keys = [key for key, page in stored.by_key.items() if request.withdraws(page, status, now)]
+
+    has_no_body = status == 304 or (request.method == "HEAD" and stored.key in keys)
+    if has_no_body and stored.page is not None and stored.page.is_outdated_by(status, start["headers"]):
+        return list({*keys, stored.key})
 
     if keys and request.is_cacheable and request.draft(status, start["headers"], now, now) is not None:
         # The response to a GET overwrites its page. That to a HEAD confirms the page, if it has the same status.

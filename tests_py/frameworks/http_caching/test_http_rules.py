@@ -389,3 +389,29 @@ def test_page_in_the_previous_format_is_a_miss_and_stays_readable_for_older_work
     site.cache.put(key, page, ttl=60)
     assert site.get({"host": "shop"}).body == b"page"
     assert site.cache.get(key)[0] == page
+
+
+# ---- 4.3.5: responses without a body
+
+
+@pytest.mark.parametrize(
+    ("status", "changed", "is_kept"),
+    [
+        (200, {}, True),
+        (200, {"content-length": "4"}, True),
+        (200, {"etag": '"2"'}, False),
+        (200, {"last-modified": date(-5)}, False),
+        (200, {"content-length": "5"}, False),
+        (304, {"content-length": "0"}, True),
+        (304, {"etag": '"2"'}, False),
+        (503, {"etag": '"2"'}, True),
+    ],
+)
+def test_head_with_another_validator_ends_the_stored_page(site, status, changed, is_kept):
+    site.headers = MINUTE | {"etag": '"1"', "last-modified": date(-20)}
+    site.get()
+
+    site.status = status
+    site.headers = site.headers | changed
+    site.get({"cache-control": "no-cache"}, "HEAD")
+    assert site.get().is_hit is is_kept
