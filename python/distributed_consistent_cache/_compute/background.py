@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import inspect
 import logging
+import weakref
 from typing import TYPE_CHECKING, Any, Final
 
 from .._base.text import quoted
@@ -21,7 +22,7 @@ from .dependencies import inheriting
 from .pending_key import PendingKey, read_again
 from .refresh import describe_resource, may_outlive_request, objects_of_call
 from .request_context import RequestContext, detached
-from .resources import describe_held, is_closed_client
+from .resources import describe, describe_held, is_closed_client, resources_among
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -37,6 +38,10 @@ _LEASE_RETRY_SECONDS: Final = 0.25
 _NO_RESULT: Final = object()
 # From the errors of sqlite3 and Django for a connection of another thread. Neither has a class or code of its own.
 _WRONG_THREAD: Final = "can only be used in that same thread"
+# From the error of sqlite3 in a thread that has opened an in-memory database of its own.
+_EMPTY_DATABASE: Final = "no such table"
+# The keys whose last failure is remembered.
+_FAILURES_MAX: Final = 1024
 
 
 class _ArgumentsChangedError(Exception):
@@ -185,6 +190,8 @@ class Refresh:
             return "an argument changed during a call"
         if any(isinstance(text, str) and _WRONG_THREAD in text for text in error.args):
             return "it uses a database connection of another thread"
+        if any(isinstance(text, str) and _EMPTY_DATABASE in text for text in error.args):
+            return "another thread does not find the tables of its SQLite database"
         if self._context is not None and (missing := self._context.describe_missing(error)):
             return f"it needs {missing} of its request"
 
@@ -192,6 +199,22 @@ class Refresh:
         # Among too many objects, nothing is known of a client.
         if (client := describe_held(objects, is_closed_client, if_too_many=None)) is not None:
             return f"{client} was closed during a call"
+        if not (self._is_awaited or self._policy.background) and (client := self._short_lived_client()) is not None:
+            return f"each call has {client}, which its caller may have closed"
+        return None
+
+    def _short_lived_client(self) -> str | None:
+        """Name a client that the key's previous failed call did not have. Many do not show that they are closed."""
+        failures = self._singleflight.clients_of_failures
+        clients = [client for client in resources_among([self._factory]) if type(client).__weakrefoffset__]
+        earlier = failures.pop(self._wanted.key, [])
+        if len(failures) >= _FAILURES_MAX:
+            failures.clear()
+        failures[self._wanted.key] = [weakref.ref(client) for client in clients]
+
+        # The first is the outermost. A long-lived client may replace the connections inside it.
+        if clients and earlier and not any(reference() is clients[0] for reference in earlier):
+            return describe("a new object", clients[0])
         return None
 
     def _end(self, slot: Slot) -> None:

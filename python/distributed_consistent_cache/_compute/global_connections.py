@@ -15,7 +15,7 @@ from collections import deque
 from types import CodeType, FunctionType, MemberDescriptorType, MethodType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from .resources import captured, describe, has_base
+from .resources import captured, describe, has_base, is_thread_bound_engine
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -59,7 +59,11 @@ def describe_connection(factory: Callable[..., Any]) -> str | None:
     seen: dict[tuple[int, frozenset[str]], Any] = {}
     while pending and len(seen) < _STEPS_MAX:
         name, target, attributes = reference = pending.popleft()
-        if type(target) in _ATOMS or (id(target), attributes) in seen or has_base(target, _PER_THREAD):
+        if type(target) in _ATOMS or (id(target), attributes) in seen:
+            continue
+        if is_thread_bound_engine(target):
+            return describe(name, target)
+        if has_base(target, _PER_THREAD):
             continue
 
         seen[id(target), attributes] = target

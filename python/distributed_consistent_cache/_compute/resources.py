@@ -24,17 +24,20 @@ _SHAREABLE: Final = {
     "structlog": {"BoundLoggerBase", "BoundLoggerLazyProxy"},
     "httpx": {"Client", "AsyncClient"},
     "requests": {"Session"},
-    "urllib3": {"PoolManager", "HTTPConnectionPool"},
+    "urllib3": {"PoolManager"},
     "aiohttp": {"ClientSession"},
     "botocore": {"BaseClient"},
     "redis": {"Redis", "RedisCluster"},
     "sqlalchemy": {"Engine", "AsyncEngine", "sessionmaker", "async_sessionmaker"},
-    "concurrent": {"Executor"},
 }
 # Subclasses of those that belong to one caller.
 _NOT_SHAREABLE: Final = {"redis": {"Pipeline", "ClusterPipeline"}}
+# SQLAlchemy's pools for in-memory SQLite. They give another thread an empty database, or the caller's connection.
+_THREAD_BOUND_POOLS: Final = {"sqlalchemy": {"SingletonThreadPool", "StaticPool", "AssertionPool"}}
 
 _RESOURCE_METHODS: Final = ("close", "aclose", "rollback")
+# Resources that have none of those methods.
+_OTHER_RESOURCES: Final = {"concurrent": {"Executor"}, "tempfile": {"TemporaryDirectory"}}
 # An event loop has `close`, and every asyncio primitive refers to its loop.
 _OPAQUE_MODULES: Final = ("asyncio", "distributed_consistent_cache")
 
@@ -96,12 +99,34 @@ def is_resource(held: Any) -> bool:
 
     own = getattr(held, "__dict__", {})
     can_close = any(callable(getattr(kind, name, None)) or callable(own.get(name)) for name in _RESOURCE_METHODS)
-    return can_close or _is_mapped(kind)
+    return can_close or has_base(held, _OTHER_RESOURCES) or _is_mapped(kind)
 
 
 def is_callers_resource(held: object) -> bool:
     """Return whether an object is a resource that a background call must not share with its caller."""
-    return is_resource(held) and not _is_shareable(held)
+    return (is_resource(held) and not _is_shareable(held)) or is_thread_bound_engine(held)
+
+
+def is_thread_bound_engine(held: Any) -> bool:
+    """Return whether an object is a SQLAlchemy engine, or makes sessions of one, that only its caller can use."""
+    if has_base(held, {"sqlalchemy": {"scoped_session", "async_scoped_session"}}):
+        held = held.session_factory
+    if has_base(held, {"sqlalchemy": {"sessionmaker", "async_sessionmaker"}}):
+        held = held.kw.get("bind")
+    return has_base(held, {"sqlalchemy": {"Engine", "AsyncEngine"}}) and has_base(held.pool, _THREAD_BOUND_POOLS)
+
+
+def resources_among(objects: Iterable[Any]) -> list[Any]:
+    """Return the objects that can be closed among these and all that they refer to, including shared clients."""
+    found = []
+
+    def collect(held: object) -> bool:
+        if is_resource(held):
+            found.append(held)
+        return False
+
+    _search(objects, collect)
+    return found
 
 
 def is_closed_client(held: object) -> bool:

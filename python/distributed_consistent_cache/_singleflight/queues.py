@@ -142,6 +142,8 @@ class SingleFlight:
         self._background = BackgroundSlots()
         # By the code of a factory that has failed because it ran in the background: the reason.
         self.request_bound: dict[object, str] = {}
+        # By key: the clients of its last background call that has failed after its caller returned.
+        self.clients_of_failures: dict[str, list[weakref.ref[Any]]] = {}
         # By key: until when it backs off after a failed factory.
         self._backoff_until: dict[str, float] = {}
         self._logged_errors: set[object] = set()

@@ -9,6 +9,8 @@ import logging
 import sqlite3
 import sys
 import threading
+from collections import deque
+from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 from typing import NamedTuple
 
@@ -17,6 +19,7 @@ import pytest
 import redis
 import requests
 import sqlalchemy
+import urllib3
 from sqlalchemy import orm
 from starlette.requests import HTTPConnection
 
@@ -94,7 +97,7 @@ LONG_LIVED = {
     "httpx": lambda: httpx.Client(verify=False),
     "requests": requests.Session,
     "redis": redis.Redis,
-    "engine": lambda: sqlalchemy.create_engine("sqlite://"),
+    "engine": lambda: sqlalchemy.create_engine("sqlite:///never-opened.db"),
     "fields named scope and environ": lambda: Login("read", "production"),
     "field named close": lambda: Quote(1.1),
     "attributes of those names": lambda: SimpleNamespace(close=1.1, scope={"type": "read"}, META={}),
@@ -111,6 +114,10 @@ def test_object_with_a_long_lived_part_is_refreshed_in_the_background(make, opti
 RESOURCES = {
     "Service.part of type _io.BytesIO": io.BytesIO,
     "Unknown": Unknown,
+    "ThreadPoolExecutor": ThreadPoolExecutor,
+    "HTTPConnectionPool": lambda: urllib3.HTTPConnectionPool("127.0.0.1"),
+    "Engine": lambda: sqlalchemy.create_engine("sqlite://"),
+    "sessionmaker": lambda: orm.sessionmaker(sqlalchemy.create_engine("sqlite://", poolclass=sqlalchemy.StaticPool)),
     "sqlalchemy.orm.session.Session": orm.Session,
     "redis.client.Pipeline": lambda: redis.Redis().pipeline(),
     "HTTPConnection.scope": lambda: HTTPConnection({"type": "http", "headers": []}),
@@ -278,6 +285,73 @@ def test_caller_computes_after_its_client_was_closed_during_a_call():
     assert request() == "old"
     is_closed.set()
     wait_until(lambda: request() == "new")
+
+
+@pytest.mark.parametrize(
+    "wrap",
+    [lambda engine: engine, lambda engine: orm.scoped_session(orm.sessionmaker(engine))],
+    ids=["engine", "scoped"],
+)
+def test_caller_computes_with_a_global_engine_in_memory(share, wrap):
+    share(wrap(sqlalchemy.create_engine("sqlite://")))
+    assert not runs_in_background(uses_global)
+    assert runs_in_background(uses_global, background=True)
+
+
+def test_caller_computes_after_another_thread_has_found_an_empty_database(share, database):
+    database.execute("CREATE TABLE item AS SELECT 'new'")
+    share(threading.local())
+    SHARED.database = database
+    cache = Cache(nodes=1)
+
+    def query():
+        with contextlib.closing(sqlite3.connect(":memory:")) as own:
+            return getattr(SHARED, "database", own).execute("SELECT * FROM item").fetchone()[0]
+
+    cache.put("key", "old", ttl=300)
+    assert cache.get_or_compute("key", query, **SOFT) == "new"
+
+
+@pytest.mark.slow
+def test_caller_computes_after_calls_have_failed_with_a_new_captured_pool_each():
+    cache = Cache(nodes=1)
+    caller = threading.get_ident()
+
+    def request(*, is_first=False):
+        has_ended = threading.Event()
+        with contextlib.ExitStack() as stack, ThreadPoolExecutor() as pool:
+            stack.callback(has_ended.set)
+
+            @cache.memoize(**SOFT | {"soft_timeout": 0}, ignore=["pool", "has_ended"])
+            def load():
+                has_ended.wait(0 if threading.get_ident() == caller else GUARD_SECONDS)
+                return pool.submit(str, "new").result()
+
+            if is_first:
+                cache.put(load.key_for(), "old", ttl=300)
+            return contextvars.Context().run(load)
+
+    assert request(is_first=True) == "old"
+    wait_until(lambda: request() == "new")
+
+
+@pytest.mark.slow
+def test_failures_with_one_long_lived_client_stay_in_the_background():
+    cache = Cache(nodes=1)
+    cache.put("key", "old", ttl=300)
+    session = requests.Session()
+    threads = deque()
+
+    def load():
+        threads.append(thread_of(session))
+        raise ConnectionError
+
+    def has_failed_three_times():
+        assert contextvars.Context().run(cache.get_or_compute, "key", load, **SOFT | {"soft_timeout": 0}) == "old"
+        return len(threads) >= 3
+
+    wait_until(has_failed_three_times)
+    assert thread_of() not in threads
 
 
 def test_language_is_kept_if_asgiref_has_no_context_variables(run_program):
