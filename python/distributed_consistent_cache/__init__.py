@@ -23,6 +23,7 @@ __path__.append(str(_Path(__path__[0], "_compat")))
 try:
     from . import _methods as _methods
     from . import namespace as namespace
+    from ._base.option_types import CacheOptions, Serializer
     from ._core import (
         Advice,
         Cache,
@@ -58,18 +59,26 @@ try:
         ValueTooLargeError,
         __version__,
     )
+    from ._locks import AsyncLock, Lock, LockError, LockNotOwnedError, LockTimeoutError
+    from ._memoize import BoundMemoized, Memoized, MemoizedCoroutine, MemoizeInfo
+    from ._operations.fresh import FreshBlock
     from ._runtime import exit as _exit  # noqa: F401
     from .aio import AsyncCache
+    from .mapping import CacheMapping
+    from .namespace import AsyncNamespace, Namespace
 except ImportError as _error:
     # The native module refuses to load in a subinterpreter. Let the import succeed, and fail on first use.
     if not getattr(_error, "is_refused", False):
         raise
     _reason = str(_error)
 
-    def __getattr__(name: str) -> object:
+    def _refuse(name: str) -> object:
         if name.startswith("__") and name != "__version__":
             raise AttributeError(name)
         raise ImportError(_reason)
+
+    # A type checker that saw this name would accept every import.
+    globals()["__getattr__"] = _refuse
 
 
 def _imports_of_native_code() -> None:
@@ -84,16 +93,30 @@ def _imports_of_native_code() -> None:
 __all__ = [
     "Advice",
     "AsyncCache",
+    "AsyncLock",
+    "AsyncNamespace",
+    "BoundMemoized",
     "Cache",
     "CacheError",
+    "CacheMapping",
+    "CacheOptions",
     "ClosedError",
     "Event",
     "Explanation",
+    "FreshBlock",
     "Gauges",
     "InternalError",
     "KeyTooLargeError",
     "Latency",
+    "Lock",
+    "LockError",
+    "LockNotOwnedError",
+    "LockTimeoutError",
     "ManualClock",
+    "MemoizeInfo",
+    "Memoized",
+    "MemoizedCoroutine",
+    "Namespace",
     "NearStats",
     "NoLiveNodeError",
     "Node",
@@ -105,6 +128,7 @@ __all__ = [
     "RestoreReport",
     "SaveReport",
     "SerializationError",
+    "Serializer",
     "Server",
     "ServerStatus",
     "SizeAdvice",

@@ -12,13 +12,14 @@ from typing import (
     ClassVar,
     Generic,
     Literal,
+    Never,
     ParamSpec,
     Protocol,
     Self,
-    SupportsFloat,
     SupportsIndex,
     TypeAlias,
     TypedDict,
+    Unpack,
     final,
     overload,
     type_check_only,
@@ -26,10 +27,12 @@ from typing import (
 
 from typing_extensions import TypeVar, disjoint_base
 
+from ._base.option_types import BatchOptions, CacheOptions, LocalOptions, Quorum, Seconds, Serializer
 from ._compute.policy import Policy
 from ._compute.usual_miss import MissScope
 from ._keys.calls import KeyPlan
 from ._local.nodes import LocalNodes
+from ._locks import Lock
 from ._memoize.wrappers import MemoCallbacks, Memoized, MemoizedCoroutine
 from ._operations.fresh import FreshBlock
 from ._singleflight.queues import SingleFlight, Waiter
@@ -157,10 +160,10 @@ __version__: str
 
 # Python, numpy or user-defined numbers, but not bool.
 _Int: TypeAlias = SupportsIndex
-_Seconds: TypeAlias = SupportsFloat | SupportsIndex | timedelta
+_Seconds: TypeAlias = Seconds
 
 # How many replicas must answer. "all" means every reachable one; an int requires that many.
-_Quorum: TypeAlias = _Int | Literal["one", "majority", "all"]
+_Quorum: TypeAlias = Quorum
 _Callback = TypeVar("_Callback", bound=Callable[[Event], object])
 
 # The type of a cache's values, as in `Cache[Report]`. A bare `Cache` holds any type.
@@ -174,13 +177,7 @@ _Given = ParamSpec("_Given")
 # The compression codecs.
 _Compression: TypeAlias = Literal["lz4", "zstd", "zstd-dict"]
 
-# A serializer, such as the module `json` or `msgpack`: `dumps` returns bytes, bytearray or str, and
-# `loads` is given what it returned.
-class _Serializer(Protocol):
-    @property
-    def dumps(self) -> Callable[[Any], Any]: ...
-    @property
-    def loads(self) -> Callable[[Any], Any]: ...
+_Serializer: TypeAlias = Serializer
 
 # A file path.
 _Path: TypeAlias = str | bytes | PathLike[str] | PathLike[bytes]
@@ -1283,6 +1280,9 @@ class _Survey(TypedDict):
 
 # The decorator that `cache.memoize(..)` returns.
 class _Memoize(Protocol):
+    # A function that returns Any matches this first. It would otherwise pass for a coroutine function.
+    @overload
+    def __call__(self, function: Callable[_Given, Never], /) -> Memoized[_Given, Any]: ...
     @overload
     def __call__(
         self, function: Callable[_Given, Coroutine[Any, Any, _Result]], /
@@ -1526,7 +1526,7 @@ class Cache(Generic[_Value]):
     @overload
     def memoize(
         self,
-        function: Callable[_Given, Coroutine[Any, Any, _Result]],
+        function: Callable[_Given, Never],
         /,
         *,
         ttl: _Seconds | Callable[[Any], _Seconds | None] | None = ...,
@@ -1545,7 +1545,7 @@ class Cache(Generic[_Value]):
         inherit: bool = True,
         soft_timeout: _Seconds | None = None,
         background: bool | None = None,
-    ) -> MemoizedCoroutine[_Given, _Result]:
+    ) -> Memoized[_Given, Any]:
         """Cache the results of a function: `@cache.memoize(ttl=60)`, or a bare
         `@cache.memoize` for the cache's default_ttl.
 
@@ -1582,9 +1582,11 @@ class Cache(Generic[_Value]):
         subclass has its own results, and `Users.find.invalidate(7)` takes no
         class argument.
 
-        Closures: captured values are read at the first call. Closures that
-        differ only in mutable objects share results and cause a RuntimeWarning.
-        Pass `version` or `ignore` for those.
+        Closures: captured variables are read at the first call. Closures over
+        different objects have separate results. Processes share results if the
+        objects' attributes are equal then, and hold no connection or the like.
+        On servers, an invalidation reaches all of these closures. To share
+        results regardless of an object, name its variable in `ignore`.
 
         Scripts and notebooks: here the path and the function's code are part of
         the key. After an edit under IPython's autoreload, raise `version`. For
@@ -1603,6 +1605,29 @@ class Cache(Generic[_Value]):
         >>> square.invalidate(3)
         True
         """
+    @overload
+    def memoize(
+        self,
+        function: Callable[_Given, Coroutine[Any, Any, _Result]],
+        /,
+        *,
+        ttl: _Seconds | Callable[[Any], _Seconds | None] | None = ...,
+        key: Callable[..., object] | None = None,
+        ignore: Iterable[str] = (),
+        version: object = None,
+        stale: _Seconds | None = None,
+        refresh_ahead: float | None = None,
+        on_error: Literal["raise", "stale"] = "raise",
+        timeout: _Seconds | None = None,
+        jitter: float = 0.0,
+        negative_ttl: _Seconds | None = None,
+        tags: Iterable[str] | Callable[..., Iterable[str]] = (),
+        copy: bool | None = None,
+        verify: float = 0.0,
+        inherit: bool = True,
+        soft_timeout: _Seconds | None = None,
+        background: bool | None = None,
+    ) -> MemoizedCoroutine[_Given, _Result]: ...
     @overload
     def memoize(
         self,
@@ -1649,12 +1674,17 @@ class Cache(Generic[_Value]):
         soft_timeout: _Seconds | None = None,
         background: bool | None = None,
     ) -> _Memoize: ...
-    def set(self, key: str, value: _Value, ttl: _Seconds | None = None) -> bool:
+    def set(self, key: str, value: _Value, ttl: _Seconds | None = None, *, tags: Iterable[str] = ()) -> bool:
         """Store a value: `put` with the cache's clock as the timestamp.
 
         ttl: seconds until the value expires, as in `put`; None for the cache's
         default_ttl. Returns and raises as `put` does. With `guard_sets`, it
         also returns False if it has lost to a delete: see the class.
+
+        tags: names for `clear_tag`. The old value is then deleted first, and
+        the new one is stored like a computed result, so a failover may drop it.
+        If it is too large, or a tracked transaction has written, it is not
+        stored, and the call returns False.
 
         >>> cache.set("greeting", "hello", 60)
         True
@@ -1677,7 +1707,7 @@ class Cache(Generic[_Value]):
         (True, False)
         """
     @staticmethod
-    def from_url(url: str, **options: Any) -> Cache[Any]:
+    def from_url(url: str, **options: Unpack[CacheOptions]) -> Cache[Any]:
         """Open the cache that a URL names, so that one setting chooses it.
 
             memory://                      in this process: one node of 64 MiB
@@ -1692,7 +1722,8 @@ class Cache(Generic[_Value]):
         options: keyword arguments of `Cache`, `local` or `connect`. Those that
         apply only to another kind of URL are ignored. local:// takes nodes only
         from its query, and then also uses replicas and node_capacity. Servers
-        refuse node_entries, and log a warning if they ignore node_capacity.
+        refuse node_entries. If memory or node_capacity is ignored, a warning
+        is logged.
 
         bypass=True, as an option or in any query, puts all callers of this
         cache in a `bypass` block.
@@ -1715,6 +1746,26 @@ class Cache(Generic[_Value]):
         >>> users["user:7"] = {"name": "Grace"}
         >>> users["user:7"], "user:8" in users, users.get("user:8")
         ({'name': 'Grace'}, False, None)
+        """
+    def lock(self, key: str, ttl: _Seconds, *, timeout: _Seconds | None = None) -> Lock:
+        """Return a lock that all users of the cache share, for `with` or
+        `async with`. Its holder reads what the previous holder wrote.
+
+        key: its name, which does not collide with the key of a value. ttl:
+        seconds after which it expires unless it is extended, so that a dead
+        holder cannot keep it. timeout: the longest wait in seconds; 0 tries
+        once, and None waits without a limit.
+
+        Entering the block raises LockTimeoutError after `timeout`. Leaving it
+        raises LockNotOwnedError if the lock was lost meanwhile. Both raise
+        CacheError while its server is unreachable.
+
+        It is not reentrant, and waiters are not served in order. An eviction,
+        `Cache.clear` or the failure of a server can release it early.
+
+        >>> with cache.lock("stock", ttl=30, timeout=5):
+        ...     cache.set("stock", cache.get_value("stock", 10) - 1)
+        True
         """
     def fresh(self) -> FreshBlock:
         """Return a block whose reads see every earlier write of any process.
@@ -1913,7 +1964,7 @@ class Cache(Generic[_Value]):
         *,
         ttl: _Seconds | Callable[[_Value], _Seconds | None] | None,
         tags: Iterable[str] | Callable[[str], Iterable[str]] = (),
-        **options: Any,
+        **options: Unpack[BatchOptions],
     ) -> dict[str, _Value]:
         """Return the values of many keys, and compute the missing ones together.
 
@@ -2505,9 +2556,8 @@ class Cache(Generic[_Value]):
         Unless connect_timeout is None, it also raises what `credentials`
         raises. In all these cases nothing was written.
         """
-    # The options are `nodes`, `node_capacity` and the arguments of `connect`, by keyword.
     @staticmethod
-    def local(name: str, memory: _Int | str | None = None, **options: Any) -> Cache[Any]:
+    def local(name: str, memory: _Int | str | None = None, **options: Unpack[LocalOptions]) -> Cache[Any]:
         """Open a cache that all of this user's processes on this host share. The
         first starts a Valkey or Redis server on a private Unix socket.
 

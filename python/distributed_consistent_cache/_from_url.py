@@ -6,13 +6,19 @@ import inspect
 import logging
 import operator
 import re
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final, Unpack
 from urllib.parse import parse_qsl, quote
 
+from ._base.hints import suggestion
 from ._base.options import check_encoding, is_local_url, local_name, parse_options, trim
 from ._base.text import quoted
 from ._compute.bypass import bypass_always
 from ._core import Cache
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from ._base.option_types import CacheOptions
 
 _LOG: Final = logging.getLogger("distributed_consistent_cache")
 
@@ -20,13 +26,27 @@ _LOG: Final = logging.getLogger("distributed_consistent_cache")
 _MEMORY_QUERY: Final = ("node_capacity", "node_entries", "nodes", "replicas", "default_ttl", "compression")
 _LOCAL_QUERY: Final = ("memory", "near", "prefix", "timeout", *_MEMORY_QUERY)
 
+# What other caches call our options and schemes.
+_SYNONYMS: Final = {
+    **dict.fromkeys(("ttl", "expire", "default_timeout"), "default_ttl"),
+    **dict.fromkeys(("maxsize", "max_entries"), "node_entries"),
+    **dict.fromkeys(("size", "size_limit"), "node_capacity"),
+    **dict.fromkeys(("mem", "locmem"), "memory"),
+    "socket_timeout": "timeout",
+}
+_SCHEMES: Final = (
+    *("memory", "local", "unix", "redis", "rediss", "valkey", "valkeys"),
+    *(f"{server}+{kind}" for server in ("redis", "valkey") for kind in ("socket", "unix")),
+    *(f"{server}+sentinel" for server in ("redis", "rediss", "valkey", "valkeys")),
+)
+
 NODES_MAX: Final = 100
 
 # In the query of any URL, which may be one of a list.
 _BYPASS: Final = re.compile(r"(?P<before>[?&])bypass=(?P<value>\w*)(?:(?P<more>&)|(?=[,;\s]|$))", re.IGNORECASE)
 
 
-def from_url(url: str, **options: Any) -> Cache[Any]:
+def from_url(url: str, **options: Unpack[CacheOptions]) -> Cache[Any]:
     """Open the cache that a URL names, so that one setting chooses it.
 
         memory://                      in this process: one node of 64 MiB
@@ -41,7 +61,8 @@ def from_url(url: str, **options: Any) -> Cache[Any]:
     options: keyword arguments of `Cache`, `local` or `connect`. Those that
     apply only to another kind of URL are ignored. local:// takes nodes only
     from its query, and then also uses replicas and node_capacity. Servers
-    refuse node_entries, and log a warning if they ignore node_capacity.
+    refuse node_entries. If memory or node_capacity is ignored, a warning
+    is logged.
 
     bypass=True, as an option or in any query, puts all callers of this
     cache in a `bypass` block.
@@ -56,14 +77,14 @@ def from_url(url: str, **options: Any) -> Cache[Any]:
     if not isinstance(url, str):
         raise TypeError(f'url must be a str, such as "memory://", not {type(url).__name__}; no cache was opened')
 
-    options = parse_options(options)
+    parsed = parse_options(options)
     for match in _BYPASS.finditer(url):
-        options |= parse_options({"bypass": match["value"]})
-    bypass = options.pop("bypass", None)
+        parsed |= parse_options({"bypass": match["value"]})
+    bypass = parsed.pop("bypass", None)
     if bypass is not None and not isinstance(bypass, bool):
         raise TypeError(f"bypass must be True or False, not {type(bypass).__name__}; no cache was opened")
 
-    cache = _open(_BYPASS.sub(lambda match: match["before"] if match["more"] else "", url), options)
+    cache = _open(_BYPASS.sub(lambda match: match["before"] if match["more"] else "", url), parsed)
     if bypass:
         bypass_always(cache)
     return cache
@@ -72,11 +93,10 @@ def from_url(url: str, **options: Any) -> Cache[Any]:
 def _open(url: str, options: dict[str, Any]) -> Cache[Any]:
     in_process_options = inspect.signature(Cache).parameters.keys()
     server_options = inspect.signature(Cache.connect).parameters.keys() - {"urls"}
-    if unknown := options.keys() - in_process_options - server_options - {"memory"}:
-        raise TypeError(
-            f"from_url() has no option {min(unknown)!r}; no cache was opened. "
-            "Use the arguments of Cache, Cache.local or Cache.connect"
-        )
+    known = {*in_process_options, *server_options, "memory", "bypass"}
+    if unknown := options.keys() - known:
+        advice = _nearest(min(unknown), known) or "Use the arguments of Cache, Cache.local or Cache.connect"
+        raise TypeError(f"from_url() has no option {min(unknown)!r}; no cache was opened. {advice}")
 
     url = _normalized(url)
     scheme, separator, rest = url.partition("://")
@@ -92,7 +112,7 @@ def _open(url: str, options: dict[str, Any]) -> Cache[Any]:
 
         from_query = _parse_query(query, _MEMORY_QUERY)
         merged: dict[str, Any] = (
-            {"nodes": 1, "node_capacity": "64MiB"} | _select(options, in_process_options) | from_query
+            {"nodes": 1, "node_capacity": "64MiB"} | usable_options(options, in_process_options) | from_query
         )
         if "replicas" not in from_query and type(merged.get("replicas")) is type(merged["nodes"]) is int:
             # The option may be meant for a fleet.
@@ -102,17 +122,27 @@ def _open(url: str, options: dict[str, Any]) -> Cache[Any]:
     if scheme.lower() == "local":
         usable = server_options - {"replicas"} | {"memory"} | local_fleet_options(url)
         return Cache.local(local_name(url), **local_options(url, usable_options(options, usable)))
+
+    # Other text before "://" may hold a password, and is left to `Cache.connect`.
+    if re.fullmatch(r"[a-zA-Z+-]+", scheme) and scheme.lower() not in _SCHEMES:
+        advice = _nearest(scheme, _SCHEMES) or "Use memory://, local://, redis://, rediss://, valkey:// or unix://"
+        raise ValueError(f"invalid URL: the scheme {quoted(scheme)} is unknown; no cache was opened. {advice}")
     return Cache.connect(url, **usable_options(options, server_options))
 
 
 def usable_options(options: dict[str, Any], usable: Any) -> dict[str, Any]:
-    """Return the options whose names are in `usable`. Logs a warning if that drops a `node_capacity`."""
+    """Return the options whose names are in `usable`. Logs a warning if that drops a size."""
+    if options.get("memory") is not None and "memory" not in usable:
+        _LOG.warning(
+            "memory is ignored, because it applies only to local://: %s",
+            "set node_capacity for a cache in this process" if "nodes" in usable else "set maxmemory on the servers",
+        )
     if options.get("node_capacity") is not None and "node_capacity" not in usable:
         _LOG.warning(
             "node_capacity is ignored, because these servers have their own limit: "
             "set memory on local://, or maxmemory on other servers"
         )
-    return _select(options, usable)
+    return {name: value for name, value in options.items() if name in usable}
 
 
 def local_query(url: str) -> dict[str, Any]:
@@ -168,14 +198,15 @@ def _normalized(url: str) -> str:
     return url
 
 
-def _select(options: dict[str, Any], names: Any) -> dict[str, Any]:
-    return {name: value for name, value in options.items() if name in names}
+def _nearest(name: str, known: Iterable[str]) -> str:
+    return suggestion(_SYNONYMS.get(name.lower(), name), known)
 
 
 def _parse_query(query: str, allowed: tuple[str, ...]) -> dict[str, Any]:
     options = {}
     for name, text in parse_qsl(query, keep_blank_values=True):
         if name.lower() not in allowed:
-            raise ValueError(f"the URL has no option {quoted(name)}; no cache was opened. Use {', '.join(allowed)}")
+            advice = f"{_nearest(name, allowed)} Use {', '.join(allowed)}".lstrip()
+            raise ValueError(f"the URL has no option {quoted(name)}; no cache was opened. {advice}")
         options[name] = text
     return parse_options(options)

@@ -15,17 +15,20 @@ from ._base.options import parse_values
 from ._compute import dependencies
 from ._compute.bypass import bypassing
 from ._compute.get_or_compute import resolve_many, resume
-from ._compute.policy import Policy
+from ._compute.policy import Policy, parse_tags
+from ._compute.tagged_set import set_tagged
 from ._compute.usual_miss import recipe_of
 from ._core import Cache, _CacheOps, _check_room_for_miss, _set_callbacks
 from ._drivers.driver import needs_guard
 from ._drivers.sync_driver import SyncDriver, run_sync
 from ._from_url import from_url
 from ._keys.key_function import check_keys
+from ._locks import Lock, LockState
 from ._memoize.decorator import OMITTED, memoizer
 from ._operations import generation_keys
 from ._operations.entries import Entries
 from ._operations.fresh import FreshBlock
+from .aio import AsyncCache
 from .mapping import CacheMapping
 
 if TYPE_CHECKING:
@@ -37,7 +40,7 @@ if TYPE_CHECKING:
 
 @hides_unknown
 def set(  # noqa: A001 - the name that other caches use
-    self: Cache[Any], key: str, value: Any, ttl: _Seconds | None = None, **unknown: Never
+    self: Cache[Any], key: str, value: Any, ttl: _Seconds | None = None, *, tags: Iterable[str] = (), **unknown: Never
 ) -> bool:
     """Store a value: `put` with the cache's clock as the timestamp.
 
@@ -45,11 +48,18 @@ def set(  # noqa: A001 - the name that other caches use
     default_ttl. Returns and raises as `put` does. With `guard_sets`, it
     also returns False if it has lost to a delete: see the class.
 
+    tags: names for `clear_tag`. The old value is then deleted first, and
+    the new one is stored like a computed result, so a failover may drop it.
+    If it is too large, or a tracked transaction has written, it is not
+    stored, and the call returns False.
+
     >>> cache.set("greeting", "hello", 60)
     True
     """
     if unknown:
-        raise unexpected_keyword("set", unknown)
+        raise unexpected_keyword("set", unknown, ("ttl", "tags"))
+    if tags != () and (names := parse_tags(tags)):
+        return run_sync(set_tagged(SyncDriver(self), (), key, value, ttl, names))
     if self._guards_sets:
         return run_sync(Entries(SyncDriver(self)).set(key, value, ttl))
     return self.put(key, value, ttl=ttl)
@@ -261,9 +271,11 @@ def memoize(
     subclass has its own results, and `Users.find.invalidate(7)` takes no
     class argument.
 
-    Closures: captured values are read at the first call. Closures that
-    differ only in mutable objects share results and cause a RuntimeWarning.
-    Pass `version` or `ignore` for those.
+    Closures: captured variables are read at the first call. Closures over
+    different objects have separate results. Processes share results if the
+    objects' attributes are equal then, and hold no connection or the like.
+    On servers, an invalidation reaches all of these closures. To share
+    results regardless of an object, name its variable in `ignore`.
 
     Scripts and notebooks: here the path and the function's code are part of
     the key. After an edit under IPython's autoreload, raise `version`. For
@@ -404,6 +416,29 @@ def fresh(self: Cache[Any]) -> FreshBlock:
     return FreshBlock(self)
 
 
+def lock(self: Cache[Any], key: str, ttl: _Seconds, *, timeout: _Seconds | None = None) -> Lock:
+    """Return a lock that all users of the cache share, for `with` or
+    `async with`. Its holder reads what the previous holder wrote.
+
+    key: its name, which does not collide with the key of a value. ttl:
+    seconds after which it expires unless it is extended, so that a dead
+    holder cannot keep it. timeout: the longest wait in seconds; 0 tries
+    once, and None waits without a limit.
+
+    Entering the block raises LockTimeoutError after `timeout`. Leaving it
+    raises LockNotOwnedError if the lock was lost meanwhile. Both raise
+    CacheError while its server is unreachable.
+
+    It is not reentrant, and waiters are not served in order. An eviction,
+    `Cache.clear` or the failure of a server can release it early.
+
+    >>> with cache.lock("stock", ttl=30, timeout=5):
+    ...     cache.set("stock", cache.get_value("stock", 10) - 1)
+    True
+    """
+    return Lock(LockState((), key, ttl, timeout), SyncDriver(self), lambda: AsyncCache(self)._driver())
+
+
 def _set_attribute(self: Cache[Any], name: str, value: object) -> None:
     """Let a test replace a method. Refuse other names, such as options."""
     cache_class = type(self)
@@ -431,6 +466,7 @@ _cache_class.clear_tag = clear_tag
 _cache_class.clear_tags = clear_tags
 _cache_class.add_tags = add_tags
 _cache_class.fresh = fresh
+_cache_class.lock = lock
 _cache_class.from_url = staticmethod(from_url)
 _cache_class.__setattr__ = _set_attribute
 

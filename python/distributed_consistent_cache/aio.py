@@ -11,17 +11,32 @@ from __future__ import annotations
 import contextlib
 import functools
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, Literal, Never, ParamSpec, Self, TypeVar, overload
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Concatenate,
+    Final,
+    Generic,
+    Literal,
+    Never,
+    ParamSpec,
+    Self,
+    TypeVar,
+    Unpack,
+    overload,
+)
 
 from ._base import misses
 from ._base.hints import hides_unknown, unexpected_keyword
 from ._compute.get_or_compute import resolve_many, resume
-from ._compute.policy import NEVER_FRESH, Policy
+from ._compute.policy import NEVER_FRESH, Policy, parse_tags
+from ._compute.tagged_set import set_tagged
 from ._core import Cache, CacheError, SerializationError, _CacheInfo, _CacheOps, _ComputeOps, _FillOps, _NoHit
 from ._drivers.driver import needs_guard
 from ._drivers.event_loop import running_loop
 from ._drivers.runner import run_async
 from ._from_url import from_url
+from ._locks import AsyncLock, LockState
 from ._operations import generation_keys
 from ._operations.entries import Entries
 from ._transactions import hooks, view
@@ -34,6 +49,7 @@ if TYPE_CHECKING:
 
     from typing_extensions import TypeVar as TypeVarWithDefault
 
+    from ._base.option_types import BatchOptions, MemoizeOptions
     from ._core import (
         Explanation,
         Gauges,
@@ -140,10 +156,14 @@ class AsyncCache(Generic[_Value]):
     from_url = staticmethod(_connecting(from_url))
 
     @hides_unknown
-    async def set(self, key: str, value: _Value, ttl: _Seconds | None = None, **unknown: Never) -> bool:
+    async def set(
+        self, key: str, value: _Value, ttl: _Seconds | None = None, *, tags: Iterable[str] = (), **unknown: Never
+    ) -> bool:
         """See `Cache.set`."""
         if unknown:
-            raise unexpected_keyword("set", unknown)
+            raise unexpected_keyword("set", unknown, ("ttl", "tags"))
+        if tags != () and (names := parse_tags(tags)):
+            return await set_tagged(self._driver(), (), key, value, ttl, names)
         if self.cache._guards_sets:
             return await Entries(self._driver()).set(key, value, ttl)
         return await self.put(key, value, ttl=ttl)
@@ -162,6 +182,10 @@ class AsyncCache(Generic[_Value]):
     def fresh(self) -> FreshBlock:
         """See `Cache.fresh`. Use it with `with` or `async with`, without `await`."""
         return self.cache.fresh()
+
+    def lock(self, key: str, ttl: _Seconds, *, timeout: _Seconds | None = None) -> AsyncLock:
+        """See `Cache.lock`. Use it with `async with`, without `await`."""
+        return AsyncLock(LockState((), key, ttl, timeout), self._driver())
 
     async def delete(self, key: str) -> bool:
         """See `Cache.delete`."""
@@ -443,7 +467,7 @@ class AsyncCache(Generic[_Value]):
         *,
         ttl: _Seconds | Callable[[_Value], _Seconds | None] | None,
         tags: Iterable[str] | Callable[[str], Iterable[str]] = (),
-        **options: Any,
+        **options: Unpack[BatchOptions],
     ) -> dict[str, _Value]:
         """See `Cache.get_or_compute_many`.
 
@@ -455,12 +479,18 @@ class AsyncCache(Generic[_Value]):
 
     @overload
     def memoize(
-        self, function: Callable[_Params, Coroutine[Any, Any, _Result]], /, **kwargs: Any
+        self, function: Callable[_Params, Never], /, **kwargs: Unpack[MemoizeOptions]
+    ) -> Memoized[_Params, Any]: ...
+    @overload
+    def memoize(
+        self, function: Callable[_Params, Coroutine[Any, Any, _Result]], /, **kwargs: Unpack[MemoizeOptions]
     ) -> MemoizedCoroutine[_Params, _Result]: ...
     @overload
-    def memoize(self, function: Callable[_Params, _Result], /, **kwargs: Any) -> Memoized[_Params, _Result]: ...
+    def memoize(
+        self, function: Callable[_Params, _Result], /, **kwargs: Unpack[MemoizeOptions]
+    ) -> Memoized[_Params, _Result]: ...
     @overload
-    def memoize(self, /, **kwargs: Any) -> _Memoize: ...
+    def memoize(self, /, **kwargs: Unpack[MemoizeOptions]) -> _Memoize: ...
     def memoize(self, /, *args: Any, **kwargs: Any) -> Any:
         """See `Cache.memoize`, which is for coroutine functions, too."""
         return self.cache.memoize(*args, **kwargs)

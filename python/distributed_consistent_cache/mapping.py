@@ -9,9 +9,13 @@ from ._base.text import quoted
 from ._core import Cache
 
 if TYPE_CHECKING:
+    from typing_extensions import TypeVar as TypeVarWithDefault
+
     from ._core import _Seconds
 
-_Value = TypeVar("_Value")
+    _Value = TypeVarWithDefault("_Value", default=Any)
+else:
+    _Value = TypeVar("_Value")
 
 # The clock skew that is tolerated between processes.
 _SKEW_MICROSECONDS = 1_000_000
@@ -39,8 +43,9 @@ class _Values(ValuesView[_Value]):
 class CacheMapping(MutableMapping[str, _Value]):
     """A view of the entries of a cache, as `Cache.mapping` returns it.
 
-    Unlike in a dict, an entry may disappear at any time. Reading an entry affects LRU order; `in` does not. It raises
-    the errors of the cache. A key that is not a str is never found, and cannot be stored.
+    Unlike in a dict, an entry may disappear at any time. Reading an entry
+    affects LRU order; `in` does not. It raises the errors of the cache. A key
+    that is not a str is never found, and cannot be stored.
     """
 
     __slots__ = ("__weakref__", "cache", "ttl")
@@ -58,7 +63,9 @@ class CacheMapping(MutableMapping[str, _Value]):
         raise KeyError(key)
 
     def __setitem__(self, key: str, value: _Value) -> None:
-        """Store a value. Raises ValueError, and changes nothing, if the key's timestamp is over 1 s in the future."""
+        """Store a value. Raises ValueError, and changes nothing, if the key's
+        timestamp is over 1 s in the future.
+        """
         if self.cache.put(key, value, ttl=self.ttl):
             return
 
@@ -86,11 +93,15 @@ class CacheMapping(MutableMapping[str, _Value]):
         return len(self.cache)
 
     def items(self) -> ItemsView[str, _Value]:
-        """Return the keys and values. An entry that disappears during the iteration is skipped."""
+        """Return the keys and values. An entry that disappears during the
+        iteration is skipped.
+        """
         return _Items(self)
 
     def values(self) -> ValuesView[_Value]:
-        """Return the values. An entry that disappears during the iteration is skipped."""
+        """Return the values. An entry that disappears during the iteration is
+        skipped.
+        """
         return _Values(self)
 
     def clear(self) -> None:
@@ -106,7 +117,9 @@ class CacheMapping(MutableMapping[str, _Value]):
         raise KeyError("the cache is empty")
 
     def pop(self, key: object, *default: Any) -> Any:
-        """Remove an entry and return its value. If there is none, return the default or raise KeyError."""
+        """Remove an entry and return its value. If there is none, return the
+        default or raise KeyError.
+        """
         value, timestamp = self.cache.pop(key) if isinstance(key, str) else (None, -1)
         if timestamp >= 0:
             return value
@@ -115,7 +128,9 @@ class CacheMapping(MutableMapping[str, _Value]):
         raise KeyError(key)
 
     def setdefault(self, key: str, default: Any = None) -> Any:
-        """Store the default if the key has no value, and return the key's value. Concurrent callers get the same."""
+        """Store the default if the key has no value, and return the key's value.
+        Concurrent callers get the same.
+        """
         if not self.cache.add(key, default, ttl=self.ttl):
             value, timestamp = self.cache.get(key)
             if timestamp >= 0:

@@ -17,10 +17,12 @@ from ._base.hints import hides_unknown, unexpected_keyword
 from ._base.options import parse_values
 from ._base.subclasses import overrides_compound_calls
 from ._compute.get_or_compute import resolve_many, resume
-from ._compute.policy import Policy, require_ttl
+from ._compute.policy import Policy, parse_tags, require_ttl
+from ._compute.tagged_set import set_tagged
 from ._core import Cache, CacheError, _check_room_for_miss, _NoHit, _Scope
 from ._drivers.runner import run_async
 from ._drivers.sync_driver import SyncDriver, run_sync
+from ._locks import AsyncLock, Lock, LockState
 from ._memoize.decorator import memoizer
 from ._operations import generation_keys, generations
 from ._operations.entries import Entries, without_none
@@ -32,9 +34,13 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterable, Iterator
     from contextlib import AbstractContextManager
 
+    from typing_extensions import TypeVar as TypeVarWithDefault
+
     from ._drivers.driver import Driver
 
-_Value = TypeVar("_Value")
+    _Value = TypeVarWithDefault("_Value", default=Any)
+else:
+    _Value = TypeVar("_Value")
 
 
 _Method = TypeVar("_Method", bound="Callable[..., Any]")
@@ -205,8 +211,8 @@ class _SyncNamespace(_NamespaceBase):
         """Return the current prefix of its keys. Each `clear` changes it.
 
         If its generation key was signed with a key that has since been dropped,
-        the namespace is cleared. With `only_reads`, SerializationError is raised
-        instead.
+        the namespace is cleared. With `only_reads`, SerializationError is
+        raised instead.
         """
         if only_reads:
             run_sync(self._path(Purpose.READ))
@@ -243,11 +249,17 @@ class _SyncNamespace(_NamespaceBase):
         return run_sync(self._entries.compare_and_put(key, value, expected, ttl, write_quorum))
 
     @hides_unknown
-    def set(self, key: str, value: Any, ttl: Any = None, **unknown: Never) -> Any:
+    def set(self, key: str, value: Any, ttl: Any = None, *, tags: Iterable[str] = (), **unknown: Never) -> Any:
         """See `Cache.set`."""
         if unknown:
-            raise unexpected_keyword("set", unknown)
+            raise unexpected_keyword("set", unknown, ("ttl", "tags"))
+        if tags != () and (names := parse_tags(tags)):
+            return run_sync(set_tagged(self._driver, self._names, key, value, ttl, names))
         return run_sync(self._entries.set(key, value, ttl))
+
+    def lock(self, key: str, ttl: Any, *, timeout: Any = None) -> Lock:
+        """See `Cache.lock`. Clearing the namespace does not release it."""
+        return Lock(LockState(self._names, key, ttl, timeout), self._driver, lambda: AsyncCache(self._root)._driver())
 
     def add(self, key: str, value: Any, ttl: Any = None, *, write_quorum: Any = None) -> Any:
         """See `Cache.add`."""
@@ -404,11 +416,17 @@ class _AsyncNamespace(_NamespaceBase):
         return await self._entries.compare_and_put(key, value, expected, ttl, write_quorum)
 
     @hides_unknown
-    async def set(self, key: str, value: Any, ttl: Any = None, **unknown: Never) -> Any:
+    async def set(self, key: str, value: Any, ttl: Any = None, *, tags: Iterable[str] = (), **unknown: Never) -> Any:
         """See `Cache.set`."""
         if unknown:
-            raise unexpected_keyword("set", unknown)
+            raise unexpected_keyword("set", unknown, ("ttl", "tags"))
+        if tags != () and (names := parse_tags(tags)):
+            return await set_tagged(self._driver, self._names, key, value, ttl, names)
         return await self._entries.set(key, value, ttl)
+
+    def lock(self, key: str, ttl: Any, *, timeout: Any = None) -> AsyncLock:
+        """See `Namespace.lock`. Use it with `async with`, without `await`."""
+        return AsyncLock(LockState(self._names, key, ttl, timeout), self._driver)
 
     async def add(self, key: str, value: Any, ttl: Any = None, *, write_quorum: Any = None) -> Any:
         """See `Cache.add`."""

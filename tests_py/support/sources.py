@@ -6,6 +6,7 @@ released("cachelib")  ->  a folder with their tests  ->  passed(..): in a proces
 import importlib.metadata
 import os
 import re
+import shutil
 import subprocess
 import sys
 import tarfile
@@ -33,6 +34,19 @@ def fetch(command: list[str], what: str) -> None:
         why = f"it took more than {FETCH_SECONDS} seconds"
     if why:
         pytest.skip(f"{outside.LEFT_OUT} {what} cannot be had: {why}")
+
+
+def from_npm(package: str) -> Path:
+    """The folder of an npm package, given as NAME@VERSION. The test is left out where it cannot be had."""
+    if shutil.which("npm") is None:
+        pytest.skip(f"{outside.LEFT_OUT} npm is not installed (apt-get install npm)")
+
+    folder = PLACE / package
+    if not folder.is_dir():
+        quickly = ["--ignore-scripts", "--no-audit", "--no-fund", "--fetch-retries=0", "--fetch-timeout=20000"]
+        fetch(["npm", "install", *quickly, "--prefix", f"{folder}.part", package], package)
+        Path(f"{folder}.part").rename(folder)
+    return folder / "node_modules" / package.partition("@")[0]
 
 
 def released(name: str, part: str = "") -> Path:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import difflib
 import inspect
+import sys
+import warnings
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Iterable, Mapping
 
 _Function = TypeVar("_Function", bound="Callable[..., Any]")
 
@@ -24,10 +27,28 @@ _HINTS: Final = {
 }
 
 
-def unexpected_keyword(call: str, unknown: Mapping[str, object]) -> TypeError:
+def suggestion(name: str, known: Iterable[str]) -> str:
+    """Return a question that names the nearest known name, or "" if none is near."""
+    nearest = difflib.get_close_matches(name.lower(), sorted(known), 1, cutoff=0.65)
+    return f"Did you mean {nearest[0]!r}?" if nearest else ""
+
+
+def warn_caller(message: str) -> None:
+    """Issue a RuntimeWarning for the first frame outside this package."""
+    package = __name__.partition(".")[0]
+    frame = sys._getframe()
+    level = 1
+    while frame.f_back is not None and str(frame.f_globals.get("__name__")).partition(".")[0] == package:
+        frame = frame.f_back
+        level += 1
+    warnings.warn(message, RuntimeWarning, stacklevel=level)
+
+
+def unexpected_keyword(call: str, unknown: Mapping[str, object], known: Iterable[str]) -> TypeError:
     """Return the error for keyword arguments that `call` does not take."""
     name = next(iter(unknown))
-    hint = f". {_HINTS[name]}" if name in _HINTS else ""
+    advice = _HINTS.get(name) or suggestion(name, known)
+    hint = f". {advice}" if advice else ""
     return TypeError(f"{call}() got an unexpected keyword argument {name!r}; nothing was done{hint}")
 
 

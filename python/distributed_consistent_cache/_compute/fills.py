@@ -17,7 +17,16 @@ from collections import deque
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 
 from .._base.text import quoted
-from .._core import CacheError, _CacheInfo, _FillOps, _GenerationKeyHold, _GuardOps, _SerializedOnce, _TagStamp
+from .._core import (
+    CacheError,
+    _CacheInfo,
+    _DependencyOps,
+    _FillOps,
+    _GenerationKeyHold,
+    _GuardOps,
+    _SerializedOnce,
+    _TagStamp,
+)
 from .._operations import generation_keys, single_trip, tag_clears
 from .._runtime.threads import log_raised
 from .._singleflight.queues import singleflight_of
@@ -232,6 +241,29 @@ class Fills:
             if all(tag in known for tag in tags):
                 self._stamps[key] = {known[tag].key: known[tag].timestamp for tag in tags}
 
+        for key in list(self._stamps) if self._policy.owner_text else ():
+            await self._depend_on_common_key(key)
+
+    def _common_key(self, key: str) -> str:
+        """Return the key through which the other closures of a definition invalidate this one's result."""
+        return key.replace(self._policy.owner_text, "", 1)
+
+    async def _depend_on_common_key(self, key: str) -> None:
+        cache = self._driver.cache
+        used: list[tuple[str, int | None]] = [(self._common_key(key), None)]
+        stamp = None
+        with contextlib.suppress(CacheError):
+            (stamp,) = await self._driver.native(
+                _DependencyOps.stamp_keys, used, 0.0, generation_keys.new_seconds(cache)
+            )
+
+        if stamp is None:
+            del self._stamps[key]
+        else:
+            generation_key, timestamp = stamp
+            self._stamps[key][generation_key] = timestamp
+            self._hold = _GenerationKeyHold(cache, [*self._declared, generation_key])
+
     async def settle(self, response_tags: Iterable[str] = ()) -> None:
         """Add what the factory has depended on to the stamps of all keys. `stage` calls this.
 
@@ -257,6 +289,11 @@ class Fills:
                     merged[generation_key] == stamp for part in (late, own) for generation_key, stamp in part.items()
                 ):
                     del self._stamps[key]
+
+        for key in list(self._stamps) if self._policy.owner_text else ():
+            as_of = self._as_of(self.timestamp(key))
+            if self.is_from_snapshot(key) and await self._may_have_changed(self._common_key(key), as_of):
+                del self._stamps[key]
 
     async def _late_stamps(self, response_tags: list[str]) -> Stamps | None:
         """Return the stamps of the tags that the factory has added, or None if one may have been cleared meanwhile."""
@@ -305,14 +342,16 @@ class Fills:
 
         # No write will compare the snapshot with the key's last invalidation.
         as_of = self._as_of(self.timestamp(key))
+        return None if await self._may_have_changed(key, as_of) or self._is_outdated(key, as_of) else stamps
+
+    async def _may_have_changed(self, key: str, as_of: int) -> bool:
         try:
             history = await self._driver.native(_GuardOps.last_writes, [key, *_GuardOps.overflow_records(key)])
             (is_deleted,) = await self._driver.native(_GuardOps.deleted_since, [key], [as_of], is_add=False)
         except CacheError:
-            return None
+            return True
 
-        has_changed = is_deleted or max(history.cleared, *(write.timestamp for write in history.writes)) > as_of
-        return None if has_changed or self._is_outdated(key, as_of) else stamps
+        return is_deleted or max(history.cleared, *(write.timestamp for write in history.writes)) > as_of
 
     def is_unstorable(self, key: str) -> bool:
         """Return whether the key's value was rejected with an error, and not by an invalidation."""
@@ -343,7 +382,7 @@ class Fills:
             pending.popleft()
 
     def _serialize(self, key: str, value: Any) -> None:
-        outcome = self._serialized.pop(key, _SerializedOnce(value))
+        outcome = self._serialized.pop(key, value if type(value) is _SerializedOnce else _SerializedOnce(value))
         try:
             if isinstance(outcome, Exception):
                 raise outcome

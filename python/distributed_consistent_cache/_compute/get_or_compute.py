@@ -156,7 +156,7 @@ async def resolve(
             return served
         wanted = served
 
-    if wanted.fallback is None and type(driver.cache) is Cache:
+    if wanted.fallback is None and type(driver.cache) is Cache and not policy.owner_text:
         outcome = await try_to_lead(driver, key, factory, policy, fill)
         if type(outcome) is not Unusual:
             return outcome

@@ -71,9 +71,17 @@ async def recompute(driver: Driver, key: str, factory: Callable[[], Any], policy
 
 
 async def prime(driver: Driver, key: str, value: Any, policy: Policy) -> bool:
+    """`replace_result`, except that a `bypass` block stores nothing."""
+    if is_bypassed(driver.cache):
+        await remove_results(driver, [key])
+        return False
+    return await replace_result(driver, key, value, policy)
+
+
+async def replace_result(driver: Driver, key: str, value: Any, policy: Policy) -> bool:
     """Store a value as a key's result, and return whether that worked. Either way, the old result is invalidated."""
     cache = driver.cache
-    if is_bypassed(cache) or has_written(cache):
+    if has_written(cache):
         await remove_results(driver, [key])
         return False
 

@@ -41,7 +41,8 @@ def require_ttl(method: str, options: Mapping[str, Any]) -> None:
         )
 
 
-def _seconds_or_zero(name: str, duration: Any) -> float:
+def seconds_or_zero(name: str, duration: Any) -> float:
+    """Validate a duration that may be 0. Raises TypeError or ValueError."""
     is_zero = not isinstance(duration, bool) and duration in (0, timedelta(0))
     if is_zero:
         return 0.0
@@ -84,6 +85,8 @@ class Policy(NamedTuple):
     path: Path = Path()
     # The key prefix of the memoized function.
     function: str | None = None
+    # The part of a closure's key that stands for its objects. Invalidating the key without it invalidates the value.
+    owner_text: str = ""
     # Called for each stored value whose key had none.
     on_new: Callable[[], None] | None = None
     # Seconds that a caller with a stale value waits for its refresh, which runs in the background.
@@ -151,7 +154,7 @@ class Policy(NamedTuple):
             tags=parse_tags(tags),
             verify=float(verify or 0),
             inherit=inherit,
-            soft_timeout=None if soft_timeout is None else _seconds_or_zero("soft_timeout", soft_timeout),
+            soft_timeout=None if soft_timeout is None else seconds_or_zero("soft_timeout", soft_timeout),
             background=background,
         )
 
@@ -190,7 +193,7 @@ class Policy(NamedTuple):
             raise ValueError(
                 "the ttl function returned None, but stale and refresh_ahead require a ttl; nothing was stored"
             )
-        return None if ttl is None else _seconds_or_zero("ttl", ttl)
+        return None if ttl is None else seconds_or_zero("ttl", ttl)
 
     @property
     def is_page(self) -> bool:

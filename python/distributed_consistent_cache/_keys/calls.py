@@ -15,6 +15,7 @@ from .._core import Cache, _CacheInfo
 from .closures import Captured, distinct_name
 from .key_function import MEMOIZE_ADVICE, check_keys
 from .names import identities, identity_of, other_names_of, unique_name_of
+from .owners import Owners
 from .text import UnkeyableError, bounded, signature_of, without_hash_tag
 from .values import text_of, text_of_immutable, text_of_self
 
@@ -131,9 +132,7 @@ class KeyBuilder:
         parameters = self._signature.parameters.values()
         self._names = tuple(parameter.name for parameter in parameters)
 
-        # The captured objects that need no warning: the key function captured them too, or they have been compared.
-        self._checked = set(getattr(getattr(key, "__code__", None), "co_freevars", ()))
-        captured = self._capture()
+        captured = Captured(function, ignore)
         self._check_ignore(captured.names)
 
         self.own_name = own_name = own_name or unique_name_of(function)
@@ -150,8 +149,12 @@ class KeyBuilder:
             self._check_key_function("")
 
         self._captured_text = captured.text
-        # Captured values that were assigned between the definition and the first call. None until that call.
-        self._late_text = None if captured.may_change and "<" in function.__qualname__ else ""
+        self._owners: Owners | None = None
+        # On servers: the part of a key that the other closures of this definition do not have.
+        self.owner_text = ""
+        # Captured objects, and values that were assigned after the definition. None until the first call.
+        is_late = bool(captured.objects) or (captured.may_change and "<" in function.__qualname__)
+        self._late_text = None if is_late else ""
 
         positional = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.POSITIONAL_ONLY)
         self._is_method = bool(self._names) and self._names[0] == "self"
@@ -204,17 +207,28 @@ class KeyBuilder:
         label = f"{name}=" if parameter.kind is parameter.KEYWORD_ONLY else ""
         return PlannedParameter(sys.intern(name), label, is_ignored, default)
 
-    def _capture(self) -> Captured:
-        captured = Captured(self._function, self._ignore)
-        captured.objects = [(name, value) for name, value in captured.objects if name not in self._checked]
-        self._checked.update(name for name, _ in captured.objects)
-        return captured
+    @property
+    def is_complete(self) -> bool:
+        """Whether the captured variables have been read."""
+        return self._late_text is not None
 
     def _find_late_text(self) -> str:
-        captured = self._capture()
-        if captured.objects:
-            distinct_name(self._cache, f"{self.name} at its first call", self._function, captured)
-        return "" if captured.text == self._captured_text else f"{captured.text}; "
+        captured = Captured(self._function, self._ignore)
+        has_changed = captured.text != self._captured_text and "<" in self._function.__qualname__
+        text = f"{captured.text}; " if has_changed else ""
+
+        # A key function accounts for the objects that it has captured too.
+        in_key = getattr(getattr(self._key, "__code__", None), "co_freevars", ())
+        objects = [(name, value) for name, value in captured.objects if name not in in_key]
+        if not objects:
+            return text
+
+        owners = Owners(self._cache, self._function, self.prefix + text, objects)
+        # Threads that make the first call together must agree on one text.
+        owners = self._owners = self._owners or owners
+        if _CacheInfo.is_on_servers(self._cache):
+            self.owner_text = owners.text
+        return text + owners.text
 
     def _check_ignore(self, captured_names: set[str]) -> None:
         takes_kwargs = any(parameter.kind is parameter.VAR_KEYWORD for parameter in self._signature.parameters.values())
@@ -257,8 +271,11 @@ class KeyBuilder:
         """Return every key under which a process may have stored the result of the call with the key `text`.
 
         Earlier releases never escape braces, and this process may not know yet whether the servers have slots.
+        The results of all closures of one definition depend on the key without `owner_text`.
         """
         texts = [text, *(prefix + text.removeprefix(self.prefix) for prefix in self.other_prefixes)]
+        if self.owner_text:
+            texts += [form.replace(self.owner_text, "", 1) for form in texts]
         if "{" in text and _CacheInfo.is_on_servers(self._cache):
             texts += [without_hash_tag(form) for form in texts]
         return texts

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import functools
 import inspect
+import re
 from typing import TYPE_CHECKING, Any
 
-from .._base.hints import unexpected_keyword
+from .._base.hints import unexpected_keyword, warn_caller
 from .._compute.policy import Policy
-from .._compute.usual_miss import new_recipe
 from .._keys.calls import KeyBuilder, parse_ignore
-from .._operations.generations import ROOT
+from .._keys.text import signature_of
 from .class_methods import CLASSMETHOD_SKIPS_BINDING, BindingClassMethod, hook_class_body
 from .wrappers import BoundMemoized, Memoized, MemoizedCoroutine
 
@@ -23,6 +23,9 @@ if TYPE_CHECKING:
 # The default of an argument for which None has a meaning.
 OMITTED: Any = type("Omitted", (), {"__repr__": lambda _: "..."})()
 _POLICY_OPTIONS = frozenset(inspect.signature(Policy.of).parameters)
+_OPTIONS = _POLICY_OPTIONS | {"key", "ignore", "version", "copy"}
+# A field of a format string, such as {user}, {user.id} or {user:lower}.
+_TEMPLATE_FIELD = re.compile(r"\{(\w*)(?:[.\[:!][^{}]*)?\}")
 
 
 def memoizer(
@@ -41,7 +44,7 @@ def memoizer(
 ) -> Any:
     """Return the decorator of `Cache.memoize`, or apply it to `function`. namespace: its names, outermost first."""
     if unknown := {name: value for name, value in kwargs.items() if name not in _POLICY_OPTIONS}:
-        raise unexpected_keyword("memoize", unknown)
+        raise unexpected_keyword("memoize", unknown, _OPTIONS)
     if ttl is OMITTED and kwargs.get("timeout") is not None:
         raise TypeError(
             "timeout is how long a caller waits for another's computation; nothing was done. "
@@ -90,6 +93,8 @@ def memoized(
         )
 
     key_builder = key_builder_of(function)
+    _warn_of_templates(function, policy.tags)
+
     kind = MemoizedCoroutine if inspect.iscoroutinefunction(function) else Memoized
     wrapper: Memoized[..., Any] = kind(cache, function, key_builder, policy, namespace, copy)
     wrapper._tags_of = tags_of
@@ -97,8 +102,24 @@ def memoized(
         cache, function, functools.partial(key_builder_of, own_name=name), policy, tags_of, namespace, copy
     )
 
-    if kind is Memoized and tags_of is None and not (namespace or callable(policy.ttl)):
-        wrapper._use_recipe(function, new_recipe(cache, wrapper._results.policy_of(ROOT, policy.tags), copy))
+    wrapper._plan_misses()
     if CLASSMETHOD_SKIPS_BINDING:
         hook_class_body()
     return wrapper
+
+
+def _warn_of_templates(function: Any, tags: tuple[str, ...]) -> None:
+    """Warn of a tag that names an argument in braces. Other braces may be a Cluster's hash tag."""
+    for tag in tags:
+        if not (fields := _TEMPLATE_FIELD.findall(tag)):
+            continue
+
+        signature = signature_of(function)
+        parameters = signature.parameters.values()
+        takes_kwargs = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters)
+        if takes_kwargs or any(field in {"", "0", *signature.parameters} for field in fields):
+            bare = inspect.Signature([parameter.replace(annotation=parameter.empty) for parameter in parameters])
+            warn_caller(
+                f"the tag {tag!r} of {function.__qualname__} is not a template, so all results get this very text. "
+                f"To fill in arguments, pass a function: tags=lambda {str(bare)[1:-1]}: [f{tag!r}]"
+            )

@@ -22,6 +22,7 @@ from .._compute.dependencies import inheriting
 from .._compute.get_or_compute import already_read, read, resolve
 from .._compute.overwrite import prime, recompute
 from .._compute.policy import NEVER_FRESH, Policy, parse_tags
+from .._compute.usual_miss import new_recipe
 from .._core import Cache, CacheError, QuorumError, SerializationError, _BoundMemo, _Memo, _NoHit, _StatsOps
 from .._drivers.runner import Call, run_async, run_sync
 from .._drivers.sync_driver import SyncDriver
@@ -80,8 +81,8 @@ class MemoCallbacks(NamedTuple):
 class Memoized(_Memo, Generic[_Params, _Result]):
     """A function whose results are cached. Call it like the original.
 
-    `key_for`, `invalidate`, `refresh`, `peek` and `prime` take the arguments of a call. `invalidate_all`, `cache_clear`
-    and `cache_info` take none.
+    `key_for`, `invalidate`, `refresh`, `peek` and `prime` take the arguments of
+    a call. `invalidate_all`, `cache_clear` and `cache_info` take none.
     """
 
     __wrapped__: Callable[_Params, _Result]
@@ -185,7 +186,9 @@ class Memoized(_Memo, Generic[_Params, _Result]):
         """Return the policy for one call."""
         tags_of = self._tags_of
         tags = self._policy.tags if tags_of is None else parse_tags(tags_of(*factory.args, **factory.keywords))
-        return self._results.policy_of(path, tags)
+        policy = self._results.policy_of(path, tags)
+        owner_text = self._key_builder.owner_text
+        return policy._replace(owner_text=owner_text) if owner_text else policy
 
     def _text(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
         """Return the key of a call for which the native base class has built none."""
@@ -194,6 +197,7 @@ class Memoized(_Memo, Generic[_Params, _Result]):
             # The first call completes the keys of a closure.
             self._is_unplanned = False
             self._plan_keys()
+            self._plan_misses()
         return self._key_builder.stored(text)
 
     def _checked_text(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
@@ -215,6 +219,16 @@ class Memoized(_Memo, Generic[_Params, _Result]):
             with contextlib.suppress(UnicodeEncodeError, TypeError):
                 self._use_plan(plan)
         return plan is not None
+
+    def _plan_misses(self) -> None:
+        """Have the native base class run the misses, if they need none of the general path's features."""
+        key_builder = self._key_builder
+        if not key_builder.is_complete or key_builder.owner_text or type(self) is not Memoized:
+            return
+
+        if self._tags_of is None and not (self._namespace or callable(self._policy.ttl)):
+            policy = self._results.policy_of(ROOT, self._policy.tags)
+            self._use_recipe(self._function, new_recipe(self._cache, policy, self._copy))
 
     async def _resolve(self, text: str, no_hit: _NoHit, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Continue a call that the native base class could not answer."""
@@ -308,7 +322,9 @@ class Memoized(_Memo, Generic[_Params, _Result]):
             path = await find_path(driver, self._namespace, Purpose.FILL)
 
         stored = self._key_builder.stored(text)
-        if others := [other for other in self._key_builder.forms(text) if other != stored]:
+        # A closure's result depends on another form. A read would delete it, and so make the new fill fail.
+        kept = None if self._key_builder.owner_text else stored
+        if others := [other for other in self._key_builder.forms(text) if other != kept]:
             # A failed remove is repeated when the servers return.
             with contextlib.suppress(CacheError):
                 await remove_results(driver, [path.prefix + other for other in others])
@@ -328,9 +344,11 @@ class Memoized(_Memo, Generic[_Params, _Result]):
         return self._sync_path(Purpose.FILL).prefix + self._key_builder.stored(text)
 
     def invalidate(self, *args: _Params.args, **kwargs: _Params.kwargs) -> Any:
-        """Invalidate the result of a call, including one being computed. Returns whether a result was cached.
+        """Invalidate the result of a call, including one being computed. Returns
+        whether a result was cached.
 
-        Raises CacheError if the servers are unreachable. This process then repeats the invalidation when they return.
+        Raises CacheError if the servers are unreachable. This process then
+        repeats the invalidation when they return.
         """
         return run_sync(self._invalidate(self._driver, self._checked_text(args, kwargs)))
 
@@ -340,26 +358,33 @@ class Memoized(_Memo, Generic[_Params, _Result]):
         return result
 
     def peek(self, /, *args: _Params.args, **kwargs: _Params.kwargs) -> _Result:
-        """Return the cached result of a call, even in its `stale` period, or raise KeyError.
+        """Return the cached result of a call, even in its `stale` period, or raise
+        KeyError.
 
-        It never calls the function or waits for a computation, and does not count in `cache_info`.
+        It never calls the function or waits for a computation, and does not
+        count in `cache_info`.
         """
         result: _Result = run_sync(self._peek(self._checked_text(args, kwargs)))
         return result
 
     def prime(self, value: _Result, /, *args: _Params.args, **kwargs: _Params.kwargs) -> bool:
-        """Store a value as the result of a call, with the function's TTL and tags. Returns whether it was stored.
+        """Store a value as the result of a call, with the function's TTL and tags.
+        Returns whether it was stored.
 
-        It also has the effect and the errors of `invalidate`: running computations store nothing, and results that
-        have used the old one are invalidated. In a tracked transaction that has written, it only invalidates.
+        It also has the effect and the errors of `invalidate`: running
+        computations store nothing, and results that have used the old one are
+        invalidated. In a tracked transaction that has written, it only
+        invalidates.
         """
         return run_sync(self._prime(value, Call(self._function, *args, **kwargs)))
 
     def invalidate_all(self) -> Any:
-        """Invalidate the results of all calls, in every process that shares the cache.
+        """Invalidate the results of all calls, in every process that shares the
+        cache.
 
-        On servers it is one write, and returns how many results this process has stored since it last called this.
-        An in-process cache scans all keys, and returns the number of results.
+        On servers it is one write, and returns how many results this process
+        has stored since it last called this. An in-process cache scans all
+        keys, and returns the number of results.
         """
         return run_sync(self._invalidate_all(self._driver))
 
@@ -370,7 +395,9 @@ class Memoized(_Memo, Generic[_Params, _Result]):
         current._cleared_info = current._total_info()
 
     def cache_info(self) -> MemoizeInfo:
-        """Return the number of hits and misses in this process, since the last `cache_clear`."""
+        """Return the number of hits and misses in this process, since the last
+        `cache_clear`.
+        """
         current = self._owner() or self
         total = current._total_info()
         return MemoizeInfo(total.hits - current._cleared_info.hits, total.misses - current._cleared_info.misses)
@@ -406,7 +433,9 @@ class _Done:
 
 
 class MemoizedCoroutine(Memoized[_Params, Coroutine[Any, Any, _Result]]):
-    """A memoized coroutine function. Await `invalidate`, `invalidate_all`, `refresh`, `peek` and `prime` too."""
+    """A memoized coroutine function. Await `invalidate`, `invalidate_all`,
+    `refresh`, `peek` and `prime` too.
+    """
 
     def __init__(
         self,
@@ -445,7 +474,9 @@ class MemoizedCoroutine(Memoized[_Params, Coroutine[Any, Any, _Result]]):
         return await self._prime(value, Call(self._function, *args, **kwargs))
 
     def cache_clear(self) -> Awaitable[None]:  # type: ignore[override]
-        """See `Memoized.cache_clear`. It blocks, so it works without an event loop. Awaiting it is optional."""
+        """See `Memoized.cache_clear`. It blocks, so it works without an event
+        loop. Awaiting it is optional.
+        """
         super().cache_clear()
         return _Done()
 
@@ -472,7 +503,9 @@ def _mark_coroutine_function(function: Any) -> None:
 
 
 class BoundMemoized(_BoundMemo, Generic[_Params, _Result]):
-    """A memoized method bound to an instance. It has the methods of `Memoized`, without the `self` argument."""
+    """A memoized method bound to an instance. It has the methods of `Memoized`,
+    without the `self` argument.
+    """
 
     if TYPE_CHECKING:
         __wrapped__: Callable[_Params, _Result]

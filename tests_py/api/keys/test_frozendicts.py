@@ -25,15 +25,12 @@ def test_an_argument_counts_by_its_items_in_any_order(memoize):
     assert key_for().endswith("(frozendict({'a': 1, 'b': 2}))")
 
 
-def test_captured_frozendict_is_part_of_the_key_unless_it_holds_a_mutable_value(memoize):
+def test_captured_frozendict_is_part_of_the_key_even_if_it_holds_a_mutable_value(memoize):
     def rate_for(settings):
         return memoize(lambda: settings["rate"])
 
     assert [rate_for(frozendict(rate=rate))() for rate in (7, 19)] == [7, 19]
-    rate_for(frozendict(rate=[7]))
-    rate_for(frozendict(rate=[7]))
-    with pytest.warns(RuntimeWarning, match="'settings'"):
-        rate_for(frozendict(rate=[19]))
+    assert [rate_for(frozendict(rate=[rate]))() for rate in (7, 19)] == [[7], [19]]
 
 
 def test_an_edited_constant_of_a_notebook_gives_new_results(memoize):

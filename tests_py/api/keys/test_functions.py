@@ -94,13 +94,13 @@ def reassigned(memoize, tenant):
     return function
 
 
-@pytest.mark.parametrize(
-    "factory",
-    [
-        *(direct, through_a_helper, through_a_default, through_a_partial, through_a_memoized_helper),
-        *(under_a_decorator, assigned_later, reassigned),
-    ],
-)
+FACTORIES = [
+    *(direct, through_a_helper, through_a_default, through_a_partial, through_a_memoized_helper),
+    *(under_a_decorator, assigned_later, reassigned),
+]
+
+
+@pytest.mark.parametrize("factory", FACTORIES)
 def test_captured_values_are_part_of_the_key(cache, factory):
     tenants = ["north", "south", 1, (1, "a"), datetime.date(2026, 1, 1), Tenant("a"), Tenant("b"), "x" * 999]
     assert [factory(cache.memoize, tenant)("2026") for tenant in tenants] == tenants
@@ -117,32 +117,26 @@ def test_captured_functions_are_part_of_the_key(cache):
     assert results == [(-1, -1, 0), (-1, 0, 0), (0, 0, -1)]
 
 
-def test_an_object_that_is_assigned_later_causes_a_warning_at_the_first_call(cache):
-    assigned_later(cache.memoize, Client()).key_for(1)
-    with pytest.warns(RuntimeWarning, match="'later'"):
-        assigned_later(cache.memoize, Client()).key_for(1)
-
-
 def test_captured_objects_with_a_cache_key_are_part_of_the_key(cache):
     assert [direct(cache.memoize, KeyedClient(name))(1).name for name in "ab"] == ["a", "b"]
 
 
+@pytest.mark.parametrize("factory", FACTORIES)
 @pytest.mark.parametrize(
-    "make", [lambda _: Client(), lambda n: {"id": n}, lambda n: ([n],)], ids=["object", "dict", "nested list"]
+    "make",
+    [lambda _: Client(), lambda _: object(), lambda _: {}, lambda n: {"id": n}, lambda n: ([n],)],
+    ids=["object", "sentinel", "empty dict", "dict", "nested list"],
 )
-def test_captured_objects_that_differ_cause_a_warning(cache, make):
-    direct(cache.memoize, make(0))
-    with pytest.warns(RuntimeWarning, match=r"'tenant'.*version=.*ignore=") as caught:
-        direct(cache.memoize, make(1))
-    assert caught[0].filename == __file__
+def test_different_captured_objects_give_different_keys(cache, factory, make):
+    functions = [factory(cache.memoize, make(number)) for number in range(3)]
+    assert len({function.key_for(1) for function in functions}) == 3
 
 
-def test_no_warning_for_the_same_object_or_one_that_is_accounted_for(cache):
+def test_same_or_ignored_object_gives_the_same_key(cache, caplog):
     client = Client()
     assert direct(cache.memoize, client).key_for(1) == direct(cache.memoize, client).key_for(1)
-    for number in range(2):
-        direct(cache.memoize(version=number), Client())
-        direct(cache.memoize(version="ignored", ignore=["tenant"]), Client())
+    assert len({direct(cache.memoize(ignore=["tenant"]), Client()).key_for(1) for _ in range(2)}) == 1
+    assert caplog.messages == []
 
 
 def test_a_counter_in_a_closure_does_not_change_the_key(cache):

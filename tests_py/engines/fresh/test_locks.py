@@ -44,6 +44,8 @@ def test_each_kind_of_lock_makes_reads_current(links, connect, options):
         "add in a thread": lambda key: in_thread(reader.add, key, 1),
         "add in a task": lambda key: asyncio.run(AsyncCache(reader).add(key, 1)),
         "add in a namespace": lambda key: reader.namespace("locks").add(key, 1),
+        "lock": lambda key: reader.lock(key, 60).acquire(),
+        "lock in a task": lambda key: asyncio.run(AsyncCache(reader).lock(key, 60).acquire()),
         "compare_and_put": lambda key: reader.compare_and_put(key, 1, -1),
         "django add": lambda key: backend.add(key, 1),
         "django aadd": lambda key: asyncio.run(backend.aadd(key, 1)),

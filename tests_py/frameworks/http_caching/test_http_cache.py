@@ -3,7 +3,6 @@ cache-tests.fyi, with which browsers, proxies and CDNs are compared."""
 
 import json
 import os
-import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -16,7 +15,7 @@ from support import outside
 from support.helpers import wait_until
 from support.servers import free_port
 from support.services import ask, runs
-from support.sources import PLACE, fetch
+from support.sources import from_npm
 
 GOOD = {"Cache-Control": "max-age=60"}
 SIGNED_IN = {"Authorization": "Bearer 1"}
@@ -100,14 +99,7 @@ NOT_HERE = {
 
 @pytest.fixture(scope="module")
 def suite() -> Path:
-    if shutil.which("npm") is None:
-        pytest.skip(f"{outside.LEFT_OUT} npm is not installed (apt-get install npm)")
-    folder = PLACE / SUITE
-    if not folder.is_dir():
-        quickly = ["--ignore-scripts", "--no-audit", "--no-fund", "--fetch-retries=0", "--fetch-timeout=20000"]
-        fetch(["npm", "install", *quickly, "--prefix", f"{folder}.part", SUITE], SUITE)
-        Path(f"{folder}.part").rename(folder)
-    return folder / "node_modules" / "http-cache-tests"
+    return from_npm(SUITE)
 
 
 @pytest.mark.slow

@@ -5,9 +5,10 @@ import inspect
 import pickle
 import pydoc
 import re
+from collections.abc import MutableMapping
 from pathlib import Path
 from types import ModuleType
-from typing import Any
+from typing import Any, NamedTuple
 
 import pytest
 
@@ -32,6 +33,11 @@ MEMBERS = [
     for name in sorted(vars(cls))
     if not name.startswith("_")
 ]  # fmt: skip
+PYTHONS_HELP = {
+    line
+    for cls in (dict, MutableMapping, NamedTuple("MemoizeInfo", []))
+    for line in pydoc.plain(pydoc.render_doc(cls)).splitlines()
+}
 STUB = ast.parse((Path(package.__file__).parent / "_core.pyi").read_text(encoding="utf-8"))
 
 
@@ -73,7 +79,8 @@ def test_stub_docstrings_match_the_native_ones() -> None:
 )
 def test_help_fits_80_columns(home: ModuleType, subject: str) -> None:
     shown = pydoc.plain(pydoc.render_doc(getattr(home, subject)))
-    lines = shown.splitlines()[2:]
+    # Python documents what a TypedDict, a NamedTuple or a mapping inherits.
+    lines = [line for line in shown.splitlines()[2:] if line not in PYTHONS_HELP]
     # Python writes signatures in one line up to 3.12, and says of its own where one cannot be had.
     signature = re.compile(
         r"[ |]*(async )?\w+\(.*\)( -> .*| from .*)?$|.*See help\(type\) for accurate signature\.$"

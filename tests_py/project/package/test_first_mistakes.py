@@ -71,3 +71,65 @@ def test_a_cache_that_its_replaced_method_refers_to_is_collected():
     del cache
     gc.collect()
     assert reference() is None
+
+
+def items(page: int, size=10):
+    return page
+
+
+@pytest.mark.parametrize("tag", ["page:{page}", "{page.real}", "page:{page:03}", "{size}:{page!r}"])
+def test_tag_template_warns_with_a_form_that_works(cache, tag):
+    with pytest.warns(RuntimeWarning, match="not a template") as caught:
+        cache.memoize(tags=[tag])(items)
+    assert caught[0].filename == __file__
+
+    corrected = cache.memoize(tags=eval(str(caught[0].message).partition("tags=")[2]))(items)
+    corrected(1)
+    assert corrected.key_for(1) in cache
+    cache.clear_tag(tag.format(page=1, size=10))
+    assert corrected.key_for(1) not in cache
+
+
+def test_hash_tag_is_no_template(cache, recwarn):
+    cache.memoize(tags=["{shop}:pages"])(items)
+    assert recwarn.list == []
+
+
+def test_memory_warns_in_the_process(caplog):
+    Cache.from_url("memory://", memory=None, node_capacity="8MiB").close()
+    Cache.from_url("memory://", memory="1GiB").close()
+
+    (message,) = caplog.messages
+    assert "memory is ignored" in message
+    assert "set node_capacity" in message
+
+
+def test_memory_warns_on_a_server(start_server, caplog):
+    Cache.from_url(start_server().url, memory="1GiB", connect_timeout=None).close()
+    assert "only to local://: set maxmemory" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("url", "options", "nearest"),
+    [
+        ("memory://", {"defualt_ttl": 1}, "default_ttl"),
+        ("memory://", {"ttl": 1}, "default_ttl"),
+        ("memory://", {"bypas": True}, "bypass"),
+        ("memory://?replica=1", {}, "replicas"),
+        ("memroy://", {}, "memory"),
+        ("locmem://", {}, "memory"),
+        ("locale://shop", {}, "local"),
+        ("reddis://:secret@127.0.0.1", {}, "redis"),
+    ],
+)
+def test_unknown_option_or_scheme_suggests_the_nearest(url, options, nearest):
+    with pytest.raises((TypeError, ValueError), match=f"Did you mean '{nearest}'") as raised:
+        Cache.from_url(url, **options)
+    assert "secret" not in str(raised.value)
+
+
+def test_unknown_argument_suggests_the_nearest(cache):
+    with pytest.raises(TypeError, match="Did you mean 'version'"):
+        cache.memoize(verison=2)
+    with pytest.raises(TypeError, match="Did you mean 'tags'"):
+        cache.set("key", 1, tag="a")

@@ -21,7 +21,7 @@ RUST_SOURCE = Path(__file__).resolve().parents[3] / "src"
 # The folders and top-level modules. Each may import only those before it.
 ORDER = (
     *("_by_name", "_base", "_runtime", "_keys", "_singleflight", "_drivers", "_transactions", "_operations"),
-    *("_compute", "_from_url", "aio", "mapping", "_memoize", "_tracking", "_methods", "namespace"),
+    *("_compute", "_from_url", "_locks", "aio", "mapping", "_memoize", "_tracking", "_methods", "namespace"),
     *("_local", "_report", "simulation", "otel", "testing", "contrib", "_cli", "_compat", "__main__"),
 )
 

@@ -19,8 +19,8 @@ from sqlalchemy import orm
 
 from distributed_consistent_cache import Cache
 from distributed_consistent_cache._compute.refresh import Call, may_outlive_request
-from distributed_consistent_cache._keys.closures import _fingerprint
 from distributed_consistent_cache._keys.libraries import has_fixed_key
+from distributed_consistent_cache._keys.object_state import is_plain_data, state_of
 from distributed_consistent_cache._keys.values import text_of
 from distributed_consistent_cache.contrib.sqlalchemy import track_transactions
 
@@ -163,7 +163,8 @@ def test_pydantic_keeps_fields_extras_and_private_attributes_under_known_names()
     assert (list(Query.__pydantic_fields__), query.__pydantic_extra__) == (["text"], {"page": 2})
     assert query.__pydantic_private__ == {"_token": 3}
     assert text_of(query).endswith("Query(({'text': 'a'}, {'page': 2}, {'_token': 3},))")
-    assert _fingerprint(query) == _fingerprint(Query(text="a", page=2)) is not None
+    assert is_plain_data(query)
+    assert state_of(query) == state_of(Query(text="a", page=2)) is not None
 
 
 @pytest.mark.skipif(sys.version_info >= (3, 14), reason="pydantic 1 does not support Python 3.14")

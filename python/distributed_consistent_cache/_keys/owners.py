@@ -1,0 +1,129 @@
+"""Keeps apart the results of closures that differ only in mutable objects, such as the `self` of two clients.
+
+These objects are the closure's *owners*. `KeyBuilder` adds their text to its keys at the first call. The order of the
+definitions cannot tell owners apart on servers, because it differs between workers. So the text is:
+
+  a digest of their state     for the first owners with that state; equal owners in other processes share its results
+  a random name               for later ones, whose state may diverge, and if the state cannot be read
+  empty                       for the first owners of a function in an in-process cache, or of a module's function
+
+Invariant: different objects have the same text only if their states were equal at their first calls.
+"""
+
+from __future__ import annotations
+
+import logging
+import uuid
+import weakref
+from typing import Any, Final, NamedTuple
+
+from .._core import _CacheInfo
+from .object_state import is_plain_data, state_of
+from .text import digest
+
+_LOG: Final = logging.getLogger("distributed_consistent_cache")
+
+# The names that are remembered for each cache. A factory may make a new one for every request.
+_NAMES_MAX: Final = 1024
+
+
+class _Owner:
+    """A captured object, as it was when a function first used it."""
+
+    def __init__(self, value: Any) -> None:
+        self.state = state_of(value)
+        self.is_plain_data = is_plain_data(value)
+        self.random_name = uuid.uuid4().hex
+
+        # Either this lives as long as the object, or the object as long as this. So its `id` is not used again.
+        self._value = None if type(value).__weakrefoffset__ else value
+
+
+# By the name of the function and the `id` of the object.
+_owners: Final[weakref.WeakValueDictionary[tuple[str, int], _Owner]] = weakref.WeakValueDictionary()
+
+
+def _owner_of(function_name: str, value: Any) -> _Owner:
+    key = function_name, id(value)
+    if (owner := _owners.get(key)) is None:
+        owner = _owners.setdefault(key, _Owner(value))
+        if type(value).__weakrefoffset__:
+            weakref.finalize(value, _owners.pop, key, owner).atexit = False
+    return owner
+
+
+class _Registry(NamedTuple):
+    """The owners that one cache has seen."""
+
+    # By name and state: the owners that use the digest of that state.
+    claims: dict[tuple[str, str], list[weakref.ref[_Owner]]]
+    # By name: the text of the first owners. An entry is never dropped, because their results may still be cached.
+    first_texts: dict[str, str]
+    warned: set[str]
+
+
+_registries: Final[weakref.WeakKeyDictionary[Any, _Registry]] = weakref.WeakKeyDictionary()
+
+
+class Owners:
+    """The mutable objects that one memoized function has captured. It must live as long as that function."""
+
+    def __init__(self, cache: Any, function: Any, name: str, objects: list[tuple[str, Any]]) -> None:
+        """name: the start of the function's keys. objects: each with the name of its variable."""
+        self._registry = _registries.setdefault(cache, _Registry({}, {}, set()))
+        self._name = name
+        self._function_name: str = function.__qualname__
+        self._variables = [variable for variable, _ in objects]
+        self._owners = [_owner_of(self._function_name, value) for _, value in objects]
+
+        states = [owner.state for owner in self._owners]
+        text = digest(repr(states), 12) if any(states) else ""
+        unshared = self._variables[states.index(None)] if None in states else self._claim(text)
+        if unshared is not None:
+            text = digest(repr([owner.random_name for owner in self._owners]), 12)
+
+        is_nested = "<" in self._function_name
+        if is_nested and _CacheInfo.is_on_servers(cache):
+            is_omitted = not text
+        else:
+            is_omitted = self._is_first(text, is_nested=is_nested)
+
+        self.text = "" if is_omitted else f"&{text}; "
+        if unshared is not None and not is_omitted:
+            self._warn(unshared)
+
+    def _claim(self, state: str) -> str | None:
+        """Take the digest of a state. If other owners have it, return a variable in which they differ."""
+        claims = self._registry.claims
+        if len(claims) >= _NAMES_MAX:
+            for key in list(claims)[: _NAMES_MAX // 2]:
+                claims.pop(key, None)
+
+        own = [weakref.ref(owner) for owner in self._owners]
+        earlier = claims.setdefault((self._name, state), own)
+        for variable, owner, reference in zip(self._variables, self._owners, earlier, strict=False):
+            if reference() is not owner and not (reference() is None and owner.is_plain_data):
+                return variable
+
+        claims[self._name, state] = own
+        return None
+
+    def _is_first(self, text: str, *, is_nested: bool) -> bool:
+        first_texts = self._registry.first_texts
+        if is_nested and len(first_texts) >= _NAMES_MAX:
+            return first_texts.get(self._name) == text
+        return first_texts.setdefault(self._name, text) == text
+
+    def _warn(self, variable: str) -> None:
+        if self._function_name in self._registry.warned:
+            return
+
+        self._registry.warned.add(self._function_name)
+        _LOG.warning(
+            "%s has captured the object %r, so it shares no results with other such objects or processes. "
+            "To share them, pass ignore=[%r] to memoize if the object does not affect the result, or give the object "
+            "a __cache_key__ method. This is logged once for each function",
+            self._function_name,
+            variable,
+            variable,
+        )

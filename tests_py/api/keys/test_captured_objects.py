@@ -1,0 +1,145 @@
+"""Closures over different objects share no results, in one process or across workers, but do share invalidations."""
+
+import contextlib
+import io
+import logging
+import threading
+import uuid
+import weakref
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import sqlalchemy
+
+from distributed_consistent_cache import Cache
+from distributed_consistent_cache.contrib.sqlalchemy import track_transactions
+from support import servers
+from support.connecting import open_cache
+
+PRICES = {}
+
+
+class Client:
+    def __init__(self, cache, region, connection=None, **options):
+        @cache.memoize(ttl=600, **options)
+        def price(product):
+            return self.settings["region"], PRICES[product]()
+
+        self.price = price
+        self.settings = {"region": region}
+        self.parts = [cache, connection, threading.Lock(), logging.getLogger("shop")]
+
+
+@pytest.fixture(autouse=True)
+def _prices():
+    PRICES["tea"] = lambda: 1
+
+
+@pytest.fixture(params=[1, 3], ids=["server", "fleet"])
+def worker(request):
+    """Returns the cache of one more worker."""
+    urls = [server.url for server in servers.three()[: request.param]]
+    prefix = f"{uuid.uuid4().hex}:"
+    with contextlib.ExitStack() as stack:
+        yield lambda: stack.enter_context(open_cache(urls, prefix=prefix, near=None))
+
+
+def test_short_lived_clients_get_their_own_results():
+    cache = Cache(nodes=1)
+    assert [Client(cache, region).price("tea")[0] for region in range(50)] == list(range(50))
+
+
+def test_clients_stay_apart_if_they_differ_only_after_their_first_call(caplog):
+    cache = Cache(nodes=1)
+    clients = [Client(cache, None) for _ in range(3)]
+    for region, client in enumerate(clients):
+        client.price.key_for("tea")
+        client.settings["region"] = region
+
+    assert [client.price("tea")[0] for client in clients] == [0, 1, 2]
+    (message,) = caplog.messages
+    assert "ignore=['self']" in message
+
+
+def test_captured_object_is_not_kept_alive():
+    cache = Cache(nodes=1)
+    client = Client(cache, "eu")
+    client.price("tea")
+    reference = weakref.ref(client)
+    del client.price, client
+    assert reference() is None
+
+
+def test_workers_share_the_results_of_equal_clients_in_any_order(worker):
+    for regions, hits in ((["eu", "us"], 0), (["us", "eu"], 1)):
+        cache = worker()
+        for region in regions:
+            price = Client(cache, region).price
+            assert (price("tea"), price.cache_info().hits) == ((region, 1), hits)
+
+
+@pytest.mark.parametrize(("ignore", "hits"), [([], 0), (["self"], 1)])
+def test_clients_with_a_connection_share_results_only_with_ignore(worker, ignore, hits):
+    first, second = (Client(worker(), "eu", io.BytesIO(), ignore=ignore).price for _ in range(2))
+    first("tea")
+    second("tea")
+    assert second.cache_info().hits == hits
+
+
+INVALIDATIONS = {
+    "invalidate": lambda price: price.invalidate("tea"),
+    "invalidate_all": lambda price: price.invalidate_all(),
+    "refresh": lambda price: price.refresh("tea"),
+    "prime": lambda price: price.prime(("eu", 2), "tea"),
+}
+
+
+# A closure with `ignore` has the keys of release 0.4.0.
+@pytest.mark.parametrize("ignores", [([], []), (["self"], []), ([], ["self"])], ids=["none", "reader", "writer"])
+@pytest.mark.parametrize("invalidate", INVALIDATIONS.values(), ids=INVALIDATIONS)
+def test_invalidation_reaches_the_closure_of_another_worker(worker, invalidate, ignores):
+    reader, writer = (
+        Client(worker().namespace("shop"), "eu", io.BytesIO(), ignore=ignore, inherit=False).price for ignore in ignores
+    )
+    reader("tea")
+    PRICES["tea"] = lambda: 2
+    assert reader("tea") == ("eu", 1)
+
+    invalidate(writer)
+    assert reader("tea") == ("eu", 2)
+
+
+def test_refresh_and_prime_replace_the_result(worker):
+    price = Client(worker(), "eu").price
+    price("tea")
+    PRICES["tea"] = lambda: 2
+
+    assert price.refresh("tea") == price.peek("tea") == ("eu", 2)
+    assert price.prime("primed", "tea")
+    assert price.peek("tea") == "primed"
+
+
+def test_running_computation_loses_to_the_invalidation_of_another_closure(worker):
+    reader, writer = (Client(worker(), "eu", io.BytesIO()).price for _ in range(2))
+    PRICES["tea"] = lambda: writer.invalidate("tea")
+    reader("tea")
+
+    PRICES["tea"] = lambda: 2
+    assert reader("tea") == ("eu", 2)
+
+
+@pytest.mark.parametrize("is_invalidated", [False, True])
+def test_result_of_a_transaction_loses_to_the_invalidation_of_another_closure(worker, is_invalidated):
+    cache = worker()
+    engine = sqlalchemy.create_engine("sqlite://")
+    track_transactions(cache, engine)
+    reader, writer = (Client(cache, "eu", io.BytesIO()).price for _ in range(2))
+
+    with engine.begin() as connection, ThreadPoolExecutor(1) as pool:
+        connection.exec_driver_sql("SELECT 1")
+        if is_invalidated:
+            pool.submit(writer.invalidate, "tea").result()
+        reader("tea")
+
+    engine.dispose()
+    assert (reader.key_for("tea") not in cache) is is_invalidated

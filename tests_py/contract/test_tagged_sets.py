@@ -1,0 +1,52 @@
+"""`set` with tags stores a value that `clear_tag` invalidates."""
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from distributed_consistent_cache import SerializationError
+
+
+@pytest.mark.parametrize("is_in_namespace", [False, True])
+def test_value_has_only_the_tags_of_its_last_set(cache, style, is_in_namespace):
+    place = style.of(cache).namespace("shop") if is_in_namespace else style.of(cache)
+    assert style.run(place.set("key", 1, tags=["old"]))
+    assert style.run(place.set("key", 2, 600, tags=["a", "b"]))
+
+    cache.clear_tag("old")
+    assert style.run(place.get_value("key")) == 2
+    assert 0 < style.run(place.ttl("key")) <= 601
+    cache.clear_tag("b")
+    assert style.run(place.get_value("key")) is None
+
+
+def test_invalid_call_keeps_the_old_value(cache):
+    cache.set("key", "old")
+    with pytest.raises(SerializationError):
+        cache.set("key", threading.Lock(), tags=["a"])
+    with pytest.raises(TypeError, match="tags"):
+        cache.set("key", "new", tags="a")
+    with pytest.raises(ValueError, match="ttl"):
+        cache.set("key", "new", -1, tags=["a"])
+    assert cache.get_value("key") == "old"
+
+
+def test_set_wins_over_a_running_computation_and_ignores_bypass(cache):
+    def compute():
+        with cache.bypass():
+            assert cache.set("key", "new", tags=["a"])
+        return "old"
+
+    cache.get_or_compute("key", compute, ttl=600)
+    assert cache.get_value("key") == "new"
+
+
+def test_guarded_set_loses_to_a_delete_since_its_miss(make_cache):
+    cache = make_cache(guard_sets=True)
+    assert cache.get_value("key") is None
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(cache.delete, "key").result()
+
+    assert not cache.set("key", "old", tags=["a"])
+    assert cache.set("key", "new", tags=["a"])
