@@ -30,6 +30,7 @@ nav:
       - nodes.md
       - memoize.md
       - invalidation.md
+      - locks.md
       - near-cache.md
       - transactions.md
       - asyncio.md

@@ -85,7 +85,7 @@ def measure(settings: argparse.Namespace, requests: list[int], *, inherit: bool)
         return random.randbytes(settings.page_bytes)
 
     with open_cache(settings) as cache:
-        row = cache.memoize(ttl=3600)(lambda _number: random.randbytes(settings.inner_bytes))
+        row = cache.memoize(ttl=3600, ignore=["settings"])(lambda _number: random.randbytes(settings.inner_bytes))
         began = time.monotonic()
         for number, page in enumerate(requests):
             # A server's LRU clock counts seconds, so its memory must take several to turn over.

@@ -29,9 +29,12 @@ class Types(Extension):
 
 
 def usual(overloads: list[Function]) -> Function:
-    """The first overload that is not only for coroutine functions, with the method's docstring."""
+    """The first overload that is not only for coroutine functions or untyped ones, with the method's docstring."""
     first = overloads[0]
-    shown = next((overload for overload in overloads if "Coroutine" not in str(overload.returns)), first)
+    shown = next(
+        (overload for overload in overloads if not re.search(r"Coroutine|Memoized\[.*Any", str(overload.returns))),
+        first,
+    )
     shown.docstring = first.docstring
     return shown
 

@@ -1,4 +1,7 @@
-"""`Cache.lock` across processes, and in an outage. DCC_LOCKED_UPDATES=100000 makes the long run."""
+"""`Cache.lock` across processes, and in an outage.
+
+For a long run, set DCC_LOCKED_UPDATES=100000 and pass `-o faulthandler_timeout=0`.
+"""
 
 import multiprocessing
 import os
