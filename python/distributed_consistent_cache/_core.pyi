@@ -1282,7 +1282,7 @@ class _Survey(TypedDict):
 class _Memoize(Protocol):
     # A function that returns Any matches this first. It would otherwise pass for a coroutine function.
     @overload
-    def __call__(self, function: Callable[_Given, Never], /) -> Memoized[_Given, Any]: ...
+    def __call__(self, function: Callable[_Given, Never], /) -> Memoized[_Given, Any]: ...  # type: ignore[overload-overlap]
     @overload
     def __call__(
         self, function: Callable[_Given, Coroutine[Any, Any, _Result]], /
@@ -1524,7 +1524,7 @@ class Cache(Generic[_Value]):
         42
         """
     @overload
-    def memoize(
+    def memoize(  # type: ignore[overload-overlap]
         self,
         function: Callable[_Given, Never],
         /,

@@ -478,7 +478,7 @@ class AsyncCache(Generic[_Value]):
         return values
 
     @overload
-    def memoize(
+    def memoize(  # type: ignore[overload-overlap]
         self, function: Callable[_Params, Never], /, **kwargs: Unpack[MemoizeOptions]
     ) -> Memoized[_Params, Any]: ...
     @overload
