@@ -83,6 +83,7 @@ __all__ = [
     "_CredentialSlot",
     "_DependencyOps",
     "_Deployment",
+    "_Delivery",
     "_EditOps",
     "_EditResult",
     "_Endpoint",
@@ -1083,6 +1084,15 @@ class _ServerOps:
         """
 
 @final
+class _Delivery:
+    """What the journal has done with a failed write."""
+
+    DROPPED: ClassVar[_Delivery]
+    INVALIDATED: ClassVar[_Delivery]
+    STORED: ClassVar[_Delivery]
+    DELETED: ClassVar[_Delivery]
+
+@final
 class _StallOps:
     """What the client knows about silent servers. A cache without servers has no stalls."""
     @staticmethod
@@ -1097,6 +1107,17 @@ class _StallOps:
     @staticmethod
     def is_stalled(cache: Cache[Any], key: object) -> bool:
         """Whether all servers of a key are stalled. For anything but a str: all servers."""
+    @staticmethod
+    def now_us(cache: Cache[Any]) -> int:
+        """The client's monotonic clock, in microseconds."""
+    @staticmethod
+    def deliveries(cache: Cache[Any], keys: list[str], since_us: int) -> list[_Delivery] | None:
+        """What has become of the writes to these keys since a time from `now_us`.
+        None while one is retried.
+        """
+    @staticmethod
+    def has_pending_clear(cache: Cache[Any]) -> bool:
+        """Whether a failed clear is still retried."""
     @staticmethod
     def outage_seconds(cache: Cache[Any]) -> float:
         """The seconds since the latest outage began, or 0 if every server answers."""

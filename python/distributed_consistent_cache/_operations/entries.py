@@ -27,7 +27,7 @@ from .._base.serialized import serialized_once
 from .._base.subclasses import overrides_removes
 from .._core import SerializationError, _EditResult, _seconds, _ServerOps, _Verdict
 from .._drivers.driver import past_guard
-from .._transactions.view import MISS, is_key
+from .._transactions.view import MISS, is_key, note_applied
 from .._transactions.writes import is_timestamp
 from . import cas, generation_keys, generations, guarded_sets, single_trip
 from .generations import ROOT, Guess, Path, Purpose, find_path, prefixed
@@ -200,6 +200,11 @@ class Entries:
     async def after_lost_write(self, key: str, value: Any, ttl: Any) -> bool:
         """End a `set` or `add` that has lost to a delete, and return its result."""
         return False
+
+    def note_stored(self, path: Path, key: str) -> None:
+        """End a `set` that has failed, and whose value the journal has stored."""
+        note_applied(self.driver.cache, path.prefix + key)
+        self._end_miss(key)
 
     def _has_missed(self, key: object) -> bool:
         return self.guards and isinstance(key, str) and misses.has_missed(self.driver.cache, self.names, key)

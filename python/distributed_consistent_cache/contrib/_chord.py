@@ -50,12 +50,14 @@ class Chord:
         self,
         call: Callable[..., Any],
         read: Callable[[list[str]], dict[str, tuple[Any, int]]],
+        remove: Callable[[str], None],
         key: str,
         counter_ttl: float | None,
         flag_ttl: float | None,
     ) -> None:
         self._call = call
         self._read = read
+        self._remove = remove
         self.key = key
         self._claim_key = f"{key}.claim"
         self._counter_ttl = as_ttl(counter_ttl or None)
@@ -67,7 +69,7 @@ class Chord:
         # The size is unknown until the last task is sent, because a result may itself be a group.
         is_new = self._call("add", self.key, _BASE + results - _UNSENT, ttl=self._counter_ttl)
         if is_new and self.is_claimed_by_another():
-            self._call("remove", self._claim_key)
+            self._remove(self._claim_key)
 
     def set_size(self, size: int) -> None:
         """Record the number of members, once. From then on, the count ends at the `results` given to `start`."""
@@ -89,7 +91,7 @@ class Chord:
         members, repeats = _unpack(self._call("incr", self.key, by, ttl=self._counter_ttl, retry_on=NoLiveNodeError))
         if repeats < 0:
             # The increment has created an entry, which `start` would take for a running chord.
-            self._call("remove", self.key)
+            self._remove(self.key)
             raise ChordError("the cache has lost the chord's count of finished tasks")
         return members, repeats
 

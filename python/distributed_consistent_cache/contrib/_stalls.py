@@ -8,6 +8,7 @@
    the journal would retry it over the true value.
 4. A write that may be neither stored nor retried raises in a request that changes data (`_web_request.py`).
 5. Backends that wait can share a cache with backends that do not. The native module then waits only in marked calls.
+6. A set, a delete or a clear that has failed waits for the journal's retry (`_retries.py`).
 """
 
 from __future__ import annotations
@@ -21,12 +22,14 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
 from .._base import misses
 from .._core import CacheError, NoLiveNodeError, _StallOps
 from ._misses import UNREACHABLE
+from ._retries import FailedWrite
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection, Iterable
 
     from .._core import Cache
     from .._drivers.driver import Driver
+    from .._operations.entries import Entries
 
 _Result = TypeVar("_Result")
 # Returns the entries of those keys that have one. Raises if their server cannot tell.
@@ -155,12 +158,30 @@ class Wait:
             first_failure = None
 
     async def write(
-        self, attempt: Callable[[], Awaitable[_Result]], key: object, first_failure: Failure | None = None
-    ) -> _Result:
-        """`run` for a set, a delete or a clear. key: its full key, if it has one and that is known.
+        self,
+        operation: Callable[..., Awaitable[Any]],
+        entries: Entries,
+        args: tuple[Any, ...],
+        first_failure: Failure | None = None,
+    ) -> Any:
+        """`run` for a set, a delete or a clear."""
+        if first_failure is None:
+            attempt = functools.partial(operation, entries, *args)
+            key = args[0] if args and not self.names else None
+            if self._is_held(key):
+                await self._hold(key, attempt)
+            try:
+                return await (await_marked(attempt) if self.stalls.marks_calls else attempt())
+            except UNREACHABLE as error:
+                first_failure = Failure(self._started_at, error)
 
-        It is not tried in a known stall. The journal would race the next try, and remove a value that it cannot keep.
-        """
+        self._started_at = first_failure.started_at
+        since_us = _StallOps.now_us(self.driver.cache) - round(self._elapsed_seconds() * 1e6)
+        failed = FailedWrite(operation, entries, args, first_failure.error, max(since_us, 0))
+        return await self.run(failed.resume, first_failure=first_failure)
+
+    async def _hold(self, key: object, attempt: Callable[[], Awaitable[Any]]) -> None:
+        """Delay a write during a known stall. The journal would remove the old value of a set that it cannot keep."""
         try:
             while self._is_held(key):
                 await self._sleep()
@@ -171,8 +192,6 @@ class Wait:
             with contextlib.suppress(CacheError):
                 await attempt()
             raise
-
-        return await self.run(attempt, first_failure=first_failure)
 
     async def recheck(self, keys: list[str], confirm: Confirm) -> dict[str, Any]:
         """Return the entries that these keys have, although a read has missed them."""

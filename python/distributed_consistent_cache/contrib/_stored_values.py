@@ -12,8 +12,9 @@ from . import _flask_sessions as sessions
 from ._full_server import did_not_fit
 from ._misses import UNREACHABLE
 from ._near_reads import read_near
+from ._retries import may_be_lost
 from ._stalls import Wait
-from ._waiting import UNRETRIED, WaitingDriver, run_waiting
+from ._waiting import WaitingDriver, run_waiting
 from ._web_request import changes_data
 
 if TYPE_CHECKING:
@@ -178,7 +179,7 @@ class StoredValues:
     def _needs_answer(self, operation: Callable[..., Awaitable[Any]]) -> bool:
         if not self._raises_in_requests:
             return False
-        return sessions.is_session_call() or (operation.__name__ in UNRETRIED and changes_data())
+        return sessions.is_session_call() or (may_be_lost(operation) and changes_data())
 
     def _is_page(self, key: object) -> bool:
         return isinstance(key, str) and key.startswith(self._page_prefixes)

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import enum
 import functools
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from .._core import NoLiveNodeError
 from .._drivers.driver import Driver
@@ -12,37 +11,13 @@ from .._drivers.sync_driver import SyncDriver
 from .._operations.generations import Purpose, find_path
 from .._transactions.view import MISS
 from ._misses import confirm_misses
+from ._retries import SETS, Kind, expires_at_once, kind_of
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection
 
     from .._operations.entries import Entries
     from ._stalls import Failure, Wait
-
-
-class Kind(enum.Enum):
-    """How an operation is tried."""
-
-    REPEATABLE = enum.auto()
-    ONCE = enum.auto()
-    """A second try would take the effect of the first for another caller's."""
-    SET = enum.auto()
-    """Its arguments are a key, a value and a TTL."""
-    SET_MANY = enum.auto()
-    """Its arguments are a mapping and a TTL."""
-    DELETE = enum.auto()
-
-
-# By the name of the operation. All others are repeatable.
-KINDS: Final = {
-    **dict.fromkeys(("add", "incr", "incr_number", "rename"), Kind.ONCE),
-    "set": Kind.SET,
-    "set_many": Kind.SET_MANY,
-    **dict.fromkeys(("delete", "delete_many", "remove", "remove_many", "clear"), Kind.DELETE),
-}
-
-# The writes that may be lost if no server answers. The journal retries every delete, but creates no key.
-UNRETRIED: Final = frozenset({"set", "set_many", "add", "replace", "incr", "incr_number", "touch", "persist", "rename"})
 
 
 class WaitingReads(Driver):
@@ -123,19 +98,18 @@ async def run_waiting(
 ) -> Any:
     """Run an operation until its server answers. Raises its last error when the time is up."""
     wait = driver.wait
-    kind = KINDS.get(operation.__name__, Kind.REPEATABLE)
-    attempt = functools.partial(operation, entries, *args)
-    if kind is Kind.REPEATABLE or kind is Kind.ONCE:
-        return await wait.run(attempt, is_repeatable=kind is Kind.REPEATABLE, first_failure=first_failure)
+    kind = kind_of(operation)
+    if kind is Kind.READ or kind is Kind.ONCE or (kind is Kind.CHANGE and not expires_at_once(args)):
+        attempt = functools.partial(operation, entries, *args)
+        return await wait.run(attempt, is_repeatable=kind is not Kind.ONCE, first_failure=first_failure)
 
-    # With a TTL of 0 or less, a set is a delete.
-    if kind is not Kind.DELETE and ((ttl := args[-1]) is None or ttl > 0):
+    if kind in SETS and not expires_at_once(args):
         skipped = await wait.sets_to_skip(args[:1] if kind is Kind.SET else args[0], driver.confirm)
         if skipped and kind is Kind.SET:
             return False
         if skipped:
             rest = {key: value for key, value in args[0].items() if key not in skipped}
-            rejected = await wait.write(functools.partial(operation, entries, rest, ttl), None)
+            rejected = await wait.write(operation, entries, (rest, args[-1]))
             return rejected + [key for key in args[0] if key in skipped]
 
-    return await wait.write(attempt, args[0] if args and not wait.names else None, first_failure)
+    return await wait.write(operation, entries, args, first_failure)

@@ -27,13 +27,15 @@ from kombu.utils.functional import retry_over_time
 from .. import _core
 from .._base.foreign import require_private
 from .._base.options import is_local_url, parse_options, trim
-from .._core import QuorumError
+from .._core import QuorumError, _StallOps
 from .._drivers.sync_driver import SyncDriver, run_sync
 from .._from_url import local_query
+from .._operations.entries import Entries
 from ._chord import Chord
 from ._misses import UNREACHABLE, confirm_misses
 from ._polling import polls
 from ._redis_settings import credentials_of, is_sentinel_url, mentions_tls, security_query, sentinel_query, with_query
+from ._retries import FailedWrite
 from ._shared import LOCAL, Shared, as_ttl
 from ._task_progress import Progress
 
@@ -161,6 +163,16 @@ class Backend(KeyValueStoreBackend):
         """Call a method of the cache, and retry after the errors in `retry_on` according to the retry policy."""
         return self._retry(lambda: getattr(self._shared.cache(), operation)(*args, **kwargs), retry_on)
 
+    def _remove(self, key: str) -> None:
+        """Remove a key. After a failure, wait for the journal's retry as long as the retry policy says."""
+        cache = self._retry(self._shared.cache)
+        since_us = _StallOps.now_us(cache)
+        try:
+            cache.remove(key)
+        except UNREACHABLE as error:
+            failed = FailedWrite(Entries.remove, Entries(SyncDriver(cache)), (key,), error, since_us)
+            self._retry(lambda: run_sync(failed.resume()))
+
     def _retry(self, call: Callable[[], Any], retry_on: Any = UNREACHABLE) -> Any:
         policy = self.retry_policy | self.app.conf.result_backend_transport_options.get("retry_policy", {})
         # kombu is only partly typed.
@@ -213,7 +225,7 @@ class Backend(KeyValueStoreBackend):
         return super()._set_with_state(key, value, state, *args, **kwargs)
 
     def delete(self, key: str) -> None:
-        self._call_with_retry("remove", key)
+        self._remove(key)
 
     def expire(self, key: str, value: float | None) -> None:
         self._call_with_retry("touch", key, as_ttl(value or None))
@@ -304,7 +316,9 @@ class Backend(KeyValueStoreBackend):
     # ---- chords: Celery runs the callback when `incr` returns how many results the group has
 
     def _chord(self, key: str) -> Chord:
-        return Chord(self._call_with_retry, self._read, key, self.chord_expires, self._chord_result_expires)
+        return Chord(
+            self._call_with_retry, self._read, self._remove, key, self.chord_expires, self._chord_result_expires
+        )
 
     def _apply_chord_incr(self, header_result_args: Any, body: Any, **kwargs: Any) -> Any:
         group_id, results = header_result_args

@@ -5,9 +5,40 @@ use std::sync::atomic::Ordering;
 use pyo3::prelude::*;
 use pyo3::types::PyString;
 
+use super::caller::{hashed_keys, owned_keys};
+use crate::errors::raise;
 use crate::handle::Cache;
 use crate::runtime::once::intern;
+use dcc_remote::backend::Backend;
+use dcc_remote::recovery::delivery::Delivery;
 use dcc_remote::transport::Availability;
+
+/// What the journal has done with a failed write.
+#[derive(Clone, PartialEq, Eq)]
+#[pyclass(
+    frozen,
+    eq,
+    name = "_Delivery",
+    rename_all = "UPPERCASE",
+    module = "distributed_consistent_cache"
+)]
+pub(crate) enum WriteDelivery {
+    Dropped,
+    Invalidated,
+    Stored,
+    Deleted,
+}
+
+impl From<Delivery> for WriteDelivery {
+    fn from(delivery: Delivery) -> Self {
+        match delivery {
+            Delivery::Dropped => Self::Dropped,
+            Delivery::Invalidated => Self::Invalidated,
+            Delivery::Stored => Self::Stored,
+            Delivery::Deleted => Self::Deleted,
+        }
+    }
+}
 
 /// What the client knows about silent servers. A cache without servers has no stalls.
 #[pyclass(frozen, name = "_StallOps", module = "distributed_consistent_cache")]
@@ -49,6 +80,33 @@ impl StallOps {
 
         let key = key.cast::<PyString>().ok().and_then(|key| key.to_str().ok());
         servers.is_stalled(key.map(str::as_bytes))
+    }
+
+    /// The client's monotonic clock, in microseconds.
+    #[staticmethod]
+    fn now_us(cache: &Cache) -> PyResult<u64> {
+        let servers = cache.engine()?.servers();
+        Ok(servers.map_or(0, |servers| servers.client.backend.now_us()))
+    }
+
+    /// What has become of the writes to these keys since a time from `now_us`.
+    /// None while one is retried.
+    #[staticmethod]
+    fn deliveries(cache: &Cache, keys: Vec<Bound<'_, PyAny>>, since_us: u64) -> PyResult<Option<Vec<WriteDelivery>>> {
+        let Some(servers) = cache.engine()?.servers() else {
+            return Ok(Some(vec![WriteDelivery::Dropped; keys.len()]));
+        };
+
+        let keys = owned_keys(&keys)?;
+        let deliveries = servers.client.deliveries(&hashed_keys(&keys).map_err(raise)?, since_us);
+        Ok(deliveries.map(|deliveries| deliveries.into_iter().map(WriteDelivery::from).collect()))
+    }
+
+    /// Whether a failed clear is still retried.
+    #[staticmethod]
+    fn has_pending_clear(cache: &Cache) -> PyResult<bool> {
+        let servers = cache.engine()?.servers();
+        Ok(servers.is_some_and(|servers| servers.client.has_pending_clear()))
     }
 
     /// The seconds since the latest outage began, or 0 if every server answers.

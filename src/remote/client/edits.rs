@@ -54,7 +54,7 @@ pub enum EditOp {
 pub struct EditResult {
     /// Whether it added, touched or removed a value.
     pub is_done: bool,
-    /// The timestamp of its write, if that added a value, or removed one that the read has missed: see `late_deletes.rs`.
+    /// The timestamp of its write, if that added a value, or removed one that the read has missed.
     pub written: Option<Timestamp>,
     /// The value that the key had.
     pub before: Option<Record<'static>>,

@@ -10,6 +10,7 @@ mod budget;
 pub mod check;
 mod count_keys;
 mod counting;
+mod deliveries;
 pub mod dependencies;
 pub mod edits;
 mod epoch;
@@ -19,7 +20,6 @@ mod fresh;
 pub mod generation_ttls;
 mod get;
 mod guarded_set;
-mod late_deletes;
 mod operations;
 pub(super) mod put;
 mod recency;
@@ -290,12 +290,6 @@ impl<B: Backend> Client<B> {
             }
 
             self.journal_write(write, outcome, options, losses);
-            if write.value.is_none()
-                && write.by_clock
-                && let Ok(outcome) = outcome
-            {
-                outcome.was_live |= self.take_late_delete(write.key).await;
-            }
             if write.value.is_some() && !write.version.lifetime.expires() {
                 shared.note_write_without_ttl();
             }

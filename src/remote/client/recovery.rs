@@ -25,15 +25,16 @@
 
 use std::sync::Arc;
 
-use super::Client;
+use super::{Client, deliveries};
 use crate::backend::write_kind::Journaled;
 use crate::backend::{Backend, Replica, ReplicaContent, WriteKind, WriteOptions, WriteOutcome, writes};
 use crate::protocol::record::{Header, Record};
 use crate::protocol::request::{Request, Response};
 use crate::protocol::transport::send_request;
+use crate::recovery::delivery::Delivery;
 use crate::recovery::history::UnverifiedServer;
 use crate::recovery::invalidation::Invalidation;
-use crate::recovery::journal::{KEPT_BYTES_MAX, KeptRecord, PendingInvalidation, RepeatReason};
+use crate::recovery::journal::{KEPT_BYTES_MAX, KeptRecord, PendingInvalidation, RepeatReason, Repeated};
 use dcc_core::model::error::Error;
 use dcc_core::model::generation_key;
 use dcc_core::model::hybrid_clock::is_past_clock_timestamp;
@@ -65,8 +66,8 @@ enum Requirement {
 /// The results of repeating one batch of invalidations.
 #[derive(Default)]
 struct BatchProgress<'a> {
-    /// Those that the servers have now, each with the tombstone that it took.
-    done: Vec<(Key<'a>, &'a PendingInvalidation, Option<Timestamp>)>,
+    /// Those that the servers have now.
+    done: Vec<Repeated<'a>>,
     /// Puts that were not stored.
     rejected: Vec<(Key<'a>, &'a PendingInvalidation)>,
 }
@@ -233,8 +234,6 @@ impl<B: Backend> Client<B> {
         self.update_epoch(self.backend.now_us(), |_| true).await;
         self.advance_watermarks();
         self.store_checkpoints();
-        let now_us = self.backend.now_us();
-        shared.journal.with_late_deletes(|deletes| deletes.expire(now_us));
         if !self.is_recovering() || shared.settings.read_only {
             return;
         }
@@ -290,8 +289,14 @@ impl<B: Backend> Client<B> {
         let mut since_ms = u64::MAX;
         let mut progress = BatchProgress::default();
         for ((&key, &pending), replicas) in keys.iter().zip(batch).zip(backend.inspect(keys).await) {
+            let met = |delivery| Repeated {
+                key,
+                pending,
+                tombstone: None,
+                delivery,
+            };
             if pending.reason == RepeatReason::Emptied && !may_hold_older(pending.invalidation, &replicas) {
-                unneeded.push((key, pending, None));
+                unneeded.push(met(Delivery::Invalidated));
                 // A fleet journals the removal of a generation key as a write of its own.
                 used.extend(backend.decides_on_server().then_some(key));
                 continue;
@@ -307,7 +312,7 @@ impl<B: Backend> Client<B> {
 
             match (requirement, newest.zip(overwrite)) {
                 (Requirement::Unknown, _) => _ = failing.insert(backend.first_owner(key)),
-                (Requirement::AlreadyMet, _) => progress.done.push((key, pending, None)),
+                (Requirement::AlreadyMet, _) => progress.done.push(met(deliveries::without_write(pending, newest))),
                 (Requirement::Tombstone(_), Some((held, Record { header, value }))) => {
                     // Dated back, so that a clear which this client does not know yet covers it too.
                     since_ms = since_ms.min(held.written_ms).min(header.written_ms);
@@ -329,7 +334,7 @@ impl<B: Backend> Client<B> {
         let refilled = progress
             .done
             .iter()
-            .filter_map(|&(key, pending, _)| Some((key, pending.invalidation.deleted_at()?)));
+            .filter_map(|done| Some((done.key, done.pending.invalidation.deleted_at()?)));
         let removed = removes.iter().map(|(remove, _)| (remove.key, remove.version.timestamp));
         self.repeat_records(&refilled.chain(removed).collect::<Vec<_>>()).await;
 
@@ -340,8 +345,8 @@ impl<B: Backend> Client<B> {
         }
 
         // Only now, because a pending invalidation also hides its key's generation key.
-        for (key, pending, tombstone) in progress.done.into_iter().chain(unneeded) {
-            journal.note_repeated(key.bytes(), pending, tombstone, losses, backend.now_us());
+        for repeated in progress.done.into_iter().chain(unneeded) {
+            journal.note_repeated(&repeated, losses, backend.now_us());
         }
         if !progress.rejected.is_empty() {
             self.resolve_rejected_puts(progress.rejected).await;
@@ -369,13 +374,19 @@ impl<B: Backend> Client<B> {
             ..WriteOptions::default()
         };
         let options = self.within_budget(&writes, &options).await.unwrap_or(options);
-        let results = self.write_repeats(&writes, &batch, &options).await;
+        let results = backend.write_many(&writes, &options).await;
 
         let BatchProgress { done, rejected } = progress;
         for ((write, pending), result) in writes.iter().zip(batch).zip(results) {
             self.invalidate(write.key);
             let tombstone = write.value.is_none().then_some(write.version.timestamp);
             let only_cancels = tombstone.is_some_and(|tombstone| pending.invalidation.is_above(tombstone));
+            let repeated = Repeated {
+                key: write.key,
+                pending,
+                tombstone: tombstone.filter(|_| !only_cancels),
+                delivery: deliveries::after_write(pending, write, &result),
+            };
 
             match result {
                 Ok(WriteOutcome { newest: false, .. }) if tombstone.is_none() => rejected.push((write.key, pending)),
@@ -390,13 +401,10 @@ impl<B: Backend> Client<B> {
                 }) if pending.invalidation.is_undated() => {
                     if pending.invalidation != Invalidation::RemoveResult {
                         self.retry_later(write.key, Invalidation::RemoveResult, None);
-                        done.push((write.key, pending, tombstone));
+                        done.push(repeated);
                     }
                 }
-                Ok(_) | Err(Error::Quorum { reached: 1.., .. }) if only_cancels => {
-                    done.push((write.key, pending, None))
-                }
-                Ok(_) | Err(Error::Quorum { reached: 1.., .. }) => done.push((write.key, pending, tombstone)),
+                Ok(_) | Err(Error::Quorum { reached: 1.., .. }) => done.push(repeated),
                 Err(_) => _ = failing.insert(backend.first_owner(write.key)),
             }
         }

@@ -18,9 +18,10 @@ use std::mem::discriminant;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use super::delivery::Delivery;
 use super::invalidation::Invalidation;
-use super::late_deletes::LateDeletes;
 use crate::protocol::record::{Header, Record};
+use dcc_core::model::key::Key;
 use dcc_core::model::version::Timestamp;
 use dcc_core::system::lock::{Mutex, RawLock, raw};
 use dcc_core::telemetry::servers::{EpochCause, JournalReport};
@@ -82,11 +83,6 @@ impl PendingInvalidation {
         }
     }
 
-    /// Whether it retries a remove whose caller got an error.
-    pub(crate) fn is_failed_remove(&self) -> bool {
-        self.reason == RepeatReason::Failed && self.invalidation.deleted_at().is_some()
-    }
-
     /// The record that overwrites `held`, unless the clear `cleared` covers it. Only a value is overwritten: a key
     /// without one may have been removed since.
     pub(crate) fn overwrite_of(&self, held: Header, cleared: Option<Header>) -> Option<&Record<'static>> {
@@ -112,6 +108,28 @@ struct AcknowledgedWrite {
     kept: KeptRecord,
     /// When it was acknowledged, by this process's clock.
     at_us: u64,
+    delivery: Delivery,
+}
+
+impl AcknowledgedWrite {
+    fn new(key: &[u8], invalidation: Invalidation, kept: KeptRecord, at_us: u64) -> Self {
+        Self {
+            key: key.into(),
+            invalidation,
+            kept,
+            at_us,
+            delivery: Delivery::Invalidated,
+        }
+    }
+}
+
+/// A pending invalidation that the servers have now.
+pub(crate) struct Repeated<'a> {
+    pub(crate) key: Key<'a>,
+    pub(crate) pending: &'a PendingInvalidation,
+    /// The remove that it took, if any.
+    pub(crate) tombstone: Option<Timestamp>,
+    pub(crate) delivery: Delivery,
 }
 
 /// The result of this client's last increment of a counter.
@@ -141,7 +159,6 @@ struct Entries {
     epoch_cause: Option<EpochCause>,
     /// Delivery at exit has given up on everything that is pending.
     is_given_up: bool,
-    late_deletes: LateDeletes,
     counts: JournalReport,
 }
 
@@ -311,12 +328,7 @@ impl Journal {
             entries.remove_pending(key, |pending| invalidation.replaces(pending.invalidation));
 
             if losses == self.losses() {
-                entries.push_recent(AcknowledgedWrite {
-                    key: key.into(),
-                    invalidation,
-                    kept,
-                    at_us,
-                });
+                entries.push_recent(AcknowledgedWrite::new(key, invalidation, kept, at_us));
             } else {
                 entries.push_pending(key, PendingInvalidation::replay(invalidation, kept, RepeatReason::Lost));
                 entries.evict_to_limit();
@@ -337,12 +349,7 @@ impl Journal {
                 );
                 entries.evict_to_limit();
             } else {
-                entries.push_recent(AcknowledgedWrite {
-                    key: key.into(),
-                    invalidation,
-                    kept,
-                    at_us,
-                });
+                entries.push_recent(AcknowledgedWrite::new(key, invalidation, kept, at_us));
             }
         });
     }
@@ -449,15 +456,10 @@ impl Journal {
         selected
     }
 
-    /// Records that the servers have a pending invalidation now. `tombstone` is the remove that it took, if any.
-    pub(crate) fn note_repeated(
-        &self,
-        key: &[u8],
-        pending: &PendingInvalidation,
-        tombstone: Option<Timestamp>,
-        losses: u64,
-        at_us: u64,
-    ) {
+    /// Records that the servers have a pending invalidation now.
+    pub(crate) fn note_repeated(&self, repeated: &Repeated<'_>, losses: u64, at_us: u64) {
+        let Repeated { pending, tombstone, .. } = *repeated;
+        let key = repeated.key.bytes();
         self.change(|entries| {
             if losses != self.losses() || !entries.remove_pending(key, |known| known == pending) {
                 return;
@@ -473,10 +475,8 @@ impl Journal {
             let invalidation = tombstone.map_or(pending.invalidation, Invalidation::Remove);
             let kept = pending.kept.clone().filter(|_| tombstone.is_none());
             entries.push_recent(AcknowledgedWrite {
-                key: key.into(),
-                invalidation,
-                kept,
-                at_us,
+                delivery: repeated.delivery,
+                ..AcknowledgedWrite::new(key, invalidation, kept, at_us)
             });
         });
     }
@@ -535,9 +535,27 @@ impl Journal {
         });
     }
 
-    /// Reads or changes the late deletes.
-    pub(crate) fn with_late_deletes<R>(&self, change: impl FnOnce(&mut LateDeletes) -> R) -> R {
-        change(&mut self.entries.lock().late_deletes)
+    /// What has become of the writes to these keys from `since_us` on. `None` while one is pending.
+    pub(crate) fn deliveries(&self, keys: &[Key<'_>], since_us: u64) -> Option<Vec<Delivery>> {
+        let mut entries = self.entries.lock();
+        let mut pending = keys.iter().filter_map(|key| entries.pending.get(key.bytes())).flatten();
+        if pending.any(|pending| pending.reason != RepeatReason::OnStandIn) {
+            return None;
+        }
+
+        let mut found = BTreeMap::new();
+        for key in keys {
+            let is_on_stand_in = entries.pending.contains_key(key.bytes());
+            found.insert(key.bytes(), is_on_stand_in.then_some(Delivery::Invalidated));
+        }
+        for write in entries.recent.iter_mut().filter(|write| write.at_us >= since_us) {
+            if let Some(delivery) = found.get_mut(&*write.key) {
+                *delivery = (*delivery).max(Some(write.delivery.take()));
+            }
+        }
+
+        let delivery_of = |key: &Key<'_>| found[key.bytes()].unwrap_or(Delivery::Dropped);
+        Some(keys.iter().map(delivery_of).collect())
     }
 
     /// Its size and counters.

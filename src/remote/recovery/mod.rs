@@ -3,10 +3,10 @@
 //! Backends feed this state from their heartbeats. `client/recovery.rs` acts on it, and has the rules.
 
 mod checkpoints;
+pub mod delivery;
 pub(crate) mod epoch;
 pub(crate) mod history;
 pub mod invalidation;
 pub mod journal;
-pub(crate) mod late_deletes;
 pub(crate) mod observation;
 pub(crate) mod quarantine;

@@ -19,6 +19,7 @@ from ..._operations.entries import Entries
 from ..._transactions import view
 from ..._transactions.state import suspended
 from .._full_server import did_not_fit
+from .._retries import Kind, tried_as
 from ._sessions import is_session_call
 
 if TYPE_CHECKING:
@@ -69,6 +70,7 @@ class Operations(Entries):
         ms = await self.remaining_ms(key)
         return None if ms is None else (ms + 500) // 1000
 
+    @tried_as(Kind.SET)
     async def set(self, key: str, value: Any, ttl: Any = None) -> bool:
         if ttl <= 0:
             return await self.delete(key)
@@ -80,6 +82,7 @@ class Operations(Entries):
                 await self.remove(key)
             raise
 
+    @tried_as(Kind.SET_MANY)
     async def set_many(self, items: Mapping[str, Any], ttl: Any = None) -> list[str]:
         if ttl <= 0:
             await self.remove_many(items)
@@ -91,6 +94,7 @@ class Operations(Entries):
                 await self.remove_many(items)
             raise
 
+    @tried_as(Kind.ONCE)
     async def add(self, key: str, value: Any, ttl: Any = None, write_quorum: Any = None) -> bool:
         if ttl <= 0:
             return not (await read_or_skip(self.driver, key)).is_present
@@ -117,9 +121,11 @@ class Operations(Entries):
             misses.note_misses(self.driver.cache, (), [key], misses.LostCounter(value, ttl))
         return False
 
+    @tried_as(Kind.CHANGE)
     async def replace(self, key: str, value: Any, ttl: Any = None, write_quorum: Any = None) -> bool:
         return await (self.delete(key) if ttl <= 0 else super().replace(key, value, ttl))
 
+    @tried_as(Kind.ONCE)
     async def incr_number(self, key: str, delta: int, creates: bool, asks_server: bool = True) -> Any:
         """Return the sum, or None for an absent key unless `creates` is set. The key keeps its remaining TTL."""
         increment = Increment(delta, math.inf, None, creates, False, asks_server)
@@ -130,6 +136,7 @@ class Operations(Entries):
             total = await self.increment(key, increment)
         return total
 
+    @tried_as(Kind.CHANGE)
     async def touch(self, key: str, ttl: Any) -> bool:
         if ttl <= 0:
             return await self.delete(key)
@@ -137,10 +144,12 @@ class Operations(Entries):
             self._end_miss(key)
         return is_present
 
+    @tried_as(Kind.CHANGE)
     async def persist(self, key: str) -> bool:
         """Remove the TTL. Returns whether there was one."""
         return bool(await self.remaining_ms(key)) and await self.driver.touch(key, math.inf)
 
+    @tried_as(Kind.ONCE)
     async def rename(self, key: str, new_key: str) -> bool:
         """Move a value and its TTL to another key, not atomically. Returns whether it was present."""
         cache = self.driver.cache
@@ -159,8 +168,10 @@ class Operations(Entries):
             await self.remove(key)
         return entry.is_present
 
+    @tried_as(Kind.DELETE)
     async def delete(self, key: str, releases: list[bool] | None = None) -> bool:
         return bool(await self.remove_and_count([key], releases))
 
+    @tried_as(Kind.DELETE_MANY)
     async def delete_many(self, keys: Collection[str]) -> int | None:
         return await self.remove_and_count(keys) if keys else None

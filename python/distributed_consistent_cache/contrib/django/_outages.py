@@ -18,8 +18,9 @@ from django.conf import settings
 from ..._base.options import parse_options
 from ..._drivers.async_driver import AsyncDriver
 from .._misses import UNREACHABLE
+from .._retries import INVALIDATIONS, kind_of, may_be_lost
 from .._stalls import Failure, Stalls, Wait
-from .._waiting import KINDS, UNRETRIED, Kind, WaitingDriver, WaitingReads, run_waiting
+from .._waiting import WaitingDriver, WaitingReads, run_waiting
 from .._web_request import changes_data
 from ._operations import Call, Operations
 from ._sessions import SESSION_ENGINE, is_session_call, note_unreachable
@@ -57,7 +58,7 @@ def is_strict(key: object, *, by_default: bool) -> bool:
 
 def is_part_of_edit(call: Call, key: object) -> bool:
     """Return whether a call is a write that an outage would lose, in a request that changes data."""
-    return call.operation.__name__ in UNRETRIED and not _is_page(key) and changes_data()
+    return may_be_lost(call.operation) and not _is_page(key) and changes_data()
 
 
 def _is_page(key: object) -> bool:
@@ -85,7 +86,7 @@ async def run_call(
 ) -> Any:
     """Run a call until its server answers. Raises its last error when the time is up. raises: see `Wait`."""
     operation, args, _ = call
-    is_page = _is_page(key) and KINDS.get(operation.__name__) is not Kind.DELETE
+    is_page = _is_page(key) and kind_of(operation) not in INVALIDATIONS
     wait = Wait(plain, stalls, is_page=is_page, is_session=is_session_call(), raises=raises)
     driver = _AsyncWaitingDriver(wait) if type(plain) is AsyncDriver else WaitingDriver(wait)
 
