@@ -637,6 +637,9 @@ class _LastWrite:
     @property
     def is_remove(self) -> bool:
         """Whether it is a tombstone."""
+    @property
+    def is_result(self) -> bool:
+        """Whether it is a computed result."""
 
 @final
 class _WriteHistory:

@@ -51,6 +51,7 @@ class Ending:
         # Each put with whether the transaction had deleted its key before.
         self._puts: dict[Put, bool] = {}
         self._removed: list[str] = []
+        self._possible_locks = changes.possible_locks
         self._stored: list[str] = []
         for key, key_changes in changes.keys.items() if has_changed else ():
             was_deleted = key_changes[0] is Applied.INVALIDATION
@@ -98,6 +99,12 @@ class Ending:
             view.note_deleted(self.cache, self._cleared, are_prefixes=True)
 
     async def _remove_again(self, driver: Driver) -> None:
+        if suspects := [key for key in self._removed if key in self._possible_locks]:
+            # The next holder keeps its lock.
+            locks = await history.locks_among(driver, suspects)
+            taken = locks.certain | locks.possible
+            self._removed = [key for key in self._removed if key not in taken]
+
         records = [history.record_key(Event.DELETED, key) for key in self._removed]
         await single_trip.record_deletes(driver, self._removed, [False] * len(self._removed))
         await driver.remove_many([*records, *self._removed])

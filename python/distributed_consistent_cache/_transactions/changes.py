@@ -68,6 +68,8 @@ class Changes:
         self.outdated: dict[str, int] = {}
         # Invalidated keys that it has tried to compare-and-swap, and so must see as they are.
         self.swapped: set[str] = set()
+        # Invalidated keys that may have been locks, whose records were beyond the memory budget.
+        self.possible_locks: set[str] = set()
         self.deletes = DeleteLog()
         self.clears: dict[str, Clear] = {}
         # Other invalidations by name, each with whether it is needed only if the database has changed.
@@ -79,7 +81,8 @@ class Changes:
         self.keys.move_to_end(key)
         self.swapped.discard(key)
         if not has_written and len(self.keys) > _READ_ONLY_KEYS_MAX:
-            self.keys.popitem(last=False)
+            oldest, _ = self.keys.popitem(last=False)
+            self.possible_locks.discard(oldest)
 
     def defer(self, put: Put) -> None:
         """Record a deferred put."""

@@ -2,7 +2,7 @@
 
 A key's own record shows only its last write: a refill hides the delete before it. So each event is also recorded as the
 tombstone of a key of its own. A tombstone is invisible to reads and iteration, keeps the highest timestamp, and expires
-by itself.
+by itself. Beyond the memory budget, only an overflow record is left, which many keys share.
 
 Invariant: a missing record never blocks a put. All functions here must be called with tracking suspended.
 """
@@ -57,31 +57,44 @@ async def record(driver: Driver, event: Event, keys: Iterable[str]) -> None:
         await driver.remove_many([record_key(event, key) for key in keys])
 
 
-async def locks_among(driver: Driver, keys: list[str]) -> set[str]:
-    """Return those of one or more keys that an `add` has taken since their last delete."""
+class Locks(NamedTuple):
+    """The keys that an `add` has taken since their last delete."""
+
+    certain: set[str]
+    possible: set[str]
+    """Stored values that are older than the overflow record of their `add`."""
+
+
+async def locks_among(driver: Driver, keys: list[str]) -> Locks:
+    """Find the locks among one or more keys."""
+    locks = Locks(set(), set())
     names = [name for key in keys for name in _lock_history_keys(key)]
     try:
         writes = (await driver.native(_GuardOps.last_writes, names)).writes
     except CacheError:
-        return set()
+        return locks
 
     # The record of an `add` outlives that of a delete, because a lock may be held for long.
     known_since = driver.cache.now() - horizon_us(driver.cache)
     step = len(names) // len(keys)
-    locks = set()
     for index, key in enumerate(keys):
-        last, added, *deletes = writes[index * step : (index + 1) * step]
+        last, added, overflow, *deletes = writes[index * step : (index + 1) * step]
         is_added_last = added.timestamp > max(known_since, *(deleted.timestamp for deleted in deletes))
         # The last delete may have been dated by a faster clock. The value and its record are dated by the same one.
         if is_added_last or (not last.is_remove and 0 <= last.timestamp <= added.timestamp):
-            locks.add(key)
+            locks.certain.add(key)
+        elif not (last.is_remove or last.is_result) and 0 <= last.timestamp <= overflow.timestamp:
+            locks.possible.add(key)
     return locks
 
 
 def _lock_history_keys(key: str) -> list[str]:
-    """Return a key, the record of its `add`, and the records that may have the time of its delete."""
+    """Return a key, and the records that may have the times of its `add` and of its delete."""
+    added = record_key(Event.ADDED, key)
+    # No native delete writes the record of an `add`.
+    overflow, _ = _GuardOps.overflow_records(added)
     deleted = record_key(Event.DELETED, key)
-    return [key, record_key(Event.ADDED, key), deleted, *_GuardOps.overflow_records(deleted)]
+    return [key, added, overflow, deleted, *_GuardOps.overflow_records(deleted)]
 
 
 class Guard(NamedTuple):

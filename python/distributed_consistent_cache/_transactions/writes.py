@@ -16,8 +16,9 @@ import contextlib
 import functools
 import pickle
 from operator import index
-from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
+from .._base import misses
 from .._base.serialized import original
 from .._core import CacheError, _FillOps, _GuardOps, _seconds
 from . import history, own_calls, view
@@ -35,6 +36,9 @@ _Result = TypeVar("_Result")
 
 # The method that a hook stands in for, with the arguments of the `Cache` method.
 Native: TypeAlias = "Callable[..., Awaitable[Any]]"
+
+# `misses` keeps the full keys that this process has added as the locks of this namespace.
+_ADDED: Final = ("\0added",)
 
 
 def is_timestamp(value: Any) -> bool:
@@ -139,7 +143,8 @@ async def remove(
     cache = driver.cache
     keys = [key for key in raw_keys if view.is_key(key) and is_timestamp(timestamp)]
     is_in_transaction = bool(open_for(cache))
-    locks = set()
+    locks = history.Locks(set(), set())
+    own_locks = {key for key in keys if misses.note_delete(cache, _ADDED, key)}
     deferred_count = sum(view.own_put(cache, key) is not None for key in set(keys)) if is_in_transaction else 0
 
     try:
@@ -152,7 +157,10 @@ async def remove(
             return await native(), deferred_count
     finally:
         for key in keys if is_in_transaction else ():
-            view.note_applied(cache, key, Applied.LOCK if key in locks else Applied.INVALIDATION)
+            is_lock = key in locks.certain or (key in locks.possible and key in own_locks)
+            view.note_applied(cache, key, Applied.LOCK if is_lock else Applied.INVALIDATION)
+        for transaction in open_for(cache) if locks.possible else ():
+            transaction.changes_of(cache).possible_locks |= locks.possible
         view.note_deleted(cache, keys)
 
 
@@ -204,5 +212,6 @@ async def note_added(driver: Driver, key: str) -> None:
         return
     view.note_applied(driver.cache, key, Applied.LOCK)
     if not own_calls.take_fill(key):
+        misses.note_lock(driver.cache, _ADDED, key, is_shared=True)
         with suspended():
             await history.record(driver, Event.ADDED, [key])

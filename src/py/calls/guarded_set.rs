@@ -61,6 +61,8 @@ pub(crate) struct LastWrite {
     timestamp: i64,
     /// Whether it is a tombstone.
     is_remove: bool,
+    /// Whether it is a computed result.
+    is_result: bool,
 }
 
 /// The last changes to some keys.
@@ -77,6 +79,7 @@ impl WriteHistory {
         let last_write = |version: &Option<Version>| LastWrite {
             timestamp: signed_timestamp(version.map(|version| version.timestamp)),
             is_remove: version.is_some_and(|version| version.kind() == Kind::Remove),
+            is_result: version.is_some_and(|version| version.lifetime.is_result()),
         };
         Self {
             writes: versions.iter().map(last_write).collect(),

@@ -14,6 +14,7 @@ mod holds;
 pub mod leases;
 pub(crate) mod nested_caches;
 mod outcome;
+pub(crate) mod overflow;
 mod problem;
 mod roster;
 pub(crate) mod scan;

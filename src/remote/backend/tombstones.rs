@@ -3,7 +3,7 @@
 //! | tombstone of | on a deployment | in a fleet |
 //! |---|---|---|
 //! | a remove with a user's timestamp, or any if the user has set `remember_removes` | that, without a budget | the same |
-//! | any other `remove` | an hour | an hour |
+//! | any other `remove`; the record of a tracked `add` | an hour | an hour |
 //! | a framework's delete, an invalidated result | 70 s, plus the lag of a tracked cache's replicas | an hour |
 //! | a framework's delete that also has a delete record | 10 s, for the writes that are under way | an hour |
 //! | a delete record | 70 s | 70 s |
@@ -11,6 +11,9 @@
 //! The budgets keep a bulk import from evicting sessions: see `client/budget.rs`. Beyond them, an hour becomes 70 s, and
 //! then a tombstone only replaces an existing record. That still cancels a fill, which has a placeholder, and a
 //! compare-and-swap.
+//!
+//! Invariant: a rule that needs a tombstone for longer also reads the key's overflow record. Those rules are the check
+//! of a result from a database snapshot, a fleet's resync, and a transaction's search for locks.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
@@ -133,8 +136,11 @@ impl Tombstones {
         if is_delete_record(key) {
             return TombstoneTtl::Short(RECORD_MS);
         }
-        if self.keeps_all() || options.kind == WriteKind::Restore || key.starts_with(LOCK_RECORD) {
+        if self.keeps_all() || options.kind == WriteKind::Restore {
             return TombstoneTtl::Configured;
+        }
+        if key.starts_with(LOCK_RECORD) {
+            return TombstoneTtl::Long;
         }
 
         let short_ms = self.snapshot_ttl_ms.load(Relaxed).max(RECORD_MS);

@@ -4,16 +4,16 @@
 //! small debt, and pays that in one extra round trip before it exceeds a limit. If the server refuses, the process
 //! keeps fewer tombstones for a second: see `backend/tombstones.rs`.
 //!
-//! Only a tombstone rejects a result that is computed later from an older snapshot of the database. So a delete that
-//! keeps none first writes its key's overflow record, which such results are checked against. Those records are a table
-//! of fixed size, and a collision costs a miss.
+//! Only a tombstone rejects a result from an older snapshot of the database, or a value from that of a fleet's server.
+//! So a delete that keeps none first writes its key's overflow record, which those are checked against. These records
+//! are a table of fixed size, and a collision costs a miss.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use super::Client;
 use crate::backend::tombstones::{TombstoneTtl, warn_of_spent_budget};
-use crate::backend::{Allowance, Backend, WriteOptions};
+use crate::backend::{Allowance, Backend, ServerState, WriteOptions};
 use crate::protocol::budget::{Reservation, Term};
 use crate::protocol::request::{Memory, Request, Response};
 use dcc_core::model::key::Key;
@@ -28,6 +28,9 @@ const FREE_MEMORY_DIVISOR: u64 = 8;
 
 /// On a full server, it is this fraction of all memory.
 const FULL_MEMORY_DIVISOR: u64 = 100;
+
+/// The budget on a server that does not report its limit. That is 2 % of the smallest hosted plans.
+const UNKNOWN_MEMORY_BUDGET_BYTES: u64 = 512 << 10;
 
 /// A process may owe this fraction of a budget. The budget shrinks with the free memory, so processes that end with a
 /// debt do not fill a server either.
@@ -189,8 +192,8 @@ impl<B: Backend> Client<B> {
 
         // Keys spread evenly over the servers, so the fullest one decides.
         let roster = self.backend.roster();
-        let memories = roster.servers.iter().filter_map(|server| server.memory.as_ref());
-        let Some(bytes) = memories.map(budget_bytes).min() else {
+        let budget_of = |server: &ServerState| server.memory.as_ref().map_or(UNKNOWN_MEMORY_BUDGET_BYTES, budget_bytes);
+        let Some(bytes) = roster.confirmed().map(budget_of).min() else {
             return u64::MAX;
         };
 

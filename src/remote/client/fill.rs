@@ -14,7 +14,7 @@ use std::sync::Arc;
 use super::Client;
 use crate::backend::leases::{DueLease, EXCLUSIVE_US_MAX, Guard, LeaseOutcome, LeaseRequest, TtlExtension};
 use crate::backend::tombstones::RECORDED_TOMBSTONE_MS;
-use crate::backend::{Backend, Shared, WriteKind, WriteOptions, WriteOutcome};
+use crate::backend::{Backend, Replica, Shared, WriteKind, WriteOptions, WriteOutcome, overflow};
 use crate::protocol::record::Record;
 use crate::protocol::transport::Transport;
 use dcc_core::model::error::Error;
@@ -255,10 +255,9 @@ impl<B: Backend> Client<B> {
             computed.lifetime = computed.lifetime.marked_as_result();
         }
 
-        if self.backend.decides_on_server()
-            && fills
-                .iter()
-                .any(|(fill, computed)| snapshot_of(fill, computed.as_ref()).is_some())
+        if fills
+            .iter()
+            .any(|(fill, computed)| snapshot_of(fill, computed.as_ref()).is_some())
         {
             Box::pin(self.cancel_outdated_snapshots(&mut fills)).await;
         }
@@ -311,6 +310,7 @@ impl<B: Backend> Client<B> {
     /// Cancels the fills from database snapshots that their keys' records cannot judge: a tombstone may have expired
     /// before its delete record, have been beyond the budget, or be from before the clock stepped back.
     async fn cancel_outdated_snapshots(&self, fills: &mut [(Fill, Option<Computed>)]) {
+        let is_deployment = self.backend.decides_on_server();
         let mut keys = Vec::new();
         let mut unchecked = Vec::new();
         for (fill, computed) in fills {
@@ -319,18 +319,31 @@ impl<B: Backend> Client<B> {
             };
             let age_ms = (fill.start.timestamp.get() - as_of.get()) / 1000;
 
-            if fill
+            let is_before_clock_step = fill
                 .guard
                 .iter()
-                .any(|(_, held)| self.backend.is_ahead(held.version.timestamp))
-            {
+                .any(|(_, held)| self.backend.is_ahead(held.version.timestamp));
+            let has_placeholder = fill.guard.iter().any(|(_, held)| held.is_placeholder());
+
+            if is_deployment && is_before_clock_step {
                 fill.guard.clear();
-            } else if age_ms > RECORDED_TOMBSTONE_MS / 2 || fill.guard.iter().any(|(_, held)| held.is_placeholder()) {
+            } else if has_placeholder || is_deployment && age_ms > RECORDED_TOMBSTONE_MS / 2 {
                 keys.push(Key::stored(&fill.key));
                 unchecked.push((as_of, &mut fill.guard));
             }
         }
         if keys.is_empty() {
+            return;
+        }
+
+        if !is_deployment {
+            // Within the budget, a fleet's tombstones outlive its delete records.
+            for ((as_of, guard), replicas) in unchecked.into_iter().zip(overflow::inspect(&self.backend, &keys).await) {
+                let is_later = Replica::newest(&replicas).is_some_and(|record| record.version.timestamp >= as_of);
+                if is_later || replicas.iter().all(Replica::is_unknown) {
+                    guard.clear();
+                }
+            }
             return;
         }
 
