@@ -13,7 +13,8 @@
 //! ```
 //! A `MemoryError` is Python's own: there was no memory, and nothing was changed.
 //!
-//! This is the only mapping from the core's errors to Python exceptions.
+//! This is the only mapping from the core's errors to Python exceptions. Where a class does not say enough, Python code
+//! reads a private attribute: `_is_server_full`, or `_argument` for the name of an invalid one.
 
 use pyo3::exceptions::{
     PyAttributeError, PyBufferError, PyEOFError, PyException, PyImportError, PyLookupError, PyMemoryError,
@@ -32,6 +33,7 @@ use crate::runtime::native::WithoutGil;
 use crate::runtime::unwinding::Run;
 use dcc_core::model::error::{Error, IS_REPLACED};
 use dcc_core::model::escape::{Escaped, EscapedInFull};
+use dcc_remote::backend::is_no_room;
 
 /// The module that users see.
 pub(crate) const MODULE: &str = "distributed_consistent_cache";
@@ -261,7 +263,12 @@ pub(crate) fn raise_with_message(error: Error, message: String) -> PyErr {
         Error::File { path, os_error, why } | Error::FileReplaced { path, os_error, why } => {
             return file_error(path, *os_error, why, &error);
         }
-        Error::Invalid { .. } | Error::NoSuchNode { .. } | Error::Url { .. } => {
+        Error::Invalid { argument, .. } => return invalid_argument(argument, message),
+        Error::Url { .. } => return invalid_argument("url", message),
+        Error::Server { .. } if is_no_room(cause) => {
+            return Python::attach(|py| with_attribute(py, CACHE_ERROR.error(py, message), "_is_server_full", true));
+        }
+        Error::NoSuchNode { .. } => {
             return Python::attach(|py| instantiated(py, PyValueError::new_err(message)));
         }
         Error::OutOfMemory { .. } => return Python::attach(|py| instantiated(py, PyMemoryError::new_err(message))),
@@ -277,6 +284,17 @@ pub(crate) fn raise_with_message(error: Error, message: String) -> PyErr {
         _ => &CACHE_ERROR,
     };
     Python::attach(|py| kind.error(py, message))
+}
+
+fn invalid_argument(argument: &str, message: String) -> PyErr {
+    Python::attach(|py| with_attribute(py, PyValueError::new_err(message), "_argument", argument))
+}
+
+/// Sets an attribute of an error. If that fails, the error is returned without it.
+fn with_attribute<'py>(py: Python<'py>, error: PyErr, name: &str, value: impl IntoPyObject<'py>) -> PyErr {
+    let error = instantiated(py, error);
+    let _ = error.value(py).setattr(name, value);
+    error
 }
 
 /// A file error, as the matching subclass of `OSError`. A note says what happened to the cache.

@@ -11,4 +11,4 @@ from .._core import CacheError, ValueTooLargeError
 
 def did_not_fit(error: CacheError) -> bool:
     """Return whether a write has failed for lack of room, and so may have left the key's old value."""
-    return isinstance(error, ValueTooLargeError) or "it has no room for " in str(error)
+    return isinstance(error, ValueTooLargeError) or hasattr(error, "_is_server_full")

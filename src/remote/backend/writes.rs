@@ -17,7 +17,7 @@ use dcc_resp::wire::{ServerError, ServerErrorKind};
 /// How often a write is sent again after it met a clear, or a version that it should replace.
 pub(crate) const RETRIES_MAX: u32 = 8;
 
-/// How the error of a full server begins. `contrib/_full_server.py` looks for it too.
+/// How the error of a full server begins.
 const NO_ROOM: &str = "it has no room for";
 
 /// The header of a write's record.
@@ -137,8 +137,8 @@ pub(crate) fn no_room(server: NodeId, key: Key<'_>) -> Error {
     Error::Server { server, why }
 }
 
-/// Whether an error is from [`no_room`].
-pub(crate) fn is_no_room(error: &Error) -> bool {
+/// Whether an error is that of a full server.
+pub fn is_no_room(error: &Error) -> bool {
     matches!(error, Error::Server { why, .. } if why.starts_with(NO_ROOM))
 }
 

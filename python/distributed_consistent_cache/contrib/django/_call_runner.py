@@ -13,9 +13,10 @@ from django.core.exceptions import SynchronousOnlyOperation
 
 from ... import _core
 from ..._base.options import parse_options
-from ..._core import CacheError, SerializationError, ValueTooLargeError, _ServerOps
+from ..._core import CacheError, SerializationError, _ServerOps
 from ..._drivers.async_driver import AsyncDriver
 from ..._drivers.sync_driver import SyncDriver, run_sync
+from .._full_server import did_not_fit
 from .._misses import UNREACHABLE
 from .._shared import TTL_MAX_SECONDS, as_ttl
 from .._stalls import Failure, Stalls, await_marked, call_marked
@@ -30,6 +31,11 @@ if TYPE_CHECKING:
     from .._shared import Shared
 
 MISSED: Final = object()
+
+
+def _first_failure(write: direct.Write, started_at: float, error: CacheError) -> Failure | None:
+    """Return None for a put that did not fit. Its operation starts over, and decides about the old value."""
+    return None if write is direct.PUT and did_not_fit(error) else Failure(started_at, error)
 
 
 class _CallRunner(BaseCache):
@@ -122,11 +128,8 @@ class _CallRunner(BaseCache):
                     result = write.blocking(cache, self._guards_sets, *args)
                 if write is direct.ADD and result is True:
                     _ServerOps.note_lock_taken(cache)
-            except ValueTooLargeError:
-                # The operation of a put removes the old value.
-                pass
             except CacheError as error:
-                first_failure = Failure(started_at, error)
+                first_failure = _first_failure(write, started_at, error)
 
         if result is direct.UNTRIED:
             result = Call(write.operation, args, write.fallback)
@@ -155,10 +158,8 @@ class _CallRunner(BaseCache):
             except SynchronousOnlyOperation:
                 # Pickling a queryset queries the database.
                 return await sync_to_async(self._write, thread_sensitive=True)(write, key, *args)
-            except ValueTooLargeError:
-                pass
             except CacheError as error:
-                first_failure = Failure(started_at, error)
+                first_failure = _first_failure(write, started_at, error)
 
         if result is direct.UNTRIED:
             result = Call(write.operation, args, write.fallback)

@@ -2,6 +2,8 @@
 
 The backend tries these first on a cache that tracks no transactions. Each makes the call that its operation in
 `_operations/entries.py` begins with. If that does not settle it, it returns the `Call` that continues.
+
+Invariant: nothing here handles an error. `_call_runner.py` hands each to the operation.
 """
 
 from __future__ import annotations
@@ -11,7 +13,6 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from ..._base import misses
 from ..._core import (
-    CacheError,
     SerializationError,
     _CacheOps,
     _Counter,
@@ -23,7 +24,6 @@ from ..._core import (
     _Verdict,
 )
 from ..._operations.single_trip import had_value
-from .._full_server import did_not_fit
 from ._operations import Call, Operations
 
 if TYPE_CHECKING:
@@ -52,10 +52,7 @@ def _put(cache: Cache[Any], guards_sets: bool, key: str, value: Any, ttl: float)
     if ttl <= 0:
         return UNTRIED
     if not guards_sets or (miss := misses.miss_of(cache, key)) is None:
-        try:
-            return cache.put(key, value, ttl=ttl)
-        except CacheError as error:
-            return _after_failed_put(error)
+        return cache.put(key, value, ttl=ttl)
     if miss.lost is not None:
         return UNTRIED
 
@@ -67,22 +64,12 @@ async def _put_async(request: Request, cache: Cache[Any], guards_sets: bool, key
     if ttl <= 0:
         return UNTRIED
     if not guards_sets or (miss := misses.miss_of(cache, key)) is None:
-        try:
-            return await request(_CacheOps.put, cache, key, value, None, ttl, None)
-        except CacheError as error:
-            return _after_failed_put(error)
+        return await request(_CacheOps.put, cache, key, value, None, ttl, None)
     if miss.lost is not None:
         return UNTRIED
 
     verdicts = await request(_GuardOps.put_after_misses, cache, [(key, value, miss.timestamp)], ttl, False)
     return _finish_guarded_put(cache, key, value, ttl, verdicts)
-
-
-def _after_failed_put(error: CacheError) -> Any:
-    if not did_not_fit(error):
-        raise error
-    # The operation decides about the old value.
-    return UNTRIED
 
 
 def _finish_guarded_put(cache: Cache[Any], key: str, value: Any, ttl: float, verdicts: list[_Verdict]) -> bool | Call:
