@@ -8,9 +8,11 @@
 //!
 //! A fill that overwrites its placeholder has also ended its lease, so the release is sent only if it has not.
 //!
-//! Invariant: a native command changes the key only where the script would have made the same change. If it does not
-//! decide, it has changed nothing, and the script gets the request in the next pipeline. No `SET` of a user's key is
-//! unconditional.
+//! Invariant: a put's native command changes the key only where the script would have made the same change. If it does
+//! not decide, it has changed nothing, and the script gets the request in the next pipeline.
+//!
+//! A framework's delete is no put, and has no plan. It is the one `SET` of a user's key that compares nothing: see
+//! `deployment/delete.rs`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};

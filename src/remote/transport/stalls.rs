@@ -1,6 +1,6 @@
 //! The transport's part in a stall: it times each server's silence, and lets some writes wait for their reply.
 //!
-//! A framework backend repeats a call that has timed out. It cannot repeat an `add` or an increment, which the server
+//! A call that has timed out is retried. That cannot give the result of an `add` or an increment, which the server
 //! applies when it resumes. So those wait for the reply, as on plain Redis.
 
 use std::sync::atomic::Ordering;

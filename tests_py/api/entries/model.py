@@ -111,6 +111,16 @@ class Model:
         self._note_for_misses(key, "release" if is_release else "invalidation")
         return self.values.pop(key, None) is not None
 
+    def set_without_room(self, caller, key, *, hides_errors):
+        """A set of a longer value on a full server. A backend that hides the error deletes the old value."""
+        if hides_errors:
+            self.delete(caller, key)
+
+    def set_without_server(self, _caller, key, value):
+        """The journal retries a set, but creates no key."""
+        if key in self.values:
+            self.values[key] = value
+
     def clear(self, caller):
         self.values.clear()
         self.shared_locks.clear()

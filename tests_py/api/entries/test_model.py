@@ -12,11 +12,13 @@ from django.conf import settings
 
 from api.entries import clients
 from api.entries.model import DELETES, Model
+from distributed_consistent_cache import CacheError
 from distributed_consistent_cache._tracking.ending import end, run_now
 from distributed_consistent_cache._tracking.tracked import track
 from distributed_consistent_cache._transactions.state import Outcome, Transaction
+from distributed_consistent_cache.testing import failing
 from support import servers
-from support.connecting import TIMEOUT_SECONDS
+from support.connecting import TIMEOUT_SECONDS, wait_until_live
 
 NUMBERS = itertools.count()
 BOTH = (False, True)
@@ -62,6 +64,19 @@ class Run:
         expected = self.model.run(caller, operation, *args)
         assert result is clients.UNKNOWN or result == expected, "\n".join(map(str, self.steps[-25:]))
 
+    @property
+    def hides_errors(self):
+        return hasattr(self.client, "backend")
+
+    def fail(self, caller, operation, *args):
+        """Make a call that must raise, or in a backend report that it did nothing."""
+        if self.hides_errors:
+            nothing = sorted(args[0]) if operation == "set_many" else False
+            assert self.call(caller, operation, *args) in (nothing, None, clients.UNKNOWN), self.steps[-1]
+        else:
+            with pytest.raises(CacheError):
+                self.call(caller, operation, *args)
+
     def row(self):
         """Return a new value that is no lock's token."""
         return ("row", len(self.steps))
@@ -77,6 +92,13 @@ class Run:
         self.callers[caller].run(lambda: run_now(end(transaction, outcome)))
 
 
+@pytest.fixture
+def own_server():
+    server = servers.Server("--maxmemory-policy", "noeviction")
+    yield server
+    server.kill()
+
+
 @pytest.fixture(params=["process", "server", pytest.param("fleet", marks=pytest.mark.slow)])
 def location(request):
     """A URL, and the options that make the cache a new one."""
@@ -84,7 +106,10 @@ def location(request):
     if request.param == "process":
         return "memory://", {"node_capacity": (1 << 23) + number}
 
-    started = servers.three()[: 1 if request.param == "server" else 3]
+    if request.param == "own_server":
+        started = [request.getfixturevalue("own_server")]
+    else:
+        started = servers.three()[: 1 if request.param == "server" else 3]
     options = {"prefix": f"model{number}:", "timeout": TIMEOUT_SECONDS, "signing_key": "a key for these tests"}
     return " ".join(server.url for server in started), options
 
@@ -165,6 +190,63 @@ def test_random_calls_agree_with_the_model(run):
 
     for key in ("a", "b", "counter"):
         run.check("first", "get", key)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("tracking")
+@pytest.mark.parametrize("location", ["own_server"], indirect=True)
+def test_calls_on_a_full_server_agree_with_the_model(run, own_server):
+    long_value = random.Random(0).randbytes(2000)
+    sets = {f"{write}:{past}": write for write in run.offered(["set", "set_many"]) for past in ("missed", "unread")}
+    keys = [*sets, *run.offered(DELETES), "same_size"]
+    for key in keys:
+        if key.endswith("missed"):
+            run.check("first", "get", key)
+        run.check("second", "set", key, run.row())
+    own_server.ask("CONFIG", "SET", "maxmemory", 1)
+
+    run.check("first", "set", "same_size", run.row())
+    for key, write in sets.items():
+        run.fail("first", write, *([key, long_value] if write == "set" else [{key: long_value}]))
+        run.model.set_without_room("first", key, hides_errors=run.hides_errors)
+    for write in run.offered(["add"]):
+        run.fail("first", write, "new", run.row())
+        run.check("first", write, "same_size", run.row())
+    for delete in run.offered(DELETES):
+        run.check("first", delete, delete)
+
+    for key in [*keys, "new"]:
+        run.check("second", "get", key)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("location", ["server", "fleet"], indirect=True)
+@pytest.mark.parametrize("run", [name for name in SETUPS if name.endswith("root")], indirect=True)
+def test_calls_on_a_failing_server_agree_with_the_model(run):
+    cache = run.client.cache
+    wait_until_live(cache)
+    deletes = run.offered(["delete", "remove", "remove_at", "remove_many", "expire"])
+    for key in ("set", *deletes):
+        run.check("second", "set", key, run.row())
+
+    with failing(cache):
+        for key in ("set", "new"):
+            value = run.row()
+            run.fail("first", "set", key, value)
+            run.model.set_without_server("first", key, value)
+            if isinstance(run.client, clients.DogpileClient):
+                # Its sets are invalidations.
+                run.model.delete("first", key)
+        for write in run.offered(["add"]):
+            run.fail("first", write, "lock", run.row())
+        for delete in deletes:
+            run.fail("first", delete, delete)
+            run.model.delete("first", delete)
+    assert cache.wait_for_invalidations(60)
+    wait_until_live(cache)
+
+    for key in ("set", "new", "lock", *deletes):
+        run.check("second", "get", key)
 
 
 @pytest.mark.parametrize("outcome", [Outcome.COMMITTED, Outcome.ROLLED_BACK], ids=["commit", "rollback"])

@@ -100,7 +100,7 @@ def cases(url):
     """Yields a name, a backend, a call on a key that holds 7, its result, and the key's value afterwards."""
     cache = django_backend(url, near=None)
     is_fleet = " " in url
-    # A fleet's delete does not wait for one replica's reply, so its second try may find the key gone.
+    # A fleet's delete does not wait for one replica's reply, so the journal's retry may find the key gone.
     deleted = ANY if is_fleet else True
 
     def awaited(method, *args):
@@ -331,7 +331,7 @@ def test_set_after_a_failed_read_is_not_retried_but_any_other_is(start_server, b
 
 @each_backend
 @pytest.mark.parametrize("topology", ["single", "fleet"], indirect=True)
-def test_second_try_of_a_failed_delete_reports_the_value_once(topology, backend):
+def test_delete_finds_no_value_after_the_retry_of_an_earlier_one(topology, backend):
     url, _ = topology
     cache = backend(url, timeout=TIMEOUT_SECONDS)
     assert cache.set("token", 7)
@@ -342,7 +342,7 @@ def test_second_try_of_a_failed_delete_reports_the_value_once(topology, backend)
     assert cache.cache.wait_for_invalidations(60)
 
     assert cache.get("token") is None
-    assert [cache.delete(key) for key in ("absent", "token", "token")] == [False, True, False]
+    assert [cache.delete(key) for key in ("absent", "token")] == [False, False]
 
 
 def test_set_after_a_failed_incr_is_not_retried(start_server):

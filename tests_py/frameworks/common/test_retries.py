@@ -1,0 +1,166 @@
+"""A backend's write that has failed takes effect once, and reports what the journal's retry did."""
+
+import asyncio
+import contextlib
+import random
+import time
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+
+import django
+import pytest
+from django.conf import settings
+
+from distributed_consistent_cache.contrib import _stalls, cachelib
+from distributed_consistent_cache.contrib.django import Cache
+from distributed_consistent_cache.testing import failing
+from faults.proxy import Proxy
+from support import servers
+from support.connecting import TIMEOUT_SECONDS, wait_until_live
+from support.helpers import wait_until
+
+
+def django_backend(url, **options):
+    if not settings.configured:
+        settings.configure(SECRET_KEY="of tests")
+        django.setup()
+    return Cache(url, {"OPTIONS": options})
+
+
+FLASK = partial(cachelib.Cache, key_prefix="site")
+# Each way to delete "key", and its result if the key had a value.
+DELETES = {
+    "delete": (django_backend, lambda cache: cache.delete("key"), True),
+    "adelete": (django_backend, lambda cache: asyncio.run(cache.adelete("key")), True),
+    "delete_many": (django_backend, lambda cache: cache.delete_many(["key", "absent"]), 1),
+    "set": (django_backend, lambda cache: cache.set("key", 1, 0), True),
+    "set_many": (django_backend, lambda cache: cache.set_many({"key": 1}, 0), []),
+    "touch": (django_backend, lambda cache: cache.touch("key", 0), True),
+    "clear": (django_backend, lambda cache: cache.clear(), None),
+    "unguarded": (partial(django_backend, guard_sets=False), lambda cache: cache.delete("key"), True),
+    "cachelib": (cachelib.Cache, lambda cache: cache.delete("key"), True),
+    "flask-delete": (FLASK, lambda cache: cache.delete("key"), True),
+    "flask-delete_many": (FLASK, lambda cache: cache.delete_many("key"), ["key"]),
+    "flask-clear": (FLASK, lambda cache: cache.clear(), True),
+}
+
+
+@pytest.fixture(params=["server", pytest.param("fleet", marks=pytest.mark.slow)])
+def workers(request):
+    """Opens two backends with clients of their own. The second has no near cache."""
+    url = " ".join(server.url for server in servers.three()[: 1 if request.param == "server" else 3])
+    options = {"prefix": f"{uuid.uuid4().hex}:", "timeout": TIMEOUT_SECONDS, "unsigned": True}
+
+    def open_both(backend):
+        both = backend(url, **options), backend(url, near=None, **options)
+        for worker in both:
+            wait_until_live(stack.enter_context(worker.cache))
+        return both
+
+    with contextlib.ExitStack() as stack:
+        yield open_both
+
+
+@contextlib.contextmanager
+def interrupted(backend, *, before_retry=lambda: None, after_retry=lambda: None):
+    """Makes the backend's next write fail. The journal retries it during the backend's first pause."""
+    pauses = []
+
+    async def pause(_wait):
+        if not pauses:
+            if backend.cache.wait_for_invalidations(0):
+                # A read before the write has failed.
+                return False
+            before_retry()
+            outage.close()
+            assert backend.cache.wait_for_invalidations(60)
+            wait_until_live(backend.cache)
+            after_retry()
+        else:
+            time.sleep(0.05)
+        pauses.append(True)
+        return len(pauses) < 1000
+
+    with pytest.MonkeyPatch.context() as patch, contextlib.ExitStack() as outage:
+        patch.setattr(_stalls.Wait, "pause", pause)
+        outage.enter_context(failing(backend.cache))
+        yield
+    assert pauses
+
+
+@pytest.mark.parametrize(("backend", "delete", "result"), DELETES.values(), ids=DELETES)
+def test_failed_delete_spares_the_next_holders_lock(workers, backend, delete, result):
+    first, second = workers(backend)
+    assert first.add("key", "first")
+    assert first.get("key") == "first"
+
+    with interrupted(first, after_retry=lambda: wait_until(lambda: second.add("key", "second"))):
+        found = delete(first)
+
+    assert (found, second.get("key")) == (result, "second")
+
+
+def test_failed_delete_of_an_absent_key_reports_no_earlier_value(workers):
+    first, _ = workers(django_backend)
+    first.set("key", 1)
+    with failing(first.cache):
+        assert not first.delete("key")
+    assert first.cache.wait_for_invalidations(60)
+    wait_until_live(first.cache)
+
+    with interrupted(first):
+        assert not first.delete("key")
+
+
+def test_failed_delete_resets_a_counter_that_has_gone_on(workers):
+    first, second = workers(django_backend)
+    first.set("key", 100)
+
+    with interrupted(first, before_retry=lambda: second.incr("key")):
+        assert first.delete("key")
+
+    assert second.get("key") is None
+
+
+@pytest.mark.parametrize("method", ["set", "set_many"])
+def test_failed_set_does_not_undo_the_increment_of_its_value(workers, method):
+    first, second = workers(django_backend)
+    first.set("key", 100)
+
+    with interrupted(first, after_retry=lambda: second.incr("key")):
+        assert first.set("key", 0) if method == "set" else first.set_many({"key": 0, "new": 0}) == []
+
+    assert second.get_many(["key", "new"]) == ({"key": 1} if method == "set" else {"key": 1, "new": 0})
+
+
+@pytest.mark.parametrize("why", ["new key", "large value", "incremented"])
+def test_failed_set_that_the_journal_cannot_store_is_sent_again(workers, why):
+    first, second = workers(django_backend)
+    value = random.Random(0).randbytes(40_000) if why == "large value" else 0
+    if why != "new key":
+        first.set("key", 100)
+
+    with interrupted(first, before_retry=lambda: why == "incremented" and second.incr("key")):
+        assert first.set("key", value)
+
+    assert second.get("key") == value
+
+
+@pytest.mark.timing
+def test_delete_releases_one_lock_after_a_connection_reset(start_server):
+    server = start_server()
+    with Proxy(server.socket, f"{server.socket}-proxy") as proxy, ThreadPoolExecutor(1) as pool:
+        first = django_backend(f"{server.url}-proxy", unsigned=True)
+        second = django_backend(server.url, unsigned=True)
+        with first.cache, second.cache:
+            for lock in ("a", "b", "c"):
+                wait_until(partial(first.add, lock, "first"))
+                proxy.cut()
+                release = pool.submit(first.delete, lock)
+                time.sleep(0.2)
+                proxy.heal()
+
+                wait_until(partial(second.add, lock, "second"))
+                assert release.result() is True
+                assert not second.add(lock, "third")

@@ -1,0 +1,107 @@
+"""Each write of `_direct.py` has the result, the error and the effect of its operation in `Entries`."""
+
+import asyncio
+import contextlib
+import contextvars
+import itertools
+import random
+
+import django
+import pytest
+from django.conf import settings
+
+from distributed_consistent_cache._operations.entries import Entries
+from distributed_consistent_cache.contrib._retries import kind_of
+from distributed_consistent_cache.contrib.django import Cache, _direct
+from distributed_consistent_cache.contrib.django._operations import Operations
+from distributed_consistent_cache.testing import failing
+from support import servers
+from support.connecting import TIMEOUT_SECONDS, wait_until_live
+
+VALUES = {
+    "short": 8,
+    "long": random.Random(0).randbytes(2000),
+    "too large": random.Random(0).randbytes(1 << 20),
+    "unpicklable": (number for number in ()),
+}
+CALLS = [*itertools.product(["set", "add"], VALUES), ("delete", None), ("incr", None)]
+# What happens to the key before the call. Only the `get` is the caller's own.
+HISTORIES = ["", "set", "text", "get", "get set", "get delete", "get delete set"]
+
+
+@pytest.fixture
+def server():
+    if not settings.configured:
+        settings.configure(SECRET_KEY="of tests")
+        django.setup()
+
+    server = servers.Server("--maxmemory-policy", "noeviction", "--proto-max-bulk-len", "1mb")
+    yield server
+    server.kill()
+
+
+def prepare(backend, key, history):
+    """Returns the context of the caller."""
+    caller = contextvars.Context()
+    for step in history.split():
+        if step == "get":
+            caller.run(backend.get, key)
+        elif step == "delete":
+            contextvars.Context().run(backend.delete, key)
+        else:
+            contextvars.Context().run(backend.set, key, 7 if step == "set" else step)
+    return caller
+
+
+def outcomes(backend, server, state, *, is_async, version):
+    """Makes every call after every history. Returns its result or error, and the value that it leaves."""
+    backend.version = version
+    cases = {f"{call}{history}".replace(" ", "-"): (*call, history) for call in CALLS for history in HISTORIES}
+    callers = {key: prepare(backend, key, history) for key, (_, _, history) in cases.items()}
+    results = {}
+
+    server.ask("CONFIG", "SET", "maxmemory", int(state == "full"))
+    with asyncio.Runner() as runner, failing(backend.cache) if state == "failing" else contextlib.nullcontext():
+        for key, (method, value, _) in cases.items():
+            args = (key, VALUES[value]) if value else (key,)
+            try:
+                if is_async:
+                    results[key] = runner.run(getattr(backend, f"a{method}")(*args), context=callers[key])
+                else:
+                    results[key] = callers[key].run(getattr(backend, method), *args)
+            except Exception as error:  # noqa: BLE001 - compared
+                results[key] = type(error)
+
+    server.ask("CONFIG", "SET", "maxmemory", 0)
+    assert backend.cache.wait_for_invalidations(60)
+    wait_until_live(backend.cache)
+    values = backend.get_many(cases)
+    return {key: (results[key], repr(values.get(key))[:20]) for key in cases}
+
+
+async def untried(*_):
+    return _direct.UNTRIED
+
+
+@pytest.mark.parametrize("state", ["healthy", "full", "failing"])
+@pytest.mark.parametrize("is_async", [False, pytest.param(True, marks=pytest.mark.slow)], ids=["sync", "async"])
+def test_direct_writes_agree_with_their_operations(server, monkeypatch, state, is_async):
+    options = {"timeout": TIMEOUT_SECONDS, "unsigned": True, "IGNORE_EXCEPTIONS": False, "near": None}
+    # With `remember_removes`, no budget depends on when the client sees that the server is full.
+    backend = Cache(server.url, {"OPTIONS": options | ({"remember_removes": 3600} if state == "full" else {})})
+    with backend.cache:
+        # Awaited writes are direct from the second call on.
+        asyncio.run(backend.aget("other"))
+        direct = outcomes(backend, server, state, is_async=is_async, version=1)
+
+        for name in ("PUT", "ADD", "DELETE", "INCR"):
+            general = getattr(_direct, name)._replace(blocking=lambda *_: _direct.UNTRIED, awaited=untried)
+            monkeypatch.setattr(_direct, name, general)
+        assert direct == outcomes(backend, server, state, is_async=is_async, version=2)
+
+
+def test_overriding_operations_declare_the_same_kind():
+    names = [name for name, method in vars(Operations).items() if callable(method) and name in vars(Entries)]
+    assert "set" in names
+    for name in names:
+        assert kind_of(getattr(Operations, name)) is kind_of(getattr(Entries, name)), name
