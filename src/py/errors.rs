@@ -286,7 +286,8 @@ pub(crate) fn raise_with_message(error: Error, message: String) -> PyErr {
     Python::attach(|py| kind.error(py, message))
 }
 
-fn invalid_argument(argument: &str, message: String) -> PyErr {
+/// The `ValueError` for the argument with this name.
+pub(crate) fn invalid_argument(argument: &str, message: String) -> PyErr {
     Python::attach(|py| with_attribute(py, PyValueError::new_err(message), "_argument", argument))
 }
 

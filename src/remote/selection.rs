@@ -234,6 +234,10 @@ impl Backend for SelectedBackend {
         !self.is_fleet() && self.deployment.may_have_two_primaries()
     }
 
+    fn is_spreading_clear(&self) -> bool {
+        !self.is_fleet() && self.deployment.is_spreading_clear()
+    }
+
     #[inline]
     fn decides_on_server(&self) -> bool {
         !self.is_fleet()

@@ -16,6 +16,7 @@ import time
 from pathlib import Path
 from typing import Any, Final
 
+from .._base.errors import is_about_replicas, is_about_url
 from .._base.options import is_local_url, local_name, parse_values
 from .._base.text import quoted
 from .._core import Cache, CacheError, _ServerOps
@@ -104,13 +105,13 @@ def _check_options(name: str, nodes: int | None, options: dict[str, Any]) -> Non
     try:
         Cache.connect(["unix://"] * replicas_max, **options)
     except ValueError as error:
-        if nodes is None and str(error).startswith(("replicas", "write_quorum", "read_quorum")):
+        if nodes is None and is_about_replicas(error):
             raise ValueError(
                 f"{error}. This local cache has {expected}. For other numbers, pass nodes too, as in "
                 "local://shop?nodes=5&replicas=3"
             ) from None
         # Options are validated before the URL, which is invalid on purpose.
-        if "unix://" not in str(error):
+        if not is_about_url(error):
             raise
 
 

@@ -12,7 +12,7 @@ use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyBytes, PyFloat, PyInt, PyIterator, PyList, PyString, PyTuple};
 
 use crate::arguments::repr::{shown, type_name};
-use crate::errors::{instantiated, raise};
+use crate::errors::{instantiated, invalid_argument, raise};
 use crate::runtime::unwinding::Run;
 use dcc_core::model::config::{
     Compression, NODE_BYTES_MAX, NODE_BYTES_MIN, Quorum, SigningKey, check_signing_key_count, parse_bytes,
@@ -550,7 +550,7 @@ pub(crate) fn out_of_range(argument: &str, value: &Bound<'_, PyAny>, expected: &
         "{argument} is {}, but must be {expected}; nothing was done",
         shown(value)
     );
-    instantiated(value.py(), PyValueError::new_err(message))
+    invalid_argument(argument, message)
 }
 
 pub(crate) fn wrong_type(argument: &str, expected: &str, value: &Bound<'_, PyAny>) -> PyErr {

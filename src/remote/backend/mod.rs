@@ -14,7 +14,6 @@ mod holds;
 pub mod leases;
 pub(crate) mod nested_caches;
 mod outcome;
-pub(crate) mod overflow;
 mod problem;
 mod roster;
 pub(crate) mod scan;
@@ -106,6 +105,11 @@ pub trait Backend {
 
     /// The record of the latest `clear` that this client knows of.
     fn last_clear(&self) -> Option<Header>;
+
+    /// Whether a shard has yet to get that record from the background work.
+    fn is_spreading_clear(&self) -> bool {
+        false
+    }
 
     /// The largest argument that a server accepts, if it has said so.
     fn request_bytes_max(&self, _server: NodeId) -> Option<u64> {

@@ -13,7 +13,8 @@
 //! compare-and-swap.
 //!
 //! Invariant: a rule that needs a tombstone for longer also reads the key's overflow record. Those rules are the check
-//! of a result from a database snapshot, a fleet's resync, and a transaction's search for locks.
+//! of a result from a database snapshot, and a transaction's search for locks. A fleet's repair needs none: it drops a
+//! value that a live replica lacks.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 

@@ -4,16 +4,16 @@
 //! small debt, and pays that in one extra round trip before it exceeds a limit. If the server refuses, the process
 //! keeps fewer tombstones for a second: see `backend/tombstones.rs`.
 //!
-//! Only a tombstone rejects a result from an older snapshot of the database, or a value from that of a fleet's server.
-//! So a delete that keeps none first writes its key's overflow record, which those are checked against. These records
-//! are a table of fixed size, and a collision costs a miss.
+//! Only a tombstone rejects a result that is computed later from an older snapshot of the database. So a delete that
+//! keeps none first writes its key's overflow record, which such results are checked against. Those records are a table
+//! of fixed size, and a collision costs a miss.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use super::Client;
 use crate::backend::tombstones::{TombstoneTtl, warn_of_spent_budget};
-use crate::backend::{Allowance, Backend, ServerState, WriteOptions};
+use crate::backend::{Allowance, Backend, Replica, ServerState, WriteOptions};
 use crate::protocol::budget::{Reservation, Term};
 use crate::protocol::request::{Memory, Request, Response};
 use dcc_core::model::key::Key;
@@ -132,6 +132,13 @@ impl<B: Backend> Client<B> {
         };
         let results = self.backend.write_many(&records, &WriteOptions::default()).await;
         results.iter().all(Result::is_ok)
+    }
+
+    /// The replicas of each key's overflow record in a fleet, which makes no native deletes and so has only one kind.
+    pub(super) async fn inspect_overflow_records(&self, keys: &[Key<'_>]) -> Vec<Vec<Replica>> {
+        let names: Vec<_> = keys.iter().map(|&key| overflow_name(key, Overflow::Compared)).collect();
+        let records: Vec<_> = names.iter().map(|name| Key::stored(name)).collect();
+        self.backend.inspect(&records).await
     }
 
     /// Takes memory from a budget. Returns whether there was enough.

@@ -39,9 +39,13 @@ impl<B: Backend> Client<B> {
         })
     }
 
-    /// Whether the journal is retrying a clear.
+    /// Whether a failed clear is still on its way to a server.
     pub fn has_pending_clear(&self) -> bool {
-        self.backend.shared().journal.needs_clear()
+        let backend = &self.backend;
+        // Only a heartbeat shows that a shard has it.
+        backend.note_call();
+        backend.shared().request_heartbeat();
+        backend.shared().journal.needs_clear() || backend.is_spreading_clear()
     }
 }
 

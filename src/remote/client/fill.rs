@@ -14,7 +14,7 @@ use std::sync::Arc;
 use super::Client;
 use crate::backend::leases::{DueLease, EXCLUSIVE_US_MAX, Guard, LeaseOutcome, LeaseRequest, TtlExtension};
 use crate::backend::tombstones::RECORDED_TOMBSTONE_MS;
-use crate::backend::{Backend, Replica, Shared, WriteKind, WriteOptions, WriteOutcome, overflow};
+use crate::backend::{Backend, Replica, Shared, WriteKind, WriteOptions, WriteOutcome};
 use crate::protocol::record::Record;
 use crate::protocol::transport::Transport;
 use dcc_core::model::error::Error;
@@ -338,7 +338,7 @@ impl<B: Backend> Client<B> {
 
         if !is_deployment {
             // Within the budget, a fleet's tombstones outlive its delete records.
-            for ((as_of, guard), replicas) in unchecked.into_iter().zip(overflow::inspect(&self.backend, &keys).await) {
+            for ((as_of, guard), replicas) in unchecked.into_iter().zip(self.inspect_overflow_records(&keys).await) {
                 let is_later = Replica::newest(&replicas).is_some_and(|record| record.version.timestamp >= as_of);
                 if is_later || replicas.iter().all(Replica::is_unknown) {
                     guard.clear();

@@ -215,6 +215,16 @@ impl<T: Transport> Backend for Deployment<T> {
         1
     }
 
+    fn is_spreading_clear(&self) -> bool {
+        let layout = self.layout.load();
+        let Some(cleared) = layout.cleared.filter(|_| layout.is_cluster) else {
+            return false;
+        };
+
+        let mut shards = layout.primaries.iter().filter(|primary| primary.metadata.is_some());
+        shards.any(|primary| !cleared.is_cleared_by(primary.clear_state.and_then(|state| state.cleared)))
+    }
+
     fn may_have_two_primaries(&self) -> bool {
         matches!(self.config.seeds, Seeds::Sentinel { .. })
     }

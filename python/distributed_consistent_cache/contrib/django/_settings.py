@@ -19,6 +19,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import SystemCheckError
 
 from ... import Cache, _core
+from ..._base.errors import is_about_replicas, is_about_url
 from ..._base.options import local_name, parse_options
 from ..._base.text import quoted
 from ..._from_url import local_fleet_options, local_options, node_count, usable_options
@@ -205,7 +206,7 @@ def _check_local(location: str, options: dict[str, Any]) -> None:
     try:
         _check_options(merged_options, servers=nodes or 1)
     except ValueError as error:
-        if nodes is None and str(error).startswith(("replicas", "write_quorum", "read_quorum")):
+        if nodes is None and is_about_replicas(error):
             raise ValueError(f"{error}. For several servers, add nodes to LOCATION: local://shop?nodes=3") from None
         raise
 
@@ -223,5 +224,5 @@ def _check_options(options: Mapping[str, Any], servers: int) -> None:
     try:
         Cache.connect(["invalid://"] * servers, **checked)
     except ValueError as error:
-        if not str(error).startswith("invalid URL"):
+        if not is_about_url(error):
             raise
