@@ -1,6 +1,7 @@
 """Celery's own tests of a result backend pass on this cache, a real worker has its results there, and none is lost in
 silence."""
 
+import contextlib
 import os
 import pickle
 import sys
@@ -16,6 +17,7 @@ from celery.app.backends import by_url
 
 from distributed_consistent_cache import ManualClock, NoLiveNodeError
 from distributed_consistent_cache.contrib.celery import Backend
+from distributed_consistent_cache.testing import failing
 from support import outside, servers
 from support.connecting import Connect
 from support.helpers import wait_until
@@ -191,6 +193,27 @@ def test_read_of_a_result_waits_for_a_restart() -> None:
     restart.start()
     assert results.get_result("task") == 1
     restart.join()
+    server.kill()
+
+
+@outside.needs("server")
+def test_failed_delete_spares_a_result_that_is_stored_after_its_retry(monkeypatch: pytest.MonkeyPatch) -> None:
+    server = servers.Server()
+    results = backend(server.url, cache_backend_options={"timeout": 60})
+    results.set("key", "first")
+    cache = results._shared.cache()
+
+    def store_after_the_retry(*_: object) -> float:
+        outage.close()
+        assert cache.wait_for_invalidations(60)
+        assert cache.add("key", "second")
+        return 0
+
+    monkeypatch.setattr("distributed_consistent_cache.contrib.celery._on_retry", store_after_the_retry)
+    with contextlib.ExitStack() as outage:
+        outage.enter_context(failing(cache))
+        results.delete("key")
+    assert results.get("key") == "second"
     server.kill()
 
 

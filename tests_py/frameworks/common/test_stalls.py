@@ -391,3 +391,22 @@ def test_cachelib_raises_in_an_outage_if_asked_to(start_server):
             with pytest.raises(NoLiveNodeError):
                 call("key")
         assert cache.get("view//home") is None
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("topology", ["cluster", "fleet"], indirect=True)
+def test_write_that_some_servers_have_taken_waits_for_the_others(topology):
+    url, servers = topology
+    is_fleet = " " in url
+    cache = django_backend(url, **({"replicas": 3, "write_quorum": "majority"} if is_fleet else {}))
+    keys = [f"key-{number}" for number in range(30)]
+    wait_until(lambda: cache.set_many(dict.fromkeys(keys, 7)) == [])
+    cache.failures.clear()
+
+    with ThreadPoolExecutor(1) as pool, stalled(servers[1:]):
+        call = pool.submit(partial(cache.delete_many, keys) if is_fleet else cache.clear)
+        time.sleep(2.5)
+        assert not call.done()
+
+    assert (call.exception(), dict(cache.failures)) == (None, {})
+    assert cache.get_many(keys) == {}
