@@ -50,6 +50,7 @@ pub use roster::{Roster, ServerState};
 pub(crate) use shared::EPOCH_LOG_TARGET;
 pub use shared::{OnDataLoss, Settings, Shared};
 pub use write_kind::WriteKind;
+pub use writes::is_no_room;
 
 /// The interval between two heartbeats of a client.
 pub const HEARTBEAT_MS: u64 = 1_000;
@@ -104,6 +105,11 @@ pub trait Backend {
 
     /// The record of the latest `clear` that this client knows of.
     fn last_clear(&self) -> Option<Header>;
+
+    /// Whether a shard has yet to get that record from the background work.
+    fn is_spreading_clear(&self) -> bool {
+        false
+    }
 
     /// The largest argument that a server accepts, if it has said so.
     fn request_bytes_max(&self, _server: NodeId) -> Option<u64> {
