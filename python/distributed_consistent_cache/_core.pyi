@@ -132,6 +132,7 @@ __all__ = [
     "_hidden_keys",
     "_is_stack_low",
     "_label",
+    "_park_at_exit",
     "_parse_setting",
     "_run_background_tick",
     "_seconds",
@@ -296,6 +297,9 @@ def _check_room_for_miss() -> None:
 
 def _is_stack_low() -> bool:
     """Whether this thread's stack is too small for code that recurses in C."""
+
+def _park_at_exit() -> None:
+    """Makes this thread wait for ever if Python ends it at exit."""
 
 def _break_down(detached: bool) -> None:
     """Raises InternalError, as a bug in this package would. For tests."""

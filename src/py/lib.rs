@@ -120,6 +120,7 @@ fn add_functions(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(runtime::process::has_pending, module)?)?;
     module.add_function(wrap_pyfunction!(runtime::native::check_room_for_miss, module)?)?;
     module.add_function(wrap_pyfunction!(runtime::native::is_stack_low, module)?)?;
+    module.add_function(wrap_pyfunction!(runtime::own_threads::park_at_exit, module)?)?;
     module.add_function(wrap_pyfunction!(key_hash, module)?)?;
     module.add_function(wrap_pyfunction!(arguments::settings::parse_setting, module)?)?;
     module.add_function(wrap_pyfunction!(arguments::timestamps::seconds, module)?)?;

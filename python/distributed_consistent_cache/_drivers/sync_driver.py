@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from .._core import _Fill, _FillOps
 from .._runtime import green
+from .._runtime.threads import run_as_daemon
 from .._singleflight.queues import Waiter
 from . import django_db
 from .awaitables import is_awaitable
@@ -115,7 +116,8 @@ def spawn_thread(run: Callable[[], None], on_done: Callable[[], None]) -> bool:
     try:
         # A daemon thread, so that a refresh does not delay the program's exit. After monkey-patching it is a
         # greenlet, as the factory's sockets and pools need.
-        threading.Thread(target=contextvars.Context().run, args=(work,), name="cache-refresh", daemon=True).start()
+        context = contextvars.Context()
+        threading.Thread(target=run_as_daemon, args=(context.run, work), name="cache-refresh", daemon=True).start()
     except RuntimeError:
         return False
     return True

@@ -5,6 +5,7 @@ from typing import Final, TypeVar
 
 from .._core import _is_stack_low
 from .._runtime.green import unpatched
+from .._runtime.threads import run_as_daemon
 
 _Result = TypeVar("_Result")
 
@@ -43,7 +44,7 @@ def _start_large_thread(run: Callable[[], None]) -> None:
     set_stack_size = unpatched("_thread", "stack_size")
     previous = set_stack_size(_STACK_BYTES)
     try:
-        unpatched("_thread", "start_new_thread")(run, ())
+        unpatched("_thread", "start_new_thread")(run_as_daemon, (run,))
     finally:
         # Of two concurrent callers, only one has seen the program's own setting.
         if previous != _STACK_BYTES:

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, Final
 from .._base.foreign import has_private
 from .._core import _deliver_pending, _has_pending, _Sigterm
 from .green import unpatched
-from .threads import log_raised
+from .threads import log_raised, run_as_daemon
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -110,7 +110,7 @@ def after_failed_call() -> None:
     is_child = parent_process is not None and parent_process() is not None
     if is_child and _has_pending() and _Sigterm.postpone():
         try:
-            unpatched("_thread", "start_new_thread")(_hold_sigterm, ())
+            unpatched("_thread", "start_new_thread")(run_as_daemon, (_hold_sigterm,))
         except RuntimeError:
             _Sigterm.resume()
 

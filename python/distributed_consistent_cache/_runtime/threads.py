@@ -1,7 +1,7 @@
 """Python code for background threads: event callbacks and error logging. Rust imports this module by name.
 
-Callbacks are called from Python, not from Rust. At exit, Python may stop any thread but the main one at any point,
-which is safe only if that thread has no Rust frames on its stack.
+At exit, Python may end any daemon thread at any point, which aborts the process if it has Rust frames on its stack.
+So callbacks are called from Python, and each of our threads begins with `run_as_daemon`.
 """
 
 import _thread
@@ -15,6 +15,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from .._base.text import escape_text
+from .._core import _park_at_exit
 from .green import unpatched
 
 if TYPE_CHECKING:
@@ -27,10 +28,16 @@ def start_thread(name: str, target: Callable[..., object], *args: Any) -> None:
     """Start a daemon thread. It is a real thread even after monkey-patching, so it may block in native code."""
     if (start := unpatched("_thread", "start_new_thread")) is _thread.start_new_thread:
         # On free-threaded Python it would inherit the caller's context variables, and keep their values alive.
-        thread = threading.Thread(target=target, args=args, name=name, daemon=True)
+        thread = threading.Thread(target=run_as_daemon, args=(target, *args), name=name, daemon=True)
         contextvars.Context().run(thread.start)
     else:
-        start(target, args)
+        start(run_as_daemon, (target, *args))
+
+
+def run_as_daemon(target: Callable[..., object], *args: Any) -> None:
+    """Run the function of a thread that the exit does not wait for."""
+    _park_at_exit()
+    target(*args)
 
 
 def listen(feed: "_Feed") -> None:

@@ -17,7 +17,7 @@ use crate::engine::Engine;
 use crate::errors::instantiated;
 use crate::runtime::native::WithoutGil;
 use crate::runtime::package::PackageModule;
-use crate::runtime::unwinding::Run;
+use crate::runtime::unwinding::{self, Run};
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::tokens;
 use dcc_core::system::lock::{Mutex, RawLock, raw};
@@ -265,7 +265,9 @@ impl Listeners {
     /// Releases the callbacks.
     pub(crate) fn clear(&self) {
         let callbacks = std::mem::take(&mut *self.callbacks.lock());
-        drop(callbacks);
+        for callback in callbacks {
+            Python::attach(|py| unwinding::release(callback.into_bound(py)));
+        }
     }
 }
 

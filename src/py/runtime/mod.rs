@@ -7,6 +7,7 @@ pub(crate) mod interrupts;
 pub(crate) mod logging;
 pub(crate) mod native;
 pub(crate) mod once;
+pub(crate) mod own_threads;
 pub(crate) mod package;
 pub(crate) mod process;
 pub(crate) mod refcounts;

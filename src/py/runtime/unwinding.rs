@@ -21,6 +21,7 @@ unsafe extern "C-unwind" {
     fn PyObject_Call(callable: *mut PyObject, args: *mut PyObject, kwargs: *mut PyObject) -> *mut PyObject;
     fn PyObject_GetIter(object: *mut PyObject) -> *mut PyObject;
     fn PyIter_Next(iterator: *mut PyObject) -> *mut PyObject;
+    fn Py_DecRef(object: *mut PyObject);
     fn PyErr_WarnEx(class: *mut PyObject, text: *const c_char, level: Py_ssize_t) -> c_int;
 }
 
@@ -135,6 +136,14 @@ pub(crate) fn call<'py>(callable: &Bound<'py, PyAny>, argument: Option<&Bound<'_
         let result = park_on_unwind(|| PyObject_CallFunctionObjArgs(callable.as_ptr(), argument, end));
         Bound::from_owned_ptr_or_err(callable.py(), result)
     }
+}
+
+/// Drops a reference that may be the last one to an object with a finalizer.
+pub(crate) fn release(object: Bound<'_, PyAny>) {
+    let release = black_box(Py_DecRef as Fn1<_, ()>);
+    let object = object.into_ptr();
+    // Safety: the reference is owned, and this thread is attached.
+    unsafe { park_on_unwind(|| release(object)) }
 }
 
 /// `warnings.warn`, attributed to the calling Python code.
