@@ -65,7 +65,7 @@ FINALIZERS = {
     "refresh thread": """
         cache = Cache()
         while not is_inside.wait(0.01):
-            cache.get_or_compute("key", drop_a_cache, ttl=0.01, stale=600)
+            cache.get_or_compute("key", drop_a_cache, ttl=0.01, stale=600, soft_timeout=0.01, background=True)
     """,
     "credentials thread": """
         from distributed_consistent_cache._runtime import credentials
