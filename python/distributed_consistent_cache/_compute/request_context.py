@@ -12,6 +12,7 @@ from __future__ import annotations
 import contextlib
 import contextvars
 import dis
+import importlib
 import io
 import sys
 import threading
@@ -103,7 +104,9 @@ def _django_locale() -> list[contextlib.AbstractContextManager[Any]]:
     if not django_db.is_used():
         return []
 
-    from django.utils import timezone, translation
+    # An import statement would make PyInstaller pack Django into programs that do not use it.
+    timezone = importlib.import_module("django.utils.timezone")
+    translation = importlib.import_module("django.utils.translation")
 
     return [translation.override(translation.get_language()), timezone.override(timezone.get_current_timezone())]
 

@@ -33,6 +33,7 @@ def test_frozen_program_uses_memory_servers_credentials_and_a_running_local_cach
     monkeypatch.setenv("PYINSTALLER_CONFIG_DIR", str(tmp_path / "config"))
     (tmp_path / "shop.py").write_text(PROGRAM)
     subprocess.run([sys.executable, "-m", "PyInstaller", "--log-level", "ERROR", "shop.py"], cwd=tmp_path, check=True)
+    assert not list((tmp_path / "dist").rglob("django"))
 
     def run(*arguments):
         return subprocess.check_output([tmp_path / "dist/shop/shop", *arguments], text=True, timeout=120).strip()
