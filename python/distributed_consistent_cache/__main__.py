@@ -39,6 +39,7 @@ COMMANDS: Final[Mapping[str, Command]] = {
     "get": entries.GET,
     "put": entries.PUT,
     "remove": entries.REMOVE,
+    "clear": entries.CLEAR,
     "fleet": fleet,
     "local": local,
     "report": report,

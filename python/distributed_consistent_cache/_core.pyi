@@ -372,6 +372,9 @@ class _NoHit:
         """The results of `get` for the generation keys of its namespaces,
         outermost first, as far as they were read.
         """
+    @property
+    def is_counted(self) -> bool:
+        """Whether the call was counted, although `found` is None."""
 
 @disjoint_base
 class _Scope:
@@ -1253,14 +1256,30 @@ class _StatsOps:
     def add_compute_time(cache: Cache[Any], key: str, microseconds: int) -> None:
         """Adds the duration of a computation to the summary."""
     @staticmethod
-    def add_repeated_hits(cache: Cache[Any], key: str, hits: int) -> None:
-        """Tells the summary of hits by a call that it has counted already."""
+    def count_get(cache: Cache[Any], key: str, *, is_hit: bool) -> None:
+        """Counts a get that was answered without a read."""
+    @staticmethod
+    def undo_get(cache: Cache[Any], key: str, *, is_hit: bool) -> None:
+        """Undoes the count of a read that is repeated or overruled."""
+    @staticmethod
+    def reject_hit(cache: Cache[Any], key: str) -> None:
+        """Turns a hit into a miss, because the caller may not use its value."""
+    @staticmethod
+    def log_unreadable(cache: Cache[Any], error: Exception) -> None:
+        """Logs the `SerializationError` of a computed result, once for each cache."""
     @staticmethod
     def declare_function(cache: Cache[Any], prefix: str) -> None:
         """Has the summary count the memoized function with this key prefix."""
     @staticmethod
     def declare_namespace(cache: Cache[Any], name: str) -> None:
         """Has the summary count the namespace with this name."""
+
+@final
+class _Uncounted:
+    """A `with` block whose reads count as neither hits nor misses."""
+    def __new__(cls, variable: ContextVar[_Uncounted | None]) -> Self: ...
+    def __enter__(self) -> None: ...
+    def __exit__(self, kind: object, error: object, traceback: object, /) -> None: ...
 
 def _set_callbacks(
     *,

@@ -52,9 +52,15 @@ class _CachedStats:
         self.name = name
         self._stats: Stats | None = None
         self._fresh_until = 0.0
+        self._highest: dict[str, int] = {}
 
     def is_alive(self) -> bool:
         return self._cache() is not None
+
+    def monotonic(self, stats: Stats, counter: str) -> int:
+        """Return a counter, which never falls: a collection may have seen a hit just before it became a miss."""
+        self._highest[counter] = max(self._highest.get(counter, 0), getattr(stats, counter))
+        return self._highest[counter]
 
     def stats(self) -> Stats | None:
         """Return the statistics, or None once the cache is closed or collected."""
@@ -77,30 +83,30 @@ _lock: Final = threading.Lock()
 def _create_instruments(meter: metrics.Meter, caches: list[_CachedStats]) -> None:
     """Create the instruments of a meter. They report every cache that is added to `caches`."""
 
-    def observe(read: Callable[[Stats], Iterable[tuple[int, dict[str, str]]]]) -> Any:
+    def observe(read: Callable[[_CachedStats, Stats], Iterable[tuple[int, dict[str, str]]]]) -> Any:
         def callback(_: CallbackOptions) -> Iterable[Observation]:
             return [
                 Observation(count, {"cache.name": cache.name, **attributes})
                 for cache in list(caches)
                 if (stats := cache.stats()) is not None
-                for count, attributes in read(stats)
+                for count, attributes in read(cache, stats)
             ]
 
         return [callback]
 
-    def requests(stats: Stats) -> Iterable[tuple[int, dict[str, str]]]:
+    def requests(cache: _CachedStats, stats: Stats) -> Iterable[tuple[int, dict[str, str]]]:
         for (operation, result), counter in _REQUESTS.items():
-            yield getattr(stats, counter), {"cache.operation": operation, "cache.result": result}
+            yield cache.monotonic(stats, counter), {"cache.operation": operation, "cache.result": result}
 
-    def fills(stats: Stats) -> Iterable[tuple[int, dict[str, str]]]:
+    def fills(cache: _CachedStats, stats: Stats) -> Iterable[tuple[int, dict[str, str]]]:
         for result, counter in _FILLS.items():
-            yield getattr(stats, counter), {"cache.result": result}
+            yield cache.monotonic(stats, counter), {"cache.result": result}
 
     meter.create_observable_counter("cache.requests", observe(requests), "{request}", "Gets, puts and removes")
     meter.create_observable_counter("cache.fills", observe(fills), "{fill}", "Outcomes of computations")
 
     def total(counter: str) -> Any:
-        return observe(lambda stats: [(getattr(stats, counter), {})])
+        return observe(lambda _, stats: [(getattr(stats, counter), {})])
 
     meter.create_observable_counter("cache.evictions", total("evictions"), "{entry}", "Entries that were evicted")
     meter.create_observable_up_down_counter("cache.entry.count", total("keys"), "{entry}", "Live keys")

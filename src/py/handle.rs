@@ -16,6 +16,7 @@ use crate::errors::{forked, not_for_nodes, not_for_servers, raise};
 use crate::hit::hot::HotValues;
 use crate::pickle::decode::{FetchedValue, Unpacker, hit};
 use crate::pickle::format::Format;
+use crate::recount::Rejection;
 use crate::runtime::interpreter;
 use crate::runtime::native::WithoutGil;
 use crate::runtime::once::{Once, intern};
@@ -30,6 +31,7 @@ use dcc_core::values::ValueCodec;
 use dcc_core::values::borrowed::Entry;
 use dcc_embedded::cluster::Cluster;
 use dcc_embedded::runtime::embedded::Embedded;
+use dcc_remote::client::counting::HitSource;
 use dcc_remote::engine::Servers;
 
 /// An in-process cache of N nodes that stores each entry on R of them. The
@@ -339,8 +341,12 @@ impl Cache {
     ) -> PyResult<Bound<'py, PyTuple>> {
         match found {
             Some((version, fetched)) => {
+                let engine = self.engine()?;
                 let unpacker = self.handle()?.unpacker();
-                let value = self.format.decode(py, unpacker, fetched, key)?;
+                let value = self
+                    .format
+                    .decode(py, unpacker, fetched, key)
+                    .inspect_err(|_| engine.reject_hit(py, key, HitSource::Server, Rejection::Unreadable))?;
                 hit(py, value, version.timestamp)
             }
             None if default.is_none() => Ok(self.miss.bind(py).clone()),

@@ -18,6 +18,7 @@ mod handle;
 mod hit;
 mod miss;
 mod pickle;
+mod recount;
 mod runners;
 mod runtime;
 mod simulation;

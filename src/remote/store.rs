@@ -40,7 +40,7 @@ impl DictionaryRegistry for Servers {
 
 impl Store for Servers {
     fn read(&self, key: Key<'_>, promote: bool, quorum: Option<Quorum>, visit: Visit<'_>) -> Found {
-        block_on(self.client.get_stored(key, promote, quorum, visit))
+        block_on(self.client.get_stored(key, promote, quorum, visit, || {}))
     }
 
     fn read_many(&self, keys: &[Key<'_>], quorum: Option<Quorum>, visit: VisitMany<'_>) -> Vec<Found> {
@@ -53,6 +53,7 @@ impl Store for Servers {
             seen,
             lifetime: None,
             stored,
+            counted: None,
         };
         block_on(self.client.keep_if_current(&[tagged])) == [true]
     }

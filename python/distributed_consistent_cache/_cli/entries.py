@@ -1,4 +1,4 @@
-"""The commands `get`, `put` and `remove`: one call on a cache's servers, for trying them from a shell.
+"""The commands `get`, `put`, `remove` and `clear`: one call on a cache's servers, from a shell.
 
 Invariant: `get` runs a pickle only if it is signed with the given key, comes from `local://`, or `--unsigned` is given.
 Otherwise it reads only plain data, as with `decode="plain"`.
@@ -17,13 +17,19 @@ from .. import Cache, CacheError, NoLiveNodeError, SerializationError, _core
 from .._base.options import is_local_url
 from .._base.text import escape_text, pluralize, print_error, quoted, wrapped
 from .fleet import EXIT_FAILED, PREFIX_VARIABLE, SERVERS_VARIABLE, server_url, start_server_command
-
-KEY_VARIABLE: Final = "DCCACHE_SIGNING_KEY"
+from .signing import KEY_VARIABLE, signing_conflict
 
 EXIT_NO_EFFECT: Final = 3
 
 # A single call has no later one that would find a slow server again.
 TIMEOUT_SECONDS: Final = 2.0
+
+# The reasons for a miss that leave open whether the key has a value.
+_DOUBTS: Final = {
+    "server_down": "the key's replicas are unreachable",
+    "cold": "the key's reachable replicas need a resync",
+    "behind": "the key's reachable replicas are lagging",
+}
 
 
 class Outcome(NamedTuple):
@@ -36,7 +42,7 @@ class Outcome(NamedTuple):
 
 @dataclass
 class EntryCommand:
-    """A command that makes one call with a key."""
+    """A command that makes one call."""
 
     HELP: str
     add_own_arguments: Callable[[argparse.ArgumentParser], None]
@@ -45,10 +51,12 @@ class EntryCommand:
     no_effect: str
     # Whether it starts a new cache on servers that have none with the prefix.
     creates_cache: bool = False
+    takes_key: bool = True
 
     def add_arguments(self, parser: argparse.ArgumentParser, /) -> None:
         """Declare the command's options."""
-        parser.add_argument("key", metavar="KEY", help="the key")
+        if self.takes_key:
+            parser.add_argument("key", metavar="KEY", help="the key")
         self.add_own_arguments(parser)
         parser.add_argument(
             "--server",
@@ -71,7 +79,7 @@ class EntryCommand:
         """Make the call and print its result."""
         parser: argparse.ArgumentParser = arguments.parser
         try:
-            arguments.key.encode()
+            getattr(arguments, "key", "").encode()
         except UnicodeEncodeError:
             parser.error("KEY is not valid Unicode")
 
@@ -88,10 +96,14 @@ class EntryCommand:
         return 0 if outcome.succeeded else EXIT_NO_EFFECT
 
 
+def _prefix(arguments: argparse.Namespace) -> str:
+    return os.environ.get(PREFIX_VARIABLE, "dcc:") if arguments.prefix is None else str(arguments.prefix)
+
+
 def _open(arguments: argparse.Namespace, *, creates_cache: bool) -> Cache[Any]:
     locations = start_server_command(arguments)
     urls = [server_url(location) for location in locations]
-    prefix = os.environ.get(PREFIX_VARIABLE, "dcc:") if arguments.prefix is None else arguments.prefix
+    prefix = _prefix(arguments)
     if not creates_cache:
         # This fails if the cache does not exist.
         _core.look_at_servers(urls, prefix=prefix).close()
@@ -158,6 +170,11 @@ def _get(cache: Cache[Any], arguments: argparse.Namespace) -> Outcome:
         raise SerializationError(f"{error}. {advice}") from error
 
     is_hit = timestamp >= 0
+    misses = {} if is_hit else cache.stats().misses_by_reason
+    for reason, doubt in _DOUBTS.items():
+        if misses.get(reason):
+            raise CacheError(f"{doubt}, so its value is unknown. See dccache fleet status")
+
     shown = _shown(value)
     fields = {"hit": is_hit, "value": _as_json(value), "repr": shown, "timestamp": timestamp}
     return Outcome(is_hit, fields, f"({shown}, {timestamp})")
@@ -189,10 +206,17 @@ def _add_put_arguments(parser: argparse.ArgumentParser) -> None:
     _add_timestamp_argument(parser, "the cache's clock, in microseconds since 1970")
     parser.add_argument("--ttl", type=float, metavar="SECONDS", help="when the value expires (default: never)")
     parser.add_argument("--literal", action="store_true", help="read VALUE as a Python literal, such as 42 or [1, 2]")
+    parser.add_argument("--force", action="store_true", help="store it even if other values are signed differently")
 
 
 def _put(cache: Cache[Any], arguments: argparse.Namespace) -> Outcome:
     value = _literal(arguments.value) if arguments.literal else arguments.value
+    if not arguments.force and (conflict := signing_conflict(cache, arguments.key)):
+        raise CacheError(
+            f"{conflict.problem}, so the application could not read this one; nothing was stored. "
+            f"{conflict.advice}, or pass --force"
+        )
+
     is_stored = cache.put(arguments.key, value, arguments.timestamp, ttl=arguments.ttl)
 
     text = "Stored." if is_stored else "Not stored: a newer write of the key is known."
@@ -212,9 +236,56 @@ def _add_remove_arguments(parser: argparse.ArgumentParser) -> None:
 
 def _remove(cache: Cache[Any], arguments: argparse.Namespace) -> Outcome:
     is_removed = cache.remove(arguments.key, arguments.timestamp)
+    if not is_removed and (doubt := _doubt_about(cache, arguments.key)):
+        raise CacheError(
+            f"{doubt}, so it is unknown whether it had a value. The remove is recorded on the servers that answered, "
+            "and applies unless the value is newer. Check with dccache get when the replicas are back"
+        )
 
     text = "Removed." if is_removed else "Not removed: the key has no value, or a newer one."
     return Outcome(is_removed, {"removed": is_removed}, text)
+
+
+def _doubt_about(cache: Cache[Any], key: str) -> str | None:
+    """Return why no replica can say what the key holds, or None if one can."""
+    answering = [owner for owner in cache.explain(key).owners if owner.knows != "no answer"]
+    if not answering:
+        return _DOUBTS["server_down"]
+    return None if any(owner.synced for owner in answering) else _DOUBTS["behind"]
+
+
+def _add_clear_arguments(parser: argparse.ArgumentParser) -> None:
+    text = "invalidate only the results with this tag; may be repeated"
+    parser.add_argument("--tag", action="append", dest="tags", default=[], metavar="TAG", help=text)
+    parser.add_argument("--yes", "-y", action="store_true", help="do not ask")
+
+
+def _clear(cache: Cache[Any], arguments: argparse.Namespace) -> Outcome:
+    tags: list[str] = arguments.tags
+    entries = f"the results with the tag {' or '.join(map(quoted, tags))}" if tags else "all entries"
+    servers = _core.mask_urls(", ".join(start_server_command(arguments)))
+    subject = f"{entries} under the prefix {quoted(_prefix(arguments))} on {servers}"
+    warning = "" if tags else ", including sessions, counters and locks"
+
+    if not arguments.yes and not _is_confirmed(f"Clear {subject}{warning}?"):
+        return Outcome(
+            False, {"cleared": False, "tags": tags}, "Not cleared. To clear without being asked, pass --yes."
+        )
+
+    try:
+        if tags:
+            cache.clear_tags(tags)
+        else:
+            cache.clear()
+    except CacheError as error:
+        raise CacheError(f"{error}. The command does not retry: run it again when the servers are back") from error
+    return Outcome(True, {"cleared": True, "tags": tags}, f"Cleared {subject}.")
+
+
+def _is_confirmed(question: str) -> bool:
+    # Standard output is for the result.
+    print(f"{escape_text(question)} [y/N] ", end="", file=sys.stderr, flush=True)
+    return sys.stdin.readline().strip().lower() in {"y", "yes"}
 
 
 GET: Final = EntryCommand("print a key's value and timestamp", _add_get_arguments, _get, "the key has no value")
@@ -223,4 +294,7 @@ PUT: Final = EntryCommand(
 )
 REMOVE: Final = EntryCommand(
     "remove a key, unless its value is newer", _add_remove_arguments, _remove, "no value was removed"
+)
+CLEAR: Final = EntryCommand(
+    "clear a cache or a tag, after asking", _add_clear_arguments, _clear, "the answer is not yes", takes_key=False
 )

@@ -17,6 +17,7 @@ import math
 import time
 from typing import TYPE_CHECKING, Any, Final
 
+from .._base.counting import uncounted
 from .._base.text import quoted
 from .._core import Cache, CacheError, QuorumError, SerializationError, _Counter, _StatsOps
 from .._drivers.runner import Raised
@@ -92,17 +93,14 @@ class Computation:
         """Return the hits among these keys. An unreadable entry is a miss: it is recomputed and overwritten."""
         try:
             if len(keys) != 1:
-                hits = await self._driver.get_many(keys) if keys else {}
+                with uncounted():
+                    hits = await self._driver.get_many(keys) if keys else {}
             else:
-                found = await self._driver.get(keys[0])
+                found = await self._driver.get_uncounted(keys[0])
                 hits = {keys[0]: found} if found[1] >= 0 else {}
         except (SerializationError, QuorumError):
             return {}
 
-        # The call has been counted already, by its first read.
-        with contextlib.suppress(CacheError):
-            for key in hits:
-                _StatsOps.add_repeated_hits(self._driver.cache, key, 1)
         await self._pass_on_hits(hits)
         return hits
 
@@ -446,10 +444,6 @@ class Computation:
         for key in lost:
             self._count(key, _Counter.FILLS_LOST)
 
-        # A read that misses would count the call as a second miss. A batch is not worth a request for each key.
-        with contextlib.suppress(QuorumError):
-            if len(lost) == 1 and not await self._driver.contains(lost[0]):
-                return
         for key, (value, timestamp) in (await self._get(lost)).items():
             # A value that was put during the computation is newer.
             if timestamp >= timestamps[key]:

@@ -12,7 +12,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final
 
-from .._core import Cache, QuorumError, SerializationError, _EditOps
+from .._base.counting import uncounted
+from .._core import Cache, QuorumError, SerializationError, _EditOps, _StatsOps
 from .._drivers.runner import Call, Raised
 from .._keys.key_function import check_keys
 from .._operations import single_trip
@@ -49,12 +50,17 @@ def already_read(cache: Cache[Any], key: str, no_hit: _NoHit) -> tuple[tuple[Any
 
 
 async def read(
-    driver: Driver, key: str, copy: bool | None, path: Path, tags: Iterable[str]
+    driver: Driver, key: str, copy: bool | None, path: Path, tags: Iterable[str], *, is_repeat: bool
 ) -> tuple[tuple[Any, int], _Fill | None]:
     """Return the result of `get`, and the key's fill if that began in the same round trip. The caller must end it.
 
     An unreadable entry is a miss: it is recomputed and overwritten. tags: some that the value is known to have.
+    is_repeat: an earlier read has counted the call.
     """
+    if is_repeat:
+        with uncounted():
+            return await read(driver, key, copy, path, tags, is_repeat=False)
+
     cache = driver.cache
     try:
         if path.is_writable and single_trip.may_begin_fill(cache, key):
@@ -64,7 +70,8 @@ async def read(
             if leased is not None:
                 return leased.found, leased.fill
         return await driver.get(key, None, copy), None
-    except (SerializationError, QuorumError):
+    except (SerializationError, QuorumError) as error:
+        _StatsOps.log_unreadable(cache, error)
         return (None, _MISS), None
 
 
@@ -75,8 +82,13 @@ async def resume(
     no_hit: _NoHit,
     options: dict[str, Any],
     path: Path = ROOT,
+    *,
+    is_repeat: bool = False,
 ) -> Any:
-    """Continue a `get_or_compute` that the native method could not answer. Returns the value, or `Raised`."""
+    """Continue a `get_or_compute` that the native method could not answer. Returns the value, or `Raised`.
+
+    is_repeat: see `read`.
+    """
     check_keys(driver.cache, "get_or_compute", [key])
     copy = options.pop("copy", None)
     if is_bypassed(driver.cache):
@@ -87,7 +99,9 @@ async def resume(
 
     tags = options.get("tags")
     known_tags = [tag for tag in tags if isinstance(tag, str)] if isinstance(tags, tuple | list) else ()
-    found, fill = already_read(driver.cache, key, no_hit) or await read(driver, key, copy, path, known_tags)
+    found, fill = already_read(driver.cache, key, no_hit) or await read(
+        driver, key, copy, path, known_tags, is_repeat=is_repeat or no_hit.is_counted
+    )
 
     is_hit = found[1] != _MISS and not has_written(driver.cache)
     serves_any_hit = options.get("stale") is options.get("refresh_ahead") is None
@@ -116,7 +130,10 @@ def _single_key_computation(driver: Driver, factory: Callable[[], Any], policy: 
 
 async def _pending_key(driver: Driver, key: str, policy: Policy, found: tuple[Any, int] | None) -> PendingKey | None:
     """Return what to compute for a key, or None if the value that was found is good."""
-    if found is None or found[1] == _MISS or has_written(driver.cache):
+    if found is None or found[1] == _MISS:
+        return PendingKey(key)
+    if has_written(driver.cache):
+        _StatsOps.reject_hit(driver.cache, key)
         return PendingKey(key)
     if policy.serves_any_hit:
         return None
@@ -171,6 +188,19 @@ async def resolve(
     return results if isinstance(results, Raised) else results[key]
 
 
+async def _read_many(driver: Driver, keys: list[str]) -> dict[str, tuple[Any, int]]:
+    """Return the hits among these keys. An unreadable entry is a miss: it is recomputed and overwritten."""
+    try:
+        found = await driver.get_many(keys, "return")
+    except QuorumError:
+        return {}
+
+    for key in [key for key, entry in found.items() if type(entry[0]) is SerializationError]:
+        error, _ = found.pop(key)
+        _StatsOps.log_unreadable(driver.cache, error)
+    return found
+
+
 async def resolve_many(
     driver: Driver, keys: Iterable[str], factory: Callable[[list[str]], Any], policy: Policy
 ) -> dict[str, Any] | Raised:
@@ -187,10 +217,7 @@ async def resolve_many(
     check_keys(driver.cache, "get_or_compute_many", names)
 
     is_uncached = is_bypassed(driver.cache)
-    try:
-        found = {} if is_uncached else await driver.get_many(list(names))
-    except QuorumError:
-        found = {}
+    found = {} if is_uncached else await _read_many(driver, list(names))
     if found and (outer := inheriting(driver.cache)) is not None:
         await outer.add_hits(driver, found, policy.path, None, may_change=not policy.serves_any_hit)
     wanted = [item for key in names if (item := await _pending_key(driver, key, policy, found.get(key))) is not None]

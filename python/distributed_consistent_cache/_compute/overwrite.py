@@ -129,8 +129,7 @@ def _remove_after_writes(driver: Driver, key: str) -> None:
 async def _encoded(driver: Driver, key: str) -> bytes | None:
     """Return a key's value as it is stored, or None."""
     with contextlib.suppress(CacheError):
-        value, timestamp = await driver.get(key)
+        value, timestamp = await driver.get_uncounted(key)
         if timestamp >= 0:
-            _StatsOps.add_repeated_hits(driver.cache, key, 1)
             return await driver.serialize(lambda: _FillOps.encode(driver.cache, value))
     return None

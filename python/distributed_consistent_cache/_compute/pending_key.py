@@ -11,7 +11,7 @@ from __future__ import annotations
 import contextlib
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from .._core import CacheError, _StatsOps
+from .._core import CacheError
 from .._operations import generation_keys
 from .dependencies import inheriting
 
@@ -75,13 +75,12 @@ async def read_again(driver: Driver, key: str, policy: Policy) -> tuple[Any, int
     with contextlib.suppress(CacheError):
         # A cleared namespace leaves its old keys in place.
         for generation_key in path.generation_keys:
-            generation, _ = await driver.get(generation_key)
+            generation, _ = await driver.get_uncounted(generation_key)
             if f":{generation}:" not in path.prefix:
                 return None
 
-        found = await driver.get(key)
+        found = await driver.get_uncounted(key)
         if found[1] >= 0:
-            _StatsOps.add_repeated_hits(driver.cache, key, 1)
             if (outer := inheriting(driver.cache)) is not None:
                 await outer.add_hits(driver, {key: found}, path, policy.function, may_change=True)
             return found

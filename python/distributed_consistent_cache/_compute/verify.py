@@ -126,10 +126,9 @@ async def _is_invalidated(driver: Driver, key: str, policy: Policy, timestamp: i
     try:
         while True:
             # A read with a quorum bypasses the near cache.
-            _, current = await driver.get(key, "one")
-            _StatsOps.add_repeated_hits(driver.cache, key, int(current >= 0))
+            _, current = await driver.get_uncounted(key, "one")
             generations = [
-                (await driver.get(generation_key, "one"))[0] for generation_key in policy.path.generation_keys
+                (await driver.get_uncounted(generation_key, "one"))[0] for generation_key in policy.path.generation_keys
             ]
             if current != timestamp or any(f":{generation}:" not in policy.path.prefix for generation in generations):
                 return True

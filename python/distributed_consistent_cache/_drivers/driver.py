@@ -10,6 +10,7 @@ import contextlib
 from typing import TYPE_CHECKING, Any, Concatenate, Final, Literal, ParamSpec, Protocol, TypeVar, cast
 
 from .._base.context import context_variable
+from .._base.counting import uncounted
 from .._core import _CacheInfo
 
 if TYPE_CHECKING:
@@ -64,6 +65,11 @@ class Driver(Protocol):
         if copy is None or copy is self.cache._copies:
             return self.forward(self.target.get, key, read_quorum=quorum)
         return self.forward(self.target.get, key, read_quorum=quorum, copy=copy)
+
+    async def get_uncounted(self, key: str, quorum: Literal["one"] | None = None) -> tuple[Any, int]:
+        """`get` for the package's own reads, which are neither hits nor misses."""
+        with uncounted():
+            return await self.get(key, quorum)
 
     def ttl(self, key: str) -> Coroutine[Any, Any, float | None]:
         """See `Cache.ttl`."""

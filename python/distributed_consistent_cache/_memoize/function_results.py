@@ -79,7 +79,7 @@ class FunctionResults:
         `key_for`.
         """
         with contextlib.suppress(CacheError):
-            is_cleared, cleared = await driver.get(generation_keys.tag_key(self._tag(path)))
+            is_cleared, cleared = await driver.get_uncounted(generation_keys.tag_key(self._tag(path)))
             self._cleared = path.prefix, cleared if is_cleared else -1, time.monotonic() + _RECHECK_SECONDS
             if is_cleared and timestamp < cleared:
                 with contextlib.suppress(CacheError):

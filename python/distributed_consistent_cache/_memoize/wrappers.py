@@ -240,7 +240,9 @@ class Memoized(_Memo, Generic[_Params, _Result]):
         path = await find_path(driver, names, Purpose.FILL, no_hit.generation_keys) if names else ROOT
         key = path.prefix + text
         tags = self._results.known_tags(path)
-        found, fill = already_read(self._cache, key, no_hit) or await read(driver, key, self._copy, path, tags)
+        found, fill = already_read(self._cache, key, no_hit) or await read(
+            driver, key, self._copy, path, tags, is_repeat=no_hit.is_counted
+        )
         next(self._calls)
 
         value, timestamp = found
@@ -253,6 +255,8 @@ class Memoized(_Memo, Generic[_Params, _Result]):
 
         if not is_hit:
             next(self._misses)
+            if timestamp >= 0:
+                _StatsOps.reject_hit(self._cache, key)
         elif self._policy.serves_any_hit and not self._policy.verify:
             return value
 

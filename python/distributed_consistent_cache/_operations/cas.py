@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeAlias, TypeVar
 
+from .._base.counting import uncounted
 from .._base.serialized import serialized_once
 from .._base.text import quoted
 from .._core import CacheError, SerializationError
@@ -60,13 +61,14 @@ Read: TypeAlias = "Callable[[Driver, str], Awaitable[Entry]]"
 
 async def read(driver: Driver, key: str) -> Entry:
     """Read a key. Raises SerializationError for an unreadable value."""
-    value, timestamp = await driver.get(key)
+    value, timestamp = await driver.get_uncounted(key)
     return Entry(timestamp != MISS, value, timestamp)
 
 
 async def read_or_skip(driver: Driver, key: str, quorum: Literal["one"] | None = "one") -> Entry:
     """Read a key whose value may be unreadable. A quorum bypasses the near cache, which may be stale."""
-    found = await driver.get_many([key], "return", quorum)
+    with uncounted():
+        found = await driver.get_many([key], "return", quorum)
     value, timestamp = found.get(key, (None, MISS))
     return Entry(timestamp != MISS and not isinstance(value, SerializationError), value, timestamp)
 
@@ -166,9 +168,13 @@ async def incr(driver: Driver, key: str, increment: Increment, read: Read) -> An
 
 async def pop(driver: Driver, key: str, default: Any, quorum: Any) -> tuple[Any, int]:
     """See `Cache.pop`."""
+    is_first = True
 
     async def attempt() -> tuple[Any, int] | None:
-        value, timestamp = await driver.get(key)
+        nonlocal is_first
+        value, timestamp = await (driver.get(key) if is_first else driver.get_uncounted(key))
+        is_first = False
+
         # Remove even after a miss, so that a computation that started earlier cannot store its value.
         if await driver.compare_and_remove(key, timestamp, quorum) and timestamp >= 0:
             return value, timestamp

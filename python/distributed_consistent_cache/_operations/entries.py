@@ -23,6 +23,7 @@ from operator import index
 from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 
 from .._base import misses
+from .._base.counting import uncounted
 from .._base.serialized import serialized_once
 from .._base.subclasses import overrides_removes
 from .._core import SerializationError, _EditResult, _seconds, _ServerOps, _Verdict
@@ -345,7 +346,8 @@ class Entries:
 
         async def remove(full_keys: list[str]) -> int:
             try:
-                found = await driver.get_many(full_keys, "return")
+                with uncounted():
+                    found = await driver.get_many(full_keys, "return")
             finally:
                 # A failed read must not cancel an invalidation.
                 removed = await driver.remove_many(full_keys)

@@ -17,6 +17,7 @@ import hashlib
 import math
 from typing import TYPE_CHECKING, Any, Final
 
+from .._base.counting import uncounted
 from .._core import CacheError, SerializationError, _CacheInfo, _DependencyOps, _EditOps, _TagStamp
 from .._transactions.state import open_for, repeat_at_end, suspended, tracked
 from . import single_trip, tag_clears
@@ -145,7 +146,7 @@ async def overwrite(driver: Driver, key: str, value: str, min_ttl: float = 0.0) 
     # The put is rejected only if the generation key was written by a clock that was far ahead.
     with suspended():
         if not await driver.put(key, value, None, ttl):
-            await driver.compare_and_put(key, value, (await driver.get(key, "one"))[1], ttl, None)
+            await driver.compare_and_put(key, value, (await driver.get_uncounted(key, "one"))[1], ttl, None)
 
 
 async def invalidate(driver: Driver, key: str, seconds: float) -> None:
@@ -190,15 +191,15 @@ async def _read_stamp(driver: Driver, tag: str) -> _TagStamp | None:
     """Read a tag's generation key, and create it if needed. Returns None if it cannot be stored."""
     key = tag_key(tag)
     try:
-        value, timestamp = await driver.get(key)
+        value, timestamp = await driver.get_uncounted(key)
     except SerializationError:
         # The generation key was signed with a key that has since been dropped.
         await overwrite(driver, key, CLEARED)
-        value, timestamp = await driver.get(key)
+        value, timestamp = await driver.get_uncounted(key)
 
     if timestamp < 0:
         await driver.compare_and_put(key, "", -1, new_seconds(driver.cache), None)
-        value, timestamp = await driver.get(key)
+        value, timestamp = await driver.get_uncounted(key)
     return _TagStamp(key, bool(value), timestamp) if timestamp >= 0 else None
 
 
@@ -209,7 +210,8 @@ async def tag_stamps(driver: Driver, tags: Iterable[str]) -> dict[str, _TagStamp
     for tag in tags:
         key = tag_key(tag)
         with contextlib.suppress(CacheError):
-            value, timestamp = driver.cache._get_here(key, None, None) or (None, -1)
+            with uncounted():
+                value, timestamp = driver.cache._get_here(key, None, None) or (None, -1)
             if timestamp >= 0:
                 stamps[tag] = _TagStamp(key, bool(value), timestamp)
                 continue

@@ -159,6 +159,7 @@ class Guess(NamedTuple):
     matter: a generation that was current before the call and at some time during it was current when the call began.
     """
 
+    cache: Cache[Any]
     prefix: str
     wanted: Sequence[str]
     generation_keys: dict[str, tuple[str, int]]
@@ -180,7 +181,7 @@ class Guess(NamedTuple):
                 return None
             expected[generation_key] = known
             prefix += f"{name}:{known[0]}:"
-        return cls(prefix, keys, expected)
+        return cls(cache, prefix, keys, expected)
 
     def keys(self) -> list[str]:
         """Return the keys to read."""
@@ -190,8 +191,15 @@ class Guess(NamedTuple):
         """Return the wanted entries in the result of `get_many(on_error="return")`, or None to read them again."""
         is_current = all(found.get(generation_key) == known for generation_key, known in self.generation_keys.items())
         if not is_current or any(isinstance(value, SerializationError) for value, _ in found.values()):
+            self._undo_gets(found)
             return None
         return {key: entry for key in self.wanted if (entry := found.get(self.prefix + key))}
+
+    def _undo_gets(self, found: dict[str, tuple[Any, int]]) -> None:
+        for key in self.wanted:
+            entry = found.get(self.prefix + key)
+            is_hit = entry is not None and not isinstance(entry[0], SerializationError)
+            _StatsOps.undo_get(self.cache, self.prefix + key, is_hit=is_hit)
 
 
 async def _clear_again(key: str, prefix: str, driver: Driver, unless: str | None = None) -> str | None:
@@ -201,7 +209,7 @@ async def _clear_again(key: str, prefix: str, driver: Driver, unless: str | None
     """
     ttl: float | None = generation_keys.UNKNOWN_TTL_SECONDS
     with contextlib.suppress(CacheError):
-        if unless is not None and (await driver.get(key, "one"))[0] == unless:
+        if unless is not None and (await driver.get_uncounted(key, "one"))[0] == unless:
             return None
         # The generation key must outlive the transaction's own values, which are carried over.
         ttl = await driver.ttl(key)
@@ -214,13 +222,13 @@ async def _clear_again(key: str, prefix: str, driver: Driver, unless: str | None
 async def _read(driver: Driver, key: str, purpose: Purpose, found: tuple[Any, int] | None) -> tuple[Any, int]:
     """Return a namespace's generation and its timestamp. Except for a read, a missing one is created."""
     try:
-        found = found or await driver.get(key)
+        found = found or await driver.get_uncounted(key)
     except SerializationError:
         if purpose is Purpose.READ:
             raise
         # The generation key was signed with a key that has since been dropped.
         await generation_keys.overwrite(driver, key, new_generation())
-        found = await driver.get(key)
+        found = await driver.get_uncounted(key)
     except QuorumError:
         if purpose is Purpose.READ:
             raise
@@ -229,7 +237,7 @@ async def _read(driver: Driver, key: str, purpose: Purpose, found: tuple[Any, in
     if found[1] < 0 and purpose is not Purpose.READ:
         ttl = generation_keys.new_seconds(driver.cache)
         await driver.compare_and_put(key, _FIRST + new_generation()[1:], -1, ttl, None)
-        found = await driver.get(key)
+        found = await driver.get_uncounted(key)
         if found[1] < 0:
             raise NoLiveNodeError("the generation key of a namespace cannot be read; nothing was written. Try again")
     return found

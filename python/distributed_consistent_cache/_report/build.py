@@ -37,6 +37,7 @@ _HINT_BYTES: Final = 120
 _CAUSES: Final = {
     "removed": "invalidated",
     "invalidated": "invalidated",
+    "unreadable": "unreadable",
     "superseded": "server_unavailable",
     "server_down": "server_unavailable",
     "cold": "server_unavailable",
@@ -218,6 +219,7 @@ def _group_row(
 
     traces = ((process, group.trace) for process, group in process_groups if group.trace is not None)
     causes = explain(traces, clears_ms)
+    _drop_repeated_misses(counts)
     misses = _misses_by_cause(counts, causes)
     if not has_evicted and "evicted" in misses:
         misses["lost"] = misses.pop("evicted")
@@ -255,6 +257,15 @@ def _group_row(
             cause: causes.timings[cause]._asdict() for cause in ("evicted", "expired") if cause in causes.timings
         },
     }
+
+
+def _drop_repeated_misses(counts: Counter[str]) -> None:
+    """Subtract the misses whose call has read again. Their reasons are unknown, so the likeliest go first."""
+    remaining = counts["repeated_misses"]
+    for reason in (*_UNTRACED, "removed", "unreadable", "server_down"):
+        dropped = min(remaining, counts[reason])
+        counts[reason] -= dropped
+        remaining -= dropped
 
 
 def _misses_by_cause(counts: Counter[str], causes: Causes) -> dict[str, int]:

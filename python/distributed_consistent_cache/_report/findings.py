@@ -178,6 +178,11 @@ def _lost_entry_findings(report: Mapping[str, Any], groups: list[Mapping[str, An
         text = f"{percent(count, calls)} of all calls miss a value that vanished before its TTL without an eviction."
         yield _Finding(_MISSES, count, "lost_entries", text, "Check for server restarts, failovers and FLUSHALL.")
 
+    if count := misses.get("unreadable"):
+        text = f"{percent(count, calls)} of all calls miss because the stored value cannot be read."
+        action = "Check the values' types, and each worker's decode and signing_key."
+        yield _Finding(_MISSES, count, "unreadable_values", text, action)
+
     if count := misses.get("server_unavailable"):
         text = f"{percent(count, calls)} of all calls miss because a server was down or catching up."
         yield _Finding(_MISSES, count, "server_unavailable", text, "Check the servers' logs and the network.")

@@ -13,6 +13,7 @@ CAUSES: Final[Mapping[str, str]] = {
     "new_key": "new key",
     "invalidated": "invalidated",
     "never_stored": "never stored",
+    "unreadable": "unreadable",
     "lost": "lost by a server",
     "server_unavailable": "server unavailable",
     "unknown": "unknown",

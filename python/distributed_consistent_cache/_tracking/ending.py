@@ -13,6 +13,7 @@ import time
 from typing import TYPE_CHECKING, Any, Final
 
 from .._base import misses
+from .._base.counting import uncounted
 from .._core import CacheError, ClosedError, SerializationError, ValueTooLargeError, _CacheInfo
 from .._drivers.sync_driver import SyncDriver, run_sync
 from .._operations import single_trip
@@ -176,7 +177,8 @@ async def _read_entries(driver: Driver, keys: list[str]) -> dict[str, tuple[Any,
     """Return the value and the remaining TTL of those keys that have a value."""
     entries = {}
     with contextlib.suppress(CacheError):
-        found = await driver.get_many(keys) if keys else {}
+        with uncounted():
+            found = await driver.get_many(keys) if keys else {}
         for key, (value, _) in found.items():
             if (ttl := await driver.ttl(key)) != view.MISS:
                 entries[key] = value, math.inf if ttl is None else max(ttl, _TTL_MIN_SECONDS)

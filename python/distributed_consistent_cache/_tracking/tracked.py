@@ -17,7 +17,7 @@ from .._operations.entries import Entries
 from .._transactions import hooks, view, writes
 from .._transactions.own_calls import note_miss
 from .._transactions.state import has_changes, repeat_at_end, tracked
-from .._transactions.view import MISS, is_hidden, own_entry, own_put
+from .._transactions.view import MISS, get_own, is_hidden, own_put
 from ..aio import AsyncCache
 from . import locations
 
@@ -96,7 +96,7 @@ class Tracked(_Base):  # type: ignore[misc]
 
     def get(self, key: str, default: Any = None, *, read_quorum: Any = None, **kwargs: Any) -> Any:
         if is_hidden(self, key):
-            return own_entry(self, key, default)
+            return get_own(self, key, default)
 
         found = super().get(key, default, read_quorum=read_quorum, **kwargs)
         if found[1] == MISS:
@@ -105,7 +105,7 @@ class Tracked(_Base):  # type: ignore[misc]
 
     def _get_here(self, key: str, default: Any, read_quorum: Any, copy: Any = None) -> Any:
         if is_hidden(self, key):
-            return own_entry(self, key, default)
+            return get_own(self, key, default)
 
         found = super()._get_here(key, default, read_quorum, copy)
         if found is None or found[1] == MISS:

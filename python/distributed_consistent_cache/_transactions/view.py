@@ -7,7 +7,7 @@ import math
 from typing import TYPE_CHECKING, Any, Final
 
 from .._base.clock import is_far_ahead
-from .._core import CacheError, _CacheInfo
+from .._core import CacheError, _CacheInfo, _StatsOps
 from . import own_calls
 from .changes import Applied, Clear, Put
 from .state import _transactions, is_tracking, open_for, tracked
@@ -64,11 +64,29 @@ def own_entry(cache: Cache[Any], key: str, default: Any) -> tuple[Any, int]:
     return (default, MISS) if put is None else (put.load(), put.timestamp)
 
 
+def get_own(cache: Cache[Any], key: str, default: Any) -> tuple[Any, int]:
+    """Return `own_entry`, and count it as a get."""
+    entry = own_entry(cache, key, default)
+    if is_key(key):
+        _StatsOps.count_get(cache, key, is_hit=entry[1] != MISS)
+    return entry
+
+
+def _overrule(cache: Cache[Any], key: str, found: dict[str, Any]) -> tuple[Any, int]:
+    """Return `own_entry` for a key that `get_many` has read, and correct the count of that read."""
+    entry = own_entry(cache, key, None)
+    is_hit = entry[1] != MISS
+    if is_hit != (key in found):
+        _StatsOps.undo_get(cache, key, is_hit=not is_hit)
+        _StatsOps.count_get(cache, key, is_hit=is_hit)
+    return entry
+
+
 def with_own_changes(cache: Cache[Any], keys: list[str], found: dict[str, Any]) -> dict[str, Any]:
     """Apply the caller's changes to the result of `get_many`, and record the misses."""
     if len(found) < len(keys):
         own_calls.note_misses(key for key in keys if key not in found)
-    entries = ((key, own_entry(cache, key, None) if is_hidden(cache, key) else found.get(key)) for key in keys)
+    entries = ((key, _overrule(cache, key, found) if is_hidden(cache, key) else found.get(key)) for key in keys)
     return {key: entry for key, entry in entries if entry is not None and entry[1] != MISS}
 
 

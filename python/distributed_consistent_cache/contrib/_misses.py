@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
+from .._base.counting import uncounted
 from .._core import CacheError, NoLiveNodeError, QuorumError, _GuardOps
 
 if TYPE_CHECKING:
@@ -31,7 +32,8 @@ async def confirm_misses(
         return {}
 
     is_recovering = _is_recovering(driver.cache)
-    found = await read(stored)
+    with uncounted():
+        found = await read(stored)
     # Such a value has expired, unless its server is not trusted yet or has failed again.
     if await _stored_keys(driver, [key for key in stored if key not in found]) and is_recovering:
         raise NoLiveNodeError("the cache server is recovering, so the key's value cannot be read yet; try again")

@@ -24,7 +24,7 @@ from .._compute.dependencies import Dependencies
 from .._compute.fills import Fills
 from .._compute.get_or_compute import resolve
 from .._compute.policy import Policy
-from .._core import Cache, CacheError, _parse_setting
+from .._core import Cache, CacheError, _parse_setting, _StatsOps
 from .._drivers.async_driver import AsyncDriver
 from .._drivers.event_loop import running_loop
 from .._drivers.runner import Raised, run_async
@@ -169,6 +169,9 @@ class CacheMiddleware:
         if request.matches(first):
             return _Stored(request.key, first, {request.key: first})
 
+        # The request counts once, by the read of its own variant.
+        with contextlib.suppress(CacheError):
+            _StatsOps.undo_get(self.cache.cache, request.key, is_hit=True)
         key = request.variant_key(first)
         page = await self._get(key)
         if page is None or not request.matches(page):

@@ -79,8 +79,16 @@ impl MetricsSnapshot {
             }
         };
 
+        let mut report = engine.statistics();
+        for node in &mut report.nodes {
+            node.activity.hits = engine.counters().hits_to_export(Some(node.node), node.activity.hits);
+        }
+        if let Some(near) = &mut report.near {
+            near.hits = engine.counters().hits_to_export(None, near.hits);
+        }
+
         Self {
-            report: engine.statistics(),
+            report,
             replicas: engine.replicas(),
             gauges,
             values,

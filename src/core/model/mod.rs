@@ -16,6 +16,7 @@ pub mod generation_key;
 pub mod hash;
 pub mod hybrid_clock;
 pub mod ids;
+pub mod internal_key;
 pub mod key;
 pub mod known;
 pub mod lifetime;

@@ -296,6 +296,12 @@ impl WarnOnce {
         self.0.fetch_or(BIT, Ordering::Relaxed) & BIT == 0
     }
 
+    /// Whether no unreadable result has been reported yet. Marks it as reported.
+    pub fn is_first_unreadable(&self) -> bool {
+        const BIT: u8 = 64;
+        self.0.fetch_or(BIT, Ordering::Relaxed) & BIT == 0
+    }
+
     /// Whether this reason has been reported.
     pub fn was(&self, reason: RejectReason) -> bool {
         let bit = Self::bit(reason);

@@ -158,7 +158,8 @@ impl ReuseSampler {
         for (stripe, countdown) in self.countdowns.all().enumerate() {
             tracker.advance(stripe, countdown.load(Ordering::Relaxed));
         }
-        tracker.curve(uses, gets)
+        // The sample also sees uses that the totals leave out, such as the writes of generation keys.
+        tracker.curve(uses.max(tracker.now), gets)
     }
 }
 

@@ -67,7 +67,11 @@ impl<R: Runtime> Cluster<R> {
         let activity = report.total;
         let stored = report.holds;
         let gets = activity.hits + activity.total_misses();
-        let curve = self.sample.curve(activity.hits + activity.puts, gets);
+
+        // The sample takes a value with a cleared tag for a hit. Their share is assumed to be the same at any size.
+        let rejected_per_hit = self.counters().hits_rejected() as f64 / activity.hits.max(1) as f64;
+        let weighted_gets = gets as f64 * (1.0 + rejected_per_hit);
+        let curve = self.sample.curve(activity.hits + activity.puts, weighted_gets as u64);
 
         // Estimate the bytes of distinct entries, without their replicas, that the nodes hold when they are full.
         let bytes_per_entry = if stored.entries == 0 {

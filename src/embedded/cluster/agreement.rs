@@ -24,6 +24,7 @@ use dcc_core::model::key::Key;
 use dcc_core::model::known::{Known, Read};
 use dcc_core::model::version::Timestamp;
 use dcc_core::system::stripes::FREE_THREADED;
+use dcc_core::telemetry::counters::Usage;
 
 /// Without a GIL a reader loses nothing by waiting, so writers are spared the counters.
 const IS_TRACKED: bool = !FREE_THREADED;
@@ -96,6 +97,17 @@ impl<R: Runtime> Cluster<R> {
     /// `visit` and counts as a use. After `None` nothing has changed, and only [`Cluster::read`] can answer.
     #[cold]
     pub fn read_other_replica(&self, key: Key<'_>, quorum: Option<Quorum>, visit: Visit<'_>) -> Option<Timestamp> {
+        self.use_other_replica(key, Usage::Counted, quorum, visit)
+    }
+
+    /// [`Cluster::read_other_replica`], which is a hit in the statistics only with [`Usage::Counted`].
+    pub fn use_other_replica(
+        &self,
+        key: Key<'_>,
+        usage: Usage,
+        quorum: Option<Quorum>,
+        visit: Visit<'_>,
+    ) -> Option<Timestamp> {
         let partition = key.hash().partition(self.routes.partitions());
         let epoch = self.routes.epoch();
         if quorum.unwrap_or(self.config.reads()) != Quorum::One || self.is_closed() {
@@ -131,7 +143,11 @@ impl<R: Runtime> Cluster<R> {
                 .runtime
                 .visit(owner, Wait::Never, &mut |node| found = read_if_agreed(node));
             if found.is_some() {
-                self.sample_if_hit(key);
+                if usage == Usage::Counted {
+                    self.sample_if_hit(key);
+                } else {
+                    self.counters.undo_hit(owner.node);
+                }
                 return found;
             }
         }

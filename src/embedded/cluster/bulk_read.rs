@@ -14,6 +14,7 @@ use dcc_core::model::config::Quorum;
 use dcc_core::model::ids::{NODES_MAX, NodeId};
 use dcc_core::model::key::Key;
 use dcc_core::model::known::{Known, Read};
+use dcc_core::telemetry::counters::Usage;
 use dcc_core::values::borrowed::BorrowedValue;
 
 /// The end of a chain of keys.
@@ -95,7 +96,7 @@ impl<R: Runtime> Cluster<R> {
         for Unresolved { index, first } in unresolved {
             let key = keys[index];
             let get = Get::new(key.hash().partition(self.routes().partitions()), quorum, epoch);
-            answers[index] = self.finish_read(get, first, key, true, wait, &mut |read, value| {
+            answers[index] = self.finish_read(get, first, key, Usage::Counted, wait, &mut |read, value| {
                 visit(index, read, value)
             });
         }

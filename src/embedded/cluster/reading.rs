@@ -18,7 +18,7 @@ use dcc_core::model::ids::{NodeId, PartitionId};
 use dcc_core::model::key::Key;
 use dcc_core::model::known::{Known, Read};
 use dcc_core::model::version::Timestamp;
-use dcc_core::telemetry::counters::{self, Miss, RemovalReason};
+use dcc_core::telemetry::counters::{self, Miss, RemovalReason, Usage};
 use dcc_core::telemetry::miss_ratio::Access;
 use dcc_core::values::borrowed::BorrowedValue;
 
@@ -46,8 +46,35 @@ impl<R: Runtime> Cluster<R> {
         quorum: Option<Quorum>,
         wait: Wait,
         now_ms: impl Fn() -> u64,
+        visit: impl Visitor,
+    ) -> ReadResult {
+        self.read_with_usage(key, Usage::of_promote(promote), quorum, wait, now_ms, visit)
+    }
+
+    /// [`Cluster::read`] for the library's own reads, which update the LRU order but not the statistics. It may wait.
+    pub fn read_uncounted(&self, key: Key<'_>, quorum: Option<Quorum>, visit: Visit<'_>) -> ReadResult {
+        self.read_with_usage(
+            key,
+            Usage::Uncounted,
+            quorum,
+            Wait::Blocking,
+            || self.runtime.now_ms(),
+            visit,
+        )
+    }
+
+    /// [`Cluster::read_as_of`] for any [`Usage`].
+    #[inline(always)]
+    pub fn read_with_usage(
+        &self,
+        key: Key<'_>,
+        usage: Usage,
+        quorum: Option<Quorum>,
+        wait: Wait,
+        now_ms: impl Fn() -> u64,
         mut visit: impl Visitor,
     ) -> ReadResult {
+        let promote = usage != Usage::Peek;
         if self.is_closed() {
             return ReadResult::Closed;
         }
@@ -66,9 +93,7 @@ impl<R: Runtime> Cluster<R> {
                 }) if quorum == Quorum::One
                     && !(version.lifetime.expires() && version.lifetime.is_expired(now_ms())) =>
                 {
-                    if promote && self.sample.count_use(key.hash()) {
-                        self.sample_hit(key);
-                    }
+                    self.count_first_hit(owner.node, key, usage);
                     return ReadResult::Hit(version.timestamp);
                 }
                 Err(ReadError::Busy) => return ReadResult::Busy,
@@ -79,7 +104,17 @@ impl<R: Runtime> Cluster<R> {
 
         // The visitor is moved, so that only this path needs it in memory.
         let visit = &mut move |read, borrowed: BorrowedValue<'_>| visit(read, borrowed);
-        self.finish_read(Get::new(partition, quorum, epoch), first, key, promote, wait, visit)
+        self.finish_read(Get::new(partition, quorum, epoch), first, key, usage, wait, visit)
+    }
+
+    /// Completes the count of a hit on the first owner. A node counts every use as a hit.
+    #[inline(always)]
+    fn count_first_hit(&self, owner: NodeId, key: Key<'_>, usage: Usage) {
+        match usage {
+            Usage::Counted if self.sample.count_use(key.hash()) => self.sample_hit(key),
+            Usage::Uncounted => self.counters.undo_hit(owner),
+            Usage::Counted | Usage::Peek => {}
+        }
     }
 
     /// Completes and counts a read that the first owner's reply did not settle.
@@ -89,19 +124,18 @@ impl<R: Runtime> Cluster<R> {
         mut get: Get,
         first: Option<(NodeId, Read)>,
         key: Key<'_>,
-        promote: bool,
+        usage: Usage,
         wait: Wait,
         visit: Visit<'_>,
     ) -> ReadResult {
+        let promote = usage != Usage::Peek;
         if let Some((owner, read)) = first {
             if let Known::Live(version) = read.known
                 && read.synced
                 && get.is_quorum_one()
                 && !self.is_expired(version.lifetime)
             {
-                if promote && self.sample.count_use(key.hash()) {
-                    self.sample_hit(key);
-                }
+                self.count_first_hit(owner, key, usage);
                 return ReadResult::Hit(version.timestamp);
             }
 
@@ -110,7 +144,7 @@ impl<R: Runtime> Cluster<R> {
         }
 
         let answer = self.continue_read(&mut get, key, promote, wait, visit);
-        if promote {
+        if usage == Usage::Counted || (promote && matches!(answer, ReadResult::TooFew { .. })) {
             self.count_read(&get, key, answer);
         }
         answer

@@ -2,7 +2,7 @@
 //! ```text
 //!   nodes: counted under their locks   +   ended incarnations   +   counted outside the locks   ->   one report
 //! ```
-//! Invariant: with no call in progress, each promoting read is counted as exactly one hit, one miss with one reason, or
+//! Invariant: with no call in progress, each get of a caller is counted as exactly one hit, one miss with one reason, or
 //! one quorum failure. Otherwise the totals may be off by the calls in progress.
 
 use std::sync::atomic::Ordering;
@@ -25,11 +25,13 @@ impl<R: Runtime> Cluster<R> {
         };
 
         let nodes = self.nodes();
-        for node in 0..NODES_MAX {
-            let current = nodes.iter().find(|(member, _)| member.peer.node == node);
-            let activity = self.activity(node, current);
+        let current = |node| nodes.iter().find(|(member, _)| member.peer.node == node);
+        let mut activities: Vec<_> = (0..NODES_MAX).map(|node| self.activity(node, current(node))).collect();
+        settle_hits(&mut activities);
+
+        for (node, activity) in (0..NODES_MAX).zip(activities) {
             report.total.add(&activity);
-            if let Some((member, holds)) = current {
+            if let Some((member, holds)) = current(node) {
                 let mut holds = *holds;
                 // A crashed node has no memory, so its capacity must not dilute the utilization of the others.
                 if member.state == State::Failed {
@@ -72,5 +74,20 @@ impl<R: Runtime> Cluster<R> {
             lock_waits: self.runtime().waits(node),
             ..self.counters().activity(node, &current)
         }
+    }
+}
+
+/// Moves negative hits to the nodes that have some. A hit is rejected under its key's first owner, even if another replica
+/// has served it.
+fn settle_hits(activities: &mut [Activity]) {
+    let mut excess = 0;
+    for activity in activities.iter_mut().filter(|activity| (activity.hits as i64) < 0) {
+        excess += std::mem::take(&mut activity.hits).wrapping_neg();
+    }
+
+    for activity in activities {
+        let share = activity.hits.min(excess);
+        activity.hits -= share;
+        excess -= share;
     }
 }

@@ -32,7 +32,11 @@ impl<R: Runtime> Store for Cluster<R> {
     fn marker_timestamp(&self, generation_key: &[u8], promote: bool) -> Option<Timestamp> {
         match generation_key::key_hash_of(generation_key) {
             Some(hash) => self.key_generation(hash, None),
-            None => Store::read(self, Key::new(generation_key).ok()?, promote, None, &mut |_, _| {}).ok()?,
+            None if promote => {
+                let key = Key::new(generation_key).ok()?;
+                self.read_uncounted(key, None, &mut |_, _| {}).found().ok()?
+            }
+            None => Store::read(self, Key::new(generation_key).ok()?, false, None, &mut |_, _| {}).ok()?,
         }
     }
 

@@ -14,19 +14,23 @@ use crate::errors::{is_serialization, raise};
 use crate::handle::{Cache, Handle};
 use crate::hit::lookup::Reader;
 use crate::pickle::decode::{FetchedValue, Unpacker, hit};
+use crate::recount::Rejection;
 use crate::runners::green::wait_for;
 use crate::runtime::gil::{KeepingGil, Work};
 use crate::runtime::native::WithoutGil;
+use crate::runtime::uncounted;
 use dcc_core::model::config::Quorum;
 use dcc_core::model::error::Error;
 use dcc_core::model::key::Key;
 use dcc_core::store::{Found, Store};
 use dcc_core::system::block_on::block_on;
+use dcc_core::telemetry::counters::Usage;
 use dcc_core::values::borrowed::{BorrowedValue, Entry};
 use dcc_embedded::cluster::Cluster;
 use dcc_embedded::cluster::get::ReadResult;
 use dcc_embedded::runtime::Wait;
 use dcc_embedded::runtime::embedded::Embedded;
+use dcc_remote::client::counting::HitSource;
 use dcc_remote::engine::Servers;
 
 /// Unpack in parallel from this many bytes. Less takes no longer than waking the workers.
@@ -133,7 +137,16 @@ impl Reads {
             };
 
             let fetched = std::mem::replace(&mut fetched[index], FetchedValue::Nothing);
-            let value = match cache.format.decode(py, unpacker, fetched, *hashed_key) {
+            let reject = |_: &PyErr| {
+                cache
+                    .engine
+                    .reject_hit(py, *hashed_key, HitSource::Server, Rejection::Unreadable)
+            };
+            let value = match cache
+                .format
+                .decode(py, unpacker, fetched, *hashed_key)
+                .inspect_err(reject)
+            {
                 Err(error) if self.on_error != OnError::Raise && is_serialization(py, &error) => match self.on_error {
                     OnError::Return => error.into_value(py).into_bound(py).into_any(),
                     _ => continue,
@@ -219,9 +232,14 @@ fn read_nodes(
     let mut take = |index: usize, read, borrowed: BorrowedValue<'_>| {
         fetched[index] = cache.format.take(py, cache.codec, read, borrowed)
     };
-    let mut answers = cluster.read_many(keys, quorum, Wait::Never, &mut take);
+    let usage = uncounted::usage(py);
+    let mut answers = match usage {
+        Usage::Counted => cluster.read_many(keys, quorum, Wait::Never, &mut take),
+        // The library's own batches are rare, so they take the general path.
+        Usage::Uncounted | Usage::Peek => vec![ReadResult::Busy; keys.len()],
+    };
     if answers.contains(&ReadResult::Busy) {
-        py.keeping_gil(|| read_busy(cluster, keys, quorum, &mut answers, &mut fetched));
+        py.keeping_gil(|| read_busy(cluster, keys, usage, quorum, &mut answers, &mut fetched));
     }
 
     let mut answers: Vec<Found> = answers.into_iter().map(ReadResult::found).collect();
@@ -230,6 +248,9 @@ fn read_nodes(
             && let Some(value) = fetched.tagged()
             && !py.keeping_gil(|| cluster.keep_current(*key, *seen, value))
         {
+            cache
+                .engine
+                .reject_hit(py, *key, HitSource::Near, Rejection::Invalidated);
             *answer = Ok(None);
         }
     }
@@ -256,6 +277,7 @@ fn unpack_ahead(py: Python<'_>, unpacker: Unpacker<'_>, keys: &[Key<'_>], fetche
 fn read_busy(
     cluster: &Cluster<Embedded>,
     keys: &[Key<'_>],
+    usage: Usage,
     quorum: Option<Quorum>,
     answers: &mut [ReadResult],
     fetched: &mut [FetchedValue],
@@ -266,8 +288,9 @@ fn read_busy(
         }
 
         let mut keep = |read, borrowed: BorrowedValue<'_>| *fetched = FetchedValue::keep(read, borrowed);
-        *answer = match cluster.read_other_replica(key, quorum, &mut keep) {
+        *answer = match cluster.use_other_replica(key, usage, quorum, &mut keep) {
             Some(timestamp) => ReadResult::Hit(timestamp),
+            None if usage == Usage::Uncounted => cluster.read_uncounted(key, quorum, &mut keep),
             None => cluster.read(key, true, quorum, Wait::Blocking, &mut keep),
         };
     }

@@ -15,6 +15,7 @@ use crate::handle::Cache;
 use crate::miss::fill::Fill;
 use crate::pickle::decode::FetchedValue;
 use crate::pickle::objects::LARGE_BYTES;
+use crate::recount::Rejection;
 use crate::runners::asyncio::executor::LoopExecutor;
 use crate::runners::asyncio::pending::LatencyTimer;
 use dcc_core::model::key::Key;
@@ -24,6 +25,7 @@ use dcc_core::telemetry::counters::Call;
 use dcc_core::values::ValueCodec;
 use dcc_core::values::borrowed::BorrowedValue;
 use dcc_remote::backend::Retention;
+use dcc_remote::client::counting::HitSource;
 use dcc_remote::client::edits::{EditOp, IncrementOutcome as ServerOutcome};
 use dcc_remote::engine::Servers;
 use dcc_remote::protocol::record::Record;
@@ -300,10 +302,12 @@ impl EditOps {
                 return Ok(py.None());
             };
 
+            let engine = cache.get().engine()?;
             let value = record
                 .as_ref()
                 .map(|record| value_of(cache, &key, record))
-                .transpose()?;
+                .transpose()
+                .inspect_err(|_| engine.reject_hit(py, Key::stored(&key), HitSource::Server, Rejection::Unreadable))?;
             let timestamp = signed_timestamp(record.map(|record| record.header.version.timestamp));
             let found = (value, timestamp).into_pyobject(py)?.unbind();
             let fill = fill.map(|fill| Py::new(py, fill)).transpose()?;

@@ -9,6 +9,7 @@ use crate::engine::Engine;
 use crate::handle::Cache;
 use crate::runtime::requests;
 use dcc_core::model::lifetime::Ttl;
+use dcc_core::telemetry::counters::Usage;
 use dcc_remote::near::NearLookup;
 
 /// Facts about the engine of a cache.
@@ -50,7 +51,7 @@ impl CacheInfo {
         let is_withheld = requests.unsynced(servers.freshness()).is_some_and(|request| {
             servers
                 .client
-                .get_near_unsynced(request, key, false, false, &mut |_, _| {})
+                .get_near_unsynced(request, key, Usage::Peek, false, &mut |_, _| {})
                 == NearLookup::Unknown
         });
         Ok((!is_kept || is_withheld) && Cache::reads_natively(cache))

@@ -22,6 +22,7 @@ pub(crate) mod stats;
 use pyo3::prelude::*;
 
 use crate::runtime::requests::ContextRequests;
+use crate::runtime::uncounted::Uncounted;
 
 /// Adds this folder's private classes to the native module.
 pub(crate) fn add_to(module: &Bound<'_, PyModule>) -> PyResult<()> {
@@ -44,5 +45,6 @@ pub(crate) fn add_to(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<stalls::StallOps>()?;
     module.add_class::<stats::Counter>()?;
     module.add_class::<stats::StatsOps>()?;
+    module.add_class::<Uncounted>()?;
     Ok(())
 }

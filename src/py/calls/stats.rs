@@ -6,7 +6,10 @@ use pyo3::types::PyString;
 use crate::arguments::convert;
 use crate::engine::Engine;
 use crate::handle::Cache;
+use crate::recount::{Rejection, is_counted};
 use dcc_core::model::key::Key;
+use dcc_core::telemetry::counters::Miss;
+use dcc_remote::client::counting::HitSource;
 use dcc_remote::engine::Servers;
 
 /// A counter of `Stats` that Python code increments.
@@ -95,10 +98,59 @@ impl StatsOps {
         add_to_summary(cache, key, "compute_us", microseconds)
     }
 
-    /// Tells the summary of hits by a call that it has counted already.
+    /// Counts a get that was answered without a read.
     #[staticmethod]
-    fn add_repeated_hits(cache: &Cache, key: &Bound<'_, PyAny>, hits: u64) -> PyResult<()> {
-        add_to_summary(cache, key, "repeats", hits)
+    #[pyo3(signature = (cache, key, *, is_hit))]
+    fn count_get(cache: &Cache, key: &Bound<'_, PyAny>, is_hit: bool) -> PyResult<()> {
+        let engine = cache.engine()?;
+        let hashed = convert::key(key)?;
+        if !is_counted(key.py(), hashed) {
+            return Ok(());
+        }
+
+        let owner = engine.store().first_owner(hashed);
+        if is_hit {
+            engine.counters().hit(owner);
+            add_to_summary(cache, key, "near_hits", 1)
+        } else {
+            engine.counters().miss(owner, Miss::Removed);
+            add_to_summary(cache, key, Miss::Removed.name(), 1)
+        }
+    }
+
+    /// Undoes the count of a read that is repeated or overruled.
+    #[staticmethod]
+    #[pyo3(signature = (cache, key, *, is_hit))]
+    fn undo_get(cache: &Cache, key: &Bound<'_, PyAny>, is_hit: bool) -> PyResult<()> {
+        let engine = cache.engine()?;
+        let hashed = convert::key(key)?;
+        if !is_counted(key.py(), hashed) {
+            return Ok(());
+        }
+
+        let owner = engine.store().first_owner(hashed);
+        match engine.servers() {
+            Some(servers) if is_hit => servers.client.undo_hit(hashed, HitSource::Server),
+            Some(servers) => servers.client.undo_miss(hashed),
+            None if is_hit => engine.counters().undo_hit(owner),
+            None => engine.counters().undo_miss(owner),
+        }
+        Ok(())
+    }
+
+    /// Turns a hit into a miss, because the caller may not use its value.
+    #[staticmethod]
+    fn reject_hit(cache: &Cache, key: &Bound<'_, PyAny>) -> PyResult<()> {
+        let engine = cache.engine()?;
+        engine.reject_hit(key.py(), convert::key(key)?, HitSource::Server, Rejection::Invalidated);
+        Ok(())
+    }
+
+    /// Logs the `SerializationError` of a computed result, once for each cache.
+    #[staticmethod]
+    fn log_unreadable(cache: &Cache, error: Bound<'_, PyAny>) -> PyResult<()> {
+        cache.engine()?.log_unreadable(error.py(), &PyErr::from_value(error));
+        Ok(())
     }
 
     /// Has the summary count the memoized function with this key prefix.

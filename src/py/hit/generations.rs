@@ -14,6 +14,7 @@ use dcc_core::model::hash::KeyHash;
 use dcc_core::model::key::{KEY_BYTES_MAX, Key};
 use dcc_core::model::known::Read;
 use dcc_core::model::version::{Timestamp, Version};
+use dcc_core::telemetry::counters::Usage;
 use dcc_core::values::borrowed::BorrowedValue;
 use dcc_embedded::cluster::get::ReadResult;
 
@@ -191,7 +192,7 @@ impl Level {
             }
         };
 
-        match reader.read(generation_key, None, visit) {
+        match reader.read(generation_key, Usage::Uncounted, None, visit) {
             ReadResult::Hit(timestamp) => {
                 if known.is_none()
                     && let Some(changed) = changed

@@ -31,6 +31,9 @@ pub(crate) struct NoHit {
     /// outermost first, as far as they were read.
     #[pyo3(get)]
     generation_keys: Py<PyTuple>,
+    /// Whether the call was counted, although `found` is None.
+    #[pyo3(get)]
+    is_counted: bool,
 }
 
 impl NoHit {
@@ -43,6 +46,7 @@ impl NoHit {
             found: found.map(Bound::unbind),
             fill: None,
             generation_keys: seen.entries(py)?.unbind(),
+            is_counted: false,
         };
         Ok(Bound::new(py, no_hit)?.into_any())
     }
@@ -57,6 +61,7 @@ impl NoHit {
             found: Some(found.unbind()),
             fill: fill.map(Bound::unbind),
             generation_keys: PyTuple::empty(py).unbind(),
+            is_counted: false,
         };
         Ok(Bound::new(py, no_hit)?.into_any())
     }
@@ -270,9 +275,20 @@ fn no_hit<'py>(
     let found = match found {
         Ok(Lookup::Unknown) => None,
         // Python code reads the deepest generation keys again, and may find another prefix.
-        Ok(_) if !seen.is_complete() => None,
+        Ok(_) if !seen.is_complete() => {
+            let no_hit = NoHit {
+                found: None,
+                fill: None,
+                generation_keys: seen.entries(reader.py)?.unbind(),
+                is_counted: true,
+            };
+            return Ok(Bound::new(reader.py, no_hit)?.into_any());
+        }
         // An unreadable entry is a miss: it is recomputed and overwritten.
-        Err(error) if is_unreadable(reader.py, &error) => Some(reader.entry(Lookup::Miss, None)?),
+        Err(error) if is_unreadable(reader.py, &error) => {
+            reader.engine.log_unreadable(reader.py, &error);
+            Some(reader.entry(Lookup::Miss, None)?)
+        }
         found => Some(reader.entry(found?, None)?),
     };
     NoHit::object(reader.py, found, seen)

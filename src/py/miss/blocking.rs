@@ -6,9 +6,11 @@ use pyo3::types::{PyBool, PyString, PyTuple};
 
 use super::lead::{MissLeader, TagStamp, is_usual};
 use super::recipe::Recipe;
+use crate::arguments::convert;
 use crate::calls::edits::{EditOps, LeasedRead};
 use crate::errors::{is_cache_error, is_unreadable};
 use crate::handle::Cache;
+use crate::hit::lookup::Reader;
 use crate::hit::read_through::NoHit;
 use crate::miss::fill::{Fill, FillOps};
 use crate::runtime::unwinding::Run;
@@ -83,7 +85,10 @@ impl<'py> BlockingMiss<'_, 'py> {
             Some(found) => Found::without_fill(found.bind(py).clone()),
             None => match self.read(&generation_keys) {
                 // An unreadable entry is a miss: it is recomputed and overwritten.
-                Err(error) if is_unreadable(py, &error) => Found::without_fill(self.cache.get().miss.bind(py).clone()),
+                Err(error) if is_unreadable(py, &error) => {
+                    self.cache.get().engine()?.log_unreadable(py, &error);
+                    Found::without_fill(self.cache.get().miss.bind(py).clone())
+                }
                 found => found?,
             },
         };
@@ -154,19 +159,17 @@ impl<'py> BlockingMiss<'_, 'py> {
     /// The stamp of a tag, if this process has its generation key.
     fn stamp(&self, generation_key: &Object<'py>) -> PyResult<Option<TagStamp>> {
         let py = generation_key.py();
-        let entry = match self.cache.get()._get_here(py, generation_key, None, None, None) {
-            Ok(Some(found)) => Entry(found),
+        let reader = Reader::new(py, self.cache.get())?;
+        let (value, timestamp) = match convert::key(generation_key).and_then(|key| reader.generation(key)) {
+            Ok(Some(found)) => found,
             Err(error) if !is_cache_error(py, &error) => return Err(error),
             _ => return Ok(None),
-        };
-        let Some(timestamp) = entry.timestamp()? else {
-            return Ok(None);
         };
 
         Ok(Some(TagStamp {
             key: generation_key.extract()?,
-            is_cleared: entry.value()?.is_truthy()?,
-            timestamp,
+            is_cleared: value.is_truthy()?,
+            timestamp: timestamp.get(),
         }))
     }
 

@@ -12,4 +12,5 @@ pub(crate) mod package;
 pub(crate) mod process;
 pub(crate) mod refcounts;
 pub(crate) mod requests;
+pub(crate) mod uncounted;
 pub(crate) mod unwinding;

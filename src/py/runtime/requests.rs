@@ -9,6 +9,7 @@ use arc_swap::ArcSwapOption;
 use pyo3::prelude::*;
 
 use super::once::{Once, intern};
+use super::uncounted;
 use super::unwinding::call;
 use dcc_core::model::hybrid_clock::steady_now_us;
 use dcc_remote::backend::fresh::{Freshness, Requests};
@@ -44,9 +45,10 @@ fn in_context(py: Python<'_>) -> Option<Bound<'_, ContextRequests>> {
 /// The caller's requests.
 #[inline]
 pub(crate) fn current(py: Python<'_>) -> Requests {
-    let own = in_context(py)
+    let mut own = in_context(py)
         .map(|requests| requests.get().0.clone())
         .unwrap_or_default();
+    own.is_uncounted = !uncounted::is_counted(py);
 
     match &*LATEST_LOCK.load() {
         Some(lock) => own.with_lock(&lock.requests),

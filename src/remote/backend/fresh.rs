@@ -66,6 +66,8 @@ pub struct Requests {
     after_lock: Option<Arc<[Arc<FreshRequest>]>>,
     /// The call does not wait out a stall, even if other users of its client do.
     pub fails_fast: bool,
+    /// The call's reads are the library's own, and are left out of the statistics.
+    pub is_uncounted: bool,
 }
 
 impl Requests {
@@ -73,6 +75,7 @@ impl Requests {
         all: None,
         after_lock: None,
         fails_fast: false,
+        is_uncounted: false,
     };
 
     /// Sets [`Requests::fails_fast`] for the rest of the enclosing [`Requests::enter`].
@@ -85,6 +88,12 @@ impl Requests {
     #[inline]
     pub(crate) fn call_fails_fast() -> bool {
         CURRENT.with(|current| current.borrow().fails_fast)
+    }
+
+    /// The [`Requests::is_uncounted`] of the running call.
+    #[inline]
+    pub(crate) fn is_call_uncounted() -> bool {
+        CURRENT.with(|current| current.borrow().is_uncounted)
     }
 
     /// These requests, with a new one for this client. Without `began_us`, it begins at its first read.

@@ -1,26 +1,42 @@
 //! Counts each read and write, for `stats()` and for the summary that a process publishes.
+//!
+//! Invariant: each key that a caller asks for is one hit or one miss. A hit is counted where its value is found, and is
+//! undone if that value is not returned.
 
 use super::Client;
+use crate::backend::fresh::Requests;
 use crate::backend::{Backend, Lookup, WriteOutcome};
 use crate::near::{NearLookup, Usage};
 use dcc_core::model::error::Error;
-use dcc_core::model::generation_key;
+use dcc_core::model::generation_key::Dependency;
+use dcc_core::model::internal_key::is_internal;
 use dcc_core::model::key::Key;
 use dcc_core::model::known::{Known, Read};
 use dcc_core::model::value::Value;
 use dcc_core::model::write::Write;
 use dcc_core::store::{Found, Outcome, Visit};
+use dcc_core::telemetry::counters::Miss;
 use dcc_core::telemetry::profile::Sampled;
 use dcc_core::values::borrowed::BorrowedValue;
+
+/// Where a hit was counted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HitSource {
+    /// In this process.
+    Near,
+    /// Under the key's first server. If that has no hit, the near cache has served it.
+    Server,
+}
 
 impl<B: Backend> Client<B> {
     /// Answers a read from the near cache, or returns `None` if the servers must be asked. A hit is lent to `visit`.
     /// `promote` counts the read as a use. Without `waits`, a locked near cache gives `None`.
     #[inline]
     pub fn get_near(&self, key: Key<'_>, promote: bool, waits: bool, visit: Visit<'_>) -> Option<Found> {
+        let usage = usage(key, promote);
         let lookup = match self.backend.shared().freshness.unsynced_request() {
-            Some(request) => self.get_near_unsynced(&request, key, promote, waits, visit),
-            None => self.get_near_at(key, promote, waits, self.backend.now_us(), visit),
+            Some(request) => self.get_near_unsynced(&request, key, usage, waits, visit),
+            None => self.get_near_at(key, usage, waits, self.backend.now_us(), visit),
         };
         match lookup {
             NearLookup::Hit(timestamp) => Some(Ok(Some(timestamp))),
@@ -31,8 +47,7 @@ impl<B: Backend> Client<B> {
 
     /// [`Client::get_near`] at a time from [`Backend::now_us`], for a caller whose fresh request, if any, is in sync.
     #[inline]
-    pub fn get_near_at(&self, key: Key<'_>, promote: bool, waits: bool, now_us: u64, visit: Visit<'_>) -> NearLookup {
-        let usage = usage(key, promote);
+    pub fn get_near_at(&self, key: Key<'_>, usage: Usage, waits: bool, now_us: u64, visit: Visit<'_>) -> NearLookup {
         let lookup = self.read_near_at(key, usage, waits, now_us, visit);
 
         match (lookup, usage) {
@@ -60,12 +75,13 @@ impl<B: Backend> Client<B> {
         read: Result<Lookup, Error>,
         visit: Visit<'_>,
     ) -> Found {
-        if let Some(timestamp) = self.get_near_if_unanswered(key, promote, &read, visit) {
+        let usage = usage(key, promote);
+        if let Some(timestamp) = self.get_near_if_unanswered(key, usage, &read, visit) {
             return Ok(Some(timestamp));
         }
 
         let first_owner = self.backend.first_owner(key);
-        let is_counted = usage(key, promote) == Usage::Counted;
+        let is_counted = usage == Usage::Counted;
         if read.is_err() {
             self.counters.unanswered(first_owner);
         }
@@ -96,6 +112,39 @@ impl<B: Backend> Client<B> {
         }
     }
 
+    /// Takes a hit out of the statistics and the summary.
+    pub fn undo_hit(&self, key: Key<'_>, source: HitSource) {
+        let name = match self.undo_hit_in_statistics(key, source) {
+            HitSource::Near => "near_repeats",
+            HitSource::Server => "repeats",
+        };
+        self.profile.add(key, name, 1);
+    }
+
+    fn undo_hit_in_statistics(&self, key: Key<'_>, source: HitSource) -> HitSource {
+        if source == HitSource::Server && self.counters.undo_added_hit(self.backend.first_owner(key)) {
+            return HitSource::Server;
+        }
+        if let Some(near) = self.near() {
+            near.undo_hit();
+        }
+        HitSource::Near
+    }
+
+    /// Takes a miss out of the statistics and the summary.
+    pub fn undo_miss(&self, key: Key<'_>) {
+        self.counters.undo_miss(self.backend.first_owner(key));
+        self.profile.add(key, "repeated_misses", 1);
+    }
+
+    /// Turns a hit into a miss, because one of its value's dependencies has changed.
+    pub(super) fn count_invalidated(&self, key: Key<'_>, source: HitSource, cause: Option<Dependency<'_>>) {
+        self.undo_hit_in_statistics(key, source);
+        self.counters.miss(self.backend.first_owner(key), Miss::Removed);
+        // The report subtracts these from the hits.
+        self.profile.invalidated(key, cause);
+    }
+
     /// Counts a write.
     pub(crate) fn count_write(
         &self,
@@ -111,7 +160,7 @@ impl<B: Backend> Client<B> {
             }
         };
 
-        if !generation_key::is_hidden(write.key.bytes()) {
+        if !is_internal(write.key.bytes()) {
             self.counters
                 .count_write(first_owner, write.value.is_some(), outcome.newest);
         }
@@ -143,13 +192,12 @@ impl<B: Backend> Client<B> {
     }
 }
 
-/// What a read counts as. Every memoized hit also reads its function's generation key, which must not count as a second
-/// hit.
+/// What a read by the running call counts as.
 #[inline]
-fn usage(key: Key<'_>, promote: bool) -> Usage {
+pub(super) fn usage(key: Key<'_>, promote: bool) -> Usage {
     match promote {
         false => Usage::Peek,
-        true if generation_key::is_hidden(key.bytes()) => Usage::Uncounted,
+        true if is_internal(key.bytes()) || Requests::is_call_uncounted() => Usage::Uncounted,
         true => Usage::Counted,
     }
 }

@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::Client;
+use super::counting::{HitSource, usage};
 use super::edits::EditOp;
 use crate::backend::{Backend, Lookup, Replica, WriteOptions};
 use crate::near;
@@ -29,6 +30,7 @@ use dcc_core::model::value::{Form, Value};
 use dcc_core::model::version::{Timestamp, Version};
 use dcc_core::model::write::{Condition, Write};
 use dcc_core::store::tags::stale_value_removal;
+use dcc_core::telemetry::counters::Usage;
 use dcc_core::values::layout::tags_of;
 use dcc_core::values::{Packed, ValueCodec, tags};
 
@@ -42,6 +44,8 @@ pub(crate) struct TaggedValue<'a> {
     /// If it is known, the read makes the generation keys last as long.
     pub lifetime: Option<Lifetime>,
     pub stored: Value<'a>,
+    /// Where its read was counted as a hit, if it was.
+    pub counted: Option<HitSource>,
 }
 
 impl<'a> TaggedValue<'a> {
@@ -51,6 +55,15 @@ impl<'a> TaggedValue<'a> {
             seen: version.timestamp,
             lifetime: Some(version.lifetime),
             stored,
+            counted: None,
+        }
+    }
+
+    /// This value as the result of a get, which is a miss if the value is invalid.
+    pub(super) fn found_in(self, source: Option<HitSource>) -> Self {
+        Self {
+            counted: source,
+            ..self
         }
     }
 }
@@ -106,7 +119,7 @@ impl<B: Backend> Client<B> {
 
         let mut removes = Vec::new();
         let mut are_current = Vec::with_capacity(values.len());
-        for ((&TaggedValue { key, seen, .. }, stamps), first_changed) in
+        for ((&TaggedValue { key, seen, counted, .. }, stamps), first_changed) in
             values.iter().zip(&stamps_by_value).zip(first_changed)
         {
             let is_current = stamps.is_some() && first_changed.is_none();
@@ -116,8 +129,11 @@ impl<B: Backend> Client<B> {
                     .flatten()
                     .take(first_changed.map_or(0, |stamp_index| stamp_index + 1));
                 let generation_keys: Vec<_> = generation_keys.map(|(generation_key, _)| &generation_key[..]).collect();
-                self.profile
-                    .invalidated(key, Dependency::of_last(generation_keys.into_iter()));
+                if let Some(source) = counted
+                    && usage(key, true) == Usage::Counted
+                {
+                    self.count_invalidated(key, source, Dependency::of_last(generation_keys.into_iter()));
+                }
                 removes.push(stale_value_removal(key, seen));
             }
             are_current.push(is_current);

@@ -208,7 +208,7 @@ impl<B: Backend> Client<B> {
                 Some(Ok(ReadOutcome {
                     lookup: Lookup::Hit(record),
                     ..
-                })) => self.unless_invalidated(key, record).await,
+                })) => self.unless_invalidated(key, record, None).await,
                 _ => None,
             };
             let is_unread = matches!(operation, EditOp::Add(..)) || has_missed.get(index) == Some(&true);

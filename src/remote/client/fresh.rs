@@ -23,6 +23,7 @@
 use std::sync::Arc;
 
 use super::Client;
+use super::counting::HitSource;
 use crate::backend::fresh::FreshRequest;
 use crate::backend::{Backend, Lookup, ReadOutcome, Roster};
 use crate::near::{NearLookup, Usage};
@@ -61,7 +62,7 @@ impl<B: Backend> Client<B> {
         &self,
         request: &FreshRequest,
         key: Key<'_>,
-        promote: bool,
+        usage: Usage,
         waits: bool,
         visit: Visit<'_>,
     ) -> NearLookup {
@@ -71,7 +72,7 @@ impl<B: Backend> Client<B> {
 
         let now_us = self.backend.now_us();
         if self.have_owners_passed(request, &[key]) {
-            return self.get_near_at(key, promote, waits, now_us, visit);
+            return self.get_near_at(key, usage, waits, now_us, visit);
         }
         let Some(expected) = request.earlier_read(key.hash()) else {
             return NearLookup::Unknown;
@@ -79,7 +80,7 @@ impl<B: Backend> Client<B> {
 
         // A slow read from before the request may have replaced the entry.
         let mut cached = Known::Nothing;
-        let lookup = self.get_near_at(key, promote, waits, now_us, &mut |read, lent| {
+        let lookup = self.get_near_at(key, usage, waits, now_us, &mut |read, lent| {
             cached = read.known;
             visit(read, lent);
         });
@@ -88,6 +89,14 @@ impl<B: Backend> Client<B> {
                 lookup
             }
             (NearLookup::Miss(_), _, Known::Nothing) => lookup,
+            (NearLookup::Hit(_), ..) if usage == Usage::Counted => {
+                self.undo_hit(key, HitSource::Near);
+                NearLookup::Unknown
+            }
+            (NearLookup::Miss(_), ..) if usage == Usage::Counted => {
+                self.undo_miss(key);
+                NearLookup::Unknown
+            }
             _ => NearLookup::Unknown,
         }
     }
@@ -242,7 +251,7 @@ impl<B: Backend> Client<B> {
     pub(super) fn get_near_if_unanswered(
         &self,
         key: Key<'_>,
-        promote: bool,
+        usage: Usage,
         read: &Result<Lookup, Error>,
         visit: Visit<'_>,
     ) -> Option<Timestamp> {
@@ -259,7 +268,7 @@ impl<B: Backend> Client<B> {
             return None;
         }
 
-        match self.get_near_at(key, promote, true, self.backend.now_us(), visit) {
+        match self.get_near_at(key, usage, true, self.backend.now_us(), visit) {
             NearLookup::Hit(timestamp) => Some(timestamp),
             _ => None,
         }

@@ -1,5 +1,6 @@
 //! The reads that callers make: the near cache first, then the servers, then the check of the value's tags.
 
+use super::counting::HitSource;
 use super::dependencies::TaggedValue;
 use super::{Client, single};
 use crate::backend::{Backend, Lookup};
@@ -34,10 +35,18 @@ impl<B: Backend> Client<B> {
     /// [`Error::Quorum`], [`Error::Server`] and [`Error::Closed`].
     pub async fn get<K: Kept>(&self, key: Key<'_>, promote: bool, quorum: Option<Quorum>) -> Result<Entry<K>, Error> {
         let mut kept = None;
+        let mut source = HitSource::Near;
+        let on_server_read = || source = HitSource::Server;
         let found = self
-            .get_stored(key, promote, quorum, |read, lent| kept = entry(read, lent))
+            .get_stored(
+                key,
+                promote,
+                quorum,
+                |read, lent| kept = entry(read, lent),
+                on_server_read,
+            )
             .await?;
-        Ok(self.unless_stale(key, found.and(kept)).await)
+        Ok(self.unless_stale(key, found.and(kept), promote.then_some(source)).await)
     }
 
     /// Reads many keys, each as [`Client::get`] does, with one message per server.
@@ -50,15 +59,19 @@ impl<B: Backend> Client<B> {
         &self,
         keys: &[Key<'_>],
         quorum: Option<Quorum>,
-        on_miss: impl FnMut(usize, Miss),
+        mut on_miss: impl FnMut(usize, Miss),
     ) -> Vec<Result<Entry<K>, Error>> {
         let mut kept: Vec<Entry<K>> = keys.iter().map(|_| None).collect();
+        let mut sources = vec![HitSource::Near; keys.len()];
         let found = self
             .get_many_stored(
                 keys,
                 quorum,
                 |index, read, lent| kept[index] = entry(read, lent),
-                on_miss,
+                |index, lookup| match lookup {
+                    Lookup::Hit(_) => sources[index] = HitSource::Server,
+                    Lookup::Miss(reason) => on_miss(index, *reason),
+                },
             )
             .await;
         let mut results: Vec<_> = found
@@ -69,7 +82,8 @@ impl<B: Backend> Client<B> {
 
         let tagged_at = |index: usize| {
             let (version, kept) = results[index].as_ref().ok()?.as_ref()?;
-            Some((index, TaggedValue::new(keys[index], *version, kept.tagged()?)))
+            let tagged = TaggedValue::new(keys[index], *version, kept.tagged()?);
+            Some((index, tagged.found_in(Some(sources[index]))))
         };
         let indexed = (0..keys.len()).filter_map(tagged_at);
         let (indexes, tagged): (Vec<_>, Vec<_>) = indexed.unzip();
@@ -84,11 +98,11 @@ impl<B: Backend> Client<B> {
         results
     }
 
-    async fn unless_stale<K: Kept>(&self, key: Key<'_>, entry: Entry<K>) -> Entry<K> {
+    async fn unless_stale<K: Kept>(&self, key: Key<'_>, entry: Entry<K>, source: Option<HitSource>) -> Entry<K> {
         let (version, kept) = entry?;
         // Boxed, so that the future of every read does not have the size of a write's.
         if let Some(value) = kept.tagged()
-            && Box::pin(self.keep_if_current(&[TaggedValue::new(key, version, value)])).await != [true]
+            && Box::pin(self.keep_if_current(&[TaggedValue::new(key, version, value).found_in(source)])).await != [true]
         {
             return None;
         }
@@ -102,6 +116,7 @@ impl<B: Backend> Client<B> {
         promote: bool,
         quorum: Option<Quorum>,
         mut visit: impl FnMut(Read, BorrowedValue<'_>),
+        on_server_read: impl FnOnce(),
     ) -> Found {
         if quorum.is_none() {
             self.catch_up(&[key]).await;
@@ -111,6 +126,7 @@ impl<B: Backend> Client<B> {
         }
 
         let read = single(self.read_many(&[key], quorum).await?);
+        on_server_read();
         self.count_read(key, promote, read, &mut visit)
     }
 
@@ -120,7 +136,7 @@ impl<B: Backend> Client<B> {
         keys: &[Key<'_>],
         quorum: Option<Quorum>,
         mut visit: impl FnMut(usize, Read, BorrowedValue<'_>),
-        mut on_miss: impl FnMut(usize, Miss),
+        mut on_server_read: impl FnMut(usize, &Lookup),
     ) -> Vec<Found> {
         if quorum.is_none() {
             self.catch_up(keys).await;
@@ -138,8 +154,8 @@ impl<B: Backend> Client<B> {
             let reads = self.read_many(&unknown_keys, quorum).await;
             let reads = reads.unwrap_or_else(|error| unknown_keys.iter().map(|_| Err(error.clone())).collect());
             for (index, read) in unknown.into_iter().zip(reads) {
-                if let Ok(Lookup::Miss(reason)) = read {
-                    on_miss(index, reason);
+                if let Ok(lookup) = &read {
+                    on_server_read(index, lookup);
                 }
                 results[index] =
                     Some(self.count_read(keys[index], true, read, &mut |read, lent| visit(index, read, lent)));
@@ -201,13 +217,18 @@ impl<B: Backend> Client<B> {
 
         let hit = Lookup::Hit(Record::without_value(record.header));
         self.count_read(key, true, Ok(hit), &mut |_, _| {})?;
-        Ok(self.unless_invalidated(key, record).await)
+        Ok(self.unless_invalidated(key, record, Some(HitSource::Server)).await)
     }
 
-    /// A record, unless one of its tags was invalidated. It is removed then.
-    pub(super) async fn unless_invalidated(&self, key: Key<'_>, record: Record<'static>) -> Option<Record<'static>> {
+    /// A record, unless one of its tags was invalidated. It is removed then. `source`: where it was counted as a hit.
+    pub(super) async fn unless_invalidated(
+        &self,
+        key: Key<'_>,
+        record: Record<'static>,
+        source: Option<HitSource>,
+    ) -> Option<Record<'static>> {
         let value = Value::stored(&record.value, record.header.form);
-        let tagged = TaggedValue::new(key, record.header.version, value);
+        let tagged = TaggedValue::new(key, record.header.version, value).found_in(source);
         let is_current = !record.header.has_tags || self.keep_if_current(&[tagged]).await == [true];
         is_current.then_some(record)
     }

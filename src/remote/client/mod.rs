@@ -9,7 +9,7 @@
 mod budget;
 pub mod check;
 mod count_keys;
-mod counting;
+pub mod counting;
 mod deliveries;
 pub mod dependencies;
 pub mod edits;

@@ -29,6 +29,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 
+use dcc_core::model::generation_key;
 use dcc_core::model::hash::KeyHash;
 use dcc_core::model::key::Key;
 use dcc_core::model::known::Known;
@@ -43,6 +44,7 @@ use dcc_core::system::read_mostly::ReadMostly;
 use dcc_core::system::short_call;
 use dcc_core::system::stripes::Striped;
 use dcc_core::telemetry::counters::Miss;
+pub use dcc_core::telemetry::counters::Usage;
 use dcc_core::telemetry::near::NearReport;
 use dcc_embedded::node::Node;
 use dcc_embedded::protocol::version_vector::Incarnation;
@@ -109,20 +111,11 @@ pub struct Near {
     misses: Striped<AtomicU64>,
     /// Hits that the statistics leave out. They save a round trip too.
     uncounted: Striped<AtomicU64>,
+    /// Those of `hits` whose value was not returned to the caller.
+    hits_undone: AtomicU64,
     invalidated: AtomicU64,
     meter: Meter,
     recency: Arc<Recency>,
-}
-
-/// What a lookup counts as.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Usage {
-    /// No effect on the LRU order or the statistics.
-    Peek,
-    /// A use of the key, for the LRU order here and on its server.
-    Uncounted,
-    /// A use of the key, and a hit or a miss in the statistics.
-    Counted,
 }
 
 /// The result of a near-cache lookup.
@@ -168,6 +161,7 @@ impl Near {
             hits: Striped::default(),
             misses: Striped::default(),
             uncounted: Striped::default(),
+            hits_undone: AtomicU64::new(0),
             invalidated: AtomicU64::new(0),
             meter: Meter::default(),
             recency: Arc::default(),
@@ -234,7 +228,7 @@ impl Near {
                     let counter = if is_counted { &self.hits } else { &self.uncounted };
                     let number = counter.increment();
                     self.payoff.note_hit(number, key);
-                    if is_counted && number.is_multiple_of(SAMPLE_EVERY) {
+                    if number.is_multiple_of(SAMPLE_EVERY) && !generation_key::is_hidden(key.bytes()) {
                         self.meter.sample(key, version, now_us);
                     }
                 }
@@ -251,6 +245,11 @@ impl Near {
             },
             _ => NearLookup::Unknown,
         }
+    }
+
+    /// Takes a hit out of the statistics.
+    pub(crate) fn undo_hit(&self) {
+        self.hits_undone.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Takes the token for a fill. Call this before reading the key from the servers.
@@ -392,7 +391,7 @@ impl Near {
     pub fn report(&self, now_us: u64) -> NearReport {
         let stats = self.node.lock().stats();
         NearReport {
-            hits: self.hits.sum(),
+            hits: self.hits.sum().saturating_sub(self.hits_undone.load(Ordering::Relaxed)),
             misses: self.misses.sum(),
             invalidated: self.invalidated.load(Ordering::Relaxed),
             pushes: self.payoff.pushes(),

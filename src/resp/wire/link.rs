@@ -64,6 +64,8 @@ pub(super) struct Link {
     changed: Condvar,
     /// Whether the phase is [`Phase::Down`], readable without the lock.
     is_down: AtomicBool,
+    /// A failure was logged, and the server's return was not.
+    has_warned: AtomicBool,
     pub(super) size_limit: Arc<SizeLimit>,
 }
 
@@ -106,6 +108,7 @@ impl Link {
             state,
             changed,
             is_down,
+            has_warned: AtomicBool::new(false),
             size_limit: Arc::default(),
         })
     }
@@ -154,9 +157,7 @@ impl Link {
         let opened = self.open(limit.min(self.config.settings.connect_timeout));
         // The attempt ends before it is logged, because a log handler may use the cache.
         self.end_attempt(&opened);
-        if let Err(reason) = &opened {
-            self.warn(reason);
-        }
+        self.log_attempt(&opened);
         opened.map(|connection| (connection, true))
     }
 
@@ -174,9 +175,7 @@ impl Link {
         // This thread only queues its log message, and does so before the waiting calls return.
         let connect = move || {
             let opened = link.open(link.config.settings.connect_timeout);
-            if let Err(reason) = &opened {
-                link.warn(reason);
-            }
+            link.log_attempt(&opened);
             link.end_attempt(&opened);
         };
 
@@ -294,7 +293,27 @@ impl Link {
     /// Never called under the lock: a log handler may be waiting for it.
     fn warn(&self, reason: &ConnectionError) {
         if !self.config.settings.is_quiet {
+            self.has_warned.store(true, Ordering::SeqCst);
             log::warn!(target: LOG_TARGET, "{}: {}", self.config.endpoint.url(), reason.log_message());
+
+            // Another thread may have reconnected before the failure was logged.
+            if self.is_live() {
+                self.log_return();
+            }
+        }
+    }
+
+    /// Logs the end of a failure at the same level, so that a log which shows the one also shows the other.
+    fn log_return(&self) {
+        if self.has_warned.swap(false, Ordering::SeqCst) {
+            log::warn!(target: LOG_TARGET, "{}: the server is up again", self.config.endpoint.url());
+        }
+    }
+
+    fn log_attempt(&self, opened: &Result<Arc<Connection>, ConnectionError>) {
+        match opened {
+            Ok(_) => self.log_return(),
+            Err(reason) => self.warn(reason),
         }
     }
 
@@ -318,9 +337,7 @@ impl Link {
         let error = match self.open(self.config.settings.connect_timeout) {
             Ok(connection) => {
                 self.set_live(&connection);
-                if !self.config.settings.is_quiet {
-                    log::info!(target: LOG_TARGET, "{}: the server is up again", self.config.endpoint.url());
-                }
+                self.log_return();
                 return None;
             }
             Err(error) => error,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import inspect
 from typing import Any
 
@@ -11,6 +12,7 @@ from django.db.models.query import RawQuerySet
 
 from ... import _core
 from ..._base import misses
+from ..._base.counting import uncounted
 from ..._compute.dependencies import inheriting
 from ..._compute.get_or_compute import resume
 from ..._compute.resources import may_hold
@@ -63,7 +65,8 @@ class _GetOrSet(_FullKeys, _CallRunner):
         if not callable(default) and _is_constant(default):
             return await self._run_async(Call(Operations.get_or_add, (full_key, default, ttl), default), key)
 
-        if self._needs_read_through(full_key, ttl):
+        needs_read_through = self._needs_read_through(full_key, ttl)
+        if needs_read_through:
             # The cache is open, so this does not block.
             self._shared.open_async_cache()
         elif (found := await self._read_async(full_key)) is not MISSED:
@@ -75,10 +78,14 @@ class _GetOrSet(_FullKeys, _CallRunner):
             value = factory()
             return await value if inspect.isawaitable(value) else value
 
-        found = _ComputeOps.find_fresh(cache.cache, full_key, ttl, None, None, None)
+        # The plain read has counted the call.
+        with contextlib.nullcontext() if needs_read_through else uncounted():
+            found = _ComputeOps.find_fresh(cache.cache, full_key, ttl, None, None, None)
         if type(found) is not _NoHit:
             return found
-        return await run_async(resume(cache._driver(), full_key, factory, found, {"ttl": ttl}))
+        return await run_async(
+            resume(cache._driver(), full_key, factory, found, {"ttl": ttl}, is_repeat=not needs_read_through)
+        )
 
     def _needs_read_through(self, full_key: str, ttl: float) -> bool:
         """Return whether a plain read will not do: a transaction has written, or a computation must learn of it."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from ..._base.counting import uncounted
 from ..._core import SerializationError, ValueTooLargeError
 from ..._transactions.view import MISS
 from .._shared import as_ttl
@@ -99,7 +100,8 @@ class NewStore:
     def read(self, key: str) -> Entry | None:
         """Return a key's entry from the server, or None if it is absent or unreadable."""
         try:
-            value, timestamp = self._cache.get(key, read_quorum="one")
+            with uncounted():
+                value, timestamp = self._cache.get(key, read_quorum="one")
         except SerializationError:
             return None
 

@@ -12,6 +12,7 @@ import math
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ..._base import misses
+from ..._base.counting import uncounted
 from ..._base.serialized import original
 from ..._core import CacheError, _SerializedOnce
 from ..._operations.cas import Increment, read_or_skip
@@ -42,7 +43,8 @@ class Operations(Entries):
     skips_unreadable = True
 
     async def present(self, keys: Collection[str]) -> list[str]:
-        return list(await self.driver.get_many(keys))
+        with uncounted():
+            return list(await self.driver.get_many(keys))
 
     async def get_values(self, names: Mapping[str, str]) -> dict[str, Any]:
         """Return the values that are present. `names` maps each full key to its key in the result."""
@@ -106,8 +108,8 @@ class Operations(Entries):
 
     async def get_or_add(self, key: str, value: Any, ttl: float) -> Any:
         """Return a key's value, after adding this one if it had none."""
-        if (entry := await read_or_skip(self.driver, key, None)).is_present:
-            return entry.value
+        if found := await self.driver.get_many([key]):
+            return found[key][0]
         if await self._add_unguarded(key, _SerializedOnce(value), ttl):
             return value
 

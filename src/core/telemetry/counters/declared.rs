@@ -107,9 +107,9 @@ macro_rules! named_enum {
 named_enum! {
     /// Why a read found nothing.
     Miss {
-        /// No live owner knows the key, and it is not in the removal log.
+        /// No live owner knows the key, and it is not in the removal log. Or its value cannot be read.
         NeverSeen = "never_seen",
-        /// It was removed.
+        /// It was removed, or invalidated by a tag or another dependency.
         Removed = "removed",
         /// Its TTL has passed.
         Expired = "expired",

@@ -37,10 +37,8 @@ macro_rules! node_counters {
         #[derive(Default)]
         #[repr(align(128))]
         pub struct NodeCounters {
-            /// Corrections for reads that asked several nodes: those that returned this node's value, and those that
-            /// did not.
+            /// The hits that were not counted under the node's lock.
             hits_added: AtomicU64,
-            hits_undone: AtomicU64,
             misses: [AtomicU64; Miss::ALL.len()],
             $($(#[$doc])* pub $name: AtomicU64,)*
         }
@@ -48,9 +46,7 @@ macro_rules! node_counters {
         impl NodeCounters {
             fn add_to(&self, activity: &mut Activity) {
                 let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-                // Read the subtrahend first, so that it never includes a hit that the other counts lack.
-                let undone = load(&self.hits_undone);
-                activity.hits = activity.hits.wrapping_add(load(&self.hits_added)).wrapping_sub(undone);
+                activity.hits = activity.hits.wrapping_add(load(&self.hits_added));
                 activity.misses = std::array::from_fn(|reason| load(&self.misses[reason]));
                 $(activity.$name = load(&self.$name);)*
             }
@@ -79,9 +75,35 @@ const TIMED_EVERY: u32 = 64;
 /// Longer calls are recorded as this long: an hour, in nanoseconds.
 const NANOSECONDS_MAX: u64 = 3_600_000_000_000;
 
+/// What a read counts as.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Usage {
+    /// No effect on the LRU order or the statistics.
+    Peek,
+    /// A use of the key, for the LRU order. The library's own reads are of this kind.
+    Uncounted,
+    /// A use of the key, and a hit or a miss in the statistics.
+    Counted,
+}
+
+impl Usage {
+    /// The usage of a caller's read, which counts if it updates the LRU order.
+    #[inline(always)]
+    pub const fn of_promote(promote: bool) -> Self {
+        if promote { Self::Counted } else { Self::Peek }
+    }
+}
+
+type CountPerNode = [AtomicU64; NODES_MAX as usize];
+
 /// The counters of a cache.
 pub struct Counters {
     nodes: Box<[NodeCounters]>,
+    /// The reads that found a value, but were no hit of a caller. Each check of a tag is one, so they are striped.
+    hits_undone: Box<Striped<CountPerNode>>,
+    hits_rejected: AtomicU64,
+    /// The most hits that were exported for each node, and last for the near cache.
+    hits_exported: Box<[AtomicU64]>,
     gossip: GossipCounters,
     samplers: [LatencySampler; Call::ALL.len()],
     removal_log: Arc<RemovalLog>,
@@ -98,6 +120,9 @@ impl Counters {
         };
         Self {
             nodes: (0..NODES_MAX).map(|_| NodeCounters::default()).collect(),
+            hits_undone: Box::new(Striped::from_fn(|| std::array::from_fn(|_| AtomicU64::new(0)))),
+            hits_rejected: AtomicU64::new(0),
+            hits_exported: (0..=NODES_MAX).map(|_| AtomicU64::new(0)).collect(),
             gossip: GossipCounters::default(),
             samplers: [sampler(), sampler(), sampler()],
             removal_log: Arc::new(RemovalLog::new(bytes)),
@@ -131,10 +156,43 @@ impl Counters {
         }
     }
 
-    /// Undoes the hit that a node has counted, because the read continues on other nodes.
+    /// Undoes the hit that a node has counted, because the read continues elsewhere or is the library's own.
     #[inline]
     pub fn undo_hit(&self, node: NodeId) {
-        self.count(node, |counters| &counters.hits_undone);
+        if ON {
+            self.hits_undone.own()[usize::from(node.min(NODES_MAX - 1))].fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    /// Turns a node's hit into a miss, because its value is invalid or unreadable.
+    pub fn reject_hit(&self, node: NodeId, reason: Miss) {
+        self.undo_hit(node);
+        self.miss(node, reason);
+        self.hits_rejected.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// The number of calls of [`Counters::reject_hit`].
+    pub fn hits_rejected(&self) -> u64 {
+        self.hits_rejected.load(Ordering::Relaxed)
+    }
+
+    /// Undoes a call of [`Counters::hit`]. Returns false if there was none.
+    pub fn undo_added_hit(&self, node: NodeId) -> bool {
+        decrement(&self.node(node).hits_added)
+    }
+
+    /// Undoes a miss whose read is repeated, under the first reason that has one.
+    pub fn undo_miss(&self, node: NodeId) {
+        let _ = self.node(node).misses.iter().any(decrement);
+    }
+
+    /// The hits to export for a node, or with `None` for the near cache. They never fall: a scrape may have seen a hit just
+    /// before it was undone, and Prometheus would take the lower number for a restart.
+    pub fn hits_to_export(&self, node: Option<NodeId>, hits: u64) -> u64 {
+        let index = node.map_or(NODES_MAX, |node| node.min(NODES_MAX - 1));
+        self.hits_exported[usize::from(index)]
+            .fetch_max(hits, Ordering::Relaxed)
+            .max(hits)
     }
 
     /// A read that asked several nodes found its value on this one.
@@ -191,13 +249,18 @@ impl Counters {
         self.past.lock().get(usize::from(node)).copied().unwrap_or_default()
     }
 
-    /// A node's counters across restarts, given its current ones.
+    /// A node's counters across restarts, given its current ones. Its hits wrap below 0 if those of another node were
+    /// undone under it.
     pub fn activity(&self, node: NodeId, current: &NodeStats) -> Activity {
         let mut counted = self.past(node);
         counted.add_counters(current);
 
         let mut activity = counted.activity();
         self.node(node).add_to(&mut activity);
+        for undone in self.hits_undone.all() {
+            let undone = undone[usize::from(node.min(NODES_MAX - 1))].load(Ordering::Relaxed);
+            activity.hits = activity.hits.wrapping_sub(undone);
+        }
         activity
     }
 
@@ -213,6 +276,18 @@ impl Counters {
         let remaining = countdown.load(Ordering::Relaxed);
         countdown.store(remaining.wrapping_sub(1), Ordering::Relaxed);
         remaining == 0
+    }
+
+    /// Undoes [`Counters::is_timed`] for a call that continues elsewhere, and asks again there.
+    #[inline]
+    pub fn defer_timing(&self, call: Call) {
+        let countdown = self.samplers[call as usize].countdown.own();
+        countdown.store(countdown.load(Ordering::Relaxed).wrapping_add(1), Ordering::Relaxed);
+    }
+
+    /// Whether the next call will be timed, as after [`Counters::defer_timing`] of a timed one.
+    pub fn is_timing_due(&self, call: Call) -> bool {
+        self.samplers[call as usize].countdown.own().load(Ordering::Relaxed) == 0
     }
 
     /// Times a call.
@@ -267,6 +342,18 @@ impl Counters {
     }
 }
 
+/// Subtracts 1 and returns true, unless the counter is 0.
+fn decrement(counter: &AtomicU64) -> bool {
+    let mut count = counter.load(Ordering::Relaxed);
+    while count > 0 {
+        match counter.compare_exchange(count, count - 1, Ordering::Relaxed, Ordering::Relaxed) {
+            Ok(_) => return true,
+            Err(current) => count = current,
+        }
+    }
+    false
+}
+
 fn histogram() -> Histogram<u32> {
     // Two digits up to an hour: always within what the library can count.
     Histogram::new_with_max(NANOSECONDS_MAX, 2).unwrap_or_else(|_| Histogram::new(1).expect("one digit is enough"))
@@ -275,6 +362,13 @@ fn histogram() -> Histogram<u32> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn exported_hits_do_not_fall_when_one_is_undone() {
+        let counters = Counters::new(1 << 20);
+        assert_eq!([5, 4, 6].map(|hits| counters.hits_to_export(Some(0), hits)), [5, 5, 6]);
+        assert_eq!(counters.hits_to_export(None, 1), 1);
+    }
 
     #[test]
     fn one_call_in_64_is_timed_also_in_a_periodic_workload() {

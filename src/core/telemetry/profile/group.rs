@@ -12,18 +12,8 @@ use smallvec::SmallVec;
 
 use crate::model::generation_key::Dependency;
 use crate::model::hash::{digest, point};
+use crate::model::internal_key::is_internal;
 use crate::model::tokens;
-
-/// What follows "dcc:" in the keys that the library itself makes. They belong to no group.
-const INTERNAL_KINDS: [&[u8]; 7] = [
-    b"tag:",
-    b"namespace:",
-    b"failing:",
-    b"takeover:",
-    b"deleted:",
-    b"added:",
-    b"committed:",
-];
 
 /// How the keys of frameworks start, where no colon follows. The first match counts.
 const FRAMEWORK_STEMS: [&[u8]; 9] = [
@@ -115,8 +105,7 @@ impl Names {
             rest = inner;
         }
 
-        let is_internal = |name: &[u8]| INTERNAL_KINDS.iter().any(|kind| name.starts_with(kind));
-        if rest.strip_prefix(b"dcc:").is_some_and(is_internal) {
+        if is_internal(rest) {
             return None;
         }
 

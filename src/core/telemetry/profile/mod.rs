@@ -29,6 +29,24 @@ const TRACED_MISSES: [Miss; 2] = [Miss::NeverSeen, Miss::Expired];
 struct State {
     names: Names,
     tally: Tally,
+    latest: [Option<LatestSample>; STREAMS],
+}
+
+/// The kinds of reads that are sampled, each by itself.
+#[derive(Clone, Copy)]
+enum Stream {
+    NearHits,
+    ServerHits,
+    NearMisses,
+}
+
+const STREAMS: usize = 3;
+
+/// Where the latest sample of a stream was counted.
+#[derive(Clone, Copy)]
+struct LatestSample {
+    group_id: u64,
+    name: &'static str,
 }
 
 /// The result of a read that is cheap enough to be sampled.
@@ -45,9 +63,9 @@ pub struct Profile {
     is_enabled: bool,
     /// Something was counted since the last summary.
     is_dirty: AtomicBool,
-    near_hits: Striped<Sampler>,
-    other_reads: Striped<Sampler>,
-    other_read_count: Striped<AtomicU64>,
+    samplers: [Striped<Sampler>; STREAMS],
+    server_hit_count: Striped<AtomicU64>,
+    near_miss_count: Striped<AtomicU64>,
     state: Mutex<State>,
 }
 
@@ -57,9 +75,9 @@ impl Profile {
         Self {
             is_enabled,
             is_dirty: AtomicBool::new(false),
-            near_hits: Striped::from_fn(|| Sampler::new(is_enabled)),
-            other_reads: Striped::from_fn(|| Sampler::new(is_enabled)),
-            other_read_count: Striped::default(),
+            samplers: std::array::from_fn(|_| Striped::from_fn(|| Sampler::new(is_enabled))),
+            server_hit_count: Striped::default(),
+            near_miss_count: Striped::default(),
             state: Mutex::default(),
         }
     }
@@ -91,33 +109,39 @@ impl Profile {
     #[inline]
     pub fn near_hit(&self, key: Key<'_>, hits: impl Fn(usize) -> u64) {
         let stripe = stripe();
-        let sampler = self.near_hits.at(stripe);
+        let sampler = self.samplers[Stream::NearHits as usize].at(stripe);
         let hits = hits(stripe);
         if sampler.is_due(hits) {
-            self.sample(key, sampler, hits, "near_hits", 0);
+            self.sample(key, Stream::NearHits, hits, "near_hits", 0);
         }
     }
 
     /// Records another read that is sampled.
     #[inline]
     pub fn read(&self, key: Key<'_>, result: Sampled) {
-        let sampler = self.other_reads.own();
-        let reads = self.other_read_count.increment() + 1;
-        if sampler.is_due(reads) {
-            match result {
-                Sampled::ServerHit(bytes) => self.sample(key, sampler, reads, "server_hits", bytes),
-                Sampled::NearMiss(reason) => self.sample(key, sampler, reads, reason.name(), 0),
-            }
+        let (stream, count, name, bytes) = match result {
+            Sampled::ServerHit(bytes) => (Stream::ServerHits, &self.server_hit_count, "server_hits", bytes),
+            Sampled::NearMiss(reason) => (Stream::NearMisses, &self.near_miss_count, reason.name(), 0),
+        };
+
+        let reads = count.increment() + 1;
+        if self.samplers[stream as usize].own().is_due(reads) {
+            self.sample(key, stream, reads, name, bytes);
         }
     }
 
     #[cold]
-    fn sample(&self, key: Key<'_>, sampler: &Sampler, calls: u64, name: &'static str, bytes: usize) {
+    fn sample(&self, key: Key<'_>, stream: Stream, calls: u64, name: &'static str, bytes: usize) {
         // The next call takes the sample instead.
         let Some(mut state) = self.state.try_lock() else { return };
-        let weight = sampler.take(calls);
+        let weight = self.samplers[stream as usize].own().take(calls);
 
+        let mut latest = None;
         self.record(&mut state, key, |tally, group| {
+            latest = Some(LatestSample {
+                group_id: group.id(),
+                name,
+            });
             let group_tally = tally.group(group);
             group_tally.add(name, weight);
             if TRACED_MISSES.iter().any(|reason| reason.name() == name) {
@@ -127,6 +151,7 @@ impl Profile {
             tally.record_reads(key.bytes(), key.hash().0, weight);
             tally.record_size(key.bytes(), key.hash().0, bytes as u64);
         });
+        state.latest[stream as usize] = latest;
     }
 
     /// Records a miss on a server.
@@ -199,17 +224,27 @@ impl Profile {
 
     /// The counts of this period so far. `near_hits` gives the number of near hits of a stripe so far.
     pub fn summary(&self, shows_keys: bool, near_hits: impl Fn(usize) -> u64, now_ms: u64) -> KeysSummary {
-        let state = self.state.lock();
-        self.restart(near_hits);
+        let mut state = self.state.lock();
+        self.restart(&mut state, near_hits);
         state.tally.summary(shows_keys, now_ms)
     }
 
-    fn restart(&self, near_hits: impl Fn(usize) -> u64) {
+    /// Restarts the samplers. The calls since a stream's last sample are counted like that sample, so totals are exact.
+    fn restart(&self, state: &mut State, near_hits: impl Fn(usize) -> u64) {
         self.is_dirty.store(false, Relaxed);
         for stripe in 0..STRIPES {
-            self.near_hits.at(stripe).restart(near_hits(stripe));
-            let other_reads = self.other_read_count.at(stripe).load(Relaxed);
-            self.other_reads.at(stripe).restart(other_reads);
+            for (stream, calls) in [
+                (Stream::NearHits, near_hits(stripe)),
+                (Stream::ServerHits, self.server_hit_count.at(stripe).load(Relaxed)),
+                (Stream::NearMisses, self.near_miss_count.at(stripe).load(Relaxed)),
+            ] {
+                let unsampled = self.samplers[stream as usize].at(stripe).restart(calls);
+                if unsampled > 0
+                    && let Some(latest) = state.latest[stream as usize]
+                {
+                    state.tally.group_by_id(latest.group_id).add(latest.name, unsampled);
+                }
+            }
         }
     }
 
@@ -218,7 +253,7 @@ impl Profile {
     pub fn end_period(&self, shows_keys: bool, near_hits: impl Fn(usize) -> u64, now_ms: u64) -> Option<KeysSummary> {
         let mut state = self.state.lock();
         let summary = self.is_dirty().then(|| {
-            self.restart(near_hits);
+            self.restart(&mut state, near_hits);
             state.tally.summary(shows_keys, now_ms)
         });
         state.tally.roll_over(now_ms);
@@ -227,8 +262,9 @@ impl Profile {
 
     /// Drops the parent's counts, in a forked child.
     pub fn in_child(&self, near_hits: impl Fn(usize) -> u64) {
-        self.state.lock().tally = Tally::default();
-        self.restart(near_hits);
+        let mut state = self.state.lock();
+        self.restart(&mut state, near_hits);
+        state.tally = Tally::default();
     }
 
     /// The lock that `fork` must hold.

@@ -46,12 +46,14 @@ impl Sampler {
         calls.saturating_sub(self.last.fetch_max(calls, Relaxed))
     }
 
-    /// Records every call again. The calls since the last sample are dropped.
-    pub(super) fn restart(&self, calls: u64) {
-        if self.next.load(Relaxed) != u64::MAX {
-            self.next.store(0, Relaxed);
-            self.last.store(calls, Relaxed);
-            self.taken.store(0, Relaxed);
+    /// Records every call again. Returns the number of calls since the last sample.
+    pub(super) fn restart(&self, calls: u64) -> u64 {
+        if self.next.load(Relaxed) == u64::MAX {
+            return 0;
         }
+
+        self.next.store(0, Relaxed);
+        self.taken.store(0, Relaxed);
+        calls.saturating_sub(self.last.swap(calls, Relaxed))
     }
 }

@@ -149,6 +149,16 @@ impl Tally {
         })
     }
 
+    /// The group with this id, or else the one for all other keys.
+    pub(super) fn group_by_id(&mut self, id: u64) -> &mut GroupTally {
+        let id = if self.groups.contains_key(&id) {
+            id
+        } else {
+            Group::default().id()
+        };
+        self.groups.entry(id).or_default()
+    }
+
     /// Counts a sample that stands for this many reads. A key's first counts as one: it may have been its only read.
     pub(super) fn record_reads(&mut self, key: &[u8], hash: u64, reads: u64) {
         self.hot

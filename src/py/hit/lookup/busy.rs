@@ -3,6 +3,7 @@
 use dcc_core::model::config::Quorum;
 use dcc_core::model::key::Key;
 use dcc_core::store::{Found, Store, Visit};
+use dcc_core::telemetry::counters::Usage;
 use dcc_embedded::cluster::Cluster;
 use dcc_embedded::runtime::embedded::Embedded;
 
@@ -11,11 +12,13 @@ use dcc_embedded::runtime::embedded::Embedded;
 pub(super) fn read_when_busy(
     cluster: &Cluster<Embedded>,
     key: Key<'_>,
+    usage: Usage,
     quorum: Option<Quorum>,
     visit: Visit<'_>,
 ) -> Found {
-    match cluster.read_other_replica(key, quorum, visit) {
+    match cluster.use_other_replica(key, usage, quorum, visit) {
         Some(timestamp) => Ok(Some(timestamp)),
+        None if usage == Usage::Uncounted => cluster.read_uncounted(key, quorum, visit).found(),
         None => Store::read(cluster, key, true, quorum, visit),
     }
 }

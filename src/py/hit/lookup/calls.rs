@@ -7,6 +7,7 @@ use crate::errors::raise;
 use crate::hit::hot::{Admission, Call};
 use crate::hit::key_text::KeyText;
 use crate::pickle::decode::FetchedValue;
+use crate::runtime::uncounted;
 use dcc_core::model::key::Key;
 use dcc_core::model::known::Read;
 use dcc_core::model::lifetime::Lifetime;
@@ -40,7 +41,7 @@ impl<'py> Reader<'_, 'py> {
         options: Options,
         then: impl Then<'py, R>,
     ) -> R {
-        let _timer = self.timer(options.asks_servers);
+        let _timer = self.timer();
 
         // Safety: while the entry lives, this thread only reads the engine without waiting and copies what it finds. Each path
         // drops the entry before it checks tags, decodes a value or calls `then`.
@@ -60,7 +61,7 @@ impl<'py> Reader<'_, 'py> {
             is_same = entry.has_value(version, borrowed.value());
             fetched = (!is_same || is_promotable).then(|| FetchedValue::keep(read, borrowed));
         };
-        let answer = self.read(entry.key(), None, compare);
+        let answer = self.read(entry.key(), uncounted::usage(self.py), None, compare);
 
         let ReadResult::Hit(timestamp) = answer else {
             drop(entry);

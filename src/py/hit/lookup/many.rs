@@ -2,6 +2,7 @@
 
 use super::Reader;
 use crate::pickle::decode::FetchedValue;
+use crate::runtime::uncounted;
 use dcc_core::model::key::Key;
 use dcc_core::store::tags::all_stamps_match;
 use dcc_core::values::borrowed::{BorrowedValue, Entry, entry};
@@ -15,9 +16,12 @@ impl Reader<'_, '_> {
 
     fn known_entry(&self, key: Key<'_>) -> Option<Entry<FetchedValue>> {
         let mut kept: Entry<FetchedValue> = None;
-        match self.read(key, None, |read, borrowed: BorrowedValue<'_>| {
-            kept = entry(read, borrowed)
-        }) {
+        match self.read(
+            key,
+            uncounted::usage(self.py),
+            None,
+            |read, borrowed: BorrowedValue<'_>| kept = entry(read, borrowed),
+        ) {
             ReadResult::Hit(_) => {}
             ReadResult::Miss => return Some(None),
             _ => return None,
@@ -26,6 +30,9 @@ impl Reader<'_, '_> {
         let timestamp_of = |generation_key: &[u8]| self.timestamp_of(Key::new(generation_key).ok()?);
         let tagged = kept.as_ref().and_then(|(_, fetched)| fetched.tagged());
         let is_current = tagged.is_none_or(|value| all_stamps_match(value, timestamp_of));
+        if !is_current {
+            self.engine.undo_near_hit(self.py, key);
+        }
         is_current.then_some(kept)
     }
 }

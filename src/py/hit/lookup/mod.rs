@@ -20,8 +20,10 @@ use crate::errors::raise;
 use crate::handle::{Cache, miss};
 use crate::hit::hot::{Admission, Call, Decoder, HotLookup, SharedStamps};
 use crate::pickle::decode::{FetchedValue, Unpacker, hit};
+use crate::recount::{Rejection, is_counted};
 use crate::runners::green::wait_for;
 use crate::runtime::gil::KeepingGil;
+use crate::runtime::uncounted;
 use dcc_core::model::config::Quorum;
 use dcc_core::model::generation_key;
 use dcc_core::model::key::Key;
@@ -31,12 +33,13 @@ use dcc_core::model::version::Timestamp;
 use dcc_core::store::Store;
 use dcc_core::store::tags::{all_stamps_match, stale_value_removal};
 use dcc_core::system::block_on::block_on;
-use dcc_core::telemetry::counters::{self, Counters};
+use dcc_core::telemetry::counters::{self, Counters, Usage};
 use dcc_core::values::borrowed::BorrowedValue;
 use dcc_core::values::borrowed::entry;
 use dcc_embedded::cluster::get::ReadResult;
 use dcc_embedded::node::Visitor;
 use dcc_embedded::runtime::{Runtime, Wait};
+use dcc_remote::client::counting::HitSource;
 use dcc_remote::near::NearLookup;
 
 /// A shorter string or number that is stored as it is is decoded each time: in a large working set, a copy costs less
@@ -162,14 +165,20 @@ impl<'c, 'py> Reader<'c, 'py> {
             }
     }
 
-    /// Reads a key without waiting, which counts as a use. [`ReadResult::Busy`] also means that the servers must be asked.
+    /// Reads a key without waiting. [`ReadResult::Busy`] also means that the servers must be asked.
     #[inline(always)]
-    pub(crate) fn read(&self, key: Key<'_>, quorum: Option<Quorum>, mut visit: impl Visitor) -> ReadResult {
+    pub(crate) fn read(
+        &self,
+        key: Key<'_>,
+        usage: Usage,
+        quorum: Option<Quorum>,
+        mut visit: impl Visitor,
+    ) -> ReadResult {
         match self.engine {
-            Engine::Nodes(cluster) => cluster.read_as_of(key, true, quorum, Wait::Never, || self.now(), visit),
+            Engine::Nodes(cluster) => cluster.read_with_usage(key, usage, quorum, Wait::Never, || self.now(), visit),
             Engine::Servers(_) if quorum.is_some() => ReadResult::Busy,
             Engine::Servers(servers) => {
-                match self.read_near(servers, key, &mut move |read, borrowed| visit(read, borrowed)) {
+                match self.read_near(servers, key, usage, &mut move |read, borrowed| visit(read, borrowed)) {
                     NearLookup::Hit(timestamp) => ReadResult::Hit(timestamp),
                     NearLookup::Miss(_) => ReadResult::Miss,
                     NearLookup::Unknown | NearLookup::Busy => ReadResult::Busy,
@@ -181,6 +190,18 @@ impl<'c, 'py> Reader<'c, 'py> {
     /// Looks a key up. Its value becomes hot under the call, if there is one. The errors are those of `Cache.get`.
     #[inline(always)]
     fn lookup<R>(&self, key: Key<'_>, call: Option<&Call<'_, 'py>>, options: Options, then: impl Then<'py, R>) -> R {
+        self.lookup_as(key, uncounted::usage(self.py), call, options, then)
+    }
+
+    #[inline(always)]
+    fn lookup_as<R>(
+        &self,
+        key: Key<'_>,
+        usage: Usage,
+        call: Option<&Call<'_, 'py>>,
+        options: Options,
+        then: impl Then<'py, R>,
+    ) -> R {
         let mut taken = Taken {
             atom: None,
             pending: None,
@@ -191,6 +212,7 @@ impl<'c, 'py> Reader<'c, 'py> {
         let into = &mut taken;
         let answer = self.read(
             key,
+            usage,
             options.quorum,
             #[inline(always)]
             move |read: Read, borrowed: BorrowedValue<'_>| {
@@ -247,7 +269,7 @@ impl<'c, 'py> Reader<'c, 'py> {
                 }
             },
             // The caller needs a function's tag, and an atom has no tags.
-            (ReadResult::Hit(_), _) => Ok(Lookup::Unknown),
+            (ReadResult::Hit(_), _) => Ok(self.read_again(key)),
             (ReadResult::Busy, _) if matches!(self.engine, Engine::Servers(_)) => Ok(Lookup::Unknown),
             (ReadResult::Busy, _) => self.lookup_waiting(key, options.quorum),
             (answer, _) => answer.found().map(|_| Lookup::Miss).map_err(raise),
@@ -259,6 +281,10 @@ impl<'c, 'py> Reader<'c, 'py> {
     fn or_from_servers(&self, key: Key<'_>, options: Options, found: PyResult<Lookup<'py>>) -> PyResult<Lookup<'py>> {
         match found {
             Ok(Lookup::Unknown) if options.asks_servers => self.lookup_waiting(key, options.quorum),
+            Ok(Lookup::Unknown) => {
+                self.engine.counters().defer_timing(counters::Call::Get);
+                Ok(Lookup::Unknown)
+            }
             found => found,
         }
     }
@@ -337,7 +363,7 @@ impl<'c, 'py> Reader<'c, 'py> {
 
         let mut tags = stamps.iter().flat_map(|stamps| &stamps.tags);
         if options.needs_function_tag && !tags.any(|tag| generation_key::is_function(tag.key().bytes())) {
-            return Ok(Lookup::Unknown);
+            return Ok(self.read_again(key));
         }
 
         let value = match hot {
@@ -371,7 +397,7 @@ impl<'c, 'py> Reader<'c, 'py> {
         }
 
         if options.needs_function_tag && !has_function_tag {
-            return Ok(Lookup::Unknown);
+            return Ok(self.read_again(key));
         }
         let Some(admission) = admission else {
             return Ok(Lookup::Hit(self.decode(key, fetched)?, timestamp, lifetime));
@@ -387,15 +413,37 @@ impl<'c, 'py> Reader<'c, 'py> {
         let value = self
             .cache
             .hot
-            .decode_and_admit(self.py, decoder, key, call, fetched, admission)?;
+            .decode_and_admit(self.py, decoder, key, call, fetched, admission)
+            .inspect_err(|_| self.reject_unreadable(key, HitSource::Near))?;
         Ok(Lookup::Hit(value, timestamp, lifetime))
     }
 
     /// Verifies, decompresses and decodes a value.
     pub(crate) fn decode(&self, key: Key<'_>, fetched: FetchedValue) -> PyResult<Bound<'py, PyAny>> {
+        self.decode_from(HitSource::Near, key, fetched)
+    }
+
+    #[inline(always)]
+    fn decode_from(&self, source: HitSource, key: Key<'_>, fetched: FetchedValue) -> PyResult<Bound<'py, PyAny>> {
         // This may take any time, so later reads need the clock again.
         self.now.set(0);
-        self.cache.format.decode(self.py, self.unpacker(), fetched, key)
+        let value = self.cache.format.decode(self.py, self.unpacker(), fetched, key);
+        if value.is_err() {
+            self.reject_unreadable(key, source);
+        }
+        value
+    }
+
+    #[cold]
+    fn reject_unreadable(&self, key: Key<'_>, source: HitSource) {
+        self.engine.reject_hit(self.py, key, source, Rejection::Unreadable);
+    }
+
+    /// Leaves a value of the near cache to the general path, which reads and counts it again.
+    #[cold]
+    fn read_again(&self, key: Key<'_>) -> Lookup<'py> {
+        self.engine.undo_near_hit(self.py, key);
+        Lookup::Unknown
     }
 
     fn unpacker(&self) -> Unpacker<'c> {
@@ -408,10 +456,11 @@ impl<'c, 'py> Reader<'c, 'py> {
     /// Handles a value whose tags do not match. Nodes remove it, so that every method misses. Servers are asked again.
     #[cold]
     fn discard(&self, key: Key<'_>, seen: Timestamp) -> Lookup<'py> {
-        if let Engine::Servers(servers) = self.engine {
-            servers.profile().add(key, "near_repeats", 1);
-            return Lookup::Unknown;
+        if matches!(self.engine, Engine::Servers(_)) {
+            return self.read_again(key);
         }
+        self.engine
+            .reject_hit(self.py, key, HitSource::Near, Rejection::Invalidated);
 
         let store = self.engine.store();
         // An unreachable replica keeps the value, but its tags are invalid there too.
@@ -425,22 +474,39 @@ impl<'c, 'py> Reader<'c, 'py> {
     #[inline(never)]
     fn lookup_waiting(&self, key: Key<'_>, quorum: Option<Quorum>) -> PyResult<Lookup<'py>> {
         let found = match self.engine {
-            Engine::Nodes(cluster) => self.py.keeping_gil(|| {
-                let mut kept = None;
-                let found = busy::read_when_busy(cluster, key, quorum, &mut |read, borrowed| {
-                    kept = entry::<FetchedValue>(read, borrowed)
-                })?;
-                Ok(found.and(kept).filter(|(version, fetched)| {
-                    fetched
-                        .tagged()
-                        .is_none_or(|value| cluster.keep_current(key, version.timestamp, value))
-                }))
-            }),
+            Engine::Nodes(cluster) => {
+                let usage = if is_counted(self.py, key) {
+                    Usage::Counted
+                } else {
+                    Usage::Uncounted
+                };
+                let mut is_invalid = false;
+                let found = self.py.keeping_gil(|| {
+                    let mut kept = None;
+                    let found = busy::read_when_busy(cluster, key, usage, quorum, &mut |read, borrowed| {
+                        kept = entry::<FetchedValue>(read, borrowed)
+                    })?;
+                    Ok(found.and(kept).filter(|(version, fetched)| {
+                        let tagged = fetched.tagged();
+                        is_invalid = tagged.is_some_and(|value| !cluster.keep_current(key, version.timestamp, value));
+                        !is_invalid
+                    }))
+                });
+
+                if is_invalid {
+                    self.engine
+                        .reject_hit(self.py, key, HitSource::Near, Rejection::Invalidated);
+                }
+                found
+            }
             Engine::Servers(servers) => wait_for(self.py, || block_on(servers.client.get(key, true, quorum)))?,
         };
 
         Ok(match found.map_err(raise)? {
-            Some((version, fetched)) => Lookup::Hit(self.decode(key, fetched)?, version.timestamp, version.lifetime),
+            Some((version, fetched)) => {
+                let value = self.decode_from(HitSource::Server, key, fetched)?;
+                Lookup::Hit(value, version.timestamp, version.lifetime)
+            }
             None => Lookup::Miss,
         })
     }
@@ -462,19 +528,30 @@ impl<'c, 'py> Reader<'c, 'py> {
     /// Looks a key up, and passes the result on.
     #[inline(always)]
     pub(crate) fn get<R>(&self, key: Key<'_>, options: Options, then: impl Then<'py, R>) -> R {
-        let _timer = self.timer(options.asks_servers);
+        let _timer = self.timer();
         self.lookup(key, None, options, then)
     }
 
-    /// Times a sample of the gets. On servers, a caller that does not ask them has not made the whole call.
+    /// Times a sample of the gets.
     #[inline(always)]
-    fn timer(&self, asks_servers: bool) -> Option<Timer<'c>> {
+    fn timer(&self) -> Option<Timer<'c>> {
         let counters = self.engine.counters();
-        let is_complete_call = asks_servers || matches!(self.engine, Engine::Nodes(_));
-        (is_complete_call && counters.is_timed(counters::Call::Get)).then(|| Timer {
-            counters,
-            started_at: Instant::now(),
-        })
+        if counters.is_timed(counters::Call::Get) {
+            Timer::start(self.py, counters)
+        } else {
+            None
+        }
+    }
+
+    /// Reads a generation key for a computation, if this process has it.
+    pub(crate) fn generation(&self, key: Key<'_>) -> PyResult<Option<(Bound<'py, PyAny>, Timestamp)>> {
+        let options = Options::default();
+        Ok(
+            match self.lookup_as(key, Usage::Uncounted, None, options, |found| found)? {
+                Lookup::Hit(value, timestamp, _) => Some((value, timestamp)),
+                Lookup::Miss | Lookup::Unknown => None,
+            },
+        )
     }
 }
 
@@ -484,10 +561,28 @@ struct Timer<'c> {
     started_at: Instant,
 }
 
+impl<'c> Timer<'c> {
+    /// Starts to time a get. The library's own read passes its turn on.
+    #[cold]
+    fn start(py: Python<'_>, counters: &'c Counters) -> Option<Self> {
+        if !uncounted::is_counted(py) {
+            counters.defer_timing(counters::Call::Get);
+            return None;
+        }
+        Some(Self {
+            counters,
+            started_at: Instant::now(),
+        })
+    }
+}
+
 impl Drop for Timer<'_> {
     #[cold]
     fn drop(&mut self) {
-        self.counters
-            .record_latency(counters::Call::Get, self.started_at.elapsed());
+        // A get that continues on the servers is timed there.
+        if !self.counters.is_timing_due(counters::Call::Get) {
+            self.counters
+                .record_latency(counters::Call::Get, self.started_at.elapsed());
+        }
     }
 }

@@ -10,6 +10,7 @@ use crate::runtime::gil::KeepingGil;
 use dcc_core::model::generation_key;
 use dcc_core::model::key::Key;
 use dcc_core::model::version::Timestamp;
+use dcc_core::telemetry::counters::Usage;
 use dcc_embedded::cluster::get::ReadResult;
 
 /// With fewer generation keys, reading them costs about as much as their fingerprint.
@@ -71,11 +72,14 @@ impl Reader<'_, '_> {
             return cluster.key_generation(hash, None);
         }
 
-        match (self.read(generation_key, None, |_, _| {}), self.engine) {
+        match (
+            self.read(generation_key, Usage::Uncounted, None, |_, _| {}),
+            self.engine,
+        ) {
             (ReadResult::Hit(timestamp), _) => Some(timestamp),
             (ReadResult::Busy, Engine::Nodes(cluster)) => {
                 self.now.set(0);
-                let read = || read_when_busy(cluster, generation_key, None, &mut |_, _| {});
+                let read = || read_when_busy(cluster, generation_key, Usage::Uncounted, None, &mut |_, _| {});
                 self.py.keeping_gil(read).ok()?
             }
             _ => None,

@@ -181,7 +181,9 @@ impl Memo {
 
         check_room_for_miss()?;
         if let Some((function, recipe)) = memo.recipe.get() {
+            let mut has_computed = false;
             let factory = || {
+                has_computed = true;
                 memo.misses.fetch_add(1, Ordering::Relaxed);
                 function.bind(py).run_with(&args, arguments.kwargs)
             };
@@ -193,7 +195,12 @@ impl Memo {
             };
 
             match missed.run(found, factory)? {
-                MissOutcome::Value(value) => return Ok(value),
+                MissOutcome::Value(value) => {
+                    if !has_computed {
+                        memo.hits.increment();
+                    }
+                    return Ok(value);
+                }
                 MissOutcome::Unusual(read) => found = read,
             }
         }
