@@ -1,4 +1,4 @@
-"""Checks that `dccache put` signs its value as the application does. Servers do not record that, so stored values show it."""
+"""Checks that `dccache put` signs its value as the application does. Only the stored values show how."""
 
 import itertools
 from typing import Any, Final, NamedTuple

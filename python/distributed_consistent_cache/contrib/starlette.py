@@ -13,6 +13,7 @@ later response has withdrawn it.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from contextlib import contextmanager
 from functools import partial

@@ -1,5 +1,6 @@
-"""`dccache get`, `put` and `remove`, on real servers."""
+"""`dccache get`, `put`, `remove` and `clear`, on real servers."""
 
+import io
 import json
 import os
 
@@ -151,3 +152,64 @@ def test_wrong_usage_stores_nothing(url, arguments):
 
     with open_cache(url) as cache:
         assert len(cache) == 0
+
+
+@pytest.mark.parametrize("key", ["banner", "new"])
+@pytest.mark.parametrize(
+    ("signed_with", "given_key"),
+    [(SIGNING_KEY, ""), (SIGNING_KEY, "another secret of enough bytes"), (None, SIGNING_KEY)],
+)
+def test_put_refuses_a_value_that_the_application_could_not_read(url, key, signed_with, given_key):
+    with open_cache(url, signing_key=signed_with, near=None) as cache:
+        cache.set("banner", "first")
+        before = cache.get(key)
+
+        done = dccache("put", key, "second", "--server", url, DCCACHE_SIGNING_KEY=given_key)
+        assert (done.returncode, "nothing was stored" in done.stderr, cache.get(key)) == (1, True, before)
+
+        assert result("put", key, "second", "--server", url, DCCACHE_SIGNING_KEY=signed_with or "") == (0, "Stored.")
+        assert result("put", key, "third", "--force", "--server", url, DCCACHE_SIGNING_KEY=given_key) == (0, "Stored.")
+
+
+@pytest.mark.parametrize("timestamp", [[], ["--timestamp", "2"]], ids=["clock", "number"])
+def test_unreachable_replica_is_not_reported_as_a_miss(start_server, timestamp):
+    fleet = [start_server() for _ in range(3)]
+    urls = ",".join(server.url for server in fleet)
+    with open_cache(urls, replicas=1) as cache:
+        cache.put("key", "Ada", 1)
+        elsewhere = next(key for key in map(str, range(100)) if cache.owners(key) != cache.owners("key"))
+    next(server for server in fleet if server.ask("KEYS", "*key")).kill()
+
+    for command, *options in (["get"], ["remove", *timestamp]):
+        done = dccache(command, "key", *options, DCCACHE_SERVERS=urls)
+        assert (done.returncode, done.stdout) == (1, "")
+        assert "replicas are unreachable" in done.stderr
+        assert result(command, elsewhere, *options, DCCACHE_SERVERS=urls)[0] == 3
+
+
+@pytest.mark.parametrize(("answer", "code"), [("y\n", 0), ("n\n", 3), ("\n", 3), ("", 3)])
+def test_clear_asks_first_and_spares_other_prefixes(url, monkeypatch, answer, code):
+    with open_cache(url, prefix="shop:", near=None) as cache, open_cache(url, near=None) as other:
+        cache.set("key", 1)
+        other.set("key", 1)
+        monkeypatch.setattr("sys.stdin", io.StringIO(answer))
+
+        done = dccache("clear", "--server", url, "--prefix", "shop:")
+
+        assert (done.returncode, "shop:" in done.stderr, "[y/N]" in done.stderr) == (code, True, True)
+        assert result("get", "key", "--server", url, "--prefix", "shop:")[0] == 3 - code
+        assert other.get_value("key") == 1
+
+
+@pytest.mark.parametrize("given_key", ["", SIGNING_KEY])
+def test_clear_of_a_tag_invalidates_only_its_results(url, given_key):
+    with open_cache(url, signing_key=SIGNING_KEY, near=None) as cache:
+
+        def results(value):
+            return [cache.get_or_compute(tag, lambda: value, ttl=600, tags=[tag]) for tag in "ab"]
+
+        results("old")
+        done = result("clear", "--tag", "a", "--yes", "--json", "--server", url, DCCACHE_SIGNING_KEY=given_key)
+
+        assert done == (0, '{"cleared": true, "tags": ["a"]}')
+        assert results("new") == results("newer") == ["new", "old"]

@@ -97,3 +97,28 @@ def test_uncacheable_routes_are_not_counted_as_misses(server, connect, report):
 def test_cacheable_pages_that_are_never_reused_are_reported(server, connect, report):
     visit(connect(server.url), [f"/menu?visitor={number}" for number in range(80)])
     assert "keys_not_reused" in [finding["kind"] for finding in report(server.url)["findings"]]
+
+
+def test_django_counts_each_get_once_and_no_other_call(server, run_program):
+    output = run_program(f"""
+        import asyncio
+        from django.conf import settings
+        from distributed_consistent_cache.contrib.django import Cache
+
+        settings.configure(SECRET_KEY="a secret")
+        for location, options in [("", {{}}), ({server.url!r}, {{"timeout": 20}})]:
+            backend = Cache(location, {{"OPTIONS": options}})
+            for _ in range(2):
+                backend.get("a")
+                backend.get_many(["a"])
+                backend.get_or_set("a", 1)
+                backend.get_or_set("b", lambda: 1)
+                asyncio.run(backend.aget_or_set("c", lambda: 1))
+            for method in (backend.has_key, backend.incr, backend.touch, backend.ttl, backend.delete):
+                method("a")
+            backend.add("b", 2)
+
+            stats = backend.cache.stats()
+            print(stats.hits, stats.misses, stats.puts, stats.removes)
+    """)
+    assert output.splitlines() == ["5 5 4 1"] * 2
