@@ -43,7 +43,7 @@ impl Engine {
             Self::Nodes(cluster) => cluster.counters().reject_hit(owner, reason),
             Self::Servers(servers) => {
                 servers.client.undo_hit(key, source);
-                servers.counters().miss(owner, reason);
+                self.counters().miss(owner, reason);
                 servers.profile().add(key, name_in_summary, 1);
             }
         }

@@ -235,8 +235,10 @@ def _add_remove_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def _remove(cache: Cache[Any], arguments: argparse.Namespace) -> Outcome:
+    # Afterwards, a stand-in's tombstone would answer for the replicas.
+    doubt = _doubt_about(cache, arguments.key)
     is_removed = cache.remove(arguments.key, arguments.timestamp)
-    if not is_removed and (doubt := _doubt_about(cache, arguments.key)):
+    if not is_removed and doubt:
         raise CacheError(
             f"{doubt}, so it is unknown whether it had a value. The remove is recorded on the servers that answered, "
             "and applies unless the value is newer. Check with dccache get when the replicas are back"
@@ -248,10 +250,8 @@ def _remove(cache: Cache[Any], arguments: argparse.Namespace) -> Outcome:
 
 def _doubt_about(cache: Cache[Any], key: str) -> str | None:
     """Return why no replica can say what the key holds, or None if one can."""
-    answering = [owner for owner in cache.explain(key).owners if owner.knows != "no answer"]
-    if not answering:
-        return _DOUBTS["server_down"]
-    return None if any(owner.synced for owner in answering) else _DOUBTS["behind"]
+    reason = cache.explain(key).reason
+    return _DOUBTS.get(reason or "") if cache.owners(key) else _DOUBTS["server_down"]
 
 
 def _add_clear_arguments(parser: argparse.ArgumentParser) -> None:

@@ -1,6 +1,8 @@
 //! Recognizes the keys that the library makes for itself, such as generation keys and delete records. Statistics leave
 //! their reads and writes out.
 
+use super::write::{Condition, Write};
+
 /// What follows "dcc:" in them.
 const KINDS: [&[u8]; 10] = [
     b"tag:",
@@ -36,6 +38,13 @@ const SHIFTS: [u8; 256] = {
 #[inline]
 pub fn is_internal(key: &[u8]) -> bool {
     key.strip_prefix(b"dcc:").is_some_and(starts_with_kind) || is_nested_namespace(key)
+}
+
+/// Whether a write is a caller's put or remove. A copy is not: it repeats an earlier write, as `touch` does, or an
+/// invalidation, as a read does that meets a cleared tag.
+#[inline]
+pub fn is_callers_write(write: &Write<'_>) -> bool {
+    write.only != Condition::Copy && !is_internal(write.key.bytes())
 }
 
 fn starts_with_kind(name: &[u8]) -> bool {

@@ -16,7 +16,7 @@ use dcc_core::model::config::{NODE_BYTES_MIN, Quorum};
 use dcc_core::model::dictionary::DictionaryRegistry;
 use dcc_core::model::error::{self, Error, Need};
 use dcc_core::model::ids::NodeId;
-use dcc_core::model::internal_key::is_internal;
+use dcc_core::model::internal_key::is_callers_write;
 use dcc_core::model::key::Key;
 use dcc_core::model::value::{Form, Value};
 use dcc_core::model::version::{Kind, Version};
@@ -350,9 +350,7 @@ impl<R: Runtime> Cluster<R> {
             Ok(_) if put.write().only == Condition::Copy && is_delete_record(put.write().key.bytes()) => {}
             Ok(outcome) => {
                 let is_put = put.version().kind() == Kind::Put;
-                // Such a remove repeats an invalidation, as when a read meets a value whose tag was cleared.
-                let is_cleanup = !is_put && put.write().only == Condition::Copy;
-                if !is_cleanup && !is_internal(put.write().key.bytes()) {
+                if is_callers_write(put.write()) {
                     self.counters.count_write(first_owner, is_put, outcome.newest);
                 }
                 if outcome.newest {

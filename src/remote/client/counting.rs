@@ -9,7 +9,7 @@ use crate::backend::{Backend, Lookup, WriteOutcome};
 use crate::near::{NearLookup, Usage};
 use dcc_core::model::error::Error;
 use dcc_core::model::generation_key::Dependency;
-use dcc_core::model::internal_key::is_internal;
+use dcc_core::model::internal_key::{is_callers_write, is_internal};
 use dcc_core::model::key::Key;
 use dcc_core::model::known::{Known, Read};
 use dcc_core::model::value::Value;
@@ -160,7 +160,7 @@ impl<B: Backend> Client<B> {
             }
         };
 
-        if !is_internal(write.key.bytes()) {
+        if is_callers_write(write) {
             self.counters
                 .count_write(first_owner, write.value.is_some(), outcome.newest);
         }

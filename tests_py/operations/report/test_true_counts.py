@@ -125,7 +125,7 @@ def test_caller_that_waits_for_a_computation_is_one_miss(place):
     cache = place.cache
 
     def compute():
-        wait_until(lambda: cache.stats().compute_waits == 3)
+        wait_until(lambda: cache.stats().misses == 4)
         return 1
 
     with ThreadPoolExecutor(4) as pool:
