@@ -7,9 +7,9 @@ mod fresh;
 mod many;
 mod peek;
 mod stamps;
+mod timer;
 
 use std::cell::Cell;
-use std::time::Instant;
 
 use pyo3::prelude::*;
 use pyo3::types::PyTuple;
@@ -33,7 +33,7 @@ use dcc_core::model::version::Timestamp;
 use dcc_core::store::Store;
 use dcc_core::store::tags::{all_stamps_match, stale_value_removal};
 use dcc_core::system::block_on::block_on;
-use dcc_core::telemetry::counters::{self, Counters, Usage};
+use dcc_core::telemetry::counters::{self, Usage};
 use dcc_core::values::borrowed::BorrowedValue;
 use dcc_core::values::borrowed::entry;
 use dcc_embedded::cluster::get::ReadResult;
@@ -530,59 +530,5 @@ impl<'c, 'py> Reader<'c, 'py> {
     pub(crate) fn get<R>(&self, key: Key<'_>, options: Options, then: impl Then<'py, R>) -> R {
         let _timer = self.timer();
         self.lookup(key, None, options, then)
-    }
-
-    /// Times a sample of the gets.
-    #[inline(always)]
-    fn timer(&self) -> Option<Timer<'c>> {
-        let counters = self.engine.counters();
-        if counters.is_timed(counters::Call::Get) {
-            Timer::start(self.py, counters)
-        } else {
-            None
-        }
-    }
-
-    /// Reads a generation key for a computation, if this process has it.
-    pub(crate) fn generation(&self, key: Key<'_>) -> PyResult<Option<(Bound<'py, PyAny>, Timestamp)>> {
-        let options = Options::default();
-        Ok(
-            match self.lookup_as(key, Usage::Uncounted, None, options, |found| found)? {
-                Lookup::Hit(value, timestamp, _) => Some((value, timestamp)),
-                Lookup::Miss | Lookup::Unknown => None,
-            },
-        )
-    }
-}
-
-/// Records the time of a get when it is dropped.
-struct Timer<'c> {
-    counters: &'c Counters,
-    started_at: Instant,
-}
-
-impl<'c> Timer<'c> {
-    /// Starts to time a get. The library's own read passes its turn on.
-    #[cold]
-    fn start(py: Python<'_>, counters: &'c Counters) -> Option<Self> {
-        if !uncounted::is_counted(py) {
-            counters.defer_timing(counters::Call::Get);
-            return None;
-        }
-        Some(Self {
-            counters,
-            started_at: Instant::now(),
-        })
-    }
-}
-
-impl Drop for Timer<'_> {
-    #[cold]
-    fn drop(&mut self) {
-        // A get that continues on the servers is timed there.
-        if !self.counters.is_timing_due(counters::Call::Get) {
-            self.counters
-                .record_latency(counters::Call::Get, self.started_at.elapsed());
-        }
     }
 }

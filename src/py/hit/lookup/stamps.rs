@@ -2,8 +2,10 @@
 
 use std::sync::atomic::Ordering;
 
-use super::Reader;
+use pyo3::prelude::*;
+
 use super::busy::read_when_busy;
+use super::{Lookup, Options, Reader};
 use crate::engine::Engine;
 use crate::hit::hot::{Stamps, TagStamp};
 use crate::runtime::gil::KeepingGil;
@@ -19,7 +21,7 @@ const FINGERPRINT_FROM_TAGS: usize = 3;
 /// A check in the near cache is repeated after 2 to this power microseconds, so that its generation keys count as used.
 const RECHECK_BITS: u32 = 17;
 
-impl Reader<'_, '_> {
+impl<'py> Reader<'_, 'py> {
     /// Whether all generation keys of a hot value are unchanged.
     #[inline]
     pub(super) fn are_current(&self, stamps: &Stamps) -> bool {
@@ -84,5 +86,16 @@ impl Reader<'_, '_> {
             }
             _ => None,
         }
+    }
+
+    /// Reads a generation key for a computation, if this process has it.
+    pub(crate) fn generation(&self, key: Key<'_>) -> PyResult<Option<(Bound<'py, PyAny>, Timestamp)>> {
+        let options = Options::default();
+        Ok(
+            match self.lookup_as(key, Usage::Uncounted, None, options, |found| found)? {
+                Lookup::Hit(value, timestamp, _) => Some((value, timestamp)),
+                Lookup::Miss | Lookup::Unknown => None,
+            },
+        )
     }
 }
