@@ -118,6 +118,7 @@ __all__ = [
     "_StoredSummary",
     "_TagStamp",
     "_Turn",
+    "_Uncounted",
     "_ValueInfo",
     "_Verdict",
     "_WriteHistory",
