@@ -97,7 +97,7 @@ def assert_figures(place, **expected):
         assert found == {name: expected.get(name, 0) for name in found}
 
 
-@pytest.mark.parametrize("depth", [0, 1, 2, 5])
+@pytest.mark.parametrize("depth", [2, *(pytest.param(depth, marks=pytest.mark.slow) for depth in (0, 1, 5))])
 def test_every_figure_equals_the_true_count_of_random_calls(place, style, depth):
     names = [f"level-{letter}" for letter in "abcde"[:depth]]
     application = Application(place.cache, style, names, is_in_process=place.is_in_process)
@@ -110,6 +110,7 @@ def test_every_figure_equals_the_true_count_of_random_calls(place, style, depth)
     assert_figures(place, **application.counts)
 
 
+@pytest.mark.slow
 def test_hits_are_exact_and_timed_beyond_the_reports_first_thousand(place):
     function = place.cache.memoize(ttl=TTL, tags=["a"])(lambda: 1)
     for _ in range(3000):
