@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from .. import Cache
 from .._base.text import table
+from .._runtime.threads import run_as_daemon
 from .progress import Progress
 
 HELP: Final = "benchmark the cache on this machine against a dict of pickles"
@@ -225,7 +226,7 @@ def _rate(work: Callable[[], int], seconds: float) -> float:
             calls[index] += work()
 
     started = perf_counter()
-    threads = [threading.Thread(target=run, args=(index,), daemon=True) for index in range(THREADS)]
+    threads = [threading.Thread(target=run_as_daemon, args=(run, index), daemon=True) for index in range(THREADS)]
     for thread in threads:
         thread.start()
     for thread in threads:

@@ -38,7 +38,7 @@ class Installation(NamedTuple):
 
 
 def recorded(folder: Path) -> list[Installation]:
-    """Return the installations of the cache's workers, newest first."""
+    """Return the installations of the cache's workers, best first."""
     rows = read_json(folder / INSTALLATIONS).get("installations", [])
     return [Installation(row["python"], row["module"], row["server"]) for row in rows]
 
@@ -49,7 +49,9 @@ def record(folder: Path, installation: Installation) -> None:
     if installation in known:
         return
 
-    rows = [row._asdict() for row in (installation, *known)]
+    # A frozen program can have new paths on each run, and must not displace the installations that can supervise.
+    usable_first = sorted((installation, *known), key=lambda row: row.command("supervisor") is None)
+    rows = [row._asdict() for row in usable_first]
     # A full disk must not keep a worker from joining.
     with contextlib.suppress(OSError):
         replace_json(folder / INSTALLATIONS, {"installations": rows[:INSTALLATIONS_MAX]})

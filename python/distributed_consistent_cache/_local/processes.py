@@ -6,6 +6,7 @@ Invariant: a signal goes only to a child that has not been collected, or to a pr
 import contextlib
 import fcntl
 import os
+import re
 import select
 import signal
 import socket
@@ -142,6 +143,33 @@ class Adopted:
         # Only Linux has process namespaces. Elsewhere the lock is proof enough.
         pid = int(text)
         return pid if sys.platform != "linux" or _is_server(pid, self.lock) else None
+
+
+def end_lost_servers(folder: Path) -> None:
+    """End the servers whose pid files were deleted. Their clients would go on using them as a second cache.
+
+    Only /proc leads to them, so this finds none on other systems or in other containers.
+    """
+    place = str(folder.resolve())
+    deleted_pid_file = re.compile(rf"{re.escape(place)}/pid-(\d+) \(deleted\)")
+
+    for process in Path("/proc").glob("[0-9]*"):
+        if _target(process / "cwd") not in {place, f"{place} (deleted)"}:
+            continue
+
+        # The process may end at any time.
+        with contextlib.suppress(OSError):
+            for link in (process / "fd").iterdir():
+                match = deleted_pid_file.fullmatch(_target(link))
+                if match and link.read_bytes() == process.name.encode():
+                    Adopted(NodeFiles(folder, int(match[1])), os.open(link, os.O_RDONLY)).kill()
+                    logs.write(folder, f"the server with id {process.name} had lost its files, and was ended")
+
+
+def _target(link: Path) -> str:
+    with contextlib.suppress(OSError):
+        return str(link.readlink())
+    return ""
 
 
 def _is_server(pid: int, pid_file: int) -> bool:

@@ -42,7 +42,7 @@ from .folders import (
 )
 from .installations import Installation
 from .locks import file_id, is_held_exclusively, open_lock, try_lock
-from .processes import Adopted, Child
+from .processes import Adopted, Child, end_lost_servers
 from .server import Server, start_server
 
 # How long an unused server keeps running, so that a restarted program finds its entries.
@@ -92,6 +92,7 @@ class Supervisor:
 
         After an unexpected exception they keep running, as after any other death of this process.
         """
+        end_lost_servers(self.folder)
         self._adopt()
         has_entries = bool(self.servers)
         if not (self._start_missing() or has_entries):

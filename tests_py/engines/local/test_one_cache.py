@@ -203,3 +203,32 @@ def test_deleted_lock_file_leaves_one_supervisor_and_the_same_servers():
     wait_until(lambda: not is_alive(first))
     wait_until_healthy()
     assert of_nodes("pid") == pids
+
+
+@pytest.mark.slow
+@outside.needs("/proc")
+@pytest.mark.parametrize(("nodes", "deleted"), [(1, "folder"), (2, "folder"), (1, "pid file")])
+def test_starter_ends_unsupervised_servers_whose_files_are_deleted(nodes, deleted):
+    folder = _local.folder_of("shop")
+    with open_local("shop", nodes=nodes) as cache:
+        cache.put("price", 12, 1)
+        pids = of_nodes("pid")
+        kill_supervisor_and_watchdog()
+
+        # An operator's shell may be in the folder, with the same file open.
+        pid_file = folders.NodeFiles(folder, 0).pid_file
+        with (
+            pid_file.open() as file,
+            subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=file, cwd=folder) as shell,
+        ):
+            if deleted == "folder":
+                shutil.rmtree(folder)
+            else:
+                pid_file.unlink()
+
+            with open_local("shop", nodes=nodes) as newcomer:
+                wait_until_restored(cache, list(range(nodes)), pids)
+                wait_until(lambda: not any(map(is_alive, pids)))
+                newcomer.put("price", 13, 2)
+                wait_until(lambda: cache.get("price") == (13, 2))
+        assert shell.returncode == 0

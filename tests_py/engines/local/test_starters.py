@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from distributed_consistent_cache import CacheError, _local
+from distributed_consistent_cache._local import installations, launch
 from support import outside
 from support.connecting import open_local
 from support.helpers import wait_until
@@ -21,6 +22,7 @@ from .processes import (
     copy_package,
     kill_and_wait_for_successor,
     kill_server,
+    kill_supervisor_and_watchdog,
     log_text,
     of_nodes,
     pid_of,
@@ -187,3 +189,17 @@ def test_failing_restart_is_in_the_log_the_workers_log_and_the_status(tmp_path, 
 
         broken.unlink()
         wait_until_healthy()
+
+
+@outside.needs("/proc")
+def test_frozen_program_with_new_paths_on_each_run_restarts_the_supervisor(tmp_path, monkeypatch):
+    start_and_fill(1)
+    monkeypatch.setattr(sys, "frozen", True, raising=False)
+    for run in range(installations.INSTALLATIONS_MAX):
+        monkeypatch.setattr(launch, "MODULE", tmp_path / f"unpacked-{run}/launch.pyc")
+        open_local("shop").close()
+
+    kill_supervisor_and_watchdog()
+
+    assert rows_found() == len(ROWS)
+    wait_until_healthy()
