@@ -71,9 +71,17 @@ async def recompute(driver: Driver, key: str, factory: Callable[[], Any], policy
 
 
 async def prime(driver: Driver, key: str, value: Any, policy: Policy) -> bool:
+    """`replace_result`, except that a `bypass` block stores nothing."""
+    if is_bypassed(driver.cache):
+        await remove_results(driver, [key])
+        return False
+    return await replace_result(driver, key, value, policy)
+
+
+async def replace_result(driver: Driver, key: str, value: Any, policy: Policy) -> bool:
     """Store a value as a key's result, and return whether that worked. Either way, the old result is invalidated."""
     cache = driver.cache
-    if is_bypassed(cache) or has_written(cache):
+    if has_written(cache):
         await remove_results(driver, [key])
         return False
 
@@ -121,8 +129,7 @@ def _remove_after_writes(driver: Driver, key: str) -> None:
 async def _encoded(driver: Driver, key: str) -> bytes | None:
     """Return a key's value as it is stored, or None."""
     with contextlib.suppress(CacheError):
-        value, timestamp = await driver.get(key)
+        value, timestamp = await driver.get_uncounted(key)
         if timestamp >= 0:
-            _StatsOps.add_repeated_hits(driver.cache, key, 1)
             return await driver.serialize(lambda: _FillOps.encode(driver.cache, value))
     return None

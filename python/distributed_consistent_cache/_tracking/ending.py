@@ -13,6 +13,7 @@ import time
 from typing import TYPE_CHECKING, Any, Final
 
 from .._base import misses
+from .._base.counting import uncounted
 from .._core import CacheError, ClosedError, SerializationError, ValueTooLargeError, _CacheInfo
 from .._drivers.sync_driver import SyncDriver, run_sync
 from .._operations import single_trip
@@ -51,6 +52,7 @@ class Ending:
         # Each put with whether the transaction had deleted its key before.
         self._puts: dict[Put, bool] = {}
         self._removed: list[str] = []
+        self._possible_locks = changes.possible_locks
         self._stored: list[str] = []
         for key, key_changes in changes.keys.items() if has_changed else ():
             was_deleted = key_changes[0] is Applied.INVALIDATION
@@ -98,6 +100,12 @@ class Ending:
             view.note_deleted(self.cache, self._cleared, are_prefixes=True)
 
     async def _remove_again(self, driver: Driver) -> None:
+        if suspects := [key for key in self._removed if key in self._possible_locks]:
+            # The next holder keeps its lock.
+            locks = await history.locks_among(driver, suspects)
+            taken = locks.certain | locks.possible
+            self._removed = [key for key in self._removed if key not in taken]
+
         records = [history.record_key(Event.DELETED, key) for key in self._removed]
         await single_trip.record_deletes(driver, self._removed, [False] * len(self._removed))
         await driver.remove_many([*records, *self._removed])
@@ -169,7 +177,8 @@ async def _read_entries(driver: Driver, keys: list[str]) -> dict[str, tuple[Any,
     """Return the value and the remaining TTL of those keys that have a value."""
     entries = {}
     with contextlib.suppress(CacheError):
-        found = await driver.get_many(keys) if keys else {}
+        with uncounted():
+            found = await driver.get_many(keys) if keys else {}
         for key, (value, _) in found.items():
             if (ttl := await driver.ttl(key)) != view.MISS:
                 entries[key] = value, math.inf if ttl is None else max(ttl, _TTL_MIN_SECONDS)

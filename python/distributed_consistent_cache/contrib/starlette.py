@@ -13,6 +13,7 @@ later response has withdrawn it.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from contextlib import contextmanager
 from functools import partial
@@ -24,7 +25,7 @@ from .._compute.dependencies import Dependencies
 from .._compute.fills import Fills
 from .._compute.get_or_compute import resolve
 from .._compute.policy import Policy
-from .._core import Cache, CacheError, _parse_setting
+from .._core import Cache, CacheError, _parse_setting, _StatsOps
 from .._drivers.async_driver import AsyncDriver
 from .._drivers.event_loop import running_loop
 from .._drivers.runner import Raised, run_async
@@ -75,7 +76,8 @@ class CacheMiddleware:
 
     It supports `Vary`, `HEAD`, `If-None-Match` and `If-Modified-Since`, and adds a missing `ETag`. A request with
     `no-cache` refreshes the page, and one with `only-if-cached` gets the page or a 504. Other age directives in
-    requests are ignored. An expired page is rendered again, not revalidated.
+    requests are ignored. An expired page is rendered again, not revalidated. If the app answers a `HEAD` with another
+    `ETag`, `Last-Modified` or `Content-Length`, the page is deleted.
 
     With `stale-if-error=600`, a page is kept ten minutes longer. It is then sent in place of an exception or a 500,
     502, 503 or 504, unless it was invalidated or has `must-revalidate`. Each request still tries the app, and can ask
@@ -168,6 +170,9 @@ class CacheMiddleware:
         if request.matches(first):
             return _Stored(request.key, first, {request.key: first})
 
+        # The request counts once, by the read of its own variant.
+        with contextlib.suppress(CacheError):
+            _StatsOps.undo_get(self.cache.cache, request.key, is_hit=True)
         key = request.variant_key(first)
         page = await self._get(key)
         if page is None or not request.matches(page):
@@ -329,6 +334,10 @@ def _withdrawn_keys(request: Request, stored: _Stored, start: Message) -> list[s
     now = time.time()
     status = start["status"]
     keys = [key for key, page in stored.by_key.items() if request.withdraws(page, status, now)]
+
+    has_no_body = status == 304 or (request.method == "HEAD" and stored.key in keys)
+    if has_no_body and stored.page is not None and stored.page.is_outdated_by(status, start["headers"]):
+        return list({*keys, stored.key})
 
     if keys and request.is_cacheable and request.draft(status, start["headers"], now, now) is not None:
         # The response to a GET overwrites its page. That to a HEAD confirms the page, if it has the same status.

@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use super::Client;
 use crate::backend::tombstones::{TombstoneTtl, warn_of_spent_budget};
-use crate::backend::{Allowance, Backend, WriteOptions};
+use crate::backend::{Allowance, Backend, Replica, ServerState, WriteOptions};
 use crate::protocol::budget::{Reservation, Term};
 use crate::protocol::request::{Memory, Request, Response};
 use dcc_core::model::key::Key;
@@ -28,6 +28,9 @@ const FREE_MEMORY_DIVISOR: u64 = 8;
 
 /// On a full server, it is this fraction of all memory.
 const FULL_MEMORY_DIVISOR: u64 = 100;
+
+/// The budget on a server that does not report its limit. That is 2 % of the smallest hosted plans.
+const UNKNOWN_MEMORY_BUDGET_BYTES: u64 = 512 << 10;
 
 /// A process may owe this fraction of a budget. The budget shrinks with the free memory, so processes that end with a
 /// debt do not fill a server either.
@@ -131,6 +134,13 @@ impl<B: Backend> Client<B> {
         results.iter().all(Result::is_ok)
     }
 
+    /// The replicas of each key's overflow record in a fleet, which makes no native deletes and so has only one kind.
+    pub(super) async fn inspect_overflow_records(&self, keys: &[Key<'_>]) -> Vec<Vec<Replica>> {
+        let names: Vec<_> = keys.iter().map(|&key| overflow_name(key, Overflow::Compared)).collect();
+        let records: Vec<_> = names.iter().map(|name| Key::stored(name)).collect();
+        self.backend.inspect(&records).await
+    }
+
     /// Takes memory from a budget. Returns whether there was enough.
     async fn spend(&self, term: Term, bytes: u64, key: Key<'_>) -> bool {
         let now_us = self.backend.now_us();
@@ -189,8 +199,8 @@ impl<B: Backend> Client<B> {
 
         // Keys spread evenly over the servers, so the fullest one decides.
         let roster = self.backend.roster();
-        let memories = roster.servers.iter().filter_map(|server| server.memory.as_ref());
-        let Some(bytes) = memories.map(budget_bytes).min() else {
+        let budget_of = |server: &ServerState| server.memory.as_ref().map_or(UNKNOWN_MEMORY_BUDGET_BYTES, budget_bytes);
+        let Some(bytes) = roster.confirmed().map(budget_of).min() else {
             return u64::MAX;
         };
 

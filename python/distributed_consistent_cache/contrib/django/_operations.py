@@ -12,6 +12,7 @@ import math
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ..._base import misses
+from ..._base.counting import uncounted
 from ..._base.serialized import original
 from ..._core import CacheError, _SerializedOnce
 from ..._operations.cas import Increment, read_or_skip
@@ -19,6 +20,7 @@ from ..._operations.entries import Entries
 from ..._transactions import view
 from ..._transactions.state import suspended
 from .._full_server import did_not_fit
+from .._retries import Kind, tried_as
 from ._sessions import is_session_call
 
 if TYPE_CHECKING:
@@ -41,7 +43,8 @@ class Operations(Entries):
     skips_unreadable = True
 
     async def present(self, keys: Collection[str]) -> list[str]:
-        return list(await self.driver.get_many(keys))
+        with uncounted():
+            return list(await self.driver.get_many(keys))
 
     async def get_values(self, names: Mapping[str, str]) -> dict[str, Any]:
         """Return the values that are present. `names` maps each full key to its key in the result."""
@@ -69,6 +72,7 @@ class Operations(Entries):
         ms = await self.remaining_ms(key)
         return None if ms is None else (ms + 500) // 1000
 
+    @tried_as(Kind.SET)
     async def set(self, key: str, value: Any, ttl: Any = None) -> bool:
         if ttl <= 0:
             return await self.delete(key)
@@ -80,6 +84,7 @@ class Operations(Entries):
                 await self.remove(key)
             raise
 
+    @tried_as(Kind.SET_MANY)
     async def set_many(self, items: Mapping[str, Any], ttl: Any = None) -> list[str]:
         if ttl <= 0:
             await self.remove_many(items)
@@ -91,6 +96,7 @@ class Operations(Entries):
                 await self.remove_many(items)
             raise
 
+    @tried_as(Kind.ONCE)
     async def add(self, key: str, value: Any, ttl: Any = None, write_quorum: Any = None) -> bool:
         if ttl <= 0:
             return not (await read_or_skip(self.driver, key)).is_present
@@ -102,8 +108,8 @@ class Operations(Entries):
 
     async def get_or_add(self, key: str, value: Any, ttl: float) -> Any:
         """Return a key's value, after adding this one if it had none."""
-        if (entry := await read_or_skip(self.driver, key, None)).is_present:
-            return entry.value
+        if found := await self.driver.get_many([key]):
+            return found[key][0]
         if await self._add_unguarded(key, _SerializedOnce(value), ttl):
             return value
 
@@ -117,9 +123,11 @@ class Operations(Entries):
             misses.note_misses(self.driver.cache, (), [key], misses.LostCounter(value, ttl))
         return False
 
+    @tried_as(Kind.CHANGE)
     async def replace(self, key: str, value: Any, ttl: Any = None, write_quorum: Any = None) -> bool:
         return await (self.delete(key) if ttl <= 0 else super().replace(key, value, ttl))
 
+    @tried_as(Kind.ONCE)
     async def incr_number(self, key: str, delta: int, creates: bool, asks_server: bool = True) -> Any:
         """Return the sum, or None for an absent key unless `creates` is set. The key keeps its remaining TTL."""
         increment = Increment(delta, math.inf, None, creates, False, asks_server)
@@ -130,6 +138,7 @@ class Operations(Entries):
             total = await self.increment(key, increment)
         return total
 
+    @tried_as(Kind.CHANGE)
     async def touch(self, key: str, ttl: Any) -> bool:
         if ttl <= 0:
             return await self.delete(key)
@@ -137,10 +146,12 @@ class Operations(Entries):
             self._end_miss(key)
         return is_present
 
+    @tried_as(Kind.CHANGE)
     async def persist(self, key: str) -> bool:
         """Remove the TTL. Returns whether there was one."""
         return bool(await self.remaining_ms(key)) and await self.driver.touch(key, math.inf)
 
+    @tried_as(Kind.ONCE)
     async def rename(self, key: str, new_key: str) -> bool:
         """Move a value and its TTL to another key, not atomically. Returns whether it was present."""
         cache = self.driver.cache
@@ -159,8 +170,10 @@ class Operations(Entries):
             await self.remove(key)
         return entry.is_present
 
+    @tried_as(Kind.DELETE)
     async def delete(self, key: str, releases: list[bool] | None = None) -> bool:
         return bool(await self.remove_and_count([key], releases))
 
+    @tried_as(Kind.DELETE_MANY)
     async def delete_many(self, keys: Collection[str]) -> int | None:
         return await self.remove_and_count(keys) if keys else None
