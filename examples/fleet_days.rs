@@ -36,6 +36,9 @@ fn main() {
     let mut events = 0;
     let mut writes = 0;
     let mut hits = 0;
+    let mut calm = 0;
+    let mut at_risk = 0;
+    let mut excused = 0;
     for seed in first..first + seeds {
         match if is_deployment {
             deployment::run(seed, workload)
@@ -46,6 +49,9 @@ fn main() {
                 events += counts.events;
                 writes += counts.writes;
                 hits += counts.hits;
+                calm += counts.calm_seeds;
+                at_risk += counts.reads_at_risk;
+                excused += counts.reads_excused;
             }
             Err(violation) => {
                 broken += 1;
@@ -55,5 +61,6 @@ fn main() {
     }
     let took = began.elapsed().as_secs_f64();
     println!("{seeds} seeds, {broken} broken, {events} events, {writes} writes, {hits} hits, {took:.1} s");
+    println!("{calm} calm seeds, {excused} of {at_risk} reads that could be stale were not judged");
     std::process::exit(i32::from(broken > 0));
 }

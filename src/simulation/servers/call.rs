@@ -91,7 +91,7 @@ impl Call {
     }
 }
 
-/// Which calls a seed makes. Its servers, clients and faults are the same for both.
+/// Which calls a seed makes. Its servers, clients and faults are the same for both, unless it is calm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Workload {
     /// Only those of the simulator's own plan. A seed that failed with them is kept as a test with them.
@@ -101,6 +101,12 @@ pub enum Workload {
 }
 
 impl Workload {
+    /// Whether a seed is calm: servers have room, clocks agree, and no fault loses the last replica of a write. The oracles
+    /// then excuse nothing. Two of any five consecutive seeds are calm.
+    pub(super) const fn is_calm(self, seed: u64) -> bool {
+        matches!((self, seed % 5), (Self::Full, 1 | 2))
+    }
+
     /// The calls that come on top of a plan: the time, the client and the call. They have their own random stream, so that they
     /// do not change the plan. A seed enables only some kinds.
     pub(super) fn calls(

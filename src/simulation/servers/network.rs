@@ -141,6 +141,8 @@ pub(super) struct Network<S: ServerSet> {
     pub(super) common_oracle: CommonOracle,
     pub(super) listeners: Listeners,
     pub(super) counts: Counts,
+    /// See [`Workload::is_calm`](super::Workload::is_calm).
+    pub(super) is_calm: bool,
     /// Every fault has ended by this time, if that is planned.
     pub(super) faults_end_us: u64,
     pub(super) idle: IdlePeriods,
@@ -168,6 +170,7 @@ impl<S: ServerSet> Network<S> {
             common_oracle: CommonOracle::default(),
             listeners: Listeners::default(),
             counts: Counts::default(),
+            is_calm: false,
             idle: IdlePeriods::default(),
             faults_end_us: u64::MAX,
             loss: MessageLoss::default(),

@@ -92,6 +92,12 @@ pub(super) trait CallObserver: ServerSet {
 
     /// Whether nothing has happened so far that may lose a write.
     fn is_undisturbed(network: &Network<Self>) -> bool;
+
+    /// The time from which no write of a key can have been lost or hidden: 0 without a fault, and in the future until the
+    /// clients have recovered from the last one. S3 to S6 judge the calls that began from then on.
+    fn undisturbed_from_us(network: &Network<Self>, _key: &[u8]) -> u64 {
+        if Self::is_undisturbed(network) { 0 } else { u64::MAX }
+    }
 }
 
 /// What the tasks of one client share.

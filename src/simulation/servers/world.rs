@@ -121,6 +121,7 @@ impl<S: Simulator> World<S> {
             Some(violation) => Err(self.with_faults(violation)),
             None => Ok(Counts {
                 node_us,
+                calm_seeds: u64::from(network.is_calm),
                 ..network.counts
             }),
         }

@@ -104,6 +104,12 @@ pub struct Counts {
     pub recent_keys: u64,
     /// Those that were lost.
     pub recent_keys_lost: u64,
+    /// 1 for a calm run of servers, in which the oracle excuses nothing.
+    pub calm_seeds: u64,
+    /// Reads from servers that could be stale: an earlier value of the key was replaced over `staleness` ago.
+    pub reads_at_risk: u64,
+    /// Those in which the oracle would have excused that earlier value.
+    pub reads_excused: u64,
     /// How often a node was detected as outgrown, or as having room again.
     pub outgrown: u64,
     /// Virtual microseconds, summed over all nodes.
@@ -115,6 +121,13 @@ pub struct Counts {
 }
 
 impl Counts {
+    /// Counts a read that could be stale. `is_excused`: the oracle would accept the key's previous value.
+    #[cfg(feature = "fleet")]
+    pub(crate) fn add_read_at_risk(&mut self, is_excused: bool) {
+        self.reads_at_risk += 1;
+        self.reads_excused += u64::from(is_excused);
+    }
+
     /// Mixes a word into the hash of all events.
     pub(crate) const fn add_to_trace(&mut self, word: u64) {
         self.trace = (self.trace ^ word).wrapping_mul(0x9E37_79B9_7F4A_7C15).rotate_left(23);
