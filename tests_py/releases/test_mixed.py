@@ -91,7 +91,6 @@ def test_first_write_after_the_other_releases_clear_finds_no_value():
     with own_site("single") as ((server,), start), start(OLD) as old, start(NEW) as new:
         # No client can sweep, so the cleared records stay.
         server.ask("SET", "dcc:~repairs", "another client", "EX", 600)
-        wait_until(lambda: server.ask("HEXISTS", server_dump.METADATA_KEY, "sweep"))
 
         for writer, other in itertools.permutations([old, new]):
             counter, lock = new_key(), new_key()

@@ -5,7 +5,7 @@ may have been evicted. So on servers each clear also overwrites one of a fixed n
 tag's hash. In the process, one timestamp stands for all tags.
 
 Invariant: a group key that is older than a computation shows that none of its tags was cleared since. A missing one
-shows nothing. Release 0.2.0 writes no group keys, so its clears count only while the server keeps them.
+shows nothing.
 """
 
 from __future__ import annotations

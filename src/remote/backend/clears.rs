@@ -9,7 +9,7 @@
 //! The lead covers earlier writes of clients whose clocks are a little ahead. The call then waits until its date has
 //! passed, like the commit wait of Spanner (Corbett et al., 2012). A client that knows the clear dates its writes after
 //! it. One that does not may still act on a covered record, so what it derives from a read is dated back: see
-//! [`UNKNOWN_CLEAR_MAX_MS`](crate::protocol::record::UNKNOWN_CLEAR_MAX_MS).
+//! [`origin_ms`](super::writes::origin_ms), and `increment.lua` for a sum. So a clear also covers those if it arrives late.
 //!
 //! Invariant: a clear covers every write that began before it, and none that began after it returned.
 
@@ -22,35 +22,28 @@ use dcc_core::model::version::Timestamp;
 /// How often a clear is repeated when it loses to a concurrent clear.
 pub(crate) const TRIES: u32 = 4;
 
-/// The usual lead: twice the error that a client tolerates in its write times.
+/// How far ahead a clear is dated: twice the error that a client tolerates in its write times.
 pub(crate) const LEAD_MS: u64 = 2 * OFFSET_JITTER_US / 1000;
 
-/// The lead in a fleet, which cannot tell whether it has clients before 0.4.0. Those tolerate an error of 50 ms.
-pub(crate) const FLEET_LEAD_MS: u64 = 60;
-
-/// The lead while a deployment has clients before 0.4.0. They date nothing back, so the clear must cover whatever they
-/// write until they learn of it. The call does not wait for this date.
-pub(crate) const LEGACY_LEAD_MS: u64 = AHEAD_MAX_MS;
-
 /// The date for a clear that the application called `late_us` ago, unless an earlier clear is dated later.
-fn date_ms(backend: &impl Backend, lead_ms: u64, late_us: u64) -> u64 {
+fn date_ms(backend: &impl Backend, late_us: u64) -> u64 {
     let clock = &backend.shared().clock;
     let fastest_us = (backend.time_us() + clock.uncertainty_us()).saturating_sub(late_us);
     let lifetime_ms = backend.now_ms().saturating_sub(late_us / 1000);
     let reached_us = clock.reached_us(backend.now_us().saturating_sub(late_us));
-    (fastest_us.max(reached_us) / 1000 + lead_ms).max(lifetime_ms)
+    (fastest_us.max(reached_us) / 1000 + LEAD_MS).max(lifetime_ms)
 }
 
 /// The date up to which the retry of a clear will cover records. The call began at `failed_us`.
 pub(crate) fn date_of_retry_ms(backend: &impl Backend, failed_us: u64) -> u64 {
     let after_known_ms = backend.last_clear().map_or(0, |known| known.written_ms + 1);
-    date_ms(backend, FLEET_LEAD_MS, backend.now_us().saturating_sub(failed_us)).max(after_known_ms)
+    date_ms(backend, backend.now_us().saturating_sub(failed_us)).max(after_known_ms)
 }
 
 /// The record for a clear that the application called `late_us` ago. Only a retry is late.
-pub(crate) fn next_record(backend: &impl Backend, lead_ms: u64, late_us: u64) -> Header {
+pub(crate) fn next_record(backend: &impl Backend, late_us: u64) -> Header {
     let time_us = backend.time_us();
-    let written_ms = date_ms(backend, lead_ms, late_us);
+    let written_ms = date_ms(backend, late_us);
 
     let known = backend.last_clear();
     let has_begun_since = |known: &Header| (written_ms * 1000..=time_us).contains(&known.version.timestamp.get());
@@ -71,13 +64,13 @@ pub(crate) fn next_record(backend: &impl Backend, lead_ms: u64, late_us: u64) ->
 
 /// How long it takes until every client dates its writes after the clear that was just stored.
 ///
-/// A date that is further ahead than the usual lead is not waited for. Writers then learn of the clear from their first
+/// A date that is further ahead than the lead is not waited for. Writers then learn of the clear from their first
 /// write, and repeat that.
 pub(crate) fn wait_us(backend: &impl Backend) -> u64 {
     let date_us = backend
         .last_clear()
         .map_or(0, |cleared| (cleared.written_ms + 1) * 1000);
-    let lead_max_us = backend.shared().clock.uncertainty_us() + (FLEET_LEAD_MS + 1) * 1000;
+    let lead_max_us = backend.shared().clock.uncertainty_us() + (LEAD_MS + 1) * 1000;
     let remaining_us = (date_us + OFFSET_JITTER_US).saturating_sub(backend.time_us());
 
     remaining_us.min(lead_max_us + OFFSET_JITTER_US)

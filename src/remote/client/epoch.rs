@@ -64,6 +64,22 @@ impl<B: Backend> Client<B> {
         }
     }
 
+    /// Begins an epoch and stores it, because a clear has only now arrived. Other clients may have computed results from
+    /// the values that it covers. A client of 0.4.0 also dates a slow result too late for the clear record.
+    pub(super) async fn begin_epoch_for_late_clear(&self) {
+        let backend = &self.backend;
+        let shared = backend.shared();
+        shared.advance_epoch(backend.time_us() + shared.clock.spread_us());
+        log::warn!(target: EPOCH_LOG_TARGET,
+            "new epoch: a clear() that had failed has reached the servers, so all computed results are now misses; values \
+             that were stored after the call stay"
+        );
+
+        // The heartbeat finds the servers' epochs outdated. The process may end before the next one.
+        backend.heartbeat().await;
+        self.update_epoch(backend.now_us(), |_| true).await;
+    }
+
     /// Makes a decision that is due now, in a call that would otherwise have to distrust every result. A decision may
     /// ask its server, so the call makes only those for the owners of its keys.
     #[inline]

@@ -213,6 +213,9 @@ impl<B: Backend> Client<B> {
 
         // A clear record that one server has stored is spread to the others.
         if let Ok(()) | Err(Error::Quorum { reached: 1.., .. }) = result {
+            if failed_us.is_some() {
+                Box::pin(self.begin_epoch_for_late_clear()).await;
+            }
             journal.note_cleared(began_us);
         } else {
             journal.request_clear(began_us);

@@ -226,7 +226,7 @@ impl<B: Backend> Client<B> {
             && (epoch.is_undecided() || self.is_epoch_due() || header.version.timestamp.get() <= epoch.began_us())
     }
 
-    /// Turns results of an earlier epoch into misses. It also removes them, so that scripts and older releases agree.
+    /// Turns results of an earlier epoch into misses. It also removes them, so that scripts agree.
     pub(super) async fn remove_before_epoch(&self, keys: &[Key<'_>], outcomes: &mut Outcomes) {
         self.decide_epoch(keys).await;
 

@@ -40,23 +40,19 @@ impl<T: Transport> Deployment<T> {
     /// Stores a new clear record on every primary. If only some store it, the call fails, because a client that reaches
     /// only the others still reads the cleared records. [`Deployment::maintain`] then copies the clear record to them.
     pub(super) async fn store_clear(&self, late_us: u64) -> Result<(), Error> {
-        let mut lead_ms = self.clear_lead_ms();
-
         for tries_left in (0..clears::TRIES).rev() {
-            let clear = clears::next_record(self, lead_ms, late_us);
+            let clear = clears::next_record(self, late_us);
             let metadata_keys = self.metadata_keys();
             let requests = metadata_keys
                 .iter()
-                .flat_map(|&metadata| [Request::ReadClearState(metadata), Request::Clear(metadata, clear)])
+                .map(|&metadata| Request::Clear(metadata, clear))
                 .collect();
             let replies = self.route(requests, RouteMode::Plain).await;
 
-            let sent_lead_ms = lead_ms;
             let mut stored = Vec::new();
             let mut error = Error::NoLiveNode;
             for RoutedReply { server, response, .. } in replies {
                 match response {
-                    Ok(Response::ClearState(state)) if state.has_legacy_clients => lead_ms = clears::LEGACY_LEAD_MS,
                     Ok(Response::Cleared(record)) => stored.push(record),
                     Ok(Response::Failed(why)) => {
                         error = Error::Server {
@@ -76,9 +72,8 @@ impl<T: Transport> Deployment<T> {
 
             let latest = *stored.iter().max_by_key(|record| record.written_ms).ok_or(error)?;
             self.update(|layout| layout.note_clear(latest));
-            if (latest != clear || lead_ms != sent_lead_ms) && tries_left > 0 {
-                // A concurrent clear won, and writes since then must be cleared too. Or a client before 0.4.0 has
-                // started since the last heartbeat.
+            if latest != clear && tries_left > 0 {
+                // A concurrent clear won, and writes since then must be cleared too.
                 continue;
             }
             if stored.len() < metadata_keys.len() {
@@ -90,17 +85,6 @@ impl<T: Transport> Deployment<T> {
             break;
         }
         Ok(())
-    }
-
-    /// How far ahead a clear must be dated, as far as the last heartbeat showed.
-    fn clear_lead_ms(&self) -> u64 {
-        let layout = self.layout.load();
-        let mut states = layout.primaries.iter().filter_map(|primary| primary.clear_state);
-        if states.any(|state| state.has_legacy_clients) {
-            clears::LEGACY_LEAD_MS
-        } else {
-            clears::LEAD_MS
-        }
     }
 
     fn metadata_keys(&self) -> Vec<MetadataKey> {

@@ -19,7 +19,7 @@ use super::write::{may_leave_generation_key, write_error};
 use crate::backend::tombstones::RECORDED_TOMBSTONE_MS;
 use crate::backend::{Allowance, Backend, NativeDelete, Reads, WriteOptions, WriteOutcome, writes};
 use crate::protocol::put::{Overwrite, REPLACING_TOMBSTONE_MS};
-use crate::protocol::record::Header;
+use crate::protocol::record::{Header, Record};
 use crate::protocol::request::{Request, Response};
 use crate::protocol::transport::Transport;
 use dcc_core::model::error::Error;
@@ -38,10 +38,10 @@ pub(super) struct NativeDeletes {
     has_large_values: AtomicBool,
 }
 
-/// The header of the record that an overwrite has replaced.
-fn replaced(reply: &RoutedReply) -> Option<Header> {
+/// The record that an overwrite has replaced.
+fn replaced(reply: &RoutedReply) -> Option<&Record<'static>> {
     match &reply.response {
-        Ok(Response::Record(record)) => record.as_ref().map(|record| record.header),
+        Ok(Response::Record(record)) => record.as_ref(),
         _ => None,
     }
 }
@@ -98,7 +98,9 @@ impl<T: Transport> Deployment<T> {
             Box::pin(self.delete_again(vec![generation_key()])).await;
         }
 
-        let held = held[1].filter(|held| !held.is_cleared_by(self.last_clear()));
+        let held = held[1]
+            .map(|held| held.header)
+            .filter(|held| !held.is_cleared_by(self.last_clear()));
         let outcome = WriteOutcome {
             version: headers[1].version,
             newest: true,
@@ -142,10 +144,10 @@ impl<T: Transport> Deployment<T> {
     }
 
     /// The header that the put script would have stored for a tombstone, in place of `held`.
-    fn scripted_header(&self, sent: Header, held: Option<Header>) -> Header {
+    fn scripted_header(&self, sent: Header, held: Option<&Record<'_>>) -> Header {
         let cleared = self.last_clear();
-        let counts = |held: &Header| !held.is_cleared_by(cleared) && !held.is_before_clock_step(self.time_us());
-        let held = held.filter(counts);
+        let held = held.filter(|held| !held.header_for_clock_step().is_before_clock_step(self.time_us()));
+        let held = held.map(|held| held.header).filter(|held| !held.is_cleared_by(cleared));
 
         let mut header = sent.removing(held);
         header.written_ms = writes::written_ms(sent.written_ms, cleared, &WriteOptions::default());

@@ -283,7 +283,7 @@ impl<T: Transport> Fleet<T> {
         for _ in 0..clears::TRIES {
             let view = self.view();
             let mut fan_out = FanOut::default();
-            let clear = clears::next_record(self, clears::FLEET_LEAD_MS, late_us);
+            let clear = clears::next_record(self, late_us);
             for server in view.up() {
                 fan_out.add(server, 0, Request::Clear(0, clear));
             }

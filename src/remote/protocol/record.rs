@@ -19,6 +19,7 @@ use dcc_core::model::hybrid_clock::CLOCK_TIMESTAMP_MIN_US;
 use dcc_core::model::lifetime::Lifetime;
 use dcc_core::model::value::Form;
 use dcc_core::model::version::{DIGEST_BITS, Kind, Timestamp, Version, digest_of};
+use dcc_core::values::counter::number_of;
 
 /// The size of a header.
 pub const HEADER_BYTES: usize = 31;
@@ -73,8 +74,8 @@ pub const AHEAD_MAX_MS: u64 = 5_000;
 /// A clock's timestamp is at most this much later than its write time: the clock may have followed a faster one.
 pub(super) const CLOCK_LEAD_MAX_MS: u64 = AHEAD_MAX_MS + 1_000;
 
-/// A client that writes knows every clear that is older than this: its last heartbeat, plus a slow request. So a write
-/// that stems from an earlier read or record is dated as that was, but no further back than this.
+/// A client that writes knows every clear that is older than this: its last heartbeat, plus a slow request. So a put
+/// with a timestamp from long ago is dated this far back.
 pub const UNKNOWN_CLEAR_MAX_MS: u64 = 4_000;
 
 const WRITTEN_MAX: u64 = (1 << 48) - 1;
@@ -84,6 +85,11 @@ pub(super) const CLOCK_HIGH: u64 = CLOCK_TIMESTAMP_MIN_US.div_ceil(1 << 31);
 
 /// A flag in the form byte.
 pub(super) const HAS_TAGS: u8 = 0x80;
+
+/// The digest that `increment.lua` gives a sum: the five lowest bytes of its number.
+pub const fn digest_of_sum(number: i64) -> u64 {
+    number.cast_unsigned().swap_bytes() >> 24
+}
 
 impl Header {
     /// The header of a new write.
@@ -122,7 +128,8 @@ impl Header {
         self.version.timestamp.get() >> 31 < CLOCK_HIGH
     }
 
-    /// Whether the timestamp was in the future when it was written, as only a user's can be.
+    /// Whether the timestamp was in the future when it was written, as only a user's can be. A counter can look so:
+    /// see [`Record::header_for_clock_step`].
     pub const fn is_postdated(&self) -> bool {
         self.version.timestamp.get() > (self.written_ms + CLOCK_LEAD_MAX_MS) * 1000
     }
@@ -272,6 +279,16 @@ impl<'a> Record<'a> {
             header,
             value: Cow::Borrowed(value),
         })
+    }
+
+    /// The header by which to judge [`Header::is_before_clock_step`]. A sum has the write time of its counter's first
+    /// value, so its timestamp tells when it was written.
+    pub fn header_for_clock_step(&self) -> Header {
+        let mut header = self.header;
+        if number_of(&self.value).map(digest_of_sum) == Some(header.version.digest) {
+            header.written_ms = header.written_ms.max(header.version.timestamp.get() / 1000);
+        }
+        header
     }
 
     /// A tombstone, or another record of which only the header is known.

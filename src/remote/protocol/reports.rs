@@ -115,8 +115,7 @@ pub struct ClearState {
     pub cleared: Option<Header>,
     /// The latest sweep.
     pub sweep: Option<Sweep>,
-    /// A client before 0.4.0 has run since the last clear. Those keep their sweep in another field, which they create
-    /// within a second if it is missing.
+    /// The metadata key is from a release before 0.4.0, which kept its sweep in another field.
     pub has_legacy_clients: bool,
 }
 

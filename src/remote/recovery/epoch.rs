@@ -6,7 +6,7 @@
 //! stores the new id. A client that has just started cannot decide, so it drops the results that it reads until another
 //! has, or begins an epoch after a short wait. A server that has evicted keys and has no epoch may have evicted it, and
 //! a clear record with it. That begins an epoch too, unless this client saw a migration give the server another metadata
-//! key.
+//! key. So does the retry of a failed clear.
 //!
 //! Invariant: the epoch only grows, and a client knows a server's epoch before it reads from that server.
 

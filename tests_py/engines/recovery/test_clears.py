@@ -38,23 +38,60 @@ def test_later_writes_survive_when_the_clear_record_is_lost_and_stored_again(sit
         assert [cache.get_value(key) for key in ("page", "session", "lock", "count")] == [None, "ada", 1, 2]
 
 
+class LateClear:
+    """A clear that the servers refuse until `arrive`."""
+
+    def __init__(self, site, connect):
+        self._site = site
+        site.ask("ACL", "SETUSER", "deploy", "on", ">secret", "~*", "+@all")
+        urls = [f"unix://deploy:secret@{server.socket}" for server in site.servers]
+        self._deploy = connect(urls, replicas=len(urls))
+
+    def fail(self, seconds=1):
+        """Call `clear`, and then let time pass: a clear covers a little more than the past, for clocks that differ."""
+        self._site.ask("ACL", "SETUSER", "deploy", "-evalsha", "-eval")
+        with pytest.raises(CacheError):
+            self._deploy.clear()
+        raised_us = self._deploy.now()
+        wait_until(lambda: self._deploy.now() > raised_us + seconds * 1_000_000)
+
+    def arrive(self):
+        self._site.ask("ACL", "SETUSER", "deploy", "+@all")
+        assert self._deploy.wait_for_invalidations(60)
+
+
 def test_retried_clear_spares_what_was_written_after_it_raised(site, connect):
-    site.ask("ACL", "SETUSER", "deploy", "on", ">secret", "~*", "+@all")
-    deploy = connect([f"unix://deploy:secret@{server.socket}" for server in site.servers], replicas=len(site.servers))
+    clear = LateClear(site, connect)
     worker = site.connect(near=None)
     worker.set("page", "old")
-
-    site.ask("ACL", "SETUSER", "deploy", "-evalsha", "-eval")
-    with pytest.raises(CacheError):
-        deploy.clear()
-    raised_us = worker.now()
-    # A clear covers a little more than the past, for clocks that differ.
-    wait_until(lambda: worker.now() > raised_us + 1_000_000)
+    clear.fail()
     worker.set("session", "ada")
 
-    site.ask("ACL", "SETUSER", "deploy", "+@all")
+    clear.arrive()
     wait_until(lambda: worker.get_value("page") is None)
     assert worker.get_value("session") == "ada"
+
+
+@pytest.mark.slow
+def test_retried_clear_covers_all_that_stems_from_before_it(site, connect):
+    clear = LateClear(site, connect)
+    worker = site.connect(near=None)
+    worker.set("price", "old")
+    worker.incr("visits", 1000)
+    read_us = worker.now()
+
+    worker.get_or_compute("slow result", lambda: clear.fail(seconds=5) or "old", ttl=600)
+    worker.get_or_compute("result of a cleared value", lambda: worker.get_value("price"), ttl=600)
+    assert worker.put("slow put", "old", read_us)
+    assert [worker.incr("visits"), worker.incr("new counter"), worker.incr("new counter")] == [1001, 1, 2]
+
+    clear.arrive()
+    wait_until(lambda: worker.get_value("price") is None)
+    run_background_ticks(worker, 2)
+    cleared = ["slow result", "result of a cleared value", "slow put", "visits"]
+    for reader in (worker, site.connect()):
+        assert [key for key in cleared if reader.get_value(key) is not None] == []
+        assert reader.get_value("new counter") == 2
 
 
 def test_first_write_after_a_clear_of_another_client_is_sent_once(start):

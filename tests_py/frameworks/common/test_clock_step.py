@@ -127,6 +127,24 @@ def test_counter_counts_and_can_be_touched_and_reset(site):
     assert site.cache.incr("deleted") == 1
 
 
+@pytest.mark.parametrize("worker", ["new"])
+@pytest.mark.parametrize("site", [3600], indirect=True)
+def test_long_lived_counter_can_be_reset_deleted_and_cleared(site, server):
+    """A sum keeps its counter's write time, so its timestamp looks like one that a user has dated ahead."""
+    keys = ["reset", "deleted", "cleared"]
+    site.django.set_many(dict.fromkeys(keys, 5), TTL)
+    created_us = site.cache.now()
+    server.shift(3700)
+    wait_until(lambda: site.cache.now() > created_us + 90_000_000)
+    assert [site.django.incr(key) for key in keys] == [6, 6, 6]
+    site.step_back()
+
+    assert (site.django.set("reset", 0, TTL), site.django.incr("reset")) == (True, 1)
+    assert (site.django.delete("deleted"), site.django.add("deleted", 0, TTL)) == (True, True)
+    site.django.clear()
+    wait_until(lambda: site.django.get("cleared") is None)
+
+
 def test_result_is_cached_again_after_its_tag_was_cleared(site):
     site.cache.get_or_compute("page", lambda: "old", ttl=TTL, tags=["news"])
     site.step_back()

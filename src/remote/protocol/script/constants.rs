@@ -4,7 +4,7 @@ use crate::protocol::edit::TOUCH_SLACK_MS;
 use crate::protocol::put::{SIMILAR_SIZE_BYTES, SIMILAR_SIZE_DIVISOR};
 use crate::protocol::record::{
     CLOCK_HIGH, CLOCK_LEAD_MAX_MS, DIGEST, EXPIRED_GRACE_MIN_MS, EXPIRED_GRACE_MS, FORM, HAS_TAGS, HEADER_BYTES,
-    Header, LIFETIME, MAGIC, SHORT_RECORD_BYTES, STAMP, UNKNOWN_CLEAR_MAX_MS, WRITTEN,
+    Header, LIFETIME, MAGIC, SHORT_RECORD_BYTES, STAMP, WRITTEN,
 };
 use crate::protocol::request::{AHEAD_MAX_MS, FILL_LEASE_MS, HINTS_MAX, PLACEHOLDER_MS, REPLACING_TOMBSTONE_MS};
 use dcc_core::model::generation_key;
@@ -58,7 +58,6 @@ pub(super) fn constants() -> Vec<(&'static str, String)> {
         ("AHEAD_MAX_US", AHEAD_MAX_MS * 1000),
         ("CLOCK_LEAD_MAX_MS", CLOCK_LEAD_MAX_MS),
         ("REPLACING_TOMBSTONE_MS", REPLACING_TOMBSTONE_MS),
-        ("UNKNOWN_CLEAR_MAX_MS", UNKNOWN_CLEAR_MAX_MS),
         ("NEVER_MS", never_ms),
         // The count of shortenings has the bits above the expiry time. This is its lowest bit, in the upper word.
         ("SHORTENED_UNIT", (never_ms + 1) >> u32::BITS),

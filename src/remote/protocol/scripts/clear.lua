@@ -6,6 +6,4 @@ local known = redis.call('HGET', KEYS[1], 'cleared')
 if known and written_ms(known) >= written_ms(ARGV[1]) then return known end
 even_if_full(KEYS[1])
 redis.call('HSET', KEYS[1], 'cleared', ARGV[1])
--- Running clients before 0.4.0 set this field again, so the next clear can tell whether there are any.
-redis.call('HDEL', KEYS[1], 'sweep')
 return ARGV[1]

@@ -50,10 +50,8 @@ if has_value then
   if sum_high >= 2^31 or sum_high < -2^31 then return '0' .. header_in(held) end
   -- A counter is a stored value, also if it began as a computed result.
   lifetime = stored_lifetime_bytes(held)
-  -- A clear that the client does not know yet must cover the sum if it covers the counter.
-  local earliest_ms = written_ms(new) - $UNKNOWN_CLEAR_MAX_MS
-  local dated = written_ms(held) >= earliest_ms and held or with_written_ms(new, earliest_ms)
-  written = written_bytes(dated)
+  -- A clear that is unknown or has yet to arrive must cover the sum if it covers the counter.
+  written = written_bytes(held)
 end
 
 local stamp, sum = struct.pack('>I4I4', high, low), struct.pack('<I4i4', sum_low, sum_high)

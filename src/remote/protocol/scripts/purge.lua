@@ -5,5 +5,5 @@
 local function now_us() return timestamp_us(ARGV[1]) end
 
 local held = header_of(KEYS[1])
-if held and (is_cleared(held, ARGV[1]) or is_before_clock_step(held, now_us)) then redis.call('UNLINK', KEYS[1]) end
+if held and (is_cleared(held, ARGV[1]) or before_clock_step(KEYS[1], held, now_us)) then redis.call('UNLINK', KEYS[1]) end
 return 0

@@ -108,8 +108,8 @@ local function put(key, record, keep_ms, condition)
   end
 
   -- The replicas of a fleet must all apply one order, whatever their clocks say.
-  local has_stepped = held and not has_metadata and (by_clock or is_postdated(new)) and is_before_clock_step(held, now_us)
-  if has_stepped and by_clock then return write(key, record, keep_ms, held, is_copy) or 'replaced' .. held end
+  local stepped = held and not has_metadata and (by_clock or is_postdated(new)) and before_clock_step(key, held, now_us)
+  if stepped and by_clock then return write(key, record, keep_ms, held, is_copy) or 'replaced' .. held end
 
   if condition == 'current' and held and takes_timestamp(new, held) then
     new = with_timestamp_of(new, held)
@@ -133,9 +133,8 @@ local function put(key, record, keep_ms, condition)
   local replaces_value = held and not is_tombstone(held)
   local survives_clear = replaces_value and not has_metadata and by_clock and is_plain
   -- A compare-and-swap counts up from a timestamp from before a clock step. That must not look like a user's.
-  if (survives_clear or has_stepped) and written_ms(held) > written_ms(new) then
-    record = with_written_ms(record, written_ms(held))
-  end
+  local dated = stepped or survives_clear and held
+  if dated and written_ms(dated) > written_ms(new) then record = with_written_ms(record, written_ms(dated)) end
   local failure = write(key, record, keep_ms, held, is_copy)
   if failure then return failure end
   return held or '', new

@@ -5,7 +5,7 @@ use dcc_core::model::lifetime::Lifetime;
 use dcc_core::model::version::{Timestamp, Version};
 use dcc_core::values::counter::number_of;
 use dcc_remote::protocol::edit::{Change, Claim, Edit, Edited, IfMissing, TOUCH_SLACK_MS};
-use dcc_remote::protocol::record::{HEADER_BYTES, Header, Record, UNKNOWN_CLEAR_MAX_MS};
+use dcc_remote::protocol::record::{HEADER_BYTES, Header, Record, digest_of_sum};
 use dcc_remote::protocol::request::{AHEAD_MAX_MS, FILL_LEASE_MS, LeaseKind, PLACEHOLDER_MS, Request, Response};
 use dcc_resp::wire::ServerError;
 
@@ -172,14 +172,11 @@ fn incremented(
 
             number = number.checked_add(base).ok_or_else(conflict)?;
             header.version.lifetime = old.version.lifetime.without_result_mark();
-            header.written_ms = old
-                .written_ms
-                .max(header.written_ms.saturating_sub(UNKNOWN_CLEAR_MAX_MS));
+            header.written_ms = old.written_ms;
         }
     }
 
-    // The digest is the five lowest bytes of the number.
-    let digest = number.cast_unsigned().swap_bytes() >> 24;
+    let digest = digest_of_sum(number);
     header.version = Version {
         timestamp,
         digest,

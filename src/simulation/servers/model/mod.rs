@@ -358,7 +358,7 @@ impl Server {
             Request::Delete(key) => self.purge(&key, Header::clear(Timestamp::MAX, u64::MAX), now_us),
             Request::Purge(key, cleared) => {
                 let is_stepped = |held: &Header| held.is_before_clock_step(cleared.version.timestamp.get());
-                let held = self.held(&key, now_us).map(|held| held.header);
+                let held = self.held(&key, now_us).map(Record::header_for_clock_step);
                 self.purge(&key, held.filter(is_stepped).unwrap_or(cleared), now_us);
             }
             Request::SetSweep(number, sweep) => self.memory.metadata_mut(number).sweep = Some(sweep),

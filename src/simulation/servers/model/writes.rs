@@ -148,8 +148,9 @@ impl Server {
     /// Applies a put that has passed its checks.
     fn put_if_newer(&mut self, mut put: PutRequest<'static>, held: Option<Header>, now_us: u64) -> PutResult {
         let new = put.record.header;
-        let stepped = held.filter(|held| !put.uses_metadata && held.is_before_clock_step(self.clock_us(now_us)));
-        let replaced = stepped.filter(|_| put.by_clock);
+        let dated = held.and(self.held(&put.key, now_us)).map(Record::header_for_clock_step);
+        let stepped = dated.filter(|held| !put.uses_metadata && held.is_before_clock_step(self.clock_us(now_us)));
+        let replaced = stepped.and(held).filter(|_| put.by_clock);
         let rival = held.filter(|_| replaced.is_none());
         if put.removes_current {
             put.record.header = new.removing(rival);

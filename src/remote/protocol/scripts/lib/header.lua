@@ -127,3 +127,5 @@ local function words_after_header(bytes) return struct.unpack('<I4i4', bytes, $H
 
 -- A counter's digest is part of its number, so that two counters with one timestamp have different versions.
 local function counter_digest(number) return '\0' .. number:sub(1, $DIGEST_LAST - $DIGEST_FIRST) end
+
+local function digest_bytes(header) return header:sub($DIGEST_FIRST, $DIGEST_LAST) end

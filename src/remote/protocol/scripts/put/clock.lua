@@ -10,8 +10,13 @@ local function is_ahead(header, now_us) return timestamp_us(header) > now_us(hea
 -- See `Header::is_postdated`.
 local function is_postdated(header) return timestamp_us(header) > (written_ms(header) + $CLOCK_LEAD_MAX_MS) * 1000 end
 
--- See `Header::is_before_clock_step`.
-local function is_before_clock_step(header, now_us) return not is_postdated(header) and is_ahead(header, now_us) end
+-- See `Header::is_before_clock_step` and `Record::header_for_clock_step`. Returns that header if it is so.
+local function before_clock_step(key, header, now_us)
+  if not is_ahead(header, now_us) then return nil end
+  if not is_postdated(header) then return header end
+  local number = redis.call('GETRANGE', key, -$NUMBER_BYTES - 1, -2)
+  return digest_bytes(header) == counter_digest(number) and with_written_ms(header, math.floor(timestamp_us(header) / 1000))
+end
 
 -- Whether a clock made a header's timestamp before a clear. A clear from a wrong clock must not block writers.
 local function is_late(header, marker, now_us)
