@@ -228,6 +228,22 @@ async fn read_histories(
     Ok(lasts.iter().zip(records.chunks(records_per_key)).map(history).collect())
 }
 
+/// Takes the tombstone that would reject an add for a release, if deletes have exceeded their budget since its miss. They
+/// leave no delete records then, and a lock that is free must not look taken.
+async fn with_unrecorded_release(engine: &impl GuardedStore, add: &Write<'_>, history: History) -> History {
+    let missed_at = add.version.timestamp;
+    if history.invalidated >= Some(missed_at) {
+        return history;
+    }
+
+    let names = overflow_names(add.key);
+    let records = names.each_ref().map(|name| Key::stored(name));
+    let (overflows, _) = engine.versions(&records, &[]).await.unwrap_or_default();
+    let is_since_miss = |record: &Version| record.timestamp.get() + SLOW_READ_US >= missed_at.get();
+    let released = overflows.iter().flatten().any(is_since_miss).then_some(missed_at);
+    History { released, ..history }
+}
+
 /// The remove of a key's `last` write, if that is another value than a rejected put has. It spares any later write.
 fn removal_of_other<'a>(put: &Write<'a>, last: Option<Version>) -> Option<Write<'a>> {
     let is_other = |last: &Version| last.kind() == Kind::Put && last.digest != put.version.digest;
@@ -341,8 +357,11 @@ pub async fn put_after_misses(
             };
 
             let mut removes = Vec::new();
-            for (index, history) in std::mem::take(&mut to_check).into_iter().zip(key_histories) {
+            for (index, mut history) in std::mem::take(&mut to_check).into_iter().zip(key_histories) {
                 let put = puts[index];
+                if put.only == Condition::IfAbsent && history.beats(put.version.timestamp, true) {
+                    history = Box::pin(with_unrecorded_release(engine, &put, history)).await;
+                }
                 match after_check(put, history, now) {
                     Ok(write) => to_write.push((index, write)),
                     Err(verdict) => verdicts[index] = verdict,
