@@ -15,7 +15,7 @@
 
 use super::Backend;
 use super::clock::OFFSET_JITTER_US;
-use crate::protocol::record::{AHEAD_MAX_MS, Header};
+use crate::protocol::record::Header;
 use crate::protocol::transport::Transport;
 use dcc_core::model::version::Timestamp;
 

@@ -68,10 +68,10 @@ impl<B: Backend> Client<B> {
             Box::pin(self.wait_out_quarantines(keys, &mut outcomes, read_us)).await;
         }
 
-        let has_outdated_result = outcomes
+        let has_outdated_result = keys
             .iter()
-            .filter_map(header_of)
-            .any(|header| self.is_before_epoch(header));
+            .zip(&outcomes)
+            .any(|(&key, outcome)| header_of(outcome).is_some_and(|header| self.is_before_epoch(key, header)));
         if has_outdated_result {
             Box::pin(self.remove_before_epoch(keys, &mut outcomes)).await;
         }
@@ -218,12 +218,15 @@ impl<B: Backend> Client<B> {
     }
 
     /// Whether this is a result of an earlier epoch, or of one that may be about to end.
-    fn is_before_epoch(&self, header: Header) -> bool {
+    fn is_before_epoch(&self, key: Key<'_>, header: Header) -> bool {
         let epoch = &self.backend.shared().epoch;
+        let owners = || self.backend.owners_of(self.backend.partition_of(key));
+        let is_undecided = || epoch.is_undecided() && epoch.is_undecided_for(&owners());
+
         // A decision advances the epoch before it is settled, so look in this order. A result's timestamp is from
         // before its computation.
         header.version.lifetime.is_result()
-            && (epoch.is_undecided() || self.is_epoch_due() || header.version.timestamp.get() <= epoch.began_us())
+            && (is_undecided() || self.is_epoch_due() || header.version.timestamp.get() <= epoch.began_us())
     }
 
     /// Turns results of an earlier epoch into misses. It also removes them, so that scripts agree.
@@ -232,7 +235,7 @@ impl<B: Backend> Client<B> {
 
         let mut removes = Vec::new();
         for (&key, outcome) in keys.iter().zip(outcomes) {
-            if let Some(header) = header_of(outcome).filter(|&header| self.is_before_epoch(header)) {
+            if let Some(header) = header_of(outcome).filter(|&header| self.is_before_epoch(key, header)) {
                 removes.push(stale_value_removal(key, header.version.timestamp));
                 *outcome = uncached(Lookup::Miss(Miss::Removed));
             }

@@ -94,6 +94,15 @@ impl Epoch {
         self.is_undecided.load(Ordering::Acquire)
     }
 
+    /// Whether an open decision concerns the results on these servers. A server that only lacks an epoch, as a new shard
+    /// does, casts no doubt on those that have theirs.
+    pub(crate) fn is_undecided_for(&self, owners: &[NodeId]) -> bool {
+        let is_open = |(id, server): (&NodeId, &OutdatedServer)| {
+            server.decide_at_us.is_some() || server.may_be_evicted && owners.contains(id)
+        };
+        self.outdated.lock().iter().any(is_open)
+    }
+
     /// Records a heartbeat that found `stored` on a server. Call [`Epoch::advance`] first.
     pub(crate) fn observe(
         &self,
