@@ -3756,6 +3756,15 @@ class SimulationReport:
     def recent_keys_lost(self) -> int:
         """Those of `recent_keys` that were lost."""
     @property
+    def calm_seeds(self) -> int:
+        """Seeds of a server simulator in which the oracle excuses nothing."""
+    @property
+    def reads_at_risk(self) -> int:
+        """Reads from servers whose key had a value that was due to be gone."""
+    @property
+    def reads_excused(self) -> int:
+        """Those of `reads_at_risk` that the oracle would have let be stale."""
+    @property
     def node_seconds(self) -> float:
         """Virtual seconds, summed over the nodes of all clusters."""
     @property

@@ -162,9 +162,20 @@ def summary(what: Run, report: simulation.SimulationReport, seconds: float) -> s
         ["wall time", _text.duration(seconds)],
         ["seeds per second", f"{report.seeds / seconds:,.0f}"],
         *([] if what.deployment else [[convergence, rounds]]),
+        *(_coverage(report) if what.flag else []),
         ["violations", f"{len(report.violations):,}"],
     ]
     return _text.table(["what", "measured"], rows)
+
+
+def _coverage(report: simulation.SimulationReport) -> list[list[str]]:
+    """Return the rows that say how much a server simulator's oracle has judged."""
+    percent = 100 * report.reads_excused / max(report.reads_at_risk, 1)
+    return [
+        ["calm seeds, with nothing excused", f"{report.calm_seeds:,}"],
+        ["reads that could be stale", f"{report.reads_at_risk:,}"],
+        ["of those, not judged", f"{percent:.1f} %"],
+    ]
 
 
 def verdict(what: Run, report: simulation.SimulationReport) -> str:
@@ -229,6 +240,9 @@ def as_json(what: Run, report: simulation.SimulationReport, seconds: float) -> d
         "late_keys": report.late_keys,
         "recent_keys": report.recent_keys,
         "recent_keys_lost": report.recent_keys_lost,
+        "calm_seeds": report.calm_seeds,
+        "reads_at_risk": report.reads_at_risk,
+        "reads_excused": report.reads_excused,
         "node_seconds": report.node_seconds,
         "wall_seconds": seconds,
         "seeds_per_second": report.seeds / seconds,

@@ -335,6 +335,12 @@ pub(crate) struct SimulationReport {
     recent_keys: u64,
     /// Those of `recent_keys` that were lost.
     recent_keys_lost: u64,
+    /// Seeds of a server simulator in which the oracle excuses nothing.
+    calm_seeds: u64,
+    /// Reads from servers whose key had a value that was due to be gone.
+    reads_at_risk: u64,
+    /// Those of `reads_at_risk` that the oracle would have let be stale.
+    reads_excused: u64,
     /// Virtual seconds, summed over the nodes of all clusters.
     node_seconds: f64,
     /// Gossip rounds until convergence after the last fault, as a sorted
@@ -364,6 +370,9 @@ impl SimulationReport {
                 self.late_keys += counts.late_keys;
                 self.recent_keys += counts.recent_keys;
                 self.recent_keys_lost += counts.recent_keys_lost;
+                self.calm_seeds += counts.calm_seeds;
+                self.reads_at_risk += counts.reads_at_risk;
+                self.reads_excused += counts.reads_excused;
                 self.node_seconds += seconds(counts.node_us);
                 *self.rounds.entry(counts.rounds).or_default() += 1;
                 counts.trace

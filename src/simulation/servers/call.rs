@@ -15,6 +15,9 @@ pub(super) const GENERATION_TTL_MS: u64 = 36_000_000;
 /// How the keys start that fresh requests read.
 pub(super) const REQUEST_KEY_PREFIX: &str = "page ";
 
+/// How the keys of guarded sets start.
+pub(super) const GUARDED_KEY_PREFIX: &str = "role ";
+
 /// A call of the application. A timestamp of `None` stands for the clock's.
 #[derive(Clone, Debug)]
 #[expect(missing_docs, reason = "the fields are the arguments of the methods of `Cache`")]
@@ -52,7 +55,7 @@ pub enum Call {
         compute_us: u64,
         is_add: bool,
     },
-    /// A remove with a delete record.
+    /// A framework's delete: a remove with a delete record and a short tombstone.
     Delete { key: Vec<u8>, deletion: Deletion },
     /// A fresh request that reads these keys one after another.
     Request { keys: Vec<Vec<u8>> },
@@ -107,6 +110,20 @@ impl Workload {
         matches!((self, seed % 5), (Self::Full, 1 | 2))
     }
 
+    /// How many times longer than usual a seed's run lasts. The longest outlast placeholders and delete records.
+    pub(super) const fn stretch(self, seed: u64) -> u64 {
+        match (self, seed % 47) {
+            (Self::Full, 20..25) => 4,
+            (Self::Full, 25) => 24,
+            _ => 1,
+        }
+    }
+
+    /// The memory of a seed's servers, if they are full and evict. Each budget then has room for about four tombstones.
+    pub(super) fn memory_bytes(self, seed: u64) -> Option<u64> {
+        (self == Self::Full && !self.is_calm(seed) && seed % 7 < 2).then_some(64 << 10)
+    }
+
     /// The calls that come on top of a plan: the time, the client and the call. They have their own random stream, so that they
     /// do not change the plan. A seed enables only some kinds.
     pub(super) fn calls(
@@ -159,10 +176,87 @@ impl Workload {
             calls.extend(guarded_sets(rng, clients, during_us.clone()));
         }
         if is_enabled(50) && is_enabled(51) {
-            calls.extend(fresh_requests(rng, clients, during_us));
+            calls.extend(fresh_requests(rng, clients, during_us.clone()));
+        }
+        if is_enabled(40) {
+            calls.extend(framework_deletes(rng, clients, keys, during_us.clone()));
+        }
+        if self.stretch(seed) > 1 {
+            calls.extend(long_computations(rng, clients, during_us));
         }
         calls
     }
+}
+
+/// Deletes by a framework's backend. Another client soon adds the key, as the next holder of a lock does.
+fn framework_deletes(
+    rng: &mut Rng,
+    clients: usize,
+    keys: &[Vec<u8>],
+    during_us: Range<u64>,
+) -> Vec<(u64, usize, Call)> {
+    let mut calls = Vec::new();
+    let mut at_us = during_us.start + rng.below(800_000);
+
+    while at_us + 500_000 < during_us.end {
+        let key = keys[random_index(rng, keys.len())].clone();
+        let deletion = pick(rng, &[Deletion::Invalidation, Deletion::Release]);
+        if deletion == Deletion::Release {
+            calls.push((
+                at_us + rng.below(500_000),
+                random_index(rng, clients),
+                Call::put(&key, None, true),
+            ));
+        }
+        calls.push((at_us, random_index(rng, clients), Call::Delete { key, deletion }));
+        at_us += 1 + rng.below(800_000);
+    }
+    calls
+}
+
+/// Computations that take up to most of a run. Each has its own key, which is deleted at most once, and read afterwards.
+fn long_computations(rng: &mut Rng, clients: usize, during_us: Range<u64>) -> Vec<(u64, usize, Call)> {
+    let eighth_us = (during_us.end - during_us.start) / 8;
+    let mut calls = Vec::new();
+
+    for number in 0..6 {
+        let key = format!("report {number}").into_bytes();
+        let began_us = during_us.start + rng.below(eighth_us);
+        let compute_us = eighth_us * (number + 1);
+        let mut add = |rng: &mut Rng, at_us, call| calls.push((at_us, random_index(rng, clients), call));
+
+        add(
+            rng,
+            began_us,
+            Call::Fill {
+                key: key.clone(),
+                compute_us,
+            },
+        );
+        let changed_us = began_us + rng.below(compute_us);
+        match rng.below(12) {
+            0 => add(rng, changed_us, Call::Clear),
+            1..5 => add(
+                rng,
+                changed_us,
+                Call::Delete {
+                    key: key.clone(),
+                    deletion: Deletion::Invalidation,
+                },
+            ),
+            _ => {}
+        }
+        for at_us in (began_us + compute_us..during_us.end).step_by(eighth_us as usize / 2) {
+            add(
+                rng,
+                at_us,
+                Call::Get {
+                    keys: vec![key.clone()],
+                },
+            );
+        }
+    }
+    calls
 }
 
 /// Computations at three levels above two rows, and puts and removes of those rows. One row has a TTL.
@@ -207,7 +301,7 @@ fn guarded_sets(rng: &mut Rng, clients: usize, during_us: Range<u64>) -> Vec<(u6
 
     // A read, a computation and a set must all fit before the end of the run.
     while at_us + 2_000_000 < during_us.end {
-        let key = format!("role {}", rng.below(2)).into_bytes();
+        let key = format!("{GUARDED_KEY_PREFIX}{}", rng.below(2)).into_bytes();
         let longest_us = pick(rng, &[5_000, 1_300_000]);
         let call = match rng.below(8) {
             0 | 1 => Call::Delete {
@@ -256,8 +350,7 @@ fn fresh_requests(rng: &mut Rng, clients: usize, during_us: Range<u64>) -> Vec<(
         calls.push((at_us + rng.below(20_000), random_index(rng, clients), change));
         calls.push((at_us + 20_000 + rng.below(5_000), reader, request));
 
-        // The invariant ends with the first fault, so most rounds come early.
-        at_us += 1 + rng.below(100_000 + (at_us - during_us.start) / 2);
+        at_us += 1 + rng.below(400_000);
     }
     calls
 }

@@ -4,11 +4,13 @@
 //! |---|---|
 //! | S1 | A read returns no value whose TTL has ended by the reader's clock, unless a touch may have extended it. |
 //! | S2 | The result of `incr` includes its own amount, no amount twice, and none that was not added to this key. |
-//! | S3 | Until the first fault or clear, it includes every amount that was acknowledged before it began. |
+//! | S3 | It includes every amount that was acknowledged before it began, and added after the last clear and recovery. |
+//! | S7 | It includes no amount from before a clear that began after the last recovery, and has returned. |
 //!
 //! The amounts for one counter are the powers of 4, so a sum shows how often it includes each.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use super::call::{Change, PendingChange, Row, Span};
 use super::fresh_oracle::FreshOracle;
@@ -16,18 +18,19 @@ use crate::Violation;
 use dcc_core::model::version::{Timestamp, Version};
 use dcc_core::store::guarded_set::Deletion;
 
-/// Sets of amounts, each as their sum.
-#[derive(Clone, Copy, Default)]
+#[derive(Default)]
 struct Counter {
+    /// The sum of the amounts so far.
     begun: i64,
-    acknowledged: i64,
+    acknowledged: Vec<(i64, Span)>,
 }
 
-/// An increment that has begun.
-#[derive(Clone, Copy)]
-pub(super) struct Increment {
-    pub(super) amount: i64,
-    acknowledged_before: i64,
+impl Counter {
+    /// The sum of the acknowledged amounts whose calls `is_chosen` selects.
+    fn sum(&self, is_chosen: impl Fn(Span) -> bool) -> i64 {
+        let chosen = self.acknowledged.iter().filter(|&&(_, call)| is_chosen(call));
+        chosen.map(|(amount, _)| amount).sum()
+    }
 }
 
 /// A delete with a delete record. Its timestamps are its client's.
@@ -37,6 +40,9 @@ pub(super) struct Delete {
     pub(super) began: Timestamp,
     /// When it was acknowledged, also in virtual time.
     pub(super) ended: Option<(Timestamp, u64)>,
+    pub(super) began_us: u64,
+    /// A server had refused its client the memory for a delete record.
+    pub(super) is_over_budget: bool,
 }
 
 #[derive(Default)]
@@ -45,7 +51,10 @@ pub(super) struct CommonOracle {
     /// The changes of each key, each with the latest expiry time that it can have set. That is `u64::MAX` while it runs.
     changes: BTreeMap<Vec<u8>, Vec<(PendingChange, u64)>>,
     counters: BTreeMap<Vec<u8>, Counter>,
-    pub(super) has_cleared: bool,
+    /// When each clear began and returned, by its number. `u64::MAX` until it has.
+    clears_us: BTreeMap<u64, Range<u64>>,
+    /// When a server last refused each client the memory for short tombstones.
+    pub(super) over_budget_us: BTreeMap<usize, u64>,
     pub(super) fresh: FreshOracle,
     pub(super) deletes: Vec<Delete>,
     /// The key of each guarded set, and the time up to which it may have deleted another value because it was rejected.
@@ -58,7 +67,7 @@ impl CommonOracle {
     pub(super) fn begin_change(&mut self, started: &PendingChange) {
         match (&started.key, started.change) {
             (None, _) => {
-                self.has_cleared = true;
+                self.clears_us.insert(started.number, started.began_us..u64::MAX);
                 self.fresh.begin_change(started);
             }
             (_, Change::Remove | Change::Increment) => {}
@@ -70,7 +79,11 @@ impl CommonOracle {
     }
 
     /// A change has ended at this time by its client's clock, which may have been set back meanwhile.
-    pub(super) fn end_change(&mut self, started: &PendingChange, client_ms: u64) {
+    pub(super) fn end_change(&mut self, started: &PendingChange, client_ms: u64, now_us: u64) {
+        if let Some(clear_us) = self.clears_us.get_mut(&started.number) {
+            clear_us.end = now_us;
+        }
+
         let Some(key) = &started.key else { return };
         let Some(ttl_ms) = started.ttl_ms else { return };
 
@@ -78,6 +91,14 @@ impl CommonOracle {
         if let Some((_, expires_ms)) = changes.rfind(|(other, _)| other.number == started.number) {
             *expires_ms = client_ms.max(started.client_ms) + ttl_ms;
         }
+    }
+
+    /// The time from which neither a clear nor a fault has touched a key that is undisturbed from `from_us`.
+    pub(super) fn after_clears_us(&self, from_us: u64) -> u64 {
+        self.clears_us
+            .values()
+            .map(|clear_us| clear_us.end)
+            .fold(from_us, u64::max)
     }
 
     /// Checks a hit. The reader's clock showed at least `client_ms` during the read.
@@ -121,8 +142,8 @@ impl CommonOracle {
         self.rows[index].clone()
     }
 
-    /// The next increment of a counter. `None` if its amounts are used up.
-    pub(super) fn begin_increment(&mut self, key: &[u8]) -> Option<Increment> {
+    /// The amount of a counter's next increment. `None` if its amounts are used up.
+    pub(super) fn begin_increment(&mut self, key: &[u8]) -> Option<i64> {
         let counter = self.counters.entry(key.to_vec()).or_default();
         let amounts_used = counter.begun.count_ones();
         if amounts_used >= 30 {
@@ -131,24 +152,30 @@ impl CommonOracle {
 
         let amount = 1 << (2 * amounts_used);
         counter.begun += amount;
-        Some(Increment {
-            amount,
-            acknowledged_before: counter.acknowledged,
-        })
+        Some(amount)
     }
 
-    pub(super) fn check_sum(&mut self, call: Span, key: &[u8], increment: Increment, sum: i64, is_undisturbed: bool) {
+    /// Checks the result of an increment. Its key is undisturbed from `from_us`.
+    pub(super) fn check_sum(&mut self, call: Span, key: &[u8], amount: i64, sum: i64, from_us: u64) {
+        let kept_from_us = self.after_clears_us(from_us);
+        let is_due = |clear_us: &&Range<u64>| clear_us.start >= from_us && clear_us.end < call.began_us;
+        let cleared_us = self
+            .clears_us
+            .values()
+            .rfind(is_due)
+            .map_or(0, |clear_us| clear_us.start);
+
         let counter = self.counters.entry(key.to_vec()).or_default();
-        let Increment {
-            amount,
-            acknowledged_before,
-        } = increment;
-        counter.acknowledged |= amount;
+        let acknowledged_before = counter.sum(|other| other.began_us >= kept_from_us && other.ended_us < call.began_us);
+        let cleared = counter.sum(|other| other.ended_us < cleared_us);
+        counter.acknowledged.push((amount, call));
 
         let invariant = if sum & amount == 0 || sum & !counter.begun != 0 {
             "S2"
-        } else if is_undisturbed && !self.has_cleared && acknowledged_before & !sum != 0 {
+        } else if acknowledged_before & !sum != 0 {
             "S3"
+        } else if cleared & sum != 0 {
+            "S7"
         } else {
             return;
         };

@@ -1,4 +1,4 @@
-//! The invariant of fresh requests. It holds until the first fault. [`FreshLimits`] has its exceptions.
+//! The invariant of fresh requests. It holds for the changes since the last recovery. [`FreshLimits`] has its exceptions.
 //!
 //! | | |
 //! |---|---|
@@ -82,23 +82,30 @@ impl FreshOracle {
         }
     }
 
-    /// Checks a read that found this value, or missed. `request` lasts from the request's start to the read's end.
+    /// Checks a read that found this value, or missed. `request` lasts from the request's start to the read's end. The key
+    /// is undisturbed from `from_us`.
     pub(super) fn check_read(
         &self,
         request: Span,
         key: &[u8],
         found: Option<&[u8]>,
         limits: FreshLimits,
+        from_us: u64,
     ) -> Option<Violation> {
         let has_key = |record: &&ChangeRecord| record.started.key.as_deref().is_none_or(|changed| changed == key);
         let changes = || self.0.values().filter(has_key);
-        let earlier = changes().filter(|record| record.applied_us < request.began_us);
+        let earlier =
+            changes().filter(|record| record.started.began_us >= from_us && record.applied_us < request.began_us);
         let due = earlier.filter(|record| !limits.may_delay(record, request.began_us));
         let latest = &due.max_by_key(|record| record.started.began_us)?.started;
 
-        // The read must show that change, or one that had not returned when that one began.
+        // The read must show that change, or one that had not returned when that one began. A change that failed
+        // before the last recovery has been retried.
         let is_shown = |change: &PendingChange| found == (change.change == Change::Put).then_some(&change.value[..]);
-        let is_fresh = changes().any(|record| record.applied_us >= latest.began_us && is_shown(&record.started));
+        let may_be_later = |record: &ChangeRecord| {
+            record.applied_us >= latest.began_us && record.started.began_us + NOTICE_US >= from_us
+        };
+        let is_fresh = changes().any(|record| may_be_later(record) && is_shown(&record.started));
 
         (!is_fresh).then(|| Violation {
             invariant: "S6",

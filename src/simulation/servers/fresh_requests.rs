@@ -29,9 +29,8 @@ impl<S: CallObserver> Process<S> {
             network.log(|| format!("{span:?} a request read {}: {found:?}", key.escape_ascii()));
             let limits = S::fresh_limits(network, key);
             let oracle = &network.common_oracle.fresh;
-            if S::is_undisturbed(network)
-                && let Some(violation) = oracle.check_read(span, key, found.as_deref(), limits)
-            {
+            let from_us = S::undisturbed_from_us(network, key);
+            if let Some(violation) = oracle.check_read(span, key, found.as_deref(), limits, from_us) {
                 network.common_oracle.violation.get_or_insert(violation);
             }
         }

@@ -1,13 +1,18 @@
-//! Get-then-set as the Django backend does it, and its two invariants. Both hold until the first fault, by the clients' clocks.
+//! Get-then-set as the Django backend does it, and its two invariants. Both go by the clients' clocks, and judge the
+//! calls that began after the last clear and the last recovery.
 //!
 //! | | |
 //! |---|---|
 //! | S4 | A set or an add is not stored if a delete began after its miss, and was acknowledged before the set began. |
 //! | S5 | It loses only if a delete, a clear or a rejected set had not ended at its miss. An add does not lose to a release. |
 //!
-//! These calls have keys of their own, which the other oracles do not see.
+//! The sets have keys of their own, which the other oracles do not see. A delete of any other key is a remove to them.
 
-use super::process::{CallObserver, Process};
+use std::time::Duration;
+
+use super::call::{Change, GUARDED_KEY_PREFIX};
+use super::network::TIMEOUT_US;
+use super::process::{CallObserver, ChangeResult, Process, RECOVERY_US};
 use crate::Violation;
 use crate::servers::common_oracle::Delete;
 use dcc_core::model::error::Error;
@@ -20,8 +25,12 @@ use dcc_core::values::borrowed::OwnedValue;
 use dcc_remote::backend::{Backend, Retention};
 use dcc_remote::client::edits::EditOp;
 
+/// A client keeps no delete records for this long after a server has refused it the memory.
+const REFUSAL_US: u64 = 1_000_000 + TIMEOUT_US;
+
 impl<S: CallObserver> Process<S> {
     pub(super) async fn get_then_set(&self, key: Key<'_>, compute_us: u64, is_add: bool) -> Result<(), Error> {
+        let read_us = self.now_us();
         if self.client.get::<OwnedValue>(key, true, None).await?.is_some() {
             return Ok(());
         }
@@ -40,10 +49,13 @@ impl<S: CallObserver> Process<S> {
             sets.push((key.bytes().to_vec(), Timestamp::MAX));
             sets.len() - 1
         };
-        let verdict = put_after_misses(&self.client, &self.codec, &[put]).await?[0];
+        let verdicts = put_after_misses(&self.client, &self.codec, &[put]).await;
+        let returned = self.backend().next_timestamp();
+        self.network.borrow_mut().common_oracle.deleting_sets[number].1 = returned;
+        let verdict = verdicts?[0];
 
         let span = self.span_since(began_us);
-        let ended = (verdict == Verdict::Lost && !is_add).then(|| self.backend().next_timestamp());
+        let ended = (verdict == Verdict::Lost && !is_add).then_some(returned);
         let network = &mut *self.network.borrow_mut();
         let sets = &mut network.common_oracle.deleting_sets;
         sets[number].1 = Timestamp::default();
@@ -61,16 +73,20 @@ impl<S: CallObserver> Process<S> {
         let is_relevant =
             |delete: &&Delete| delete.key == key.bytes() && !(is_add && delete.deletion == Deletion::Release);
         let mut deletes = network.common_oracle.deletes.iter().filter(is_relevant);
+        let from_us = S::undisturbed_from_us(network, key.bytes());
+        // A delete that failed before the last recovery has been retried.
+        let may_have_won = |delete: &Delete| {
+            delete
+                .ended
+                .map_or(delete.began_us + RECOVERY_US >= from_us, |(at, _)| at > missed_at)
+        };
+        let must_win = |delete: &Delete| {
+            !delete.is_over_budget && delete.began > missed_at && delete.ended.is_some_and(|(_, us)| us < began_us)
+        };
         let invariant = match verdict {
-            _ if !S::is_undisturbed(network) || network.common_oracle.has_cleared => return Ok(()),
-            Verdict::Lost if may_follow_rejected_set => return Ok(()),
-            Verdict::Lost if !deletes.any(|delete| delete.ended.is_none_or(|(at, _)| at > missed_at)) => "S5",
-            Verdict::Stored | Verdict::Unguarded
-                if deletes
-                    .any(|delete| delete.began > missed_at && delete.ended.is_some_and(|(_, us)| us < began_us)) =>
-            {
-                "S4"
-            }
+            _ if read_us < network.common_oracle.after_clears_us(from_us) => return Ok(()),
+            Verdict::Lost if !may_follow_rejected_set && !deletes.any(may_have_won) => "S5",
+            Verdict::Stored | Verdict::Unguarded if deletes.any(must_win) => "S4",
             _ => return Ok(()),
         };
 
@@ -82,7 +98,49 @@ impl<S: CallObserver> Process<S> {
         Ok(())
     }
 
-    pub(super) async fn delete(&self, key: Key<'_>, deletion: Deletion) -> Result<(), Error> {
+    /// A backend's delete. If that fails, the backend waits for the journal's retry.
+    pub(super) async fn delete(&self, key: Key<'_>, deletion: Deletion) {
+        if key.bytes().starts_with(GUARDED_KEY_PREFIX.as_bytes()) {
+            return self.delete_guarded_key(key, deletion).await;
+        }
+
+        let started = self.report_start(self.next_change(Change::Remove, Some(key.bytes()), None));
+        let ended = self.send_delete(key, deletion).await;
+        let has_failed = ended.result.is_err();
+        self.report_end(&started, ended);
+
+        if has_failed
+            && self
+                .client
+                .wait_for_invalidations(Duration::from_micros(RECOVERY_US))
+                .await
+        {
+            S::confirm_change(&mut self.network.borrow_mut(), started.number);
+        }
+    }
+
+    async fn send_delete(&self, key: Key<'_>, deletion: Deletion) -> ChangeResult {
+        let operation = EditOp::Delete {
+            deletions: vec![deletion],
+            reads: true,
+            retention: Retention::Short,
+        };
+        if let Some(result) = self
+            .client
+            .read_and_apply(&self.codec, &[key], &operation)
+            .await
+            .transpose()
+        {
+            return result.map(|_| true).into();
+        }
+
+        match self.client.record_deletes(&[key], &[deletion]).await {
+            Ok(()) => self.remove(key, None).await,
+            Err(error) => Err(error).into(),
+        }
+    }
+
+    async fn delete_guarded_key(&self, key: Key<'_>, deletion: Deletion) {
         let began_us = self.now_us();
         let began = self.backend().next_timestamp();
         let number = {
@@ -92,23 +150,14 @@ impl<S: CallObserver> Process<S> {
                 deletion,
                 began,
                 ended: None,
+                began_us,
+                is_over_budget: false,
             });
             deletes.len() - 1
         };
 
-        let operation = EditOp::Delete {
-            deletions: vec![deletion],
-            reads: true,
-            retention: Retention::Short,
-        };
-        if self
-            .client
-            .read_and_apply(&self.codec, &[key], &operation)
-            .await?
-            .is_none()
-        {
-            self.client.record_deletes(&[key], &[deletion]).await?;
-            self.client.remove(key, None, None).await?;
+        if self.send_delete(key, deletion).await.result.is_err() {
+            return;
         }
 
         let span = self.span_since(began_us);
@@ -120,7 +169,10 @@ impl<S: CallObserver> Process<S> {
                 key.bytes().escape_ascii()
             )
         });
-        network.common_oracle.deletes[number].ended = Some((ended, span.ended_us));
-        Ok(())
+
+        let oracle = &mut network.common_oracle;
+        let refused_us = oracle.over_budget_us.get(&self.number);
+        oracle.deletes[number].is_over_budget = refused_us.is_some_and(|at_us| began_us <= at_us + REFUSAL_US);
+        oracle.deletes[number].ended = Some((ended, span.ended_us));
     }
 }

@@ -18,6 +18,7 @@ use super::tracking::{Listeners, Push};
 use crate::{Counts, Violation};
 use dcc_core::model::ids::NodeId;
 use dcc_embedded::runtime::simulated::{NetworkFaults, SimulatedNetwork};
+use dcc_remote::protocol::budget::Term;
 use dcc_remote::protocol::member::{Member, MemberId};
 use dcc_remote::protocol::request::{Request, Response};
 use dcc_remote::protocol::transport::{BatchReply, ServerBatch, Transport, TransportError};
@@ -66,6 +67,9 @@ pub(super) trait ServerSet: Sized + 'static {
 
     /// Shows the oracle all replies of one round trip.
     fn observe_round_trip(_network: &mut Network<Self>, _client: usize, _replies: &[&BatchReply]) {}
+
+    /// Tells the oracle that a message between a client and a node was lost or held up at random.
+    fn observe_loss(_network: &mut Network<Self>, _client: usize, _node: usize) {}
 
     /// The first invariant of this simulator that was violated.
     fn violation(oracle: &Self::Oracle) -> Option<Violation>;
@@ -145,6 +149,8 @@ pub(super) struct Network<S: ServerSet> {
     pub(super) is_calm: bool,
     /// Every fault has ended by this time, if that is planned.
     pub(super) faults_end_us: u64,
+    /// Computations end by this time, if that is planned.
+    pub(super) calls_end_us: u64,
     pub(super) idle: IdlePeriods,
     pub(super) loss: MessageLoss,
     /// When a message was last lost or held up at random.
@@ -173,6 +179,7 @@ impl<S: ServerSet> Network<S> {
             is_calm: false,
             idle: IdlePeriods::default(),
             faults_end_us: u64::MAX,
+            calls_end_us: u64::MAX,
             loss: MessageLoss::default(),
             last_loss_us: None,
             partitions: Vec::new(),
@@ -238,7 +245,9 @@ impl<S: ServerSet> Network<S> {
         if is_partitioned || now_us < self.faults_end_us && rng.permille(loss.permille) {
             if !is_partitioned {
                 self.last_loss_us = Some(now_us);
+                S::observe_loss(self, client, node);
             }
+            let rng = &mut self.events.rng;
             return rng.permille(loss.late_permille).then(|| rng.below(loss.late_us_max));
         }
         Some(50 + rng.below(2_000) + slow_us)
@@ -303,7 +312,13 @@ impl<S: ServerSet> Network<S> {
             ..
         } = *message;
         self.log(|| format!("  client {client} -> node {node}: {:?}", message.requests));
+        let is_reservation =
+            matches!(message.requests[..], [Request::Reserve(_, wanted)] if wanted.term == Term::Short);
         let responses = S::execute(self, *message);
+        if is_reservation && matches!(responses.as_deref(), Ok([Response::Number(Some(0))])) {
+            self.common_oracle.over_budget_us.insert(client, now_us);
+            self.log(|| format!("client {client} is beyond the budget"));
+        }
         self.log(|| format!("  client {client} <- node {node}: {responses:?}"));
 
         let Some(delay_us) = self.delay_us(client, node) else {

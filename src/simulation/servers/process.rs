@@ -20,7 +20,7 @@ use dcc_remote::background::{EARLY_HEARTBEAT, heartbeat_pause};
 use dcc_remote::client::Client;
 use dcc_remote::client::edits::NoDictionaries;
 
-/// Where the end of the faults is planned, computations end this long after it, and every call must succeed from then on.
+/// Every call must succeed from this long after a fault.
 pub(super) const RECOVERY_US: u64 = 2_000_000;
 
 /// The result of reading one key.
@@ -71,6 +71,9 @@ pub(super) trait CallObserver: ServerSet {
     fn end_change(process: &Process<Self>, started: &PendingChange, ended: &ChangeResult);
 
     fn check_read(process: &Process<Self>, span: Span, key: Key<'_>, seen: &ReadResult);
+
+    /// The journal has delivered a failed delete, for which a framework's backend has waited.
+    fn confirm_change(_network: &mut Network<Self>, _number: u64) {}
 
     /// A read of these keys from the servers has ended.
     fn check_duration(_network: &mut Network<Self>, _span: Span, _keys: &[&[u8]]) {}
@@ -135,10 +138,9 @@ impl<S: CallObserver> Process<S> {
         }
     }
 
-    /// Lets a computation take its time, which ends with the recovery after the last fault at the latest.
+    /// Lets a computation take its time, which ends with the run's calls at the latest.
     pub(super) async fn compute_for(&self, compute_us: u64) {
-        let recovered_us = self.network.borrow().faults_end_us.saturating_add(RECOVERY_US);
-        let left_us = recovered_us.saturating_sub(self.now_us());
+        let left_us = self.network.borrow().calls_end_us.saturating_sub(self.now_us());
         self.backend().transport().wait(compute_us.min(left_us), || false).await;
     }
 
@@ -204,7 +206,7 @@ impl<S: CallObserver> Process<S> {
 
         let mut network = self.network.borrow_mut();
         network.counts.refused += u64::from(ended.result.is_err());
-        network.common_oracle.end_change(started, client_ms);
+        network.common_oracle.end_change(started, client_ms, span.ended_us);
         if ended.result == Ok(true) {
             network.common_oracle.fresh.note_applied(*number, span.ended_us);
         }

@@ -93,7 +93,7 @@ impl<S: CallObserver> Process<S> {
                 compute_us,
                 is_add,
             } => self.get_then_set(Key::new(&key)?, compute_us, is_add).await?,
-            Call::Delete { key, deletion } => self.delete(Key::new(&key)?, deletion).await?,
+            Call::Delete { key, deletion } => self.delete(Key::new(&key)?, deletion).await,
             Call::Request { keys } => self.request(&keys).await?,
             Call::Publish { key, is_remove } => self.publish(Key::new(&key)?, is_remove).await?,
             Call::Clear => self.clear().await,
@@ -194,7 +194,7 @@ impl<S: CallObserver> Process<S> {
         })
     }
 
-    async fn remove(&self, key: Key<'_>, timestamp: Option<Timestamp>) -> ChangeResult {
+    pub(super) async fn remove(&self, key: Key<'_>, timestamp: Option<Timestamp>) -> ChangeResult {
         let tried = Version::remove(timestamp.unwrap_or_else(|| self.backend().next_timestamp()));
         let written = match timestamp {
             Some(_) => self
@@ -221,14 +221,14 @@ impl<S: CallObserver> Process<S> {
     }
 
     async fn increment(&self, key: Key<'_>) -> Result<(), Error> {
-        let Some(increment) = self.network.borrow_mut().common_oracle.begin_increment(key.bytes()) else {
+        let Some(amount) = self.network.borrow_mut().common_oracle.begin_increment(key.bytes()) else {
             return Ok(());
         };
 
         let started = self.report_start(self.next_change(Change::Increment, Some(key.bytes()), None));
         let sum = self
             .client
-            .increment(&self.codec, key, increment.amount, Some(Ttl::Forever), None)
+            .increment(&self.codec, key, amount, Some(Ttl::Forever), None)
             .await;
         self.report_end(
             &started,
@@ -238,11 +238,9 @@ impl<S: CallObserver> Process<S> {
         if let IncrementOutcome::Sum(sum) = sum? {
             let span = self.span_since(started.began_us);
             let network = &mut *self.network.borrow_mut();
-            let is_undisturbed = S::is_undisturbed(network);
-            network.log(|| format!("  added {:#x}, and got {sum:#x}", increment.amount));
-            network
-                .common_oracle
-                .check_sum(span, key.bytes(), increment, sum, is_undisturbed);
+            let from_us = S::undisturbed_from_us(network, key.bytes());
+            network.log(|| format!("  added {amount:#x}, and got {sum:#x}"));
+            network.common_oracle.check_sum(span, key.bytes(), amount, sum, from_us);
         } else {
             // A fleet's scripts create no counter. The next increment turns this integer into one.
             let zero = Write::put(key, self.backend().next_timestamp(), Value::new(PICKLED_ZERO)?);

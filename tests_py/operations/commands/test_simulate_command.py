@@ -65,6 +65,9 @@ class Report:
     late_keys: int = 2
     recent_keys: int = 0
     recent_keys_lost: int = 0
+    calm_seeds: int = 0
+    reads_at_risk: int = 0
+    reads_excused: int = 0
     node_seconds: float = 86_400.0
     trace: int = 255
 
@@ -135,6 +138,15 @@ def test_fleets_of_servers_can_be_simulated() -> None:
     done = run_command("--seeds", "5", "--first-seed", "40", "--fleet", "--json")
     said, report = json.loads(done.stdout), simulation.simulate_fleet(40, 5)
     assert (said["fleet"], said["events"], said["trace"]) == (True, report.events, f"{report.trace:016x}")
+
+
+def test_server_simulation_prints_how_much_it_has_judged(capsys: pytest.CaptureFixture[str]) -> None:
+    report = simulation.simulate_deployment(0, 5)
+    assert main(["simulate", "--deployment", "--seeds", "5"]) == 0
+
+    printed = capsys.readouterr().out
+    assert re.search(r"calm seeds\D+2\b", printed)
+    assert re.search(rf"not judged\D+{100 * report.reads_excused / report.reads_at_risk:.1f} %", printed)
 
 
 def test_deployments_can_be_simulated() -> None:

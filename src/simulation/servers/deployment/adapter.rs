@@ -83,6 +83,12 @@ impl ServerSet for Nodes {
             oracle.reach_primary(message.client, node / 2, events.now_us());
         }
 
+        if events.now_us() >= message.sent_us + TIMEOUT_US && message.requests.iter().any(Request::is_write) {
+            oracle
+                .losses
+                .arrive_late(message.client, message.sent_us, events.now_us());
+        }
+
         let answer = |request| nodes.answer(node, request, message.is_asking, now, &mut events.rng);
         message.requests.into_iter().map(answer).collect()
     }
@@ -101,6 +107,15 @@ impl ServerSet for Nodes {
 
     fn observe_round_trip(network: &mut Network<Self>, client: usize, replies: &[&BatchReply]) {
         network.observe_sentinels(client, replies);
+    }
+
+    fn observe_loss(network: &mut Network<Self>, client: usize, node: usize) {
+        let shard = if network.nodes.kind == Kind::Cluster {
+            node / 2
+        } else {
+            0
+        };
+        network.oracle.lose_message(client, shard, network.events.now_us());
     }
 
     fn violation(oracle: &Oracle) -> Option<Violation> {
@@ -130,7 +145,9 @@ impl CallObserver for Nodes {
 
         let oracle = &mut process.network.borrow_mut().oracle;
         let outcome = match ended.result {
-            _ if started.change == Change::Fill => return oracle.end_fill(started.number, span.ended_us),
+            _ if started.change == Change::Fill => {
+                return oracle.end_fill(started.number, span.ended_us, ended.result == Ok(true));
+            }
             Ok(true) => Outcome::Acknowledged,
             Ok(false) => Outcome::Rejected,
             Err(_) => Outcome::Failed,
@@ -154,6 +171,15 @@ impl CallObserver for Nodes {
         network.counts.refused += u64::from(found == Found::Failure);
         network.log(|| format!("  which is {found:?}"));
         network.oracle.check_read(span, key.bytes(), &found);
+        if matches!(found, Found::Value(_) | Found::Miss { .. })
+            && let Some(is_excused) = network.oracle.excuses_previous_value(span, key.bytes())
+        {
+            network.counts.add_read_at_risk(is_excused);
+        }
+    }
+
+    fn confirm_change(network: &mut Network<Self>, number: u64) {
+        network.oracle.confirm_change(number, network.events.now_us());
     }
 
     fn check_duration(network: &mut Network<Self>, span: Span, keys: &[&[u8]]) {
@@ -170,6 +196,10 @@ impl CallObserver for Nodes {
 
     fn is_undisturbed(network: &Network<Self>) -> bool {
         network.oracle.is_undisturbed()
+    }
+
+    fn undisturbed_from_us(network: &Network<Self>, _key: &[u8]) -> u64 {
+        network.oracle.undisturbed_from_us()
     }
 }
 
@@ -241,7 +271,7 @@ fn config(nodes: &Nodes, plan: ClientPlan) -> Config {
     Config {
         seeds,
         keyspace: nodes.keyspace.clone(),
-        tombstone_ms: 3_600_000,
+        tombstone_ms: nodes.tombstone_ms,
         timeout_ms: TIMEOUT_US / 1000,
     }
 }

@@ -118,6 +118,7 @@ impl Network<Nodes> {
                 self.oracle.disturb_shard(shard);
             }
             self.nodes.cluster_down_until_us = self.end_of(failover_us.unwrap_or(for_us));
+            self.oracle.losses.stop_cluster(self.nodes.cluster_down_until_us);
         }
         self.nodes.true_view.primaries[shard]
     }
@@ -132,7 +133,7 @@ impl Network<Nodes> {
             }
 
             if had_clear_record && server.clear_record().is_none() {
-                self.oracle.losses.evict_clear_record(self.events.now_us());
+                self.oracle.losses.evict_clear_record(node / 2, self.events.now_us());
             }
             for key in &server.changed.keys {
                 self.oracle.losses.evict(key, self.events.now_us());

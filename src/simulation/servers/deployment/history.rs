@@ -41,6 +41,10 @@ pub(super) struct Entry {
     pub(super) recovered_from_us: u64,
     /// When its call returned, or `u64::MAX`.
     pub(super) returned_us: u64,
+    /// It is a put, an add or a fill that has reported success.
+    pub(super) has_stored: bool,
+    /// It has failed, and its client reported at this time that the retry had arrived.
+    pub(super) confirmed_us: Option<u64>,
     /// Its client has ended normally, and logged no error.
     pub(super) is_delivered: bool,
     /// For a clear or a failed change, which go by dates: how far another client's clock may be ahead of all that its own has seen.
@@ -54,6 +58,11 @@ pub(super) struct Entry {
 }
 
 impl Entry {
+    /// Whether it is a put, a remove or a clear that was acknowledged.
+    pub(super) fn has_invalidated(&self) -> bool {
+        matches!(self.change, Change::Put | Change::Remove | Change::Clear) && self.outcome == Outcome::Acknowledged
+    }
+
     pub(super) fn supersedes(&self, other: &Self, grace_us: u64) -> bool {
         match other.change {
             Change::Fill => other.span.began_us + grace_us < self.span.began_us,

@@ -48,7 +48,7 @@ impl Plan {
     /// Adds these faults to some plans. They have a random stream of their own, so the rest of a plan does not depend on them.
     pub(super) fn add_identity_faults(&mut self, seed: u64) {
         let rng = &mut Rng::new(seed ^ 0x1DE7717);
-        if self.nodes.kind == Kind::Single || !rng.permille(SEEDS_PERMILLE) {
+        if self.is_calm || self.nodes.kind == Kind::Single || !rng.permille(SEEDS_PERMILLE) {
             return;
         }
 

@@ -28,7 +28,12 @@ pub(super) struct Losses {
     pub(super) has_full_servers: bool,
     all: Vec<Loss>,
     evictions: Vec<(Vec<u8>, u64)>,
-    clear_record_evictions_us: Vec<u64>,
+    /// A shard, and when it evicted its clear record.
+    clear_record_evictions: Vec<(usize, u64)>,
+    /// The writes that reached a server after their timeout, each from its sending to its arrival.
+    late_writes: Vec<Span>,
+    /// Until when all nodes answer `CLUSTERDOWN`.
+    stopped_until_us: Option<u64>,
     /// When each shard last failed over.
     failed_over_us: BTreeMap<usize, u64>,
     /// The last restart, failover or missing epoch on a full server. Each may begin an epoch.
@@ -82,27 +87,46 @@ impl Losses {
     }
 
     /// A primary has evicted its clear record. It is missing until a client that knows it stores it again.
-    pub(super) fn evict_clear_record(&mut self, at_us: u64) {
-        self.clear_record_evictions_us.push(at_us);
+    pub(super) fn evict_clear_record(&mut self, shard: usize, at_us: u64) {
+        self.clear_record_evictions.push((shard, at_us));
     }
 
-    /// When the record of this clear may first have been evicted.
-    pub(super) fn clear_record_evicted_us(&self, clear: Span) -> Option<u64> {
-        self.clear_record_evictions_us
+    /// When these shards evicted their clear records, in order.
+    pub(super) fn clear_record_evictions_us(&self, shards: u64) -> impl Iterator<Item = u64> {
+        let own = self
+            .clear_record_evictions
             .iter()
-            .copied()
-            .find(|&at_us| at_us >= clear.began_us)
+            .filter(move |&&(shard, _)| shards >> shard & 1 == 1);
+        own.map(|&(_, at_us)| at_us)
     }
 
-    pub(super) fn last_clear_record_eviction_us(&self) -> Option<u64> {
-        self.clear_record_evictions_us.last().copied()
+    /// Whether a clear record that one of these shards has evicted may still be missing at this time.
+    pub(super) fn may_lack_clear_record(&self, shards: u64, now_us: u64) -> bool {
+        self.clear_record_evictions_us(shards)
+            .any(|at_us| now_us <= at_us + REPLAY_US)
     }
 
-    /// Whether a clear record that was evicted may still be missing at this time.
-    pub(super) fn may_lack_clear_record(&self, now_us: u64) -> bool {
-        self.clear_record_evictions_us
+    pub(super) fn stop_cluster(&mut self, until_us: u64) {
+        self.stopped_until_us = self.stopped_until_us.max(Some(until_us));
+    }
+
+    pub(super) fn arrive_late(&mut self, client: usize, sent_us: u64, now_us: u64) {
+        self.late_writes.push(Span {
+            client,
+            began_us: sent_us,
+            ended_us: now_us,
+        });
+    }
+
+    /// When a call had returned, and all that it had sent had arrived.
+    pub(super) fn arrived_us(&self, call: Span) -> u64 {
+        let is_own =
+            |write: &&Span| write.client == call.client && (call.began_us..=call.ended_us).contains(&write.began_us);
+        self.late_writes
             .iter()
-            .any(|&at_us| now_us <= at_us + REPLAY_US)
+            .filter(is_own)
+            .map(|write| write.ended_us)
+            .fold(call.ended_us, u64::max)
     }
 
     pub(super) fn slow_down(&mut self, shard: usize, until_us: u64) {
@@ -141,11 +165,11 @@ impl Losses {
             .any(|loss| shards >> loss.shard & 1 == 1 && loss.at_us >= since_us)
     }
 
-    /// Whether any shard has had an outage since `since_us`, after which clients may not have retried by `now_us`.
-    pub(super) fn is_retry_delayed(&self, since_us: u64, now_us: u64) -> bool {
-        self.outages
-            .iter()
-            .any(|&(_, until_us)| until_us + REPLAY_US >= since_us && now_us <= until_us + REPLAY_US)
+    /// Whether these shards have had an outage since `since_us`, after which clients may not have retried by `now_us`.
+    pub(super) fn is_retry_delayed(&self, shards: u64, since_us: u64, now_us: u64) -> bool {
+        let own = self.outages.iter().filter(|&&(shard, _)| shards >> shard & 1 == 1);
+        let mut ends_us = own.map(|&(_, until_us)| until_us).chain(self.stopped_until_us);
+        ends_us.any(|until_us| since_us.max(now_us) <= until_us + REPLAY_US)
     }
 
     /// Whether a client that had to repeat an invalidation from `since_us` on may have been kept from that until `now_us`.

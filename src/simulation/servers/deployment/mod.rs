@@ -4,7 +4,7 @@
 //!   plan.rs                    a seed chooses the topology, the clients, their calls and the faults
 //!   nodes.rs, faults.rs        roles, slots and redirects; migrations, failovers and outages
 //!   identity_faults.rs         reused and new addresses; Sentinels that are reset or outdated
-//!   oracle/, history.rs        the invariants D1 to D8, and the calls that they are checked on
+//!   oracle/, history.rs        the invariants D1 to D9, and the calls that they are checked on
 //!   losses.rs                  when a lost invalidation must be in force again
 //!   scenarios.rs               tests with scripted calls and faults
 //! ```
@@ -54,11 +54,13 @@ fn simulate(seed: u64, workload: Workload, log: Option<Vec<String>>) -> (Result<
 /// Runs a plan. The seed chooses the delays of messages and of the faults' later steps.
 fn run_plan(plan: Plan, seed: u64, log: Option<Vec<String>>) -> (Result<Counts, Violation>, Vec<String>) {
     let oracle = Oracle::new(&plan);
+    let calls_end_us = plan.calls_end_us();
     let Plan {
         nodes,
         clients,
         events,
         faults_end_us,
+        is_calm,
         lost_permille: permille,
         ..
     } = plan;
@@ -67,6 +69,8 @@ fn run_plan(plan: Plan, seed: u64, log: Option<Vec<String>>) -> (Result<Counts, 
 
     let mut network = Network::new(seed, nodes, oracle);
     network.faults_end_us = faults_end_us;
+    network.calls_end_us = calls_end_us;
+    network.is_calm = is_calm;
     network.idle = IdlePeriods::new(seed, faults_end_us + RECOVERY_US);
     network.log = log;
     network.loss = MessageLoss {
@@ -84,7 +88,7 @@ fn run_plan(plan: Plan, seed: u64, log: Option<Vec<String>>) -> (Result<Counts, 
     network.log(|| format!("the nodes' clocks are ahead by {clocks:?} us"));
 
     let mut world = World::new(network, clients);
-    let result = match Violation::or_panic(|| run_to_end(&mut world, faults_end_us)) {
+    let result = match Violation::or_panic(|| run_to_end(&mut world, calls_end_us)) {
         Ok(()) => world.result(),
         Err(panic) => Err(world.with_faults(panic)),
     };
@@ -94,8 +98,8 @@ fn run_plan(plan: Plan, seed: u64, log: Option<Vec<String>>) -> (Result<Counts, 
 }
 
 /// Runs until the last calls have had time to end, or until an invariant is violated.
-fn run_to_end(world: &mut World<Nodes>, faults_end_us: u64) {
-    let end_us = faults_end_us + RECOVERY_US + 2 * TIMEOUT_US;
+fn run_to_end(world: &mut World<Nodes>, calls_end_us: u64) {
+    let end_us = calls_end_us + 2 * TIMEOUT_US;
     world.run_until(end_us);
     if world.tasks.unfinished() > world.plans.len() {
         // A read may be waiting for the end of a quarantine, and a clear for its date.

@@ -109,6 +109,8 @@ pub(super) struct Nodes {
     pub(super) endpoint: usize,
     /// Every node answers `CLUSTERDOWN` until then.
     pub(super) cluster_down_until_us: u64,
+    /// The clients' `remember_removes`.
+    pub(super) tombstone_ms: u64,
     pub(super) identities: Identities,
 }
 
@@ -142,6 +144,7 @@ impl Nodes {
             importers,
             endpoint: 0,
             cluster_down_until_us: 0,
+            tombstone_ms: 3_600_000,
             identities: Identities::default(),
         }
     }
@@ -227,7 +230,7 @@ impl Nodes {
                 is_primary: !self.is_replica(node),
                 run: server.run,
             }),
-            Request::Memory => Response::Memory(None),
+            Request::Memory => Response::Memory(server.reported_memory()),
             Request::Replication => Response::Replication(server.replication.map(|replication| Replication {
                 replicas: 1,
                 ..replication

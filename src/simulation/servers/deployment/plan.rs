@@ -1,6 +1,7 @@
 //! What a seed chooses. Each seed enables only a few kinds of faults, so that no kind hides the effects of another (swarm
 //! testing: Groce et al., 2012).
 
+use std::ops::Range;
 use std::time::Duration;
 
 use super::fault::{Fault, Outage};
@@ -17,6 +18,9 @@ use dcc_remote::protocol::slot::{SLOTS, Slot};
 /// The clients have connected by this time. Calls and faults begin after it.
 pub(super) const START_US: u64 = 50_000;
 
+/// Enough for the last quarantine to end, and for a write after it to become due.
+const QUIET_US: u64 = 6_000_000;
+
 /// One run.
 pub(super) struct Plan {
     pub(super) nodes: Nodes,
@@ -27,6 +31,11 @@ pub(super) struct Plan {
     pub(super) faults_end_us: u64,
     /// The share of messages that are lost or very late, until then.
     pub(super) lost_permille: u64,
+    pub(super) is_calm: bool,
+    /// Multiplies the durations of the run and of its faults.
+    pub(super) stretch: u64,
+    /// How long the calls go on after the recovery from the last fault.
+    pub(super) quiet_us: u64,
 }
 
 impl Plan {
@@ -55,7 +64,9 @@ impl Plan {
         let clients = (0..2 + seed % 2).map(client).collect();
 
         let nodes = draw_nodes(rng, kind, &keys[0]);
-        let faults_end_us = 2_000_000 + rng.below(4_000_000);
+        let is_calm = workload.is_calm(seed);
+        let stretch = workload.stretch(seed);
+        let faults_end_us = (2_000_000 + rng.below(4_000_000)) * stretch;
         let mut plan = Self {
             nodes,
             clients,
@@ -63,12 +74,29 @@ impl Plan {
             events: Vec::new(),
             faults_end_us,
             lost_permille: 0,
+            is_calm,
+            stretch,
+            quiet_us: if workload == Workload::Full && !is_calm {
+                QUIET_US
+            } else {
+                0
+            },
         };
 
         plan.set_clocks(rng);
-        plan.add_calls(rng);
+        plan.add_calls(rng, START_US..faults_end_us + RECOVERY_US);
+        if plan.quiet_us > 0 {
+            plan.add_calls(
+                &mut Rng::new(seed ^ 0x901E7),
+                faults_end_us + RECOVERY_US..plan.calls_end_us(),
+            );
+        }
+        for node in &mut plan.nodes.all {
+            node.server.full_bytes = workload.memory_bytes(seed);
+        }
 
         match rng.below(20) {
+            _ if is_calm => plan.make_calm(rng),
             0 => {}
             1..6 if kind == Kind::Cluster => plan.add_faults(rng, 0, 5),
             6..9 => {
@@ -85,23 +113,36 @@ impl Plan {
         }
         plan.add_client_lifecycle(&mut Rng::new(seed ^ 0x11FE));
 
-        let during_us = START_US..faults_end_us + RECOVERY_US;
+        let during_us = START_US..plan.calls_end_us();
         for (at_us, client, call) in workload.calls(seed, plan.clients.len(), &plan.keys, during_us) {
             plan.events.push((at_us, Event::Call(client, call)));
         }
         plan
     }
 
+    pub(super) const fn calls_end_us(&self) -> u64 {
+        self.faults_end_us + RECOVERY_US + self.quiet_us
+    }
+
+    /// A key has one primary, so no server fails in a calm run. Tombstones expire, and slots move.
+    fn make_calm(&mut self, rng: &mut Rng) {
+        self.nodes.tombstone_ms = pick(rng, &[1_000, self.nodes.tombstone_ms]);
+        if self.nodes.kind == Kind::Cluster {
+            self.add_faults(rng, 0, 5);
+        }
+    }
+
     /// All servers may be wrong by an hour, and differ from each other by less than the 5 seconds that clients tolerate.
     fn set_clocks(&mut self, rng: &mut Rng) {
         let common_us = pick(rng, &[0, 0, 3_600_000_000, -3_600_000_000]);
         let spread_us = pick(rng, &[1, 1, 100_000, 4_000_000]);
+        let spread_us = if self.is_calm { 1 } else { spread_us };
         for node in &mut self.nodes.all {
             node.server.ahead_us = common_us + rng.below(spread_us).cast_signed();
         }
     }
 
-    fn add_calls(&mut self, rng: &mut Rng) {
+    fn add_calls(&mut self, rng: &mut Rng, during_us: Range<u64>) {
         let clients = self.clients.len();
         let keys = self.keys.len();
         let pause_us = 30_000 + rng.below(150_000);
@@ -110,9 +151,8 @@ impl Plan {
         let writes_permille = pick(rng, &[80, 200, 500]);
         let fills_permille = pick(rng, &[0, 30, 150]);
 
-        let mut at_us = START_US;
-        let recovered_us = self.faults_end_us + RECOVERY_US;
-        while at_us < recovered_us {
+        let mut at_us = during_us.start;
+        while at_us < during_us.end {
             let key_index = random_index(rng, keys);
             let key = self.keys[key_index].clone();
             let call = match (rng.permille(clears_permille), rng.permille(writes_permille)) {
@@ -132,7 +172,7 @@ impl Plan {
             };
             self.events.push((at_us, Event::Call(random_index(rng, clients), call)));
 
-            let slowdown = if at_us < self.faults_end_us { 1 } else { 3 };
+            let slowdown = if at_us < self.faults_end_us { self.stretch } else { 3 };
             at_us += 1 + rng.below(slowdown * pause_us);
         }
 
@@ -144,7 +184,7 @@ impl Plan {
                 Call::put(&self.keys[random_index(rng, keys)], None, false),
             ];
             self.events
-                .extend(calls.map(|call| (recovered_us, Event::Call(client, call))));
+                .extend(calls.map(|call| (during_us.end, Event::Call(client, call))));
         }
     }
 
@@ -165,7 +205,7 @@ impl Plan {
             let at_us = START_US + rng.below(self.faults_end_us - START_US);
             let shard = random_index(rng, nodes.shards());
             let client = random_index(rng, self.clients.len());
-            let longest_us = pick(rng, &[300_000, 4_000_000]);
+            let longest_us = pick(rng, &[300_000, 4_000_000 * self.stretch]);
             let for_us = 1 + rng.below(longest_us);
             let failover_us = rng.permille(700).then(|| rng.below(for_us.min(1_500_000)));
             let outage = Outage {

@@ -9,6 +9,7 @@ use super::run_plan;
 use crate::servers::call::Call;
 use crate::servers::network::Event;
 use crate::servers::world::ClientPlan;
+use dcc_core::store::guarded_set::Deletion;
 use dcc_remote::protocol::keyspace::Keyspace;
 use dcc_remote::protocol::slot::SLOTS;
 
@@ -40,6 +41,9 @@ impl Plan {
             events: Vec::new(),
             faults_end_us: 3_100_000,
             lost_permille: 0,
+            is_calm: false,
+            stretch: 1,
+            quiet_us: 0,
         };
         for key in plan.keys.clone() {
             plan.call(100, Call::put(&key, None, false));
@@ -175,6 +179,47 @@ fn promoted_shard_that_drains_another_costs_only_a_result() {
     let (_, log) = run_plan(plan(), 0, Some(Vec::new()));
     let dropped = format!("read {}: Miss", String::from_utf8_lossy(&plan().keys[0]));
     assert!(log.iter().any(|line| line.contains(&dropped)));
+}
+
+#[test]
+fn new_shard_costs_no_result_on_the_others() {
+    assert_invariants_hold(5, || {
+        let mut plan = Plan::cluster([0, 1, 0, 1, 0, 1]);
+        plan.is_calm = true;
+        let key = plan.keys[0].clone();
+        plan.call(300, Call::Fill { key, compute_us: 1_000 });
+        plan.migrate(1_100, 1, 2);
+        plan.read(1_150..1_160, 1..2);
+        plan.read(1_180..1_400, 0..1);
+        plan
+    });
+}
+
+#[test]
+fn add_after_a_miss_does_not_lose_to_a_release_beyond_the_budget() {
+    assert_invariants_hold(3, || {
+        let mut plan = Plan::cluster([0, 1, 0, 1, 0, 1]);
+        for node in &mut plan.nodes.all {
+            node.server.full_bytes = Some(4 << 10);
+        }
+
+        let key = b"role 0".to_vec();
+        let add = |compute_us| Call::GetThenSet {
+            key: key.clone(),
+            compute_us,
+            is_add: true,
+        };
+        plan.call(200, add(300_000));
+        plan.call(300, add(0));
+        plan.call(
+            400,
+            Call::Delete {
+                key,
+                deletion: Deletion::Release,
+            },
+        );
+        plan
+    });
 }
 
 #[test]

@@ -115,6 +115,8 @@ pub struct Server {
     pub is_evicting: bool,
     /// While it evicts, it reports the policy `allkeys-lru`.
     pub reports_lru: bool,
+    /// It reports that it has this much memory, has used all of it, and evicts.
+    pub full_bytes: Option<u64>,
     /// How many keys it has evicted.
     pub evictions: u64,
     /// The limit on hints for one other member.

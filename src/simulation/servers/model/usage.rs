@@ -5,7 +5,7 @@ use dcc_remote::protocol::eviction::KeyUsage;
 use dcc_remote::protocol::request::{Memory, Response};
 
 impl Server {
-    pub(super) fn reported_memory(&self) -> Option<Memory> {
+    pub(crate) fn reported_memory(&self) -> Option<Memory> {
         if self.is_full {
             return Some(Memory {
                 bytes_used: 1,
@@ -14,12 +14,12 @@ impl Server {
             });
         }
 
-        let memory = || Memory {
-            bytes_used: 1 << 30,
-            bytes_max: 1 << 30,
+        let usual_bytes = (self.is_evicting && self.reports_lru).then_some(1 << 30);
+        self.full_bytes.or(usual_bytes).map(|bytes| Memory {
+            bytes_used: bytes,
+            bytes_max: bytes,
             policy: "allkeys-lru".into(),
-        };
-        (self.is_evicting && self.reports_lru).then(memory)
+        })
     }
 
     pub(super) fn count_existing(&self, keys: &[Vec<u8>], now_us: u64) -> Response {

@@ -25,19 +25,21 @@ impl Oracle {
             || self.may_suspect_planned_failover(call, key)
     }
 
-    /// Whether nothing has gone wrong that a call for this key depends on.
+    /// Whether nothing has gone wrong that a call for this key depends on, or all of that is over.
     pub(super) fn is_healthy(&self, call: Span, key: &[u8]) -> bool {
         let client = self.clients[call.client];
         let range = self.range(key);
         // A client that starts during a fault may find none of its seeds.
-        let needed = if client.started_us > 0 { u64::MAX } else { range.shards };
+        let reached_us = self.reached_us.get(&(call.client, range.owner));
+        let is_starting = reached_us.is_none_or(|at_us| call.began_us < at_us + TIMEOUT_US);
+        let needed = if is_starting { u64::MAX } else { range.shards };
 
         // After a migration and a failover, a stale node can redirect to a replica, and the call fails at once.
         let mut faulty = self.disturbed;
         if range.migrated_us.is_some() {
             faulty |= self.failed_over;
         }
-        needed & faulty == 0 && client.frozen_until_us <= call.began_us
+        needed & faulty == 0 && client.frozen_until_us <= call.began_us || call.began_us >= self.settled_us()
     }
 
     pub(super) fn check_failure(&mut self, call: Span, key: &[u8]) {

@@ -69,6 +69,11 @@ impl Oracle {
         let is_misordered = skew_us > 0 && other.span.began_us < put.span.began_us && !put.supersedes(other, skew_us);
 
         match other.change {
+            // The retry of a remove spares later values, such as the next holder's lock.
+            Change::Remove if other.outcome == Outcome::Failed && !other.is_undated => {
+                put.span.began_us <= self.losses.arrived_us(other.span) + TIMEOUT_US + 2 * self.skew_us
+                    && !put.follows_retry_of(other, skew_us)
+            }
             Change::Remove => !put.supersedes(other, skew_us) && !put.follows_retry_of(other, skew_us),
             // A clear that raised keeps its date, and has not waited for it.
             Change::Clear if other.outcome == Outcome::Failed => {
@@ -98,7 +103,8 @@ impl Oracle {
         put.outcome == Outcome::Failed && self.changes_of(key).any(is_recent_clear)
     }
 
-    /// Whether the result of a fill may be in doubt: a new or missing epoch drops it, and so does the retry of a failed put of its key.
+    /// Whether the result of a fill may be in doubt: a new epoch drops it, and so does the retry of a clear
+    /// or of a put of its key.
     fn may_drop_result(&self, key: &[u8], fill: &Entry) -> bool {
         // An epoch is dated by the fastest clock.
         let since_us = fill.recovered_from_us.saturating_sub(if self.skew_us > 0 {
@@ -106,10 +112,11 @@ impl Oracle {
         } else {
             0
         });
-        let is_retried =
-            |put: &Entry| (put.change, put.outcome) == (Change::Put, Outcome::Failed) && put.returned_us >= since_us;
-        self.losses.has_epoch_cause_since(since_us)
-            || fill.span.ended_us <= self.doubted_until_us
-            || self.changes_of(key).any(is_retried)
+        let is_retried = |other: &Entry| {
+            matches!(other.change, Change::Put | Change::Clear)
+                && other.outcome == Outcome::Failed
+                && other.returned_us >= since_us
+        };
+        self.losses.has_epoch_cause_since(since_us) || self.changes_of(key).any(is_retried)
     }
 }

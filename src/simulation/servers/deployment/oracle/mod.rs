@@ -14,10 +14,12 @@
 //! | D6 | Every call succeeds from 2 s after the last fault so far. A quarantine ends at most 1.5 s later. |
 //! | D7 | A read returns no late fill: one whose key was changed while it computed. |
 //! | D8 | No write reaches another cluster. |
+//! | D9 | In a calm run, and after the faults of another, the cache is a dict: see `dict.rs`. |
 //!
 //! Each exception stands for a limit in `docs/limits.md`. It names its cause, and the keys and the time that the cause affects.
 
 mod availability;
+mod dict;
 mod misses;
 mod reads;
 
@@ -31,6 +33,8 @@ use crate::servers::call::{Change, PendingChange, Span};
 use crate::servers::fresh_oracle::FreshLimits;
 use crate::servers::network::{EPOCH_US, TIMEOUT_US};
 use crate::servers::process::RECOVERY_US;
+use dcc_core::model::key::Key;
+use dcc_core::store::guarded_set::overflow_names;
 use dcc_remote::near;
 use dcc_remote::protocol::keyspace::Keyspace;
 use dcc_remote::protocol::slot::Slot;
@@ -69,6 +73,8 @@ struct RangeState {
 pub(super) struct Oracle {
     pub(super) violation: Option<Violation>,
     pub(super) losses: Losses,
+    is_calm: bool,
+    has_small_budget: bool,
     history: Vec<Entry>,
     clients: Vec<ClientState>,
     keys: Vec<Vec<u8>>,
@@ -84,11 +90,11 @@ pub(super) struct Oracle {
     added: u64,
     /// For a client and a shard, when the client's first heartbeat reached that shard's primary.
     reached_us: BTreeMap<(usize, usize), u64>,
-    /// Until when a client may have doubted all results, because it found a server without an epoch.
-    doubted_until_us: u64,
     /// How far the servers' clocks differ.
     skew_us: u64,
     fastest_us: i64,
+    /// The fastest clock that any client has seen.
+    fastest_seen_us: i64,
     /// When the clients must have recovered from the faults so far.
     recovered_us: u64,
     /// When the latest series of faults began. The clients had recovered from all earlier ones by then.
@@ -104,11 +110,6 @@ impl Oracle {
         let nodes = &plan.nodes;
         let clocks = || nodes.all.iter().map(|node| node.server.ahead_us);
 
-        let mut losses = Losses::default();
-        if plan.lost_permille > 0 {
-            losses.delay_replay(None, plan.faults_end_us);
-        }
-
         let fastest_us = clocks().max().unwrap_or(0);
         let slowest_us = clocks().min().unwrap_or(0);
         let range = |shard: &usize| RangeState {
@@ -119,7 +120,10 @@ impl Oracle {
 
         Self {
             violation: None,
-            losses,
+            losses: Losses::default(),
+            is_calm: plan.is_calm,
+            has_small_budget: nodes.all[0].server.full_bytes.is_some(),
+            fastest_seen_us: i64::MIN,
             fastest_us,
             skew_us: fastest_us.abs_diff(slowest_us),
             history: Vec::new(),
@@ -128,16 +132,11 @@ impl Oracle {
             keyspace: nodes.keyspace.clone(),
             starts: nodes.starts.clone(),
             ranges: nodes.true_view.owners.iter().map(range).collect(),
-            disturbed: if plan.lost_permille > 0 { u64::MAX } else { 0 },
+            disturbed: 0,
             failed_over: 0,
             added: 0,
-            doubted_until_us: 0,
             reached_us: BTreeMap::new(),
-            recovered_us: if plan.lost_permille > 0 {
-                plan.faults_end_us + RECOVERY_US
-            } else {
-                0
-            },
+            recovered_us: 0,
             faults_began_us: 0,
         }
     }
@@ -150,6 +149,27 @@ impl Oracle {
     pub(super) fn note_fault(&mut self, now_us: u64, until_us: u64) {
         self.faults_began_us = self.recovered_from_us(now_us);
         self.recovered_us = self.recovered_us.max(until_us + RECOVERY_US);
+    }
+
+    /// A message between a client and a shard is lost or late, which the client notices at its timeout.
+    pub(super) fn lose_message(&mut self, client: usize, shard: usize, now_us: u64) {
+        self.note_fault(now_us, now_us + TIMEOUT_US);
+        self.disturb_shard(shard);
+        self.losses.delay_replay(Some(client), now_us + TIMEOUT_US);
+    }
+
+    /// When the clients have recovered from the faults so far, and the last quarantine has ended.
+    const fn settled_us(&self) -> u64 {
+        if self.recovered_us == 0 {
+            0
+        } else {
+            self.recovered_us + QUARANTINE_US
+        }
+    }
+
+    /// The time from which no write can have been lost or hidden.
+    pub(super) const fn undisturbed_from_us(&self) -> u64 {
+        if self.is_undisturbed() { 0 } else { self.settled_us() }
     }
 
     /// The clients have now recovered from the faults before this time.
@@ -165,11 +185,8 @@ impl Oracle {
         self.added |= 1 << shard;
     }
 
-    /// A heartbeat has found no epoch on a server. At its end, the client asks whether that server may have evicted it.
-    /// If a call has found a new shard, that waits for the next background heartbeat.
+    /// A heartbeat has found no epoch on a server. That begins one if the server has evicted keys.
     pub(super) const fn find_no_epoch(&mut self, now_us: u64) {
-        let is_prompt = self.disturbed == 0 && self.added == 0;
-        self.doubted_until_us = now_us + if is_prompt { TIMEOUT_US } else { RECOVERY_US };
         if self.losses.has_full_servers {
             self.losses.allow_epoch(now_us);
         }
@@ -220,6 +237,10 @@ impl Oracle {
     }
 
     pub(super) fn fresh_limits(&self, key: &[u8]) -> FreshLimits {
+        if self.is_calm {
+            return FreshLimits::default();
+        }
+
         let range = self.range(key);
         let last_us = |shards| {
             self.migrations_since(0, shards)
@@ -229,7 +250,7 @@ impl Oracle {
         FreshLimits {
             slot_us: range.migrated_us,
             cluster_us: last_us(u64::MAX),
-            clear_evicted_us: self.losses.last_clear_record_eviction_us(),
+            clear_evicted_us: self.losses.clear_record_evictions_us(u64::MAX).max(),
         }
     }
 
@@ -277,6 +298,7 @@ impl Oracle {
 
     /// A client has received a server's time.
     pub(super) fn learn_clock(&mut self, client: usize, ahead_us: i64, now_us: u64) {
+        self.fastest_seen_us = self.fastest_seen_us.max(ahead_us);
         self.clients[client].clock_synced_us.get_or_insert(now_us);
         self.clients[client].fastest_us = self.clients[client].fastest_us.max(Some(ahead_us));
     }
@@ -302,6 +324,8 @@ impl Oracle {
             outcome: Outcome::Unknown,
             recovered_from_us: self.recovered_from_us(started.began_us),
             returned_us: u64::MAX,
+            has_stored: false,
+            confirmed_us: None,
             is_delivered: false,
             unseen_us: 0,
             is_undated: false,
@@ -318,18 +342,26 @@ impl Oracle {
         self.history[number as usize].span = span;
     }
 
-    pub(super) fn end_fill(&mut self, number: u64, now_us: u64) {
+    pub(super) fn end_fill(&mut self, number: u64, now_us: u64, has_stored: bool) {
+        self.history[number as usize].has_stored = has_stored;
         self.history[number as usize].returned_us = now_us;
+    }
+
+    pub(super) fn confirm_change(&mut self, number: u64, now_us: u64) {
+        self.history[number as usize].confirmed_us = Some(now_us);
     }
 
     pub(super) fn end_change(&mut self, number: u64, span: Span, outcome: Outcome, client_ms: u64, has_suspects: bool) {
         let entry = &mut self.history[number as usize];
         entry.span = span;
         entry.outcome = outcome;
+        entry.has_stored = matches!(entry.change, Change::Put | Change::Add) && outcome == Outcome::Acknowledged;
         entry.returned_us = span.ended_us;
         let client = self.clients[span.client];
         if outcome == Outcome::Failed || entry.change == Change::Clear {
-            entry.unseen_us = client.fastest_us.map_or(0, |seen_us| seen_us.abs_diff(self.fastest_us));
+            entry.unseen_us = client
+                .fastest_us
+                .map_or(0, |seen_us| seen_us.abs_diff(self.fastest_seen_us));
         }
         if outcome == Outcome::Failed {
             entry.is_undated = client
@@ -340,8 +372,15 @@ impl Oracle {
 
         let change = entry.change;
         let keys = entry.key.clone().map_or_else(|| self.keys.clone(), |key| vec![key]);
+        // Beyond the budget, a remove also waits for the shard of its overflow record.
+        let may_overflow = change == Change::Remove && self.has_small_budget;
+        let records = if may_overflow {
+            overflow_names(Key::stored(&keys[0])).to_vec()
+        } else {
+            Vec::new()
+        };
         let is_clear = change == Change::Clear;
-        let keys = keys.iter().map(Vec::as_slice).collect::<Vec<_>>();
+        let keys = keys.iter().chain(&records).map(Vec::as_slice).collect::<Vec<_>>();
 
         // These results say that the key had no value. A touch also says so if no server answers.
         let is_added = (change, outcome) == (Change::Add, Outcome::Acknowledged);
@@ -372,9 +411,9 @@ impl Oracle {
         }
 
         // A clear waits for its date, which is ahead by the clocks' spread and by the error of its client's estimate.
-        if !is_clear {
-            self.check_duration(span, &keys);
-        }
+        let waited_us = if is_clear { self.skew_us + TIMEOUT_US } else { 0 };
+        let ended_us = span.ended_us.saturating_sub(waited_us).max(span.began_us);
+        self.check_duration(Span { ended_us, ..span }, &keys);
     }
 
     fn changes_of(&self, key: &[u8]) -> impl DoubleEndedIterator<Item = &Entry> {

@@ -8,7 +8,9 @@ use crate::servers::network::TIMEOUT_US;
 
 impl Oracle {
     pub(crate) fn check_read(&mut self, read: Span, key: &[u8], found: &Found) {
+        let dict_violation = self.dict_violation(read, key, found);
         let problem = match *found {
+            _ if dict_violation.is_some() => dict_violation,
             Found::Quarantined if self.may_meet_quarantine(read, key) => None,
             // A bulk call that has waited for another shard has no time left to retry after `TRYAGAIN`.
             Found::Failure
@@ -94,8 +96,8 @@ impl Oracle {
 
         let evicted_us = self
             .losses
-            .clear_record_evicted_us(entry.span)
-            .filter(|_| entry.change == Change::Clear);
+            .clear_record_evictions_us(shards)
+            .find(|&at_us| entry.change == Change::Clear && at_us >= entry.span.began_us);
         let lost_us = self.losses.lost_us(entry.span, shards);
         lost_us.into_iter().chain(evicted_us).min()
     }
@@ -116,8 +118,12 @@ impl Oracle {
             entry.outcome == Outcome::Failed && awake_us > 0 && fetched_us < awake_us + REPLAY_STALENESS_US;
 
         // Stored values do not wait for the retry of a change that raised. Plain Redis never gets that change.
-        let awaits_retry =
-            entry.outcome == Outcome::Failed && !is_result && self.losses.is_retry_delayed(from_us, fetched_us);
+        // A backend's delete that has waited for its retry has not raised.
+        let is_confirmed = entry.confirmed_us.is_some_and(|at_us| at_us < fetched_us);
+        let awaits_retry = entry.outcome == Outcome::Failed
+            && !is_result
+            && !is_confirmed
+            && self.losses.is_retry_delayed(shards, from_us, fetched_us);
 
         // A client that never saw the old primary cannot tell that a failover is recent, so stored values do not wait.
         let failover_us = self.losses.failed_over_us(shards);
@@ -134,7 +140,7 @@ impl Oracle {
             false => is_result && entry.is_delivered,
         };
         let lacks_clear_record =
-            entry.change == Change::Clear && !is_result && self.losses.may_lack_clear_record(fetched_us);
+            entry.change == Change::Clear && !is_result && self.losses.may_lack_clear_record(shards, fetched_us);
 
         // A client that has started while its only seed was down repeats nothing until it has reached a server.
         let is_connected = writer.started_us > change.began_us
@@ -154,13 +160,18 @@ impl Oracle {
             && !lacks_clear_record
     }
 
-    fn value_violation(&self, read: Span, key: &[u8], value: &[u8]) -> Option<(&'static str, String)> {
+    /// The change of this key that had this value.
+    pub(super) fn writer_of(&self, key: &[u8], value: &[u8]) -> Option<&Entry> {
         let number = value.try_into().ok().map(u64::from_be_bytes);
         let put = number.and_then(|number| self.history.get(number as usize));
         let stores_key = |put: &&Entry| {
             matches!(put.change, Change::Put | Change::Add | Change::Fill) && put.key.as_deref() == Some(key)
         };
-        let Some(put) = put.filter(stores_key) else {
+        put.filter(stores_key)
+    }
+
+    pub(super) fn value_violation(&self, read: Span, key: &[u8], value: &[u8]) -> Option<(&'static str, String)> {
+        let Some(put) = self.writer_of(key, value) else {
             return Some(("D1", format!("{value:?}, which was never put there")));
         };
 
@@ -217,10 +228,12 @@ impl Oracle {
             |later: &Entry| later.span.began_us >= newer.span.began_us && later.may_have_expired(read, 0, self.skew_us);
         let is_expired = self.losses.has_epoch_cause_since(put.span.began_us) && self.changes_of(key).any(has_ended);
         // Nor can a generation key show that it is younger than a row from a faster clock that has failed over.
-        let is_misdated = key.starts_with(b"row ") && self.failed_over != 0;
+        let since_us = put.recovered_from_us.saturating_sub(self.skew_us);
+        let is_misdated =
+            key.starts_with(b"row ") && self.losses.failed_over_us(self.range(key).shards) >= Some(since_us);
         // A clear may not know an earlier one from a faster clock, whose record is evicted or on a shard that it did not reach.
         let misses_earlier_clear = newer.change == Change::Clear
-            && (newer.outcome == Outcome::Failed || self.losses.may_lack_clear_record(newer.span.began_us));
+            && (newer.outcome == Outcome::Failed || self.losses.may_lack_clear_record(u64::MAX, newer.span.began_us));
 
         if is_unseen || is_expired || is_misdated || misses_earlier_clear {
             self.skew_us
