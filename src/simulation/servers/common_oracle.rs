@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use super::call::{Change, PendingChange, Row, Span};
-use super::fresh_oracle::FreshOracle;
+use super::fresh_oracle::{FreshLimits, FreshOracle};
 use crate::Violation;
 use dcc_core::model::version::{Timestamp, Version};
 use dcc_core::store::guarded_set::Deletion;
@@ -94,10 +94,10 @@ impl CommonOracle {
     }
 
     /// The time from which neither a clear nor a fault has touched a key that is undisturbed from `from_us`.
-    pub(super) fn after_clears_us(&self, from_us: u64) -> u64 {
+    pub(super) fn after_clears_us(&self, from_us: u64, limits: FreshLimits) -> u64 {
         self.clears_us
             .values()
-            .map(|clear_us| clear_us.end)
+            .map(|clear_us| limits.clear_known_us(clear_us))
             .fold(from_us, u64::max)
     }
 
@@ -156,9 +156,18 @@ impl CommonOracle {
     }
 
     /// Checks the result of an increment. Its key is undisturbed from `from_us`.
-    pub(super) fn check_sum(&mut self, call: Span, key: &[u8], amount: i64, sum: i64, from_us: u64) {
-        let kept_from_us = self.after_clears_us(from_us);
-        let is_due = |clear_us: &&Range<u64>| clear_us.start >= from_us && clear_us.end < call.began_us;
+    pub(super) fn check_sum(
+        &mut self,
+        call: Span,
+        key: &[u8],
+        amount: i64,
+        sum: i64,
+        from_us: u64,
+        limits: FreshLimits,
+    ) {
+        let kept_from_us = self.after_clears_us(from_us, limits);
+        let is_due =
+            |clear_us: &&Range<u64>| clear_us.start >= from_us && limits.clear_known_us(clear_us) < call.began_us;
         let cleared_us = self
             .clears_us
             .values()

@@ -7,6 +7,7 @@
 //! Requests have keys of their own, which the other oracles do not see, and whose invalidations arrive late.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use super::call::{Change, PendingChange, REQUEST_KEY_PREFIX, Span};
 use crate::Violation;
@@ -35,6 +36,15 @@ pub(super) struct FreshLimits {
 }
 
 impl FreshLimits {
+    /// From when every write knows of a clear that ran during this time.
+    pub(super) fn clear_known_us(self, clear_us: &Range<u64>) -> u64 {
+        let after_move_us = is_recent(self.cluster_us, clear_us.start).then_some(clear_us.end);
+        let unknown_us = after_move_us
+            .max(self.clear_evicted_us)
+            .filter(|&at_us| at_us >= clear_us.start);
+        unknown_us.map_or(clear_us.end, |at_us| at_us.saturating_add(NOTICE_US))
+    }
+
     /// Whether a request that begins at this time may not see a change yet.
     fn may_delay(self, record: &ChangeRecord, began_us: u64) -> bool {
         let is_affected = match record.started.change {

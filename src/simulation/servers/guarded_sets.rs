@@ -73,6 +73,7 @@ impl<S: CallObserver> Process<S> {
         let is_relevant =
             |delete: &&Delete| delete.key == key.bytes() && !(is_add && delete.deletion == Deletion::Release);
         let mut deletes = network.common_oracle.deletes.iter().filter(is_relevant);
+        let limits = S::fresh_limits(network, key.bytes());
         let from_us = S::undisturbed_from_us(network, key.bytes());
         // A delete that failed before the last recovery has been retried.
         let may_have_won = |delete: &Delete| {
@@ -84,7 +85,7 @@ impl<S: CallObserver> Process<S> {
             !delete.is_over_budget && delete.began > missed_at && delete.ended.is_some_and(|(_, us)| us < began_us)
         };
         let invariant = match verdict {
-            _ if read_us < network.common_oracle.after_clears_us(from_us) => return Ok(()),
+            _ if read_us < network.common_oracle.after_clears_us(from_us, limits) => return Ok(()),
             Verdict::Lost if !may_follow_rejected_set && !deletes.any(may_have_won) => "S5",
             Verdict::Stored | Verdict::Unguarded if deletes.any(must_win) => "S4",
             _ => return Ok(()),

@@ -238,9 +238,12 @@ impl<S: CallObserver> Process<S> {
         if let IncrementOutcome::Sum(sum) = sum? {
             let span = self.span_since(started.began_us);
             let network = &mut *self.network.borrow_mut();
+            let limits = S::fresh_limits(network, key.bytes());
             let from_us = S::undisturbed_from_us(network, key.bytes());
             network.log(|| format!("  added {amount:#x}, and got {sum:#x}"));
-            network.common_oracle.check_sum(span, key.bytes(), amount, sum, from_us);
+            network
+                .common_oracle
+                .check_sum(span, key.bytes(), amount, sum, from_us, limits);
         } else {
             // A fleet's scripts create no counter. The next increment turns this integer into one.
             let zero = Write::put(key, self.backend().next_timestamp(), Value::new(PICKLED_ZERO)?);

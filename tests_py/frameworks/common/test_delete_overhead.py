@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import os
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import sqlalchemy
@@ -173,6 +174,16 @@ def test_delete_beyond_the_budget_still_beats_a_fill_and_a_swap(server, backend,
     assert cache.get_or_compute(":1:filled", compute, ttl=60) == "outdated"
     assert backend.get_many(["swapped", "filled"]) == {}
     assert server.ask("KEYS", "dcc::1:0*") == []
+
+
+def test_add_after_a_miss_takes_a_lock_that_was_released_beyond_the_budget(backend):
+    def hold_and_release():
+        return backend.add("lock", "first", 600), backend.delete_many(["lock", *MANY_KEYS])
+
+    assert backend.get("lock") is None
+    with ThreadPoolExecutor(1) as other:
+        assert other.submit(hold_and_release).result() == (True, 1)
+    assert backend.add("lock", "second", 600)
 
 
 def test_tracked_cache_keeps_its_tombstones_for_the_lag(server, backend, engine):

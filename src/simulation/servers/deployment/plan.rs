@@ -117,7 +117,23 @@ impl Plan {
         for (at_us, client, call) in workload.calls(seed, plan.clients.len(), &plan.keys, during_us) {
             plan.events.push((at_us, Event::Call(client, call)));
         }
+        if is_calm && plan.needs_settled_slots() {
+            plan.events
+                .retain(|(_, event)| !matches!(event, Event::Fault(Fault::Migrate { .. })));
+        }
         plan
+    }
+
+    /// Whether its calls must see another client's change at once. While slots move, that can take `staleness`.
+    fn needs_settled_slots(&self) -> bool {
+        let has = |is_kind: fn(&Call) -> bool| {
+            self.events
+                .iter()
+                .any(|(_, event)| matches!(event, Event::Call(_, call) if is_kind(call)))
+        };
+        let has_dependent_writes = has(|call| matches!(call, Call::Increment { .. } | Call::GetThenSet { .. }));
+        has(|call| matches!(call, Call::Request { .. }))
+            || has_dependent_writes && has(|call| matches!(call, Call::Clear))
     }
 
     pub(super) const fn calls_end_us(&self) -> u64 {
