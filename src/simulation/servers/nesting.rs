@@ -126,17 +126,15 @@ impl<S: CallObserver> Process<S> {
             .borrow_mut()
             .log(|| format!("{span:?} {call:?} has the row {version:?} {value:?}"));
 
-        if S::allows_refills() || call.ttl_ms.is_none() && S::is_undisturbed(&self.network.borrow()) {
-            let version = match level {
-                0 => *version,
-                _ => S::version_after_refills(&self.network.borrow(), &call.row, *version),
-            };
-            let hit = ReadResult::Hit {
-                version,
-                value: value.clone(),
-            };
-            S::check_read(self, span, Key::new(&call.row)?, &hit);
-        }
+        let version = match level {
+            0 => *version,
+            _ => S::version_after_refills(&self.network.borrow(), &call.row, *version),
+        };
+        let hit = ReadResult::Hit {
+            version,
+            value: value.clone(),
+        };
+        S::check_read(self, span, Key::new(&call.row)?, &hit);
         Ok(())
     }
 }

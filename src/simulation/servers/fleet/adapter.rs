@@ -3,17 +3,18 @@
 use std::cell::RefCell;
 
 use super::fault::Fault;
-use super::nodes::{Nodes, server_at};
-use super::oracle::Oracle;
+use super::nodes::{Nodes, server_at, sorted_servers};
+use super::oracle::{Oracle, Read};
 use crate::Violation;
-use crate::servers::call::{Change, GENERATION_KEY, PendingChange, Span};
+use crate::servers::call::{PendingChange, Span};
 use crate::servers::model::Server;
-use crate::servers::network::{Message, Network, ServerSet, SimulatedTransport, TIMEOUT_US};
+use crate::servers::network::{Message, Network, ServerSet, SimulatedTransport};
 use crate::servers::process::{CallObserver, ChangeResult, Process, ReadResult};
 use dcc_core::model::hash::KeyHash;
 use dcc_core::model::key::Key;
 use dcc_core::model::version::Version;
 use dcc_remote::fleet::Fleet;
+use dcc_remote::protocol::member::RebalanceRole;
 use dcc_remote::protocol::request::Response;
 use dcc_remote::protocol::transport::TransportError;
 
@@ -39,10 +40,7 @@ impl ServerSet for Nodes {
     }
 
     fn execute(network: &mut Network<Self>, message: Message) -> Result<Vec<Response>, TransportError> {
-        let now_us = network.events.now_us();
-        if now_us > message.sent_us + TIMEOUT_US {
-            network.oracle.get_mut().record_late_arrival(&message.requests, now_us);
-        }
+        network.oracle.borrow_mut().record_arrival(network, &message);
 
         let clock_us = network.clock_us();
         let server = &mut network.nodes.all[message.connection.node];
@@ -58,9 +56,16 @@ impl ServerSet for Nodes {
 /// The servers that own a key, as a client sees it.
 pub(super) fn owners(process: &Process<Nodes>, key: &[u8]) -> Vec<usize> {
     let view = process.backend().view();
-    view.owners(KeyHash::of(key))
-        .filter_map(|id| server_at(view.topology.address(id)?))
-        .collect()
+    sorted_servers(&view.topology, view.owners(KeyHash::of(key)))
+}
+
+/// A key's [`owners`], without those that are only receiving the key from a rebalance.
+fn present_owners(process: &Process<Nodes>, key: &[u8]) -> Vec<usize> {
+    let view = process.backend().view();
+    let members = view.topology.members.iter();
+    let present = members.filter(|member| member.role != RebalanceRole::Joins).count();
+    let replicas = present.min(view.topology.replicas.into());
+    sorted_servers(&view.topology, view.owners(KeyHash::of(key)).take(replicas))
 }
 
 impl CallObserver for Nodes {
@@ -81,37 +86,27 @@ impl CallObserver for Nodes {
     fn end_change(process: &Process<Self>, started: &PendingChange, ended: &ChangeResult) {
         let network = process.network.borrow();
         let mut oracle = network.oracle.borrow_mut();
-
-        match (&started.key, &ended.result, ended.version) {
-            (None, Ok(_), _) => oracle.acknowledge_clear(&network, started.began_us),
-            (Some(key), Ok(true), Some(version)) if started.change == Change::Fill => {
-                oracle.acknowledge(&network, key, &owners(process, key), None, version, None);
-            }
-            (Some(key), Ok(true), Some(version)) => {
-                let owners = owners(process, key);
-                let has_reached_all = usize::from(ended.reached) >= owners.len();
-                let began_us = has_reached_all.then_some(started.began_us);
-                oracle.acknowledge(&network, key, &owners, Some(&started.value), version, began_us);
-            }
-            (Some(key), Err(_), Some(version)) if started.change == Change::Remove || key == GENERATION_KEY => {
-                oracle.record_failure(key, version)
-            }
-            (Some(key), Err(_), Some(version)) if started.change == Change::Put => {
-                oracle.record_failed_put(&network, key, version)
-            }
-            _ => {}
-        }
+        let targets = started.key.as_ref().map(|key| owners(process, key));
+        oracle.end_change(&network, started, ended, &targets.unwrap_or_default());
     }
 
     fn check_read(process: &Process<Self>, span: Span, key: Key<'_>, seen: &ReadResult) {
-        let ReadResult::Hit { version, value } = seen else {
-            return;
+        let network = &mut *process.network.borrow_mut();
+        let mut oracle = network.oracle.borrow_mut();
+        let read = Read {
+            network,
+            span,
+            key: key.bytes(),
+            owners: &present_owners(process, key.bytes()),
         };
 
-        let owners = owners(process, key.bytes());
-        let network = process.network.borrow();
-        let mut oracle = network.oracle.borrow_mut();
-        oracle.check_hit(&network, span, key.bytes(), &owners, *version, value);
+        match seen {
+            ReadResult::Hit { version, value } => oracle.check_hit(&read, *version, value),
+            _ => oracle.check_miss(&read),
+        }
+        if let Some(is_excused) = oracle.excuses_previous_value(&read) {
+            network.counts.add_read_at_risk(is_excused);
+        }
     }
 
     fn version_after_refills(network: &Network<Self>, key: &[u8], version: Version) -> Version {

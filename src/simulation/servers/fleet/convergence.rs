@@ -8,7 +8,6 @@ use std::rc::Rc;
 
 use super::adapter::owners;
 use super::nodes::{Nodes, members};
-use super::oracle::Oracle;
 use crate::servers::network::MessageLoss;
 use crate::servers::process::Process;
 use crate::servers::world::World;
@@ -41,11 +40,10 @@ impl World<Nodes> {
             self.check_in_sync(&process, "still, and no client repairs it");
         }
 
-        let before: Vec<_> = members(&process.backend().view().topology)
-            .into_iter()
-            .map(|(_, server)| server)
-            .collect();
-        let newest = Oracle::newest(&self.network.borrow(), &before);
+        let newest = {
+            let network = self.network.borrow();
+            network.oracle.borrow().newest(&network)
+        };
 
         let repaired = Rc::new(RefCell::new(None));
         let repairing = Rc::clone(&process);
@@ -88,8 +86,11 @@ impl World<Nodes> {
             server.expire(clock_us);
         }
         let mut oracle = network.oracle.borrow_mut();
+        let servers: Vec<_> = members(&view.topology).into_iter().map(|(_, server)| server).collect();
         for key in oracle.keys() {
-            oracle.check_final_state(&network, &key, &owners(&process, &key), newest.get(&key).copied());
+            let owners = owners(&process, &key);
+            oracle.check_final_state(&network, &key, &owners, newest.get(&key).copied());
+            oracle.check_leftovers(&network, &key, &owners, &servers);
         }
     }
 

@@ -1,10 +1,11 @@
 //! Applies a fleet's faults and membership changes, and tells the oracle of them.
 
 use std::cell::RefCell;
+use std::rc::Rc;
 use std::sync::Arc;
 
 use super::fault::{Fault, RestartData};
-use super::nodes::{Nodes, members};
+use super::nodes::{Nodes, address, members};
 use crate::servers::model::{Memory, Server};
 use crate::servers::network::{Network, SimulatedTransport};
 use crate::servers::world::{ClientPlan, Simulator, World};
@@ -43,7 +44,13 @@ impl Simulator for Nodes {
             }
             Fault::Exit(client) => world.exit_client(client, Fault::Die(client), |_, _| {}),
             Fault::Age(client) => world.age_client(client),
-            Fault::Freeze(client, us) => world.tasks.freeze(client, world.now_us() + us),
+            Fault::Freeze(client, us) => {
+                let until_us = world.now_us() + us;
+                world.tasks.freeze(client, until_us);
+                let mut network = world.network.borrow_mut();
+                let frozen_us = network.oracle.get_mut().frozen_us.entry(client).or_default();
+                *frozen_us = until_us.max(*frozen_us);
+            }
             _ => {
                 let mut network = world.network.borrow_mut();
                 match fault.server() {
@@ -83,17 +90,11 @@ impl Network<Nodes> {
                 server.start(self.events.rng.bits() | 1);
             }
             Fault::Save(_) => server.saved = server.memory.clone(),
-            Fault::Evict(_, times) => {
-                for _ in 0..times {
-                    server.evict(&mut self.events.rng);
-                }
-                oracle.evicted_us.insert(node, now_us);
-                self.counts.evictions += u64::from(times);
-            }
+            Fault::Evict(_, times) => (0..times).for_each(|_| self.evict(node)),
             Fault::Flush(_) => {
                 server.memory = Memory::default();
                 server.changed.all = true;
-                oracle.flushed_us = Some(now_us);
+                oracle.flushed_us.insert(node, now_us);
                 oracle.record_data_loss(node, now_us);
             }
             Fault::Full(_, is_full) => server.is_full = is_full,
@@ -115,13 +116,43 @@ impl Network<Nodes> {
             _ => {}
         }
     }
+
+    /// Has a server evict one key, and tells the oracle which.
+    fn evict(&mut self, node: usize) {
+        let server = &mut self.nodes.all[node];
+        let oracle = self.oracle.get_mut();
+        let before: Vec<_> = server.keys().cloned().collect();
+        server.evict(&mut self.events.rng);
+        self.counts.evictions += 1;
+
+        match before.iter().find(|key| server.held(key, 0).is_none()) {
+            Some(key) => oracle.record_eviction(key, server.evicted[key]),
+            None => _ = oracle.evicted_hints_us.insert(node, self.events.now_us()),
+        }
+    }
 }
 
 impl World<Nodes> {
-    /// Starts a server, and has a client add it.
+    /// The server that the next join adds.
+    pub(super) fn next_joiner(&self) -> usize {
+        let network = self.network.borrow();
+        let oracle = network.oracle.borrow();
+        let members: Vec<_> = oracle
+            .membership
+            .iter()
+            .flat_map(|(topology, _)| members(topology))
+            .collect();
+
+        let count = network.nodes.all.len();
+        let former = (0..count).find(|&server| members.iter().all(|&(_, member)| member != server));
+        former.filter(|_| network.nodes.reuses_servers).unwrap_or(count)
+    }
+
+    /// Has a client add a server, which starts now if it is new.
     fn join(&mut self, client: usize) {
         let Some(process) = self.process(client) else { return };
-        let address = {
+        let joiner = self.next_joiner();
+        if joiner == self.network.borrow().nodes.all.len() {
             let network = &mut *self.network.borrow_mut();
             let Server {
                 hints_max, ahead_us, ..
@@ -131,12 +162,20 @@ impl World<Nodes> {
                 ahead_us,
                 ..Server::default()
             };
-            network.nodes.start(server, &mut network.events.rng)
-        };
+            network.nodes.start(server, &mut network.events.rng);
+        }
 
+        self.spawn_change(client, async move {
+            let _ = process.backend().add_server(&address(joiner), 1).await;
+        });
+    }
+
+    fn spawn_change(&mut self, client: usize, change: impl Future<Output = ()> + 'static) {
+        let network = Rc::clone(&self.network);
         self.spawn(client, async move {
-            let _ = process.backend().add_server(&address, 1).await;
-            process.network.borrow().oracle.borrow_mut().membership_changed_us = process.now_us();
+            network.borrow_mut().nodes.running_changes += 1;
+            change.await;
+            network.borrow_mut().nodes.running_changes -= 1;
         });
     }
 
@@ -147,11 +186,15 @@ impl World<Nodes> {
         choose: impl FnOnce(&[(NodeId, usize)]) -> Option<&(NodeId, usize)> + 'static,
     ) {
         let Some(process) = self.process(client) else { return };
-        self.spawn(client, async move {
-            if let Some(&(id, _)) = choose(&members(&process.backend().view().topology)) {
-                let _ = process.backend().remove_server(id).await;
+        self.spawn_change(client, async move {
+            let Some(&(id, server)) = choose(&members(&process.backend().view().topology)) else {
+                return;
+            };
+            {
+                let network = process.network.borrow();
+                network.oracle.borrow_mut().record_removal(&network, client, server);
             }
-            process.network.borrow().oracle.borrow_mut().membership_changed_us = process.now_us();
+            let _ = process.backend().remove_server(id).await;
         });
     }
 

@@ -3,7 +3,8 @@
 //! ```text
 //!   plan.rs                     a seed chooses the servers, the clients, their calls and the faults
 //!   fault.rs, faults.rs         servers crash, lose data, evict, join and leave; clients die and freeze
-//!   oracle.rs, convergence.rs   the invariants F1 to F7
+//!   stepwise.rs                 an operator who resizes the fleet, and waits for each repair
+//!   oracle/, convergence.rs     the invariants F1 to F9
 //!   scenario.rs                 a run that is planned step by step
 //! ```
 
@@ -15,6 +16,7 @@ mod nodes;
 mod oracle;
 mod plan;
 mod scenario;
+mod stepwise;
 
 pub use fault::{Fault, RestartData};
 pub use plan::{run, run_with_log};

@@ -1,23 +1,29 @@
 //! The modelled servers of a fleet. Server `n` has the address `sim:n`.
 
 use crate::servers::model::Server;
+use dcc_core::model::hash::KeyHash;
 use dcc_core::model::ids::NodeId;
+use dcc_core::ring::Ring;
 use dcc_embedded::runtime::simulated::Rng;
 use dcc_remote::fleet::topology::Topology;
+use dcc_remote::protocol::member::RebalanceRole;
 
 pub(super) struct Nodes {
     /// Every server of the run, including former members.
     pub(super) all: Vec<Server>,
     /// The servers that a new client is given.
     pub(super) seed_list: Topology,
+    /// A join takes a former member with its data, if there is one.
+    pub(super) reuses_servers: bool,
+    /// How many calls that add or remove a server have not returned.
+    pub(super) running_changes: usize,
 }
 
 impl Nodes {
-    /// Starts a server, and returns its address.
-    pub(super) fn start(&mut self, mut server: Server, rng: &mut Rng) -> String {
+    /// Starts a server.
+    pub(super) fn start(&mut self, mut server: Server, rng: &mut Rng) {
         server.start(rng.bits() | 1);
         self.all.push(server);
-        address(self.all.len() - 1)
     }
 }
 
@@ -36,4 +42,25 @@ pub(super) fn members(topology: &Topology) -> Vec<(NodeId, usize)> {
         .iter()
         .filter_map(|member| Some((member.member_id.id, server_at(&member.address)?)))
         .collect()
+}
+
+/// The servers that are leaving.
+pub(super) fn leavers(topology: &Topology) -> Vec<usize> {
+    let leaving = topology
+        .members
+        .iter()
+        .filter(|member| member.role == RebalanceRole::Leaves);
+    leaving.filter_map(|member| server_at(&member.address)).collect()
+}
+
+/// The servers that own a key on a record's present ring, sorted.
+pub(super) fn present_owners(topology: &Topology, ring: &Ring, key: &[u8]) -> Vec<usize> {
+    let ids = ring.owners(KeyHash::of(key).partition(topology.partitions), ring.members());
+    sorted_servers(topology, ids)
+}
+
+pub(super) fn sorted_servers(topology: &Topology, ids: impl Iterator<Item = NodeId>) -> Vec<usize> {
+    let mut servers: Vec<_> = ids.filter_map(|id| server_at(topology.address(id)?)).collect();
+    servers.sort_unstable();
+    servers
 }

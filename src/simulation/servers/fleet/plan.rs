@@ -6,9 +6,11 @@
 
 use super::fault::{Fault, RestartData};
 use super::scenario::Scenario;
-use crate::servers::call::{Call, Workload};
+use super::stepwise::Operator;
+use crate::servers::call::{Call, Workload, pick};
 use crate::servers::idle::IdlePeriods;
 use crate::{Counts, Violation};
+use dcc_core::model::error::Error;
 use dcc_embedded::runtime::simulated::Rng;
 
 /// The number of fault kinds. A seed enables some of them, one bit each.
@@ -43,11 +45,67 @@ struct Plan {
     keys: u64,
     /// When calls and faults end.
     ends_us: u64,
+    /// Causes the faults of a run that has no random ones.
+    operator: Option<Operator>,
 }
 
 impl Plan {
     /// Draws the sizes and all events.
     fn new(seed: u64, workload: Workload) -> Result<Self, Violation> {
+        let plan = if workload.is_calm(seed) || workload == Workload::Full && seed.is_multiple_of(10) {
+            Self::stepwise(seed, workload.is_calm(seed))
+        } else {
+            Self::random(seed)
+        };
+        let plan = plan.map_err(|error| Violation {
+            invariant: "F0",
+            at_us: 0,
+            what: error.to_string(),
+        })?;
+
+        let names: Vec<_> = (0..plan.keys).map(key_of).collect();
+        for (at_us, client, call) in workload.calls(seed, plan.clients, &names, 100_000..plan.ends_us) {
+            plan.scenario.call(at_us, client, call);
+        }
+        Ok(plan)
+    }
+
+    /// A run with room and true clocks, in which an operator resizes the fleet. Unless it is calm, all replicas of a key can
+    /// fail at once.
+    fn stepwise(seed: u64, is_calm: bool) -> Result<Self, Error> {
+        let mut rng = Rng::new(seed ^ 0x57E95);
+        let replicas = pick(&mut rng, if is_calm { &[1, 2, 2, 3] } else { &[1, 1, 1, 2] });
+        let servers = usize::from(replicas) + rng.below(3) as usize;
+        let clients = 2 + rng.below(2) as usize;
+        let scenario = Scenario::new(seed, servers, replicas, &vec![0; clients], pick(&mut rng, &[3, 1_000]))?;
+        let ends_us = 12_000_000 + rng.below(20_000_000);
+        {
+            let mut network = scenario.0.network.borrow_mut();
+            network.is_calm = is_calm;
+            network.idle = IdlePeriods::new(seed, ends_us);
+            network.nodes.seed_list.tombstone_ms = pick(&mut rng, &[2_000, 3_600_000]);
+        }
+
+        let operator = Operator {
+            rng: Rng::new(rng.bits()),
+            failures_max: usize::from(replicas) - usize::from(is_calm),
+        };
+        let plan = Self {
+            scenario,
+            servers,
+            clients,
+            keys: 10 + rng.below(30),
+            ends_us,
+            operator: Some(operator),
+        };
+        plan.add_calls(&mut rng, 4);
+        plan.add_clears(&mut rng);
+        plan.add_fills(&mut rng);
+        Ok(plan)
+    }
+
+    /// A run whose faults come at any time.
+    fn random(seed: u64) -> Result<Self, Error> {
         let mut rng = Rng::new(seed ^ 0xF1EE7);
         let servers = 2 + rng.below(4) as usize;
         let replicas = 1 + rng.below(3) as u8;
@@ -59,12 +117,7 @@ impl Plan {
             .map(|_| if is_enabled(8) { draw_skew_us(&mut rng) } else { 0 })
             .collect();
         let hints_max = 1 + rng.below(12);
-        let scenario = Scenario::new(seed, servers, replicas, &skews, hints_max);
-        let scenario = scenario.map_err(|error| Violation {
-            invariant: "F0",
-            at_us: 0,
-            what: error.to_string(),
-        })?;
+        let scenario = Scenario::new(seed, servers, replicas, &skews, hints_max)?;
 
         let lost_permille = if rng.permille(100) { 1 + rng.below(30) } else { 0 };
         scenario.lose_messages(lost_permille, rng.below(3) * 300);
@@ -83,6 +136,7 @@ impl Plan {
             clients,
             keys,
             ends_us,
+            operator: None,
         };
         plan.add_calls(&mut rng, slowdown);
         // These have their own random streams, so that they do not change the rest of a seed's run.
@@ -95,16 +149,14 @@ impl Plan {
                 plan.add_fault(&mut rng, kind);
             }
         }
-
-        let names: Vec<_> = (0..keys).map(key_of).collect();
-        for (at_us, client, call) in workload.calls(seed, clients, &names, 100_000..ends_us) {
-            plan.scenario.call(at_us, client, call);
-        }
         Ok(plan)
     }
 
     fn run(&mut self) -> Result<Counts, Violation> {
         let result = Violation::or_panic(|| {
+            if let Some(operator) = &mut self.operator {
+                operator.run(&mut self.scenario, self.ends_us);
+            }
             self.scenario.run_until(self.ends_us);
             self.scenario.settle()
         });
@@ -113,8 +165,10 @@ impl Plan {
 
     /// Gets, puts, touches and removes. `slowdown` multiplies the pauses between them.
     fn add_calls(&self, rng: &mut Rng, slowdown: u64) {
-        let by_clock_permille = rng.below(3) * 500;
-        let has_ttls = rng.permille(300);
+        let is_stepwise = self.operator.is_some();
+        let by_clock_permille = if is_stepwise { 1000 } else { rng.below(3) * 500 };
+        let has_ttls = is_stepwise || rng.permille(300);
+        let ttl_ms_max = if is_stepwise { 1_500 } else { 8_000 };
         let pause_us = (5_000 + rng.below(100_000)) * slowdown;
 
         let mut at_us = 100_000;
@@ -124,7 +178,7 @@ impl Plan {
             let key = key_of(rng.below(self.keys));
             let timestamp = (!rng.permille(by_clock_permille))
                 .then(|| 1 + if rng.permille(300) { rng.below(50) } else { at_us / 1000 });
-            let ttl_ms = (has_ttls && rng.permille(500)).then(|| 1 + rng.below(8_000));
+            let ttl_ms = (has_ttls && rng.permille(500)).then(|| 1 + rng.below(ttl_ms_max));
 
             let call = match rng.below(20) {
                 0..8 => Call::Get {
@@ -154,7 +208,7 @@ impl Plan {
 
     /// Guarded fills. Many race with a remove, and some with the eviction of its tombstone too.
     fn add_fills(&self, rng: &mut Rng) {
-        let evicting = if rng.permille(500) {
+        let evicting = if self.operator.is_none() && rng.permille(500) {
             self.scenario.0.network.borrow().nodes.all.len()
         } else {
             0

@@ -42,6 +42,8 @@ impl Scenario {
             Nodes {
                 all: Vec::new(),
                 seed_list,
+                reuses_servers: false,
+                running_changes: 0,
             },
             RefCell::default(),
         );

@@ -1,0 +1,119 @@
+//! The invariants after the final repair: F3 to F5, and F9.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{AcknowledgedWrite, Network, Oracle, evicted, last_clear, name, record};
+use dcc_core::model::version::{Kind, Version};
+
+impl Oracle {
+    /// The newest version of each key that any of its owners has.
+    pub(crate) fn newest(&self, network: &Network) -> BTreeMap<Vec<u8>, Version> {
+        let newest_of = |key: Vec<u8>| {
+            let held = self
+                .owners_of(&key)
+                .into_iter()
+                .filter_map(|owner| record(network, owner, &key));
+            let newest = held.map(|record| record.header.version).max()?;
+            Some((key, newest))
+        };
+        self.keys().into_iter().filter_map(newest_of).collect()
+    }
+
+    /// F9: after the final repair, only its owners have a record of a key, and no member has a hint for it.
+    pub(crate) fn check_leftovers(&mut self, network: &Network, key: &[u8], owners: &[usize], members: &[usize]) {
+        for &server in members {
+            let has_stray = !owners.contains(&server) && record(network, server, key).is_some();
+            if has_stray || network.nodes.all[server].hints_of(key).next().is_some() {
+                let kind = if has_stray { "record" } else { "hint" };
+                let what = format!("server {server} is left with a {kind} of {}", name(key));
+                self.fail("F9", network.events.now_us(), what);
+            }
+        }
+    }
+
+    /// Checks a key after the final repair. `newest` is the newest version that an owner held before it.
+    pub(crate) fn check_final_state(
+        &mut self,
+        network: &Network,
+        key: &[u8],
+        owners: &[usize],
+        newest: Option<Version>,
+    ) {
+        let now_us = network.clock_us();
+        let at_us = network.events.now_us();
+        let record = |server: &usize| record(network, *server, key).map(|record| record.header.version);
+        let newest_held = owners.iter().map(record).max().flatten();
+
+        // An expired value counts as absent, and servers may delete it at different times.
+        let clocks_us = network.nodes.all.iter().map(|server| server.clock_us(now_us));
+        let latest_us = clocks_us.max().unwrap_or(now_us);
+        let is_unexpired = |version: &Version| !version.lifetime.is_expired(latest_us / 1000);
+        let versions: Vec<_> = owners
+            .iter()
+            .map(|server| record(server).filter(is_unexpired))
+            .collect();
+        // Repair gives a short-lived tombstone the full TTL, so its copy can outlive it.
+        let has_expired = |&owner: &usize| network.nodes.all[owner].expired.get(key).copied() == newest_held;
+        let is_expiring = newest_held.is_some_and(|held| held.kind() == Kind::Remove) && owners.iter().any(has_expired);
+        let has_value = versions.iter().flatten().any(|version| version.kind() == Kind::Put);
+        if versions.iter().any(|version| *version != versions[0]) && (has_value || !is_expiring) {
+            self.fail(
+                "F3",
+                at_us,
+                format!("owners {owners:?} of {} have {versions:?}", name(key)),
+            );
+        }
+
+        let is_evicted = evicted(network, key) > newest_held;
+        if newest_held < newest.filter(is_unexpired) && !is_evicted {
+            let what = format!("owners of {} have {versions:?}, and a server had {newest:?}", name(key));
+            self.fail("F4", at_us, what);
+        }
+
+        // A write older than a lost one need not survive: it would be a stale result.
+        let last_clear_ms = last_clear(network).map_or(0, |clear| clear.written_ms);
+        let is_after_clear = |write: &&AcknowledgedWrite| write.written_ms > last_clear_ms;
+        let last = self
+            .writes_of(key)
+            .filter(is_after_clear)
+            .max_by_key(|write| write.version);
+        let survives = |write: &&AcknowledgedWrite| {
+            let mut holders = write.holders.iter();
+            network.is_calm || holders.any(|&holder| self.is_responsible(holder, write, owners))
+        };
+
+        // A client that did not know of the clear may have overwritten it with a write that then counts as cleared.
+        let is_not_overwritten = |last: &&AcknowledgedWrite| {
+            let mut cleared = self.writes_of(key).filter(|write| !is_after_clear(write));
+            !cleared.any(|write| write.version > last.version && write.at_us > last.at_us)
+        };
+        let acknowledged = last
+            .filter(survives)
+            .filter(is_not_overwritten)
+            .map(|write| write.version)
+            .filter(is_unexpired);
+
+        // An owner that evicts may have lost a tombstone, so a value that only a server out of sync holds is dropped.
+        let may_be_dropped =
+            last.is_some_and(|last| self.counts_as_evicted(last) || is_handed_to_full_owner(network, key, last));
+        let is_invalidated = self.failed.get(key).is_some_and(|&failed| failed > acknowledged);
+        if newest_held < acknowledged && !is_evicted && !may_be_dropped && !is_invalidated {
+            let what = format!(
+                "{} was acknowledged as {acknowledged:?}, and is {versions:?}",
+                name(key)
+            );
+            self.fail("F5", at_us, what);
+        }
+    }
+
+    /// All keys that were ever put.
+    pub(crate) fn keys(&self) -> BTreeSet<Vec<u8>> {
+        self.keys_by_value.values().flatten().cloned().collect()
+    }
+}
+
+/// Whether a stand-in or a rebalance has handed a remove to a full owner that had no record to replace. It counts as evicted (rule 4).
+fn is_handed_to_full_owner(network: &Network, key: &[u8], write: &AcknowledgedWrite) -> bool {
+    let has_refused = |&owner: &usize| network.nodes.all[owner].refused.get(key) >= Some(&write.version);
+    write.version.kind() == Kind::Remove && write.servers.iter().any(has_refused)
+}

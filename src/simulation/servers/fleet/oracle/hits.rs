@@ -1,0 +1,116 @@
+//! The invariants of a hit: F1, F2 and F7.
+
+use super::custody::latest_ms;
+use super::{AcknowledgedClear, AcknowledgedWrite, Oracle, Read, STALENESS_US, evicted, last_clear, name};
+use dcc_core::model::version::{Kind, Version};
+
+impl Oracle {
+    pub(crate) fn check_hit(&mut self, read: &Read<'_>, version: Version, value: &[u8]) {
+        let is_known = self
+            .keys_by_value
+            .get(value)
+            .is_some_and(|keys| keys.contains(read.key));
+        // No eviction excuses a late fill. A server that went back to its snapshot can have its guard again.
+        let late_fill = self
+            .late_fills
+            .get(value)
+            .filter(|(at_us, owners)| read.network.is_calm || owners.iter().all(|&owner| self.has_kept(owner, *at_us)));
+
+        let (invariant, problem) = if !is_known {
+            ("F1", "a value that was never put there".to_owned())
+        } else if let Some((at_us, _)) = late_fill {
+            ("F7", format!("a fill that was late for a write at {at_us}"))
+        } else if let Some(clear) = self.missed_clear(read, value) {
+            ("F2", format!("which was cleared at {}", clear.at_us))
+        } else if let Some(newer) = self.missed_write(read, version, value) {
+            ("F2", format!("and misses {newer}"))
+        } else {
+            return;
+        };
+
+        let what = format!(
+            "client {} reads {} as {version:?}, {problem}",
+            read.span.client,
+            name(read.key)
+        );
+        self.fail(invariant, read.span.ended_us, what);
+    }
+
+    /// Whether a hit of the key's previous value would be excused. `None` if there is none, so the read cannot be stale.
+    pub(crate) fn excuses_previous_value(&self, read: &Read<'_>) -> Option<bool> {
+        let last = self.due_writes(read).max_by_key(|write| write.version)?;
+        let is_previous = |write: &&AcknowledgedWrite| {
+            write.version < last.version && write.at_us < last.at_us && write.version.kind() == Kind::Put
+        };
+        let previous = self
+            .writes_of(read.key)
+            .filter(is_previous)
+            .max_by_key(|write| write.version)?;
+
+        let is_caught = self.missed_write(read, previous.version, &previous.value).is_some();
+        Some(!is_caught && self.missed_clear(read, &previous.value).is_none())
+    }
+
+    /// The writes that a read must reflect. A clear lets a key start again with lower timestamps, unless all are a clock's.
+    pub(super) fn due_writes(&self, read: &Read<'_>) -> impl DoubleEndedIterator<Item = &AcknowledgedWrite> {
+        let cleared_ms = last_clear(read.network).map_or(0, |clear| clear.written_ms);
+        let writes = self.writes_of(read.key);
+        writes
+            .filter(move |write| write.at_us < read.due_us() && (read.network.is_calm || write.written_ms > cleared_ms))
+    }
+
+    /// A clear that has removed this value, on a server that the reader can reach.
+    fn missed_clear(&self, read: &Read<'_>, value: &[u8]) -> Option<&AcknowledgedClear> {
+        let ended_us = *self.ended_us.get(value)?;
+        self.cleared.iter().find(|clear| {
+            let can_serve = |&server: &usize| {
+                self.has_kept(server, clear.at_us)
+                    && self.is_reachable_since(read.network, read.span.client, server, read.due_us())
+            };
+            ended_us < clear.began_us
+                && clear.at_us < read.due_us()
+                && (read.network.is_calm || clear.holders.iter().any(can_serve))
+        })
+    }
+
+    /// A write that has replaced this value, and that the reader must know.
+    fn missed_write(&self, read: &Read<'_>, version: Version, value: &[u8]) -> Option<&AcknowledgedWrite> {
+        let mut newer = self.due_writes(read).filter(|write| write.version > version);
+        newer.rfind(|write| read.network.is_calm || !self.may_miss(read, write, version, value))
+    }
+
+    /// The exceptions of F2: whether a read may return this older value in spite of a write.
+    fn may_miss(&self, read: &Read<'_>, write: &AcknowledgedWrite, version: Version, value: &[u8]) -> bool {
+        let is_put_later = self
+            .ended_us
+            .get(value)
+            .is_none_or(|&ended_us| ended_us > write.began_us);
+        let is_sent_later = is_put_later || self.was_on_its_way(read.key, version, write);
+        if !is_sent_later && self.is_on_all(write, read.owners) {
+            return false;
+        }
+
+        // A server without a record accepts any version.
+        let is_dropped = self
+            .dropped(read.network, read.key)
+            .max(evicted(read.network, read.key))
+            >= Some(write.version);
+        // Repair does not copy an expired write, and deletes the versions before it.
+        let now_ms = latest_ms(read.network);
+        let is_missed_and_expired = |later: &AcknowledgedWrite| {
+            later.version >= write.version
+                && later.version.lifetime.is_expired(now_ms)
+                && !self.is_on_all(later, read.owners)
+        };
+        let is_forgotten = || self.counts_as_evicted(write) || self.writes_of(read.key).any(is_missed_and_expired);
+
+        !self.can_serve(read, write) || is_dropped || is_sent_later && is_forgotten()
+    }
+
+    /// Whether a version reached a server after a write began, as a delayed message or as a copy that had been read before.
+    fn was_on_its_way(&self, key: &[u8], version: Version, write: &AcknowledgedWrite) -> bool {
+        self.arrivals_of(key, version).any(|arrival| {
+            arrival.at_us > write.began_us && (arrival.is_late || arrival.at_us < write.at_us + STALENESS_US)
+        })
+    }
+}

@@ -1,0 +1,94 @@
+//! F8: a read finds a value that nothing has removed.
+
+use super::custody::latest_ms;
+use super::{AcknowledgedWrite, Oracle, Read, name};
+use crate::servers::call::{Change, PendingChange};
+use dcc_core::model::version::{Kind, Version};
+
+/// How far a client's clock can be from that of the servers which it follows.
+const CLOCK_ERROR_US: u64 = 500_000;
+
+/// A change that has begun. It can take effect whatever its result is.
+pub(super) struct Attempt {
+    pub(super) started: PendingChange,
+    /// `u64::MAX` while it runs.
+    pub(super) ended_us: u64,
+    pub(super) version: Option<Version>,
+    /// Whether it was applied. `None` while it runs, and if it failed.
+    pub(super) is_applied: Option<bool>,
+}
+
+impl Attempt {
+    /// Whether it may take effect on top of a write, with clocks that are `skew_us` apart.
+    fn may_follow(&self, write: &AcknowledgedWrite, skew_us: u64) -> bool {
+        // A rejected fill is undone, with whatever it has replaced.
+        let is_ordered = self.is_applied == Some(true) && self.version.is_some();
+        self.version >= Some(write.version) || !is_ordered && self.ended_us.saturating_add(skew_us) >= write.began_us
+    }
+
+    /// Whether it may have left its key without a value by this time.
+    fn may_leave_no_value(&self, now_us: u64, is_calm: bool) -> bool {
+        let PendingChange {
+            change,
+            ttl_ms,
+            began_us,
+            ..
+        } = self.started;
+        let is_stored = self.is_applied == Some(true);
+        let may_remove = match change {
+            Change::Remove | Change::Clear => true,
+            Change::Fill => !is_calm || !is_stored || self.started.generation.is_some(),
+            // It may replace the value on a server that then loses it.
+            Change::Put | Change::Add => !is_calm && !is_stored,
+            Change::Touch | Change::Increment => false,
+        };
+        may_remove || ttl_ms.is_some_and(|ttl_ms| began_us + ttl_ms * 1000 <= now_us)
+    }
+}
+
+impl Oracle {
+    /// Checks a read that has missed or failed.
+    pub(crate) fn check_miss(&mut self, read: &Read<'_>) {
+        let Some(last) = self.due_writes(read).max_by_key(|write| write.version) else {
+            return;
+        };
+        if last.version.kind() == Kind::Remove || self.may_be_removed(read, last) {
+            return;
+        }
+
+        let mut current = self.writes_of(read.key).filter(|write| write.version >= last.version);
+        if read.network.is_calm || !current.any(|write| self.may_be_unavailable(read, write)) {
+            let what = format!(
+                "client {} finds no {}, and misses {last}",
+                read.span.client,
+                name(read.key)
+            );
+            self.fail("F8", read.span.ended_us, what);
+        }
+    }
+
+    /// Whether a call of the application, or a TTL, explains a miss after this write.
+    fn may_be_removed(&self, read: &Read<'_>, write: &AcknowledgedWrite) -> bool {
+        let network = read.network;
+        let clocks_us = network
+            .nodes
+            .all
+            .iter()
+            .map(|server| server.clock_us(network.clock_us()));
+        let skew_us = (latest_ms(network) * 1000 + CLOCK_ERROR_US) - clocks_us.min().unwrap_or(0);
+
+        let keys = [Some(read.key.to_vec()), None];
+        let mut attempts = keys.iter().filter_map(|key| self.attempts.get(key)).flatten();
+        attempts.any(|attempt| {
+            attempt.may_follow(write, skew_us)
+                && attempt.may_leave_no_value(read.span.ended_us + skew_us, network.is_calm)
+        })
+    }
+
+    /// The exceptions of F8.
+    fn may_be_unavailable(&self, read: &Read<'_>, write: &AcknowledgedWrite) -> bool {
+        !self.can_serve(read, write)
+            || self.dropped(read.network, read.key) >= Some(write.version)
+            || self.counts_as_evicted(write)
+    }
+}
