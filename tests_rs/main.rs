@@ -24,6 +24,7 @@ mod fleet;
 #[cfg(feature = "fleet")]
 mod fleet_membership;
 #[cfg(feature = "fleet")]
+mod fleet_resizing;
 mod fleet_rules;
 #[cfg(all(feature = "fleet", unix))]
 mod fleet_servers;

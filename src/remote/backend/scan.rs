@@ -31,6 +31,11 @@ impl Scan {
     pub(crate) fn beginning_with(first: NodeSet, roster: &Roster) -> Self {
         let mut servers: Vec<NodeId> = roster.up().map(ServerState::id).collect();
         servers.sort_by_key(|id| !first.contains(*id));
+        Self::of_servers(servers)
+    }
+
+    /// A scan of these servers, which need not be members.
+    pub(crate) const fn of_servers(servers: Vec<NodeId>) -> Self {
         Self {
             servers,
             index: 0,

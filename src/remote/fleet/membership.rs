@@ -173,6 +173,11 @@ impl<T: Transport> Fleet<T> {
         }
         self.check_newcomers(current, &next).await?;
 
+        for member in next.members.iter().filter(|member| !current.lists(&member.address)) {
+            self.transport.set_members(&next.members);
+            self.empty_joiner(member.member_id.id).await;
+        }
+
         let rank = next.rank();
         let reached = self.publish(next).await;
         if reached >= required && self.view().topology.rank() == rank {

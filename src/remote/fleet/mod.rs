@@ -21,6 +21,7 @@ mod latency;
 mod membership;
 mod operations;
 mod read;
+mod rebalance;
 mod recency;
 mod reconcile;
 mod repair;
@@ -54,6 +55,7 @@ use dcc_core::model::node_set::NodeSet;
 use dcc_core::model::write::Write;
 use discovery::ForeignRecord;
 use latency::Latencies;
+use rebalance::RebalanceState;
 use recency::Turnover;
 use repair::RepairState;
 use topology::Topology;
@@ -73,6 +75,7 @@ pub struct Fleet<T> {
     /// The given addresses that are not members, until they have been reported.
     unused: ArcSwapOption<Vec<String>>,
     repair: RepairState,
+    rebalance: RebalanceState,
     turnover: Turnover,
     latencies: Latencies,
     /// How many values a repair copies at once. Adapts to their size.
@@ -99,6 +102,7 @@ impl<T: Transport> Fleet<T> {
             given,
             unused: ArcSwapOption::empty(),
             repair: RepairState::default(),
+            rebalance: RebalanceState::default(),
             turnover: Turnover::default(),
             latencies: Latencies::default(),
             values_per_copy: AtomicUsize::new(1),

@@ -85,7 +85,7 @@ impl<T: Transport> Fleet<T> {
     /// Gives a value a new expiry time on the replica that decides, and copies it to the others. Later sums inherit it.
     pub(super) async fn touch_and_copy(&self, key: Key<'_>, lifetime: Lifetime) -> Result<bool, Error> {
         let view = self.view();
-        let coordinator = view.coordinator(view.owners(key.hash()));
+        let coordinator = view.coordinator(view.present_owners(key.hash()));
         let Some(coordinator) = coordinator.filter(|&id| view.state(id) == State::Live) else {
             return Ok(false);
         };
@@ -137,7 +137,7 @@ impl<T: Transport> Fleet<T> {
     ) -> Result<Option<Edited>, Error> {
         let view = self.view();
         let key = counter.key;
-        let coordinator = view.coordinator(view.owners(key.hash()));
+        let coordinator = view.coordinator(view.present_owners(key.hash()));
         let Some(coordinator) = coordinator.filter(|&id| view.state(id) == State::Live) else {
             return Ok(None);
         };
@@ -207,7 +207,7 @@ impl<T: Transport> Fleet<T> {
         }
 
         let view = self.view();
-        view.state(server) == State::Live && view.coordinator(view.owners(key.hash())) == Some(server)
+        view.state(server) == State::Live && view.coordinator(view.present_owners(key.hash())) == Some(server)
     }
 
     /// Takes or releases each key's lease on its first owner that is up. A guard covers every owner that is up, because

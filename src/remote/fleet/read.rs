@@ -54,6 +54,8 @@ struct PendingRead<'k> {
     lagging: NodeSet,
     /// One of the others responded on a connection that no heartbeat has used.
     has_unheard: bool,
+    /// An owner on the present ring has a record. One that only receivers have may be from before they owned the key.
+    has_present_record: bool,
     newest: Option<Record<'static>>,
     /// The owners that have `newest`.
     holders: NodeSet,
@@ -75,6 +77,7 @@ impl<'k> PendingRead<'k> {
             others: NodeSet::new(),
             lagging: NodeSet::new(),
             has_unheard: false,
+            has_present_record: false,
             newest: None,
             holders: NodeSet::new(),
             foreign: None,
@@ -94,7 +97,7 @@ impl<'k> PendingRead<'k> {
     }
 
     fn is_unanswered(&self) -> bool {
-        self.live.is_empty() && self.others.is_empty() && self.foreign.is_none()
+        self.present.difference(self.live).difference(self.others) == self.present && self.foreign.is_none()
     }
 
     /// Whether a server failed to respond, so that the read fell back to others.
@@ -153,6 +156,7 @@ impl<'k> PendingRead<'k> {
         let Some(record) = record.filter(|record| !record.header.is_placeholder()) else {
             return;
         };
+        self.has_present_record |= self.present.contains(reply.from);
         if is_live {
             self.live_with_record.insert(reply.from);
         }
@@ -165,6 +169,13 @@ impl<'k> PendingRead<'k> {
             return;
         }
         self.holders.insert(reply.from);
+    }
+
+    /// After the last round: drops a value that only receivers of the key have. It counts only as a stand-in's.
+    fn drop_unconfirmed(&mut self) {
+        if !self.has_present_record {
+            self.newest.take_if(|newest| !newest.header.is_remove());
+        }
     }
 
     /// Takes a stand-in's record if it is the newest. Returns whether it did.
@@ -310,6 +321,8 @@ impl<T: Transport> Fleet<T> {
                 reads[reply.index].on_reply(reply);
             }
         }
+
+        reads.iter_mut().for_each(PendingRead::drop_unconfirmed);
 
         let has_just_failed = |read: &PendingRead<'_>| read.is_unanswered() && read.stand_ins.is_none();
         if reads.iter().any(has_just_failed) {

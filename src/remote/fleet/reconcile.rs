@@ -3,12 +3,15 @@
 //!
 //! ```text
 //!   Head        the owners, and the server where the key was found: which version is the newest?
+//!               `sources.rs` leaves out the values that later writes have passed by
 //!   Read        one server that has it
 //!   Put         owners that have an older version or none, which then rank it for eviction as its source does
 //!   DeleteUpTo  a server that has the key but does not own it
 //! ```
 //!
 //! Invariant: safe with concurrent writes, because each write and delete is conditional on the version.
+
+mod sources;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -78,11 +81,17 @@ pub(super) struct ReconcileOutcome {
 struct Reconciliation {
     key: Vec<u8>,
     owners: NodeSet,
+    /// The owners on the present ring.
+    present: NodeSet,
     headers: Vec<(NodeId, Option<Header>)>,
+    /// The servers that were in sync when they sent their header.
+    live: NodeSet,
+    /// The record on `found_on`, if that is no owner.
+    stray: Option<Header>,
     /// The newest header that a server holds or a hint names.
     newest: Option<Header>,
-    /// An owner missed the write, so it is copied even to a server that is nearly full.
-    was_missed: bool,
+    /// A write that an owner has missed. The key is then copied even to a server that is nearly full.
+    missed: Option<Header>,
     /// The server that had the key, or a hint for it.
     found_on: Option<NodeId>,
     admission: Admission,
@@ -114,13 +123,33 @@ impl Reconciliation {
     fn on_head_reply(&mut self, reply: &ReplicaReply) {
         match reply.response {
             Some(Response::Head(header)) if self.trusts(reply) => {
-                let header = header.filter(|header| !header.is_placeholder());
-                self.headers.push((reply.from, header));
-                self.newest = header.map_or(self.newest, |header| newest(self.newest, header));
+                if !self.owners.contains(reply.from) {
+                    self.stray = header;
+                }
+                if reply.state == State::Live {
+                    self.live.insert(reply.from);
+                }
+                self.headers
+                    .push((reply.from, header.filter(|header| !header.is_placeholder())));
             }
             // A foreign key is left alone, and does not count as a replica.
             Some(Response::ForeignData) => {}
             _ => _ = self.result.lacking.insert(reply.from),
+        }
+    }
+
+    fn find_newest(&mut self) {
+        self.newest = self
+            .headers
+            .iter()
+            .filter_map(|&(_, held)| held)
+            .fold(self.missed, newest);
+    }
+
+    /// Leaves all replicas as they are, because it is unknown what they should hold.
+    fn abandon(&mut self) {
+        for (id, _) in self.headers.drain(..) {
+            self.result.lacking.insert(id);
         }
     }
 
@@ -159,7 +188,7 @@ impl Reconciliation {
             .is_some_and(|newest| self.stand_ins.may_have_forgotten(newest));
 
         self.newest.is_some_and(|newest| !newest.is_remove())
-            && !self.was_missed
+            && self.missed.is_none()
             && (is_forgotten || self.headers.iter().any(is_trusted_miss))
             && self.holders().all(|id| view.may_be_stale(id))
     }
@@ -177,7 +206,7 @@ impl Reconciliation {
     /// Whether a server that holds `held` is to be sent the newest record.
     fn wants_copy(&self, id: NodeId, held: Option<Header>, newest: Header, view: &View) -> bool {
         // A missing record may have been evicted, so it is not pushed back into a server that is nearly full. Eviction
-        // is not the cause if the owner missed the write, if a rebalance is running, or if no holder is an owner.
+        // is not the cause if the owner missed the write, if a rebalance is running, or if only a stand-in has it.
         let is_moved = view.topology.is_rebalancing() || !self.holders().any(|id| self.owners.contains(id));
         let has_room = view.member(id).is_some_and(|member| member.heartbeat.has_room);
         // A full server that does not evict refuses the record, and so stays out of sync. If it counted as in sync
@@ -192,7 +221,7 @@ impl Reconciliation {
             Admission::Idle => is_moved && !makes_room,
         };
 
-        let may_add = self.was_missed || may_displace || newest.is_remove() || has_room || must_have;
+        let may_add = self.missed.is_some() || may_displace || newest.is_remove() || has_room || must_have;
         self.owners.contains(id) && held.map_or(may_add, |held| held.version < newest.version)
     }
 
@@ -287,40 +316,31 @@ impl<T: Transport> Fleet<T> {
     ) -> Vec<ReconcileOutcome> {
         let view = self.view();
         let mut items = Vec::with_capacity(candidates.len());
-        let mut fan_out = FanOut::new(true);
-        for (index, (key, known)) in candidates.into_iter().enumerate() {
-            let owners: NodeSet = view.owners(KeyHash::of(&key)).collect();
-            let mut result = ReconcileOutcome::default();
-            for id in owners.into_iter().chain(found_on.filter(|id| !owners.contains(*id))) {
-                if view.state(id) == State::Down {
-                    result.lacking.insert(id);
-                } else {
-                    fan_out.add(id, index, Request::Head(Cow::Owned(key.clone())));
-                }
-            }
-
-            let headers = Vec::new();
-            let was_missed = known.is_some();
+        for (key, known) in candidates {
+            let hash = KeyHash::of(&key);
             let known = known.filter(|known| !view.is_cleared(known));
             items.push(Reconciliation {
                 key,
-                owners,
-                headers,
-                newest: known,
-                was_missed,
+                owners: view.owners(hash).collect(),
+                present: view.present_owners(hash).collect(),
+                headers: Vec::new(),
+                live: NodeSet::new(),
+                stray: None,
+                newest: None,
+                missed: known,
                 found_on,
                 admission,
                 stand_ins: StandInReport::default(),
                 record: None,
                 usage: None,
-                result,
+                result: ReconcileOutcome::default(),
             });
         }
 
         self.add_stand_in_reports(&mut items, &view).await;
-        for reply in self.execute(fan_out).await {
-            items[reply.index].on_head_reply(&reply);
-        }
+        let all = (0..items.len()).collect();
+        self.read_headers(&mut items, all, &view).await;
+        Box::pin(self.discard_leftovers(&mut items, &view)).await;
 
         // Headers are small, but the values are copied in parts.
         let mut rest = &mut items[..];
@@ -340,7 +360,9 @@ impl<T: Transport> Fleet<T> {
         }
 
         self.invalidate_replaced_results(&items).await;
-        self.delete_strays(&items, found_on, &view).await;
+        if let Some(found_on) = found_on {
+            self.delete_strays(&mut items, found_on, &view).await;
+        }
         items
             .into_iter()
             .map(|item| ReconcileOutcome {
@@ -348,6 +370,31 @@ impl<T: Transport> Fleet<T> {
                 ..item.result
             })
             .collect()
+    }
+
+    /// Reads the headers of the keys with these indexes, from their owners and from the server where they were found.
+    async fn read_headers(&self, items: &mut [Reconciliation], indexes: Vec<usize>, view: &View) {
+        let mut fan_out = FanOut::new(true);
+        for &index in &indexes {
+            let item = &mut items[index];
+            item.headers.clear();
+            item.live = NodeSet::new();
+
+            for id in item.owners.union(item.found_on.into_iter().collect()) {
+                if view.state(id) == State::Down {
+                    item.result.lacking.insert(id);
+                } else {
+                    fan_out.add(id, index, Request::Head(Cow::Owned(item.key.clone())));
+                }
+            }
+        }
+
+        for reply in self.execute(fan_out).await {
+            items[reply.index].on_head_reply(&reply);
+        }
+        for index in indexes {
+            items[index].find_newest();
+        }
     }
 
     /// Asks the stand-ins that have lost their hints about each key.
@@ -503,39 +550,9 @@ impl<T: Transport> Fleet<T> {
                 }
                 // It was evicted, so older versions are deleted too.
                 Some(Response::Record(_)) => {}
-                // The holder did not respond. The state is unknown, so no replica is changed.
-                _ => {
-                    for (id, _) in item.headers.drain(..) {
-                        item.result.lacking.insert(id);
-                    }
-                }
+                // The holder did not respond.
+                _ => item.abandon(),
             }
         }
-    }
-
-    /// Deletes keys from `found_on` if it does not own them and all their owners are up to date.
-    async fn delete_strays(&self, items: &[Reconciliation], found_on: Option<NodeId>, view: &View) {
-        let is_stray = |item: &&Reconciliation| {
-            found_on.is_some_and(|id| !item.owners.contains(id))
-                && item.result.lacking.union(item.result.refusing).is_empty()
-        };
-        let strays: Vec<&Reconciliation> = items.iter().filter(is_stray).collect();
-        let Some(found_on) = found_on.filter(|_| !strays.is_empty()) else {
-            return;
-        };
-
-        // The ring may just have changed and made this server an owner.
-        self.heartbeat().await;
-        if self.view().topology.rank() != view.topology.rank() {
-            return;
-        }
-
-        let mut fan_out = FanOut::new(true);
-        for item in strays {
-            if let Some(newest) = item.newest {
-                fan_out.add(found_on, 0, Request::DeleteUpTo(Cow::Owned(item.key.clone()), newest));
-            }
-        }
-        self.send_no_reply(fan_out);
     }
 }

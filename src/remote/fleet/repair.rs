@@ -3,7 +3,7 @@
 //! ```text
 //!   needs resync:  BeginResync  ->  scan all servers, reconcile each key  ->  EndResync, void after a restart
 //!   lagging:       read its hints in batches  ->  reconcile  ->  delete the delivered hints
-//!   rebalancing:   wait until all clients know the new ring  ->  scan  ->  publish the settled membership record
+//!   rebalancing:   scan for the keys that move; `rebalance.rs` has the steps before and after
 //! ```
 //!
 //! A lease lets one client repair at a time. Concurrent repairs are harmless.
@@ -19,7 +19,6 @@ use super::Fleet;
 use super::eviction_order::{Backlog, CopyOrder, ScannedKey, halves};
 use super::recency::KEYS_PER_TRIP;
 use super::reconcile::Admission;
-use super::topology::Topology;
 use super::view::{MemberState, View};
 use crate::backend::nested_caches::NestedSearches;
 use crate::backend::scan::Scan;
@@ -147,6 +146,9 @@ impl<T: Transport> Fleet<T> {
     /// The background tick, once a second. If this client gets the lease, it runs any pending repair, or else delivers
     /// hints and scrubs.
     pub(super) async fn repair_or_scrub(&self) {
+        self.rebalance
+            .may_have_strays
+            .fetch_or(self.view().topology.is_rebalancing(), Relaxed);
         if self.shared.is_closed() || !self.wants_repair_lease() || !self.take_repair_lease().await {
             return;
         }
@@ -164,14 +166,20 @@ impl<T: Transport> Fleet<T> {
                     .is_some_and(|member| is_up(member) && member.heartbeat.has_room)
             };
             // If the situation changed meanwhile, the next try may succeed.
-            let is_stuck = repaired.lacking.iter().any(is_blocked) || !repaired.refusing.is_empty();
+            let is_stuck =
+                repaired.lacking.union(view.awaited_leavers()).iter().any(is_blocked) || !repaired.refusing.is_empty();
             if !repaired.complete && is_stuck && situation(&view) == before {
                 self.repair
                     .set_stuck(before, now_us + BACKOFF_FACTOR * now_us.saturating_sub(began_us));
             }
         } else {
             self.deliver_hints(&mut RepairReport::default()).await;
-            self.scrub().await;
+            let has_ended = before == 0 && self.ms_until_known(&self.view()) == 0;
+            if has_ended && self.rebalance.may_have_strays.load(Relaxed) && self.view().members().iter().all(is_up) {
+                self.remove_strays().await;
+            } else {
+                self.scrub().await;
+            }
         }
     }
 
@@ -230,8 +238,7 @@ impl<T: Transport> Fleet<T> {
         }
 
         if view.topology.is_rebalancing() {
-            let known_ms = self.transport.now_us().saturating_sub(view.since_us) / 1000;
-            self.transport.sleep(SETTLED_MS.saturating_sub(known_ms)).await;
+            self.wait_until_known(&view).await;
         }
 
         // Servers may have come back during the wait.
@@ -239,9 +246,8 @@ impl<T: Transport> Fleet<T> {
         // Scan the servers that need a resync first, while they hold the fewest keys. On the others, only the keys that
         // they own matter.
         let suspects: NodeSet = resyncs.iter().map(Resync::suspect).collect();
-        let compares_all = full || view.topology.is_rebalancing();
         let matters = |id, key: &[u8]| {
-            compares_all
+            full || view.is_moving(key, id)
                 || suspects.contains(id)
                 || current.owners(KeyHash::of(key)).any(|owner| suspects.contains(owner))
         };
@@ -249,28 +255,21 @@ impl<T: Transport> Fleet<T> {
         let scan = Scan::beginning_with(suspects, &current.roster()).without_nested_caches();
         self.reconcile_all(scan, order, matters, &mut repaired).await;
 
-        // Do not wait for a leaving server that is down: that may be why it was removed. Keys that only it holds are
-        // lost.
-        let stays = |id: NodeId| view.topology.keeps(id);
-        let current = self.view();
-        let is_same_topology = current.topology.rank() == view.topology.rank();
-        let is_compared = |id: NodeId| match (stays(id), repaired.scanned.contains(id)) {
-            (true, is_scanned) => is_scanned && !repaired.lacking.contains(id),
-            (false, is_scanned) => is_scanned || current.state(id) == State::Down,
-        };
-        repaired.complete = is_same_topology && view.members().iter().all(|member| is_compared(member.member_id.id));
+        let is_same_topology = self.view().topology == view.topology;
+        let members: NodeSet = view.members().iter().map(|member| member.member_id.id).collect();
+        let needed = members.difference(self.dispensable_leavers(&self.view()));
+        let uncompared = needed.difference(repaired.scanned.difference(repaired.lacking));
+        repaired.complete = is_same_topology && uncompared.is_empty();
 
         // A server that refuses writes could still be read, so it does not keep the others from being in sync.
         self.end_resyncs(resyncs, &repaired, is_same_topology).await;
-        repaired.complete &= !repaired.refusing.iter().any(stays);
+        repaired.complete &= !repaired.refusing.iter().any(|id| view.topology.keeps(id));
 
         if repaired.complete && view.topology.is_rebalancing() {
-            // If another client changed the membership meanwhile, more keys may have to move.
-            let has_changed = |current: &Topology| current.rank() != view.topology.rank();
-            let ended = self
-                .change_membership(has_changed, |current| Ok(current.settled()))
-                .await;
-            repaired.complete = ended.is_ok() && !self.view().topology.is_rebalancing();
+            repaired.complete = self.end_rebalance(&current).await;
+        }
+        if repaired.complete && full && view.topology.number > 1 {
+            repaired.complete = self.remove_strays().await;
         }
 
         // Deliver the writes that were missed during the scan.
@@ -370,7 +369,7 @@ impl<T: Transport> Fleet<T> {
         repaired.scanned = scan.scanned;
     }
 
-    async fn reconcile_page(
+    pub(super) async fn reconcile_page(
         &self,
         found_on: NodeId,
         keys: Vec<Vec<u8>>,
@@ -439,7 +438,7 @@ impl<T: Transport> Fleet<T> {
         self.take_lease(LeaseKind::Sort, backlog.ticket, LEASE_MS).await;
     }
 
-    async fn renew_repair_lease(&self) {
+    pub(super) async fn renew_repair_lease(&self) {
         let now_us = self.transport.now_us();
         let age_us = now_us.saturating_sub(self.repair.leased_us.load(Relaxed));
         if age_us > LEASE_MS * 1000 / 3 {
@@ -450,9 +449,10 @@ impl<T: Transport> Fleet<T> {
     /// The members for which server `holder` holds hints that can be processed now.
     fn hinted_members<'v>(&self, view: &'v View, holder: NodeId) -> impl Iterator<Item = MemberId> + 'v {
         let missed = view.member(holder).map_or(&[][..], |member| &member.heartbeat.missed);
-        let is_deliverable = |member_id: &MemberId| {
-            view.member(member_id.id)
-                .is_none_or(|member| member.member_id != *member_id || is_up(member))
+        // A member that this client does not know yet must keep its hints.
+        let is_deliverable = |member_id: &MemberId| match view.member(member_id.id) {
+            Some(member) if member.member_id == *member_id => is_up(member),
+            _ => member_id.since <= view.topology.number,
         };
 
         missed
@@ -462,7 +462,7 @@ impl<T: Transport> Fleet<T> {
             .filter(is_deliverable)
     }
 
-    /// Hinted handoff: delivers missed writes, then deletes their hints.
+    /// Hinted handoff: delivers missed writes, then deletes their hints. Those for a former member are only deleted.
     async fn deliver_hints(&self, repaired: &mut RepairReport) {
         let view = self.view();
         for member in view.members().iter().filter(|member| is_up(member)) {
@@ -473,7 +473,11 @@ impl<T: Transport> Fleet<T> {
             }
 
             for member_id in self.hinted_members(&view, holder) {
-                self.deliver_hints_for(member_id, holder, &view, repaired).await;
+                if view.topology.member_id(member_id.id) == Some(member_id) {
+                    self.deliver_hints_for(member_id, holder, &view, repaired).await;
+                } else {
+                    self.drop_hints(holder, member_id).await;
+                }
             }
         }
     }

@@ -92,13 +92,18 @@ impl StandInReport {
 /// Whether a stand-in's record counts, given its hints for each owner.
 fn counts(header: Header, key: Key<'_>, hints: &[HintState]) -> bool {
     let is_computed = header.version.lifetime.is_result() || is_generation_key(key.bytes());
-    let is_missed = |state: &HintState| match *state {
+    let is_missed = hints.iter().all(|&state| has_missed(state, header));
+
+    !header.is_placeholder() && (header.is_remove() || !is_computed) && is_missed
+}
+
+/// Whether a server's hint for an owner says that the owner has missed the server's record.
+pub(super) fn has_missed(state: HintState, header: Header) -> bool {
+    match state {
         HintState::Missed(hinted) => hinted.version <= header.version,
         HintState::Lost { since_ms } => since_ms <= header.written_ms + REORDERED_MS,
         HintState::Absent => false,
-    };
-
-    !header.is_placeholder() && (header.is_remove() || !is_computed) && hints.iter().all(is_missed)
+    }
 }
 
 /// One stand-in's answer about one key.
@@ -121,11 +126,17 @@ impl Answer {
 }
 
 impl View {
-    /// The servers that could stand in for a key's owners now, in the order in which writes try them.
+    /// The servers that could stand in for a key's owners now, in the order in which writes try them. Those that receive
+    /// the key from a rebalance come first, because they get every write.
     pub(super) fn stand_ins(&self, hash: KeyHash) -> impl Iterator<Item = NodeId> + '_ {
         let owners: NodeSet = self.owners(hash).collect();
-        let is_eligible = move |&id: &NodeId| !owners.contains(id) && self.state(id) > State::Down;
-        self.preference_list(hash).iter().copied().filter(is_eligible)
+        let receivers = self.owners(hash).skip(self.present_owners(hash).count());
+        let others = self
+            .preference_list(hash)
+            .iter()
+            .copied()
+            .filter(move |&id| !owners.contains(id));
+        receivers.chain(others).filter(|&id| self.state(id) > State::Down)
     }
 
     /// The stand-in that takes a write after those in `failed`. One that is leaving would take its hints along.

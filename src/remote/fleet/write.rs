@@ -167,11 +167,16 @@ impl<'a> PendingWrite<'a> {
         let up = owners.iter().copied().filter(is_up);
         let mut targets: SmallVec<[NodeId; 8]> = match self.stage {
             Stage::Decide if self.guard.is_some() => up.filter(|&id| self.guard_of(id).is_some()).collect(),
-            Stage::Decide => view.coordinator(owners.iter().copied()).into_iter().collect(),
+            // A server that is still receiving the key does not know what it holds.
+            Stage::Decide => view
+                .coordinator(view.present_owners(self.write.key.hash()))
+                .into_iter()
+                .collect(),
             Stage::Replicate => up.filter(|&id| !self.accepted.contains(id)).collect(),
             Stage::Hint => self.accepted.iter().collect(),
             Stage::StandIn => {
-                let stand_in = view.next_stand_in(self.write.key.hash(), self.failed_stand_ins);
+                let tried = self.failed_stand_ins.union(owners.iter().copied().collect());
+                let stand_in = view.next_stand_in(self.write.key.hash(), tried);
                 stand_in.into_iter().collect()
             }
         };
@@ -522,7 +527,7 @@ impl<T: Transport> Fleet<T> {
         for pending in batch.iter().filter(|pending| pending.is_acknowledged()) {
             let key = pending.write.key;
             let stand_ins = view.stand_ins_for(key.hash(), view.present_owners(key.hash()).collect());
-            for server in stand_ins.difference(pending.accepted).iter() {
+            for server in stand_ins.difference(pending.accepted).difference(pending.hinted) {
                 fan_out.add(server, 0, Request::DeleteUpTo(key.bytes().into(), pending.header()));
             }
         }

@@ -66,7 +66,7 @@ impl fmt::Display for ForeignData {
 pub(super) const EXPIRED_GRACE_MS: u64 = 10_000;
 
 /// The least grace of an expired value, however short its TTL was.
-pub(super) const EXPIRED_GRACE_MIN_MS: u64 = 1_000;
+pub(crate) const EXPIRED_GRACE_MIN_MS: u64 = 1_000;
 
 /// A server rejects a clock timestamp further ahead than this, so that one wrong clock cannot block other writers.
 pub const AHEAD_MAX_MS: u64 = 5_000;

@@ -53,4 +53,17 @@ for place, member in ipairs(ARGV) do
     answer[#answer + 1] = known['caught up ' .. member] or ''
   end
 end
+
+-- Hints for other ids are for former members, or for new ones. No other key names them.
+local unlisted = {}
+for _, member in ipairs(ARGV) do is_named[member] = nil end
+for member in pairs(is_named) do
+  if (known['hints ' .. member] or '0') ~= '0' then unlisted[#unlisted + 1] = member end
+end
+table.sort(unlisted)
+for _, member in ipairs(unlisted) do
+  answer[#answer + 1] = member
+  answer[#answer + 1] = tonumber(known['hints ' .. member]) or 0
+  answer[#answer + 1] = ''
+end
 return answer

@@ -435,6 +435,11 @@ impl Server {
                 keys: Some(count).filter(|_| resync.is_none() && count == hints),
             }
         };
+        let unlisted = metadata.missed.iter().filter(|(id, _)| !member_ids.contains(id));
+        let unlisted = unlisted.map(|(&member_id, &(count, _))| MissedWrites {
+            member_id,
+            keys: Some(count),
+        });
 
         Heartbeat {
             time_us: self.clock_us(now_us),
@@ -445,6 +450,7 @@ impl Server {
             missed: member_ids
                 .iter()
                 .map(missed)
+                .chain(unlisted)
                 .filter(|missed| missed.keys != Some(0))
                 .collect(),
             topology: self.rank().unwrap_or_default(),

@@ -1,0 +1,283 @@
+//! A resize returns no old value and loses no key, step by step on modelled servers.
+
+use distributed_consistent_cache::model::value::Value;
+use distributed_consistent_cache::model::write::{Condition, Write};
+use distributed_consistent_cache::remote::backend::{Backend, WriteOptions};
+use distributed_consistent_cache::remote::client::Client;
+use distributed_consistent_cache::remote::fleet::Fleet;
+use distributed_consistent_cache::remote::protocol::request::{PutRequest, Request};
+use distributed_consistent_cache::remote::protocol::transport::Transport;
+use distributed_consistent_cache::simulation::servers::direct::Direct;
+use distributed_consistent_cache::simulation::servers::model::{Memory, Server};
+use distributed_consistent_cache::system::block_on::block_on;
+
+use crate::fleet::{at, connect, get, key, put, remove, second};
+
+const KEYS: usize = 30;
+
+fn names() -> impl Iterator<Item = String> {
+    (0..KEYS).map(|number| format!("user:{number}"))
+}
+
+/// A fleet in which every key has the value "old".
+struct Filled {
+    servers: Direct,
+    client: Client<Fleet<Direct>>,
+}
+
+impl Filled {
+    fn new(count: usize, replicas: u8) -> Self {
+        let servers = Direct::new(count);
+        let client = connect(&servers, replicas);
+        let fleet = Self { servers, client };
+        fleet.put_all("old", 1);
+        fleet
+    }
+
+    /// A fleet whose keys were all removed, with the old values on every server that does not own them.
+    fn with_leftovers(count: usize, replicas: u8) -> Self {
+        let fleet = Self::new(count, replicas);
+        let now_us = fleet.servers.now_us();
+        for name in names() {
+            let servers = &mut *fleet.servers.servers.borrow_mut();
+            let record = servers.iter().find_map(|server| server.held(name.as_bytes(), now_us));
+            let copy = PutRequest::copy(name.into_bytes().into(), record.expect("stored").clone(), None, None);
+            for server in servers {
+                server.answer(Request::Put(copy.clone()), now_us);
+            }
+        }
+
+        fleet.remove_all_long_ago();
+        fleet
+    }
+
+    fn put_all(&self, value: &str, timestamp: u64) {
+        for name in names() {
+            put(&self.client, &name, value, timestamp).expect("written");
+        }
+    }
+
+    fn remove_all_long_ago(&self) {
+        for name in names() {
+            remove(&self.client, &name, 9).expect("written");
+        }
+        block_on(self.servers.sleep(3_601_000));
+    }
+
+    fn add_server(&self) {
+        self.servers.add();
+        let address = self.servers.addresses().pop().expect("a server");
+        block_on(self.client.backend.add_server(&address, 1)).expect("a majority");
+    }
+
+    fn remove_server(&self, id: u8) {
+        block_on(self.client.backend.remove_server(id)).expect("a majority");
+    }
+
+    fn set_up(&self, server: usize, is_up: bool) {
+        self.servers.servers.borrow_mut()[server].is_up = is_up;
+    }
+
+    fn sync(&self) -> bool {
+        block_on(self.client.sync()).expect("open").complete
+    }
+
+    fn hits(&self) -> usize {
+        names().filter(|name| get(&self.client, name).is_ok()).count()
+    }
+
+    fn records_on(&self, server: usize) -> usize {
+        self.servers.servers.borrow()[server].keys().count()
+    }
+
+    fn records(&self) -> usize {
+        (0..self.servers.addresses().len())
+            .map(|server| self.records_on(server))
+            .sum()
+    }
+
+    fn hints(&self) -> usize {
+        let count = |server: &Server| {
+            names()
+                .map(|name| server.hints_of(name.as_bytes()).count())
+                .sum::<usize>()
+        };
+        self.servers.servers.borrow().iter().map(count).sum()
+    }
+}
+
+#[test]
+fn sync_after_a_join_leaves_no_record_on_a_former_owner() {
+    for replicas in 1..=3 {
+        let fleet = Filled::new(3, replicas);
+        fleet.add_server();
+        assert!(fleet.sync());
+        assert_eq!((fleet.hits(), fleet.records()), (KEYS, KEYS * usize::from(replicas)));
+    }
+}
+
+#[test]
+fn former_owners_keep_their_records_until_all_clients_know_the_ring() {
+    let fleet = Filled::new(1, 1);
+    fleet.add_server();
+    second(&fleet.client);
+    assert!(!fleet.client.backend.view().topology.is_rebalancing());
+
+    second(&fleet.client);
+    second(&fleet.client);
+    assert_eq!(fleet.records_on(0), KEYS);
+    second(&fleet.client);
+    assert_eq!((fleet.hits(), fleet.records()), (KEYS, KEYS));
+}
+
+#[test]
+fn leftovers_of_an_earlier_resize_are_deleted_and_not_copied() {
+    for replicas in 1..=3 {
+        let fleet = Filled::with_leftovers(4, replicas);
+        assert!(fleet.sync());
+        assert_eq!((fleet.hits(), fleet.records()), (0, 0));
+    }
+}
+
+#[test]
+fn leftovers_do_not_refill_an_owner_that_has_lost_its_data() {
+    let fleet = Filled::with_leftovers(3, 1);
+    fleet.servers.restart(0, |server| server.memory = Memory::default());
+    assert!(fleet.sync());
+    assert_eq!(fleet.hits(), 0);
+}
+
+#[test]
+fn leftovers_do_not_count_when_their_server_becomes_an_owner_again() {
+    for (replicas, is_up) in [(1, true), (1, false), (2, true), (2, false)] {
+        let fleet = Filled::with_leftovers(3, replicas);
+        fleet.set_up(0, is_up);
+        fleet.remove_server(0);
+        assert!(fleet.sync());
+        assert_eq!(fleet.hits(), 0, "{replicas} replicas, up: {is_up}");
+    }
+}
+
+#[test]
+fn receiver_serves_new_writes_and_no_leftovers_while_the_owner_is_down() {
+    let fleet = Filled::with_leftovers(3, 1);
+    fleet.remove_server(0);
+    fleet.set_up(0, false);
+    assert_eq!(fleet.hits(), 0);
+
+    fleet.put_all("new", 10);
+    assert_eq!(fleet.hits(), KEYS);
+}
+
+#[test]
+fn server_that_rejoins_brings_no_entries_and_no_hints() {
+    let fleet = Filled::new(3, 2);
+    fleet.set_up(1, false);
+    fleet.put_all("hinted", 2);
+    fleet.set_up(1, true);
+    fleet.set_up(0, false);
+    fleet.remove_server(0);
+    assert!(fleet.sync());
+    fleet.remove_all_long_ago();
+
+    fleet.set_up(0, true);
+    block_on(fleet.client.backend.add_server("sim:0", 1)).expect("a majority");
+    assert_eq!((fleet.records_on(0), fleet.hints()), (0, 0));
+    assert!(fleet.sync());
+    assert_eq!(fleet.hits(), 0);
+}
+
+#[test]
+fn snapshot_does_not_bring_back_a_value_that_a_live_owner_has_dropped() {
+    let fleet = Filled::new(2, 2);
+    block_on(fleet.servers.sleep(2_000));
+    for name in names() {
+        let expiry = Request::Delete(name.into_bytes().into());
+        fleet.servers.servers.borrow_mut()[1].answer(expiry, fleet.servers.now_us());
+    }
+
+    fleet.servers.restart(0, |_| {});
+    assert!(fleet.sync());
+    assert_eq!(fleet.hits(), 0);
+}
+
+#[test]
+fn rebalance_waits_for_a_leaving_server_that_has_the_only_replica() {
+    let fleet = Filled::new(3, 1);
+    fleet.remove_server(0);
+    fleet.set_up(0, false);
+    assert!(!fleet.sync());
+    assert!(fleet.client.backend.view().awaited_leavers().contains(0));
+
+    fleet.set_up(0, true);
+    assert!(fleet.sync());
+    assert_eq!(fleet.hits(), KEYS);
+}
+
+#[test]
+fn operator_can_give_up_a_leaving_server() {
+    let fleet = Filled::new(3, 1);
+    fleet.remove_server(0);
+    fleet.set_up(0, false);
+    assert!(!fleet.sync());
+
+    assert!(block_on(fleet.client.backend.give_up_leavers()));
+    assert_eq!(fleet.client.backend.view().members().len(), 2);
+    assert_eq!(fleet.hits(), KEYS - fleet.records_on(0));
+}
+
+#[test]
+fn no_key_is_lost_wherever_the_leaving_server_fails() {
+    for messages in 0..40 {
+        let fleet = Filled::new(2, 1);
+        fleet.remove_server(0);
+        fleet.servers.fail_after(0, messages);
+        fleet.sync();
+
+        fleet.servers.fail_after(0, u64::MAX);
+        assert!(fleet.sync());
+        assert_eq!(fleet.hits(), KEYS, "after {messages} messages");
+    }
+}
+
+/// Restarts server 1 without its data, as soon as it has a record.
+fn crash_once_copied(servers: &Direct) {
+    if servers.servers.borrow()[1].keys().next().is_some() {
+        servers.restart(1, |server| server.memory = Memory::default());
+    } else {
+        servers.after_round_trip(crash_once_copied);
+    }
+}
+
+#[test]
+fn rebalance_begins_again_if_the_receiver_crashes() {
+    let fleet = Filled::new(1, 1);
+    fleet.add_server();
+    fleet.servers.after_round_trip(crash_once_copied);
+    fleet.sync();
+    assert!(fleet.sync());
+    assert_eq!(fleet.hits(), KEYS);
+}
+
+#[test]
+fn receiver_decides_no_condition_before_it_has_the_key() {
+    let fleet = Filled::new(3, 1);
+    fleet.remove_server(0);
+    for name in names() {
+        let add = Write::put(key(&name), at(2), Value::new(b"added").expect("valid")).only(Condition::IfAbsent);
+        let outcome = block_on(fleet.client.write(add, &WriteOptions::default())).expect("decided");
+        assert!(!outcome.newest, "{name}");
+    }
+}
+
+#[test]
+fn hints_for_a_removed_server_are_deleted() {
+    let fleet = Filled::new(3, 2);
+    fleet.set_up(0, false);
+    fleet.put_all("new", 2);
+    assert!(fleet.hints() > 0);
+
+    fleet.remove_server(0);
+    assert!(fleet.sync());
+    assert_eq!((fleet.hints(), fleet.hits()), (0, KEYS));
+}
