@@ -3,7 +3,7 @@
 
 use super::Fleet;
 use super::view::{MemberState, View};
-use crate::protocol::member::State;
+use crate::protocol::member::{RebalanceRole, State};
 use crate::protocol::request::{Heartbeat, Request, Response, ResyncTarget};
 use crate::protocol::transport::{ServerBatch, Transport};
 use crate::recovery::observation::Observation;
@@ -44,7 +44,11 @@ impl<T: Transport> Fleet<T> {
         let in_sync: Vec<bool> = members
             .map(|(member, (_, reply))| is_in_sync(member, reply.as_ref()))
             .collect();
-        let out_of_sync = in_sync.iter().filter(|&&is_in_sync| !is_in_sync).count();
+        // No read relies on a joining server, so its state must not cost the computed results.
+        let is_joining = |index: usize| view.topology.members[index].role == RebalanceRole::Joins;
+        let out_of_sync = (0..in_sync.len())
+            .filter(|&index| !in_sync[index] && !is_joining(index))
+            .count();
         let mut has_all_writes = !view.topology.is_rebalancing();
 
         for (index, (member, batch)) in view.topology.members.iter().zip(batches).enumerate() {
@@ -73,7 +77,8 @@ impl<T: Transport> Fleet<T> {
                 may_be_successor: false,
                 is_new_shard: false,
                 is_fleet_member: true,
-                is_covered: out_of_sync + usize::from(in_sync[index]) < usize::from(view.topology.replicas),
+                is_covered: is_joining(index)
+                    || out_of_sync + usize::from(in_sync[index]) < usize::from(view.topology.replicas),
             };
             for response in &reply.responses {
                 match response {

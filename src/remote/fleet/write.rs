@@ -474,7 +474,7 @@ impl<T: Transport> Fleet<T> {
         }
 
         let outdated = self.outdated_membership(&first_view).await;
-        self.check_quorum(batch, quorum, outdated)
+        self.check_quorum(batch, quorum, &first_view, outdated)
     }
 
     /// The results of finished writes. One is an error if too few owners have accepted it, or if a rebalance can lose it.
@@ -482,12 +482,15 @@ impl<T: Transport> Fleet<T> {
         &self,
         batch: Vec<PendingWrite<'_>>,
         quorum: Quorum,
+        first_view: &View,
         outdated: Option<&Topology>,
     ) -> Vec<Result<WriteOutcome, Error>> {
         let view = self.view();
         let required = quorum.required(view.topology.replicas).unwrap_or(1);
         let may_be_lost = |pending: &PendingWrite<'_>| {
-            view.may_lose(pending.write.key.hash(), pending.accepted, pending.hinted, outdated)
+            // A rebalance that has begun meanwhile waits for this write.
+            let is_awaited = || outdated.is_none() && pending.accepted.iter().any(|id| first_view.topology.keeps(id));
+            view.may_lose(pending.write.key.hash(), pending.accepted, pending.hinted, outdated) && !is_awaited()
         };
         let quorum_error = |reached: u8| Error::Quorum {
             required: required.into(),

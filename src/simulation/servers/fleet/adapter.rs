@@ -9,7 +9,7 @@ use crate::Violation;
 use crate::servers::call::{PendingChange, Span};
 use crate::servers::model::Server;
 use crate::servers::network::{Message, Network, ServerSet, SimulatedTransport};
-use crate::servers::process::{CallObserver, ChangeResult, Process, ReadResult};
+use crate::servers::process::{CallObserver, ChangeResult, Process, RECOVERY_US, ReadResult};
 use dcc_core::model::hash::KeyHash;
 use dcc_core::model::key::Key;
 use dcc_core::model::version::Version;
@@ -45,7 +45,15 @@ impl ServerSet for Nodes {
         let clock_us = network.clock_us();
         let server = &mut network.nodes.all[message.connection.node];
         let answer = |request| server.answer(request, clock_us);
-        Ok(message.requests.into_iter().map(answer).collect())
+        let responses: Vec<_> = message.requests.into_iter().map(answer).collect();
+
+        if let Some(Response::Heartbeat(heartbeat)) = responses.first()
+            && (!heartbeat.missed.is_empty() || heartbeat.synced_as.is_none_or(|(run, _)| run != heartbeat.run))
+            && !Self::is_undisturbed(network)
+        {
+            network.oracle.get_mut().disturbed_us = Some(network.events.now_us());
+        }
+        Ok(responses)
     }
 
     fn violation(oracle: &Self::Oracle) -> Option<Violation> {
@@ -100,6 +108,7 @@ impl CallObserver for Nodes {
             owners: &present_owners(process, key.bytes()),
         };
 
+        oracle.note_complete_writes(network, key.bytes());
         match seen {
             ReadResult::Hit { version, value } => oracle.check_hit(&read, *version, value),
             _ => oracle.check_miss(&read),
@@ -114,7 +123,30 @@ impl CallObserver for Nodes {
     }
 
     fn is_undisturbed(network: &Network<Self>) -> bool {
+        network.oracle.borrow().disturbed_us.is_none() && network.last_loss_us.is_none()
+    }
+
+    fn undisturbed_from_us(network: &Network<Self>, _: &[u8]) -> u64 {
+        if Self::is_undisturbed(network) {
+            return 0;
+        }
+
         let oracle = network.oracle.borrow();
-        network.counts.faults == 0 && network.last_loss_us.is_none() && oracle.membership_changed_us == 0
+        let is_faulty = |(node, server): (usize, &Server)| !server.is_up || server.is_full || network.slow_us(node) > 0;
+        let is_changing = oracle
+            .membership
+            .as_ref()
+            .is_none_or(|(topology, _)| topology.is_rebalancing());
+        if is_changing || !network.partitions.is_empty() || network.nodes.all.iter().enumerate().any(is_faulty) {
+            return u64::MAX;
+        }
+
+        let ends_us = oracle
+            .frozen_us
+            .values()
+            .copied()
+            .chain(oracle.disturbed_us)
+            .chain(network.last_loss_us);
+        ends_us.fold(oracle.membership_changed_us, u64::max) + network.loss.late_us_max + RECOVERY_US
     }
 }

@@ -27,6 +27,9 @@ impl Simulator for Nodes {
 
     fn apply(world: &mut World<Self>, fault: Fault) {
         world.network.borrow_mut().log(|| format!("{fault:?}"));
+        let now_us = world.now_us();
+        world.network.borrow_mut().oracle.get_mut().disturbed_us = Some(now_us);
+
         match fault {
             Fault::Join(client) => return world.join(client),
             Fault::Leave(client, index) => {
@@ -45,7 +48,7 @@ impl Simulator for Nodes {
             Fault::Exit(client) => world.exit_client(client, Fault::Die(client), |_, _| {}),
             Fault::Age(client) => world.age_client(client),
             Fault::Freeze(client, us) => {
-                let until_us = world.now_us() + us;
+                let until_us = now_us + us;
                 world.tasks.freeze(client, until_us);
                 let mut network = world.network.borrow_mut();
                 let frozen_us = network.oracle.get_mut().frozen_us.entry(client).or_default();
@@ -86,6 +89,7 @@ impl Network<Nodes> {
                         Memory::default()
                     };
                     oracle.record_data_loss(node, now_us);
+                    oracle.record_snapshot(server);
                 }
                 server.start(self.events.rng.bits() | 1);
             }

@@ -1,7 +1,7 @@
 //! Which servers answer for an acknowledged write, and how a rebalance passes that duty on.
 
 use super::{AcknowledgedWrite, Network, Oracle, Read, STALENESS_US, record};
-use crate::servers::fleet::nodes::{leavers, present_owners};
+use crate::servers::fleet::nodes::{leavers, members, present_owners};
 use crate::servers::model::Server;
 use crate::servers::network::TIMEOUT_US;
 use dcc_remote::fleet::topology::Topology;
@@ -18,7 +18,7 @@ impl Oracle {
     pub(super) fn record_membership(&mut self, network: &Network, client: usize, next: Topology) {
         let now_us = network.events.now_us();
         let (ring, _) = next.rings();
-        let Some((previous, previous_ring)) = self.membership.replace((next.clone(), ring.clone())) else {
+        let Some((previous, previous_ring)) = self.membership.replace((next.clone(), next.rings().0)) else {
             return;
         };
 
@@ -91,7 +91,6 @@ impl Oracle {
                 .map(|server| Holder { server, since_us }),
         );
 
-        write.is_complete = self.is_on_all(write, old);
         write.servers.extend(new);
         write.is_on_stand_in = !holders.iter().any(|holder| new.contains(&holder.server));
         holders.retain(|holder| write.is_on_stand_in || new.contains(&holder.server));
@@ -108,9 +107,33 @@ impl Oracle {
         !write.holders.iter().any(has_it)
     }
 
-    /// Whether a write has replaced the older versions on all these owners, and on all before them.
+    /// Notes the writes of a key whose older versions are gone from its owners and stand-ins. That ends their exceptions.
+    pub(crate) fn note_complete_writes(&mut self, network: &Network, key: &[u8]) {
+        let Some((topology, _)) = &self.membership else { return };
+        let writes = self.acknowledged.get_mut(key).into_iter().flatten();
+
+        for write in writes.filter(|write| write.complete_us.is_none()) {
+            let has_older = |&(_, server): &(_, usize)| {
+                let held = network.nodes.all[server].held(key, network.clock_us());
+                let is_involved = write.servers.contains(&server) || topology.is_rebalancing();
+                is_involved && held.is_some_and(|held| held.header.version < write.version)
+            };
+            write.complete_us = (!members(topology).iter().any(has_older)).then_some(network.events.now_us());
+        }
+    }
+
+    /// A server has loaded a snapshot, which may have older versions of its keys.
+    pub(crate) fn record_snapshot(&mut self, server: &Server) {
+        for (key, writes) in &mut self.acknowledged {
+            let Some(held) = server.held(key, 0) else { continue };
+            for write in writes.iter_mut().filter(|write| held.header.version < write.version) {
+                write.complete_us = None;
+            }
+        }
+    }
+
     pub(super) fn is_on_all(&self, write: &AcknowledgedWrite, owners: &[usize]) -> bool {
-        write.is_complete && !owners.iter().any(|&owner| self.may_lack(owner, write))
+        !owners.iter().any(|&owner| self.may_lack(owner, write))
     }
 
     /// Whether repair may take a write for evicted: a server of its key that lacks it has been evicting since, or a holder

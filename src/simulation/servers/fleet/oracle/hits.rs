@@ -86,7 +86,8 @@ impl Oracle {
             .get(value)
             .is_none_or(|&ended_us| ended_us > write.began_us);
         let is_sent_later = is_put_later || self.was_on_its_way(read.key, version, write);
-        if !is_sent_later && self.is_on_all(write, read.owners) {
+        let is_complete = write.complete_us.is_some_and(|complete_us| complete_us < read.due_us());
+        if is_complete && !is_sent_later && write.owners == read.owners {
             return false;
         }
 
@@ -109,8 +110,9 @@ impl Oracle {
 
     /// Whether a version reached a server after a write began, as a delayed message or as a copy that had been read before.
     fn was_on_its_way(&self, key: &[u8], version: Version, write: &AcknowledgedWrite) -> bool {
+        let complete_us = write.complete_us.unwrap_or(write.at_us);
         self.arrivals_of(key, version).any(|arrival| {
-            arrival.at_us > write.began_us && (arrival.is_late || arrival.at_us < write.at_us + STALENESS_US)
+            arrival.at_us > write.began_us && (arrival.is_late || arrival.at_us < complete_us + STALENESS_US)
         })
     }
 }

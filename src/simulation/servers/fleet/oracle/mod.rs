@@ -51,8 +51,8 @@ struct AcknowledgedWrite {
     owners: Vec<usize>,
     /// Every server that has owned the key since, or has stood in.
     servers: BTreeSet<usize>,
-    /// No owner and no stand-in is known to have kept an older version.
-    is_complete: bool,
+    /// Since when none of those has held an older version, if that has been seen.
+    complete_us: Option<u64>,
     /// No owner held it. The holders have hints for them.
     is_on_stand_in: bool,
 }
@@ -145,6 +145,8 @@ pub(super) struct Oracle {
     pub(super) membership_changed_us: u64,
     /// When a running server was last flushed.
     pub(super) flushed_us: BTreeMap<usize, u64>,
+    /// When a fault last began or ended, or a server last reported the need for a repair after one.
+    pub(super) disturbed_us: Option<u64>,
     /// The first violated invariant.
     pub(super) violation: Option<Violation>,
 }
@@ -193,7 +195,8 @@ impl Oracle {
             .map(|arrival| arrival.at_us)
             .max();
         let may_be_undone = |write: &AcknowledgedWrite| {
-            (!write.is_complete || arrived_us > Some(write.began_us)) && evicted(network, key) >= Some(write.version)
+            (write.complete_us != Some(write.at_us) || arrived_us > Some(write.began_us))
+                && evicted(network, key) >= Some(write.version)
         };
         let is_binding = |write: &AcknowledgedWrite| {
             write.cancels_fills && !may_be_undone(write) && owners.iter().all(|&owner| write.is_held_by(owner))
@@ -305,12 +308,13 @@ impl Oracle {
                     since_us: at_us,
                 })
                 .collect(),
-            is_complete: servers.iter().all(is_holder),
+            complete_us: None,
             is_on_stand_in,
             owners,
             servers,
         };
         self.acknowledged.entry(key.to_vec()).or_default().push(write);
+        self.note_complete_writes(network, key);
     }
 
     /// A key's owners on the newest present ring.
