@@ -709,7 +709,15 @@ const ONCE_BROKEN: [u64; 21] = [
 #[test]
 fn seeds_violate_no_invariant_and_are_deterministic() {
     for (seed, workload) in (0..300)
-        .chain([3_383, 70_034_955, 70_045_542, 80_019_485, 90_052_926])
+        .chain([
+            3_383,
+            70_034_955,
+            70_045_542,
+            80_019_485,
+            90_052_926,
+            104_062_498,
+            104_066_864,
+        ])
         .map(|seed| (seed, Workload::Full))
         .chain(ONCE_BROKEN.map(|seed| (seed, Workload::Basic)))
     {

@@ -1,5 +1,8 @@
 //! A resize returns no old value and loses no key, step by step on modelled servers.
 
+use std::rc::Rc;
+
+use distributed_consistent_cache::model::lifetime::Lifetime;
 use distributed_consistent_cache::model::value::Value;
 use distributed_consistent_cache::model::write::{Condition, Write};
 use distributed_consistent_cache::remote::backend::{Backend, WriteOptions};
@@ -202,6 +205,36 @@ fn snapshot_does_not_bring_back_a_value_that_a_live_owner_has_dropped() {
 }
 
 #[test]
+fn replay_over_a_snapshot_does_not_bring_back_a_removed_value() {
+    let fleet = Filled::new(2, 2);
+    let snapshot = fleet.servers.servers.borrow()[0].memory.clone();
+    fleet.put_all("replayed", 2);
+    let other = Filled {
+        client: connect(&fleet.servers, 2),
+        servers: fleet.servers.clone(),
+    };
+    other.remove_all_long_ago();
+
+    fleet.servers.restart(0, |server| server.memory = snapshot);
+    block_on(fleet.client.backend.heartbeat());
+    block_on(fleet.client.recover());
+    assert_eq!(other.hits(), 0);
+}
+
+#[test]
+fn put_is_sent_again_if_a_clear_comes_before_its_hint() {
+    let fleet = Filled::new(2, 2);
+    let other = connect(&fleet.servers, 2);
+    fleet.set_up(0, false);
+    fleet
+        .servers
+        .after_round_trip(move |_| block_on(other.clear()).expect("stored"));
+
+    put(&fleet.client, "user:1", "new", 2).expect("one replica is up");
+    assert_eq!(get(&fleet.client, "user:1").as_deref(), Ok("new"));
+}
+
+#[test]
 fn rebalance_waits_for_a_leaving_server_that_has_the_only_replica() {
     let fleet = Filled::new(3, 1);
     fleet.remove_server(0);
@@ -268,6 +301,32 @@ fn receiver_decides_no_condition_before_it_has_the_key() {
         let outcome = block_on(fleet.client.write(add, &WriteOptions::default())).expect("decided");
         assert!(!outcome.newest, "{name}");
     }
+}
+
+#[test]
+fn put_is_acknowledged_if_its_owner_begins_to_leave_during_the_call() {
+    let fleet = Rc::new(Filled::new(2, 1));
+    let owner = fleet.client.backend.first_owner(key("user:1"));
+    let operator = Rc::clone(&fleet);
+    fleet.servers.after_round_trip(move |_| operator.remove_server(owner));
+
+    put(&fleet.client, "user:1", "new", 2).expect("acknowledged");
+    assert!(fleet.sync());
+    assert_eq!(get(&fleet.client, "user:1").as_deref(), Ok("new"));
+}
+
+#[test]
+fn join_keeps_the_computed_results() {
+    let fleet = Filled::new(1, 1);
+    block_on(fleet.client.recover());
+    let lifetime = Lifetime::new(0, None).marked_as_result();
+    for name in names() {
+        let result = Write::put_expiring(key(&name), at(2), Value::new(b"result").expect("valid"), lifetime);
+        block_on(fleet.client.write(result, &WriteOptions::default())).expect("written");
+    }
+
+    fleet.add_server();
+    assert_eq!(fleet.hits(), KEYS);
 }
 
 #[test]

@@ -93,6 +93,11 @@ pub enum ReplicaContent {
 }
 
 impl Replica {
+    /// Whether its server is in sync, and has no record of the key.
+    pub(crate) fn is_trusted_miss(&self) -> bool {
+        self.state == State::Live && matches!(self.content, ReplicaContent::Missing | ReplicaContent::Placeholder)
+    }
+
     /// A replica from its response to [`Request::Head`](crate::protocol::request::Request::Head), if it gave one.
     pub fn new(server: NodeId, state: State, response: Option<&Response>, cleared: Option<Header>) -> Self {
         let content = match response {

@@ -300,6 +300,8 @@ impl<B: Backend> Client<B> {
             let newest = Replica::newest(&replicas);
             let requirement = requirement_of(pending.invalidation, &replicas, backend.shared().clock.uncertainty_us());
             let overwrite = newest.and_then(|held| pending.overwrite_of(held, backend.last_clear()));
+            // A replica that is in sync may lack the key because a later write has come and gone.
+            let overwrite = overwrite.filter(|_| !replicas.iter().any(Replica::is_trusted_miss));
             // This goes by the key, not by its server: during a migration, a server answers for only some of its keys.
             if !matches!(requirement, Requirement::Unknown) {
                 used.push(key);

@@ -337,9 +337,7 @@ impl<'a> PendingWrite<'a> {
         if std::mem::take(&mut self.missed_clear) {
             // A write that depends on a read from before the clear is cancelled by the clear.
             if !writes::follows_read(&self.write, options) && self.tries < RETRIES_MAX {
-                self.tries += 1;
-                self.accepted = NodeSet::new();
-                return;
+                return self.begin_again();
             }
             self.is_cancelled = true;
             return self.reject(false);
@@ -347,13 +345,8 @@ impl<'a> PendingWrite<'a> {
 
         if let Some(newer) = self.newer.take() {
             if self.tries < RETRIES_MAX && self.outrank(newer, options) {
-                self.tries += 1;
-                self.accepted = NodeSet::new();
                 self.is_cancelled = false;
-                if self.stage == Stage::Hint {
-                    self.stage = Stage::Replicate;
-                }
-                return;
+                return self.begin_again();
             }
             self.newer = Some(newer);
             self.reject(!newer.is_miss_at(self.now_ms));
@@ -368,6 +361,15 @@ impl<'a> PendingWrite<'a> {
             self.result = Some(Ok(self.acknowledged()));
         } else {
             self.stage = Stage::Hint;
+        }
+    }
+
+    /// Sends the write to all owners again, with a new date or version.
+    fn begin_again(&mut self) {
+        self.tries += 1;
+        self.accepted = NodeSet::new();
+        if self.stage == Stage::Hint {
+            self.stage = Stage::Replicate;
         }
     }
 

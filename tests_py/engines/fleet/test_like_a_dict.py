@@ -106,7 +106,9 @@ class History:
 
     @staticmethod
     def has_expiring_record(server):
-        script = "for _, key in ipairs(redis.call('KEYS', ARGV[1])) do if redis.call('PTTL', key) >= 0 then return 1 end end"
+        script = (
+            "for _, key in ipairs(redis.call('KEYS', ARGV[1])) do if redis.call('PTTL', key) >= 0 then return 1 end end"
+        )
         return server.ask("EVAL", script, 0, "dcc:row:*")
 
 

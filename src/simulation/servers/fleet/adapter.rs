@@ -15,7 +15,7 @@ use dcc_core::model::key::Key;
 use dcc_core::model::version::Version;
 use dcc_remote::fleet::Fleet;
 use dcc_remote::protocol::member::RebalanceRole;
-use dcc_remote::protocol::request::Response;
+use dcc_remote::protocol::request::{HintState, Request, Response};
 use dcc_remote::protocol::transport::TransportError;
 
 impl ServerSet for Nodes {
@@ -43,9 +43,23 @@ impl ServerSet for Nodes {
         network.oracle.borrow_mut().record_arrival(network, &message);
 
         let clock_us = network.clock_us();
-        let server = &mut network.nodes.all[message.connection.node];
-        let answer = |request| server.answer(request, clock_us);
-        let responses: Vec<_> = message.requests.into_iter().map(answer).collect();
+        let node = message.connection.node;
+        let mut responses = Vec::with_capacity(message.requests.len());
+        for request in message.requests {
+            let hinted_key = if let Request::Hint(_, key) = &request {
+                Some(key.clone())
+            } else {
+                None
+            };
+            let response = network.nodes.all[node].answer(request, clock_us);
+            if let (Some(key), Response::Hint(HintState::Lost { since_ms })) = (hinted_key, &response) {
+                network
+                    .oracle
+                    .borrow_mut()
+                    .record_lost_hints(network, node, &key, *since_ms);
+            }
+            responses.push(response);
+        }
 
         if let Some(Response::Heartbeat(heartbeat)) = responses.first()
             && (!heartbeat.missed.is_empty() || heartbeat.synced_as.is_none_or(|(run, _)| run != heartbeat.run))

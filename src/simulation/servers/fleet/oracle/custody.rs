@@ -146,7 +146,20 @@ impl Oracle {
         };
         let has_lost_hints = write.servers.iter().any(|&server| !self.has_hints(server, write));
 
-        write.servers.iter().any(was_evicting) || has_lost_hints && !self.is_on_all(write, &write.owners)
+        write.is_doubted
+            || write.servers.iter().any(was_evicting)
+            || has_lost_hints && !self.is_on_all(write, &write.owners)
+    }
+
+    /// A server has told a client that it has lost the hints since this time, which may have named this key.
+    pub(crate) fn record_lost_hints(&mut self, network: &Network, server: usize, key: &[u8], since_ms: u64) {
+        let noticed_us = network.events.now_us().saturating_sub(STALENESS_US);
+        let may_have_forgotten = self.evicting_us.get(&server) >= Some(&noticed_us)
+            || since_ms + network.nodes.seed_list.tombstone_ms <= latest_ms(network) + TIMEOUT_US / 1000;
+
+        for write in self.acknowledged.get_mut(key).into_iter().flatten() {
+            write.is_doubted |= may_have_forgotten && !write.owners.contains(&server);
+        }
     }
 
     /// Whether a server has evicted no hints and no metadata since a write began.

@@ -85,7 +85,14 @@ impl Oracle {
             .ended_us
             .get(value)
             .is_none_or(|&ended_us| ended_us > write.began_us);
-        let is_sent_later = is_put_later || self.was_on_its_way(read.key, version, write);
+        // A journal replays its put over any lower version.
+        let mut later = self.attempts.get(&Some(read.key.to_vec())).into_iter().flatten();
+        let may_be_replayed = later.any(|attempt| {
+            attempt.ended_us > write.at_us
+                && attempt.is_applied != Some(false)
+                && attempt.version.is_some_and(|later| later < version)
+        });
+        let is_sent_later = is_put_later || may_be_replayed || self.was_on_its_way(read.key, version, write);
         let is_complete = write.complete_us.is_some_and(|complete_us| complete_us < read.due_us());
         if is_complete && !is_sent_later && write.owners == read.owners {
             return false;

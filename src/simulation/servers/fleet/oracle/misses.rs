@@ -57,7 +57,9 @@ impl Oracle {
         }
 
         let mut current = self.writes_of(read.key).filter(|write| write.version >= last.version);
-        if read.network.is_calm || !current.any(|write| self.may_be_unavailable(read, write)) {
+        // A journal replays an earlier write with a higher timestamp, also after a clear.
+        let is_excuse = |write: &AcknowledgedWrite| write.at_us < last.at_us || self.may_be_unavailable(read, write);
+        if read.network.is_calm || !current.any(is_excuse) {
             let what = format!(
                 "client {} finds no {}, and misses {last}",
                 read.span.client,

@@ -55,6 +55,8 @@ struct AcknowledgedWrite {
     complete_us: Option<u64>,
     /// No owner held it. The holders have hints for them.
     is_on_stand_in: bool,
+    /// A stand-in has reported that it may have forgotten a later write (rule 25).
+    is_doubted: bool,
 }
 
 impl AcknowledgedWrite {
@@ -310,6 +312,7 @@ impl Oracle {
                 .collect(),
             complete_us: None,
             is_on_stand_in,
+            is_doubted: false,
             owners,
             servers,
         };
