@@ -106,7 +106,7 @@ impl Servers {
         // A server that is down is given up, and the caller may not know of a stall.
         block_on(fleet.heartbeat());
         let is_stalled = || fleet.transport().availability(|id| id == server) == Availability::Stalled;
-        while consent == Consent::Majority && is_stalled() && fleet.has_stranded_keys(server) {
+        while consent == Consent::Majority && is_stalled() && fleet.view().has_stranded_keys(server) {
             backend.shared().check_open()?;
             block_on(fleet.back_off(1));
             block_on(fleet.heartbeat());
@@ -120,7 +120,11 @@ impl Servers {
     /// The leaving servers that a rebalance waits for: they are down, and no other server has some of their keys.
     pub fn awaited_leavers(&self) -> Vec<NodeId> {
         let (_, mut leaving) = self.rebalancing();
-        leaving.retain(|&id| self.backend().fleet().is_some_and(|fleet| fleet.has_stranded_keys(id)));
+        leaving.retain(|&id| {
+            self.backend()
+                .fleet()
+                .is_some_and(|fleet| fleet.view().awaited_leavers().contains(id))
+        });
         leaving
     }
 

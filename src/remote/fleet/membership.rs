@@ -15,7 +15,7 @@ use super::Fleet;
 use super::batch::FanOut;
 use super::topology::Topology;
 use crate::backend::{Backend, Problem};
-use crate::protocol::member::{Consent, Member, RebalanceRole, State, has_later_format};
+use crate::protocol::member::{Consent, Member, RebalanceRole, has_later_format};
 use crate::protocol::request::{LeaseKind, Request, Response};
 use crate::protocol::transport::{Transport, send_request};
 use dcc_core::model::error::Error;
@@ -80,22 +80,17 @@ impl<T: Transport> Fleet<T> {
             return before.without(id).map(|_| false);
         };
 
+        let last_heartbeat = || self.view().member(id).map(|member| Arc::clone(&member.heartbeat));
+        let answered = last_heartbeat();
         let is_done = |topology: &Topology| topology.member_id(id) != Some(member_id) || !topology.keeps(id);
         self.change_with(consent, &is_done, &|topology| topology.without(id))
             .await?;
 
+        let was_down = answered
+            .zip(last_heartbeat())
+            .is_some_and(|(first, last)| Arc::ptr_eq(&first, &last));
         let may_give_up = before.keeps(id) || consent == Consent::Force;
-        Ok(may_give_up && self.has_stranded_keys(id))
-    }
-
-    /// Whether a server is down, and owns keys of which no other replica is in sync.
-    pub(crate) fn has_stranded_keys(&self, id: NodeId) -> bool {
-        let view = self.view();
-        let is_stranded = |partition| {
-            let owners = view.present_owners_of(partition);
-            owners.contains(&id) && owners.iter().all(|&owner| view.state(owner) != State::Live)
-        };
-        view.state(id) == State::Down && (0..view.topology.partitions).any(is_stranded)
+        Ok(may_give_up && was_down && Box::pin(self.give_up_leavers()).await)
     }
 
     /// Applies a membership change under the lease, unless `is_done` finds it applied already. Retries on contention.
@@ -121,7 +116,9 @@ impl<T: Transport> Fleet<T> {
         for tries in 1..=TRIES_MAX {
             self.ready().await?;
             result = match self.lease_everywhere(LeaseKind::Change, holder, CHANGE_LEASE_MS).await {
-                Some(granted) if !granted.is_empty() => self.publish_next(granted, consent, next_unless_done).await,
+                Some(granted) if !granted.is_empty() => {
+                    self.publish_next(holder, granted, consent, next_unless_done).await
+                }
                 _ => Err(Error::NoLiveNode),
             };
             self.lease_everywhere(LeaseKind::Change, holder, 0).await;
@@ -144,6 +141,7 @@ impl<T: Transport> Fleet<T> {
     /// `None`.
     async fn publish_next(
         &self,
+        holder: u64,
         granted: NodeSet,
         consent: Consent,
         next_topology: impl Fn(&Topology) -> Option<Result<Topology, Error>>,
@@ -171,12 +169,7 @@ impl<T: Transport> Fleet<T> {
         if reached < required {
             return Err(Error::Quorum { required, reached });
         }
-        self.check_newcomers(current, &next).await?;
-
-        for member in next.members.iter().filter(|member| !current.lists(&member.address)) {
-            self.transport.set_members(&next.members);
-            self.empty_joiner(member.member_id.id).await;
-        }
+        self.prepare_newcomers(holder, current, &next).await?;
 
         let rank = next.rank();
         let reached = self.publish(next).await;
@@ -187,8 +180,8 @@ impl<T: Transport> Fleet<T> {
         }
     }
 
-    /// Checks the servers that `next` adds.
-    async fn check_newcomers(&self, current: &Topology, next: &Topology) -> Result<(), Error> {
+    /// Checks and empties the servers that `next` adds. `holder` has the lease.
+    async fn prepare_newcomers(&self, holder: u64, current: &Topology, next: &Topology) -> Result<(), Error> {
         for member in next.members.iter().filter(|member| !current.lists(&member.address)) {
             self.transport.set_members(&next.members);
             if let Some(why) = self.objection_to(member, next).await {
@@ -196,6 +189,14 @@ impl<T: Transport> Fleet<T> {
                 return Err(Error::Unreachable {
                     why: format!("{}: {why}; it was not added", Escaped(&url)),
                 });
+            }
+
+            // This can outlast the lease.
+            self.empty_joiner(member.member_id.id).await;
+            let renewed = self.lease_everywhere(LeaseKind::Change, holder, CHANGE_LEASE_MS).await;
+            self.heartbeat().await;
+            if renewed.is_none() || self.view().topology.rank() > current.rank() {
+                return Err(Error::NoLiveNode);
             }
         }
         Ok(())

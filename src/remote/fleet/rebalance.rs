@@ -46,17 +46,22 @@ impl View {
     /// The leaving servers that are down, and may have the only replica of a write. The rebalance waits for them.
     pub fn awaited_leavers(&self) -> NodeSet {
         let is_needed = |&id: &NodeId| {
-            let has_only_replica = |partition| {
-                let owners = self.present_owners_of(partition);
-                owners.contains(&id) && owners.iter().all(|&owner| self.state(owner) != State::Live)
-            };
             let has_hints = self
                 .members()
                 .iter()
                 .any(|other| self.missed_on(id, other.member_id.id).is_some());
-            has_hints || (0..self.topology.partitions).any(has_only_replica)
+            has_hints || self.has_stranded_keys(id)
         };
         self.down_leavers().filter(is_needed).collect()
+    }
+
+    /// Whether a server is down, and owns keys of which no other replica is in sync.
+    pub(crate) fn has_stranded_keys(&self, id: NodeId) -> bool {
+        let is_stranded = |partition| {
+            let owners = self.present_owners_of(partition);
+            owners.contains(&id) && owners.iter().all(|&owner| self.state(owner) != State::Live)
+        };
+        self.state(id) == State::Down && (0..self.topology.partitions).any(is_stranded)
     }
 
     fn down_leavers(&self) -> impl Iterator<Item = NodeId> + '_ {
@@ -212,17 +217,20 @@ impl<T: Transport> Fleet<T> {
     }
 
     /// Deletes this cache's entries and hints from a server that is about to join, and that the transport knows as `id`.
-    /// Returns whether it did.
-    pub(super) async fn empty_joiner(&self, id: NodeId) -> bool {
+    /// If it stops answering, the rebalance finds the rest as leftovers.
+    pub(super) async fn empty_joiner(&self, id: NodeId) {
         let view = self.view();
         let member_ids = view.members().iter().map(|member| member.member_id).collect();
         let Some(Response::Heartbeat(heartbeat)) = self.request(id, Request::Heartbeat(member_ids)).await else {
-            return false;
+            return;
         };
+        let is_same = |member: &MemberState| member.heartbeat.run == heartbeat.run;
+        if view.members().iter().any(is_same) {
+            return;
+        }
+
         for missed in &heartbeat.missed {
-            if !self.drop_hints(id, missed.member_id).await {
-                return false;
-            }
+            self.drop_hints(id, missed.member_id).await;
         }
 
         let everything = Header::clear(Timestamp::MAX, WRITTEN_MS_MAX);
@@ -234,10 +242,9 @@ impl<T: Transport> Fleet<T> {
                 .collect();
             // Another client may have added the server meanwhile.
             if !purges.is_empty() && (self.confirm_ring(&view).await.is_empty() || !self.run_on(id, purges).await) {
-                return false;
+                return;
             }
         }
-        scan.scanned.contains(id)
     }
 
     /// Sends requests to one server. Returns whether all have succeeded.

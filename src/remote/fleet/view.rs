@@ -136,11 +136,6 @@ impl View {
             .copied()
     }
 
-    /// The owners of a partition on the present ring.
-    pub(super) fn present_owners_of(&self, partition: PartitionId) -> &[NodeId] {
-        owners_on(&self.present, partition)
-    }
-
     /// The owners of a partition, in the order of [`View::owners`].
     pub fn owners_of(&self, partition: PartitionId) -> impl Iterator<Item = NodeId> + '_ {
         let present = owners_on(&self.present, partition);
