@@ -227,7 +227,7 @@ impl Cache {
 
     /// Adds a server and returns its id. Its share of the keys moves to it
     /// in the background, or with `sync`. Until then, reads use the
-    /// previous owners.
+    /// previous owners. Its own entries under this prefix are deleted first.
     ///
     /// url: as for `connect`. All clients learn of the server within two
     /// seconds. They log in with the credentials of the first server that

@@ -84,7 +84,7 @@ impl Oracle {
         let has_source = !holders.is_empty();
         let receivers = new.iter().copied().filter(|server| has_source && !old.contains(server));
         // The repairer cannot see a loss after its last heartbeat.
-        let since_us = now_us.saturating_sub(2 * TIMEOUT_US).max(write.at_us);
+        let since_us = now_us.saturating_sub(2 * TIMEOUT_US).max(write.at_us + 1);
         holders.extend(
             receivers
                 .filter(|&server| has_received(server))
@@ -188,7 +188,10 @@ impl Oracle {
                 || self.has_hints(holder.server, write)
                     && (is_held || read.owners.iter().all(|&owner| is_reachable(owner)));
 
-            self.is_responsible(holder, write, read.owners) && is_reachable(holder.server) && is_found
+            // The read may have begun on the ring before a rebalance.
+            let is_known = holder.since_us == write.at_us || holder.since_us < read.due_us();
+
+            is_known && self.is_responsible(holder, write, read.owners) && is_reachable(holder.server) && is_found
         };
 
         // Clients detect a flushed server within one heartbeat. Until then they trust it.

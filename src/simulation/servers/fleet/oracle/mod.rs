@@ -286,7 +286,9 @@ impl Oracle {
             |server: &usize| record(network, *server, key).is_some_and(|record| record.header.version >= version);
         let owners = self.owners_of(key);
         let is_involved = |server: &usize| {
+            let was_involved = || self.writes_of(key).any(|earlier| earlier.servers.contains(server));
             owners.contains(server)
+                || record(network, *server, key).is_some() && was_involved()
                 || targets.contains(server)
                 || network.nodes.all[*server].hints_of(key).next().is_some()
         };
