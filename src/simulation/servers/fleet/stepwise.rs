@@ -56,9 +56,10 @@ impl Operator {
             _ => {}
         }
 
-        // In half of the steps, the first to fail is the server that joins or leaves.
-        servers.rotate_left(random_index(&mut self.rng, 2));
-        servers.truncate(random_index(&mut self.rng, self.failures_max + 1));
+        // Mostly, the first to fail is the server that joins or leaves.
+        servers.rotate_left(usize::from(self.rng.permille(350)));
+        let fewer = random_index(&mut self.rng, self.failures_max + 1);
+        servers.truncate(pick(&mut self.rng, &[fewer, self.failures_max]));
         let ends_us = servers
             .iter()
             .map(|&server| self.plan_failure(scenario, now_us, server));
@@ -69,7 +70,7 @@ impl Operator {
     fn plan_failure(&mut self, scenario: &Scenario, now_us: u64, server: usize) -> u64 {
         let rng = &mut self.rng;
         let from_us = now_us + 1 + pick(rng, &[0, REBALANCE_US - 500_000]) + rng.below(2_000_000);
-        let longest_us = pick(rng, &[300_000, 5_000_000]);
+        let longest_us = pick(rng, &[300_000, 5_000_000, 5_000_000]);
         let until_us = from_us + 1 + rng.below(longest_us);
 
         match rng.below(4) {

@@ -77,7 +77,7 @@ impl Oracle {
 
         // A receiver that missed a write during the rebalance gets it from a hint, perhaps later.
         let has_received = |server: usize| {
-            (write.at_us < self.membership_changed_us || write.is_held_by(server))
+            (write.at_us < self.membership_changed_us || write.is_held_by(server) || !write.targets.contains(&server))
                 && self.evicting_us.get(&server) < Some(&self.membership_changed_us)
                 && self.flushed_us.get(&server) < Some(&self.membership_changed_us)
         };
@@ -183,7 +183,10 @@ impl Oracle {
         let serves = |&holder: &Holder| {
             // Readers find a stand-in by its hints, and after the handoff only the owners have the write.
             let held = record(read.network, holder.server, read.key);
-            let is_held = held.is_some_and(|held| held.header.version == write.version);
+            // A former owner keeps its record beyond the handoff.
+            let is_pending = write.targets == write.owners
+                || read.network.nodes.all[holder.server].hints_of(read.key).count() >= read.owners.len();
+            let is_held = is_pending && held.is_some_and(|held| held.header.version == write.version);
             let is_found = !write.is_on_stand_in
                 || self.has_hints(holder.server, write)
                     && (is_held || read.owners.iter().all(|&owner| is_reachable(owner)));

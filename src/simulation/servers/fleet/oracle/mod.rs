@@ -49,6 +49,8 @@ struct AcknowledgedWrite {
     holders: Vec<Holder>,
     /// The key's owners at that time.
     owners: Vec<usize>,
+    /// The owners on both of its writer's rings.
+    targets: Vec<usize>,
     /// Every server that has owned the key since, or has stood in.
     servers: BTreeSet<usize>,
     /// Since when none of those has held an older version, if that has been seen.
@@ -315,6 +317,7 @@ impl Oracle {
             complete_us: None,
             is_on_stand_in,
             is_doubted: false,
+            targets: targets.to_vec(),
             owners,
             servers,
         };
