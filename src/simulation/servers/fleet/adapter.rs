@@ -8,7 +8,7 @@ use super::oracle::{Oracle, Read};
 use crate::Violation;
 use crate::servers::call::{PendingChange, Span};
 use crate::servers::model::Server;
-use crate::servers::network::{Message, Network, ServerSet, SimulatedTransport};
+use crate::servers::network::{Message, Network, ServerSet, SimulatedTransport, TIMEOUT_US};
 use crate::servers::process::{CallObserver, ChangeResult, Process, RECOVERY_US, ReadResult};
 use dcc_core::model::hash::KeyHash;
 use dcc_core::model::key::Key;
@@ -68,6 +68,12 @@ impl ServerSet for Nodes {
             network.oracle.get_mut().disturbed_us = Some(network.events.now_us());
         }
         Ok(responses)
+    }
+
+    /// A lost message makes its server unreachable from the timeout until the next heartbeat.
+    fn observe_loss(network: &mut Network<Self>, client: usize, node: usize) {
+        let timed_out_us = network.events.now_us() + TIMEOUT_US;
+        network.oracle.get_mut().record_fault(client, node, timed_out_us);
     }
 
     fn violation(oracle: &Self::Oracle) -> Option<Violation> {

@@ -53,7 +53,7 @@ impl Plan {
     /// Draws the sizes and all events.
     fn new(seed: u64, workload: Workload) -> Result<Self, Violation> {
         let plan = if workload.is_calm(seed) || workload == Workload::Full && seed.is_multiple_of(10) {
-            Self::stepwise(seed, workload.is_calm(seed))
+            Self::stepwise(seed, workload)
         } else {
             Self::random(seed)
         };
@@ -63,6 +63,7 @@ impl Plan {
             what: error.to_string(),
         })?;
 
+        plan.scenario.0.network.borrow_mut().calls_end_us = plan.ends_us + 3_000_000;
         let names: Vec<_> = (0..plan.keys).map(key_of).collect();
         for (at_us, client, call) in workload.calls(seed, plan.clients, &names, 100_000..plan.ends_us) {
             plan.scenario.call(at_us, client, call);
@@ -70,20 +71,24 @@ impl Plan {
         Ok(plan)
     }
 
-    /// A run with room and true clocks, in which an operator resizes the fleet. Unless it is calm, all replicas of a key can
-    /// fail at once.
-    fn stepwise(seed: u64, is_calm: bool) -> Result<Self, Error> {
+    /// A run with true clocks, in which an operator resizes the fleet. Unless it is calm, all replicas of a key can
+    /// fail at once, and the budget of tombstones can be small.
+    fn stepwise(seed: u64, workload: Workload) -> Result<Self, Error> {
+        let is_calm = workload.is_calm(seed);
         let mut rng = Rng::new(seed ^ 0x57E95);
         let replicas = pick(&mut rng, if is_calm { &[1, 2, 2, 3] } else { &[1, 1, 1, 2] });
         let servers = usize::from(replicas) + rng.below(3) as usize;
         let clients = 2 + rng.below(2) as usize;
         let scenario = Scenario::new(seed, servers, replicas, &vec![0; clients], pick(&mut rng, &[3, 1_000]))?;
-        let ends_us = 12_000_000 + rng.below(20_000_000);
+        let ends_us = 8_000_000 + 4_000_000 * workload.stretch(seed) + rng.below(16_000_000);
         {
             let mut network = scenario.0.network.borrow_mut();
             network.is_calm = is_calm;
             network.idle = IdlePeriods::new(seed, ends_us);
             network.nodes.seed_list.tombstone_ms = pick(&mut rng, &[2_000, 3_600_000]);
+            for server in &mut network.nodes.all {
+                server.full_bytes = workload.memory_bytes(seed);
+            }
         }
 
         let operator = Operator {

@@ -204,10 +204,7 @@ impl Oracle {
 
     /// Whether a client has reached a server without any fault from `since_us` on.
     pub(super) fn is_reachable_since(&self, network: &Network, client: usize, server: usize, since_us: u64) -> bool {
-        // A lost message makes its server unreachable from the timeout until the next heartbeat.
-        let timed_out_us = network.losses_us.get(&(client, server)).map(|at_us| at_us + TIMEOUT_US);
-        let last_fault_us = self.last_fault_us.get(&(client, server)).copied().max(timed_out_us);
-
+        let last_fault_us = self.last_fault_us.get(&(client, server)).copied();
         network.nodes.all[server].is_up
             && !network.is_partitioned(client, server)
             && network.slow_us(server) == 0

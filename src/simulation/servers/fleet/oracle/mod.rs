@@ -404,7 +404,8 @@ impl Oracle {
 
     /// Records that a fault between a client and a server lasted until this time.
     pub(super) fn record_fault(&mut self, client: usize, server: usize, at_us: u64) {
-        self.last_fault_us.insert((client, server), at_us);
+        let last_us = self.last_fault_us.entry((client, server)).or_default();
+        *last_us = at_us.max(*last_us);
     }
 
     /// The acknowledged writes of a key, in order.
