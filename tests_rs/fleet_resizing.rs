@@ -205,6 +205,21 @@ fn snapshot_does_not_bring_back_a_value_that_a_live_owner_has_dropped() {
 }
 
 #[test]
+fn older_tombstone_on_a_live_owner_confirms_no_value_from_a_snapshot() {
+    let fleet = Filled::new(2, 2);
+    let snapshot = fleet.servers.servers.borrow()[0].memory.clone();
+    fleet.remove_all_long_ago();
+    for name in names() {
+        remove(&fleet.client, &name, 0).expect("written");
+    }
+
+    fleet.servers.restart(0, |server| server.memory = snapshot);
+    assert_eq!(fleet.hits(), 0);
+    assert!(fleet.sync());
+    assert_eq!(fleet.hits(), 0);
+}
+
+#[test]
 fn replay_over_a_snapshot_does_not_bring_back_a_removed_value() {
     let fleet = Filled::new(2, 2);
     let snapshot = fleet.servers.servers.borrow()[0].memory.clone();

@@ -56,6 +56,8 @@ struct PendingRead<'k> {
     has_unheard: bool,
     /// An owner on the present ring has a record. One that only receivers have may be from before they owned the key.
     has_present_record: bool,
+    /// An in-sync or lagging owner has a value.
+    has_synced_value: bool,
     newest: Option<Record<'static>>,
     /// The owners that have `newest`.
     holders: NodeSet,
@@ -78,6 +80,7 @@ impl<'k> PendingRead<'k> {
             lagging: NodeSet::new(),
             has_unheard: false,
             has_present_record: false,
+            has_synced_value: false,
             newest: None,
             holders: NodeSet::new(),
             foreign: None,
@@ -156,6 +159,7 @@ impl<'k> PendingRead<'k> {
         let Some(record) = record.filter(|record| !record.header.is_placeholder()) else {
             return;
         };
+        self.has_synced_value |= !record.header.is_remove() && (is_live || self.lagging.contains(reply.from));
         self.has_present_record |= self.present.contains(reply.from);
         if is_live {
             self.live_with_record.insert(reply.from);
@@ -173,6 +177,10 @@ impl<'k> PendingRead<'k> {
 
     /// After the last round: drops a value that only receivers of the key have. It counts only as a stand-in's.
     fn drop_unconfirmed(&mut self) {
+        // An older tombstone on an in-sync owner does not confirm a value from a snapshot.
+        if !self.has_synced_value && self.newest.as_ref().is_some_and(|newest| !newest.header.is_remove()) {
+            self.live_with_record = NodeSet::new();
+        }
         if !self.has_present_record {
             self.newest.take_if(|newest| !newest.header.is_remove());
         }

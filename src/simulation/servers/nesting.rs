@@ -134,7 +134,12 @@ impl<S: CallObserver> Process<S> {
             version,
             value: value.clone(),
         };
-        S::check_read(self, span, Key::new(&call.row)?, &hit);
+        let check = if level == 0 {
+            S::check_read
+        } else {
+            S::check_nested_read
+        };
+        check(self, span, Key::new(&call.row)?, &hit);
         Ok(())
     }
 }

@@ -46,6 +46,12 @@ fn changed_ms(header: Header) -> u64 {
         .max(timestamp.map_or(0, |timestamp| timestamp.get() / 1000))
 }
 
+/// Whether what a live owner holds speaks against another server's record. An older tombstone does: repair and replays store
+/// those where a key has no record.
+fn contradicts(held: Option<Header>, record: Header) -> bool {
+    !record.is_remove() && held.is_none_or(|held| held.is_remove())
+}
+
 impl Reconciliation {
     /// What the owners on the present ring have answered.
     fn present_headers(&self) -> impl Iterator<Item = (NodeId, Option<Header>)> + '_ {
@@ -55,14 +61,14 @@ impl Reconciliation {
             .filter(|&(id, _)| self.present.contains(id))
     }
 
-    /// Whether a server's value may be a leftover.
+    /// Whether a server's record may be a leftover.
     fn is_in_doubt(&self, server: NodeId, header: Header) -> bool {
         let has_it = |(_, held): (NodeId, Option<Header>)| held.is_some_and(|held| held.version >= header.version);
         let live = || self.present_headers().filter(|&(id, _)| self.live.contains(id));
-        let is_unknown_to_live = live().any(|(_, held)| held.is_none()) && !live().any(has_it);
+        let is_unknown_to_live = live().any(|(_, held)| contradicts(held, header)) && !live().any(has_it);
 
         let is_unknown_to_all = !self.present.contains(server) && !self.present_headers().any(has_it);
-        !header.is_remove() && (is_unknown_to_live || is_unknown_to_all)
+        is_unknown_to_live || is_unknown_to_all
     }
 
     fn is_leftover(&self, doubt: &Doubt, view: &View) -> bool {
@@ -75,7 +81,7 @@ impl Reconciliation {
 
         // Such an owner has had the value. It has evicted it, or a later write has come and gone.
         let has_dropped_it = |(id, held): (NodeId, Option<Header>)| {
-            held.is_none() && self.live.contains(id) && view.state(id) == State::Live && !hinted.contains(id)
+            contradicts(held, header) && self.live.contains(id) && view.state(id) == State::Live && !hinted.contains(id)
         };
         // An earlier record proves a missed write, even if the hint was evicted.
         let is_earlier = |held: Header| held.version <= header.version && changed_ms(held) <= changed_ms(header);

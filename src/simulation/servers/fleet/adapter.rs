@@ -13,6 +13,7 @@ use crate::servers::process::{CallObserver, ChangeResult, Process, RECOVERY_US, 
 use dcc_core::model::hash::KeyHash;
 use dcc_core::model::key::Key;
 use dcc_core::model::version::Version;
+use dcc_remote::backend::Backend;
 use dcc_remote::fleet::Fleet;
 use dcc_remote::protocol::member::RebalanceRole;
 use dcc_remote::protocol::request::{HintState, Request, Response};
@@ -96,6 +97,27 @@ fn present_owners(process: &Process<Nodes>, key: &[u8]) -> Vec<usize> {
     sorted_servers(&view.topology, view.owners(KeyHash::of(key)).take(replicas))
 }
 
+fn judge_read(process: &Process<Nodes>, span: Span, key: Key<'_>, seen: &ReadResult, generation_owners: &[usize]) {
+    let network = &mut *process.network.borrow_mut();
+    let mut oracle = network.oracle.borrow_mut();
+    let read = Read {
+        network,
+        span,
+        generation_owners,
+        key: key.bytes(),
+        owners: &present_owners(process, key.bytes()),
+    };
+
+    oracle.note_complete_writes(network, key.bytes());
+    match seen {
+        ReadResult::Hit { version, value } => oracle.check_hit(&read, *version, value),
+        _ => oracle.check_miss(&read),
+    }
+    if let Some(is_excused) = oracle.excuses_previous_value(&read) {
+        network.counts.add_read_at_risk(is_excused);
+    }
+}
+
 impl CallObserver for Nodes {
     type Backend = Fleet<SimulatedTransport<Self>>;
 
@@ -119,23 +141,12 @@ impl CallObserver for Nodes {
     }
 
     fn check_read(process: &Process<Self>, span: Span, key: Key<'_>, seen: &ReadResult) {
-        let network = &mut *process.network.borrow_mut();
-        let mut oracle = network.oracle.borrow_mut();
-        let read = Read {
-            network,
-            span,
-            key: key.bytes(),
-            owners: &present_owners(process, key.bytes()),
-        };
+        judge_read(process, span, key, seen, &[]);
+    }
 
-        oracle.note_complete_writes(network, key.bytes());
-        match seen {
-            ReadResult::Hit { version, value } => oracle.check_hit(&read, *version, value),
-            _ => oracle.check_miss(&read),
-        }
-        if let Some(is_excused) = oracle.excuses_previous_value(&read) {
-            network.counts.add_read_at_risk(is_excused);
-        }
+    fn check_nested_read(process: &Process<Self>, span: Span, key: Key<'_>, seen: &ReadResult) {
+        let generation_key = process.backend().generation_key(key);
+        judge_read(process, span, key, seen, &owners(process, &generation_key));
     }
 
     fn version_after_refills(network: &Network<Self>, key: &[u8], version: Version) -> Version {

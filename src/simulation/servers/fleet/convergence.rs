@@ -4,13 +4,15 @@
 //! ```
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use super::adapter::owners;
-use super::nodes::{Nodes, members};
+use super::nodes::{Nodes, members, sorted_servers};
 use crate::servers::network::MessageLoss;
 use crate::servers::process::Process;
 use crate::servers::world::World;
+use dcc_core::model::version::Version;
 use dcc_remote::protocol::member::{RebalanceRole, State};
 
 /// All servers are in sync this long after the last fault, without a manual repair. The repairing client may have died,
@@ -40,10 +42,7 @@ impl World<Nodes> {
             self.check_in_sync(&process, "still, and no client repairs it");
         }
 
-        let newest = {
-            let network = self.network.borrow();
-            network.oracle.borrow().newest(&network)
-        };
+        let newest = self.newest_on_live_owners(&process);
 
         let repaired = Rc::new(RefCell::new(None));
         let repairing = Rc::clone(&process);
@@ -92,6 +91,15 @@ impl World<Nodes> {
             oracle.check_final_state(&network, &key, &owners, newest.get(&key).copied());
             oracle.check_leftovers(&network, &key, &owners, &servers);
         }
+    }
+
+    fn newest_on_live_owners(&self, process: &Process<Nodes>) -> BTreeMap<Vec<u8>, Version> {
+        let view = process.backend().view();
+        let live = view.members().iter().filter(|member| member.state == State::Live);
+        let live = sorted_servers(&view.topology, live.map(|member| member.member_id.id));
+
+        let network = self.network.borrow();
+        network.oracle.borrow().newest(&network, &live)
     }
 
     /// Ends all faults: every server is up, has room, and is reachable without delay.

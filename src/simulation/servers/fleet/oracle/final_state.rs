@@ -6,12 +6,13 @@ use super::{AcknowledgedWrite, Network, Oracle, evicted, last_clear, name, recor
 use dcc_core::model::version::{Kind, Version};
 
 impl Oracle {
-    /// The newest version of each key that any of its owners has.
-    pub(crate) fn newest(&self, network: &Network) -> BTreeMap<Vec<u8>, Version> {
+    /// The newest version of each key that any of its owners among the `live` servers has.
+    pub(crate) fn newest(&self, network: &Network, live: &[usize]) -> BTreeMap<Vec<u8>, Version> {
         let newest_of = |key: Vec<u8>| {
             let held = self
                 .owners_of(&key)
                 .into_iter()
+                .filter(|owner| live.contains(owner))
                 .filter_map(|owner| record(network, owner, &key));
             let newest = held.map(|record| record.header.version).max()?;
             Some((key, newest))
