@@ -16,6 +16,9 @@ use dcc_embedded::runtime::simulated::Rng;
 /// The number of fault kinds. A seed enables some of them, one bit each.
 const FAULT_KINDS: u64 = 12;
 
+/// Enough that nearly every resize moves one.
+const QUIET_KEYS: u64 = 8;
+
 /// Runs one seed.
 ///
 /// # Errors
@@ -104,6 +107,7 @@ impl Plan {
             operator: Some(operator),
         };
         plan.add_calls(&mut rng, 4);
+        plan.add_quiet_keys();
         plan.add_clears(&mut rng);
         plan.add_fills(&mut rng);
         Ok(plan)
@@ -200,6 +204,18 @@ impl Plan {
                 _ => Call::Remove { key, timestamp },
             };
             self.scenario.call(at_us, client, call);
+        }
+    }
+
+    /// Keys that are put once and then only read, so that no later write hides their loss.
+    fn add_quiet_keys(&self) {
+        let keys: Vec<_> = (self.keys..self.keys + QUIET_KEYS).map(key_of).collect();
+        for key in &keys {
+            self.scenario.call(500_000, 0, Call::put(key, None, false));
+        }
+        for (turn, at_us) in (3_000_000..self.ends_us).step_by(700_000).enumerate() {
+            self.scenario
+                .call(at_us, turn % self.clients, Call::Get { keys: keys.clone() });
         }
     }
 
