@@ -263,6 +263,19 @@ fn rebalance_waits_for_a_leaving_server_that_has_the_only_replica() {
 }
 
 #[test]
+fn removed_server_can_be_stopped_before_all_clients_know_that_it_has_left() {
+    let fleet = Filled::new(2, 1);
+    let operator = connect(&fleet.servers, 1);
+    block_on(operator.backend.remove_server(0)).expect("a majority");
+    block_on(fleet.servers.sleep(3_000));
+    block_on(fleet.client.backend.heartbeat());
+
+    assert!(block_on(operator.sync()).expect("open").complete);
+    fleet.set_up(0, false);
+    assert_eq!(fleet.hits(), KEYS);
+}
+
+#[test]
 fn operator_can_give_up_a_leaving_server() {
     let fleet = Filled::new(3, 1);
     fleet.remove_server(0);

@@ -175,6 +175,14 @@ impl<'k> PendingRead<'k> {
         self.holders.insert(reply.from);
     }
 
+    /// A receiver of the key that has a record, if no owner has one and no in-sync one has answered.
+    fn only_source(&self) -> Option<NodeId> {
+        if self.has_present_record || !self.live.is_empty() {
+            return None;
+        }
+        self.holders.iter().next()
+    }
+
     /// After the last round: drops a value that only receivers of the key have. It counts only as a stand-in's.
     fn drop_unconfirmed(&mut self) {
         // An older tombstone on an in-sync owner does not confirm a value from a snapshot.
@@ -330,6 +338,12 @@ impl<T: Transport> Fleet<T> {
             }
         }
 
+        if let Some(receiver) = reads.iter().find_map(PendingRead::only_source)
+            && Box::pin(self.has_ended_rebalance(receiver, view)).await
+        {
+            // The receivers are the owners by now, and the former ones may have been stopped.
+            reads.iter_mut().for_each(|read| read.has_present_record = true);
+        }
         reads.iter_mut().for_each(PendingRead::drop_unconfirmed);
 
         let has_just_failed = |read: &PendingRead<'_>| read.is_unanswered() && read.stand_ins.is_none();

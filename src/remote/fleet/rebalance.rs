@@ -178,6 +178,12 @@ impl<T: Transport> Fleet<T> {
         ended.is_ok() && !self.view().topology.is_rebalancing()
     }
 
+    /// Whether a server has the record that ends this view's rebalance. A heartbeat would wait for the servers that are down.
+    pub(super) async fn has_ended_rebalance(&self, server: NodeId, view: &View) -> bool {
+        let held = self.request(server, Request::Topology).await;
+        matches!(held, Some(Response::Topology(Some(text))) if text == view.topology.settled().to_text())
+    }
+
     /// Deletes the records that servers hold without owning them. Returns whether none is left.
     pub(super) async fn remove_strays(&self) -> bool {
         let view = self.view();
