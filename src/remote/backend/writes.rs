@@ -41,8 +41,8 @@ pub(crate) fn written_ms(now_ms: u64, cleared: Option<Header>, options: &WriteOp
         .unwrap_or(now_ms.max(after_clear_ms).max(options.earliest_ms))
 }
 
-/// The time at which a value was read from its source, as far as its timestamp tells. A fill and a guarded set have the
-/// time of their miss. The write is dated with it, so that a clear since then covers it, even one that arrives later.
+/// The time at which a value was read from its source, as far as its timestamp tells. A fill has the
+/// time of its miss. The write is dated with it, so that a clear since then covers it, even one that arrives later.
 #[inline]
 pub(crate) fn origin_ms(write: &Write<'_>, now_ms: u64, time_us: u64) -> u64 {
     let timestamp = write.version.timestamp;
@@ -51,9 +51,9 @@ pub(crate) fn origin_ms(write: &Write<'_>, now_ms: u64, time_us: u64) -> u64 {
     }
 
     let age_ms = time_us.saturating_sub(timestamp.get()) / 1000;
-    // No miss guards a set for longer. Such a timestamp is the user's, and may be the time of a row's last change.
-    let is_from_miss = write.version.lifetime.is_result() || age_ms <= RECORD_MS;
-    now_ms.saturating_sub(if is_from_miss { age_ms } else { UNKNOWN_CLEAR_MAX_MS })
+    // A user's timestamp from longer ago is rather the time of a row's last change.
+    let is_time_of_read = write.version.lifetime.is_result() || age_ms <= RECORD_MS;
+    now_ms.saturating_sub(if is_time_of_read { age_ms } else { UNKNOWN_CLEAR_MAX_MS })
 }
 
 /// The server-side TTL of a put script's record. Without a tombstone TTL, it only replaces another record.

@@ -25,12 +25,18 @@ use dcc_simulation::servers::deployment;
 fn seeds_violate_no_invariant_and_exercise_hits_and_failures() {
     let mut hits = 0;
     let mut refused = 0;
+    let mut at_risk = 0;
+    let mut excused = 0;
     for seed in 0..500 {
         let replay = format!("dccache simulate --deployment --seeds 1 --first-seed {seed}");
         let counts = deployment::run(seed, Full).unwrap_or_else(|violation| panic!("{violation}\nreplay: {replay}"));
         hits += counts.hits;
         refused += counts.refused;
+        at_risk += counts.reads_at_risk;
+        excused += counts.reads_excused;
+        assert!(counts.calm_seeds == 0 || counts.reads_excused == 0, "{replay}");
     }
+    assert!(10 * excused < at_risk, "{excused} of {at_risk} reads were not judged");
     assert!(hits > 5_000 && refused > 500, "{hits} hits and {refused} failed calls");
 }
 
@@ -286,6 +292,11 @@ fn overwrite_just_after_a_clear_does_not_miss_on_a_shard_with_a_slow_clock() {
 }
 
 #[test]
+fn demoted_target_of_a_redirect_does_not_delay_an_epoch() {
+    assert_full_seeds_pass(&[449, 3_083]);
+}
+
+#[test]
 fn same_seed_gives_the_same_run() {
     for seed in 0..20 {
         let (result, log) = deployment::run_with_log(seed, Full);
@@ -321,6 +332,9 @@ fn seeds_reach_every_redirect_and_error() {
         "change: Touch {",
         "change: Increment {",
         "Renew {",
+        "beyond the budget",
+        "only_replaces: true",
+        "read report 5: Hit",
         "listens to no key",
         "listens to some keys",
         "listens to all keys again",
