@@ -110,3 +110,25 @@ def test_result_from_a_snapshot_loses_to_a_fleets_delete_beyond_the_budget(start
             assert cache.get_or_compute(key, read, ttl=60) == 1
         assert ("deleted" in cache, "unchanged" in cache) == (False, True)
     engine.dispose()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("replicas", [2, 3])
+def test_restart_from_a_snapshot_undoes_no_delete_beyond_the_budget(start, replicas):
+    members = [start() for _ in range(3)]
+    urls = [member.url for member in members]
+    revoked = [f"revoked:{number}" for number in range(30)]
+    valid = [f"valid:{number}" for number in range(30)]
+    with open_cache(urls, replicas=replicas) as job:
+        wait_until_live(job)
+        job.put_many(dict.fromkeys(revoked + valid, "token"))
+        members[0].ask("SAVE")
+        assert job.remove_many(revoked + LONG_KEYS) == len(revoked)
+    wait_until(lambda: not any(member.ask("KEYS", "dcc:revoked:*") for member in members))
+
+    members[0].kill()
+    members[0].start(saved=True)
+    with open_cache(urls, replicas=replicas) as reader:
+        wait_until(lambda: reader.sync().converged)
+        wait_until_live(reader)
+        assert set(reader.get_many(revoked + valid, read_quorum="all")) == set(valid)
