@@ -201,10 +201,7 @@ impl<T: Transport> Fleet<T> {
         let mut indexes = Vec::new();
         for (index, item) in items.iter().enumerate() {
             let is_repaired = item.result.lacking.union(item.result.refusing).is_empty();
-            if let Some(stray) = item
-                .stray
-                .filter(|_| is_repaired && (is_ring_known || item.missed.is_some()))
-            {
+            if let Some(stray) = item.stray.filter(|_| is_repaired && is_ring_known) {
                 deletes.add(
                     found_on,
                     index,

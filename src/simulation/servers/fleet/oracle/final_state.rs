@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::custody::latest_ms;
 use super::{AcknowledgedWrite, Network, Oracle, evicted, last_clear, name, record};
 use dcc_core::model::version::{Kind, Version};
 
@@ -40,15 +41,12 @@ impl Oracle {
         owners: &[usize],
         newest: Option<Version>,
     ) {
-        let now_us = network.clock_us();
         let at_us = network.events.now_us();
         let record = |server: &usize| record(network, *server, key).map(|record| record.header.version);
         let newest_held = owners.iter().map(record).max().flatten();
 
         // An expired value counts as absent, and servers may delete it at different times.
-        let clocks_us = network.nodes.all.iter().map(|server| server.clock_us(now_us));
-        let latest_us = clocks_us.max().unwrap_or(now_us);
-        let is_unexpired = |version: &Version| !version.lifetime.is_expired(latest_us / 1000);
+        let is_unexpired = |version: &Version| !version.lifetime.is_expired(latest_ms(network));
         let versions: Vec<_> = owners
             .iter()
             .map(|server| record(server).filter(is_unexpired))
@@ -71,7 +69,15 @@ impl Oracle {
             self.fail("F4", at_us, what);
         }
 
-        // A write older than a lost one need not survive: it would be a stale result.
+        if !is_evicted {
+            self.check_survival(network, key, owners, newest_held);
+        }
+    }
+
+    /// F5: the owners hold the key's last write. An earlier one need not survive the loss of that: it would be stale.
+    fn check_survival(&mut self, network: &Network, key: &[u8], owners: &[usize], newest_held: Option<Version>) {
+        let at_us = network.events.now_us();
+        let is_unexpired = |version: &Version| !version.lifetime.is_expired(latest_ms(network));
         let last_clear_ms = last_clear(network).map_or(0, |clear| clear.written_ms);
         let is_after_clear = |write: &&AcknowledgedWrite| write.written_ms > last_clear_ms;
         let last = self
@@ -88,7 +94,11 @@ impl Oracle {
             let mut cleared = self.writes_of(key).filter(|write| !is_after_clear(write));
             !cleared.any(|write| write.version > last.version && write.at_us > last.at_us)
         };
+        let is_expired_tombstone = |write: &AcknowledgedWrite| {
+            write.version.kind() == Kind::Remove && write.at_us + network.nodes.seed_list.tombstone_ms * 1000 <= at_us
+        };
         let acknowledged = last
+            .filter(|write| newest_held.is_some() || !is_expired_tombstone(write))
             .filter(survives)
             .filter(is_not_overwritten)
             .map(|write| write.version)
@@ -98,9 +108,9 @@ impl Oracle {
         let may_be_dropped =
             last.is_some_and(|last| self.counts_as_evicted(last) || is_handed_to_full_owner(network, key, last));
         let is_invalidated = self.failed.get(key).is_some_and(|&failed| failed > acknowledged);
-        if newest_held < acknowledged && !is_evicted && !may_be_dropped && !is_invalidated {
+        if newest_held < acknowledged && !may_be_dropped && !is_invalidated {
             let what = format!(
-                "{} was acknowledged as {acknowledged:?}, and is {versions:?}",
+                "{} was acknowledged as {acknowledged:?}, and is {newest_held:?}",
                 name(key)
             );
             self.fail("F5", at_us, what);
