@@ -8,8 +8,6 @@
 //!
 //! The sets have keys of their own, which the other oracles do not see. A delete of any other key is a remove to them.
 
-use std::time::Duration;
-
 use super::call::{Change, GUARDED_KEY_PREFIX};
 use super::network::TIMEOUT_US;
 use super::process::{CallObserver, ChangeResult, Process, RECOVERY_US};
@@ -24,6 +22,10 @@ use dcc_core::store::guarded_set::{Deletion, Verdict, put_after_misses};
 use dcc_core::values::borrowed::OwnedValue;
 use dcc_remote::backend::{Backend, Retention};
 use dcc_remote::client::edits::EditOp;
+use dcc_remote::recovery::delivery::Delivery;
+
+/// How often a backend asks whether a failed write has arrived.
+const POLL_US: u64 = 50_000;
 
 /// A client keeps no delete records for this long after a server has refused it the memory.
 const REFUSAL_US: u64 = 1_000_000 + TIMEOUT_US;
@@ -106,18 +108,26 @@ impl<S: CallObserver> Process<S> {
         }
 
         let started = self.report_start(self.next_change(Change::Remove, Some(key.bytes()), None));
+        let sent_us = self.backend().now_us();
         let ended = self.send_delete(key, deletion).await;
         let has_failed = ended.result.is_err();
         self.report_end(&started, ended);
 
-        if has_failed
-            && self
-                .client
-                .wait_for_invalidations(Duration::from_micros(RECOVERY_US))
-                .await
-        {
+        if has_failed && self.wait_for_delivery(key, sent_us).await {
             S::confirm_change(&mut self.network.borrow_mut(), started.number);
         }
+    }
+
+    /// Whether the journal delivers a failed write in time.
+    async fn wait_for_delivery(&self, key: Key<'_>, sent_us: u64) -> bool {
+        let backend = self.backend();
+        while backend.now_us() < sent_us + RECOVERY_US {
+            if let Some(deliveries) = self.client.deliveries(&[key], sent_us) {
+                return !deliveries.contains(&Delivery::Dropped);
+            }
+            backend.transport().wait(POLL_US, || false).await;
+        }
+        false
     }
 
     async fn send_delete(&self, key: Key<'_>, deletion: Deletion) -> ChangeResult {

@@ -95,22 +95,7 @@ impl Plan {
             node.server.full_bytes = workload.memory_bytes(seed);
         }
 
-        match rng.below(20) {
-            _ if is_calm => plan.make_calm(rng),
-            0 => {}
-            1..6 if kind == Kind::Cluster => plan.add_faults(rng, 0, 5),
-            6..9 => {
-                let kind = 10 + rng.below(3);
-                plan.add_faults(rng, kind, 3);
-            }
-            _ => {
-                let kinds = rng.bits() & rng.bits() | 1 << rng.below(4);
-                for kind in (0..13).filter(|kind| kinds >> kind & 1 == 1) {
-                    plan.add_faults(rng, kind, 3);
-                }
-                plan.lost_permille = if rng.permille(150) { 1 + rng.below(60) } else { 0 };
-            }
-        }
+        plan.draw_faults(rng);
         plan.add_client_lifecycle(&mut Rng::new(seed ^ 0x11FE));
 
         let during_us = START_US..plan.calls_end_us();
@@ -122,6 +107,25 @@ impl Plan {
                 .retain(|(_, event)| !matches!(event, Event::Fault(Fault::Migrate { .. })));
         }
         plan
+    }
+
+    fn draw_faults(&mut self, rng: &mut Rng) {
+        match rng.below(20) {
+            _ if self.is_calm => self.make_calm(rng),
+            0 => {}
+            1..6 if self.nodes.kind == Kind::Cluster => self.add_faults(rng, 0, 5),
+            6..9 => {
+                let kind = 10 + rng.below(3);
+                self.add_faults(rng, kind, 3);
+            }
+            _ => {
+                let kinds = rng.bits() & rng.bits() | 1 << rng.below(4);
+                for kind in (0..13).filter(|kind| kinds >> kind & 1 == 1) {
+                    self.add_faults(rng, kind, 3);
+                }
+                self.lost_permille = if rng.permille(150) { 1 + rng.below(60) } else { 0 };
+            }
+        }
     }
 
     /// Whether its calls must see another client's change at once. While slots move, that can take `staleness`.
