@@ -2,14 +2,17 @@
 
 use std::sync::atomic::Ordering;
 
-use super::Reader;
+use pyo3::prelude::*;
+
 use super::busy::read_when_busy;
+use super::{Lookup, Options, Reader};
 use crate::engine::Engine;
 use crate::hit::hot::{Stamps, TagStamp};
 use crate::runtime::gil::KeepingGil;
 use dcc_core::model::generation_key;
 use dcc_core::model::key::Key;
 use dcc_core::model::version::Timestamp;
+use dcc_core::telemetry::counters::Usage;
 use dcc_embedded::cluster::get::ReadResult;
 
 /// With fewer generation keys, reading them costs about as much as their fingerprint.
@@ -18,7 +21,7 @@ const FINGERPRINT_FROM_TAGS: usize = 3;
 /// A check in the near cache is repeated after 2 to this power microseconds, so that its generation keys count as used.
 const RECHECK_BITS: u32 = 17;
 
-impl Reader<'_, '_> {
+impl<'py> Reader<'_, 'py> {
     /// Whether all generation keys of a hot value are unchanged.
     #[inline]
     pub(super) fn are_current(&self, stamps: &Stamps) -> bool {
@@ -71,14 +74,28 @@ impl Reader<'_, '_> {
             return cluster.key_generation(hash, None);
         }
 
-        match (self.read(generation_key, None, |_, _| {}), self.engine) {
+        match (
+            self.read(generation_key, Usage::Uncounted, None, |_, _| {}),
+            self.engine,
+        ) {
             (ReadResult::Hit(timestamp), _) => Some(timestamp),
             (ReadResult::Busy, Engine::Nodes(cluster)) => {
                 self.now.set(0);
-                let read = || read_when_busy(cluster, generation_key, None, &mut |_, _| {});
+                let read = || read_when_busy(cluster, generation_key, Usage::Uncounted, None, &mut |_, _| {});
                 self.py.keeping_gil(read).ok()?
             }
             _ => None,
         }
+    }
+
+    /// Reads a generation key for a computation, if this process has it.
+    pub(crate) fn generation(&self, key: Key<'_>) -> PyResult<Option<(Bound<'py, PyAny>, Timestamp)>> {
+        let options = Options::default();
+        Ok(
+            match self.lookup_as(key, Usage::Uncounted, None, options, |found| found)? {
+                Lookup::Hit(value, timestamp, _) => Some((value, timestamp)),
+                Lookup::Miss | Lookup::Unknown => None,
+            },
+        )
     }
 }
