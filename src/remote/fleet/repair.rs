@@ -229,6 +229,11 @@ impl<T: Transport> Fleet<T> {
     /// Delivers hints to all servers that are up. Also compares all affected keys if a server lost data or a rebalance
     /// is pending, and all keys if `full` is set.
     pub async fn repair(&self, full: bool) -> RepairReport {
+        // A resync names its server's run, which is unknown for a member that this client has just learned of.
+        if self.view().refreshed_us == 0 {
+            self.heartbeat().await;
+        }
+
         let view = self.view();
         let mut repaired = RepairReport::default();
         let resyncs = self.begin_resyncs(&view).await;
