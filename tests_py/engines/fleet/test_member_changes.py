@@ -1,5 +1,6 @@
 """A change of a fleet's members always has a way forward, and the rebalance holds up no other work."""
 
+import json
 import threading
 import time
 from pathlib import Path
@@ -10,6 +11,7 @@ from distributed_consistent_cache import CacheError, NoLiveNodeError, QuorumErro
 from distributed_consistent_cache._core import _ServerOps
 from faults.proxy import Proxy
 from support.helpers import wait_until
+from support.in_process import dccache
 
 ROWS = {f"row:{number}": number for number in range(200)}
 
@@ -97,6 +99,22 @@ def test_minority_without_a_member_list_goes_on_by_force(start_server, connect):
     cache.remove_server(0, force=True)
 
     wait_until(lambda: addresses(cache) == {kept.url})
+
+
+@pytest.mark.slow
+def test_command_waits_for_a_leaving_server_until_it_is_forced(start_fleet):
+    cache, (leaving, kept) = start_fleet(2, replicas=1)
+    cache.remove_server(0)
+    cache.close()
+    leaving.kill()
+
+    waiting = dccache("fleet", "remove", "0", "--server", kept.url)
+    assert waiting.returncode == 3
+    assert "`dccache fleet remove 0 --force`" in " ".join(waiting.stdout.split())
+
+    forced = json.loads(dccache("fleet", "remove", "0", "--force", "--json", "--server", kept.url).stdout)
+    assert (forced["well"], forced["keys_lost"], len(forced["servers"])) == (True, True, 1)
+    assert "are lost" in forced["warnings"][0]
 
 
 @pytest.mark.timing
