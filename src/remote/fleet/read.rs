@@ -54,6 +54,10 @@ struct PendingRead<'k> {
     lagging: NodeSet,
     /// One of the others responded on a connection that no heartbeat has used.
     has_unheard: bool,
+    /// An owner on the present ring has a record. One that only receivers have may be from before they owned the key.
+    has_present_record: bool,
+    /// An in-sync or lagging owner has a value.
+    has_synced_value: bool,
     newest: Option<Record<'static>>,
     /// The owners that have `newest`.
     holders: NodeSet,
@@ -75,6 +79,8 @@ impl<'k> PendingRead<'k> {
             others: NodeSet::new(),
             lagging: NodeSet::new(),
             has_unheard: false,
+            has_present_record: false,
+            has_synced_value: false,
             newest: None,
             holders: NodeSet::new(),
             foreign: None,
@@ -94,7 +100,7 @@ impl<'k> PendingRead<'k> {
     }
 
     fn is_unanswered(&self) -> bool {
-        self.live.is_empty() && self.others.is_empty() && self.foreign.is_none()
+        self.present.difference(self.live).difference(self.others) == self.present && self.foreign.is_none()
     }
 
     /// Whether a server failed to respond, so that the read fell back to others.
@@ -153,6 +159,8 @@ impl<'k> PendingRead<'k> {
         let Some(record) = record.filter(|record| !record.header.is_placeholder()) else {
             return;
         };
+        self.has_synced_value |= !record.header.is_remove() && (is_live || self.lagging.contains(reply.from));
+        self.has_present_record |= self.present.contains(reply.from);
         if is_live {
             self.live_with_record.insert(reply.from);
         }
@@ -165,6 +173,25 @@ impl<'k> PendingRead<'k> {
             return;
         }
         self.holders.insert(reply.from);
+    }
+
+    /// A receiver of the key that has a record, if no owner has one and no in-sync one has answered.
+    fn only_source(&self) -> Option<NodeId> {
+        if self.has_present_record || !self.live.is_empty() {
+            return None;
+        }
+        self.holders.iter().next()
+    }
+
+    /// After the last round: drops a value that only receivers of the key have. It counts only as a stand-in's.
+    fn drop_unconfirmed(&mut self) {
+        // An older tombstone on an in-sync owner does not confirm a value from a snapshot.
+        if !self.has_synced_value && self.newest.as_ref().is_some_and(|newest| !newest.header.is_remove()) {
+            self.live_with_record = NodeSet::new();
+        }
+        if !self.has_present_record {
+            self.newest.take_if(|newest| !newest.header.is_remove());
+        }
     }
 
     /// Takes a stand-in's record if it is the newest. Returns whether it did.
@@ -310,6 +337,14 @@ impl<T: Transport> Fleet<T> {
                 reads[reply.index].on_reply(reply);
             }
         }
+
+        if let Some(receiver) = reads.iter().find_map(PendingRead::only_source)
+            && Box::pin(self.has_ended_rebalance(receiver, view)).await
+        {
+            // The receivers are the owners by now, and the former ones may have been stopped.
+            reads.iter_mut().for_each(|read| read.has_present_record = true);
+        }
+        reads.iter_mut().for_each(PendingRead::drop_unconfirmed);
 
         let has_just_failed = |read: &PendingRead<'_>| read.is_unanswered() && read.stand_ins.is_none();
         if reads.iter().any(has_just_failed) {

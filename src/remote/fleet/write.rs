@@ -167,11 +167,16 @@ impl<'a> PendingWrite<'a> {
         let up = owners.iter().copied().filter(is_up);
         let mut targets: SmallVec<[NodeId; 8]> = match self.stage {
             Stage::Decide if self.guard.is_some() => up.filter(|&id| self.guard_of(id).is_some()).collect(),
-            Stage::Decide => view.coordinator(owners.iter().copied()).into_iter().collect(),
+            // A server that is still receiving the key does not know what it holds.
+            Stage::Decide => view
+                .coordinator(view.present_owners(self.write.key.hash()))
+                .into_iter()
+                .collect(),
             Stage::Replicate => up.filter(|&id| !self.accepted.contains(id)).collect(),
             Stage::Hint => self.accepted.iter().collect(),
             Stage::StandIn => {
-                let stand_in = view.next_stand_in(self.write.key.hash(), self.failed_stand_ins);
+                let tried = self.failed_stand_ins.union(owners.iter().copied().collect());
+                let stand_in = view.next_stand_in(self.write.key.hash(), tried);
                 stand_in.into_iter().collect()
             }
         };
@@ -332,9 +337,7 @@ impl<'a> PendingWrite<'a> {
         if std::mem::take(&mut self.missed_clear) {
             // A write that depends on a read from before the clear is cancelled by the clear.
             if !writes::follows_read(&self.write, options) && self.tries < RETRIES_MAX {
-                self.tries += 1;
-                self.accepted = NodeSet::new();
-                return;
+                return self.begin_again();
             }
             self.is_cancelled = true;
             return self.reject(false);
@@ -342,13 +345,8 @@ impl<'a> PendingWrite<'a> {
 
         if let Some(newer) = self.newer.take() {
             if self.tries < RETRIES_MAX && self.outrank(newer, options) {
-                self.tries += 1;
-                self.accepted = NodeSet::new();
                 self.is_cancelled = false;
-                if self.stage == Stage::Hint {
-                    self.stage = Stage::Replicate;
-                }
-                return;
+                return self.begin_again();
             }
             self.newer = Some(newer);
             self.reject(!newer.is_miss_at(self.now_ms));
@@ -363,6 +361,15 @@ impl<'a> PendingWrite<'a> {
             self.result = Some(Ok(self.acknowledged()));
         } else {
             self.stage = Stage::Hint;
+        }
+    }
+
+    /// Sends the write to all owners again, with a new date or version.
+    fn begin_again(&mut self) {
+        self.tries += 1;
+        self.accepted = NodeSet::new();
+        if self.stage == Stage::Hint {
+            self.stage = Stage::Replicate;
         }
     }
 
@@ -469,7 +476,7 @@ impl<T: Transport> Fleet<T> {
         }
 
         let outdated = self.outdated_membership(&first_view).await;
-        self.check_quorum(batch, quorum, outdated)
+        self.check_quorum(batch, quorum, &first_view, outdated)
     }
 
     /// The results of finished writes. One is an error if too few owners have accepted it, or if a rebalance can lose it.
@@ -477,12 +484,15 @@ impl<T: Transport> Fleet<T> {
         &self,
         batch: Vec<PendingWrite<'_>>,
         quorum: Quorum,
+        first_view: &View,
         outdated: Option<&Topology>,
     ) -> Vec<Result<WriteOutcome, Error>> {
         let view = self.view();
         let required = quorum.required(view.topology.replicas).unwrap_or(1);
         let may_be_lost = |pending: &PendingWrite<'_>| {
-            view.may_lose(pending.write.key.hash(), pending.accepted, pending.hinted, outdated)
+            // A rebalance that has begun meanwhile waits for this write.
+            let is_awaited = || outdated.is_none() && pending.accepted.iter().any(|id| first_view.topology.keeps(id));
+            view.may_lose(pending.write.key.hash(), pending.accepted, pending.hinted, outdated) && !is_awaited()
         };
         let quorum_error = |reached: u8| Error::Quorum {
             required: required.into(),
@@ -522,7 +532,7 @@ impl<T: Transport> Fleet<T> {
         for pending in batch.iter().filter(|pending| pending.is_acknowledged()) {
             let key = pending.write.key;
             let stand_ins = view.stand_ins_for(key.hash(), view.present_owners(key.hash()).collect());
-            for server in stand_ins.difference(pending.accepted).iter() {
+            for server in stand_ins.difference(pending.accepted).difference(pending.hinted) {
                 fan_out.add(server, 0, Request::DeleteUpTo(key.bytes().into(), pending.header()));
             }
         }

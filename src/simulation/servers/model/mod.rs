@@ -115,6 +115,8 @@ pub struct Server {
     pub is_evicting: bool,
     /// While it evicts, it reports the policy `allkeys-lru`.
     pub reports_lru: bool,
+    /// It reports that it has this much memory, has used all of it, and evicts.
+    pub full_bytes: Option<u64>,
     /// How many keys it has evicted.
     pub evictions: u64,
     /// The limit on hints for one other member.
@@ -358,7 +360,7 @@ impl Server {
             Request::Delete(key) => self.purge(&key, Header::clear(Timestamp::MAX, u64::MAX), now_us),
             Request::Purge(key, cleared) => {
                 let is_stepped = |held: &Header| held.is_before_clock_step(cleared.version.timestamp.get());
-                let held = self.held(&key, now_us).map(|held| held.header);
+                let held = self.held(&key, now_us).map(Record::header_for_clock_step);
                 self.purge(&key, held.filter(is_stepped).unwrap_or(cleared), now_us);
             }
             Request::SetSweep(number, sweep) => self.memory.metadata_mut(number).sweep = Some(sweep),
@@ -433,6 +435,11 @@ impl Server {
                 keys: Some(count).filter(|_| resync.is_none() && count == hints),
             }
         };
+        let unlisted = metadata.missed.iter().filter(|(id, _)| !member_ids.contains(id));
+        let unlisted = unlisted.map(|(&member_id, &(count, _))| MissedWrites {
+            member_id,
+            keys: Some(count),
+        });
 
         Heartbeat {
             time_us: self.clock_us(now_us),
@@ -443,6 +450,7 @@ impl Server {
             missed: member_ids
                 .iter()
                 .map(missed)
+                .chain(unlisted)
                 .filter(|missed| missed.keys != Some(0))
                 .collect(),
             topology: self.rank().unwrap_or_default(),
