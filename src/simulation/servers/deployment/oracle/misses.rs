@@ -71,8 +71,8 @@ impl Oracle {
         match other.change {
             // The retry of a remove spares later values, such as the next holder's lock.
             Change::Remove if other.outcome == Outcome::Failed && !other.is_undated => {
-                put.span.began_us <= self.losses.arrived_us(other.span) + TIMEOUT_US + 2 * self.skew_us
-                    && !put.follows_retry_of(other, skew_us)
+                let is_early = put.span.began_us <= self.losses.arrived_us(other.span) + TIMEOUT_US + 2 * self.skew_us;
+                (is_early || self.has_repeated_put_after(key, other)) && !put.follows_retry_of(other, skew_us)
             }
             Change::Remove => !put.supersedes(other, skew_us) && !put.follows_retry_of(other, skew_us),
             // A clear that raised keeps its date, and has not waited for it.
@@ -94,6 +94,14 @@ impl Oracle {
             }
             Change::Add | Change::Touch | Change::Increment => false,
         }
+    }
+
+    /// Whether a put of the key since `remove` has failed or was lost. Its repeat is dated back, so it can look earlier.
+    fn has_repeated_put_after(&self, key: &[u8], remove: &Entry) -> bool {
+        let shards = self.range(key).shards;
+        self.changes_of(key)
+            .filter(|put| put.change == Change::Put && put.span.began_us >= remove.span.began_us)
+            .any(|put| put.outcome == Outcome::Failed || self.losses.lost_us(put.span, shards).is_some())
     }
 
     /// Whether a put failed while its client may not have known of a recent clear. Its retry then only removes the old value.
