@@ -30,6 +30,9 @@ const SHARD_SETS_MIN: usize = 5;
 /// The free capacity is measured again when the capacity divided by this was written.
 const REVIEW_DIVISOR: u64 = 64;
 
+/// One write shrinks no further table once it has moved this many sets, because it holds the GIL.
+const MOVED_SETS_MAX: usize = 512;
+
 /// About what an entry takes beyond its key and value.
 const ENTRY_OVERHEAD_BYTES: usize = 100;
 
@@ -163,19 +166,26 @@ impl<R: Runtime> Cluster<R> {
         let Some(free_bytes) = self.runtime.free_bytes() else {
             return;
         };
-        keys.written_bytes.store(0, SeqCst);
 
         // A generation key is useful only while a value has its stamp, which is more than twice as large.
         let used_bytes = self.capacity_bytes().saturating_sub(free_bytes);
         let borrowed_bytes = free_bytes.min(used_bytes / 2);
         keys.borrowed_bytes.store(borrowed_bytes, SeqCst);
 
+        let mut moved_sets = 0;
         for shard in &keys.shards {
+            if moved_sets > MOVED_SETS_MAX {
+                // The review stays due, so the next write continues.
+                return;
+            }
+
             let mut table = shard.lock();
             if table.sets() > self.table_sets_max(borrowed_bytes) {
+                moved_sets += table.sets();
                 table.resize(self.table_sets_max(borrowed_bytes / 8 * 7), &keys.changes);
             }
         }
+        keys.written_bytes.store(0, SeqCst);
     }
 
     /// The timestamp of a key's generation key, which is created if needed. `None` if the key no longer has the value

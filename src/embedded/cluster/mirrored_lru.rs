@@ -3,6 +3,7 @@
 //! A read reaches one node, so the others still have the entry's previous last use. The *read horizon* is the earliest
 //! such time. An eviction below the horizon is right as it is. A write that may evict at or above it first sends every
 //! node's reads to the others. Among `n` entries that are read evenly, that happens about every `sqrt(n)` calls.
+//! After a long run of reads there are many to send, and the write releases the GIL for that.
 //!
 //! Invariant: with one calling thread, a node evicts only the entry that was least recently used on any node. This does
 //! not rely on the passes of `touches.rs`, whose batches the gossip thread may be carrying at any moment.
@@ -17,6 +18,10 @@ use crate::protocol::{Reply, Request};
 use crate::runtime::{ReadError, Runtime, SendError, Wait};
 use dcc_core::model::ids::{NodeId, PartitionId};
 use dcc_core::model::write::Write;
+use dcc_core::system::short_call;
+
+/// The most touches that a call delivers with the GIL, to all nodes together: about a millisecond of work.
+const SHORT_DELIVERIES_MAX: usize = 4096;
 
 impl<R: Runtime> Cluster<R> {
     /// Whether every live node owns every key, so that the cache has one LRU order.
@@ -56,21 +61,29 @@ impl<R: Runtime> Cluster<R> {
 
         match (visited, due_at) {
             (Err(ReadError::Busy), _) => Progress::Busy,
-            (_, Some(now)) => self.mirror_reads(horizon, now, wait),
+            (_, Some(now)) => match self.mirror_reads(horizon, now, wait) {
+                Progress::Busy if wait == Wait::Blocking => {
+                    short_call::blocking(|| self.mirror_reads(horizon, now, wait))
+                }
+                progress => progress,
+            },
             (_, None) => Progress::Done(()),
         }
     }
 
-    /// Sends the reads up to `now` of each node to all others.
+    /// Sends the reads up to `now` of each node to all others. A caller with the GIL is busy if that is long work.
     #[cold]
     fn mirror_reads(&self, horizon: &ReadHorizon, now: UseTime, wait: Wait) -> Progress<()> {
         // Claim the reads first, so that concurrent writes do not send them too.
         let horizon_before = horizon.take();
         let since = UseTime(self.mirrored_upto.fetch_max(now.0, Ordering::Relaxed));
 
+        let has_gil = wait == Wait::Never || short_call::is_running();
+        let mut budget = has_gil.then_some(SHORT_DELIVERIES_MAX);
+
         let view = self.view();
         for reader in view.live().iter() {
-            if let Progress::Busy = self.mirror_reads_of(&view, reader, since, wait) {
+            if let Progress::Busy = self.mirror_reads_of(&view, reader, since, wait, &mut budget) {
                 self.mirrored_upto.fetch_min(since.0, Ordering::Relaxed);
                 horizon.lower_to(horizon_before);
                 return Progress::Busy;
@@ -79,13 +92,22 @@ impl<R: Runtime> Cluster<R> {
         Progress::Done(())
     }
 
-    /// Sends one node's reads after `since` to all others. A caller that never waits gets at most one batch of work.
-    fn mirror_reads_of(&self, view: &View, reader: NodeId, since: UseTime, wait: Wait) -> Progress<()> {
+    /// Sends one node's reads after `since` to all others. `budget` is the number of deliveries left, if limited.
+    fn mirror_reads_of(
+        &self,
+        view: &View,
+        reader: NodeId,
+        since: UseTime,
+        wait: Wait,
+        budget: &mut Option<usize>,
+    ) -> Progress<()> {
         let mut resume_before = Some(UseTime::MAX);
 
         while let Some(before) = resume_before.take() {
             let mut touches = Vec::new();
+            let mut is_long = false;
             let visited = self.runtime.visit(view.peer(reader), wait, &mut |node| {
+                is_long = budget.is_some() && node.has_many_uses_since(since);
                 if before == UseTime::MAX {
                     node.skip_pass();
                 }
@@ -93,7 +115,11 @@ impl<R: Runtime> Cluster<R> {
                 touches = batch.touches;
                 resume_before = batch.resume_before;
             });
-            if visited == Err(ReadError::Busy) || (wait == Wait::Never && resume_before.is_some()) {
+            if let Some(left) = budget {
+                *left = left.saturating_sub(touches.len() * (view.live().len() - 1));
+                is_long |= *left == 0;
+            }
+            if is_long || visited == Err(ReadError::Busy) || (wait == Wait::Never && resume_before.is_some()) {
                 return Progress::Busy;
             }
 

@@ -12,9 +12,16 @@ use super::put::{Put, Step};
 use super::view::View;
 use crate::protocol::recency::{Touch, UseTime};
 use crate::protocol::{Peer, Reply, Request};
-use crate::runtime::Runtime;
+use crate::runtime::{Runtime, Wait};
 use dcc_core::model::ids::{NODES_MAX, NodeId, PartitionId};
 use dcc_core::store::ShouldContinue;
+use dcc_core::system::short_call;
+
+/// The most bytes that a call replicates again with the GIL, to all replicas together.
+const SHORT_RESTORE_BYTES_MAX: usize = 1 << 20;
+
+/// The most exchanges between two replicas that a call runs with the GIL. Each takes a few microseconds.
+const SHORT_EXCHANGES_MAX: usize = 256;
 
 impl<R: Runtime> Cluster<R> {
     /// Sends one batch of a node's reads to the other replicas. Returns whether the node has more.
@@ -25,6 +32,10 @@ impl<R: Runtime> Cluster<R> {
             return false;
         }
         let reader = view.peer(node);
+        if short_call::is_running() && self.has_long_touch_batches(reader) {
+            return short_call::blocking(|| self.send_touch_batch(node));
+        }
+
         let Ok(Reply::Touches { batch, has_more }) = self.send(reader, &Request::TakeTouches) else {
             return false;
         };
@@ -33,20 +44,42 @@ impl<R: Runtime> Cluster<R> {
         has_more
     }
 
+    fn has_long_touch_batches(&self, reader: Peer) -> bool {
+        let mut is_long = false;
+        let visited = self.runtime.visit(reader, Wait::Blocking, &mut |node| {
+            is_long = node.has_long_touch_batches()
+        });
+        visited.is_ok() && is_long
+    }
+
     /// Replicates the entries again that a node has read and another replica has evicted.
     pub(super) fn restore_evicted(&self, view: &View, node: NodeId, evicted: &[Touch]) {
         let mut reissued_in = BTreeSet::new();
-        for &touch in evicted {
-            self.replicate_again(view.peer(node), touch);
+        let mut copied_bytes = 0;
+        for (index, &touch) in evicted.iter().enumerate() {
+            if copied_bytes > SHORT_RESTORE_BYTES_MAX && short_call::is_running() {
+                short_call::blocking(|| self.restore_evicted(view, node, &evicted[index..]));
+                break;
+            }
+
+            copied_bytes += self.replicate_again(view.peer(node), touch) * usize::from(self.routes.replicas());
             reissued_in.insert(touch.hash.partition(view.partitions()));
         }
 
-        for partition in reissued_in {
-            if view.read_targets(partition).next() != Some(node) {
+        reissued_in.retain(|&partition| view.read_targets(partition).next() != Some(node));
+        let run_rounds = || {
+            for &partition in &reissued_in {
                 // The first may only complete a round that gossip began before the reissue.
                 self.run_stability_round(view, partition);
                 self.run_stability_round(view, partition);
             }
+        };
+
+        let replicas = usize::from(self.routes.replicas());
+        if reissued_in.len() * replicas * (replicas - 1) > SHORT_EXCHANGES_MAX {
+            short_call::blocking(run_rounds);
+        } else {
+            run_rounds();
         }
     }
 
@@ -124,18 +157,20 @@ impl<R: Runtime> Cluster<R> {
     }
 
     /// Replicates an entry under a new dot. It never restarts: gossip completes what a membership change interrupts.
-    fn replicate_again(&self, holder: Peer, touch: Touch) {
+    /// Returns the entry's size.
+    fn replicate_again(&self, holder: Peer, touch: Touch) -> usize {
         let Ok(Reply::Reissued(Some(reissued))) = self.send(holder, &Request::Reissue { touch }) else {
-            return;
+            return 0;
         };
         let Some(mut put) = Put::of_reissued(holder, &reissued, &self.routes) else {
-            return;
+            return 0;
         };
 
         while let Step::Send(to, request) = put.next(&self.routes) {
             if put.reply(to, self.send(to, &request)).is_err() {
-                return;
+                break;
             }
         }
+        reissued.entry.message_bytes()
     }
 }

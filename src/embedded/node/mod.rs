@@ -20,6 +20,7 @@ mod eviction;
 mod expiry;
 mod install;
 pub mod inventory;
+mod long_work;
 mod lru;
 mod membership;
 mod memory;

@@ -14,6 +14,8 @@ const SPARSE_FACTOR: usize = 8;
 /// The smallest capacity of an allocated table, and its size: 4 indexes and 20 bytes of tags.
 const TABLE_CAPACITY_MIN: usize = 3;
 pub(super) const TABLE_BYTES_MIN: usize = 36;
+/// This many slots and keys fit in the processor's first cache.
+const PRELOADED_KEYS: usize = 64;
 
 impl Memory {
     /// Adds the index of a new slot.
@@ -132,9 +134,17 @@ impl Memory {
 
     pub(super) fn rebuild(&mut self, table: &mut Table, mut rebuilt: Table) {
         let before = table.allocation_size();
-        for slot_id in table.drain() {
-            let hash = |&slot_id: &SlotId| spread(KeyHash::of(self.slot(slot_id).key()));
-            rebuilt.insert_unique(hash(&slot_id), slot_id, hash);
+        let hash = |&slot_id: &SlotId| spread(KeyHash::of(self.slot(slot_id).key()));
+        let mut slot_ids = table.iter();
+
+        while slot_ids.len() > 0 {
+            // The keys are scattered. Loading several before hashing them lets their cache misses overlap.
+            for &slot_id in slot_ids.clone().take(PRELOADED_KEYS) {
+                std::hint::black_box(self.slot(slot_id).key().first().copied());
+            }
+            for slot_id in slot_ids.by_ref().take(PRELOADED_KEYS) {
+                rebuilt.insert_unique(hash(slot_id), *slot_id, hash);
+            }
         }
 
         *table = rebuilt;

@@ -3,7 +3,8 @@
 //!   caller's thread --send---> [ lock ] node 0
 //!                   --send---> [ lock ] node 1         one lock per node, held for one request, never two
 //! ```
-//! A [short call](short_call) that has waited too long for a node delivers that message without the GIL.
+//! A [short call](short_call) that has waited too long for a node delivers that message without the GIL. So
+//! does one whose write is long work for the node.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -151,7 +152,7 @@ fn wait_for(cell: &NodeCell) -> Option<MutexGuard<'_, Option<Node>>> {
     }
 }
 
-/// Handles a message whose node could not be locked. If it may block, `deliver` repeats it without the GIL.
+/// Handles a message that cannot be delivered at once. If it may block, `deliver` repeats it without the GIL.
 #[inline(always)]
 fn when_busy<T, E: From<ReadError>>(wait: Wait, deliver: impl FnOnce() -> Result<T, E>) -> Result<T, E> {
     match wait {
@@ -234,6 +235,11 @@ impl Runtime for Embedded {
             return when_busy(wait, || self.send(to, request, wait));
         };
         let node = addressed(&mut guard, to)?;
+        if node.is_long_write(request) && (wait == Wait::Never || short_call::is_running()) {
+            drop(guard);
+            return when_busy(wait, || self.send(to, request, wait));
+        }
+
         self.with_clocks(node, |node| node.handle(request))
             .map_err(SendError::Refused)
     }

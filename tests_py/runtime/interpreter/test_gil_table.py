@@ -284,3 +284,47 @@ def test_long_near_hit_and_calls_to_a_server_release_the_gil(start_server, conne
     assert_releases(lambda: cache.put("key", 1))
     assert_releases(lambda: cache.remove("key"))
     assert_releases(lambda: connect(url))
+
+
+def rows(count: int) -> dict[str, int]:
+    return {f"row:{number}": 1 for number in range(count)}
+
+
+def test_put_releases_the_gil_to_send_many_reads_and_keeps_the_lru_exact() -> None:
+    keys = list(rows(6000))
+    numbers = itertools.count()
+
+    def put_after_reads() -> bool:
+        # The reads reverse the order, so only the nodes together know which key is the oldest.
+        keys.reverse()
+        assert all(map(cache.get_value, keys))
+        keys.append(f"new:{next(numbers)}")
+
+        has_released = releases_at_all(partial(cache.put, keys[-1], 1))
+        assert keys.pop(0) not in cache
+        return has_released
+
+    with Cache(3, 3, "16MiB", node_entries=len(keys), gossip_interval=None) as cache:
+        for key in keys:
+            cache.put(key, 1)
+        wait_until(put_after_reads, seconds=30)
+
+
+def test_put_releases_the_gil_to_evict_many_entries() -> None:
+    def put_into_full_node() -> bool:
+        with Cache(1, 1, "2MiB", compression=None, gossip_interval=None) as cache:
+            cache.put_many(rows(30_000))
+            assert turns_lost(partial(cache.put, "small", 1)) == 0
+            return releases_at_all(partial(cache.put, "large", bytes(200_000)))
+
+    wait_until(put_into_full_node, seconds=30)
+
+
+@pytest.mark.slow
+def test_only_the_puts_that_rebuild_a_large_table_release_the_gil() -> None:
+    numbers = itertools.count()
+
+    # Each of the 64 tables grows at 3,584 keys.
+    with Cache(1, 1, "64MiB", gossip_interval=None) as cache:
+        cache.put_many(rows(215_000))
+        assert 0 < turns_lost(lambda: cache.put(f"new:{next(numbers)}", 1), 30_000) <= 64
