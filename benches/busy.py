@@ -1,16 +1,18 @@
-"""Measures 1,000 threads on one core against five servers, beside redis-py: failures, throughput and latency.
+"""Measures the latency of 1,000 threads on one core against five servers, at several rates, beside redis-py.
 
     python benches/busy.py
 
-A fifth of the calls are puts. This cache has its default timeout, three replicas and no near cache. redis-py spreads
-the keys over the same servers, with one replica and a connection for each thread. The sides take turns, each run in a
-new process. The servers get the other cores. The exit status is 1 if a call of this cache raised or missed.
+Calls are due at random times, and each is timed from when it was due, so waiting for the GIL or for an earlier call
+counts. At the rate 0, a call is due when its thread's last call has ended.
+
+A fifth of the calls are puts. This cache has its default timeout and three replicas. redis-py spreads the keys over
+the same servers, with one replica and a connection for each thread. The sides take turns, each run in a new process.
+The servers get the other cores. The exit status is 1 if a call of this cache raised or missed.
 """
 
 import argparse
 import contextlib
 import importlib
-import importlib.util
 import multiprocessing
 import os
 import pickle
@@ -22,13 +24,15 @@ import sys
 import threading
 import time
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final
 
 from comparison.clients import Client
-from comparison.setup import new_server
+from comparison.rows import THIS, Experiment, Result, Rows, compared, percentile
+from comparison.setup import Setup, new_server
 from comparison.values import PROTOCOL, RECORD, SIGNING_KEY, names
 from distributed_consistent_cache import Cache
 from distributed_consistent_cache._base.text import table
@@ -38,27 +42,48 @@ SERVERS: Final = 5
 REPLICAS: Final = 3
 KEYS: Final = names(1_000)
 PUT_SHARE: Final = 0.2
-# The threads start and open their connections in this time. Only its errors and misses count.
+THREADS: Final = 1_000
+# Calls a second, of all threads together.
+RATES: Final = (1_000, 2_000, 5_000, 10_000, 0)
+SECONDS: Final = 3.0
+# The threads make their first calls in this time.
 WARM_UP_SECONDS: Final = 1.0
-PERCENTILES: Final = (50, 99, 99.9)
-THIS: Final = f"this cache, {REPLICAS} replicas"
-REDIS_PY: Final = "redis-py, 1 replica"
+
+NAME: Final = "busy clients"
+UNPACED: Final = "no pauses"
+WITHOUT_NEAR: Final = "`near=None`"
+REDIS_PY: Final = "redis-py"
+
+
+@dataclass(frozen=True)
+class Load:
+    """What the threads of one run do."""
+
+    threads: int
+    rate: int
+    seconds: float
+
+    @property
+    def name(self) -> str:
+        """The rate in words."""
+        return f"{self.rate:,} calls/s" if self.rate else UNPACED
 
 
 @dataclass
 class Run:
-    """The outcomes of one run. Latencies are in seconds, of the calls that ended after the warm-up."""
+    """The outcomes of one run. Latencies are in milliseconds, of the calls that ended after the warm-up."""
 
-    latencies: list[float] = field(default_factory=list)
+    gets: list[float] = field(default_factory=list)
+    puts: list[float] = field(default_factory=list)
     errors: list[str] = field(default_factory=list)
     missed_keys: list[str] = field(default_factory=list)
     calls_per_second: float = 0.0
 
 
 @contextlib.contextmanager
-def this_cache(urls: list[str], _threads: int) -> Iterator[Client]:
+def this_cache(urls: list[str], _threads: int, **options: Any) -> Iterator[Client]:
     """Yield the calls of a fleet."""
-    cache: Cache[Any] = Cache.connect(urls, replicas=REPLICAS, signing_key=SIGNING_KEY, near=None)
+    cache: Cache[Any] = Cache.connect(urls, replicas=REPLICAS, signing_key=SIGNING_KEY, **options)
     with cache:
         yield Client(lambda key: cache.get(key)[0], lambda key: cache.put(key, RECORD))
 
@@ -81,16 +106,22 @@ def redis_py(urls: list[str], threads: int) -> Iterator[Client]:
 
 SIDES: Final[dict[str, Callable[[list[str], int], contextlib.AbstractContextManager[Client]]]] = {
     THIS: this_cache,
+    WITHOUT_NEAR: partial(this_cache, near=None),
     REDIS_PY: redis_py,
 }
 
 
-def call_until(client: Client, rng: random.Random, start: float, end: float, run: Run) -> None:
-    """Make calls until `end`, and time those that end after `start`."""
-    while (began := time.monotonic()) < end:
+def make_calls(client: Client, load: Load, rng: random.Random, start: float, run: Run) -> None:
+    """Make every call of one thread that is due before the run ends, however late, and time those after `start`."""
+    due = start - WARM_UP_SECONDS * rng.random()
+    while due < start + load.seconds:
+        if (wait := due - time.monotonic()) > 0:
+            time.sleep(wait)
+
         key = rng.choice(KEYS)
+        is_put = rng.random() < PUT_SHARE
         try:
-            if rng.random() < PUT_SHARE:
+            if is_put:
                 client.put(key)
             elif client.get(key) is None:
                 run.missed_keys.append(key)
@@ -99,32 +130,34 @@ def call_until(client: Client, rng: random.Random, start: float, end: float, run
 
         ended = time.monotonic()
         if ended >= start:
-            run.latencies.append(ended - began)
+            (run.puts if is_put else run.gets).append((ended - due) * 1000)
+        due = due + rng.expovariate(load.rate / load.threads) if load.rate else ended
 
 
-def measure(side: str, urls: list[str], threads: int, seconds: float, cores: list[int]) -> Run:
+def measure(side: str, urls: list[str], load: Load, cores: list[int]) -> Run:
     """Run one side in this process, on these cores."""
     pin_to(cores)
     run = Run()
     gate = threading.Event()
 
-    with SIDES[side](urls, threads) as client:
+    with SIDES[side](urls, load.threads) as client:
         for key in KEYS:
             client.put(key)
 
         def work(number: int) -> None:
             gate.wait()
-            call_until(client, random.Random(number), start, start + seconds, run)
+            make_calls(client, load, random.Random(number), start, run)
 
-        workers = [threading.Thread(target=work, args=(number,)) for number in range(threads)]
+        workers = [threading.Thread(target=work, args=(number,)) for number in range(load.threads)]
         for worker in workers:
             worker.start()
 
-        start = time.monotonic() + WARM_UP_SECONDS
+        # Every thread has passed the gate before the first call is due.
+        start = time.monotonic() + load.threads / 2000 + WARM_UP_SECONDS
         gate.set()
         for worker in workers:
             worker.join()
-        run.calls_per_second = len(run.latencies) / (time.monotonic() - start)
+        run.calls_per_second = (len(run.gets) + len(run.puts)) / max(load.seconds, time.monotonic() - start)
     return run
 
 
@@ -134,34 +167,8 @@ def pin_to(cores: list[int]) -> None:
         os.sched_setaffinity(0, cores)
 
 
-def row_of(side: str, runs: list[Run]) -> list[str]:
-    """Return the median rate of the runs, and the other figures over all their calls."""
-    latencies = sorted(latency for run in runs for latency in run.latencies)
-    percentiles = [latencies[int(len(latencies) * percentile / 100)] for percentile in PERCENTILES]
-    return [
-        side,
-        f"{statistics.median(run.calls_per_second for run in runs):,.0f}",
-        *(f"{seconds * 1000:,.1f}" for seconds in percentiles),
-        f"{sum(len(run.errors) for run in runs):,}",
-        f"{sum(len(run.missed_keys) for run in runs):,}",
-    ]
-
-
-def main() -> int:
-    """Measure and print."""
-    parser = argparse.ArgumentParser(description="Measures many threads on one core against five servers.")
-    parser.add_argument("--threads", type=int, default=1_000)
-    parser.add_argument("--runs", type=int, default=10)
-    parser.add_argument("--seconds", type=float, default=2.0, help="the length of a run, after its warm-up")
-    arguments = parser.parse_args()
-    if min(arguments.threads, arguments.runs, arguments.seconds) <= 0:
-        parser.error("--threads, --runs and --seconds must be positive")
-    if program() is None:
-        print("No valkey-server or redis-server is on the PATH, so nothing was measured.", file=sys.stderr)
-        return 0
-
-    # Leaves the `with` blocks, which stop the servers.
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
+def measure_all(setup: Setup, loads: Sequence[Load], repeats: int) -> Iterator[tuple[Load, dict[str, Run]]]:
+    """Yield each load with the run of each side. Its repeats are merged."""
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     with contextlib.suppress(ValueError):
         resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
@@ -171,27 +178,84 @@ def main() -> int:
         print("This system cannot pin a process, so the client uses all cores.")
     pin_to(cores[:-1])
 
-    runs: dict[str, list[Run]] = {THIS: []}
-    if importlib.util.find_spec("redis"):
-        runs[REDIS_PY] = []
-    else:
-        print("redis-py is not installed, so it is not measured.")
-
+    sides = [side for side in SIDES if side != REDIS_PY or setup.installed("redis")]
     with contextlib.ExitStack() as stack:
+        stack.callback(pin_to, cores)
         urls = [stack.enter_context(new_server()).url for _ in range(SERVERS)]
         pool = ProcessPoolExecutor(1, multiprocessing.get_context("spawn"), max_tasks_per_child=1)
         stack.enter_context(pool)
-        for _ in range(arguments.runs):
-            for side, finished in runs.items():
-                run = pool.submit(measure, side, urls, arguments.threads, arguments.seconds, cores[-1:])
-                finished.append(run.result())
 
-    headers = ["client", "calls/s", *(f"p{percentile}, ms" for percentile in PERCENTILES), "errors", "false misses"]
-    print(table(headers, [row_of(side, finished) for side, finished in runs.items()]))
-    for side, finished in runs.items():
-        if errors := [error for run in finished for error in run.errors]:
-            print(f"The first error of {side}: {errors[0]}")
-    return int(any(run.errors or run.missed_keys for run in runs[THIS]))
+        for load in loads:
+            runs: dict[str, list[Run]] = {side: [] for side in sides}
+            for side in sides * repeats:
+                runs[side].append(pool.submit(measure, side, urls, load, cores[-1:]).result())
+            yield load, {side: merged(runs[side]) for side in sides}
+
+
+def merged(runs: list[Run]) -> Run:
+    """Return all calls of the runs, with their median rate."""
+    total = Run(calls_per_second=statistics.median(run.calls_per_second for run in runs))
+    for run in runs:
+        total.gets += run.gets
+        total.puts += run.puts
+        total.errors += run.errors
+        total.missed_keys += run.missed_keys
+    return total
+
+
+def rows(setup: Setup) -> Rows:
+    """Return the published rows."""
+
+    def results() -> Iterator[Result]:
+        for load, runs in measure_all(setup, [Load(THREADS, rate, SECONDS) for rate in RATES], repeats=1):
+            failures = {side: len(run.errors) + len(run.missed_keys) for side, run in runs.items()}
+            yield compared(f"p99 of `get`, ms: {load.name}", {side: percentile(runs[side].gets, 0.99) for side in runs})
+            yield compared(f"p99 of `put`, ms: {load.name}", {side: percentile(runs[side].puts, 0.99) for side in runs})
+            yield compared(f"calls/s: {load.name}", {side: runs[side].calls_per_second for side in runs})
+            if any(failures.values()):
+                yield compared(f"failed calls: {load.name}", failures)
+
+    yield Experiment(NAME, results)
+
+
+def row_of(load: Load, side: str, run: Run) -> list[str]:
+    """Return one line of the printed table."""
+    latencies = [
+        f"{percentile(calls, share):,.1f}" if calls else "-" for calls in (run.gets, run.puts) for share in (0.5, 0.99)
+    ]
+    counts = [f"{len(run.errors):,}", f"{len(run.missed_keys):,}"]
+    return [side, load.name, f"{run.calls_per_second:,.0f}", *latencies, *counts]
+
+
+def main() -> int:
+    """Measure and print."""
+    parser = argparse.ArgumentParser(description="Measures many threads on one core against five servers.")
+    parser.add_argument("--threads", type=int, default=THREADS)
+    parser.add_argument("--rates", type=int, nargs="+", default=RATES, help="calls a second; 0 for no pauses")
+    parser.add_argument("--runs", type=int, default=1)
+    parser.add_argument("--seconds", type=float, default=SECONDS, help="the length of a run, after its warm-up")
+    arguments = parser.parse_args()
+    if min(arguments.threads, arguments.runs, arguments.seconds) <= 0 or min(arguments.rates) < 0:
+        parser.error("--threads, --runs and --seconds must be positive, and --rates at least 0")
+    if program() is None:
+        print("No valkey-server or redis-server is on the PATH, so nothing was measured.", file=sys.stderr)
+        return 0
+
+    # Leaves the `with` blocks, which stop the servers.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    loads = [Load(arguments.threads, rate, arguments.seconds) for rate in arguments.rates]
+    with Setup(scale=1) as setup:
+        measured = measure_all(setup, loads, arguments.runs)
+        lines = [(load, side, run) for load, runs in measured for side, run in runs.items()]
+    if setup.missing:
+        print("redis-py is not installed, so it was not measured.")
+
+    headers = ["client", "load", "calls/s", "get p50, ms", "p99", "put p50, ms", "p99", "errors", "false misses"]
+    print(table(headers, [row_of(*line) for line in lines]))
+    for load, side, run in lines:
+        if run.errors:
+            print(f"The first error of {side} with {load.name}: {run.errors[0]}")
+    return int(any(run.errors or run.missed_keys for _, side, run in lines if side != REDIS_PY))
 
 
 if __name__ == "__main__":

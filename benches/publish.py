@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+import busy
 import server_costs
 from comparison import (
     awaited,
@@ -37,7 +38,7 @@ from publishing.charts import charts
 
 RESULTS: Final = Path(__file__).parent / "results"
 DOCS: Final = Path(__file__).parents[1] / "docs"
-PAGES: Final = (DOCS / "performance.md", Path(__file__).parent / "README.md")
+PAGES: Final = (DOCS / "performance.md", Path(__file__).parent / "README.md", DOCS.parent / "README.md")
 ROW_SECONDS: Final = 2.0
 QUICK_SCALE: Final = 0.2
 
@@ -61,6 +62,7 @@ SECTIONS: Final = {
         [in_process.get_rows, in_process.peer_rows, memoization.rows],
         ["1 node", "3 nodes", *tables.IN_PROCESS.values(), *tables.MEMOIZED.values()],
     ),
+    "busy": Section([busy.rows], can_shrink=False),
     "idle": Section([server_costs.idle_rows]),
     "fan-out": Section([server_costs.fanout_rows], can_shrink=False),
     "servers": Section([load.rows, awaited.rows], [*tables.SERVERS.values()], can_shrink=False),

@@ -20,6 +20,7 @@ from .setup import Setup, new_server, unix_url
 from .values import small_items
 
 THREADS: Final = 64
+GETS_PER_SECOND: Final = 2_000
 TIMEOUT_SECONDS: Final = 0.25
 # Gets are compared over half of this time, before and after the failure.
 PHASE_SECONDS: Final = 2.0
@@ -74,11 +75,13 @@ def _under_load(entries: int, threads: int, how: signal.Signals) -> Iterator[Res
 
     def read() -> list[tuple[float, float, bool]]:
         calls = []
+        due = time.perf_counter()
         while not done.is_set():
-            key = random.choice(keys)
-            began = time.perf_counter()
-            is_hit = cache.get(key)[1] == 1
-            calls.append((began, (time.perf_counter() - began) * 1e3, is_hit))
+            # A call is timed from when it was due, so a stall also counts for the calls that it has delayed.
+            due += random.expovariate(GETS_PER_SECOND / threads)
+            time.sleep(max(0, due - time.perf_counter()))
+            is_hit = cache.get(random.choice(keys))[1] == 1
+            calls.append((due, (time.perf_counter() - due) * 1e3, is_hit))
         return calls
 
     with _fleet(items) as (cache, victim, stack), ThreadPoolExecutor(threads) as pool:

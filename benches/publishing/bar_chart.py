@@ -40,11 +40,7 @@ class Bar:
 
 def draw(title: str, subtitle: str, panels: dict[str, list[Bar]]) -> str:
     """Return an SVG document with the panels below each other. Each has its own scale."""
-    body = [
-        f'<text x="{MARGIN}" y="24" font-size="15" font-weight="bold">{escape(title)}</text>',
-        f'<text x="{MARGIN}" y="41">{escape(subtitle)}</text>',
-    ]
-
+    body = []
     top = HEADER_HEIGHT
     for name, bars in panels.items():
         top += PANEL_TITLE_HEIGHT
@@ -55,7 +51,11 @@ def draw(title: str, subtitle: str, panels: dict[str, list[Bar]]) -> str:
             body += _bar(bar, top, BAR_WIDTH_MAX / longest)
             top += ROW_HEIGHT
 
-    height = top + MARGIN
+    return document(title, subtitle, top + MARGIN, body)
+
+
+def document(title: str, subtitle: str, height: int, body: list[str]) -> str:
+    """Return an SVG document with these elements on a titled card."""
     size = f'width="{WIDTH * DISPLAY_SCALE:.0f}" height="{height * DISPLAY_SCALE:.0f}" viewBox="0 0 {WIDTH} {height}"'
     font = 'font-family="Helvetica, Arial, sans-serif" font-size="12"'
     head = [
@@ -63,6 +63,8 @@ def draw(title: str, subtitle: str, panels: dict[str, list[Bar]]) -> str:
         f"<title>{escape(title)}</title>",
         STYLE,
         f'<rect class="card" width="{WIDTH}" height="{height}" rx="8"/>',
+        f'<text x="{MARGIN}" y="24" font-size="15" font-weight="bold">{escape(title)}</text>',
+        f'<text x="{MARGIN}" y="41">{escape(subtitle)}</text>',
     ]
     return "\n".join([*head, *body, "</svg>\n"])
 

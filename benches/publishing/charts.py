@@ -1,12 +1,14 @@
 """The charts of the README and of the performance page."""
 
+import busy
 from comparison import mixed
 from comparison.django_backends import VCACHE
 from comparison.rows import THIS
 from comparison.whole_requests import ROUND_TRIP_SECONDS, SHAPES
 
+from . import line_chart
 from .bar_chart import Bar, draw
-from .saved import Figures
+from .saved import Figures, rows_under
 
 
 def charts(figures: Figures) -> dict[str, str]:
@@ -22,6 +24,11 @@ def charts(figures: Figures) -> dict[str, str]:
             "CPU time of a Django request: workers + server",
             "Median milliseconds. Shorter is better. Each group has its own scale.",
             {shape.name: _request_bars(figures, shape.name, "client CPU", "server CPU") for shape in SHAPES},
+        ),
+        "busy.svg": line_chart.draw(
+            f"Latency of {busy.THREADS:,} threads on one core, by load",
+            "p99 of get in milliseconds, from when it was due. Logarithmic scale.",
+            rows_under(figures, f"{busy.NAME}: p99 of `get`, ms: "),
         ),
         "mixed.svg": draw(
             f"Calls per CPU-second, relative to {VCACHE}",

@@ -39,6 +39,11 @@ def save(path: Path, results: Iterable[Result], setup: Setup) -> None:
     path.write_text(f"{text}\n", encoding="utf-8")
 
 
+def rows_under(figures: Figures, prefix: str) -> Figures:
+    """Return the rows with this prefix, by the rest of their names."""
+    return {name.removeprefix(prefix): sides for name, sides in figures.items() if name.startswith(prefix)}
+
+
 def load(folder: Path) -> Saved:
     """Read all sections."""
     sections = [Saved(**json.loads(path.read_text(encoding="utf-8"))) for path in sorted(folder.glob("*.json"))]

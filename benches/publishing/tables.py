@@ -4,6 +4,7 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Final
 
+import busy
 from comparison.django_backends import PEERS, REDIS
 from comparison.report import format_figure
 from comparison.rows import THIS
@@ -11,7 +12,7 @@ from comparison.whole_requests import FIRST_SECONDS, SHAPES
 from comparison.writes import FLOOR, STATES, WRITES
 from server_costs import LISTENERS
 
-from .saved import Figures, Saved
+from .saved import Figures, Saved, rows_under
 
 # The name of each benchmark row, by its label in the table.
 CALLS: Final = {
@@ -37,6 +38,7 @@ SERVERS: Final = {
 }
 
 GENERATED_PART: Final = re.compile(r"^(<!--([\w-]+)-->\n\n)(?:.+\n)+", re.MULTILINE)
+BUSY_HEADLINE: Final = re.compile(r"^(\| p99 of `get` with 1,000 threads .+ at (\S+ calls/s) \|).+", re.MULTILINE)
 
 
 def rewrite(page: str, saved: Saved) -> str:
@@ -56,7 +58,9 @@ def rewrite(page: str, saved: Saved) -> str:
         "servers": _table("load", sides_of(SERVERS), [THIS, "redis-py", "valkey-glide"]),
         "fan-out": _table("listeners", {f"{count}": _own(figures, f"fan-out to {count}: ") for count in LISTENERS}),
         "idle": _idle(figures),
+        "busy": _busy(figures),
     }
+    page = BUSY_HEADLINE.sub(lambda found: found[1] + _busy_headline(figures, found[2]), page)
     return GENERATED_PART.sub(lambda found: f"{found[1]}{parts[found[2]]}\n", page)
 
 
@@ -104,6 +108,19 @@ def _writes(figures: Figures) -> str:
         for write in WRITES
     }
     return _table(f"relative to {REDIS}", rows)
+
+
+def _busy(figures: Figures) -> str:
+    rows = rows_under(figures, f"{busy.NAME}: p99 of `get`, ms: ")
+    rows[f"calls/s with {busy.UNPACED}"] = figures[f"{busy.NAME}: calls/s: {busy.UNPACED}"]
+    for load, sides in rows_under(figures, f"{busy.NAME}: failed calls: ").items():
+        rows[f"failed calls with {load}"] = sides
+    return _table("p99 of `get`, ms", rows)
+
+
+def _busy_headline(figures: Figures, load: str) -> str:
+    sides = figures[f"{busy.NAME}: p99 of `get`, ms: {load}"]
+    return f" {format_figure(sides[THIS])} ms | redis-py, unreplicated: {format_figure(sides[busy.REDIS_PY])} ms |"
 
 
 def _idle(figures: Figures) -> str:

@@ -84,11 +84,11 @@ def test_idle_clients_of_the_previous_release_connect():
 @outside.needs("server")
 @outside.needs("django_redis")
 def test_the_busy_client_benchmark_has_a_row_for_each_side():
-    command = [sys.executable, RUN.with_name("busy.py"), "--threads", "8", "--runs", "1", "--seconds", "0.2"]
+    command = [sys.executable, RUN.with_name("busy.py"), "--threads", "8", "--rates", "500", "--seconds", "0.2"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=170, check=True)
 
-    rows = [line.split() for line in done.stdout.splitlines()[-2:]]
-    assert [(row[0], *row[-2:]) for row in rows] == [("this", "0", "0"), ("redis-py,", "0", "0")]
+    rows = [line.split() for line in done.stdout.splitlines()[-3:]]
+    assert [(row[0], *row[-2:]) for row in rows] == [(side, "0", "0") for side in ("this", "`near=None`", "redis-py")]
 
 
 @pytest.mark.parametrize("view", ["read", "visit", "edit"])

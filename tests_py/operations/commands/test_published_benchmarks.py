@@ -1,14 +1,18 @@
 """`benches/publish.py` renders the performance page and its charts from the saved output."""
 
+import random
 import shutil
+import time
 from xml.etree import ElementTree
 
 import pytest
 
+import busy
 import publish
+from comparison.clients import Client
 from comparison.rows import Result
 from comparison.setup import Setup
-from publishing import bar_chart, saved
+from publishing import bar_chart, line_chart, saved
 
 
 def test_the_page_and_its_charts_agree_with_the_saved_output():
@@ -53,3 +57,23 @@ def test_bars_are_proportional_to_their_figures():
     _card, *widths = (float(rect.get("width")) for rect in chart.findall("{*}rect"))
     assert [6 * width / bar_chart.BAR_WIDTH_MAX for width in widths] == pytest.approx([1, 2, 6], abs=0.01)
     assert [text.text for text in chart.findall("{*}text")][-4:] == ["a < b", "1 + 2", "peer", "6"]
+
+
+def test_lines_rise_equally_for_equal_factors():
+    columns = {"low": {"this": 2}, "middle": {"this": 20}, "high": {"this": 200}}
+
+    line = ElementTree.fromstring(line_chart.draw("title", "subtitle", columns)).find("{*}polyline")
+
+    low, middle, high = (float(point.split(",")[1]) for point in line.get("points").split())
+    assert low > middle
+    assert low - middle == pytest.approx(middle - high, abs=0.2)
+
+
+def test_a_busy_thread_makes_its_late_calls_and_counts_their_wait():
+    run = busy.Run()
+    load = busy.Load(threads=1, rate=100, seconds=1)
+
+    busy.make_calls(Client(str, str), load, random.Random(0), time.monotonic() - 10, run)
+
+    assert len(run.gets + run.puts) > 80
+    assert min(run.gets + run.puts) >= 9000
