@@ -80,6 +80,7 @@ impl Servers {
             self.trust_near();
         };
         let report = || {
+            self.ensure_audited();
             let status = self.status();
             log_advice(&status);
             if let Some(reported) = &mut *reported.borrow_mut() {

@@ -362,7 +362,9 @@ impl Servers {
 
         // No invalidations arrive yet, so near-cache entries expire quickly.
         servers.backend().trust_near(|_| None);
-        block_on(servers.audit());
+        if read_only || servers.backend().is_fleet() {
+            block_on(servers.audit());
+        }
 
         if !read_only {
             servers.review_given_servers();

@@ -205,7 +205,7 @@ impl Cache {
     /// `servers`.
     fn nodes<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyList>> {
         if let Engine::Servers(_) = self.engine()? {
-            return PyList::new(py, self.servers()?);
+            return PyList::new(py, self.servers(py)?);
         }
 
         let nodes = self
@@ -220,8 +220,13 @@ impl Cache {
     /// Returns the status of each server, as this process sees it.
     ///
     /// Raises CacheError for an in-process cache, and ClosedError.
-    fn servers(&self) -> PyResult<Vec<ServerStatus>> {
-        let statuses = self.on_servers()?.watch_status();
+    fn servers(&self, py: Python<'_>) -> PyResult<Vec<ServerStatus>> {
+        let servers = self.on_servers()?;
+        if !servers.is_audited() {
+            py.without_gil(|| servers.ensure_audited());
+        }
+
+        let statuses = servers.watch_status();
         Ok(statuses.into_iter().map(ServerStatus::from).collect())
     }
 

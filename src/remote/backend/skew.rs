@@ -76,29 +76,46 @@ pub(crate) async fn resample(
     let has_silent = samples.iter().any(|sample| sample.time_us.is_none());
     let round_trip_us = received_us.saturating_sub(sent_us);
     let error_max_us = TOLERATED_ERROR_US.max(round_trip_us / 2);
-    let if_imprecise = |sample: &ClockSample| {
-        let mut clock = sample.estimate;
-        clock.update(sample.time_us?, sent_us, received_us);
 
-        // Otherwise, if all have answered, another round trip would be as slow.
+    let mut clocks = vec![None; samples.len()];
+    let mut imprecise = Vec::new();
+    for (index, sample) in samples.iter().enumerate() {
+        let Some(time_us) = sample.time_us else { continue };
         let is_slow_first = sample.estimate.ahead_us.is_none() && round_trip_us > TOLERATED_ERROR_US;
-        let is_delayed = has_silent && clock.error_us > error_max_us;
-        (is_slow_first || is_delayed).then_some(clock)
-    };
-    let mut clocks: Vec<_> = samples.iter().map(if_imprecise).collect();
+        let handshake = transport
+            .handshake_time(sample.server)
+            .filter(|handshake| is_slow_first && handshake.sent_us >= sent_us && handshake.time_us <= time_us);
 
-    let imprecise = samples.iter().zip(&clocks).filter(|(_, clock)| clock.is_some());
-    let batches: Vec<_> = imprecise
-        .map(|(sample, _)| ServerBatch::new(sample.server, vec![Request::Time]))
-        .collect();
+        let mut clock = sample.estimate;
+        if let Some(handshake) = handshake {
+            // The heartbeat has waited for this handshake, which is a second sample.
+            clock.update(handshake.time_us, handshake.sent_us, handshake.received_us);
+            clock.update(time_us, handshake.received_us, received_us);
+            clocks[index] = Some(clock);
+        } else {
+            clock.update(time_us, sent_us, received_us);
+        }
+
+        // If all have answered, another round trip would be as slow.
+        let is_delayed = has_silent && clock.error_us > error_max_us;
+        if is_delayed || (is_slow_first && handshake.is_none()) {
+            clocks[index] = Some(clock);
+            imprecise.push(index);
+        }
+    }
+
+    let batch = |&index: &usize| ServerBatch::new(samples[index].server, vec![Request::Time]);
+    let batches: Vec<_> = imprecise.iter().map(batch).collect();
     if batches.is_empty() {
         return clocks;
     }
 
     let sent_us = transport.now_us();
     let batches = Box::pin(transport.execute(batches)).await;
-    for (clock, batch) in clocks.iter_mut().flatten().zip(batches) {
-        if let Some(Response::Time(time_us)) = batch.into_last_response() {
+    for (index, batch) in imprecise.into_iter().zip(batches) {
+        if let Some(Response::Time(time_us)) = batch.into_last_response()
+            && let Some(clock) = &mut clocks[index]
+        {
             clock.update(time_us, sent_us, transport.now_us());
         }
     }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::member::{Alias, Member, MemberId};
 use super::request::{Request, Response};
 use dcc_core::model::ids::NodeId;
-use dcc_resp::wire::ServerError;
+use dcc_resp::wire::{HandshakeTime, ServerError};
 
 /// A server's responses to one batch.
 #[derive(Clone, Debug)]
@@ -152,6 +152,11 @@ pub trait Transport {
     /// This process's clock, in microseconds since 1970. It may be wrong, but it never goes back, and it keeps running
     /// while the process is suspended.
     fn now_us(&self) -> u64;
+
+    /// A server's clock when its connection was opened, if that is known.
+    fn handshake_time(&self, _server: NodeId) -> Option<HandshakeTime> {
+        None
+    }
 
     /// A number that no other call, in any process, returns.
     fn ticket(&self) -> u64;

@@ -1,5 +1,5 @@
-//! Checks the server settings that cause trouble only later, for the advice in `servers()`. Runs when connecting, and
-//! then in the background.
+//! Checks the server settings that cause trouble only later, for the advice in `servers()`. Runs in the background. Fleets
+//! and tools also run it when they connect.
 
 use super::shared_hosts::servers_at_risk;
 use super::status::{CLIENT_LIMIT_ADVICE, SHARED_HOST_ADVICE, VOLATILE_POLICY_ADVICE};
@@ -9,6 +9,7 @@ use crate::protocol::member::State;
 use crate::protocol::request::{Request, Response};
 use crate::protocol::transport::{ServerBatch, Transport};
 use dcc_core::model::ids::NodeId;
+use dcc_core::system::block_on::block_on;
 
 /// A cache's own keys have no TTL either: its metadata, its member list and its hints.
 const OWN_KEYS_MAX: u64 = 10;
@@ -28,6 +29,18 @@ impl Servers {
             server,
             ..Audit::default()
         })
+    }
+
+    /// Whether the settings have been checked, so that [`Servers::status`] has all advice.
+    pub fn is_audited(&self) -> bool {
+        !self.audits.load().is_empty()
+    }
+
+    /// Checks the settings, unless that has been done.
+    pub fn ensure_audited(&self) {
+        if !self.is_audited() {
+            block_on(self.audit());
+        }
     }
 
     /// Asks each server with a memory limit for the settings that may need advice.
@@ -78,10 +91,10 @@ impl Servers {
             audit.shares_host = at_risk.contains(audit.server);
         }
 
-        self.audits.store(audits.into());
         if self.may_evict() || self.backend().shared().settings.read_only {
             self.count_evictions().await;
         }
+        self.audits.store(audits.into());
     }
 
     /// The advice from the last check of a server.

@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 
 use smallvec::SmallVec;
 
+use super::RespTransport;
 use super::decode::{Decoder, is_optional};
 use super::denials::Denials;
 use super::encode::{CommandRanges, Encoder};
@@ -23,7 +24,6 @@ use super::in_flight::InFlight;
 use super::peers::{BatchKind, Peer};
 use super::plan::{Encoding, Plan, PutReply};
 use super::silence::STALL_MAX;
-use super::{RespTransport, run_of};
 use crate::protocol::record::HEADER_BYTES;
 use crate::protocol::request::{Request, Response};
 use crate::protocol::script::texts;
@@ -129,6 +129,7 @@ impl Exchange {
                 |key| transport.staging_ticket(key),
             );
         }
+        transport.peers.large_keys.note_puts(&batch.requests);
         if is_bulk_read(batch) {
             exchange.window = transport.reads_within_budget(transport.value_bytes.load(Ordering::Relaxed));
         }
@@ -275,7 +276,7 @@ impl Exchange {
 
             match self.receive(transport, batch, progressed_at).await {
                 Ok((info, summary)) => {
-                    link = link_of(transport, batch, self.kind, info);
+                    link = transport.peers.link_of(batch, self.kind, info);
                     loads_scripts = summary.lacks_script;
                     is_replanned = summary.is_replanned;
                     if self.missing() > 0 {
@@ -404,7 +405,7 @@ impl Exchange {
         }
         let info = received.map_err(|error| Failure::new(error, until))?;
         peer.follow_address(&info);
-        peer.silence.note_reply(self.kind != BatchKind::Read);
+        peer.silence.note_reply(self.kind.is_write());
 
         summary.is_replanned = !self.plan.is_usual()
             && self.plan.advance(
@@ -457,6 +458,11 @@ impl Exchange {
             Ok(()) => {
                 for &index in indexes {
                     summary.note(self.responses[index].as_ref(), peer);
+                    if let Request::Read(key) = &requests[index]
+                        && let Some(Response::Record(Some(record))) = &self.responses[index]
+                    {
+                        transport.peers.large_keys.note(key, record.value.len());
+                    }
                 }
             }
         }
@@ -517,23 +523,6 @@ impl Exchange {
         }
         Ok(())
     }
-}
-
-/// The [`BatchReply::link`] of a batch whose replies came by the connection with this handshake.
-#[inline]
-fn link_of(transport: &RespTransport, batch: &ServerBatch<'_>, kind: BatchKind, info: Arc<ServerInfo>) -> u64 {
-    // A server process has one identity, whichever connection carried the requests.
-    let main = || {
-        let main_info = transport.peers.get(batch.server)?.main.facts()?;
-        (main_info.run_id == info.run_id).then_some(main_info)
-    };
-    let is_mixed = kind == BatchKind::Write && batch.requests.iter().any(Request::reads_value);
-    let info = (is_mixed || kind == BatchKind::WaitingWrite)
-        .then(main)
-        .flatten()
-        .unwrap_or(info);
-
-    (run_of(&info) ^ (info.connection_id.cast_unsigned() << 1)) | 1
 }
 
 fn is_bulk_read(batch: &ServerBatch<'_>) -> bool {

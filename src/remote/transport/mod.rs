@@ -5,6 +5,7 @@
 //!   exchange.rs   one batch: send, receive, resend     in_flight.rs           a thread blocks; a task sleeps
 //!   denials.rs    requests that the ACL has denied     plan.rs                native commands for puts
 //!   silence.rs    how long a server has been silent    stalls.rs              what that means for a batch
+//!   large_keys.rs reads that get their own connection
 //! ```
 //!
 //! Invariant: missing connections open in parallel, and all batches are sent before any reply is awaited. Each server's
@@ -23,6 +24,7 @@ mod exchange;
 mod failure;
 mod in_flight;
 mod info;
+mod large_keys;
 mod peers;
 mod plan;
 mod put_batch;
@@ -46,7 +48,9 @@ use dcc_core::model::hash::point;
 use dcc_core::model::hybrid_clock;
 use dcc_core::model::ids::NodeId;
 use dcc_core::system::block_on::block_on;
-use dcc_resp::wire::{ConnectionError, Endpoint, EventLoop, Health, OnPush, Server, ServerInfo, Settings, WrongUrl};
+use dcc_resp::wire::{
+    ConnectionError, Endpoint, EventLoop, HandshakeTime, Health, OnPush, Server, ServerInfo, Settings, WrongUrl,
+};
 use denials::Denials;
 use exchange::Exchange;
 use peers::Peers;
@@ -304,6 +308,10 @@ impl Transport for RespTransport {
     #[inline]
     fn now_us(&self) -> u64 {
         hybrid_clock::steady_now_us()
+    }
+
+    fn handshake_time(&self, server: NodeId) -> Option<HandshakeTime> {
+        self.peers.get(server)?.main.handshake_time()
     }
 
     fn ticket(&self) -> u64 {

@@ -11,9 +11,13 @@ use std::time::Duration;
 use arc_swap::{ArcSwap, ArcSwapOption, Guard};
 
 use super::denials::Denials;
+use super::large_keys::LargeKeys;
 use super::plan::PeerProfile;
+use super::run_of;
 use super::silence::{Availability, STALL_MAX, Silence, may_be_stall};
 use crate::protocol::member::Member;
+use crate::protocol::request::Request;
+use crate::protocol::transport::ServerBatch;
 use dcc_core::model::hybrid_clock::steady_now_us;
 use dcc_core::model::ids::NodeId;
 use dcc_core::system::warn_once::warn_once;
@@ -33,8 +37,8 @@ pub(super) struct Discovery {
     pub(super) sentinels: Vec<Endpoint>,
 }
 
-/// A separate connection for writes.
-struct WriteConnection {
+/// A separate connection for writes or large reads.
+struct SideConnection {
     server: Arc<Server>,
     /// The epoch of the main connection that it belongs to.
     epoch: u64,
@@ -55,8 +59,9 @@ pub(super) struct Peer {
     /// Whether writes have a separate connection. With one, reads do not queue behind a paused or very long write.
     separates_writes: bool,
     write_settings: Settings,
-    writes: ArcSwapOption<WriteConnection>,
-    waiting_writes: ArcSwapOption<WriteConnection>,
+    writes: ArcSwapOption<SideConnection>,
+    waiting_writes: ArcSwapOption<SideConnection>,
+    large_reads: ArcSwapOption<SideConnection>,
     /// The only server process that may get writes, or 0.
     pub(super) write_run: AtomicU64,
     /// [`Peer::follow_address`] does nothing before this time.
@@ -67,9 +72,17 @@ pub(super) struct Peer {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum BatchKind {
     Read,
+    /// A read of a value that is known to be large. A fleet has none, because its reads must follow its writes.
+    LargeRead,
     Write,
     /// A write that waits for its reply through a stall. On a shared connection, another call's timeout would end it.
     WaitingWrite,
+}
+
+impl BatchKind {
+    pub(super) const fn is_write(self) -> bool {
+        matches!(self, Self::Write | Self::WaitingWrite)
+    }
 }
 
 impl Peer {
@@ -114,6 +127,7 @@ impl Peer {
         let separate = match kind {
             BatchKind::Write if self.separates_writes && !self.main.is_down() => &self.writes,
             BatchKind::WaitingWrite if !self.main.is_down() => &self.waiting_writes,
+            BatchKind::LargeRead if !self.main.is_down() => &self.large_reads,
             _ => return Arc::clone(&self.main),
         };
 
@@ -137,7 +151,7 @@ impl Peer {
             settings.connect_timeout = settings.connect_timeout.max(STALL_MAX);
         }
         let server = Arc::new(Server::new(self.main.endpoint().clone(), settings));
-        let writes = WriteConnection {
+        let writes = SideConnection {
             server: Arc::clone(&server),
             epoch,
             run,
@@ -157,8 +171,10 @@ impl Peer {
 impl Drop for Peer {
     fn drop(&mut self) {
         self.main.retire();
-        for writes in self.writes.load().iter().chain(self.waiting_writes.load().iter()) {
-            writes.server.retire();
+        for side in [&self.writes, &self.waiting_writes, &self.large_reads] {
+            if let Some(side) = side.load().as_deref() {
+                side.server.retire();
+            }
         }
     }
 }
@@ -170,6 +186,7 @@ pub(super) struct Peers {
     given: ArcSwap<Vec<(String, Endpoint)>>,
     pub(super) deployment: Option<Discovery>,
     pub(super) only_local: bool,
+    pub(super) large_keys: LargeKeys,
     peers: ArcSwap<BTreeMap<NodeId, Arc<Peer>>>,
 }
 
@@ -186,12 +203,30 @@ impl Peers {
             given,
             deployment: None,
             only_local: false,
+            large_keys: LargeKeys::new(),
             peers,
         }
     }
 
     pub(super) fn get(&self, id: NodeId) -> Option<Arc<Peer>> {
         self.peers.load().get(&id).cloned()
+    }
+
+    /// The `BatchReply::link` of a batch whose replies came by the connection with this handshake.
+    #[inline]
+    pub(super) fn link_of(&self, batch: &ServerBatch<'_>, kind: BatchKind, info: Arc<ServerInfo>) -> u64 {
+        // A server process has one identity, whichever connection carried the requests.
+        let main = || {
+            let main_info = self.get(batch.server)?.main.facts()?;
+            (main_info.run_id == info.run_id).then_some(main_info)
+        };
+        let is_mixed = kind == BatchKind::Write && batch.requests.iter().any(Request::reads_value);
+        let info = (is_mixed || matches!(kind, BatchKind::WaitingWrite | BatchKind::LargeRead))
+            .then(main)
+            .flatten()
+            .unwrap_or(info);
+
+        (run_of(&info) ^ (info.connection_id.cast_unsigned() << 1)) | 1
     }
 
     pub(super) fn all(&self) -> Guard<Arc<BTreeMap<NodeId, Arc<Peer>>>> {
@@ -358,6 +393,7 @@ impl Peers {
             write_settings,
             writes: ArcSwapOption::empty(),
             waiting_writes: ArcSwapOption::empty(),
+            large_reads: ArcSwapOption::empty(),
             write_run: AtomicU64::new(0),
             follows_from_us: AtomicU64::new(0),
         }

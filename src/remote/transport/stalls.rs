@@ -56,7 +56,12 @@ impl RespTransport {
     #[inline]
     pub(super) fn kind_of(&self, batch: &ServerBatch<'_>) -> BatchKind {
         if !batch.requests.iter().any(Request::is_write) {
-            return BatchKind::Read;
+            let is_large = self.peers.deployment.is_some() && self.peers.large_keys.is_any_read(&batch.requests);
+            return if is_large {
+                BatchKind::LargeRead
+            } else {
+                BatchKind::Read
+            };
         }
 
         let has_outage = || {
@@ -76,7 +81,7 @@ impl RespTransport {
     pub(super) fn timeout_of(&self, kind: BatchKind) -> Duration {
         match kind {
             BatchKind::WaitingWrite => self.timeout.max(STALL_MAX),
-            BatchKind::Read | BatchKind::Write => self.timeout,
+            BatchKind::Read | BatchKind::LargeRead | BatchKind::Write => self.timeout,
         }
     }
 
@@ -104,7 +109,7 @@ impl RespTransport {
         if is_unanswered {
             let now_us = self.now_us();
             let sent_us = now_us.saturating_sub(u64::try_from(waited.as_micros()).unwrap_or(u64::MAX));
-            peer.silence.note_timeout(kind != BatchKind::Read, sent_us, now_us);
+            peer.silence.note_timeout(kind.is_write(), sent_us, now_us);
         }
     }
 }

@@ -28,15 +28,13 @@ use super::reader::{OwnRequest, Reader};
 use super::settings::{OnPush, PROGRESS_BYTES, STEP_BYTES, ServerInfo, extra_timeouts};
 use super::stream::Stream;
 use super::suspension;
+use super::upload::CHECK_EVERY;
 use crate::codec::Commands;
 use dcc_core::system::lock::{Condvar, Mutex};
 use dcc_core::system::parker::Parker;
 
 /// Requests up to this length are queued for the current writer. Longer ones first wait for their turn, to avoid a copy.
 const QUEUED_BYTES_MAX: usize = 32 * 1024;
-
-/// While nothing arrives, the reader checks the other callers' deadlines this often.
-const DEADLINE_CHECK_EVERY: Duration = Duration::from_millis(50);
 
 /// After this idle time, the connection is checked before use: the server may have closed it.
 const IDLE_CHECK_AFTER: Duration = Duration::from_millis(10);
@@ -227,7 +225,7 @@ impl Connection {
             return Err(error.before_sending());
         }
 
-        let pending = state.register_request(commands.len());
+        let pending = state.register_request(commands);
         state.is_writing = true;
         state.begin_writing();
         drop(state);
@@ -242,11 +240,12 @@ impl Connection {
 
     /// Writes as the current writer. A failure ends the connection. Returns false if no byte was sent.
     fn write(&self, bytes: &[u8], timeout: Duration) -> bool {
+        let stall_max = timeout + self.stream.socket.transit_time(bytes.len());
         for (step, chunk) in bytes.chunks(STEP_BYTES).enumerate() {
             if step > 0 {
                 self.progress.note_transfer(Instant::now());
             }
-            let Err(partial) = self.stream.write(chunk, timeout) else {
+            let Err(partial) = self.stream.write(chunk, stall_max) else {
                 continue;
             };
 
@@ -415,7 +414,7 @@ impl Connection {
 
             let now = Instant::now();
             let grace = grace.get_or_insert_with(|| Grace::new(now, wait.timeout));
-            let next_check = now + DEADLINE_CHECK_EVERY;
+            let next_check = now + CHECK_EVERY;
             let deadline = earliest_deadline.take().or_else(|| self.progress.deadline(own.request));
             let until = deadline.map_or(next_check, |deadline| grace.postpone(deadline).clamp(now, next_check));
             match self.fill(reader, until) {
@@ -440,9 +439,17 @@ impl Connection {
     }
 
     fn earliest_deadline(&self, reader: &Reader) -> Option<Instant> {
+        let socket = &self.stream.socket;
+        if let Some(advanced_at) = socket.upload_advanced_at() {
+            self.progress.note_transfer(advanced_at);
+        }
+
         let state = self.state.lock();
-        let requests = reader.sent().chain(&state.sent);
-        requests.filter_map(|request| self.progress.deadline(request)).min()
+        let mut requests = reader.sent().chain(&state.sent).peekable();
+        // No request is answered before the oldest has reached the server.
+        let transit_time = socket.transit_time(requests.peek()?.command_bytes);
+        let deadline = requests.filter_map(|request| self.progress.deadline(request)).min()?;
+        Some(deadline + transit_time)
     }
 
     fn dispatch_replies(&self, reader: &mut Reader, own: &mut OwnRequest<'_>) -> Result<(), ConnectionError> {

@@ -44,10 +44,10 @@ impl State {
         }
     }
 
-    pub(super) fn register_request(&mut self, replies: usize) -> Arc<PendingRequest> {
-        let pending = Arc::new(PendingRequest::new(self.request_count, replies));
+    pub(super) fn register_request(&mut self, commands: &Commands) -> Arc<PendingRequest> {
+        let pending = Arc::new(PendingRequest::of(self.request_count, commands));
         self.request_count += 1;
-        if replies > 0 {
+        if !commands.is_empty() {
             self.sent.push_back(Arc::clone(&pending));
         }
         if let Some(listener) = self.paused_listener.take() {
@@ -58,7 +58,7 @@ impl State {
 
     /// Leaves commands for the current writer.
     pub(super) fn queue(&mut self, commands: &Commands) -> Arc<PendingRequest> {
-        let pending = self.register_request(commands.len());
+        let pending = self.register_request(commands);
         self.outbox.extend_from_slice(commands.bytes());
         self.queued.push(Arc::clone(&pending));
         pending

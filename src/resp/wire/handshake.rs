@@ -5,6 +5,7 @@
 //! checks the permission for `CONFIG GET`, which costs the first connection a second round trip if it is granted.
 
 use std::io::ErrorKind;
+use std::sync::Arc;
 use std::time::Instant;
 
 use super::certificates::explain_tls_error;
@@ -14,7 +15,7 @@ use super::credentials::Credentials;
 use super::inbox::Inbox;
 use super::permissions::{CONFIG_CHECK, ConfigAccess, Permissions};
 use super::server_error::{ErrorEffect, ServerError, ServerErrorKind};
-use super::settings::{Accepts, Mode, ServerInfo, Settings};
+use super::settings::{Accepts, HandshakeTime, Mode, ServerInfo, Settings};
 use super::stream::Stream;
 use crate::codec::{Commands, Reply};
 use dcc_core::model::hybrid_clock::steady_now_us;
@@ -103,6 +104,9 @@ impl Handshake<'_> {
             for step in steps {
                 let reply = next_reply(stream, inbox, self.login, reply_deadline)?;
                 self.record_permission(step, reply);
+                if step == Step::Info {
+                    self.record_time(reply, began_us);
+                }
                 apply_reply(step, reply, self.settings.accepts, began_us, &mut info)
                     .map_err(|error| self.explain_for_login(error))?;
             }
@@ -186,6 +190,22 @@ impl Handshake<'_> {
 
     fn is_named_user(&self) -> bool {
         self.login.is_some_and(|login| login.username() != "default")
+    }
+
+    /// Keeps the server's time from `INFO server`, for the connection that loads the scripts.
+    fn record_time(&self, reply: Reply<'_>, sent_us: u64) {
+        if self.settings.scripts.is_empty() {
+            return;
+        }
+
+        let received_us = steady_now_us();
+        let time_us = info_field(&text(reply), "server_time_usec:").and_then(|time| time.parse().ok());
+        let time = time_us.map(|time_us| HandshakeTime {
+            time_us,
+            sent_us,
+            received_us,
+        });
+        self.permissions.handshake_time.store(time.map(Arc::new));
     }
 
     fn record_permission(&self, step: Step, reply: Reply<'_>) {

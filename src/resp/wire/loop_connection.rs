@@ -19,6 +19,7 @@ use super::server::Server;
 use super::settings::{PROGRESS_BYTES, STEP_BYTES, ServerInfo, Settings, extra_timeouts};
 use super::stream::Stream;
 use super::suspension;
+use super::upload::CHECK_EVERY;
 use crate::codec::Commands;
 use dcc_core::system::lock::Mutex;
 
@@ -57,6 +58,15 @@ struct State {
 impl State {
     fn stream(&self) -> Option<Arc<Stream>> {
         self.open.as_ref().map(|(stream, _)| Arc::clone(stream))
+    }
+
+    /// The additional time for the oldest request to reach the server. No other is answered before it.
+    fn transit_time(&self) -> Duration {
+        let oldest = self.reader.iter().flat_map(Reader::sent).chain(&self.sent).next();
+        match (&self.open, oldest) {
+            (Some((stream, _)), Some(oldest)) => stream.socket.transit_time(oldest.command_bytes),
+            _ => Duration::ZERO,
+        }
     }
 }
 
@@ -195,7 +205,7 @@ impl LoopConnection {
             return self.send(commands);
         }
 
-        let pending = Arc::new(PendingRequest::new(state.request_count, commands.len()));
+        let pending = Arc::new(PendingRequest::of(state.request_count, commands));
         state.request_count += 1;
         state.outbox.extend_from_slice(commands.bytes());
         if !commands.is_empty() {
@@ -313,15 +323,28 @@ impl LoopConnection {
 
     /// When it times out, if a reply is due.
     pub(super) fn deadline(&self) -> Option<Instant> {
-        Some(self.state.lock().stalled_since? + self.timeout)
+        let state = self.state.lock();
+        Some(state.stalled_since? + self.timeout + state.transit_time())
     }
 
-    /// Ends the connection if it had timed out at `now`. Otherwise returns its deadline, if a reply is due. The caller must
+    /// Counts a send queue that drains as progress. Returns when to look again, if a long request may be in it.
+    fn watch_upload(&self, now: Instant) -> Option<Instant> {
+        let mut state = self.state.lock();
+        let stalled_since = state.stalled_since?;
+        if now >= stalled_since + CHECK_EVERY {
+            let advanced_at = state.stream()?.socket.upload_advanced_at();
+            state.stalled_since = state.stalled_since.max(advanced_at);
+        }
+        (!state.transit_time().is_zero()).then(|| now + CHECK_EVERY)
+    }
+
+    /// Ends the connection if it had timed out at `now`. Otherwise returns when to check again, if a reply is due. The caller must
     /// have handled the socket's events since `now`.
     pub(super) fn check_timeout(&self, now: Instant) -> Option<Instant> {
+        let next_look = self.watch_upload(now);
         let deadline = self.deadline()?;
         if now < deadline {
-            return Some(deadline);
+            return Some(next_look.unwrap_or(deadline).min(deadline));
         }
 
         // A blocked event loop also oversleeps, but only a suspension excuses the server.

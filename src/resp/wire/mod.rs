@@ -3,7 +3,7 @@
 //! ```text
 //!   threads  A  B  C ..        `send` writes at once; in `wait`, one waiting thread reads for all
 //!             \ | /                    (connection.rs, connection_state.rs, reader.rs, pending.rs, push_rate.rs;
-//!               |                       timeouts: progress.rs, grace.rs)
+//!               |                       timeouts: progress.rs, grace.rs, upload.rs)
 //!            Server            one shared connection per process, a circuit breaker, a probe thread
 //!               |                      (link.rs, probe.rs, suspension.rs, size_limit.rs)
 //!        TCP or a Unix socket, TLS, the handshake       (connect.rs, addresses.rs, socket.rs, tls.rs, certificates.rs,
@@ -52,6 +52,7 @@ mod suspension;
 mod system_cas;
 mod timers;
 mod tls;
+mod upload;
 mod url;
 mod url_query;
 
@@ -62,7 +63,7 @@ pub use endpoint::{Endpoint, Target, TlsOptions, Verification};
 pub use event_loop::{EventLoop, QueuedRequest};
 pub use server::{Sent, Server};
 pub use server_error::{ACL_RULE, ErrorEffect, ServerError, ServerErrorKind};
-pub use settings::{Accepts, Health, Mode, OnPush, STEP_BYTES, ServerInfo, Settings};
+pub use settings::{Accepts, HandshakeTime, Health, Mode, OnPush, STEP_BYTES, ServerInfo, Settings};
 pub use url::{WrongUrl, mask_urls, parse_urls, split_urls};
 
 // Released names.

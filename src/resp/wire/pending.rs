@@ -8,7 +8,7 @@ use std::sync::OnceLock;
 use std::task::Waker;
 use std::time::{Duration, Instant};
 
-use crate::codec::{Reply, Scanner};
+use crate::codec::{Commands, Reply, Scanner};
 use dcc_core::system::lock::Mutex;
 
 /// A callback that borrows each reply, with its index.
@@ -20,6 +20,8 @@ pub(super) struct PendingRequest {
     pub(super) number: u64,
     /// The number of commands in it, and so of replies.
     pub(super) replies: usize,
+    /// The length of its longest command, all of which must arrive before the server answers it.
+    pub(super) command_bytes: usize,
     written_at: OnceLock<Instant>,
     wait: OnceLock<Wait>,
     buffered: Mutex<Buffered>,
@@ -48,12 +50,20 @@ impl PendingRequest {
         Self {
             number,
             replies,
+            command_bytes: 0,
             written_at: OnceLock::new(),
             wait: OnceLock::new(),
             buffered: Mutex::new(Buffered {
                 is_complete: replies == 0,
                 ..Buffered::default()
             }),
+        }
+    }
+
+    pub(super) fn of(number: u64, commands: &Commands) -> Self {
+        Self {
+            command_bytes: commands.longest_command(),
+            ..Self::new(number, commands.len())
         }
     }
 

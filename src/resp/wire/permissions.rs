@@ -3,6 +3,9 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 
+use arc_swap::ArcSwapOption;
+
+use super::settings::HandshakeTime;
 use dcc_core::model::hybrid_clock::steady_now_us;
 
 /// For this long after `INFO` was denied, handshakes leave it out. A program may start an event loop for each request.
@@ -30,6 +33,8 @@ pub(super) struct Permissions {
     info_denied_us: AtomicU64,
     wants_trimmed_login: AtomicBool,
     has_logged_in: AtomicBool,
+    /// Set only if the user may run `INFO`.
+    pub(super) handshake_time: ArcSwapOption<HandshakeTime>,
 }
 
 impl Permissions {

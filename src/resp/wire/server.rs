@@ -16,7 +16,7 @@ use super::inherited;
 use super::link::{Link, LinkStatus, ServerConfig};
 use super::pending::{OnReply, PendingRequest};
 use super::server_error::{ServerError, ServerErrorKind};
-use super::settings::{Accepts, Health, ServerInfo, Settings};
+use super::settings::{Accepts, HandshakeTime, Health, ServerInfo, Settings};
 use super::size_limit::SizeTrial;
 use crate::codec::Commands;
 use dcc_core::system::fork::generation;
@@ -347,6 +347,11 @@ impl Server {
     /// The information from the shared connection's last handshake; `None` if there was none. Does not block.
     pub fn facts(&self) -> Option<Arc<ServerInfo>> {
         self.process().link.status().info
+    }
+
+    /// The server's clock in the last handshake that loaded the scripts, if it told it.
+    pub fn handshake_time(&self) -> Option<HandshakeTime> {
+        self.config.permissions.handshake_time.load().as_deref().copied()
     }
 
     /// The shared connection's information if it reached the same server process as `own`, and otherwise `own`. Callers then

@@ -155,6 +155,17 @@ impl ServerInfo {
     }
 }
 
+/// A reading of the server's clock in a handshake. All times are microseconds since 1970.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HandshakeTime {
+    /// The server's time.
+    pub time_us: u64,
+    /// This process's steady clock before the request.
+    pub sent_us: u64,
+    /// This process's steady clock after the reply.
+    pub received_us: u64,
+}
+
 /// A server's state as this process knows it.
 #[derive(Clone, Debug)]
 pub struct Health {

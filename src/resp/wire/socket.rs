@@ -18,6 +18,7 @@ use windows_sys::Win32::Networking::WinSock::{POLLRDNORM, POLLWRNORM, SOCKET, WS
 
 use super::inherited::Registration;
 use super::settings::PROGRESS_BYTES;
+use super::upload::{self, CHECK_EVERY, Upload};
 
 /// TCP keepalive starts after this idle time. Some firewalls drop idle connections after a minute.
 const KEEPALIVE: Duration = Duration::from_secs(30);
@@ -27,9 +28,6 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The shortest wait, so that a thread that is late still reads what has arrived.
 const WAIT_MIN: Duration = Duration::from_millis(1);
-
-/// After progress, a write waits for at least this fraction of its timeout. The thread may have spent the rest without a core.
-const GRACE_DIVISOR: u32 = 4;
 
 /// A closed peer must cause an error, not SIGPIPE.
 #[cfg(any(target_os = "linux", target_os = "android"))]
@@ -42,6 +40,8 @@ pub(super) struct Socket {
     /// Before the socket, so that it is dropped first.
     _registration: Registration,
     raw: RawSocket,
+    /// `None` for a Unix socket, which has no link.
+    upload: Option<Upload>,
     #[cfg(unix)]
     read_timeout: KernelTimeout,
     #[cfg(unix)]
@@ -60,8 +60,9 @@ impl Socket {
     pub(super) fn open(address: &SockAddr, timeout: Duration) -> io::Result<Self> {
         let raw = RawSocket::new(address.domain(), Type::STREAM, None)?;
         match raw.connect_timeout(address, timeout.max(WAIT_MIN)) {
-            // A thread that was not scheduled can time out without a look at the socket.
-            Err(error) if error.kind() == ErrorKind::TimedOut && raw.peer_addr().is_ok() => {}
+            // A thread that was not scheduled can time out without a look at the socket. Windows names the peer
+            // while it is still connecting, so there that proves nothing.
+            Err(error) if cfg!(unix) && error.kind() == ErrorKind::TimedOut && raw.peer_addr().is_ok() => {}
             result => result?,
         }
 
@@ -78,6 +79,7 @@ impl Socket {
         Ok(Self {
             _registration: Registration::new(&raw),
             raw,
+            upload: (!address.is_unix()).then(Upload::default),
             #[cfg(unix)]
             read_timeout: KernelTimeout::default(),
             #[cfg(unix)]
@@ -108,7 +110,7 @@ impl Socket {
         }
     }
 
-    /// Writes all bytes. A timeout proves that the socket was still full after that time, however late this thread runs.
+    /// Writes all bytes. A timeout proves that the socket was full and did not drain for that long, however late this thread runs.
     pub(super) fn write(&self, bytes: &[u8], timeout: Duration) -> Result<(), PartialWrite> {
         if bytes.is_empty() {
             return Ok(());
@@ -119,30 +121,52 @@ impl Socket {
         let mut written = 0;
         let mut write = || {
             loop {
+                let until = deadline.min(tried_at + CHECK_EVERY);
                 #[cfg(windows)]
-                self.wait_for(POLLWRNORM, deadline)?;
+                self.wait_for(POLLWRNORM, until)?;
                 #[cfg(unix)]
                 self.write_timeout
-                    .set(deadline, |timeout| self.raw.set_write_timeout(Some(timeout)))?;
+                    .set(until, |timeout| self.raw.set_write_timeout(Some(timeout)))?;
 
                 let len = match self.raw.send_with_flags(&bytes[written..], NO_SIGNAL) {
                     Ok(len) => len,
                     Err(error) if !is_retryable(&error) => return Err(error),
-                    Err(_) if tried_at >= deadline => return Err(ErrorKind::TimedOut.into()),
+                    Err(_) if timeout.is_zero() => return Err(ErrorKind::TimedOut.into()),
                     Err(_) => 0,
                 };
+                if let Some(upload) = &self.upload {
+                    upload.note_written(len);
+                }
                 written += len;
                 if written == bytes.len() {
                     return Ok(());
                 }
 
+                if let Some(advanced_at) = self.upload_advanced_at() {
+                    deadline = deadline.max(advanced_at + timeout);
+                }
+                if len == 0 && tried_at >= deadline {
+                    return Err(ErrorKind::TimedOut.into());
+                }
+
                 tried_at = Instant::now();
                 if len >= PROGRESS_BYTES {
-                    deadline = deadline.max(tried_at + timeout / GRACE_DIVISOR);
+                    deadline = tried_at + timeout;
                 }
             }
         };
         write().map_err(|error| PartialWrite { written, error })
+    }
+
+    /// When a backlog of written bytes was last seen to move. Call it every [`CHECK_EVERY`] while the server is silent.
+    pub(super) fn upload_advanced_at(&self) -> Option<Instant> {
+        self.upload.as_ref()?.advanced_at(&self.raw)
+    }
+
+    /// The time that a command of this length gets to reach the server, in addition to the timeout.
+    #[inline]
+    pub(super) fn transit_time(&self, bytes: usize) -> Duration {
+        upload::transit_time(if self.upload.is_some() { bytes } else { 0 })
     }
 
     /// Makes the socket non-blocking: an operation that would block times out.
