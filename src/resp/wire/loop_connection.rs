@@ -232,13 +232,14 @@ impl LoopConnection {
     }
 
     /// Writes as much as the socket accepts. `is_writable` reports that it is writable again.
-    pub(super) fn write(&self, is_writable: bool) {
+    pub(super) fn write(&self, mut is_writable: bool) {
         loop {
             let mut state = self.state.lock();
             let Some(stream) = state.stream() else { return };
 
             let mut outgoing = std::mem::take(&mut state.outgoing);
-            outgoing.is_blocked &= !is_writable;
+            // The event counts once. Otherwise a socket that is full again would be tried for ever.
+            outgoing.is_blocked &= !std::mem::take(&mut is_writable);
             let outbox = if outgoing.bytes.is_empty() {
                 std::mem::take(&mut state.outbox)
             } else {
