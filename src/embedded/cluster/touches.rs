@@ -20,6 +20,9 @@ use dcc_core::system::short_call;
 /// The most bytes that a call replicates again with the GIL, to all replicas together.
 const SHORT_RESTORE_BYTES_MAX: usize = 1 << 20;
 
+/// Finding a restored entry's LRU rank takes about as long as copying this many bytes.
+const RANKING_BYTES: usize = 8 << 10;
+
 /// The most exchanges between two replicas that a call runs with the GIL. Each takes a few microseconds.
 const SHORT_EXCHANGES_MAX: usize = 256;
 
@@ -62,7 +65,8 @@ impl<R: Runtime> Cluster<R> {
                 break;
             }
 
-            copied_bytes += self.replicate_again(view.peer(node), touch) * usize::from(self.routes.replicas());
+            let bytes = self.replicate_again(view.peer(node), touch) + RANKING_BYTES;
+            copied_bytes += bytes * usize::from(self.routes.replicas());
             reissued_in.insert(touch.hash.partition(view.partitions()));
         }
 

@@ -12,7 +12,7 @@ use dcc_core::model::key::Key;
 const SMALL_NODE_SLOTS: u32 = 16_384;
 
 /// Above this many slots, finding the ranks for one batch of touches can take a millisecond.
-const LARGE_NODE_SLOTS: u32 = 131_072;
+const LARGE_NODE_SLOTS: u32 = 32_768;
 
 /// Each of these takes about half a millisecond in a large node.
 const REHASHED_KEYS_MAX: usize = 2048;
