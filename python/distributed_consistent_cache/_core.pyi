@@ -2289,7 +2289,7 @@ class Cache(Generic[_Value]):
     def add_server(self, url: str, *, force: bool = False) -> int:
         """Adds a server and returns its id. Its share of the keys moves to it
         in the background, or with `sync`. Until then, reads use the
-        previous owners.
+        previous owners. Its own entries under this prefix are deleted first.
 
         url: as for `connect`. All clients learn of the server within two
         seconds. They log in with the credentials of the first server that
@@ -3875,6 +3875,15 @@ class SimulationReport:
     @property
     def recent_keys_lost(self) -> int:
         """Those of `recent_keys` that were lost."""
+    @property
+    def calm_seeds(self) -> int:
+        """Seeds of a server simulator in which the oracle excuses nothing."""
+    @property
+    def reads_at_risk(self) -> int:
+        """Reads from servers whose key had a value that was due to be gone."""
+    @property
+    def reads_excused(self) -> int:
+        """Those of `reads_at_risk` that the oracle would have let be stale."""
     @property
     def node_seconds(self) -> float:
         """Virtual seconds, summed over the nodes of all clusters."""

@@ -6,7 +6,7 @@
 //! stores the new id. A client that has just started cannot decide, so it drops the results that it reads until another
 //! has, or begins an epoch after a short wait. A server that has evicted keys and has no epoch may have evicted it, and
 //! a clear record with it. That begins an epoch too, unless this client saw a migration give the server another metadata
-//! key.
+//! key. So does the retry of a failed clear.
 //!
 //! Invariant: the epoch only grows, and a client knows a server's epoch before it reads from that server.
 
@@ -92,6 +92,15 @@ impl Epoch {
     #[inline]
     pub(crate) fn is_undecided(&self) -> bool {
         self.is_undecided.load(Ordering::Acquire)
+    }
+
+    /// Whether an open decision concerns the results on these servers. A server that only lacks an epoch, as a new shard
+    /// does, casts no doubt on those that have theirs.
+    pub(crate) fn is_undecided_for(&self, owners: &[NodeId]) -> bool {
+        let is_open = |(id, server): (&NodeId, &OutdatedServer)| {
+            server.decide_at_us.is_some() || server.may_be_evicted && owners.contains(id)
+        };
+        self.outdated.lock().iter().any(is_open)
     }
 
     /// Records a heartbeat that found `stored` on a server. Call [`Epoch::advance`] first.

@@ -1,4 +1,4 @@
-//! The invariant of fresh requests. It holds until the first fault. [`FreshLimits`] has its exceptions.
+//! The invariant of fresh requests. It holds for the changes since the last recovery. [`FreshLimits`] has its exceptions.
 //!
 //! | | |
 //! |---|---|
@@ -7,6 +7,7 @@
 //! Requests have keys of their own, which the other oracles do not see, and whose invalidations arrive late.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use super::call::{Change, PendingChange, REQUEST_KEY_PREFIX, Span};
 use crate::Violation;
@@ -35,6 +36,15 @@ pub(super) struct FreshLimits {
 }
 
 impl FreshLimits {
+    /// From when every write knows of a clear that ran during this time.
+    pub(super) fn clear_known_us(self, clear_us: &Range<u64>) -> u64 {
+        let after_move_us = is_recent(self.cluster_us, clear_us.start).then_some(clear_us.end);
+        let unknown_us = after_move_us
+            .max(self.clear_evicted_us)
+            .filter(|&at_us| at_us >= clear_us.start);
+        unknown_us.map_or(clear_us.end, |at_us| at_us.saturating_add(NOTICE_US))
+    }
+
     /// Whether a request that begins at this time may not see a change yet.
     fn may_delay(self, record: &ChangeRecord, began_us: u64) -> bool {
         let is_affected = match record.started.change {
@@ -82,23 +92,30 @@ impl FreshOracle {
         }
     }
 
-    /// Checks a read that found this value, or missed. `request` lasts from the request's start to the read's end.
+    /// Checks a read that found this value, or missed. `request` lasts from the request's start to the read's end. The key
+    /// is undisturbed from `from_us`.
     pub(super) fn check_read(
         &self,
         request: Span,
         key: &[u8],
         found: Option<&[u8]>,
         limits: FreshLimits,
+        from_us: u64,
     ) -> Option<Violation> {
         let has_key = |record: &&ChangeRecord| record.started.key.as_deref().is_none_or(|changed| changed == key);
         let changes = || self.0.values().filter(has_key);
-        let earlier = changes().filter(|record| record.applied_us < request.began_us);
+        let earlier =
+            changes().filter(|record| record.started.began_us >= from_us && record.applied_us < request.began_us);
         let due = earlier.filter(|record| !limits.may_delay(record, request.began_us));
         let latest = &due.max_by_key(|record| record.started.began_us)?.started;
 
-        // The read must show that change, or one that had not returned when that one began.
+        // The read must show that change, or one that had not returned when that one began. A change that failed
+        // before the last recovery has been retried.
         let is_shown = |change: &PendingChange| found == (change.change == Change::Put).then_some(&change.value[..]);
-        let is_fresh = changes().any(|record| record.applied_us >= latest.began_us && is_shown(&record.started));
+        let may_be_later = |record: &ChangeRecord| {
+            record.applied_us >= latest.began_us && record.started.began_us + NOTICE_US >= from_us
+        };
+        let is_fresh = changes().any(|record| may_be_later(record) && is_shown(&record.started));
 
         (!is_fresh).then(|| Violation {
             invariant: "S6",

@@ -20,7 +20,7 @@ use dcc_remote::background::{EARLY_HEARTBEAT, heartbeat_pause};
 use dcc_remote::client::Client;
 use dcc_remote::client::edits::NoDictionaries;
 
-/// Where the end of the faults is planned, computations end this long after it, and every call must succeed from then on.
+/// Every call must succeed from this long after a fault.
 pub(super) const RECOVERY_US: u64 = 2_000_000;
 
 /// The result of reading one key.
@@ -72,6 +72,14 @@ pub(super) trait CallObserver: ServerSet {
 
     fn check_read(process: &Process<Self>, span: Span, key: Key<'_>, seen: &ReadResult);
 
+    /// The journal has delivered a failed delete, for which a framework's backend has waited.
+    fn confirm_change(_network: &mut Network<Self>, _number: u64) {}
+
+    /// A hit of a result has shown this row of `key`.
+    fn check_nested_read(process: &Process<Self>, span: Span, key: Key<'_>, seen: &ReadResult) {
+        Self::check_read(process, span, key, seen);
+    }
+
     /// A read of these keys from the servers has ended.
     fn check_duration(_network: &mut Network<Self>, _span: Span, _keys: &[&[u8]]) {}
 
@@ -92,6 +100,12 @@ pub(super) trait CallObserver: ServerSet {
 
     /// Whether nothing has happened so far that may lose a write.
     fn is_undisturbed(network: &Network<Self>) -> bool;
+
+    /// The time from which no write of a key can have been lost or hidden: 0 without a fault, and in the future until the
+    /// clients have recovered from the last one. S3 to S6 judge the calls that began from then on.
+    fn undisturbed_from_us(network: &Network<Self>, _key: &[u8]) -> u64 {
+        if Self::is_undisturbed(network) { 0 } else { u64::MAX }
+    }
 }
 
 /// What the tasks of one client share.
@@ -129,10 +143,9 @@ impl<S: CallObserver> Process<S> {
         }
     }
 
-    /// Lets a computation take its time, which ends with the recovery after the last fault at the latest.
+    /// Lets a computation take its time, which ends with the run's calls at the latest.
     pub(super) async fn compute_for(&self, compute_us: u64) {
-        let recovered_us = self.network.borrow().faults_end_us.saturating_add(RECOVERY_US);
-        let left_us = recovered_us.saturating_sub(self.now_us());
+        let left_us = self.network.borrow().calls_end_us.saturating_sub(self.now_us());
         self.backend().transport().wait(compute_us.min(left_us), || false).await;
     }
 
@@ -198,7 +211,7 @@ impl<S: CallObserver> Process<S> {
 
         let mut network = self.network.borrow_mut();
         network.counts.refused += u64::from(ended.result.is_err());
-        network.common_oracle.end_change(started, client_ms);
+        network.common_oracle.end_change(started, client_ms, span.ended_us);
         if ended.result == Ok(true) {
             network.common_oracle.fresh.note_applied(*number, span.ended_us);
         }

@@ -3,18 +3,20 @@
 use std::cell::RefCell;
 
 use super::fault::Fault;
-use super::nodes::{Nodes, server_at};
-use super::oracle::Oracle;
+use super::nodes::{Nodes, server_at, sorted_servers};
+use super::oracle::{Oracle, Read};
 use crate::Violation;
-use crate::servers::call::{Change, GENERATION_KEY, PendingChange, Span};
+use crate::servers::call::{PendingChange, Span};
 use crate::servers::model::Server;
 use crate::servers::network::{Message, Network, ServerSet, SimulatedTransport, TIMEOUT_US};
-use crate::servers::process::{CallObserver, ChangeResult, Process, ReadResult};
+use crate::servers::process::{CallObserver, ChangeResult, Process, RECOVERY_US, ReadResult};
 use dcc_core::model::hash::KeyHash;
 use dcc_core::model::key::Key;
 use dcc_core::model::version::Version;
+use dcc_remote::backend::Backend;
 use dcc_remote::fleet::Fleet;
-use dcc_remote::protocol::request::Response;
+use dcc_remote::protocol::member::RebalanceRole;
+use dcc_remote::protocol::request::{HintState, Request, Response};
 use dcc_remote::protocol::transport::TransportError;
 
 impl ServerSet for Nodes {
@@ -39,15 +41,40 @@ impl ServerSet for Nodes {
     }
 
     fn execute(network: &mut Network<Self>, message: Message) -> Result<Vec<Response>, TransportError> {
-        let now_us = network.events.now_us();
-        if now_us > message.sent_us + TIMEOUT_US {
-            network.oracle.get_mut().record_late_arrival(&message.requests, now_us);
-        }
+        network.oracle.borrow_mut().record_arrival(network, &message);
 
         let clock_us = network.clock_us();
-        let server = &mut network.nodes.all[message.connection.node];
-        let answer = |request| server.answer(request, clock_us);
-        Ok(message.requests.into_iter().map(answer).collect())
+        let node = message.connection.node;
+        let mut responses = Vec::with_capacity(message.requests.len());
+        for request in message.requests {
+            let hinted_key = if let Request::Hint(_, key) = &request {
+                Some(key.clone())
+            } else {
+                None
+            };
+            let response = network.nodes.all[node].answer(request, clock_us);
+            if let (Some(key), Response::Hint(HintState::Lost { since_ms })) = (hinted_key, &response) {
+                network
+                    .oracle
+                    .borrow_mut()
+                    .record_lost_hints(network, node, &key, *since_ms);
+            }
+            responses.push(response);
+        }
+
+        if let Some(Response::Heartbeat(heartbeat)) = responses.first()
+            && (!heartbeat.missed.is_empty() || heartbeat.synced_as.is_none_or(|(run, _)| run != heartbeat.run))
+            && !Self::is_undisturbed(network)
+        {
+            network.oracle.get_mut().disturbed_us = Some(network.events.now_us());
+        }
+        Ok(responses)
+    }
+
+    /// A lost message makes its server unreachable from the timeout until the next heartbeat.
+    fn observe_loss(network: &mut Network<Self>, client: usize, node: usize) {
+        let timed_out_us = network.events.now_us() + TIMEOUT_US;
+        network.oracle.get_mut().record_fault(client, node, timed_out_us);
     }
 
     fn violation(oracle: &Self::Oracle) -> Option<Violation> {
@@ -58,9 +85,37 @@ impl ServerSet for Nodes {
 /// The servers that own a key, as a client sees it.
 pub(super) fn owners(process: &Process<Nodes>, key: &[u8]) -> Vec<usize> {
     let view = process.backend().view();
-    view.owners(KeyHash::of(key))
-        .filter_map(|id| server_at(view.topology.address(id)?))
-        .collect()
+    sorted_servers(&view.topology, view.owners(KeyHash::of(key)))
+}
+
+/// A key's [`owners`], without those that are only receiving the key from a rebalance.
+fn present_owners(process: &Process<Nodes>, key: &[u8]) -> Vec<usize> {
+    let view = process.backend().view();
+    let members = view.topology.members.iter();
+    let present = members.filter(|member| member.role != RebalanceRole::Joins).count();
+    let replicas = present.min(view.topology.replicas.into());
+    sorted_servers(&view.topology, view.owners(KeyHash::of(key)).take(replicas))
+}
+
+fn judge_read(process: &Process<Nodes>, span: Span, key: Key<'_>, seen: &ReadResult, generation_owners: &[usize]) {
+    let network = &mut *process.network.borrow_mut();
+    let mut oracle = network.oracle.borrow_mut();
+    let read = Read {
+        network,
+        span,
+        generation_owners,
+        key: key.bytes(),
+        owners: &present_owners(process, key.bytes()),
+    };
+
+    oracle.note_complete_writes(network, key.bytes());
+    match seen {
+        ReadResult::Hit { version, value } => oracle.check_hit(&read, *version, value),
+        _ => oracle.check_miss(&read),
+    }
+    if let Some(is_excused) = oracle.excuses_previous_value(&read) {
+        network.counts.add_read_at_risk(is_excused);
+    }
 }
 
 impl CallObserver for Nodes {
@@ -81,37 +136,17 @@ impl CallObserver for Nodes {
     fn end_change(process: &Process<Self>, started: &PendingChange, ended: &ChangeResult) {
         let network = process.network.borrow();
         let mut oracle = network.oracle.borrow_mut();
-
-        match (&started.key, &ended.result, ended.version) {
-            (None, Ok(_), _) => oracle.acknowledge_clear(&network, started.began_us),
-            (Some(key), Ok(true), Some(version)) if started.change == Change::Fill => {
-                oracle.acknowledge(&network, key, &owners(process, key), None, version, None);
-            }
-            (Some(key), Ok(true), Some(version)) => {
-                let owners = owners(process, key);
-                let has_reached_all = usize::from(ended.reached) >= owners.len();
-                let began_us = has_reached_all.then_some(started.began_us);
-                oracle.acknowledge(&network, key, &owners, Some(&started.value), version, began_us);
-            }
-            (Some(key), Err(_), Some(version)) if started.change == Change::Remove || key == GENERATION_KEY => {
-                oracle.record_failure(key, version)
-            }
-            (Some(key), Err(_), Some(version)) if started.change == Change::Put => {
-                oracle.record_failed_put(&network, key, version)
-            }
-            _ => {}
-        }
+        let targets = started.key.as_ref().map(|key| owners(process, key));
+        oracle.end_change(&network, started, ended, &targets.unwrap_or_default());
     }
 
     fn check_read(process: &Process<Self>, span: Span, key: Key<'_>, seen: &ReadResult) {
-        let ReadResult::Hit { version, value } = seen else {
-            return;
-        };
+        judge_read(process, span, key, seen, &[]);
+    }
 
-        let owners = owners(process, key.bytes());
-        let network = process.network.borrow();
-        let mut oracle = network.oracle.borrow_mut();
-        oracle.check_hit(&network, span, key.bytes(), &owners, *version, value);
+    fn check_nested_read(process: &Process<Self>, span: Span, key: Key<'_>, seen: &ReadResult) {
+        let generation_key = process.backend().generation_key(key);
+        judge_read(process, span, key, seen, &owners(process, &generation_key));
     }
 
     fn version_after_refills(network: &Network<Self>, key: &[u8], version: Version) -> Version {
@@ -119,7 +154,30 @@ impl CallObserver for Nodes {
     }
 
     fn is_undisturbed(network: &Network<Self>) -> bool {
+        network.oracle.borrow().disturbed_us.is_none() && network.last_loss_us.is_none()
+    }
+
+    fn undisturbed_from_us(network: &Network<Self>, _: &[u8]) -> u64 {
+        if Self::is_undisturbed(network) {
+            return 0;
+        }
+
         let oracle = network.oracle.borrow();
-        network.counts.faults == 0 && network.last_loss_us.is_none() && oracle.membership_changed_us == 0
+        let is_faulty = |(node, server): (usize, &Server)| !server.is_up || server.is_full || network.slow_us(node) > 0;
+        let is_changing = oracle
+            .membership
+            .as_ref()
+            .is_none_or(|(topology, _)| topology.is_rebalancing());
+        if is_changing || !network.partitions.is_empty() || network.nodes.all.iter().enumerate().any(is_faulty) {
+            return u64::MAX;
+        }
+
+        let ends_us = oracle
+            .frozen_us
+            .values()
+            .copied()
+            .chain(oracle.disturbed_us)
+            .chain(network.last_loss_us);
+        ends_us.fold(oracle.membership_changed_us, u64::max) + network.loss.late_us_max + RECOVERY_US
     }
 }
