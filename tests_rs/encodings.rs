@@ -287,7 +287,7 @@ fn fills_match_the_model_in_every_encoding() {
             let Some(Response::Edited(claimed)) = both.send(&begin).pop() else {
                 panic!("a claim is an edit")
             };
-            let guard = claimed.record.map(|record| record.header);
+            let fence = claimed.record.map(|record| record.header);
             if steps.chance.permille(250) {
                 // The renewal may take a separate lease.
                 both.send(&[steps.change(), steps.claim(1, 100_000)]);
@@ -295,7 +295,7 @@ fn fills_match_the_model_in_every_encoding() {
             steps.advance();
             let end = vec![
                 Request::Put(PutRequest {
-                    guard,
+                    fence,
                     ..steps.put(Condition::Always)
                 }),
                 steps.claim(1, 0),
@@ -304,8 +304,8 @@ fn fills_match_the_model_in_every_encoding() {
             let after = [steps.claim(2, 0), steps.claim(3, 100_000), steps.claim(3, 0)];
             let (result, scripts) = bench.send(end);
             bench.both.send(&after);
-            let is_new_key = guard.is_some_and(|guard| guard.is_placeholder());
-            stored_with[scripts as usize] += u32::from(is_new_key && result == Some(PutResult::Before(guard)));
+            let is_new_key = fence.is_some_and(|fence| fence.is_placeholder());
+            stored_with[scripts as usize] += u32::from(is_new_key && result == Some(PutResult::Before(fence)));
         }
         let usual = usize::from(!bench.plain.facts().expect("it is connected").has_set_if_equal());
         assert!(

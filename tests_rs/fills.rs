@@ -1,4 +1,4 @@
-//! The leases and guards of a deployment's fills, step by step on a modelled server.
+//! The leases and fences of a deployment's fills, step by step on a modelled server.
 
 use distributed_consistent_cache::Config;
 use distributed_consistent_cache::model::lifetime::Lifetime;

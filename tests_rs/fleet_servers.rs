@@ -185,7 +185,7 @@ fn ask(chance: &mut Rng) -> Request<'static> {
                 record,
                 server_ttl_ms: None,
                 only,
-                guard: None,
+                fence: None,
                 deadline_us: None,
                 removes_current: header.is_remove()
                     && only == Condition::Always
@@ -475,7 +475,7 @@ fn scripts_match_their_model_even_with_large_numbers() {
                 let key = put.key.clone();
                 let held = put.record.header;
                 let mut fill = PutRequest {
-                    guard: Some(held),
+                    fence: Some(held),
                     only: Condition::Always,
                     ..put.clone()
                 };
@@ -485,7 +485,7 @@ fn scripts_match_their_model_even_with_large_numbers() {
                 let placeholder = Header::placeholder(chance.bits(), chance.below(1 << 48));
                 requests.push(match chance.below(6) {
                     4 | 5 => claim(key.into_owned(), placeholder, fill.cleared, &mut chance),
-                    0 => Request::Guard(key, placeholder, fill.cleared),
+                    0 => Request::Fence(key, placeholder, fill.cleared),
                     1 if chance.permille(100) => Request::Put(fill),
                     _ => Request::Renew {
                         key,

@@ -134,7 +134,7 @@ impl SelectedBackend {
     /// Whether the servers hold a cache with this prefix.
     pub(super) fn exists(&self) -> bool {
         if self.is_fleet() {
-            self.fleet.roster().epoch > 0
+            self.fleet.roster().revision > 0
         } else {
             self.deployment.has_metadata()
         }

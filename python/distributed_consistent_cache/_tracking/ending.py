@@ -20,7 +20,7 @@ from .._operations import single_trip
 from .._runtime.threads import log_raised
 from .._transactions import history, view
 from .._transactions.changes import Applied, Changes, Clear, Put, Step
-from .._transactions.history import Event, Guard
+from .._transactions.history import Cutoffs, Event
 from .._transactions.state import Outcome, Transaction, suspended
 
 if TYPE_CHECKING:
@@ -167,7 +167,7 @@ class Ending:
         await history.put_unless_lost(
             driver,
             key,
-            Guard(deletes_after=max(commit_timestamp, self._cleared_at), commits_after=commit_timestamp),
+            Cutoffs(deletes_after=max(commit_timestamp, self._cleared_at), commits_after=commit_timestamp),
             lambda expected: driver.compare_and_put(key, value, expected, ttl, None),
             lambda: driver.put(key, value, None, ttl),
         )

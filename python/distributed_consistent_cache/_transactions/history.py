@@ -97,14 +97,14 @@ def _lock_history_keys(key: str) -> list[str]:
     return [key, added, overflow, deleted, *_GuardOps.overflow_records(deleted)]
 
 
-class Guard(NamedTuple):
+class Cutoffs(NamedTuple):
     """What a put loses to."""
 
     deletes_after: int
     commits_after: float = math.inf
 
 
-async def expected_timestamp(driver: Driver, key: str, guard: Guard) -> int | None:
+async def expected_timestamp(driver: Driver, key: str, cutoffs: Cutoffs) -> int | None:
     """Return what a compare-and-swap must expect to replace the key's entry, or None if the put has lost."""
     records = [record_key(event, key) for event in (Event.DELETED, Event.COMMITTED)]
     history = await driver.native(_GuardOps.last_writes, [key, *records])
@@ -112,35 +112,35 @@ async def expected_timestamp(driver: Driver, key: str, guard: Guard) -> int | No
 
     # A cache that is not tracked leaves only the key's own tombstone.
     deletes = (history.cleared, deleted.timestamp, last.timestamp if last.is_remove else -1)
-    is_deleted = any(happened_after(driver.cache, delete, guard.deletes_after) for delete in deletes)
-    if is_deleted or happened_after(driver.cache, committed.timestamp, guard.commits_after):
+    is_deleted = any(happened_after(driver.cache, delete, cutoffs.deletes_after) for delete in deletes)
+    if is_deleted or happened_after(driver.cache, committed.timestamp, cutoffs.commits_after):
         return None
-    return max(guard.deletes_after, last.timestamp + last.is_remove)
+    return max(cutoffs.deletes_after, last.timestamp + last.is_remove)
 
 
 async def put_unless_lost(
     driver: Driver,
     key: str,
-    guard: Guard,
+    cutoffs: Cutoffs,
     swap: Callable[[int], Awaitable[bool]],
     put: Callable[[], Awaitable[Any]],
 ) -> bool:
-    """Store a value over any other, unless it loses by `guard`. Returns whether it was stored.
+    """Store a value over any other, unless it loses by `cutoffs`. Returns whether it was stored.
 
     swap: stores it if the key has no write after a timestamp. put: stores it without a condition.
     """
-    expected: int | None = guard.deletes_after
+    expected: int | None = cutoffs.deletes_after
     # Without a server, `put` fails too, and then behaves as on a cache that is not tracked. After any other error the
     # value may have arrived, and the retry of a failed put would remove it.
     with contextlib.suppress(NoLiveNodeError):
         if overrides(driver.cache, "put"):
-            return await expected_timestamp(driver, key, guard) is not None and bool(await put())
+            return await expected_timestamp(driver, key, cutoffs) is not None and bool(await put())
         for _ in range(_TRIES_MAX):
             # `put` replaces an entry from the future, or warns of it.
             if expected is None or is_far_ahead(driver.cache, expected):
                 break
             if await swap(expected):
                 return True
-            expected = await expected_timestamp(driver, key, guard)
+            expected = await expected_timestamp(driver, key, cutoffs)
 
     return expected is not None and bool(await put())

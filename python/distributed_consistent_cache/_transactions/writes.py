@@ -23,7 +23,7 @@ from .._base.serialized import original
 from .._core import CacheError, _FillOps, _GuardOps, _seconds
 from . import history, own_calls, view
 from .changes import Applied
-from .history import Event, Guard
+from .history import Cutoffs, Event
 from .state import has_written, is_tracking, open_for, suspended
 
 if TYPE_CHECKING:
@@ -77,7 +77,7 @@ async def put(
             is_stored = await history.put_unless_lost(
                 driver,
                 key,
-                Guard(since),
+                Cutoffs(since),
                 lambda expected: driver.compare_and_put(key, value, expected, ttl, write_quorum),
                 native_put,
             )
@@ -97,7 +97,7 @@ async def put(
 
 async def _is_deleted(driver: Driver, key: str, since: int) -> bool:
     with contextlib.suppress(CacheError):
-        return await history.expected_timestamp(driver, key, Guard(since)) is None
+        return await history.expected_timestamp(driver, key, Cutoffs(since)) is None
     return False
 
 

@@ -15,16 +15,16 @@ use dcc_core::system::lock::{Mutex, RawLock, raw};
 /// A lease is renewed this often, so that two renewals may fail.
 const RENEW_EVERY_US: u64 = FILL_LEASE_MS * 1000 / 4;
 
-/// A computation that hangs keeps other processes waiting for at most this long. Its guard is still renewed.
+/// A computation that hangs keeps other processes waiting for at most this long. Its fence is still renewed.
 pub(crate) const EXCLUSIVE_US_MAX: u64 = 600_000_000;
 
-/// The most leases that one tick renews, so that a huge batch does not hold up heartbeats. The guards of half a million
+/// The most leases that one tick renews, so that a huge batch does not hold up heartbeats. The fences of half a million
 /// fills are still renewed before they expire.
 const RENEWALS_MAX: usize = 10_000;
 
 /// The header that a key had on each of its servers when a fill began. The fill is stored only if they are unchanged. A
 /// put, a remove and an eviction all change them.
-pub type Guard = SmallVec<[(NodeId, Header); 2]>;
+pub type Fence = SmallVec<[(NodeId, Header); 2]>;
 
 /// A longer TTL for a generation key.
 #[derive(Clone, Debug)]
@@ -70,18 +70,18 @@ pub struct LeaseRequest<'a> {
     pub holder: u64,
     /// The lease's duration. 0 releases it.
     pub ms: u64,
-    /// Also takes a [`Guard`].
-    pub guards: bool,
+    /// Also takes a [`Fence`].
+    pub fences: bool,
 }
 
 impl<'a> LeaseRequest<'a> {
-    /// Takes the lease and the guard of a fill.
+    /// Takes the lease and the fence of a fill.
     pub(crate) const fn for_fill(key: Key<'a>, holder: u64) -> Self {
         Self {
             key,
             holder,
             ms: FILL_LEASE_MS,
-            guards: true,
+            fences: true,
         }
     }
 
@@ -91,7 +91,7 @@ impl<'a> LeaseRequest<'a> {
             key,
             holder,
             ms: 0,
-            guards: false,
+            fences: false,
         }
     }
 }
@@ -101,7 +101,7 @@ pub(crate) struct DueLease {
     key: Box<[u8]>,
     holder: u64,
     ms: u64,
-    guards: bool,
+    fences: bool,
 }
 
 impl DueLease {
@@ -110,7 +110,7 @@ impl DueLease {
             key: Key::new(&self.key).ok()?,
             holder: self.holder,
             ms: self.ms,
-            guards: self.guards,
+            fences: self.fences,
         })
     }
 }
@@ -123,7 +123,7 @@ pub struct LeaseOutcome {
     /// The key's newest header, read after the lease.
     pub held: Option<Header>,
     /// Empty if it was not asked for, or if no server answered.
-    pub guard: Guard,
+    pub fence: Fence,
 }
 
 struct HeldLease {
@@ -138,7 +138,7 @@ struct HeldLease {
 pub(crate) struct Leases(Mutex<BTreeMap<u64, HeldLease>>);
 
 impl Leases {
-    /// Starts renewing a lease. After `exclusive_us`, only its guard is renewed.
+    /// Starts renewing a lease. After `exclusive_us`, only its fence is renewed.
     pub(crate) fn insert(&self, holder: u64, key: &[u8], now_us: u64, exclusive_us: u64) {
         let lease = HeldLease {
             key: key.into(),
@@ -190,7 +190,7 @@ impl Leases {
                     key: leases.remove(&holder)?.key,
                     holder,
                     ms: 0,
-                    guards: false,
+                    fences: false,
                 });
             }
 
@@ -200,7 +200,7 @@ impl Leases {
                 key: lease.key.clone(),
                 holder,
                 ms: if is_exclusive { FILL_LEASE_MS } else { 0 },
-                guards: true,
+                fences: true,
             })
         };
         due.into_iter().filter_map(take).collect()

@@ -184,7 +184,7 @@ pub trait Backend {
     /// Replaces headers without sending the values. Returns for each whether every replica did so.
     fn renew(&self, renewals: &[Renewal<'_>]) -> impl Future<Output = Vec<bool>>;
 
-    /// Reads keys, and takes a lease and a guard if its key has no value. `None` if no server ran that script.
+    /// Reads keys, and takes a lease and a fence if its key has no value. `None` if no server ran that script.
     fn read_and_claim(
         &self,
         _keys: &[Key<'_>],
@@ -330,19 +330,19 @@ pub trait Backend {
         Header::placeholder(token, written_ms)
     }
 
-    /// The request that reads a key's header for a lease. With `guards`, it stores a placeholder if the key has no
+    /// The request that reads a key's header for a lease. With `fences`, it stores a placeholder if the key has no
     /// record.
-    fn header_request<'a>(&self, key: Key<'a>, guards: bool, token: u64) -> Request<'a> {
+    fn header_request<'a>(&self, key: Key<'a>, fences: bool, token: u64) -> Request<'a> {
         let key = key.bytes().into();
         let cleared = self.last_clear();
-        if guards {
-            Request::Guard(key, self.placeholder(token, cleared), cleared)
+        if fences {
+            Request::Fence(key, self.placeholder(token, cleared), cleared)
         } else {
             Request::Head(key)
         }
     }
 
-    /// The write time of a tombstone that is sent again. It differs from the first one's, which can be the guard of a
+    /// The write time of a tombstone that is sent again. It differs from the first one's, which can be the fence of a
     /// fill that an evicted write has cancelled.
     fn repeated_tombstone_ms(&self) -> u64 {
         let now_ms = self.now_ms();

@@ -1,6 +1,6 @@
 //! The arguments and results of a backend's operations.
 
-use super::leases::{Guard, TtlExtension};
+use super::leases::{Fence, TtlExtension};
 use super::write_kind::{WriteKind, WriteRules};
 use crate::protocol::member::State;
 use crate::protocol::record::{ForeignData, Header, Record};
@@ -165,8 +165,8 @@ pub struct WriteOptions {
     pub since_ms: Option<u64>,
     /// The earliest write time, unless there is a `since_ms`.
     pub earliest_ms: u64,
-    /// For fills, the guard of each write. Otherwise empty.
-    pub guards: Vec<Guard>,
+    /// For fills, the fence of each write. Otherwise empty.
+    pub fences: Vec<Fence>,
     /// For fills, the holder of each write's lease. Needs
     /// [`Backend::decides_on_server`](super::Backend::decides_on_server).
     pub releases: Vec<u64>,

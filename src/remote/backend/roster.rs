@@ -11,7 +11,7 @@ use dcc_core::model::node_set::NodeSet;
 #[derive(Clone, Debug)]
 pub struct Roster {
     /// Grows with each change of the topology. 0 until the topology is known.
-    pub epoch: u32,
+    pub revision: u32,
     /// How many servers the client writes each entry to.
     pub replicas: u8,
     /// The number of partitions.

@@ -12,7 +12,7 @@
 use std::sync::Arc;
 
 use super::Client;
-use crate::backend::leases::{DueLease, EXCLUSIVE_US_MAX, Guard, LeaseOutcome, LeaseRequest, TtlExtension};
+use crate::backend::leases::{DueLease, EXCLUSIVE_US_MAX, Fence, LeaseOutcome, LeaseRequest, TtlExtension};
 use crate::backend::tombstones::RECORDED_TOMBSTONE_MS;
 use crate::backend::{Backend, Replica, Shared, WriteKind, WriteOptions, WriteOutcome};
 use crate::protocol::record::Record;
@@ -40,7 +40,7 @@ pub struct Fill {
     key: Vec<u8>,
     ticket: LeaseTicket,
     /// Empty if no server answered. The value cannot be stored then.
-    guard: Guard,
+    fence: Fence,
     extensions: Vec<TtlExtension>,
 }
 
@@ -121,7 +121,7 @@ impl<B: Backend> Client<B> {
 
         let may_be_granted = leased
             .as_ref()
-            .is_none_or(|leased| !leased.is_taken && !leased.guard.is_empty());
+            .is_none_or(|leased| !leased.is_taken && !leased.fence.is_empty());
         if may_be_granted {
             // From here on, dropping the ticket releases the lease. Without a reply, the server may have granted it
             // too.
@@ -138,8 +138,8 @@ impl<B: Backend> Client<B> {
             return Ok(Some((None, None)));
         }
 
-        // A guard from before a clear that the client has only now learned of is useless.
-        if leased.guard.is_empty() || backend.last_clear() != cleared {
+        // A fence from before a clear that the client has only now learned of is useless.
+        if leased.fence.is_empty() || backend.last_clear() != cleared {
             self.release_leases(&[(key, holder)]).await;
             return Ok(Some((None, None)));
         }
@@ -155,7 +155,7 @@ impl<B: Backend> Client<B> {
     }
 
     /// Begins fills whose leases end with the first renewal after `exclusive_us`. With 0 they take no lease. Their
-    /// guards last until they end.
+    /// fences last until they end.
     ///
     /// # Errors
     /// [`Error::Closed`].
@@ -184,7 +184,7 @@ impl<B: Backend> Client<B> {
         let cleared = backend.last_clear();
         let mut outcomes = backend.lease(&requests).await;
         if backend.last_clear() != cleared {
-            // The guards are from before a clear that the client has only now learned of. A fill that gets a
+            // The fences are from before a clear that the client has only now learned of. A fill that gets a
             // placeholder instead must hold no separate lease, because it will not release one.
             let releases: Vec<_> = requests
                 .iter()
@@ -225,7 +225,7 @@ impl<B: Backend> Client<B> {
             start,
             key: key.bytes().to_vec(),
             ticket,
-            guard: leased.guard,
+            fence: leased.fence,
             extensions: Vec::new(),
         }
     }
@@ -279,7 +279,7 @@ impl<B: Backend> Client<B> {
             let writes: Vec<_> = ready.iter().map(|write| write.packed.write()).collect();
             let extensions = fills.iter().flat_map(|(fill, _)| &fill.extensions);
             let options = WriteOptions {
-                guards: ready.iter().map(|write| write.fill.guard.clone()).collect(),
+                fences: ready.iter().map(|write| write.fill.fence.clone()).collect(),
                 releases: ready.iter().map(|write| write.fill.ticket.holder).collect(),
                 extensions: extensions.cloned().collect(),
                 ..WriteOptions::of(WriteKind::Fill)
@@ -320,16 +320,16 @@ impl<B: Backend> Client<B> {
             let age_ms = (fill.start.timestamp.get() - as_of.get()) / 1000;
 
             let is_before_clock_step = fill
-                .guard
+                .fence
                 .iter()
                 .any(|(_, held)| self.backend.is_ahead(held.version.timestamp));
-            let has_placeholder = fill.guard.iter().any(|(_, held)| held.is_placeholder());
+            let has_placeholder = fill.fence.iter().any(|(_, held)| held.is_placeholder());
 
             if is_deployment && is_before_clock_step {
-                fill.guard.clear();
+                fill.fence.clear();
             } else if has_placeholder || is_deployment && age_ms > RECORDED_TOMBSTONE_MS / 2 {
                 keys.push(Key::stored(&fill.key));
-                unchecked.push((as_of, &mut fill.guard));
+                unchecked.push((as_of, &mut fill.fence));
             }
         }
         if keys.is_empty() {
@@ -338,10 +338,10 @@ impl<B: Backend> Client<B> {
 
         if !is_deployment {
             // Within the budget, a fleet's tombstones outlive its delete records.
-            for ((as_of, guard), replicas) in unchecked.into_iter().zip(self.inspect_overflow_records(&keys).await) {
+            for ((as_of, fence), replicas) in unchecked.into_iter().zip(self.inspect_overflow_records(&keys).await) {
                 let is_later = Replica::newest(&replicas).is_some_and(|record| record.version.timestamp >= as_of);
                 if is_later || replicas.iter().all(Replica::is_unknown) {
-                    guard.clear();
+                    fence.clear();
                 }
             }
             return;
@@ -351,9 +351,9 @@ impl<B: Backend> Client<B> {
             .await
             .unwrap_or_default()
             .into_iter();
-        for (as_of, guard) in unchecked {
+        for (as_of, fence) in unchecked {
             if found.next().is_none_or(|history| history.beats(as_of, false)) {
-                guard.clear();
+                fence.clear();
             }
         }
     }
@@ -369,7 +369,7 @@ impl<B: Backend> Client<B> {
         Ok(packed)
     }
 
-    /// Stores values whose guards hold, and releases their leases: in one round trip where the backend can do that.
+    /// Stores values whose fences hold, and releases their leases: in one round trip where the backend can do that.
     async fn store_and_release(
         &self,
         writes: &[Write<'_>],
@@ -384,11 +384,11 @@ impl<B: Backend> Client<B> {
         }
 
         self.extend_ttls(options.extensions).await;
-        let only_guards = WriteOptions {
-            guards: options.guards,
+        let only_fences = WriteOptions {
+            fences: options.fences,
             ..WriteOptions::of(WriteKind::Fill)
         };
-        let stored = self.write_many(writes, &only_guards).await;
+        let stored = self.write_many(writes, &only_fences).await;
 
         let leases: Vec<_> = writes.iter().map(|write| write.key).zip(options.releases).collect();
         self.release_leases(&leases).await;
@@ -408,7 +408,7 @@ impl<B: Backend> Client<B> {
         }
     }
 
-    /// Renews the leases and guards of long computations, and releases abandoned leases.
+    /// Renews the leases and fences of long computations, and releases abandoned leases.
     pub(crate) async fn renew_fills(&self) {
         let leases = &self.backend.shared().leases;
         let due = leases.take_due(self.backend.now_us());
@@ -426,7 +426,7 @@ impl<B: Backend> Client<B> {
         }
     }
 
-    /// Takes a key's lease for `ms` milliseconds without a guard, and does not renew it; 0 releases it. Returns whether
+    /// Takes a key's lease for `ms` milliseconds without a fence, and does not renew it; 0 releases it. Returns whether
     /// `holder` may compute the value, and the current value's TTL in the form of [`FillStart::remaining_ttl`].
     ///
     /// The lease saves work and is not a lock: after a partition or an eviction two holders compute.
@@ -440,7 +440,7 @@ impl<B: Backend> Client<B> {
             key,
             holder,
             ms,
-            guards: false,
+            fences: false,
         };
         let leased = self.backend.lease(&[request]).await.pop().unwrap_or_default();
         Ok((!leased.is_taken, self.remaining_ttl_of(key, &leased)))

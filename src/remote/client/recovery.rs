@@ -489,7 +489,7 @@ impl<B: Backend> Client<B> {
     }
 }
 
-/// Whether any replica may hold a record from before an invalidation, or the guard of a fill.
+/// Whether any replica may hold a record from before an invalidation, or the fence of a fill.
 fn may_hold_older(invalidation: Invalidation, replicas: &[Replica]) -> bool {
     let is_current = |held: Header| match invalidation {
         Invalidation::Remove(timestamp) => held.version >= Version::remove(timestamp),

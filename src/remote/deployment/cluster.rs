@@ -198,7 +198,9 @@ impl<T: Transport> Deployment<T> {
             .iter()
             .filter_map(|&report| Some((report, &**report.slots.as_ref()?)))
             .collect();
-        views.sort_by_key(|(report, _)| std::cmp::Reverse((report.is_serving(), report.info.map(|info| info.epoch))));
+        views.sort_by_key(|(report, _)| {
+            std::cmp::Reverse((report.is_serving(), report.info.map(|info| info.config_epoch)))
+        });
         if !views.is_empty() {
             self.merge_views(layout, &views);
         }
@@ -284,7 +286,7 @@ impl<T: Transport> Deployment<T> {
             let view = NodeView {
                 node: Arc::clone(&report.address),
                 is_serving: report.is_serving(),
-                epoch: report.info.map_or(0, |info| info.epoch),
+                config_epoch: report.info.map_or(0, |info| info.config_epoch),
                 map: SlotMap::new(ranges.collect()),
             };
             let (map, owners) = merged.merged(&view, owner_state);

@@ -53,7 +53,7 @@ impl<T: Transport> Deployment<T> {
             slot: Some(self.partition_of(lease.key)),
             holder: lease.holder,
             ms: lease.ms,
-            placeholder: lease.guards.then(|| self.placeholder(self.transport.ticket(), cleared)),
+            placeholder: lease.fences.then(|| self.placeholder(self.transport.ticket(), cleared)),
             is_only_for_miss,
         };
         self.edit(lease.key, cleared, Change::Claim(claim))
@@ -65,18 +65,18 @@ impl<T: Transport> Deployment<T> {
             Ok(Response::Head(header)) => (false, *header),
             _ => (false, None),
         };
-        let guard = header.filter(|_| lease.guards).map(|header| (reply.server, header));
+        let fence = header.filter(|_| lease.fences).map(|header| (reply.server, header));
 
         LeaseOutcome {
             is_taken,
             held: header.filter(|header| !header.is_placeholder() && !header.is_cleared_by(self.last_clear())),
-            guard: guard.into_iter().collect(),
+            fence: fence.into_iter().collect(),
         }
     }
 
     pub(super) async fn lease_keys(&self, leases: &[LeaseRequest<'_>]) -> Vec<LeaseOutcome> {
-        // A lease without a guard is a lock of any duration, which leaves the key alone.
-        let is_lock = |lease: &LeaseRequest<'_>| !lease.guards && lease.ms > 0;
+        // A lease without a fence is a lock of any duration, which leaves the key alone.
+        let is_lock = |lease: &LeaseRequest<'_>| !lease.fences && lease.ms > 0;
         let mut requests = Vec::with_capacity(leases.len());
         for &lease in leases {
             if is_lock(&lease) {
@@ -93,7 +93,7 @@ impl<T: Transport> Deployment<T> {
             }
         }
 
-        let mode = if leases.iter().any(|lease| lease.guards) {
+        let mode = if leases.iter().any(|lease| lease.fences) {
             RouteMode::ReadsClear
         } else {
             RouteMode::Plain
@@ -111,7 +111,7 @@ impl<T: Transport> Deployment<T> {
         leases.iter().map(leased).map(Option::unwrap_or_default).collect()
     }
 
-    /// Reads keys, and takes a lease and a guard if its key has no value. `None` if the server did not run that script.
+    /// Reads keys, and takes a lease and a fence if its key has no value. `None` if the server did not run that script.
     pub(super) async fn claim_after_reads(
         &self,
         keys: &[Key<'_>],

@@ -134,7 +134,7 @@ impl Layout {
         if chosen.is_empty() && reports.iter().all(|report| report.slots.is_none()) {
             let rank = |hint: &&MapHint| {
                 let report = &reports[hint.report];
-                (report.is_serving(), report.info.map(|info| info.epoch))
+                (report.is_serving(), report.info.map(|info| info.config_epoch))
             };
             chosen.extend(others.iter().max_by_key(rank));
             return (chosen, others.len() > 1);

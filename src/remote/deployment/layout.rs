@@ -121,7 +121,7 @@ pub(super) struct Layout {
     /// How many servers the single server's membership record lists. 0 if it has none.
     pub(super) listed_members: usize,
     /// Grows whenever a primary is added or removed.
-    pub(super) epoch: u32,
+    pub(super) revision: u32,
     /// The last `since` that was given to a primary.
     generation: u32,
 }
@@ -160,20 +160,28 @@ impl Layout {
             .primaries
             .iter()
             .filter(|other| other.id() != primary.id() && other.state == State::Live);
-        let epochs = || others.clone().filter_map(|other| other.info).map(|info| info.epoch);
-        primary
-            .info
-            .is_some_and(|own| 2 * epochs().filter(|&epoch| epoch > own.epoch).count() > epochs().count())
+        let config_epochs = || {
+            others
+                .clone()
+                .filter_map(|other| other.info)
+                .map(|info| info.config_epoch)
+        };
+        primary.info.is_some_and(|own| {
+            2 * config_epochs()
+                .filter(|&config_epoch| config_epoch > own.config_epoch)
+                .count()
+                > config_epochs().count()
+        })
     }
 
     /// How far a primary's claim to its slots can be trusted.
     pub(super) fn owner_state(&self, primary: &Primary) -> OwnerState {
-        let epoch = primary.info.map_or(0, |info| info.epoch);
+        let config_epoch = primary.info.map_or(0, |info| info.config_epoch);
         match primary.state {
             State::Unheard => OwnerState::Unheard,
-            State::Live if primary.is_failing() || self.is_behind(primary) => OwnerState::Failing(epoch),
-            State::Live => OwnerState::Serving(epoch),
-            _ => OwnerState::Down(epoch),
+            State::Live if primary.is_failing() || self.is_behind(primary) => OwnerState::Failing(config_epoch),
+            State::Live => OwnerState::Serving(config_epoch),
+            _ => OwnerState::Down(config_epoch),
         }
     }
 
@@ -222,7 +230,7 @@ impl Layout {
 
         // The lowest free number is also the position that keeps the list sorted.
         self.primaries.insert(usize::from(id), primary);
-        self.epoch += 1;
+        self.revision += 1;
         Some(id)
     }
 
@@ -246,7 +254,7 @@ impl Layout {
     pub(super) fn retain(&mut self, keep: impl FnMut(&Primary) -> bool) {
         let before = self.primaries.len();
         self.primaries.retain(keep);
-        self.epoch += u32::from(self.primaries.len() < before);
+        self.revision += u32::from(self.primaries.len() < before);
         self.cluster.awaits_successor |= self.primaries.len() < before;
     }
 

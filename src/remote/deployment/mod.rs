@@ -176,7 +176,7 @@ impl<T: Transport> Deployment<T> {
         let mut layout = Layout::clone(&before);
         let result = change(&mut layout);
 
-        if layout.epoch != before.epoch || layout.contacts != before.contacts {
+        if layout.revision != before.revision || layout.contacts != before.contacts {
             self.transport.set_members(&layout.members());
         }
         self.layout.store(Arc::new(layout));
@@ -203,7 +203,7 @@ impl<T: Transport> Backend for Deployment<T> {
     fn roster(&self) -> Roster {
         let layout = self.layout.load();
         Roster {
-            epoch: layout.epoch,
+            revision: layout.revision,
             replicas: 1,
             partitions: SLOTS,
             tombstone_ms: self.config.tombstone_ms,

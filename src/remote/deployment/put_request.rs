@@ -27,12 +27,12 @@ impl PutRound<'_> {
 }
 
 impl<T: Transport> Deployment<T> {
-    /// The request for a write. A fill has a guard.
+    /// The request for a write. A fill has a fence.
     #[inline]
     pub(super) fn put_request<'a>(
         &self,
         write: Write<'a>,
-        guard: Option<Header>,
+        fence: Option<Header>,
         round: &PutRound<'_>,
     ) -> PutRequest<'a> {
         let PutRound {
@@ -55,7 +55,7 @@ impl<T: Transport> Deployment<T> {
         let server_ttl_ms = writes::server_ttl_ms(header, now_ms, tombstone_ms);
 
         // Only a write by the clock replaces a record from before the clock stepped back.
-        let by_clock = write.by_clock || guard.is_some_and(|guard| guard.is_before_clock_step(self.time_us()));
+        let by_clock = write.by_clock || fence.is_some_and(|fence| fence.is_before_clock_step(self.time_us()));
         let is_owner_slow = || {
             let owner = layout.primary(self.first_owner(write.key));
             owner.is_some_and(|owner| skew::is_slow(owner.clock.skew_us(self.shared.clock.ahead_us())))
@@ -71,7 +71,7 @@ impl<T: Transport> Deployment<T> {
             },
             server_ttl_ms,
             only: if is_copy { Condition::Copy } else { write.only },
-            guard,
+            fence,
             deadline_us: dependency::deadline_us(&write, || self.shared.clock.uncertainty_us()),
             removes_current: rules.removes_current(),
             by_clock: by_clock && !is_owner_slow(),

@@ -61,14 +61,14 @@ impl SentinelAnswer {
         let claim = match (&batch.reply, responses) {
             (Err(error), _) => Err(format!("{sentinel}: {error}")),
             (_, [state, Response::PrimaryAddress(Some(address)), ..]) => {
-                let (epoch, is_down) = if let Response::PrimaryEpoch { epoch, is_down } = *state {
-                    (epoch, is_down)
+                let (config_epoch, is_down) = if let Response::ConfigEpoch { config_epoch, is_down } = *state {
+                    (config_epoch, is_down)
                 } else {
                     (0, false)
                 };
                 Ok(NamedPrimary {
                     address: Arc::clone(address),
-                    epoch,
+                    config_epoch,
                     is_down,
                     votes: 1,
                 })
@@ -181,7 +181,7 @@ impl<T: Transport> Deployment<T> {
     ) -> Vec<SentinelAnswer> {
         // The epoch first: if a failover comes between the two, the old address must not get the new epoch.
         let mut requests = vec![
-            Request::PrimaryEpoch(Arc::clone(service)),
+            Request::ConfigEpoch(Arc::clone(service)),
             Request::PrimaryAddress(Arc::clone(service)),
         ];
         requests.extend(identifies.then_some(Request::Hello));
@@ -218,7 +218,7 @@ impl<T: Transport> Deployment<T> {
         let digest_of = |answers: &[SentinelAnswer]| {
             let claims = answers.iter().filter_map(|answer| answer.claim.as_ref().ok());
             claims.fold(1, |sum: u64, claim| {
-                sum.wrapping_add(point(&[digest(claim.address.as_bytes()), claim.epoch]))
+                sum.wrapping_add(point(&[digest(claim.address.as_bytes()), claim.config_epoch]))
             })
         };
         redial.duplicates.extend(take_duplicates(answers));

@@ -109,14 +109,14 @@ impl<Owner: Clone + PartialEq> SlotMap<Owner> {
                 (false, None) => false,
                 (false, Some(_)) => match owner_state(owner) {
                     OwnerState::Unheard => false,
-                    OwnerState::Serving(epoch) => {
-                        if view.is_serving && view.epoch >= epoch && !disputed.contains(owner) {
+                    OwnerState::Serving(config_epoch) => {
+                        if view.is_serving && view.config_epoch >= config_epoch && !disputed.contains(owner) {
                             disputed.push(owner.clone());
                         }
                         false
                     }
-                    OwnerState::Failing(epoch) => view.epoch >= epoch,
-                    OwnerState::Down(epoch) => view.is_serving || view.epoch >= epoch,
+                    OwnerState::Failing(config_epoch) => view.config_epoch >= config_epoch,
+                    OwnerState::Down(config_epoch) => view.is_serving || view.config_epoch >= config_epoch,
                 },
             };
             if is_accepted { named } else { current }
@@ -147,7 +147,7 @@ pub(super) struct NodeView<Owner> {
     pub(super) node: Owner,
     /// It does not say that the cluster is down.
     pub(super) is_serving: bool,
-    pub(super) epoch: u64,
+    pub(super) config_epoch: u64,
     pub(super) map: SlotMap<Owner>,
 }
 
@@ -159,11 +159,11 @@ mod tests {
         SlotMap::new(vec![(8192, SLOTS - 1, high), (0, 8191, low)])
     }
 
-    fn view(node: char, is_serving: bool, epoch: u64, map: &SlotMap<char>) -> NodeView<char> {
+    fn view(node: char, is_serving: bool, config_epoch: u64, map: &SlotMap<char>) -> NodeView<char> {
         NodeView {
             node,
             is_serving,
-            epoch,
+            config_epoch,
             map: map.clone(),
         }
     }

@@ -21,7 +21,7 @@ const OUTVOTED_MAX: usize = 16;
 pub(super) struct NamedPrimary {
     pub(super) address: Arc<str>,
     /// The highest epoch that one of them has for it.
-    pub(super) epoch: u64,
+    pub(super) config_epoch: u64,
     /// None of them can reach it.
     pub(super) is_down: bool,
     pub(super) votes: usize,
@@ -66,7 +66,7 @@ impl Ballot {
             match claims.iter_mut().find(|claim| claim.address == answer.address) {
                 Some(claim) => {
                     claim.votes += answer.votes;
-                    claim.epoch = claim.epoch.max(answer.epoch);
+                    claim.config_epoch = claim.config_epoch.max(answer.config_epoch);
                     claim.is_down &= answer.is_down;
                 }
                 None => claims.push(answer.clone()),
@@ -76,7 +76,7 @@ impl Ballot {
         let is_current = |claim: &NamedPrimary| claim.address == *current.address;
         claims.sort_by_key(|claim| {
             let is_in_use = is_current(claim) && current.is_live;
-            Reverse((claim.votes, is_in_use, claim.epoch, is_current(claim)))
+            Reverse((claim.votes, is_in_use, claim.config_epoch, is_current(claim)))
         });
         Self { claims, voters }
     }
@@ -127,12 +127,13 @@ impl Votes {
         let strongest = ballot.claims.first()?;
         let is_gone = !current.is_live && self.named.is_none_or(|(_, at_us)| now_us > at_us + OUTVOTED_US);
         // While the majority's primary is down, a Sentinel that has missed its promotion names an older one.
-        let is_older = |claim: &NamedPrimary| claim.votes < strongest.votes && claim.epoch < strongest.epoch;
+        let is_older =
+            |claim: &NamedPrimary| claim.votes < strongest.votes && claim.config_epoch < strongest.config_epoch;
         let may_win = |claim: &NamedPrimary| {
             let is_outvoted = self
                 .outvoted
                 .iter()
-                .any(|(address, epoch)| *address == claim.address && *epoch == claim.epoch);
+                .any(|(address, config_epoch)| *address == claim.address && *config_epoch == claim.config_epoch);
             ballot.has_majority(claim)
                 || claim.address == *current.address
                 || !is_older(claim) && (!is_outvoted || is_gone)
@@ -166,10 +167,10 @@ impl Votes {
         let replaced = self
             .named
             .filter(|_| before != chosen)
-            .map(|(epoch, _)| (Arc::clone(before), epoch));
+            .map(|(config_epoch, _)| (Arc::clone(before), config_epoch));
         let has_won = winner.is_some_and(|winner| ballot.has_majority(winner) && !winner.is_down);
         let losers = ballot.claims.iter().filter(|claim| has_won && claim.address != *chosen);
-        let losers = losers.map(|claim| (Arc::clone(&claim.address), claim.epoch));
+        let losers = losers.map(|claim| (Arc::clone(&claim.address), claim.config_epoch));
 
         for claim in losers.chain(replaced) {
             self.outvoted.retain(|known| *known != claim);
@@ -177,7 +178,7 @@ impl Votes {
         }
         self.outvoted.drain(..self.outvoted.len().saturating_sub(OUTVOTED_MAX));
 
-        self.named = winner.map(|winner| (winner.epoch, now_us)).or(self.named);
+        self.named = winner.map(|winner| (winner.config_epoch, now_us)).or(self.named);
     }
 }
 
@@ -192,10 +193,10 @@ mod tests {
         let mut primary = Arc::<str>::from("?");
         let mut after = |text: &&str| {
             let claim = |word: &str| {
-                let (address, epoch) = word.split_at(1);
+                let (address, config_epoch) = word.split_at(1);
                 Some(NamedPrimary {
                     address: address.into(),
-                    epoch: epoch.parse().ok()?,
+                    config_epoch: config_epoch.parse().ok()?,
                     is_down: address == "x",
                     votes: 1,
                 })

@@ -11,7 +11,7 @@ use super::layout::Layout;
 use super::put_request::PutRound;
 use super::route::{ClearRead, RouteMode, RoutedReply};
 use super::unknown_clear::{ClearVerdict, SentWrite};
-use crate::backend::leases::{Guard, LeaseRequest, Renewal, TtlExtension};
+use crate::backend::leases::{Fence, LeaseRequest, Renewal, TtlExtension};
 use crate::backend::writes::{self, RETRIES_MAX};
 use crate::backend::{Backend, ReadOutcome, WriteOptions, WriteOutcome, foreign_key};
 use crate::protocol::record::Header;
@@ -55,7 +55,7 @@ struct PendingWrite<'a> {
     by_clock: bool,
     /// The covered record that it has replaced, although it should have been cancelled.
     revived: Option<Header>,
-    guard: Option<Header>,
+    fence: Option<Header>,
     tries: u32,
     /// A server has found it ahead of its clock.
     was_ahead: bool,
@@ -149,7 +149,7 @@ impl<'a> PendingWrite<'a> {
 
         // Clocks that have gone back count up from the same timestamp. A tag is cleared only if the timestamp of its
         // generation key changes, so the caller must repeat this put with a new one.
-        let is_plain_put = self.write.value.is_some() && self.write.only == Condition::Always && self.guard.is_none();
+        let is_plain_put = self.write.value.is_some() && self.write.only == Condition::Always && self.fence.is_none();
         let is_tied = |stored: Header| stored.version.timestamp == version.timestamp && stored.version != version;
         if self.write.by_clock && is_plain_put && stored.is_some_and(is_tied) {
             return Some(self.rejected(true));
@@ -193,7 +193,7 @@ impl<T: Transport> Deployment<T> {
         let now_ms = self.now_ms();
         let mut batch = Vec::with_capacity(writes.len());
         for (index, &write) in writes.iter().enumerate() {
-            batch.push(self.begin_write(write, options.guards.get(index), now_ms));
+            batch.push(self.begin_write(write, options.fences.get(index), now_ms));
         }
 
         let mut unread = keys;
@@ -253,19 +253,19 @@ impl<T: Transport> Deployment<T> {
     }
 
     #[inline]
-    fn begin_write<'a>(&self, write: Write<'a>, guard: Option<&Guard>, now_ms: u64) -> PendingWrite<'a> {
+    fn begin_write<'a>(&self, write: Write<'a>, fence: Option<&Fence>, now_ms: u64) -> PendingWrite<'a> {
         let mut pending = PendingWrite {
             write,
             header: writes::header_of(&write, now_ms),
             by_clock: false,
             revived: None,
-            guard: guard.and_then(|guard| guard.first()).map(|&(_, header)| header),
+            fence: fence.and_then(|fence| fence.first()).map(|&(_, header)| header),
             tries: 0,
             was_ahead: false,
             result: None,
         };
 
-        if guard.is_some_and(Guard::is_empty) {
+        if fence.is_some_and(Fence::is_empty) {
             pending.result = Some(Ok(pending.rejected(false)));
         }
         self.correct_date(&mut pending);
@@ -277,7 +277,7 @@ impl<T: Transport> Deployment<T> {
     #[inline]
     fn correct_date(&self, pending: &mut PendingWrite<'_>) {
         let write = &mut pending.write;
-        let is_clock_time = write.by_clock || pending.guard.is_some();
+        let is_clock_time = write.by_clock || pending.fence.is_some();
         if !is_clock_time || !self.is_ahead(write.version.timestamp) {
             return;
         }
@@ -350,7 +350,7 @@ impl<T: Transport> Deployment<T> {
         };
 
         for pending in batch.iter_mut().filter(|pending| pending.result.is_none()) {
-            let request = self.put_request(pending.write, pending.guard, &round);
+            let request = self.put_request(pending.write, pending.fence, &round);
             pending.header = request.record.header;
             pending.by_clock = request.by_clock;
             requests.push(Request::Put(request));

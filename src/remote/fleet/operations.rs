@@ -210,7 +210,7 @@ impl<T: Transport> Fleet<T> {
         view.state(server) == State::Live && view.coordinator(view.present_owners(key.hash())) == Some(server)
     }
 
-    /// Takes or releases each key's lease on its first owner that is up. A guard covers every owner that is up, because
+    /// Takes or releases each key's lease on its first owner that is up. A fence covers every owner that is up, because
     /// a remove may reach only one of them.
     pub(super) async fn lease_keys(&self, leases: &[LeaseRequest<'_>]) -> Vec<LeaseOutcome> {
         let view = self.view();
@@ -222,11 +222,11 @@ impl<T: Transport> Fleet<T> {
                 key,
                 holder,
                 ms,
-                guards,
+                fences,
             } = *lease;
             let up = view.owners(key.hash()).filter(|&id| view.state(id) > State::Down);
             let token = self.transport.ticket();
-            let servers_max = if guards { usize::MAX } else { 1 };
+            let servers_max = if fences { usize::MAX } else { 1 };
 
             for (position, server) in up.enumerate().take(servers_max) {
                 // In this order: the previous holder stores its value before it releases the lease.
@@ -234,8 +234,8 @@ impl<T: Transport> Fleet<T> {
                     let kind = LeaseKind::Fill(KeyFingerprint::of(key.bytes()));
                     fan_out.add(server, index, Request::Lease { kind, holder, ms });
                 }
-                fan_out.add(server, index, self.header_request(key, guards, token));
-                if guards && guarded.insert(server) {
+                fan_out.add(server, index, self.header_request(key, fences, token));
+                if fences && guarded.insert(server) {
                     fan_out.add(server, index, Request::ReadClearRecord(0));
                 }
             }
@@ -250,8 +250,8 @@ impl<T: Transport> Fleet<T> {
                     if !header.is_placeholder() {
                         leased.held = newest(leased.held, header);
                     }
-                    if leases[reply.index].guards {
-                        leased.guard.push((reply.from, header));
+                    if leases[reply.index].fences {
+                        leased.fence.push((reply.from, header));
                     }
                 }
                 Some(Response::ClearState(state)) => {

@@ -276,7 +276,7 @@ impl View {
         });
 
         Roster {
-            epoch: self.topology.number,
+            revision: self.topology.number,
             replicas: self.topology.replicas,
             partitions: self.topology.partitions,
             tombstone_ms: self.topology.tombstone_ms,

@@ -13,7 +13,7 @@
 //! that have it. A write that no server accepted leaves no hint.
 //!
 //! The second round comes a timeout later, when an owner may have taken a newer write and evicted it. It must not
-//! restore the first header, which can be a fill's guard. So a value is not stored again. A tombstone is, with a new
+//! restore the first header, which can be a fill's fence. So a value is not stored again. A tombstone is, with a new
 //! write time, because a full server takes a hint only after a deletion.
 
 mod outcome;
@@ -29,7 +29,7 @@ use super::reconcile::Admission;
 use super::stand_ins::may_stand_in;
 use super::topology::Topology;
 use super::view::View;
-use crate::backend::leases::Guard;
+use crate::backend::leases::Fence;
 use crate::backend::tombstones::TombstoneTtl;
 use crate::backend::writes::{self, RETRIES_MAX};
 use crate::backend::{Allowance, Backend, PendingDependents, WriteOptions, WriteOutcome, foreign_key};
@@ -47,7 +47,7 @@ use dcc_core::model::write::{Condition, Write};
 /// Where a write is sent next.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stage {
-    /// To one owner, which evaluates the condition. A fill goes to all owners that it has a guard for.
+    /// To one owner, which evaluates the condition. A fill goes to all owners that it has a fence for.
     Decide,
     /// To all owners that do not have it.
     Replicate,
@@ -60,8 +60,8 @@ enum Stage {
 /// The state of one write.
 struct PendingWrite<'a> {
     write: Write<'a>,
-    /// The guard, if the write is a fill.
-    guard: Option<Guard>,
+    /// The fence, if the write is a fill.
+    fence: Option<Fence>,
     /// The deadline for the owner that evaluates its condition.
     deadline_us: Option<u64>,
     now_ms: u64,
@@ -72,7 +72,7 @@ struct PendingWrite<'a> {
     is_redated: bool,
     /// A server reported a clear that this client did not know about.
     missed_clear: bool,
-    /// A clear is newer than the write, or a guard failed. Owners that accepted the write must delete it.
+    /// A clear is newer than the write, or a fence failed. Owners that accepted the write must delete it.
     is_cancelled: bool,
     stage: Stage,
     may_stand_in: bool,
@@ -98,7 +98,7 @@ struct PendingWrite<'a> {
 }
 
 impl<'a> PendingWrite<'a> {
-    fn new(write: Write<'a>, guard: Option<Guard>, now_ms: u64, tombstone_ttl: TombstoneTtl) -> Self {
+    fn new(write: Write<'a>, fence: Option<Fence>, now_ms: u64, tombstone_ttl: TombstoneTtl) -> Self {
         Self {
             write,
             deadline_us: None,
@@ -112,12 +112,12 @@ impl<'a> PendingWrite<'a> {
             is_redated: false,
             missed_clear: false,
             is_cancelled: false,
-            stage: if write.only.is_conditional() || guard.is_some() {
+            stage: if write.only.is_conditional() || fence.is_some() {
                 Stage::Decide
             } else {
                 Stage::Replicate
             },
-            guard,
+            fence,
             may_stand_in: false,
             failed_stand_ins: NodeSet::new(),
             accepted: NodeSet::new(),
@@ -134,11 +134,11 @@ impl<'a> PendingWrite<'a> {
         }
     }
 
-    fn guard_of(&self, server: NodeId) -> Option<Header> {
-        self.guard
+    fn fence_of(&self, server: NodeId) -> Option<Header> {
+        self.fence
             .iter()
             .flatten()
-            .find(|(guarded, _)| *guarded == server)
+            .find(|(fenced, _)| *fenced == server)
             .map(|&(_, header)| header)
     }
 
@@ -153,9 +153,9 @@ impl<'a> PendingWrite<'a> {
         }
 
         let owners: SmallVec<[NodeId; 8]> = view.owners(self.write.key.hash()).collect();
-        // The key has moved since the fill began. A repair can then restore a guard from a former owner, which missed
+        // The key has moved since the fill began. A repair can then restore a fence from a former owner, which missed
         // later writes.
-        if self.stage == Stage::Decide && self.guard.iter().flatten().any(|(server, _)| !owners.contains(server)) {
+        if self.stage == Stage::Decide && self.fence.iter().flatten().any(|(server, _)| !owners.contains(server)) {
             return self.reject(false);
         }
 
@@ -166,7 +166,7 @@ impl<'a> PendingWrite<'a> {
 
         let up = owners.iter().copied().filter(is_up);
         let mut targets: SmallVec<[NodeId; 8]> = match self.stage {
-            Stage::Decide if self.guard.is_some() => up.filter(|&id| self.guard_of(id).is_some()).collect(),
+            Stage::Decide if self.fence.is_some() => up.filter(|&id| self.fence_of(id).is_some()).collect(),
             // A server that is still receiving the key does not know what it holds.
             Stage::Decide => view
                 .coordinator(view.present_owners(self.write.key.hash()))
@@ -259,7 +259,7 @@ impl<'a> PendingWrite<'a> {
                 },
                 server_ttl_ms: writes::server_ttl_ms(header, self.now_ms, tombstone_ms),
                 only: if is_hint_only { Condition::Copy } else { only },
-                guard: self.guard_of(server).filter(|_| self.stage == Stage::Decide),
+                fence: self.fence_of(server).filter(|_| self.stage == Stage::Decide),
                 deadline_us: self.deadline_us.filter(|_| self.stage == Stage::Decide),
                 removes_current: false,
                 by_clock: is_checked && !view.is_slow(server),
@@ -294,7 +294,7 @@ impl<'a> PendingWrite<'a> {
                 self.missed.remove(reply.from);
             }
             Some(Response::Put(PutResult::ConditionFailed(held))) => {
-                self.is_cancelled |= self.guard.is_some();
+                self.is_cancelled |= self.fence.is_some();
                 self.reject(held.is_some());
             }
             Some(Response::Put(PutResult::Cleared(cleared))) if self.written_ms <= cleared.written_ms => {
@@ -411,8 +411,8 @@ impl<T: Transport> Fleet<T> {
         let mut batch = Vec::with_capacity(writes.len());
         for (index, &write) in writes.iter().enumerate() {
             let tombstone_ttl = self.shared.tombstones.ttl_of(&write, options, true);
-            let mut pending = PendingWrite::new(write, options.guards.get(index).cloned(), now_ms, tombstone_ttl);
-            if pending.guard.is_some() {
+            let mut pending = PendingWrite::new(write, options.fences.get(index).cloned(), now_ms, tombstone_ttl);
+            if pending.fence.is_some() {
                 // Its replicas may all lack a clear that came during the computation.
                 pending.written_ms = writes::origin_ms(&write, now_ms, self.time_us());
             }
@@ -422,8 +422,8 @@ impl<T: Transport> Fleet<T> {
             // Such a timestamp came from a wrong clock that has since been corrected. The caller detects that and
             // retries.
             let is_ahead = write.by_clock && self.is_ahead(write.version.timestamp);
-            let is_unguarded_fill = pending.guard.as_ref().is_some_and(Guard::is_empty);
-            if is_ahead || is_unguarded_fill {
+            let is_unfenced_fill = pending.fence.as_ref().is_some_and(Fence::is_empty);
+            if is_ahead || is_unfenced_fill {
                 pending.reject(false);
             }
             batch.push(pending);

@@ -158,7 +158,7 @@ impl Keyspace {
             Request::Read(key) | Request::Head(key) | Request::Renew { key, .. } | Request::Purge(key, _) => {
                 Some(self.slot(key))
             }
-            Request::Guard(key, ..) | Request::Edit(key, _) | Request::Delete(key) => Some(self.slot(key)),
+            Request::Fence(key, ..) | Request::Edit(key, _) | Request::Delete(key) => Some(self.slot(key)),
             Request::Put(put) => Some(self.slot(&put.key)),
             Request::Overwrite(key, _) => Some(self.slot(key)),
             Request::Lease { kind, .. } => Some(slot_of(&[&self.lease(*kind)])),

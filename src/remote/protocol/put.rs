@@ -29,7 +29,7 @@ pub struct PutRequest<'a> {
     /// The condition.
     pub only: Condition,
     /// For a fill: the exact header that the key must have.
-    pub guard: Option<Header>,
+    pub fence: Option<Header>,
     /// For an add: after this time of the server, its condition counts as failed.
     pub deadline_us: Option<u64>,
     /// For a remove without a timestamp: the server stores [`Header::removing`].
@@ -58,7 +58,7 @@ impl<'a> PutRequest<'a> {
             record: self.record.into_owned(),
             server_ttl_ms: self.server_ttl_ms,
             only: self.only,
-            guard: self.guard,
+            fence: self.fence,
             deadline_us: self.deadline_us,
             removes_current: self.removes_current,
             by_clock: self.by_clock,
@@ -88,7 +88,7 @@ impl<'a> PutRequest<'a> {
             record,
             server_ttl_ms,
             only: Condition::Copy,
-            guard: None,
+            fence: None,
             deadline_us: None,
             removes_current: false,
             by_clock: false,

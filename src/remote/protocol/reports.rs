@@ -165,7 +165,7 @@ pub struct ClusterInfo {
     /// `cluster_state` is `ok`. Otherwise the node refuses writes, and usually reads.
     pub is_ok: bool,
     /// `cluster_current_epoch`, which grows with each failover.
-    pub epoch: u64,
+    pub config_epoch: u64,
     /// How many primaries have slots.
     pub shards: u64,
     /// How many nodes it knows.
@@ -177,6 +177,6 @@ pub struct ClusterInfo {
 impl ClusterInfo {
     /// Changes with a failover, and when a node or a shard is added or removed.
     pub fn digest(&self) -> u64 {
-        point(&[self.epoch, self.shards, self.nodes, self.slots])
+        point(&[self.config_epoch, self.shards, self.nodes, self.slots])
     }
 }

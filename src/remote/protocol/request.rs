@@ -88,7 +88,7 @@ pub enum Request<'a> {
     },
     /// Reads a key's header, after storing this placeholder if it has no record: [`Response::Head`]. The last field is
     /// the latest clear that the client knows of.
-    Guard(Bytes<'a>, Header, Option<Header>),
+    Fence(Bytes<'a>, Header, Option<Header>),
     /// Stores a clear record if it is newer: [`Response::Cleared`] with the one that is stored afterwards.
     Clear(MetadataKey, Header),
     /// One page of keys from this cursor on, which match the pattern if there is one: [`Response::Keys`].
@@ -190,8 +190,8 @@ pub enum Request<'a> {
     ClusterInfo,
     /// Cluster: this node's id. [`Response::NodeName`].
     NodeName,
-    /// Sentinel: the configuration epoch of a service, which grows with each failover. [`Response::PrimaryEpoch`].
-    PrimaryEpoch(Arc<str>),
+    /// Sentinel: the configuration epoch of a service, which grows with each failover. [`Response::ConfigEpoch`].
+    ConfigEpoch(Arc<str>),
     /// Sentinel: the address of a service's primary. [`Response::PrimaryAddress`].
     PrimaryAddress(Arc<str>),
 }
@@ -283,9 +283,9 @@ pub enum Response {
     /// A node's identity.
     NodeName(NodeName),
     /// What a Sentinel knows about a service's primary.
-    PrimaryEpoch {
+    ConfigEpoch {
         /// The configuration epoch.
-        epoch: u64,
+        config_epoch: u64,
         /// The Sentinel cannot reach that primary.
         is_down: bool,
     },
@@ -310,9 +310,9 @@ impl Request<'_> {
     /// conditional put would report the wrong result.
     pub(crate) fn may_be_repeated(&self) -> bool {
         match self {
-            Self::Put(put) => !put.only.is_conditional() && put.guard.is_none() && !put.record.header.is_remove(),
+            Self::Put(put) => !put.only.is_conditional() && put.fence.is_none() && !put.record.header.is_remove(),
             Self::Clear(..) | Self::Sweep(_) | Self::Purge(..) | Self::SetSweep(..) | Self::ProbeWrite(_) => true,
-            Self::Guard(..) | Self::SetHistory(..) | Self::SetEpoch(..) | Self::Delete(_) | Self::SetUsage(..) => true,
+            Self::Fence(..) | Self::SetHistory(..) | Self::SetEpoch(..) | Self::Delete(_) | Self::SetUsage(..) => true,
             Self::Edit(_, edit) => !matches!(edit.change, Change::Increment { .. }),
             other => !other.is_write(),
         }
@@ -372,7 +372,7 @@ impl Request<'_> {
                 | Self::Slots
                 | Self::ClusterInfo
                 | Self::NodeName
-                | Self::PrimaryEpoch(_)
+                | Self::ConfigEpoch(_)
                 | Self::PrimaryAddress(_)
         )
     }
@@ -400,7 +400,7 @@ impl Request<'_> {
             Self::Clear(metadata, header) => Request::Clear(metadata, header),
             Self::Scan(cursor, pattern) => Request::Scan(cursor, pattern),
             Self::Topology => Request::Topology,
-            Self::Guard(key, placeholder, cleared) => Request::Guard(own(key), placeholder, cleared),
+            Self::Fence(key, placeholder, cleared) => Request::Fence(own(key), placeholder, cleared),
             Self::Replication => Request::Replication,
             Self::Persistence => Request::Persistence,
             Self::ReadHistory(metadata) => Request::ReadHistory(metadata),
@@ -442,7 +442,7 @@ impl Request<'_> {
             Self::Slots => Request::Slots,
             Self::ClusterInfo => Request::ClusterInfo,
             Self::NodeName => Request::NodeName,
-            Self::PrimaryEpoch(service) => Request::PrimaryEpoch(service),
+            Self::ConfigEpoch(service) => Request::ConfigEpoch(service),
             Self::PrimaryAddress(service) => Request::PrimaryAddress(service),
         }
     }

@@ -37,7 +37,7 @@ pub(crate) enum Script {
     /// Deletes one record that a given clear covers.
     Purge,
     /// Reads a header for a fill, and stores a placeholder if there is none.
-    Guard,
+    Fence,
     /// Takes or releases the lease of a fill, and reads the header for it.
     Claim,
     /// Gives a value a new expiry time.
@@ -70,7 +70,7 @@ const SOURCES: [&str; 18] = [
     include_str!("scripts/clear.lua"),
     include_str!("scripts/sweep.lua"),
     include_str!("scripts/purge.lua"),
-    include_str!("scripts/guard.lua"),
+    include_str!("scripts/fence.lua"),
     include_str!("scripts/claim.lua"),
     include_str!("scripts/touch.lua"),
     include_str!("scripts/increment.lua"),

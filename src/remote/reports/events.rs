@@ -11,7 +11,7 @@ use dcc_core::telemetry::events::{EventKind, Events, ServerTransition};
 
 /// The states that were last reported.
 pub(crate) struct ServerEvents {
-    epoch: u32,
+    revision: u32,
     servers: Vec<(NodeId, State)>,
 }
 
@@ -30,14 +30,14 @@ impl ServerEvents {
         };
 
         Self {
-            epoch: roster.epoch,
+            revision: roster.revision,
             servers: current.iter().map(known).collect(),
         }
     }
 
     /// Emits an event for each change since the last call.
     pub(crate) fn report(&mut self, roster: &Roster, servers: Vec<ServerStatus>, events: &Events) {
-        if self.epoch != roster.epoch {
+        if self.revision != roster.revision {
             let addresses = || {
                 roster
                     .servers
@@ -50,7 +50,7 @@ impl ServerEvents {
                 is_moving: roster.is_rebalancing(),
             });
         }
-        self.epoch = roster.epoch;
+        self.revision = roster.revision;
 
         let mut reported = Vec::with_capacity(self.servers.len());
         for current in servers {

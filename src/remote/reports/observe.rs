@@ -109,7 +109,7 @@ impl Observe for Servers {
         let shared = self.backend().shared();
         let nodes: Vec<_> = self.status().into_iter().map(|status| self.report(status)).collect();
         let mut report = Statistics {
-            epoch: self.backend().roster().epoch.into(),
+            epoch: self.backend().roster().revision.into(),
             latency: Call::ALL.map(|call| self.client.counters.latency(call)),
             fleet: Some(shared.counts.report(shared.journal.report())),
             ..Statistics::default()
@@ -143,7 +143,7 @@ impl Observe for Servers {
             first: 0,
         });
         let mut ring = RingReport {
-            epoch: roster.epoch.into(),
+            epoch: roster.revision.into(),
             partitions: roster.partitions,
             replicas: roster.replicas,
             nodes: on_ring.collect(),

@@ -146,7 +146,7 @@ impl Decoder<'_> {
                     Response::Record(Some(record.into_owned()))
                 }),
             (Request::Head(_), Reply::Bytes(b"") | Reply::Null) => Response::Head(None),
-            (Request::Head(_) | Request::Guard(..), Reply::Bytes(bytes)) => {
+            (Request::Head(_) | Request::Fence(..), Reply::Bytes(bytes)) => {
                 Header::parse(bytes).map_or(Response::ForeignData, |header| Response::Head(Some(header)))
             }
             (Request::DeleteUpTo(..) | Request::Edit(..), Reply::Bytes(b"foreign")) => Response::ForeignData,
@@ -198,7 +198,7 @@ impl Decoder<'_> {
             (Request::NodeName, reply) => reply
                 .bytes()
                 .map_or(Response::Done, |id| Response::NodeName(digest(id))),
-            (Request::PrimaryEpoch(_), reply) => primary_epoch(reply),
+            (Request::ConfigEpoch(_), reply) => config_epoch(reply),
             (Request::PrimaryAddress(_), Reply::Null) => Response::PrimaryAddress(None),
             (Request::PrimaryAddress(_), reply) => Response::PrimaryAddress(Some(self.node(reply)?.address)),
             (_, reply) => return number_response(request, reply),
@@ -285,12 +285,12 @@ fn cluster_info(reply: &Reply<'_>) -> Response {
 }
 
 /// `SENTINEL MASTER`.
-fn primary_epoch(reply: Reply<'_>) -> Response {
+fn config_epoch(reply: Reply<'_>) -> Response {
     let flags = field(reply, b"flags")
         .and_then(|flags| text(&flags))
         .unwrap_or_default();
-    Response::PrimaryEpoch {
-        epoch: field(reply, b"config-epoch")
+    Response::ConfigEpoch {
+        config_epoch: field(reply, b"config-epoch")
             .and_then(|epoch| number(&epoch))
             .unwrap_or(0),
         is_down: flags
@@ -301,10 +301,10 @@ fn primary_epoch(reply: Reply<'_>) -> Response {
 
 /// Whether the client can do without the answer.
 pub(super) const fn is_optional(request: &Request<'_>) -> bool {
-    use Request::{ClientLimit, Evictions, KeysWithoutTtl, Memory, Monitor, Persistence, PrimaryEpoch, Replication};
+    use Request::{ClientLimit, ConfigEpoch, Evictions, KeysWithoutTtl, Memory, Monitor, Persistence, Replication};
     matches!(
         request,
-        Memory | Replication | Persistence | ClientLimit | Evictions | KeysWithoutTtl | PrimaryEpoch(_) | Monitor(_)
+        Memory | Replication | Persistence | ClientLimit | Evictions | KeysWithoutTtl | ConfigEpoch(_) | Monitor(_)
     ) || matches!(
         request,
         Request::KeyCount | Request::Wait { .. } | Request::Touch(_) | Request::Usage(..) | Request::SetUsage(..)

@@ -42,7 +42,7 @@ impl Command {
             | Request::Scan(..)
             | Request::Overwrite(..)
             | Request::Delete(_) => None,
-            Request::Put(_) | Request::Edit(..) | Request::Guard(..) | Request::Renew { .. } => None,
+            Request::Put(_) | Request::Edit(..) | Request::Fence(..) | Request::Renew { .. } => None,
             Request::Clear(..) | Request::Lease { .. } | Request::DeleteUpTo(..) | Request::StoreTopology(_) => None,
             Memory
             | Replication

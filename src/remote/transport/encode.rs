@@ -286,8 +286,8 @@ impl Encoder<'_> {
                     .number(*ms as i64)
                     .argument(if kind.is_fill() { b"1" } else { b"" });
             }
-            Request::Guard(key, placeholder, cleared) => {
-                self.call_script(Script::Guard, &[&keyspace.name_parts(key).concat()], 2)
+            Request::Fence(key, placeholder, cleared) => {
+                self.call_script(Script::Fence, &[&keyspace.name_parts(key).concat()], 2)
                     .argument(&placeholder.to_bytes());
                 self.header_or_none(*cleared);
             }

@@ -109,7 +109,7 @@ impl Encoder<'_> {
             Request::Slots => _ = self.out.command(b"CLUSTER", 1).argument(b"SLOTS"),
             Request::ClusterInfo => _ = self.out.command(b"CLUSTER", 1).argument(b"INFO"),
             Request::NodeName => _ = self.out.command(b"CLUSTER", 1).argument(b"MYID"),
-            Request::PrimaryEpoch(service) => {
+            Request::ConfigEpoch(service) => {
                 _ = self
                     .out
                     .command(b"SENTINEL", 2)

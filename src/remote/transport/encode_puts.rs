@@ -68,9 +68,9 @@ impl Encoder<'_> {
                 }
             }
             Encoding::SetIfEqual { holder } => {
-                let guard = put.guard.map(|guard| guard.to_bytes()).unwrap_or_default();
+                let fence = put.fence.map(|fence| fence.to_bytes()).unwrap_or_default();
                 let holder = holder.map(|holder| holder.to_string()).unwrap_or_default();
-                self.set(put, &[&[b"IFEQ"], &[&guard, holder.as_bytes()]]);
+                self.set(put, &[&[b"IFEQ"], &[&fence, holder.as_bytes()]]);
             }
             Encoding::Staged { ticket } => {
                 let staging = self.keyspace.staging(&put.key, ticket);
@@ -198,8 +198,8 @@ impl Encoder<'_> {
     }
 
     fn condition(&mut self, put: &PutRequest<'_>) {
-        if let Some(guard) = put.guard {
-            self.out.argument_of(&[b"guard ", &guard.to_bytes()]);
+        if let Some(fence) = put.fence {
+            self.out.argument_of(&[b"fence ", &fence.to_bytes()]);
             return;
         }
 

@@ -333,7 +333,7 @@ impl Exchange {
             }
 
             follows_write |=
-                response.is_none() && matches!(request, Request::Put(_) | Request::Edit(..) | Request::Guard(..));
+                response.is_none() && matches!(request, Request::Put(_) | Request::Edit(..) | Request::Fence(..));
             self.has_written |= response.is_some() && request.is_write();
         }
     }

@@ -75,7 +75,7 @@ pub(super) fn cluster(info: &str) -> Option<ClusterInfo> {
     let count = |name| number(info, name).unwrap_or(0);
     Some(ClusterInfo {
         is_ok: text(info, "cluster_state")? == "ok",
-        epoch: count("cluster_current_epoch"),
+        config_epoch: count("cluster_current_epoch"),
         shards: count("cluster_size"),
         nodes: count("cluster_known_nodes"),
         slots: number(info, "cluster_slots_assigned")?,

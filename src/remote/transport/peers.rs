@@ -36,8 +36,8 @@ pub(super) struct Discovery {
 /// A separate connection for writes.
 struct WriteConnection {
     server: Arc<Server>,
-    /// The epoch of the main connection that it belongs to.
-    epoch: u64,
+    /// The era of the main connection that it belongs to.
+    era: u64,
     /// The [`Peer::write_run`] that it was made for.
     run: u64,
 }
@@ -49,7 +49,7 @@ pub(super) struct Peer {
     pub(super) is_sentinel: bool,
     pub(super) denials: Denials,
     pub(super) profile: PeerProfile,
-    /// The epoch of `main` in which it was last asked whether it enforces hash slots.
+    /// The era of `main` in which it was last asked whether it enforces hash slots.
     pub(super) slots_checked: AtomicU64,
     pub(super) silence: Silence,
     /// Whether writes have a separate connection. With one, reads do not queue behind a paused or very long write.
@@ -117,11 +117,11 @@ impl Peer {
             _ => return Arc::clone(&self.main),
         };
 
-        let epoch = self.main.epoch();
+        let era = self.main.era();
         let run = self.write_run.load(Ordering::Acquire);
         let known = separate.load();
         if let Some(writes) = known.as_deref()
-            && writes.epoch == epoch
+            && writes.era == era
             && writes.run == run
         {
             return Arc::clone(&writes.server);
@@ -139,7 +139,7 @@ impl Peer {
         let server = Arc::new(Server::new(self.main.endpoint().clone(), settings));
         let writes = WriteConnection {
             server: Arc::clone(&server),
-            epoch,
+            era,
             run,
         };
 

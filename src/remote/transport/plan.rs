@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   an add          SET key record NX  +  GETRANGE key      decides if the key is missing or has a live value
-//!   a fill          SET key record IFEQ guard               decides if the key still has its placeholder or tombstone
+//!   a fill          SET key record IFEQ fence               decides if the key still has its placeholder or tombstone
 //!   a large value   SET staging record PX  +  the script    it gets only the header, and renames the staging key
 //! ```
 //!
@@ -48,7 +48,7 @@ pub(super) enum Encoding {
     Usual,
     /// `SET NX`. A `GETRANGE` follows, unless the request before it reads the key.
     SetIfAbsent { follows_read: bool },
-    /// `SET IFEQ` with the guard, and the ticket that a placeholder holds.
+    /// `SET IFEQ` with the fence, and the ticket that a placeholder holds.
     SetIfEqual { holder: Option<u64> },
     /// `SET` of the staging key with this ticket, and the script.
     Staged { ticket: u64 },
@@ -171,7 +171,7 @@ impl Plan {
     pub(super) fn is_needed(requests: &[Request<'_>]) -> bool {
         requests.iter().any(|request| {
             let Request::Put(put) = request else { return false };
-            put.guard.is_some() || matches!(put.only, Condition::IfAbsent) || put.record.value.len() >= STAGED_BYTES_MIN
+            put.fence.is_some() || matches!(put.only, Condition::IfAbsent) || put.record.value.len() >= STAGED_BYTES_MIN
         })
     }
 
@@ -196,23 +196,23 @@ impl Plan {
             profile.note_value(put.record.value.len());
 
             let release = releases
-                .next_if(|&(release_index, (key, _))| release_index > index && put.guard.is_some() && *key == *put.key);
-            let lease = release.filter(|_| put.guard.is_some_and(|guard| guard.is_placeholder()));
+                .next_if(|&(release_index, (key, _))| release_index > index && put.fence.is_some() && *key == *put.key);
+            let lease = release.filter(|_| put.fence.is_some_and(|fence| fence.is_placeholder()));
             if let Some((release_index, _)) = lease {
                 encodings[release_index] = Encoding::Deferred { fill: index };
             }
 
             let holder = lease.map(|(_, (_, holder))| holder);
-            let native = match (put.guard, put.only) {
+            let native = match (put.fence, put.only) {
                 (None, Condition::IfAbsent) if profile.scripted_adds.load(Ordering::Relaxed) == 0 => {
                     let follows_read = matches!(&requests[..index], [.., Request::Read(key)] if *key == put.key);
                     Some(Encoding::SetIfAbsent { follows_read })
                 }
                 // `IFEQ` compares the whole record, and only these two are known from their header.
-                (Some(guard), Condition::Always)
-                    if (holder.is_some() || guard.is_remove())
-                        && guard.version < put.record.header.version
-                        && put.cleared.is_none_or(|cleared| !cleared.clears(&guard))
+                (Some(fence), Condition::Always)
+                    if (holder.is_some() || fence.is_remove())
+                        && fence.version < put.record.header.version
+                        && put.cleared.is_none_or(|cleared| !cleared.clears(&fence))
                         && *has_set_if_equal
                             .get_or_insert_with(|| info().is_some_and(|info| info.has_set_if_equal())) =>
                 {
@@ -293,12 +293,12 @@ impl Plan {
             }
             _ if is_header => reply.bytes().and_then(|bytes| Header::parse(bytes).ok()),
             _ if reply.bytes() == Some(b"OK") => {
-                responses[index] = Some(Response::Put(PutResult::Before(put.guard)));
+                responses[index] = Some(Response::Put(PutResult::Before(put.fence)));
                 return true;
             }
             _ if !is_last => return true,
             _ => match &responses[..index] {
-                [.., Some(Response::Record(Some(record)))] if put.guard.is_none() => Some(record.header),
+                [.., Some(Response::Record(Some(record)))] if put.fence.is_none() => Some(record.header),
                 _ => None,
             },
         };

@@ -16,7 +16,7 @@ pub(super) const BATCH_PUTS_MIN: usize = 8;
 pub(super) fn share_options(one: &PutRequest<'_>, other: &PutRequest<'_>) -> bool {
     one.server_ttl_ms == other.server_ttl_ms
         && one.only == other.only
-        && one.guard == other.guard
+        && one.fence == other.fence
         && one.deadline_us == other.deadline_us
         && one.removes_current == other.removes_current
         && one.is_hint_only == other.is_hint_only
@@ -41,7 +41,7 @@ fn may_begin_batch(put: &PutRequest<'_>) -> bool {
     let is_earlier = |cleared: Header| cleared.version.timestamp < new.version.timestamp && !cleared.clears(&new);
 
     matches!(put.only, Condition::Always | Condition::Copy | Condition::IfAbsent)
-        && put.guard.is_none()
+        && put.fence.is_none()
         && put.deadline_us.is_none()
         && !put.only_replaces()
         && !put.is_hint_only

@@ -142,7 +142,7 @@ pub(super) fn needs_first_reply(request: &Request<'_>) -> bool {
         Request::Overwrite(..) => true,
         Request::Put(put) => {
             let header = put.record.header;
-            let is_stored_value = !header.is_remove() && put.guard.is_none() && !header.version.lifetime.is_result();
+            let is_stored_value = !header.is_remove() && put.fence.is_none() && !header.version.lifetime.is_result();
             (put.removes_current || put.only.is_conditional() && is_stored_value) && !is_generation_key(&put.key)
         }
         _ => false,

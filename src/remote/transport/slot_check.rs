@@ -21,7 +21,7 @@ impl RespTransport {
     pub(super) fn check_slots(&self, requests: &[Request<'_>], peer: &Peer, commands: &mut Commands) -> bool {
         let is_due = matches!(requests, [Request::Hello, ..])
             && self.peers.deployment.is_some()
-            && peer.slots_checked.load(Ordering::Relaxed) != peer.main.epoch()
+            && peer.slots_checked.load(Ordering::Relaxed) != peer.main.era()
             && peer.main.facts().is_some_and(|info| info.mode == Mode::Standalone);
 
         if is_due {
@@ -50,7 +50,7 @@ impl RespTransport {
 
     /// Reads the reply to [`SLOT_CHECK`]. Any other error says nothing about slots.
     pub(super) fn note_slot_check(&self, reply: Reply<'_>, peer: &Peer, info: &ServerInfo) {
-        peer.slots_checked.store(peer.main.epoch(), Ordering::Relaxed);
+        peer.slots_checked.store(peer.main.era(), Ordering::Relaxed);
         match reply {
             Reply::Error(error) if ServerError::of(error).said.contains("CROSSSLOT") => self.note_cross_slot(info),
             Reply::Error(_) => {}

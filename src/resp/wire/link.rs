@@ -54,8 +54,8 @@ pub(super) struct ServerConfig {
     pub(super) endpoint: Endpoint,
     pub(super) settings: Settings,
     pub(super) permissions: Arc<Permissions>,
-    /// See [`super::Server::epoch`].
-    pub(super) epoch: AtomicU64,
+    /// See [`super::Server::era`].
+    pub(super) era: AtomicU64,
 }
 
 pub(super) struct Link {
@@ -215,15 +215,15 @@ impl Link {
         let was_live = matches!(state.phase, Phase::Live(_));
         let is_down = matches!(phase, Phase::Down { .. });
         if replaces || was_live || is_down {
-            self.next_epoch();
+            self.next_era();
         }
 
         self.is_down.store(is_down, Ordering::Release);
         std::mem::replace(&mut state.phase, phase)
     }
 
-    fn next_epoch(&self) {
-        self.config.epoch.fetch_add(1, Ordering::AcqRel);
+    fn next_era(&self) {
+        self.config.era.fetch_add(1, Ordering::AcqRel);
         self.size_limit.reset();
     }
 
@@ -236,11 +236,11 @@ impl Link {
         self.changed.notify_all();
     }
 
-    /// Ends the shared connection and starts a new epoch. The breaker stays as it is.
+    /// Ends the shared connection and starts a new era. The breaker stays as it is.
     pub(super) fn reconnect(&self) {
         let mut state = self.state.lock();
         if !matches!(state.phase, Phase::Live(_)) {
-            return self.next_epoch();
+            return self.next_era();
         }
 
         let previous = self.set_phase(&mut state, Phase::Idle);

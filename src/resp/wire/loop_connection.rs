@@ -26,8 +26,8 @@ pub(super) struct LoopConnection {
     server: Arc<Server>,
     /// How long the server may stay silent while a reply is due.
     timeout: Duration,
-    /// [`Server::epoch`] and [`suspension::last_resume`] at its creation. It takes no new requests once either has changed.
-    epoch: u64,
+    /// [`Server::era`] and [`suspension::last_resume`] at its creation. It takes no new requests once either has changed.
+    era: u64,
     last_resume: u64,
     /// It carries a single request: see `size_limit.rs`.
     is_trial: bool,
@@ -86,12 +86,12 @@ impl LoopConnection {
             close_reason: None,
         };
 
-        let epoch = server.epoch();
+        let era = server.era();
         let last_resume = suspension::last_resume();
         Self {
             server,
             timeout,
-            epoch,
+            era,
             last_resume,
             is_trial,
             state: Mutex::new(state),
@@ -163,7 +163,7 @@ impl LoopConnection {
 
     /// Whether new requests may use it.
     pub(super) fn is_current(&self, last_resume: u64) -> bool {
-        !self.is_trial && self.epoch == self.server.epoch() && self.last_resume == last_resume
+        !self.is_trial && self.era == self.server.era() && self.last_resume == last_resume
     }
 
     /// Whether it is open and has no request queued or in flight.
@@ -339,9 +339,9 @@ impl LoopConnection {
         None
     }
 
-    /// Opens the server's breaker, unless this connection belongs to an earlier epoch.
+    /// Opens the server's breaker, unless this connection belongs to an earlier era.
     fn trip_breaker(&self, error: &ConnectionError, closes_live: bool) {
-        if self.epoch == self.server.epoch() {
+        if self.era == self.server.era() {
             self.server.link().trip_breaker(error, closes_live);
         }
     }

@@ -107,7 +107,7 @@ impl Server {
             endpoint,
             settings,
             permissions: Arc::default(),
-            epoch: AtomicU64::new(0),
+            era: AtomicU64::new(0),
         });
         Self {
             process: ArcSwap::new(ProcessState::new(&config)),
@@ -324,14 +324,19 @@ impl Server {
 
     /// Has event loops close their connections once the replies in flight have arrived. For a server that is no longer used.
     pub fn retire(&self) {
-        self.config.epoch.fetch_add(1, Ordering::AcqRel);
+        self.config.era.fetch_add(1, Ordering::AcqRel);
     }
 
     /// A number that changes whenever the shared connection is lost or replaced, and in a forked child. Takes no lock.
     #[inline]
+    pub fn era(&self) -> u64 {
+        let era = self.config.era.load(Ordering::Acquire);
+        era.wrapping_add(u64::from(generation()) << 48)
+    }
+
+    /// The released name of [`Server::era`].
     pub fn epoch(&self) -> u64 {
-        let epoch = self.config.epoch.load(Ordering::Acquire);
-        epoch.wrapping_add(u64::from(generation()) << 48)
+        self.era()
     }
 
     /// Whether the shared connection is open.

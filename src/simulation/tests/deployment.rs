@@ -398,7 +398,10 @@ impl ScriptedServers {
                     replicas: replicas.collect(),
                 }))
             }
-            Request::PrimaryEpoch(_) => Response::PrimaryEpoch { epoch, is_down: false },
+            Request::ConfigEpoch(_) => Response::ConfigEpoch {
+                config_epoch: epoch,
+                is_down: false,
+            },
             Request::PrimaryAddress(_) => Response::PrimaryAddress(Some(address.into())),
             Request::Read(_) if !self.is_migrating.get() => {
                 self.responses.borrow_mut().pop().unwrap_or(Response::Record(None))

@@ -21,7 +21,7 @@ if not held or is_fill_placeholder(held) then
   if other ~= '' and other ~= holder and redis.call('PTTL', key) > $PLACEHOLDER_MS - $FILL_LEASE_MS then return '0' .. held end
   if placeholder ~= '' or other == holder then
     local header = held or placeholder
-    -- After its holder has ended, it only guards other fills, which renew it.
+    -- After its holder has ended, it only fences other fills, which renew it.
     local keep_ms = placeholder == '' and ms == '0' and '$FILL_LEASE_MS' or '$PLACEHOLDER_MS'
     if not redis.pcall('SET', key, ms == '0' and header or header .. holder, 'PX', keep_ms).err then
       -- Only a release must look for a separate lease too: the holder may have begun on a record that is gone.

@@ -142,7 +142,7 @@ impl Network<Nodes> {
             Request::ClusterInfo => Response::ClusterInfo(
                 ClusterInfo {
                     is_ok: true,
-                    epoch: 99,
+                    config_epoch: 99,
                     shards: 1,
                     nodes: 1,
                     slots: SLOTS.into(),
@@ -178,7 +178,7 @@ impl Network<Nodes> {
         // While the majority's primary is down, an outdated Sentinel looks like the leader of the next failover.
         let is_down = |reply: &&BatchReply| match &reply.responses[..] {
             [
-                Response::PrimaryEpoch { is_down, .. },
+                Response::ConfigEpoch { is_down, .. },
                 Response::PrimaryAddress(Some(address)),
                 ..,
             ] => *is_down && *address == primary,
@@ -190,7 +190,9 @@ impl Network<Nodes> {
             // After a failover there and back, answers from before the first name the true primary too.
             let epoch = self.nodes.true_view.epoch - self.nodes.identities.reset_epoch;
             let is_current = |response: &Response| match *response {
-                Response::PrimaryEpoch { epoch: reported, .. } => reported == epoch,
+                Response::ConfigEpoch {
+                    config_epoch: reported, ..
+                } => reported == epoch,
                 _ => false,
             };
             let mut first_responses = replies.iter().filter_map(|reply| reply.responses.first());

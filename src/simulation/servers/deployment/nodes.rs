@@ -240,18 +240,21 @@ impl Nodes {
             Request::NodeName => Response::NodeName(node as u64),
             Request::ClusterInfo => Response::ClusterInfo(Box::new(ClusterInfo {
                 is_ok: !is_down,
-                epoch: view.cluster_epoch,
+                config_epoch: view.cluster_epoch,
                 shards: (0..self.shards()).filter(|shard| view.owners.contains(shard)).count() as u64,
                 nodes: 2 * self.shards() as u64,
                 slots: SLOTS.into(),
             })),
-            Request::PrimaryEpoch(_) => {
+            Request::ConfigEpoch(_) => {
                 let (address, epoch) = self.reported_primary(node);
                 let is_down = self
                     .all
                     .iter()
                     .all(|other| other.address != address || !other.server.is_up);
-                Response::PrimaryEpoch { epoch, is_down }
+                Response::ConfigEpoch {
+                    config_epoch: epoch,
+                    is_down,
+                }
             }
             Request::PrimaryAddress(_) => Response::PrimaryAddress(Some(self.reported_primary(node).0)),
             _ if request.is_write() && self.is_replica(node) => return Err(read_only()),

@@ -108,7 +108,7 @@ impl Server {
                 }
             }
         } else if let Some(placeholder) = claim.placeholder {
-            self.guard(key, placeholder, None, now_us);
+            self.fence(key, placeholder, None, now_us);
         }
 
         let Some(slot) = claim.slot else { return (true, held) };

@@ -13,7 +13,7 @@ impl Server {
             Request::Read(key) | Request::Head(key) | Request::Renew { key, .. } | Request::Purge(key, _) => {
                 memory.records.contains_key(&**key)
             }
-            Request::Guard(key, ..) | Request::Edit(key, _) | Request::Delete(key) | Request::Overwrite(key, _) => {
+            Request::Fence(key, ..) | Request::Edit(key, _) | Request::Delete(key) | Request::Overwrite(key, _) => {
                 memory.records.contains_key(&**key)
             }
             Request::Put(put) => memory.records.contains_key(&*put.key),

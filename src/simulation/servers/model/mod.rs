@@ -231,8 +231,8 @@ impl Server {
             Request::Read(key) => Response::Record(self.held(&key, now_us).cloned()),
             Request::Head(key) => Response::Head(self.held(&key, now_us).map(|record| record.header)),
             Request::Put(put) => Response::Put(self.put_and_invalidate(put, now_us)),
-            Request::Guard(key, placeholder, cleared) => {
-                Response::Head(Some(self.guard(&key, placeholder, cleared, now_us)))
+            Request::Fence(key, placeholder, cleared) => {
+                Response::Head(Some(self.fence(&key, placeholder, cleared, now_us)))
             }
             Request::Renew {
                 key,

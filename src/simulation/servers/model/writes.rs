@@ -1,4 +1,4 @@
-//! The model of `put.lua`, `guard.lua` and `reserve.lua`, and of the native `SET` of a tombstone.
+//! The model of `put.lua`, `fence.lua` and `reserve.lua`, and of the native `SET` of a tombstone.
 
 use super::{LOST, Server, record_newest};
 use dcc_core::model::generation_key;
@@ -17,7 +17,7 @@ use dcc_remote::protocol::request::{
 };
 use dcc_resp::wire::ServerError;
 
-/// Whether a put's guard and condition hold at this time of the server.
+/// Whether a put's fence and condition hold at this time of the server.
 fn is_met(put: &PutRequest<'_>, held: Option<Header>, time_us: u64) -> bool {
     let new = put.record.header;
     let known = match held {
@@ -32,14 +32,14 @@ fn is_met(put: &PutRequest<'_>, held: Option<Header>, time_us: u64) -> bool {
         && put.only.seen().is_some_and(is_ahead)
         && held.is_some_and(|held| !is_ahead(held.version.timestamp) && !held.has_version_number());
 
-    put.guard.is_none_or(|guard| held == Some(guard))
+    put.fence.is_none_or(|fence| held == Some(fence))
         && put.deadline_us.is_none_or(|deadline_us| time_us <= deadline_us)
         && put.only.holds(new.version, known.at(put.now_ms))
         && (is_own_retry || !is_replaced)
 }
 
 impl Server {
-    pub(super) fn guard(&mut self, key: &[u8], placeholder: Header, cleared: Option<Header>, now_us: u64) -> Header {
+    pub(super) fn fence(&mut self, key: &[u8], placeholder: Header, cleared: Option<Header>, now_us: u64) -> Header {
         let is_cleared = |header: &Header| cleared.is_some_and(|cleared| cleared.clears(header));
         if let Some((held, until_us)) = self.memory.records.get_mut(key)
             && !is_cleared(&held.header)
@@ -206,11 +206,11 @@ impl Server {
 
     /// Stores the record of an accepted put in place of `held`.
     fn overwrite(&mut self, mut put: PutRequest<'static>, held: Option<Header>, now_us: u64) {
-        let is_plain_put = !put.uses_metadata && put.by_clock && put.only == Condition::Always && put.guard.is_none();
+        let is_plain_put = !put.uses_metadata && put.by_clock && put.only == Condition::Always && put.fence.is_none();
         if is_plain_put && let Some(held) = held.filter(|held| !held.is_remove()) {
             put.record.header.written_ms = put.record.header.written_ms.max(held.written_ms);
         }
-        if put.guard.is_some() {
+        if put.fence.is_some() {
             record_newest(&mut self.filled, &put.key, put.record.header.version);
         }
 

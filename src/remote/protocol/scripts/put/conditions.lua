@@ -3,7 +3,7 @@
 --   'absent'             the key has no value
 --   a version            the stored version is not newer
 --   'again ' and either  the same, or the key has this very write, from an earlier try
---   'guard ' and header  the key has exactly this header: for a fill
+--   'fence ' and header  the key has exactly this header: for a fill
 --   'by <time> ' first   also, the server's time in microseconds is not later
 
 local function has_prefix(text, prefix) return text:sub(1, #prefix) == prefix end
@@ -21,7 +21,7 @@ local function may_replace(condition, held, new, now_us, writer_ms)
 end
 
 local function is_met(condition, held, new, now_us, writer_ms)
-  if has_prefix(condition, 'guard ') then return held == without_prefix(condition, 'guard ') end
+  if has_prefix(condition, 'fence ') then return held == without_prefix(condition, 'fence ') end
   if has_prefix(condition, 'by ') then
     local deadline_us, rest = condition:match('^by (%d+) (.*)')
     if now_us(new) > tonumber(deadline_us) then return false end

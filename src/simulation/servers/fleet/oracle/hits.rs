@@ -10,7 +10,7 @@ impl Oracle {
             .keys_by_value
             .get(value)
             .is_some_and(|keys| keys.contains(read.key));
-        // No eviction excuses a late fill. A server that went back to its snapshot can have its guard again.
+        // No eviction excuses a late fill. A server that went back to its snapshot can have its fence again.
         let late_fill = self
             .late_fills
             .get(value)
