@@ -246,15 +246,12 @@ impl Nodes {
                 slots: SLOTS.into(),
             })),
             Request::ConfigEpoch(_) => {
-                let (address, epoch) = self.reported_primary(node);
+                let (address, config_epoch) = self.reported_primary(node);
                 let is_down = self
                     .all
                     .iter()
                     .all(|other| other.address != address || !other.server.is_up);
-                Response::ConfigEpoch {
-                    config_epoch: epoch,
-                    is_down,
-                }
+                Response::ConfigEpoch { config_epoch, is_down }
             }
             Request::PrimaryAddress(_) => Response::PrimaryAddress(Some(self.reported_primary(node).0)),
             _ if request.is_write() && self.is_replica(node) => return Err(read_only()),
