@@ -1632,7 +1632,7 @@ class Cache(Generic[_Value]):
 
         Closures: captured variables are read at the first call. Closures over
         different objects have separate results. Processes share results if the
-        objects' attributes are equal then, and hold no connection or the like.
+        objects are plain data, such as dicts or dataclasses, and equal then.
         On servers, an invalidation reaches all of these closures. To share
         results regardless of an object, name its variable in `ignore`.
 
@@ -1732,7 +1732,8 @@ class Cache(Generic[_Value]):
         tags: names for `clear_tag`. The old value is then deleted first, and
         the new one is stored like a computed result, so a failover may drop it.
         If it is too large, or a tracked transaction has written, it is not
-        stored, and the call returns False.
+        stored, and the call returns False. A later write, even `incr`, drops
+        the tags.
 
         >>> cache.set("greeting", "hello", 60)
         True

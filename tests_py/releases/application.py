@@ -34,6 +34,17 @@ async def fetch(key):
     return rows[key]
 
 
+class Client:
+    def __init__(self, cache):
+        self.rows = rows
+
+        @cache.memoize(ttl=TTL)
+        def load(key):
+            return self.rows[key]
+
+        self.load = load
+
+
 def connect(urls, options):
     options = {"write_quorum": "all", "timeout": 30, "connect_timeout": 60, "report_interval": 0.1} | options
     cache = package.Cache.connect(urls, **options)
@@ -53,6 +64,7 @@ def connect(urls, options):
         inner=cache.memoize(ttl=TTL, version=3, tags=lambda key: [key])(load),
         tagged=cache.memoize(ttl=TTL, tags=lambda key: [key])(tagged),
         nested=cache.memoize(ttl=TTL, tags=lambda key: [key])(nested),
+        closure=Client(cache).load,
         fetch=cache.memoize(ttl=TTL)(fetch),
     )
 

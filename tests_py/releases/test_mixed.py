@@ -87,6 +87,21 @@ def test_an_entry_is_read_and_invalidated_by_the_other_release(workers, name):
             catch_up(writer, other)
 
 
+@pytest.mark.parametrize("suffix", ["", "{tag}"])
+def test_result_of_a_closure_is_invalidated_by_the_other_release(workers, suffix):
+    reader, other = workers
+    for invalidation in ("invalidate(key)", "invalidate_all()", "refresh(key)", "prime(rows[key], key)"):
+        key = new_key() + suffix
+        change(key, "cached", reader)
+        reader("closure(key)", key=key)
+        change(key, "changed", reader, other)
+        assert reader("closure(key)", key=key) == "cached", invalidation
+
+        other(f"closure.{invalidation}", key=key)
+        for worker in workers:
+            worker.sees("closure(key)", "changed", key=key, after=invalidation)
+
+
 def test_first_write_after_the_other_releases_clear_finds_no_value():
     with own_site("single") as ((server,), start), start(OLD) as old, start(NEW) as new:
         # No client can sweep, so the cleared records stay.

@@ -244,13 +244,9 @@ class Fills:
         for key in list(self._stamps) if self._policy.owner_text else ():
             await self._depend_on_common_key(key)
 
-    def _common_key(self, key: str) -> str:
-        """Return the key through which the other closures of a definition invalidate this one's result."""
-        return key.replace(self._policy.owner_text, "", 1)
-
     async def _depend_on_common_key(self, key: str) -> None:
         cache = self._driver.cache
-        used: list[tuple[str, int | None]] = [(self._common_key(key), None)]
+        used: list[tuple[str, int | None]] = [(self._policy.common_key(key), None)]
         stamp = None
         with contextlib.suppress(CacheError):
             (stamp,) = await self._driver.native(
@@ -292,7 +288,7 @@ class Fills:
 
         for key in list(self._stamps) if self._policy.owner_text else ():
             as_of = self._as_of(self.timestamp(key))
-            if self.is_from_snapshot(key) and await self._may_have_changed(self._common_key(key), as_of):
+            if self.is_from_snapshot(key) and await self._may_have_changed(self._policy.common_key(key), as_of):
                 del self._stamps[key]
 
     async def _late_stamps(self, response_tags: list[str]) -> Stamps | None:

@@ -8,12 +8,12 @@ from __future__ import annotations
 import contextlib
 from typing import TYPE_CHECKING, Any, Final
 
-from .._core import CacheError, _Counter, _FillOps, _StatsOps
+from .._core import CacheError, _Counter, _DependencyOps, _FillOps, _StatsOps
 from .._drivers.runner import Raised
 from .._operations.single_trip import remove_results
 from .._singleflight.nesting import Frame
 from .._singleflight.queues import singleflight_of
-from .._transactions.state import has_written, open_for, repeat_at_end
+from .._transactions.state import Reads, has_written, open_for, repeat_at_end, suspended
 from .bypass import call_uncached, is_bypassed
 from .dependencies import inheriting, invalidate_dependents
 from .fills import Fills
@@ -32,8 +32,12 @@ async def recompute(driver: Driver, key: str, factory: Callable[[], Any], policy
     """Call the factory and store its result, even on a hit. Returns the value, or `Raised`."""
     cache = driver.cache
     if is_bypassed(cache):
-        await _remove(driver, key)
+        await _remove(driver, key, policy)
         return await call_uncached(driver, factory)
+
+    if policy.owner_text:
+        # The old result depends on the common key. A read would delete it, and so make the new fill fail.
+        await _remove(driver, key, policy)
 
     outer = inheriting(cache)
     _remove_after_writes(driver, key)
@@ -54,7 +58,7 @@ async def recompute(driver: Driver, key: str, factory: Callable[[], Any], policy
         timestamp = fills.timestamp(key)
         if fills.reads.is_dirty():
             # The factory may have begun the transaction.
-            await _remove(driver, key)
+            await _remove(driver, key, policy)
         elif (await fills.store()).lost:
             with contextlib.suppress(CacheError):
                 _StatsOps.count(cache, key, _Counter.FILLS_LOST)
@@ -73,7 +77,7 @@ async def recompute(driver: Driver, key: str, factory: Callable[[], Any], policy
 async def prime(driver: Driver, key: str, value: Any, policy: Policy) -> bool:
     """`replace_result`, except that a `bypass` block stores nothing."""
     if is_bypassed(driver.cache):
-        await remove_results(driver, [key])
+        await remove_results(driver, policy.with_common_key(key))
         return False
     return await replace_result(driver, key, value, policy)
 
@@ -82,20 +86,37 @@ async def replace_result(driver: Driver, key: str, value: Any, policy: Policy) -
     """Store a value as a key's result, and return whether that worked. Either way, the old result is invalidated."""
     cache = driver.cache
     if has_written(cache):
-        await remove_results(driver, [key])
+        await remove_results(driver, policy.with_common_key(key))
         return False
 
     if not open_for(cache):
         # Unlike a fill, a remove is repeated after an outage or a failover.
-        await remove_results(driver, [key])
+        await remove_results(driver, policy.with_common_key(key))
         return await _store(driver, key, value, policy)
 
     # The value is as old as the transaction, so it would lose to a remove that came first.
     _remove_after_writes(driver, key)
-    is_stored = await _store(driver, key, value, policy)
+    may_store = not policy.owner_text or await _invalidate_other_closures(driver, policy.common_key(key))
+    is_stored = may_store and await _store(driver, key, value, policy)
     if not is_stored:
-        await remove_results(driver, [key])
+        await remove_results(driver, policy.with_common_key(key))
     return is_stored
+
+
+async def _invalidate_other_closures(driver: Driver, common_key: str) -> bool:
+    """Invalidate their results without outdating the caller's transaction. Returns whether the servers answered."""
+    _remove_after_writes(driver, common_key)
+    reads = Reads(driver.cache)
+    with reads:
+        as_of = reads.as_of(driver.cache.now())
+
+    try:
+        with suspended():
+            await driver.remove(common_key, max(0, as_of - 1))
+        await driver.native(_DependencyOps.invalidate_dependents, common_key)
+    except CacheError:
+        return False
+    return True
 
 
 async def _store(driver: Driver, key: str, value: Any, policy: Policy) -> bool:
@@ -116,10 +137,10 @@ async def _store(driver: Driver, key: str, value: Any, policy: Policy) -> bool:
     return False
 
 
-async def _remove(driver: Driver, key: str) -> None:
+async def _remove(driver: Driver, key: str, policy: Policy) -> None:
     # A failed remove is repeated when the servers return.
     with contextlib.suppress(CacheError):
-        await remove_results(driver, [key])
+        await remove_results(driver, policy.with_common_key(key))
 
 
 def _remove_after_writes(driver: Driver, key: str) -> None:

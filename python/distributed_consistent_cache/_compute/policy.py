@@ -195,6 +195,14 @@ class Policy(NamedTuple):
             )
         return None if ttl is None else seconds_or_zero("ttl", ttl)
 
+    def common_key(self, key: str) -> str:
+        """Return the key through which the other closures of a definition invalidate this one's result."""
+        return key.replace(self.owner_text, "", 1)
+
+    def with_common_key(self, key: str) -> list[str]:
+        """Return the keys to remove, to invalidate a call for all closures of its definition."""
+        return [key, self.common_key(key)] if self.owner_text else [key]
+
     @property
     def is_page(self) -> bool:
         """Whether the computation only coalesces the requests for a page."""

@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from .._base.text import quoted
 from .._core import Cache, _CacheInfo
-from .closures import Captured, distinct_name
+from .closures import Captured, definition_inside, distinct_name
 from .key_function import MEMOIZE_ADVICE, check_keys
 from .names import identities, identity_of, other_names_of, unique_name_of
 from .owners import Owners
-from .text import UnkeyableError, bounded, signature_of, without_hash_tag
+from .text import UnkeyableError, bounded, digest, signature_of, without_hash_tag
 from .values import text_of, text_of_immutable, text_of_self
 
 if TYPE_CHECKING:
@@ -153,7 +153,7 @@ class KeyBuilder:
         # On servers: the part of a key that the other closures of this definition do not have.
         self.owner_text = ""
         # Captured objects, and values that were assigned after the definition. None until the first call.
-        is_late = bool(captured.objects) or (captured.may_change and "<" in function.__qualname__)
+        is_late = bool(captured.objects) or captured.may_change
         self._late_text = None if is_late else ""
 
         positional = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.POSITIONAL_ONLY)
@@ -220,15 +220,28 @@ class KeyBuilder:
         # A key function accounts for the objects that it has captured too.
         in_key = getattr(getattr(self._key, "__code__", None), "co_freevars", ())
         objects = [(name, value) for name, value in captured.objects if name not in in_key]
-        if not objects:
-            return text
+        is_on_servers = _CacheInfo.is_on_servers(self._cache)
+        owner_text = ""
 
-        owners = Owners(self._cache, self._function, self.prefix + text, objects)
-        # Threads that make the first call together must agree on one text.
-        owners = self._owners = self._owners or owners
-        if _CacheInfo.is_on_servers(self._cache):
-            self.owner_text = owners.text
-        return text + owners.text
+        # Each worker has the decorators of a definition, but may put other wrappers around it.
+        definition = definition_inside(self._function) if is_on_servers else None
+        if definition is not None:
+            common = Captured(definition, self._ignore)
+            common_ids = {id(value) for _, value in common.objects}
+            objects = [(name, value) for name, value in objects if id(value) not in common_ids]
+            if captured.values != common.values:
+                owner_text = f"&{digest(self._captured_text, 12)}; "
+
+        if objects:
+            name = self.prefix + text
+            owners = Owners(self._cache, self._function, name, objects, is_rewrapped=definition is not None)
+            # Threads that make the first call together must agree on one text.
+            owners = self._owners = self._owners or owners
+            owner_text += owners.text
+
+        if is_on_servers:
+            self.owner_text = owner_text
+        return text + owner_text
 
     def _check_ignore(self, captured_names: set[str]) -> None:
         takes_kwargs = any(parameter.kind is parameter.VAR_KEYWORD for parameter in self._signature.parameters.values())

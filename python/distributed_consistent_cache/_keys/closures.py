@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import sys
 import weakref
 from contextlib import suppress
 from types import FunctionType, MethodType, ModuleType
@@ -30,6 +31,8 @@ class Captured:
         """ignored: the names of variables to leave out."""
         self.names: set[str] = set()
         self.objects: list[tuple[str, Any]] = []
+        # The immutable values, as text.
+        self.values: list[str] = []
         # Whether `text` may be different at the first call.
         self.may_change = False
 
@@ -59,6 +62,7 @@ class Captured:
                     parts.append(f"{name}={helper_name}")
                 elif (text := text_if_immutable(value)) is not None:
                     self.may_change = True
+                    self.values.append(text)
                     parts.append(f"{name}={text}")
                 else:
                     self.objects.append((name, value))
@@ -75,6 +79,16 @@ def is_function(value: Any) -> bool:
     if type(value) in (FunctionType, MethodType, functools.partial):
         return True
     return callable(value) and type(inspect.getattr_static(value, "__wrapped__", None)) is FunctionType
+
+
+def definition_inside(function: Any) -> Any:
+    """Return the function that a module has under this one's name, if this one wraps it. Otherwise None."""
+    defined: Any = sys.modules.get(getattr(function, "__module__", ""))
+    for name in function.__qualname__.split("."):
+        defined = inspect.getattr_static(defined, name, None)
+
+    inner = inspect.unwrap(function, stop=lambda wrapper: wrapper is defined)
+    return defined if inner is defined and inner is not function else None
 
 
 def _wraps(value: Any, function: Any) -> bool:

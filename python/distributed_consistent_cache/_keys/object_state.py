@@ -1,13 +1,12 @@
 """The state of a captured object as a text that an equal object has in every process. Used by `owners.py`.
 
-Invariant: an object with a part that cannot be read, such as a connection, has no text.
+Invariant: only plain data has a text. Two clients that are equal now may log in as different users later.
 """
 
 from __future__ import annotations
 
 import contextlib
 from collections import Counter, OrderedDict, defaultdict, deque
-from itertools import count
 from types import BuiltinFunctionType, FunctionType, MemberDescriptorType, SimpleNamespace
 from typing import Any, Final, Generic
 
@@ -35,11 +34,12 @@ _NATIVE_CLASS_FLAG: Final = 1 << 8
 def is_plain_data(value: object) -> bool:
     """Return whether an object is a collection, a record or a sentinel, for which an equal one can stand in."""
     cls = type(value)
-    return cls is object or cls in _COLLECTIONS or any(hasattr(cls, name) for name in _RECORD_ATTRIBUTES)
+    is_record = cls is SimpleNamespace or any(hasattr(cls, name) for name in _RECORD_ATTRIBUTES)
+    return is_record or cls is object or cls in _COLLECTIONS
 
 
 def state_of(value: Any) -> str | None:
-    """Return a digest of an object's state, "" if it has none, or None if it cannot be read or is too large."""
+    """Return a digest of an object's state, "" if it has none, or None if it is not plain data or is too large."""
     if _is_stateless(type(value)) or (type(value) in _COLLECTIONS and not value):
         return ""
 
@@ -50,9 +50,7 @@ def state_of(value: Any) -> str | None:
 
 
 def _is_stateless(cls: type) -> bool:
-    return (
-        cls in (object, count) or issubclass(cls, Cache) or cls.__module__ in _STATELESS_MODULES or _is_async_cache(cls)
-    )
+    return cls is object or issubclass(cls, Cache) or cls.__module__ in _STATELESS_MODULES or _is_async_cache(cls)
 
 
 def _is_async_cache(cls: type) -> bool:
@@ -105,9 +103,9 @@ def _parts(value: Any) -> list[Any]:
 
 
 def _attributes(value: Any) -> dict[str, Any]:
-    """Return the attributes of an instance, without running its code. Raises if it has native state."""
+    """Return the attributes of a record, without running its code. Raises for other objects, or native state."""
     cls = type(value)
-    if not all(map(_is_readable, cls.__mro__)):
+    if not is_plain_data(value) or not all(map(_is_readable, cls.__mro__)):
         raise UnkeyableError(class_name(cls))
 
     attributes = dict(object.__getattribute__(value, "__dict__")) if cls.__dictoffset__ else {}

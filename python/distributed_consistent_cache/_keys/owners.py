@@ -4,10 +4,10 @@ These objects are the closure's *owners*. `KeyBuilder` adds their text to its ke
 definitions cannot tell owners apart on servers, because it differs between workers. So the text is:
 
   a digest of their state     for the first owners with that state; equal owners in other processes share its results
-  a random name               for later ones, whose state may diverge, and if the state cannot be read
-  empty                       for the first owners of a function in an in-process cache, or of a module's function
+  a random name               for later ones, whose state may diverge, and for all that are not plain data
+  empty                       for the first owners of a function in an in-process cache, or of a definition's decorators
 
-Invariant: different objects have the same text only if their states were equal at their first calls.
+Invariant: different objects have the same text only if they are plain data that was equal at their first calls.
 """
 
 from __future__ import annotations
@@ -68,8 +68,13 @@ _registries: Final[weakref.WeakKeyDictionary[Any, _Registry]] = weakref.WeakKeyD
 class Owners:
     """The mutable objects that one memoized function has captured. It must live as long as that function."""
 
-    def __init__(self, cache: Any, function: Any, name: str, objects: list[tuple[str, Any]]) -> None:
-        """name: the start of the function's keys. objects: each with the name of its variable."""
+    def __init__(
+        self, cache: Any, function: Any, name: str, objects: list[tuple[str, Any]], *, is_rewrapped: bool
+    ) -> None:
+        """name: the start of the function's keys. objects: each with the name of its variable.
+
+        is_rewrapped: they belong to wrappers that are not part of the function's definition.
+        """
         self._registry = _registries.setdefault(cache, _Registry({}, {}, set()))
         self._name = name
         self._function_name: str = function.__qualname__
@@ -83,7 +88,7 @@ class Owners:
             text = digest(repr([owner.random_name for owner in self._owners]), 12)
 
         is_nested = "<" in self._function_name
-        if is_nested and _CacheInfo.is_on_servers(cache):
+        if (is_nested or is_rewrapped) and _CacheInfo.is_on_servers(cache):
             is_omitted = not text
         else:
             is_omitted = self._is_first(text, is_nested=is_nested)

@@ -326,13 +326,13 @@ class Memoized(_Memo, Generic[_Params, _Result]):
             path = await find_path(driver, self._namespace, Purpose.FILL)
 
         stored = self._key_builder.stored(text)
-        # A closure's result depends on another form. A read would delete it, and so make the new fill fail.
-        kept = None if self._key_builder.owner_text else stored
-        if others := [other for other in self._key_builder.forms(text) if other != kept]:
+        policy = self._policy_of(path, factory)
+        kept = policy.with_common_key(stored)
+        if others := [other for other in self._key_builder.forms(text) if other not in kept]:
             # A failed remove is repeated when the servers return.
             with contextlib.suppress(CacheError):
                 await remove_results(driver, [path.prefix + other for other in others])
-        return path.prefix + stored, self._policy_of(path, factory)
+        return path.prefix + stored, policy
 
     async def _invalidate_all(self, driver: Driver) -> int:
         path = await find_path(driver, self._namespace, Purpose.INVALIDATE)

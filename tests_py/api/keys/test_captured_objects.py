@@ -1,7 +1,9 @@
 """Closures over different objects share no results, in one process or across workers, but do share invalidations."""
 
 import contextlib
+import functools
 import io
+import itertools
 import logging
 import threading
 import uuid
@@ -70,12 +72,68 @@ def test_captured_object_is_not_kept_alive():
     assert reference() is None
 
 
-def test_workers_share_the_results_of_equal_clients_in_any_order(worker):
+def test_workers_share_the_results_of_equal_data_in_any_order(worker):
+    def price_with(cache, settings):
+        return cache.memoize(ttl=600)(lambda product: (settings["region"], PRICES[product]()))
+
     for regions, hits in ((["eu", "us"], 0), (["us", "eu"], 1)):
         cache = worker()
         for region in regions:
-            price = Client(cache, region).price
+            price = price_with(cache, {"region": region})
             assert (price("tea"), price.cache_info().hits) == ((region, 1), hits)
+
+
+def test_clients_of_two_workers_stay_apart_if_they_differ_only_after_their_first_call(worker):
+    for region in ("eu", "us"):
+        client = Client(worker(), None)
+        client.price.key_for("tea")
+        client.settings["region"] = region
+        assert client.price("tea") == (region, 1)
+
+
+def test_counters_of_two_workers_stay_apart(worker):
+    def first_of(numbers):
+        return worker().memoize(ttl=600)(lambda: next(numbers))()
+
+    assert [first_of(itertools.count(start)) for start in (1, 100)] == [1, 100]
+
+
+def labelled(label):
+    def decorate(function):
+        @functools.wraps(function)
+        def wrapper(product):
+            return label, function(product)
+
+        return wrapper
+
+    return decorate
+
+
+def list_price(product):
+    return PRICES[product]()
+
+
+@labelled(io.BytesIO())
+def decorated_price(product):
+    return PRICES[product]()
+
+
+@pytest.mark.parametrize("labels", [("eu", "us"), (["eu"], ["us"])], ids=["values", "objects"])
+def test_wrappers_of_a_module_function_stay_apart_across_workers(worker, labels):
+    first, second = (worker().memoize(ttl=600)(labelled(label)(list_price)) for label in labels)
+    assert (first("tea")[0], second("tea")[0]) == labels
+
+    PRICES["tea"] = lambda: 2
+    second.invalidate("tea")
+    assert first("tea") == (labels[0], 2)
+
+
+def test_decorators_of_a_definition_do_not_change_its_key(worker):
+    def logged(function):
+        return functools.wraps(function)(lambda product: function(product.strip()))
+
+    for function in (decorated_price, logged(decorated_price)):
+        assert worker().memoize(function).key_for("tea") == f"{__name__}.decorated_price('tea')"
 
 
 @pytest.mark.parametrize(("ignore", "hits"), [([], 0), (["self"], 1)])
@@ -143,3 +201,26 @@ def test_result_of_a_transaction_loses_to_the_invalidation_of_another_closure(wo
 
     engine.dispose()
     assert (reader.key_for("tea") not in cache) is is_invalidated
+
+
+@pytest.mark.parametrize("ignore", [[], ["self"]], ids=["closure", "shared"])
+@pytest.mark.parametrize("is_invalidated", [False, True])
+def test_prime_in_a_transaction_is_stored_unless_another_worker_has_invalidated(worker, is_invalidated, ignore):
+    cache = worker()
+    engine = sqlalchemy.create_engine("sqlite://")
+    track_transactions(cache, engine)
+    own = Client(cache, "eu").price
+    other = Client(worker(), "us", ignore=ignore).price
+    own("tea")
+    other("tea")
+    PRICES["tea"] = lambda: 2
+
+    with engine.begin() as connection, ThreadPoolExecutor(1) as pool:
+        connection.exec_driver_sql("SELECT 1")
+        if is_invalidated:
+            pool.submit(Client(cache, "us").price.invalidate, "tea").result()
+        assert own.prime("primed", "tea") is not is_invalidated
+
+    engine.dispose()
+    assert own("tea") == (("eu", 2) if is_invalidated else "primed")
+    assert other("tea") == ("us", 2)

@@ -10,7 +10,7 @@ from concurrent.futures import ProcessPoolExecutor
 
 import pytest
 
-from distributed_consistent_cache import Cache, NoLiveNodeError, QuorumError
+from distributed_consistent_cache import Cache, CacheError, NoLiveNodeError, QuorumError
 from support.connecting import TIMEOUT_SECONDS
 
 PROCESSES = 4
@@ -59,3 +59,17 @@ def test_each_method_raises_while_the_server_is_down(start_server):
         for call in (held.locked, held.owned, held.extend, held.release, cache.lock("other", ttl=600).acquire):
             with pytest.raises((NoLiveNodeError, QuorumError)):
                 call()
+
+
+def test_holder_can_extend_and_release_on_a_server_that_refuses_writes(start_server):
+    server = start_server()
+    with open_url(server.url) as cache:
+        with cache.lock("held", ttl=600) as held:
+            server.ask("CONFIG", "SET", "maxmemory-policy", "noeviction")
+            server.ask("CONFIG", "SET", "maxmemory", "1")
+            held.extend()
+            assert not cache.lock("held", ttl=600).acquire(blocking=False)
+
+        assert not held.locked()
+        with pytest.raises(CacheError, match="no room"):
+            cache.lock("other", ttl=600).acquire(blocking=False)
