@@ -108,7 +108,7 @@ def test_copy_must_be_a_bool(cache, make_cache):
 def test_hot_result_follows_every_kind_of_invalidation(cache):
     space, versions = cache.namespace("outer").namespace("inner"), itertools.count()
 
-    @space.memoize(ttl=60, tags=["reports"])
+    @space.memoize(ttl=60, tags=["reports"], ignore=["versions"])
     def report(_):
         return f"{next(versions)}{PAGE}"
 
@@ -142,8 +142,8 @@ def test_hot_namespace_get_follows_writes_and_clears(cache):
 def test_hot_result_goes_stale_and_expires(make_cache):
     clock, versions = ManualClock(), itertools.count()
     cache = make_cache(clock=clock)
-    expiring = cache.memoize(lambda: f"{next(versions)}{PAGE}", ttl=600)
-    stale = cache.memoize(lambda _: f"{next(versions)}{PAGE}", ttl=600, stale=600)
+    expiring = cache.memoize(lambda: f"{next(versions)}{PAGE}", ignore=["versions"], ttl=600)
+    stale = cache.memoize(lambda _: f"{next(versions)}{PAGE}", ignore=["versions"], ttl=600, stale=600)
     reads = [expiring, lambda: stale(1)]
     for read in reads:
         heat(read)

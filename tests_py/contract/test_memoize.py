@@ -125,10 +125,11 @@ def test_results_can_be_invalidated_refreshed_and_versioned(cache: Cache[Any]) -
     assert [call("a"), call("b"), next_version("a")] == [5, 6, 1]
 
 
-def test_result_computed_during_invalidate_all_is_not_stored(cache: Cache[Any]) -> None:
+@pytest.mark.parametrize("ignore", [[], ["rows"]], ids=["closure", "shared"])
+def test_result_computed_during_invalidate_all_is_not_stored(cache: Cache[Any], ignore: list[str]) -> None:
     rows = ["old"]
 
-    @cache.memoize(ttl=60)
+    @cache.memoize(ttl=60, ignore=ignore)
     def read(number: int) -> str:
         row = rows[0]
         if row == "old":

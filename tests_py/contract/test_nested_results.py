@@ -122,7 +122,7 @@ def test_page_of_100_results_that_expire_during_its_computation_is_computed_once
     cache, pages = make_cache(clock=clock), []
     row = cache.memoize(ttl=2)(abs)
 
-    @cache.memoize(ttl=3600)
+    @cache.memoize(ttl=3600, ignore=["clock"])
     def page():
         pages.append(sum(map(row, range(100))))
         clock.advance(30)

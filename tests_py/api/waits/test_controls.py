@@ -16,7 +16,7 @@ from .callers import GUARD_SECONDS, start
 def counter(cache, **options):
     """Return a memoized function whose result is the number of its run."""
     runs = itertools.count(1)
-    return cache.memoize(ttl=60, **options)(lambda: next(runs))
+    return cache.memoize(ttl=60, ignore=["runs"], **options)(lambda: next(runs))
 
 
 @pytest.mark.parametrize("is_in_namespace", [False, True])

@@ -34,7 +34,8 @@ def test_every_kind_of_failed_invalidation_is_retried(site, style):
             values[name] = client.namespace(name).get_value("row", "new")
         values["nested"] = client.namespace("outer").namespace("cleared").get_value("row", "new")
         return values | {
-            function.__name__: style.run(style.of(client).memoize(function)(1)) for function in (one, every)
+            function.__name__: style.run(style.of(client).memoize(function, ignore=["source"])(1))
+            for function in (one, every)
         }
 
     reader.put_many(dict.fromkeys(["remove", "remove_many", "put", "put_many", "pop", "kept"], "old"))
@@ -61,8 +62,8 @@ def test_every_kind_of_failed_invalidation_is_retried(site, style):
             lambda: view.namespace("cleared").clear(),
             lambda: view.namespace("outer").namespace("cleared").clear(),
             lambda: view.namespace("unknown to the writer").remove("row"),
-            lambda: view.memoize(one).invalidate(1),
-            lambda: view.memoize(every).invalidate_all(),
+            lambda: view.memoize(one, ignore=["source"]).invalidate(1),
+            lambda: view.memoize(every, ignore=["source"]).invalidate_all(),
         ):
             with pytest.raises(CacheError):
                 style.run(invalidate())
@@ -71,6 +72,23 @@ def test_every_kind_of_failed_invalidation_is_retried(site, style):
     assert [key for key, value in read(reader).items() if value == "old"] == ["kept"]
     assert cache.stats().journal["retries"] >= 13
     assert reader.put("versioned", "next", 8)
+
+
+def test_retried_invalidation_reaches_the_closure_of_another_worker(site):
+    def load_with(client, source):
+        return client.memoize(ttl=600)(lambda: source["row"])
+
+    cache, reader = site.connect(), site.connect(near=None)
+    source = {"row": "old"}
+    load = load_with(reader, source)
+    load()
+    source["row"] = "new"
+    assert load() == "old"
+
+    with site.unreachable(), pytest.raises(CacheError):
+        load_with(cache, {"row": "another"}).invalidate()
+    settle(cache, reader)
+    assert load() == "new"
 
 
 def test_failed_clear_is_retried(site, style):

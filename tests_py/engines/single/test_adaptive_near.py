@@ -90,7 +90,7 @@ def test_key_families_with_hits_stay_in_the_near_cache_and_are_invalidated(kind,
     source = {"price": 0}
 
     def memoized(cache):
-        return cache.memoize(ttl=600, tags=["prices"])(lambda product: source["price"])
+        return cache.memoize(ttl=600, tags=["prices"], ignore=["source"])(lambda product: source["price"])
 
     price, writers_price, users = memoized(reader), memoized(writer), reader.namespace("users")
     users.set("ada", 1)

@@ -39,7 +39,7 @@ def db(kind, address, cache):
 def value(db, cache):
     """A memoized read of the row. Its session is not part of the key."""
 
-    @cache.memoize(ttl=600, ignore=["session"])
+    @cache.memoize(ttl=600, ignore=["session", "db"])
     def value(session=None):
         with contextlib.nullcontext(session) if session else Session(db.engine) as session:
             return session.get(Counter, 1).value
