@@ -240,7 +240,9 @@ class Memoized(_Memo, Generic[_Params, _Result]):
         path = await find_path(driver, names, Purpose.FILL, no_hit.generation_keys) if names else ROOT
         key = path.prefix + text
         tags = self._results.known_tags(path)
-        found, fill = already_read(self._cache, key, no_hit) or await read(driver, key, self._copy, path, tags)
+        found, fill = already_read(self._cache, key, no_hit) or await read(
+            driver, key, self._copy, path, tags, is_repeat=no_hit.is_counted
+        )
         next(self._calls)
 
         value, timestamp = found
@@ -253,6 +255,8 @@ class Memoized(_Memo, Generic[_Params, _Result]):
 
         if not is_hit:
             next(self._misses)
+            if timestamp >= 0:
+                _StatsOps.reject_hit(self._cache, key)
         elif self._policy.serves_any_hit and not self._policy.verify:
             return value
 
@@ -322,13 +326,13 @@ class Memoized(_Memo, Generic[_Params, _Result]):
             path = await find_path(driver, self._namespace, Purpose.FILL)
 
         stored = self._key_builder.stored(text)
-        # A closure's result depends on another form. A read would delete it, and so make the new fill fail.
-        kept = None if self._key_builder.owner_text else stored
-        if others := [other for other in self._key_builder.forms(text) if other != kept]:
+        policy = self._policy_of(path, factory)
+        kept = policy.with_common_key(stored)
+        if others := [other for other in self._key_builder.forms(text) if other not in kept]:
             # A failed remove is repeated when the servers return.
             with contextlib.suppress(CacheError):
                 await remove_results(driver, [path.prefix + other for other in others])
-        return path.prefix + stored, self._policy_of(path, factory)
+        return path.prefix + stored, policy
 
     async def _invalidate_all(self, driver: Driver) -> int:
         path = await find_path(driver, self._namespace, Purpose.INVALIDATE)

@@ -13,13 +13,14 @@ import time
 from typing import TYPE_CHECKING, Any, Final
 
 from .._base import misses
+from .._base.counting import uncounted
 from .._core import CacheError, ClosedError, SerializationError, ValueTooLargeError, _CacheInfo
 from .._drivers.sync_driver import SyncDriver, run_sync
 from .._operations import single_trip
 from .._runtime.threads import log_raised
 from .._transactions import history, view
 from .._transactions.changes import Applied, Changes, Clear, Put, Step
-from .._transactions.history import Event, Guard
+from .._transactions.history import Cutoffs, Event
 from .._transactions.state import Outcome, Transaction, suspended
 
 if TYPE_CHECKING:
@@ -166,7 +167,7 @@ class Ending:
         await history.put_unless_lost(
             driver,
             key,
-            Guard(deletes_after=max(commit_timestamp, self._cleared_at), commits_after=commit_timestamp),
+            Cutoffs(deletes_after=max(commit_timestamp, self._cleared_at), commits_after=commit_timestamp),
             lambda expected: driver.compare_and_put(key, value, expected, ttl, None),
             lambda: driver.put(key, value, None, ttl),
         )
@@ -176,7 +177,8 @@ async def _read_entries(driver: Driver, keys: list[str]) -> dict[str, tuple[Any,
     """Return the value and the remaining TTL of those keys that have a value."""
     entries = {}
     with contextlib.suppress(CacheError):
-        found = await driver.get_many(keys) if keys else {}
+        with uncounted():
+            found = await driver.get_many(keys) if keys else {}
         for key, (value, _) in found.items():
             if (ttl := await driver.ttl(key)) != view.MISS:
                 entries[key] = value, math.inf if ttl is None else max(ttl, _TTL_MIN_SECONDS)

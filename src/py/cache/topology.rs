@@ -205,7 +205,7 @@ impl Cache {
     /// `servers`.
     fn nodes<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyList>> {
         if let Engine::Servers(_) = self.engine()? {
-            return PyList::new(py, self.servers()?);
+            return PyList::new(py, self.servers(py)?);
         }
 
         let nodes = self
@@ -220,14 +220,19 @@ impl Cache {
     /// Returns the status of each server, as this process sees it.
     ///
     /// Raises CacheError for an in-process cache, and ClosedError.
-    fn servers(&self) -> PyResult<Vec<ServerStatus>> {
-        let statuses = self.on_servers()?.watch_status();
+    fn servers(&self, py: Python<'_>) -> PyResult<Vec<ServerStatus>> {
+        let servers = self.on_servers()?;
+        if !servers.is_audited() {
+            py.without_gil(|| servers.ensure_audited());
+        }
+
+        let statuses = servers.watch_status();
         Ok(statuses.into_iter().map(ServerStatus::from).collect())
     }
 
     /// Adds a server and returns its id. Its share of the keys moves to it
     /// in the background, or with `sync`. Until then, reads use the
-    /// previous owners.
+    /// previous owners. Its own entries under this prefix are deleted first.
     ///
     /// url: as for `connect`. All clients learn of the server within two
     /// seconds. They log in with the credentials of the first server that

@@ -1,6 +1,6 @@
 //! The arguments and results of a backend's operations.
 
-use super::leases::{Guard, TtlExtension};
+use super::leases::{Fence, TtlExtension};
 use super::write_kind::{WriteKind, WriteRules};
 use crate::protocol::member::State;
 use crate::protocol::record::{ForeignData, Header, Record};
@@ -93,6 +93,11 @@ pub enum ReplicaContent {
 }
 
 impl Replica {
+    /// Whether its server is in sync, and has no record of the key.
+    pub(crate) fn is_trusted_miss(&self) -> bool {
+        self.state == State::Live && matches!(self.content, ReplicaContent::Missing | ReplicaContent::Placeholder)
+    }
+
     /// A replica from its response to [`Request::Head`](crate::protocol::request::Request::Head), if it gave one.
     pub fn new(server: NodeId, state: State, response: Option<&Response>, cleared: Option<Header>) -> Self {
         let content = match response {
@@ -160,8 +165,8 @@ pub struct WriteOptions {
     pub since_ms: Option<u64>,
     /// The earliest write time, unless there is a `since_ms`.
     pub earliest_ms: u64,
-    /// For fills, the guard of each write. Otherwise empty.
-    pub guards: Vec<Guard>,
+    /// For fills, the fence of each write. Otherwise empty.
+    pub fences: Vec<Fence>,
     /// For fills, the holder of each write's lease. Needs
     /// [`Backend::decides_on_server`](super::Backend::decides_on_server).
     pub releases: Vec<u64>,

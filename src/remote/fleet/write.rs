@@ -13,7 +13,7 @@
 //! that have it. A write that no server accepted leaves no hint.
 //!
 //! The second round comes a timeout later, when an owner may have taken a newer write and evicted it. It must not
-//! restore the first header, which can be a fill's guard. So a value is not stored again. A tombstone is, with a new
+//! restore the first header, which can be a fill's fence. So a value is not stored again. A tombstone is, with a new
 //! write time, because a full server takes a hint only after a deletion.
 
 mod outcome;
@@ -29,7 +29,7 @@ use super::reconcile::Admission;
 use super::stand_ins::may_stand_in;
 use super::topology::Topology;
 use super::view::View;
-use crate::backend::leases::Guard;
+use crate::backend::leases::Fence;
 use crate::backend::tombstones::TombstoneTtl;
 use crate::backend::writes::{self, RETRIES_MAX};
 use crate::backend::{Allowance, Backend, PendingDependents, WriteOptions, WriteOutcome, foreign_key};
@@ -47,7 +47,7 @@ use dcc_core::model::write::{Condition, Write};
 /// Where a write is sent next.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stage {
-    /// To one owner, which evaluates the condition. A fill goes to all owners that it has a guard for.
+    /// To one owner, which evaluates the condition. A fill goes to all owners that it has a fence for.
     Decide,
     /// To all owners that do not have it.
     Replicate,
@@ -60,8 +60,8 @@ enum Stage {
 /// The state of one write.
 struct PendingWrite<'a> {
     write: Write<'a>,
-    /// The guard, if the write is a fill.
-    guard: Option<Guard>,
+    /// The fence, if the write is a fill.
+    fence: Option<Fence>,
     /// The deadline for the owner that evaluates its condition.
     deadline_us: Option<u64>,
     now_ms: u64,
@@ -72,7 +72,7 @@ struct PendingWrite<'a> {
     is_redated: bool,
     /// A server reported a clear that this client did not know about.
     missed_clear: bool,
-    /// A clear is newer than the write, or a guard failed. Owners that accepted the write must delete it.
+    /// A clear is newer than the write, or a fence failed. Owners that accepted the write must delete it.
     is_cancelled: bool,
     stage: Stage,
     may_stand_in: bool,
@@ -98,7 +98,7 @@ struct PendingWrite<'a> {
 }
 
 impl<'a> PendingWrite<'a> {
-    fn new(write: Write<'a>, guard: Option<Guard>, now_ms: u64, tombstone_ttl: TombstoneTtl) -> Self {
+    fn new(write: Write<'a>, fence: Option<Fence>, now_ms: u64, tombstone_ttl: TombstoneTtl) -> Self {
         Self {
             write,
             deadline_us: None,
@@ -112,12 +112,12 @@ impl<'a> PendingWrite<'a> {
             is_redated: false,
             missed_clear: false,
             is_cancelled: false,
-            stage: if write.only.is_conditional() || guard.is_some() {
+            stage: if write.only.is_conditional() || fence.is_some() {
                 Stage::Decide
             } else {
                 Stage::Replicate
             },
-            guard,
+            fence,
             may_stand_in: false,
             failed_stand_ins: NodeSet::new(),
             accepted: NodeSet::new(),
@@ -134,11 +134,11 @@ impl<'a> PendingWrite<'a> {
         }
     }
 
-    fn guard_of(&self, server: NodeId) -> Option<Header> {
-        self.guard
+    fn fence_of(&self, server: NodeId) -> Option<Header> {
+        self.fence
             .iter()
             .flatten()
-            .find(|(guarded, _)| *guarded == server)
+            .find(|(fenced, _)| *fenced == server)
             .map(|&(_, header)| header)
     }
 
@@ -153,9 +153,9 @@ impl<'a> PendingWrite<'a> {
         }
 
         let owners: SmallVec<[NodeId; 8]> = view.owners(self.write.key.hash()).collect();
-        // The key has moved since the fill began. A repair can then restore a guard from a former owner, which missed
+        // The key has moved since the fill began. A repair can then restore a fence from a former owner, which missed
         // later writes.
-        if self.stage == Stage::Decide && self.guard.iter().flatten().any(|(server, _)| !owners.contains(server)) {
+        if self.stage == Stage::Decide && self.fence.iter().flatten().any(|(server, _)| !owners.contains(server)) {
             return self.reject(false);
         }
 
@@ -166,12 +166,17 @@ impl<'a> PendingWrite<'a> {
 
         let up = owners.iter().copied().filter(is_up);
         let mut targets: SmallVec<[NodeId; 8]> = match self.stage {
-            Stage::Decide if self.guard.is_some() => up.filter(|&id| self.guard_of(id).is_some()).collect(),
-            Stage::Decide => view.coordinator(owners.iter().copied()).into_iter().collect(),
+            Stage::Decide if self.fence.is_some() => up.filter(|&id| self.fence_of(id).is_some()).collect(),
+            // A server that is still receiving the key does not know what it holds.
+            Stage::Decide => view
+                .coordinator(view.present_owners(self.write.key.hash()))
+                .into_iter()
+                .collect(),
             Stage::Replicate => up.filter(|&id| !self.accepted.contains(id)).collect(),
             Stage::Hint => self.accepted.iter().collect(),
             Stage::StandIn => {
-                let stand_in = view.next_stand_in(self.write.key.hash(), self.failed_stand_ins);
+                let tried = self.failed_stand_ins.union(owners.iter().copied().collect());
+                let stand_in = view.next_stand_in(self.write.key.hash(), tried);
                 stand_in.into_iter().collect()
             }
         };
@@ -254,7 +259,7 @@ impl<'a> PendingWrite<'a> {
                 },
                 server_ttl_ms: writes::server_ttl_ms(header, self.now_ms, tombstone_ms),
                 only: if is_hint_only { Condition::Copy } else { only },
-                guard: self.guard_of(server).filter(|_| self.stage == Stage::Decide),
+                fence: self.fence_of(server).filter(|_| self.stage == Stage::Decide),
                 deadline_us: self.deadline_us.filter(|_| self.stage == Stage::Decide),
                 removes_current: false,
                 by_clock: is_checked && !view.is_slow(server),
@@ -289,7 +294,7 @@ impl<'a> PendingWrite<'a> {
                 self.missed.remove(reply.from);
             }
             Some(Response::Put(PutResult::ConditionFailed(held))) => {
-                self.is_cancelled |= self.guard.is_some();
+                self.is_cancelled |= self.fence.is_some();
                 self.reject(held.is_some());
             }
             Some(Response::Put(PutResult::Cleared(cleared))) if self.written_ms <= cleared.written_ms => {
@@ -332,9 +337,7 @@ impl<'a> PendingWrite<'a> {
         if std::mem::take(&mut self.missed_clear) {
             // A write that depends on a read from before the clear is cancelled by the clear.
             if !writes::follows_read(&self.write, options) && self.tries < RETRIES_MAX {
-                self.tries += 1;
-                self.accepted = NodeSet::new();
-                return;
+                return self.begin_again();
             }
             self.is_cancelled = true;
             return self.reject(false);
@@ -342,13 +345,8 @@ impl<'a> PendingWrite<'a> {
 
         if let Some(newer) = self.newer.take() {
             if self.tries < RETRIES_MAX && self.outrank(newer, options) {
-                self.tries += 1;
-                self.accepted = NodeSet::new();
                 self.is_cancelled = false;
-                if self.stage == Stage::Hint {
-                    self.stage = Stage::Replicate;
-                }
-                return;
+                return self.begin_again();
             }
             self.newer = Some(newer);
             self.reject(!newer.is_miss_at(self.now_ms));
@@ -363,6 +361,15 @@ impl<'a> PendingWrite<'a> {
             self.result = Some(Ok(self.acknowledged()));
         } else {
             self.stage = Stage::Hint;
+        }
+    }
+
+    /// Sends the write to all owners again, with a new date or version.
+    fn begin_again(&mut self) {
+        self.tries += 1;
+        self.accepted = NodeSet::new();
+        if self.stage == Stage::Hint {
+            self.stage = Stage::Replicate;
         }
     }
 
@@ -404,8 +411,8 @@ impl<T: Transport> Fleet<T> {
         let mut batch = Vec::with_capacity(writes.len());
         for (index, &write) in writes.iter().enumerate() {
             let tombstone_ttl = self.shared.tombstones.ttl_of(&write, options, true);
-            let mut pending = PendingWrite::new(write, options.guards.get(index).cloned(), now_ms, tombstone_ttl);
-            if pending.guard.is_some() {
+            let mut pending = PendingWrite::new(write, options.fences.get(index).cloned(), now_ms, tombstone_ttl);
+            if pending.fence.is_some() {
                 // Its replicas may all lack a clear that came during the computation.
                 pending.written_ms = writes::origin_ms(&write, now_ms, self.time_us());
             }
@@ -415,8 +422,8 @@ impl<T: Transport> Fleet<T> {
             // Such a timestamp came from a wrong clock that has since been corrected. The caller detects that and
             // retries.
             let is_ahead = write.by_clock && self.is_ahead(write.version.timestamp);
-            let is_unguarded_fill = pending.guard.as_ref().is_some_and(Guard::is_empty);
-            if is_ahead || is_unguarded_fill {
+            let is_unfenced_fill = pending.fence.as_ref().is_some_and(Fence::is_empty);
+            if is_ahead || is_unfenced_fill {
                 pending.reject(false);
             }
             batch.push(pending);
@@ -469,7 +476,7 @@ impl<T: Transport> Fleet<T> {
         }
 
         let outdated = self.outdated_membership(&first_view).await;
-        self.check_quorum(batch, quorum, outdated)
+        self.check_quorum(batch, quorum, &first_view, outdated)
     }
 
     /// The results of finished writes. One is an error if too few owners have accepted it, or if a rebalance can lose it.
@@ -477,12 +484,15 @@ impl<T: Transport> Fleet<T> {
         &self,
         batch: Vec<PendingWrite<'_>>,
         quorum: Quorum,
+        first_view: &View,
         outdated: Option<&Topology>,
     ) -> Vec<Result<WriteOutcome, Error>> {
         let view = self.view();
         let required = quorum.required(view.topology.replicas).unwrap_or(1);
         let may_be_lost = |pending: &PendingWrite<'_>| {
-            view.may_lose(pending.write.key.hash(), pending.accepted, pending.hinted, outdated)
+            // A rebalance that has begun meanwhile waits for this write.
+            let is_awaited = || outdated.is_none() && pending.accepted.iter().any(|id| first_view.topology.keeps(id));
+            view.may_lose(pending.write.key.hash(), pending.accepted, pending.hinted, outdated) && !is_awaited()
         };
         let quorum_error = |reached: u8| Error::Quorum {
             required: required.into(),
@@ -522,7 +532,7 @@ impl<T: Transport> Fleet<T> {
         for pending in batch.iter().filter(|pending| pending.is_acknowledged()) {
             let key = pending.write.key;
             let stand_ins = view.stand_ins_for(key.hash(), view.present_owners(key.hash()).collect());
-            for server in stand_ins.difference(pending.accepted).iter() {
+            for server in stand_ins.difference(pending.accepted).difference(pending.hinted) {
                 fan_out.add(server, 0, Request::DeleteUpTo(key.bytes().into(), pending.header()));
             }
         }

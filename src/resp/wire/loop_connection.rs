@@ -19,6 +19,7 @@ use super::server::Server;
 use super::settings::{PROGRESS_BYTES, STEP_BYTES, ServerInfo, Settings, extra_timeouts};
 use super::stream::Stream;
 use super::suspension;
+use super::upload::CHECK_EVERY;
 use crate::codec::Commands;
 use dcc_core::system::lock::Mutex;
 
@@ -26,8 +27,8 @@ pub(super) struct LoopConnection {
     server: Arc<Server>,
     /// How long the server may stay silent while a reply is due.
     timeout: Duration,
-    /// [`Server::epoch`] and [`suspension::last_resume`] at its creation. It takes no new requests once either has changed.
-    epoch: u64,
+    /// [`Server::era`] and [`suspension::last_resume`] at its creation. It takes no new requests once either has changed.
+    era: u64,
     last_resume: u64,
     /// It carries a single request: see `size_limit.rs`.
     is_trial: bool,
@@ -58,6 +59,15 @@ impl State {
     fn stream(&self) -> Option<Arc<Stream>> {
         self.open.as_ref().map(|(stream, _)| Arc::clone(stream))
     }
+
+    /// The additional time for the oldest request to reach the server. No other is answered before it.
+    fn transit_time(&self) -> Duration {
+        let oldest = self.reader.iter().flat_map(Reader::sent).chain(&self.sent).next();
+        match (&self.open, oldest) {
+            (Some((stream, _)), Some(oldest)) => stream.socket.transit_time(oldest.command_bytes),
+            _ => Duration::ZERO,
+        }
+    }
 }
 
 /// A write in progress.
@@ -86,12 +96,12 @@ impl LoopConnection {
             close_reason: None,
         };
 
-        let epoch = server.epoch();
+        let era = server.era();
         let last_resume = suspension::last_resume();
         Self {
             server,
             timeout,
-            epoch,
+            era,
             last_resume,
             is_trial,
             state: Mutex::new(state),
@@ -163,7 +173,7 @@ impl LoopConnection {
 
     /// Whether new requests may use it.
     pub(super) fn is_current(&self, last_resume: u64) -> bool {
-        !self.is_trial && self.epoch == self.server.epoch() && self.last_resume == last_resume
+        !self.is_trial && self.era == self.server.era() && self.last_resume == last_resume
     }
 
     /// Whether it is open and has no request queued or in flight.
@@ -195,7 +205,7 @@ impl LoopConnection {
             return self.send(commands);
         }
 
-        let pending = Arc::new(PendingRequest::new(state.request_count, commands.len()));
+        let pending = Arc::new(PendingRequest::of(state.request_count, commands));
         state.request_count += 1;
         state.outbox.extend_from_slice(commands.bytes());
         if !commands.is_empty() {
@@ -222,13 +232,14 @@ impl LoopConnection {
     }
 
     /// Writes as much as the socket accepts. `is_writable` reports that it is writable again.
-    pub(super) fn write(&self, is_writable: bool) {
+    pub(super) fn write(&self, mut is_writable: bool) {
         loop {
             let mut state = self.state.lock();
             let Some(stream) = state.stream() else { return };
 
             let mut outgoing = std::mem::take(&mut state.outgoing);
-            outgoing.is_blocked &= !is_writable;
+            // The event counts once. Otherwise a socket that is full again would be tried for ever.
+            outgoing.is_blocked &= !std::mem::take(&mut is_writable);
             let outbox = if outgoing.bytes.is_empty() {
                 std::mem::take(&mut state.outbox)
             } else {
@@ -313,15 +324,28 @@ impl LoopConnection {
 
     /// When it times out, if a reply is due.
     pub(super) fn deadline(&self) -> Option<Instant> {
-        Some(self.state.lock().stalled_since? + self.timeout)
+        let state = self.state.lock();
+        Some(state.stalled_since? + self.timeout + state.transit_time())
     }
 
-    /// Ends the connection if it had timed out at `now`. Otherwise returns its deadline, if a reply is due. The caller must
+    /// Counts a send queue that drains as progress. Returns when to look again, if a long request may be in it.
+    fn watch_upload(&self, now: Instant) -> Option<Instant> {
+        let mut state = self.state.lock();
+        let stalled_since = state.stalled_since?;
+        if now >= stalled_since + CHECK_EVERY {
+            let advanced_at = state.stream()?.socket.upload_advanced_at();
+            state.stalled_since = state.stalled_since.max(advanced_at);
+        }
+        (!state.transit_time().is_zero()).then(|| now + CHECK_EVERY)
+    }
+
+    /// Ends the connection if it had timed out at `now`. Otherwise returns when to check again, if a reply is due. The caller must
     /// have handled the socket's events since `now`.
     pub(super) fn check_timeout(&self, now: Instant) -> Option<Instant> {
+        let next_look = self.watch_upload(now);
         let deadline = self.deadline()?;
         if now < deadline {
-            return Some(deadline);
+            return Some(next_look.unwrap_or(deadline).min(deadline));
         }
 
         // A blocked event loop also oversleeps, but only a suspension excuses the server.
@@ -339,9 +363,9 @@ impl LoopConnection {
         None
     }
 
-    /// Opens the server's breaker, unless this connection belongs to an earlier epoch.
+    /// Opens the server's breaker, unless this connection belongs to an earlier era.
     fn trip_breaker(&self, error: &ConnectionError, closes_live: bool) {
-        if self.epoch == self.server.epoch() {
+        if self.era == self.server.era() {
             self.server.link().trip_breaker(error, closes_live);
         }
     }
