@@ -16,7 +16,7 @@ use super::inherited;
 use super::link::{Link, LinkStatus, ServerConfig};
 use super::pending::{OnReply, PendingRequest};
 use super::server_error::{ServerError, ServerErrorKind};
-use super::settings::{Accepts, Health, ServerInfo, Settings};
+use super::settings::{Accepts, HandshakeTime, Health, ServerInfo, Settings};
 use super::size_limit::SizeTrial;
 use crate::codec::Commands;
 use dcc_core::system::fork::generation;
@@ -107,7 +107,7 @@ impl Server {
             endpoint,
             settings,
             permissions: Arc::default(),
-            epoch: AtomicU64::new(0),
+            era: AtomicU64::new(0),
         });
         Self {
             process: ArcSwap::new(ProcessState::new(&config)),
@@ -324,14 +324,19 @@ impl Server {
 
     /// Has event loops close their connections once the replies in flight have arrived. For a server that is no longer used.
     pub fn retire(&self) {
-        self.config.epoch.fetch_add(1, Ordering::AcqRel);
+        self.config.era.fetch_add(1, Ordering::AcqRel);
     }
 
     /// A number that changes whenever the shared connection is lost or replaced, and in a forked child. Takes no lock.
     #[inline]
+    pub fn era(&self) -> u64 {
+        let era = self.config.era.load(Ordering::Acquire);
+        era.wrapping_add(u64::from(generation()) << 48)
+    }
+
+    /// The released name of [`Server::era`].
     pub fn epoch(&self) -> u64 {
-        let epoch = self.config.epoch.load(Ordering::Acquire);
-        epoch.wrapping_add(u64::from(generation()) << 48)
+        self.era()
     }
 
     /// Whether the shared connection is open.
@@ -347,6 +352,11 @@ impl Server {
     /// The information from the shared connection's last handshake; `None` if there was none. Does not block.
     pub fn facts(&self) -> Option<Arc<ServerInfo>> {
         self.process().link.status().info
+    }
+
+    /// The server's clock in the last handshake that loaded the scripts, if it told it.
+    pub fn handshake_time(&self) -> Option<HandshakeTime> {
+        self.config.permissions.handshake_time.load().as_deref().copied()
     }
 
     /// The shared connection's information if it reached the same server process as `own`, and otherwise `own`. Callers then
