@@ -46,6 +46,7 @@ _STATE_LABELS: Final = {"down": "down", "failed": "down (fail_node)", "cut off":
 FAILED_ON_PURPOSE: Final = "After fail_node, a node stays down until a client calls recover_node, or the cache stops."
 CRASHED: Final = "The supervisor restarts a server that has crashed. If it stays down, read {log}"
 NOT_IN_SYNC: Final = "Not all replicas are in sync. Wait for exit code 0 before you stop another server."
+NOT_REPAIRED: Final = "Not all replicas are in sync. Run `dccache fleet repair --server local://NAME`."
 NOT_SUPERVISED: Final = "Crashed servers may stay down or empty, because {failure}"
 
 
@@ -238,7 +239,7 @@ def _advice(cache: dict[str, Any], folder: Path) -> Iterator[str]:
         yield CRASHED.format(log=escape_text(str(folder / folders.LOG)))
 
     if any(node["state"] == "up" and node["sync"] != "live" for node in nodes):
-        yield NOT_IN_SYNC
+        yield NOT_REPAIRED if failure else NOT_IN_SYNC
 
 
 def _status_text(cache: dict[str, Any]) -> str:

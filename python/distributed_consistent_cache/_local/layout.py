@@ -96,7 +96,8 @@ def stored(folder: Path) -> Layout:
 def store_members(folder: Path, members: folders.Members) -> None:
     """Change the members of a running cache. The caller holds the change lock."""
     fields = {"staying": sorted(members.staying), "leaving": members.leaving, "capacities": members.capacities}
-    fields["given_up"] = [node for node in members.leaving if node in members.given_up]
+    if given_up := [node for node in members.leaving if node in members.given_up]:
+        fields["given_up"] = given_up
     folders.replace_json(folder / folders.MEMBERS, {"started_nodes": stored(folder).nodes, **fields})
 
 

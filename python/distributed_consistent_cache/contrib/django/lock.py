@@ -177,10 +177,13 @@ class Lock:
         token = self._token("extend")
         timestamp = self._timestamp_if_held(token)
         remaining = run_sync(self._driver().ttl(self.name))
-        if timestamp is None or remaining is None or remaining == MISS:
+        # As in redis-py, a lock without a TTL cannot be extended. A timeout of centuries is also stored without one.
+        has_no_ttl = remaining is None and not self.timeout
+        if timestamp is None or has_no_ttl or remaining == MISS:
             raise self._not_owned("extend")
 
-        return self._set_ttl(token, timestamp, as_ttl(additional_time if replace_ttl else remaining + additional_time))
+        ttl = additional_time if replace_ttl else as_ttl(remaining) + additional_time
+        return self._set_ttl(token, timestamp, as_ttl(ttl))
 
     def _set_ttl(self, token: _Token, timestamp: int, ttl: float) -> Literal[True]:
         # `touch` has no condition, so it could extend the next holder's lock.
