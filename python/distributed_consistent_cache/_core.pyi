@@ -1263,6 +1263,9 @@ class _StatsOps:
     def undo_get(cache: Cache[Any], key: str, *, is_hit: bool) -> None:
         """Undoes the count of a read that is repeated or overruled."""
     @staticmethod
+    def undo_remove(cache: Cache[Any], key: str) -> None:
+        """Undoes the count of a remove that was a step of a put."""
+    @staticmethod
     def reject_hit(cache: Cache[Any], key: str) -> None:
         """Turns a hit into a miss, because the caller may not use its value."""
     @staticmethod

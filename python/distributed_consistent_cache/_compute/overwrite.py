@@ -91,7 +91,10 @@ async def replace_result(driver: Driver, key: str, value: Any, policy: Policy) -
 
     if not open_for(cache):
         # Unlike a fill, a remove is repeated after an outage or a failover.
-        await remove_results(driver, policy.with_common_key(key))
+        keys = policy.with_common_key(key)
+        await remove_results(driver, keys)
+        for removed in keys:
+            _StatsOps.undo_remove(cache, removed)
         return await _store(driver, key, value, policy)
 
     # The value is as old as the transaction, so it would lose to a remove that came first.

@@ -138,6 +138,15 @@ impl StatsOps {
         Ok(())
     }
 
+    /// Undoes the count of a remove that was a step of a put.
+    #[staticmethod]
+    fn undo_remove(cache: &Cache, key: &Bound<'_, PyAny>) -> PyResult<()> {
+        let engine = cache.engine()?;
+        let owner = engine.store().first_owner(convert::key(key)?);
+        engine.counters().undo_remove(owner);
+        Ok(())
+    }
+
     /// Turns a hit into a miss, because the caller may not use its value.
     #[staticmethod]
     fn reject_hit(cache: &Cache, key: &Bound<'_, PyAny>) -> PyResult<()> {

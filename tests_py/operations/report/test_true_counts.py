@@ -122,6 +122,13 @@ def test_hits_are_exact_and_timed_beyond_the_reports_first_thousand(place):
     assert_figures(place, hits=2999, misses=1, puts=1, computed=1)
 
 
+def test_prime_and_set_with_tags_are_one_put_each(place):
+    place.cache.delete("key")
+    assert place.cache.memoize(ttl=TTL)(lambda: 1).prime(2)
+    assert place.cache.set("key", 1, ttl=TTL, tags=["a"])
+    assert_figures(place, puts=2, removes=1)
+
+
 def test_caller_that_waits_for_a_computation_is_one_miss(place):
     cache = place.cache
 

@@ -95,6 +95,12 @@ class Application:
     def do_set(self, number):
         self.counts["puts"] += self.run(self.scope.set(f"value:{number}", 1, ttl=TTL))
 
+    def do_set_with_tags(self, number):
+        self.counts["puts"] += self.run(self.scope.set(f"result:{number}", [1], ttl=TTL, tags=TAGS[number:]))
+
+    def do_prime(self, number):
+        self.counts["puts"] += self.inner.prime(number, number)
+
     def do_add(self, number):
         self.counts["puts"] += self.run(self.scope.add(f"value:{number}", 1, ttl=TTL))
 

@@ -104,6 +104,7 @@ pub struct Counters {
     hits_rejected: AtomicU64,
     /// The most hits that were exported for each node, and last for the near cache.
     hits_exported: Box<[AtomicU64]>,
+    removes_exported: Box<[AtomicU64]>,
     gossip: GossipCounters,
     samplers: [LatencySampler; Call::ALL.len()],
     removal_log: Arc<RemovalLog>,
@@ -123,6 +124,7 @@ impl Counters {
             hits_undone: Box::new(Striped::from_fn(|| std::array::from_fn(|_| AtomicU64::new(0)))),
             hits_rejected: AtomicU64::new(0),
             hits_exported: (0..=NODES_MAX).map(|_| AtomicU64::new(0)).collect(),
+            removes_exported: (0..NODES_MAX).map(|_| AtomicU64::new(0)).collect(),
             gossip: GossipCounters::default(),
             samplers: [sampler(), sampler(), sampler()],
             removal_log: Arc::new(RemovalLog::new(bytes)),
@@ -193,6 +195,18 @@ impl Counters {
         self.hits_exported[usize::from(index)]
             .fetch_max(hits, Ordering::Relaxed)
             .max(hits)
+    }
+
+    /// Undoes a remove that was a step of a caller's put.
+    pub fn undo_remove(&self, node: NodeId) {
+        decrement(&self.node(node).removes);
+    }
+
+    /// The removes to export for a node. They never fall, like [`Counters::hits_to_export`].
+    pub fn removes_to_export(&self, node: NodeId, removes: u64) -> u64 {
+        self.removes_exported[usize::from(node.min(NODES_MAX - 1))]
+            .fetch_max(removes, Ordering::Relaxed)
+            .max(removes)
     }
 
     /// A read that asked several nodes found its value on this one.
