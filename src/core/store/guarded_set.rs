@@ -19,6 +19,7 @@ use crate::model::key::Key;
 use crate::model::version::{Kind, Timestamp, Version};
 use crate::model::write::{Condition, Write};
 use crate::store::Outcome;
+use crate::values::counter::may_be_sum;
 use crate::values::{Packed, ValueCodec};
 
 /// A miss guards a set for this long.
@@ -318,9 +319,17 @@ fn after_write(write: &Write<'_>, outcome: Outcome) -> Option<Verdict> {
     match write.only {
         _ if outcome.newest => Some(Verdict::Stored),
         Condition::IfAbsent if outcome.was_live => Some(Verdict::Present),
-        // Another write has come during this call. That is the same as if it had come just after it.
-        Condition::IfNothingSince(_) => Some(Verdict::Stored),
+        // A delete during this call may as well have come just after it. A value may rest on the one before, as a sum does.
+        Condition::IfNothingSince(_) if !outcome.was_live => Some(Verdict::Stored),
         _ => None,
+    }
+}
+
+/// The verdict of a write that other values overtake in every round. Only a plain put can replace a busy counter.
+fn if_overtaken(write: &Write<'_>, history: History) -> Verdict {
+    match write.only {
+        Condition::IfNothingSince(_) if !history.last.is_some_and(may_be_sum) => Verdict::Stored,
+        _ => Verdict::Unguarded,
     }
 }
 
@@ -362,8 +371,14 @@ pub async fn put_after_misses(
                 if put.only == Condition::IfAbsent && history.beats(put.version.timestamp, true) {
                     history = Box::pin(with_unrecorded_release(engine, &put, history)).await;
                 }
+                let has_same_value = history.last.is_some_and(|last| last.digest == put.version.digest);
                 match after_check(put, history, now) {
-                    Ok(write) => to_write.push((index, write)),
+                    // It was overtaken by an equal value, as is usual when many callers miss one key.
+                    Ok(_) if verdicts[index] == Verdict::Stored && has_same_value => {}
+                    Ok(write) => {
+                        verdicts[index] = if_overtaken(&write, history);
+                        to_write.push((index, write));
+                    }
                     Err(verdict) => verdicts[index] = verdict,
                 }
                 if verdicts[index] == Verdict::Lost && put.only != Condition::IfAbsent {

@@ -15,6 +15,7 @@ use super::layout::{COUNTER, COUNTER_START, SIGNED};
 use super::sign::SignedFields;
 use crate::model::key::Key;
 use crate::model::value::Form;
+use crate::model::version::{DIGEST_BITS, Version};
 
 /// The last opcode of a pickle.
 const STOP: u8 = b'.';
@@ -31,6 +32,12 @@ impl ValueCodec {
         let packed = [&[COUNTER | SIGNED][..], &signature, &pickle].concat();
         (packed, Form::Packed)
     }
+}
+
+/// Whether a server's increment may have made this version. The digest of a sum begins with a zero byte, as does that
+/// of one in 256 other values.
+pub const fn may_be_sum(version: Version) -> bool {
+    version.digest >> (DIGEST_BITS - u8::BITS) == 0
 }
 
 /// The number in the stored form of a counter.

@@ -114,7 +114,7 @@ impl<B: Backend> Client<B> {
             }
         }
 
-        // Not retried if it loses: the newer value may have been written because the key was already gone.
+        // Not retried if it loses to a put: the newer value may have been written because the key was already gone.
         let stamp = self.backend.next_timestamp();
         let remove = |key, own: Option<Timestamp>| Write::remove(key, own.unwrap_or(stamp)).by_clock(own.is_none());
         let removes: Vec<_> = keys

@@ -17,6 +17,7 @@
 //! write time, because a full server takes a hint only after a deletion.
 
 mod outcome;
+mod sums;
 
 use std::borrow::Cow;
 
@@ -74,6 +75,8 @@ struct PendingWrite<'a> {
     missed_clear: bool,
     /// A clear is newer than the write, or a fence failed. Owners that accepted the write must delete it.
     is_cancelled: bool,
+    /// A delete has lost to an increment, and takes the timestamp of what the coordinator holds.
+    removes_current: bool,
     stage: Stage,
     may_stand_in: bool,
     /// The stand-ins that did not accept it.
@@ -112,6 +115,7 @@ impl<'a> PendingWrite<'a> {
             is_redated: false,
             missed_clear: false,
             is_cancelled: false,
+            removes_current: false,
             stage: if write.only.is_conditional() || fence.is_some() {
                 Stage::Decide
             } else {
@@ -261,7 +265,7 @@ impl<'a> PendingWrite<'a> {
                 only: if is_hint_only { Condition::Copy } else { only },
                 fence: self.fence_of(server).filter(|_| self.stage == Stage::Decide),
                 deadline_us: self.deadline_us.filter(|_| self.stage == Stage::Decide),
-                removes_current: false,
+                removes_current: self.is_removing_current(),
                 by_clock: is_checked && !view.is_slow(server),
                 now_ms: self.now_ms,
                 cleared: view.cleared,
@@ -276,13 +280,15 @@ impl<'a> PendingWrite<'a> {
 
     /// Records one owner's response.
     fn on_reply(&mut self, reply: ReplicaReply) {
-        let version = self.write.version;
         match reply.response {
             Some(Response::Put(PutResult::Before(before))) => {
+                if self.is_removing_current() {
+                    self.write.version = self.header().removing(before).version;
+                }
+
+                let version = self.write.version;
                 let newer = before.filter(|before| before.version > version);
-                // One owner has evaluated the condition. A newer version on another owner was written after that.
-                let is_decided = self.write.only.is_conditional() && self.stage != Stage::Decide;
-                if let Some(newer) = newer.filter(|_| !is_decided) {
+                if let Some(newer) = newer.filter(|_| !self.is_decided()) {
                     self.newer = newest(self.newer, newer);
                     return;
                 }
@@ -378,10 +384,6 @@ impl<'a> PendingWrite<'a> {
         self.may_stand_in && (self.stage == Stage::StandIn || self.rejection.is_none())
     }
 
-    fn reject(&mut self, was_live: bool) {
-        self.result = Some(Ok(WriteOutcome::rejected(self.write.version, was_live)));
-    }
-
     fn seeks_stand_in(&self) -> bool {
         self.stage == Stage::StandIn && self.result.is_none()
     }
@@ -390,10 +392,7 @@ impl<'a> PendingWrite<'a> {
     /// did.
     fn outrank(&mut self, newer: Header, options: &WriteOptions) -> bool {
         // A write that one owner approved must not override the others: they may have approved a later one.
-        if self.write.only.is_conditional() && self.stage != Stage::Decide {
-            return false;
-        }
-        writes::outrank(&mut self.write, newer, options)
+        !self.is_decided() && writes::outrank(&mut self.write, newer, options)
     }
 }
 
@@ -454,7 +453,7 @@ impl<T: Transport> Fleet<T> {
                 }
                 batch[reply.index].on_reply(reply);
             }
-            self.advance_writes(&mut batch, options).await;
+            self.advance_writes(&mut batch, &view, options).await;
         }
 
         let retries = |pending: &PendingWrite<'_>| u64::from(pending.tries) + u64::from(pending.silent);
@@ -509,9 +508,13 @@ impl<T: Transport> Fleet<T> {
     }
 
     /// After a round: chooses the next stage of each write.
-    async fn advance_writes(&self, batch: &mut [PendingWrite<'_>], options: &WriteOptions) {
+    async fn advance_writes(&self, batch: &mut [PendingWrite<'_>], view: &View, options: &WriteOptions) {
         for pending in batch.iter_mut() {
-            pending.advance(options);
+            if pending.has_lost_to_sum(view, options) {
+                pending.remove_on_coordinator();
+            } else {
+                pending.advance(options);
+            }
             if pending.silent && pending.write.value.is_none() {
                 pending.written_ms = pending.written_ms.max(self.repeated_tombstone_ms());
             }

@@ -7,6 +7,10 @@ use dcc_core::model::error::Error;
 use dcc_core::model::ids::NodeId;
 
 impl PendingWrite<'_> {
+    pub(super) fn reject(&mut self, was_live: bool) {
+        self.result = Some(Ok(WriteOutcome::rejected(self.write.version, was_live)));
+    }
+
     pub(super) fn is_acknowledged(&self) -> bool {
         matches!(self.result, Some(Ok(outcome)) if outcome.newest)
     }
