@@ -14,7 +14,7 @@ use super::history::{HeartbeatReply, heartbeats};
 use super::topology::Topology;
 use crate::backend::Problem;
 use crate::protocol::member::{Alias, LATER_FORMAT, Member, Rank};
-use crate::protocol::request::{Request, Response};
+use crate::protocol::request::{Heartbeat, Request, Response};
 use crate::protocol::transport::{ServerBatch, Transport, send_request};
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::node_set::NodeSet;
@@ -25,6 +25,22 @@ pub(super) struct ForeignRecord {
     /// Our servers that count as down because of it.
     pub(super) holders: NodeSet,
     pub(super) problem: Problem,
+}
+
+/// The request for the record whose rank a heartbeat reports.
+fn record_request(heartbeat: &Heartbeat) -> Request<'static> {
+    if heartbeat.has_evicted_topology() {
+        Request::TopologyCopy
+    } else {
+        Request::Topology
+    }
+}
+
+fn parse_record(response: Response) -> Option<Topology> {
+    match response {
+        Response::Topology(text) => Topology::parse(&text?),
+        _ => None,
+    }
 }
 
 impl<T: Transport> Fleet<T> {
@@ -49,12 +65,15 @@ impl<T: Transport> Fleet<T> {
                 break None;
             }
 
-            let request = if heartbeat.has_evicted_topology() {
-                Request::TopologyCopy
-            } else {
-                Request::Topology
-            };
-            let Some(topology) = self.fetch_topology(server, request).await else {
+            let response = send_request(&self.transport, server, record_request(heartbeat)).await;
+            if response.is_none() && heartbeat.synced_member_id().is_none() {
+                // It may hold a backup, whose record would pass for our fleet's after a resync.
+                for (id, reply) in replies.iter_mut() {
+                    reply.take_if(|_| *id == server);
+                }
+                continue;
+            }
+            let Some(topology) = response.and_then(parse_record) else {
                 break None;
             };
             let topology = Box::pin(self.prefer_larger_fleet(topology, replies)).await;
@@ -90,10 +109,7 @@ impl<T: Transport> Fleet<T> {
     }
 
     pub(super) async fn fetch_topology(&self, server: NodeId, request: Request<'static>) -> Option<Topology> {
-        match send_request(&self.transport, server, request).await? {
-            Response::Topology(text) => Topology::parse(&text?),
-            _ => None,
-        }
+        parse_record(send_request(&self.transport, server, request).await?)
     }
 
     /// Before a record is known: makes the older entries misses if a server has evicted keys. It may have evicted the
@@ -157,22 +173,20 @@ impl<T: Transport> Fleet<T> {
     /// Finds the servers of `ours` that `stored` lists under another address.
     async fn aliases(&self, ours: &Topology, stored: &Topology, replies: &[HeartbeatReply]) -> Vec<Alias> {
         let unlisted: Vec<_> = heartbeats(replies)
-            .filter_map(|(id, heartbeat)| Some((ours.address(id)?, heartbeat)))
-            .filter(|(address, _)| !stored.lists(address))
+            .filter_map(|(id, heartbeat)| Some((ours.address(id)?, id, heartbeat)))
+            .filter(|(address, ..)| !stored.lists(address))
             .collect();
         if unlisted.is_empty() {
             return Vec::new();
         }
 
-        let given: Vec<_> = unlisted.iter().map(|&(address, _)| address).collect();
+        let given: Vec<_> = unlisted.iter().map(|&(address, ..)| address).collect();
         let listed: Vec<_> = stored.members.iter().map(|member| &*member.address).collect();
         let mut aliases = self.transport.find_aliases(&given, &listed).await;
 
-        // The address may also be another route to a member. A member's sync state names its run and its member id. A
-        // copy of its data has the same sync state but another run.
-        for (address, heartbeat) in unlisted {
-            let is_synced_as = |member: &&Member| Some(member.member_id) == heartbeat.synced_member_id();
-            if let Some(member) = stored.members.iter().find(is_synced_as)
+        // The address may also be another route to a member.
+        for (address, server, heartbeat) in unlisted {
+            if let Some(member) = self.synced_member(server, heartbeat, stored).await
                 && !ours.lists(&member.address)
                 && aliases
                     .iter()
@@ -185,6 +199,25 @@ impl<T: Transport> Fleet<T> {
             }
         }
         aliases
+    }
+
+    /// The member of `stored` that a server is, by its sync state. That names its run and its member id. A copy of its
+    /// data has the same sync state but another run.
+    async fn synced_member<'t>(
+        &self,
+        server: NodeId,
+        heartbeat: &Heartbeat,
+        stored: &'t Topology,
+    ) -> Option<&'t Member> {
+        let member_id = heartbeat.synced_member_id()?;
+        let member = stored.members.iter().find(|member| member.member_id == member_id)?;
+        if heartbeat.known_topology() == stored.rank() {
+            return Some(member);
+        }
+
+        // All fleets use the same member ids, so the server's own record must give it the same address.
+        let own = self.fetch_topology(server, record_request(heartbeat)).await?;
+        (own.address(member_id.id)? == member.address).then_some(member)
     }
 
     /// Before the first heartbeat: if one of the given servers already holds this cache as a single server, gives it a

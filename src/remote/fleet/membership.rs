@@ -213,16 +213,20 @@ impl<T: Transport> Fleet<T> {
         }
 
         let theirs = Topology::parse(&text)?;
+        let synced_as = match ask(Request::Heartbeat(Arc::default())).await {
+            Some(Response::Heartbeat(heartbeat)) => heartbeat.synced_member_id(),
+            _ => None,
+        };
         if !self.shares_a_member(&theirs) {
+            // Their record may spell its address differently.
+            let is_newcomer =
+                |member: &Member| member.address == newcomer.address || Some(member.member_id) == synced_as;
             // One record would replace the other. That is harmless for a former member, and for a single server.
-            let has_peers = theirs.members.len() > 1 && theirs.lists(&newcomer.address);
+            let has_peers = theirs.members.len() > 1 && theirs.members.iter().any(is_newcomer);
             return (has_peers || theirs.rank() > next.rank()).then(|| OTHER_FLEET.to_owned());
         }
 
-        let Response::Heartbeat(heartbeat) = ask(Request::Heartbeat(Arc::default())).await? else {
-            return None;
-        };
-        let synced_as = heartbeat.synced_member_id()?;
+        let synced_as = synced_as?;
         let id = synced_as.id;
         let is_member = next.member_id(id) == Some(synced_as) && next.address(id) != Some(&newcomer.address);
         (is_member && next.address(id) == theirs.address(id)).then(|| {

@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 
 from distributed_consistent_cache import NoLiveNodeError
-from support.connecting import open_cache
+from distributed_consistent_cache._core import _ServerOps
+from support.connecting import open_cache, wait_until_live
 from support.helpers import wait_until
 
 
@@ -70,18 +71,59 @@ def test_restored_members_of_a_fleet_are_refused_until_the_record_is_deleted(sta
     assert [connections_ever(server) for server in production] == [count + 1 for count in before]
 
 
-def test_running_client_does_not_follow_a_backup_that_is_restored_under_it(start, connect):
-    production, staging = [start(), start()], [start(), start()]
-    with connect(production[0].url) as live:
+def production_and_staging(start):
+    """Two fleets, each in the order of its ids. Production's record is newer, and both have the member id 0.1."""
+    production, staging = [start(), start()], sorted([start(), start()], key=lambda server: server.url)
+    with open_cache(production[0].url) as live:
         live.add_server(production[1].url)
         assert live.sync().converged
+    with open_cache([server.url for server in staging]) as trial:
+        wait_until_live(trial)
+    return production, staging
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("restored", [0, 1])
+def test_running_client_does_not_follow_a_backup_that_is_restored_under_it(start, connect, restored):
+    production, staging = production_and_staging(start)
     with connect([server.url for server in staging]) as trial:
         before = connections_ever(production[1])
-        restore(production[0], staging[0])
+        restore(production[0], staging[restored])
         wait_until(lambda: any("does not belong to" in status.trouble for status in trial.servers()))
         assert trial.put("price", 1)
         assert {status.address for status in trial.servers()} == {server.url for server in staging}
     assert connections_ever(production[1]) == before + 1
+
+
+@pytest.mark.slow
+def test_new_client_does_not_follow_a_backup_beside_a_member_that_is_in_sync(start, connect):
+    production, staging = production_and_staging(start)
+    restore(production[0], staging[1])
+    before = connections_ever(production[1])
+
+    with connect([server.url for server in staging]) as trial:
+        assert trial.put("price", 1)
+        assert [status.address for status in trial.servers()] == [server.url for server in staging]
+    assert connections_ever(production[1]) == before + 1
+
+
+@pytest.mark.slow
+def test_restored_server_is_down_while_its_record_cannot_be_read(start, connect, caplog):
+    production, staging = production_and_staging(start)
+    with connect([server.url for server in staging]) as trial:
+        staging[0].options = ("--user", "default", "on", "nopass", "~*", "&*", "+@all", "-get")
+        restore(production[0], staging[0])
+
+        def has_refused_twice():
+            _ServerOps.refresh(trial)
+            return any(entry[1] > 1 for entry in staging[0].ask("ACL", "LOG"))
+
+        wait_until(has_refused_twice)
+        assert trial.servers()[0].state == "down"
+
+        staging[0].ask("ACL", "SETUSER", "default", "+get")
+        wait_until(lambda: "does not belong to" in caplog.text)
+        assert [status.address for status in trial.servers()] == [server.url for server in staging]
 
 
 def test_member_under_another_name_is_reached_by_the_given_url(start, connect):
@@ -94,6 +136,18 @@ def test_member_under_another_name_is_reached_by_the_given_url(start, connect):
     with connect(f"{one.url}-renamed") as second:
         assert [status.state for status in second.servers()] == ["live", "live"]
         assert second.get("price", read_quorum="all")[0] == 100
+
+
+def test_member_of_another_fleet_is_not_added_under_another_name(start, connect):
+    taken = start()
+    other = connect([taken.url, start().url])
+    wait_until_live(other)
+    other.put("price", 100)
+    Path(f"{taken.socket}-link").symlink_to(taken.socket)
+
+    with pytest.raises(NoLiveNodeError, match="another fleet"):
+        connect([start().url, start().url]).add_server(f"{taken.url}-link")
+    assert taken.ask("EXISTS", "dcc:price") == 1
 
 
 def test_other_clients_follow_when_a_single_server_becomes_a_fleet(start, connect):
