@@ -34,6 +34,7 @@ use crate::runtime::unwinding::Run;
 use dcc_core::model::error::{Error, IS_REPLACED};
 use dcc_core::model::escape::{Escaped, EscapedInFull};
 use dcc_remote::backend::is_no_room;
+use dcc_remote::engine::Servers;
 
 /// The module that users see.
 pub(crate) const MODULE: &str = "distributed_consistent_cache";
@@ -274,6 +275,9 @@ pub(crate) fn raise_with_message(error: Error, message: String) -> PyErr {
         Error::OutOfMemory { .. } => return Python::attach(|py| instantiated(py, PyMemoryError::new_err(message))),
         Error::KeyTooLarge { .. } => &KEY_TOO_LARGE,
         Error::ValueTooLarge { .. } | Error::UnpacksTooLarge { .. } => &VALUE_TOO_LARGE,
+        Error::Unreachable { .. } if Servers::is_no_such_cache(cause) => {
+            return Python::attach(|py| with_attribute(py, NO_LIVE_NODE.error(py, message), "_no_such_cache", true));
+        }
         Error::NoLiveNode | Error::Unreachable { .. } => &NO_LIVE_NODE,
         Error::NodeDown { .. } => &NODE_DOWN,
         Error::Quorum { .. } => &QUORUM,

@@ -87,6 +87,8 @@ impl Default for Options {
 /// `connect_timeout` is shorter. It is enough for a TLS server 200 ms away.
 const ATTEMPT_MIN: Duration = Duration::from_secs(1);
 
+const NO_SUCH_CACHE: &str = "none has a cache with the prefix";
+
 /// What a client connects for. The servers of a local cache keep running only for an application.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
@@ -378,10 +380,15 @@ impl Servers {
             servers.start();
             servers.wait_until_in_sync(should_continue)?;
         } else if !servers.backend().exists() && !servers.has_traces_of_cache() {
-            let why = format!("none has a cache with the prefix \"{}\"", Escaped(&options.prefix));
+            let why = format!("{NO_SUCH_CACHE} \"{}\"", Escaped(&options.prefix));
             return Err(Error::Unreachable { why });
         }
         Ok(servers)
+    }
+
+    /// Whether a read-only connection has failed because the servers answer, but have no cache with its prefix.
+    pub fn is_no_such_cache(error: &Error) -> bool {
+        matches!(error, Error::Unreachable { why } if why.starts_with(NO_SUCH_CACHE))
     }
 
     /// Scans the servers for caches, and returns their prefixes.

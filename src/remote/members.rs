@@ -130,7 +130,8 @@ impl Servers {
 
     /// Why a change of the members has failed with this error, and how to go on.
     pub fn explain_failed_change(&self, error: &Error) -> String {
-        const FORCE: &str = "If a majority is gone for good, pass force=True (`dccache fleet`: --force)";
+        const FORCE: &str =
+            "If a majority is gone for good, pass force=True to remove_server or add_server (`dccache fleet`: --force)";
         let servers = self.status();
         let causes = servers
             .iter()

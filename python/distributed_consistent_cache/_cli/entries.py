@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 from .. import Cache, CacheError, NoLiveNodeError, SerializationError, _core
 from .._base.options import is_local_url
 from .._base.text import escape_text, pluralize, print_error, quoted, wrapped
-from .fleet import EXIT_FAILED, PREFIX_VARIABLE, SERVERS_VARIABLE, server_url, start_server_command
+from .fleet import EXIT_FAILED, PREFIX_VARIABLE, SERVERS_VARIABLE, is_no_such_cache, server_urls, start_server_command
 from .signing import KEY_VARIABLE, signing_conflict
 
 EXIT_NO_EFFECT: Final = 3
@@ -102,7 +102,7 @@ def _prefix(arguments: argparse.Namespace) -> str:
 
 def _open(arguments: argparse.Namespace, *, creates_cache: bool) -> Cache[Any]:
     locations = start_server_command(arguments)
-    urls = [server_url(location) for location in locations]
+    urls = server_urls(locations)
     prefix = _prefix(arguments)
     if not creates_cache:
         # This fails if the cache does not exist.
@@ -142,7 +142,7 @@ def _has_cache(urls: list[str], prefix: str) -> bool:
         _core.look_at_servers(urls, prefix=prefix).close()
     except NoLiveNodeError as error:
         # The caller reports a server that does not answer, after its longer timeout.
-        return "none has a cache" not in str(error)
+        return not is_no_such_cache(error)
     return True
 
 

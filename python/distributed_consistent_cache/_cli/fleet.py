@@ -119,22 +119,36 @@ def server_url(location: str) -> str:
 
     Raises ValueError for a location that names no server, and CacheError if the local cache is not running.
     """
+    return ",".join(_urls_at(location))
+
+
+def server_urls(locations: list[str]) -> list[str]:
+    """Like `server_url`, for all locations of a command. A resized local cache keeps the numbers of its nodes."""
+    return _urls_at(locations[0]) if len(locations) == 1 else [server_url(location) for location in locations]
+
+
+def _urls_at(location: str) -> list[str]:
     location = trim(location)
     if re.fullmatch(r"[\w.-]+", location):
         raise ValueError("invalid URL: this is only a name. Write local://NAME or redis://HOST")
     if location.lower().startswith("memory:"):
         raise ValueError("invalid URL: memory:// has no server. Call Cache.serve, and use `dccache status --url URL`")
     if not is_local_url(location) or sys.platform == "win32":
-        return location
+        return [location]
 
-    from .._local import folder_of, folders, layout
+    from .._local import folder_of, layout, resize
 
     name = local_name(location)
     folder = folder_of(name)
     running = layout.running(folder)
     if running is None:
         raise CacheError(f"no local cache named {quoted(name)} is running: see `dccache local list`")
-    return ",".join(node.url for node in folders.nodes_of(folder, running.nodes))
+    return resize.member_urls(folder, running)
+
+
+def is_no_such_cache(error: CacheError) -> bool:
+    """Return whether `look_at_servers` has reached the servers, and found no cache with its prefix."""
+    return hasattr(error, "_no_such_cache")
 
 
 def start_server_command(arguments: argparse.Namespace) -> list[str]:
@@ -155,7 +169,7 @@ def run(arguments: argparse.Namespace) -> int:
     prefix = "dcc:" if explicit_prefix is None else explicit_prefix
 
     try:
-        urls = [server_url(url) for url in urls]
+        urls = server_urls(urls)
 
         # For every action: this fails if a fleet does not exist, where `connect` would create it.
         with _core.look_at_servers(urls, prefix=prefix) as cache:
@@ -168,7 +182,7 @@ def run(arguments: argparse.Namespace) -> int:
     except ValueError as error:
         parser.error(str(error))
     except CacheError as error:
-        is_guess_wrong = explicit_prefix is None and f'prefix "{prefix}"' in str(error)
+        is_guess_wrong = explicit_prefix is None and is_no_such_cache(error)
         hint = f". For another prefix, pass --prefix or set {PREFIX_VARIABLE}" if is_guess_wrong else ""
         print_error(CacheError(f"{error}{hint}"), as_json=arguments.json)
         return EXIT_FAILED

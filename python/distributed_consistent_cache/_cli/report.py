@@ -11,7 +11,7 @@ from typing import Final
 from .. import CacheError, _core
 from .._base.text import escape_text, print_error
 from .._report.command import add_output_arguments, show
-from .fleet import EXIT_FAILED, PREFIX_VARIABLE, SERVERS_VARIABLE, server_url, start_server_command
+from .fleet import EXIT_FAILED, PREFIX_VARIABLE, SERVERS_VARIABLE, server_urls, start_server_command
 
 HELP: Final = "explain the hit rate of a cache on servers, across all its processes"
 
@@ -49,7 +49,7 @@ def run(arguments: argparse.Namespace) -> int:
     prefix = arguments.prefix if arguments.prefix is not None else os.environ.get(PREFIX_VARIABLE)
 
     try:
-        urls = [server_url(url) for url in urls]
+        urls = server_urls(urls)
         listed = {"caches": _find_caches(urls)} if prefix is None else {}
         if listed and len(listed["caches"]) != 1:
             return _list(arguments, listed["caches"])

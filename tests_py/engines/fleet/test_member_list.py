@@ -166,3 +166,17 @@ def test_replicas_on_one_of_several_hosts_are_reported(start_server, connect, ca
         output = dccache(*command, "--server", urls[0]).stdout
         assert (SHARED_HOST in " ".join(output.split())) == warns
     assert bool(json.loads(dccache("fleet", "check", "--json", "--server", urls[0]).stdout)["warnings"]) == warns
+
+
+def test_fleet_command_suggests_another_prefix_only_if_the_default_has_no_cache(start_server):
+    server = start_server()
+
+    def suggests_prefix(*arguments):
+        done = dccache("fleet", "status", "--server", server.url, *arguments)
+        assert done.returncode == 1
+        return "DCCACHE_PREFIX" in done.stderr
+
+    assert suggests_prefix()
+    assert not suggests_prefix("--prefix", "dcc:")
+    server.ask("CONFIG", "SET", "requirepass", "secret")
+    assert not suggests_prefix()

@@ -1,5 +1,6 @@
 """Adding and removing the servers of a local cache."""
 
+import json
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -103,7 +104,7 @@ def test_node_that_no_majority_accepts_is_stopped_again():
     with open_local("shop", nodes=2) as cache:
         cache.fail_node(0)
 
-        with pytest.raises(QuorumError):
+        with pytest.raises(QuorumError, match="force=True to remove_server"):
             cache.add_node()
 
         assert ids(cache) == of_nodes("id") == [0, 1]
@@ -120,6 +121,22 @@ def test_fleet_command_removes_a_local_node_and_the_next_start_has_all_again():
     wait_until(lambda: dccache("local", "stop", "shop").returncode == 0)
     with open_local("shop", nodes=3):
         assert of_nodes("id") == [0, 1, 2]
+
+
+@pytest.mark.slow
+def test_commands_know_the_number_and_the_missing_replica_of_the_last_node():
+    with open_local("shop", nodes=2, replicas=2) as cache:
+        cache.put("price", 12)
+        cache.remove_node(0)
+        wait_until(lambda: of_nodes("id") == [1])
+
+        def run(*command):
+            return json.loads(dccache(*command, "--server", "local://shop", "--json").stdout)
+
+        assert [server["id"] for server in run("fleet", "status")["servers"]] == [1]
+        assert run("fleet", "check")["warnings"] == ["the fleet has only 1 server for 2 replicas: add one"]
+        assert run("report")["caches"] == ["dcc:"]
+        assert run("get", "price")["value"] == 12
 
 
 def test_wrong_arguments_change_nothing():
