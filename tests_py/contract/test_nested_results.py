@@ -17,7 +17,7 @@ from support.helpers import wait_until
 class Shop:
     """A page that uses a section, which uses a price. `way` names how the price is cached and invalidated."""
 
-    def __init__(self, cache, way, *, is_async=False, ttl=600):
+    def __init__(self, cache, way, *, is_async=False, ttl=600, ignore=()):
         self.prices, self.computed = collections.defaultdict(lambda: 3), collections.Counter()
         view = AsyncCache(cache) if is_async else cache
         space, sync_space = view.namespace("shop").namespace("eu"), cache.namespace("shop").namespace("eu")
@@ -28,7 +28,8 @@ class Shop:
         async def fetch_async(product):
             return fetch(product)
 
-        price = cache.memoize(ttl=ttl, tags=lambda product: [f"product:{product}"])(fetch_async if is_async else fetch)
+        memoize = cache.memoize(ttl=ttl, tags=lambda product: [f"product:{product}"], ignore=ignore)
+        price = memoize(fetch_async if is_async else fetch)
 
         def by_key(where):
             return lambda product: where.get_or_compute(product, lambda: fetch(product), ttl=ttl)
@@ -65,8 +66,8 @@ class Shop:
         async def page_async(product):
             return await page(product)
 
-        self.section = cache.memoize(ttl=3600)(section_async if is_async else section)
-        self._page = cache.memoize(ttl=3600)(page_async if is_async else page)
+        self.section = cache.memoize(ttl=3600, ignore=ignore)(section_async if is_async else section)
+        self._page = cache.memoize(ttl=3600, ignore=ignore)(page_async if is_async else page)
 
     def page(self, product):
         result = run(self._page(product))
@@ -136,7 +137,8 @@ def test_page_of_100_results_that_expire_during_its_computation_is_computed_once
 
 
 def test_refresh_to_the_same_value_leaves_the_page(cache):
-    shop = Shop(cache, "refresh")
+    # Without `ignore`, a refresh must invalidate: the price of another worker's shop may have changed.
+    shop = Shop(cache, "refresh", ignore=["self"])
     shop.page("tea"), shop.price.refresh("tea"), shop.page("tea")
     assert shop.computed["tea"] == 1
 
@@ -321,7 +323,7 @@ def test_generation_keys_are_not_listed_or_counted(cache):
     ],
 )
 def test_explain_names_the_dependency(cache, way, named):
-    shop = Shop(cache, way)
+    shop = Shop(cache, way, ignore=["self"])
     shop.page("tea")
     key = shop._page.key_for("tea")
     assert cache.explain(key).hit

@@ -280,15 +280,18 @@ class KeyBuilder:
         """Return the form of a key under which this process stores the result."""
         return without_hash_tag(text) if "{" in text and _CacheInfo.has_slots(self._cache) else text
 
+    def common(self, text: str) -> str:
+        """Return the form of a key on which the results of all closures of this definition depend."""
+        return text.replace(self.owner_text, "", 1)
+
     def forms(self, text: str) -> list[str]:
         """Return every key under which a process may have stored the result of the call with the key `text`.
 
         Earlier releases never escape braces, and this process may not know yet whether the servers have slots.
-        The results of all closures of one definition depend on the key without `owner_text`.
         """
         texts = [text, *(prefix + text.removeprefix(self.prefix) for prefix in self.other_prefixes)]
         if self.owner_text:
-            texts += [form.replace(self.owner_text, "", 1) for form in texts]
+            texts += [self.common(form) for form in texts]
         if "{" in text and _CacheInfo.is_on_servers(self._cache):
             texts += [without_hash_tag(form) for form in texts]
         return texts

@@ -15,6 +15,7 @@ from __future__ import annotations
 import logging
 import uuid
 import weakref
+from types import FunctionType
 from typing import Any, Final, NamedTuple
 
 from .._core import _CacheInfo
@@ -80,6 +81,9 @@ class Owners:
         self._function_name: str = function.__qualname__
         self._variables = [variable for variable, _ in objects]
         self._owners = [_owner_of(self._function_name, value) for _, value in objects]
+        if type(function) is FunctionType:
+            # It may be memoized again. A global table would keep a function alive if its objects refer to it.
+            vars(function)["_dcc_owners"] = self._owners
 
         states = [owner.state for owner in self._owners]
         text = digest(repr(states), 12) if any(states) else ""

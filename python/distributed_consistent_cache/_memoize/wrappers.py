@@ -343,8 +343,12 @@ class Memoized(_Memo, Generic[_Params, _Result]):
             return await self._results.invalidate(driver, path)
 
     def key_for(self, *args: _Params.args, **kwargs: _Params.kwargs) -> str:
-        """Return the cache key of a call. It is the same in every process."""
-        text = self._checked_text(args, kwargs)
+        """Return the cache key of a call. It is the same in every process.
+
+        On servers, closures over different objects have one such key. Deleting
+        it invalidates the results of them all, but only `peek` reads those.
+        """
+        text = self._key_builder.common(self._checked_text(args, kwargs))
         return self._sync_path(Purpose.FILL).prefix + self._key_builder.stored(text)
 
     def invalidate(self, *args: _Params.args, **kwargs: _Params.kwargs) -> Any:

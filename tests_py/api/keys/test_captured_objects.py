@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+import gc
 import io
 import itertools
 import logging
@@ -167,6 +168,49 @@ def test_invalidation_reaches_the_closure_of_another_worker(worker, invalidate, 
     assert reader("tea") == ("eu", 2)
 
 
+KEY_WRITES = {
+    "delete": lambda cache, key: cache.delete(key),
+    "remove": lambda cache, key: cache.remove(key),
+    "remove_many": lambda cache, key: cache.remove_many([key]),
+    "pop": lambda cache, key: cache.pop(key, None),
+    "set": lambda cache, key: cache.set(key, ("eu", 2), ttl=600),
+}
+
+
+@pytest.mark.parametrize("write", KEY_WRITES.values(), ids=KEY_WRITES)
+def test_write_to_the_key_of_a_call_reaches_the_closures_of_all_workers(worker, write):
+    cache = worker()
+    prices = [Client(own, "eu").price for own in (cache, worker())]
+    key = prices[0].key_for("tea")
+    assert [price("tea") for price in prices] == [("eu", 1)] * 2
+    PRICES["tea"] = lambda: 2
+    assert [price("tea") for price in prices] == [("eu", 1)] * 2
+
+    write(cache, key)
+    assert [price("tea") for price in prices] == [("eu", 2)] * 2
+
+
+def test_function_that_is_memoized_again_keeps_its_results(worker):
+    calls = []
+
+    def count():
+        calls.append(count)
+        return len(calls)
+
+    assert [worker().memoize(ttl=600)(count)() for _ in range(2)] == [1, 1]
+
+
+def test_function_that_its_captured_list_refers_to_is_not_kept_alive():
+    def memoize_with(functions):
+        functions.append(lambda: len(functions))
+        Cache(nodes=1).memoize(ttl=600)(functions[0])()
+        return weakref.ref(functions[0])
+
+    reference = memoize_with([])
+    gc.collect()
+    assert reference() is None
+
+
 def test_refresh_and_prime_replace_the_result(worker):
     price = Client(worker(), "eu").price
     price("tea")
@@ -200,7 +244,8 @@ def test_result_of_a_transaction_loses_to_the_invalidation_of_another_closure(wo
         reader("tea")
 
     engine.dispose()
-    assert (reader.key_for("tea") not in cache) is is_invalidated
+    reader("tea")
+    assert reader.cache_info().hits == (0 if is_invalidated else 1)
 
 
 @pytest.mark.parametrize("ignore", [[], ["self"]], ids=["closure", "shared"])

@@ -20,7 +20,7 @@ def test_invalidations_are_replayed_and_other_entries_stay(site, style):
     cache, reader = site.connect(), site.connect()
     view, stale = style.of(cache), ["removed", "large", "tagged", "refreshed"]
     source = ["old"]
-    memoized = view.memoize(style.function(lambda: source[0]))
+    memoized = view.memoize(ttl=None, ignore=["source"])(style.function(lambda: source[0]))
     style.run(memoized())
     cache.put_many({"removed": "old", "put": "old", "large": "old", "counted": 1, "kept": "kept"})
     cache.put("versioned", "old", 7)
