@@ -1,4 +1,4 @@
-//! Decides which work keeps the GIL. The table in `docs/architecture.md` lists the result for each call.
+//! Decides which work keeps the GIL. The table in `docs/reference/runtime.md` lists the result for each call.
 //!
 //! A thread that releases the GIL gets it back after a switch interval, 5 ms, for each thread that runs first. So work is
 //! released only if its estimated time is long enough for another thread to gain from it.
