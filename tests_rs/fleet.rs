@@ -711,6 +711,12 @@ fn seeds_violate_no_invariant_and_are_deterministic() {
     for (seed, workload) in (0..300)
         .chain([
             3_383,
+            100_132,
+            101_279,
+            101_285,
+            102_549,
+            102_739,
+            102_948,
             70_034_955,
             70_045_542,
             80_019_485,

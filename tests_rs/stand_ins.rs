@@ -333,6 +333,60 @@ fn handoff_invalidates_what_has_used_a_replaced_result_meanwhile() {
     assert_eq!(lookup, Lookup::Miss(Miss::Removed));
 }
 
+/// Stores the generation key of a key, as a computation does that has used it. Returns its name.
+fn depend_on(client: &FleetClient, used: &str) -> Vec<u8> {
+    let name = generation_key::of_key(key(used), 0);
+    let timestamp = client.backend.next_timestamp();
+    let generation = Write::put(Key::stored(&name), timestamp, Value::new(b"").expect("valid"));
+    assert!(write(client, generation, Quorum::One).expect("written"));
+    block_on(client.backend.transport().sleep(1));
+    name
+}
+
+fn assert_removed_by_repair(client: &FleetClient, name: &[u8]) {
+    (0..6).for_each(|_| second(client));
+    let lookup = block_on(client.read(Key::stored(name))).expect("open");
+    assert_eq!(lookup, Lookup::Miss(Miss::Removed));
+}
+
+#[test]
+fn handoff_invalidates_what_has_used_a_lagging_replica() {
+    let setup = Setup::new(2);
+    setup
+        .writer
+        .backend
+        .transport()
+        .cut_off_from
+        .replace(vec![setup.owners[0]]);
+    put(&setup.writer, "key", "new", 6).expect("written");
+
+    let name = depend_on(&setup.reader, "key");
+
+    assert_removed_by_repair(&setup.reader, &name);
+}
+
+#[test]
+fn put_invalidates_dependents_whose_generation_key_is_unreachable() {
+    let setup = Setup::new(1);
+    let owners_of_generation =
+        |used: &str| owners_of(&setup.writer, Key::stored(&generation_key::of_key(key(used), 0)));
+    let used = (0..100)
+        .map(|number| format!("row:{number}"))
+        .find(|used| owners_of_generation(used) != owners_of(&setup.writer, key(used)))
+        .expect("a key on another server");
+    let name = depend_on(&setup.reader, &used);
+
+    setup
+        .writer
+        .backend
+        .transport()
+        .cut_off_from
+        .replace(owners_of_generation(&used));
+    put(&setup.writer, &used, "new", 6).expect("written");
+
+    assert_removed_by_repair(&setup.reader, &name);
+}
+
 #[test]
 fn lagging_servers_count_for_a_read_quorum_and_cold_ones_do_not() {
     let setup = Setup::new(3);

@@ -304,7 +304,7 @@ impl<B: Backend> Client<B> {
 
             let newest = Replica::newest(&replicas);
             let requirement = requirement_of(pending.invalidation, &replicas, backend.shared().clock.uncertainty_us());
-            let overwrite = newest.and_then(|held| pending.overwrite_of(held, backend.last_clear()));
+            let overwrite = newest.and_then(|held| self.replacement_of(pending, held));
             // A replica that is in sync may lack the key because a later write has come and gone.
             let overwrite = overwrite.filter(|_| !replicas.iter().any(Replica::is_trusted_miss));
             // This goes by the key, not by its server: during a migration, a server answers for only some of its keys.
@@ -420,7 +420,7 @@ impl<B: Backend> Client<B> {
         let (keys, batch): (Vec<_>, Vec<_>) = rejected.into_iter().unzip();
 
         for ((key, pending), replicas) in keys.iter().zip(batch).zip(backend.inspect(&keys).await) {
-            let is_still_older = |held| pending.overwrite_of(held, backend.last_clear()).is_some();
+            let is_still_older = |held| self.replacement_of(pending, held).is_some();
             if Replica::newest(&replicas).is_none_or(is_still_older) {
                 journal.drop_value(key.bytes(), pending);
             }

@@ -9,7 +9,7 @@ use crate::protocol::dependency;
 use crate::protocol::record::{Header, Record};
 use crate::protocol::transport::Transport;
 use crate::recovery::invalidation::Invalidation;
-use crate::recovery::journal::PendingInvalidation;
+use crate::recovery::journal::{PendingInvalidation, RepeatReason};
 use dcc_core::model::error::Error;
 use dcc_core::model::generation_key;
 use dcc_core::model::hybrid_clock::is_past_clock_timestamp;
@@ -125,11 +125,25 @@ impl<B: Backend> Client<B> {
         }
     }
 
+    /// The record that a pending put writes over `held`. Without one, it only removes an older value.
+    pub(super) fn replacement_of<'a>(
+        &self,
+        pending: &'a PendingInvalidation,
+        held: Header,
+    ) -> Option<&'a Record<'static>> {
+        let kept = pending.overwrite_of(held, self.backend.last_clear())?;
+        // A fleet also replays puts that no server has lost. If a lower version number was accepted after such a put, a
+        // newer write may have come and gone.
+        let may_be_superseded = !self.backend.decides_on_server()
+            && pending.reason != RepeatReason::Failed
+            && held.has_version_number()
+            && held.written_ms > kept.header.written_ms;
+        (!may_be_superseded).then_some(kept)
+    }
+
     /// The value that these pending writes will leave in place of `held`, if they leave one.
     fn overwrite_of<'a>(&self, pending: &'a [PendingInvalidation], held: Header) -> Option<&'a Record<'static>> {
-        let mut kept = pending
-            .iter()
-            .filter_map(|pending| pending.overwrite_of(held, self.backend.last_clear()));
+        let mut kept = pending.iter().filter_map(|pending| self.replacement_of(pending, held));
         kept.find(|record| !record.header.is_miss_at(self.backend.now_ms()) && !self.is_covered(pending, record.header))
     }
 

@@ -20,6 +20,8 @@ struct GenerationKeyLookup {
     is_remove: bool,
     is_increment: bool,
     is_found: bool,
+    /// An owner that is in sync has answered.
+    has_live_answer: bool,
     /// How many of the generation key's owners have not answered.
     unanswered: usize,
 }
@@ -42,6 +44,7 @@ impl GenerationKeySearch {
     pub(super) fn on_reply(&mut self, index: usize, reply: &ReplicaReply) {
         if let Some(Response::Head(held)) = reply.response {
             self.0[index].unanswered -= 1;
+            self.0[index].has_live_answer |= reply.state == State::Live;
             self.0[index].is_found |= held.is_some_and(|held| !held.is_remove());
         }
     }
@@ -59,7 +62,8 @@ impl GenerationKeySearch {
             };
 
             // A silent owner may have the only replica. Assuming so for every put would double the hints of an outage.
-            if lookup.is_found || lookup.unanswered > 0 && (lookup.is_remove || was_result) {
+            // So a put trusts a live owner, and the handoff removes a generation key which that owner has missed.
+            if lookup.is_found || lookup.unanswered > 0 && (lookup.is_remove || was_result || !lookup.has_live_answer) {
                 dependents.generation_keys.push(lookup.generation_key);
             } else if was_result {
                 dependents.replaced_results.push(lookup.write_index);
@@ -102,6 +106,7 @@ impl<T: Transport> Fleet<T> {
                 is_remove,
                 is_increment: options.kind == WriteKind::Increment,
                 is_found: false,
+                has_live_answer: false,
                 unanswered,
             });
         }

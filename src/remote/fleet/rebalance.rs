@@ -175,7 +175,25 @@ impl<T: Transport> Fleet<T> {
         // If another client changed the membership meanwhile, more keys may have to move.
         let is_void = |current: &Topology| *current != *view.topology || self.view().has_lost_data_since(view);
         let ended = self.change_membership(is_void, |current| Ok(current.settled())).await;
-        ended.is_ok() && !self.view().topology.is_rebalancing()
+        let has_ended = ended.is_ok() && !self.view().topology.is_rebalancing();
+        if has_ended {
+            self.drop_hints_for_leavers(view).await;
+        }
+        has_ended
+    }
+
+    /// Deletes the hints for the servers that leave in this view. Later heartbeats would not find those whose count was evicted.
+    async fn drop_hints_for_leavers(&self, view: &View) {
+        let holders: NodeSet = self.view().up().collect();
+        for leaver in view
+            .members()
+            .iter()
+            .filter(|member| !view.topology.keeps(member.member_id.id))
+        {
+            for holder in holders {
+                self.drop_hints(holder, leaver.member_id).await;
+            }
+        }
     }
 
     /// Whether a server has the record that ends this view's rebalance. A heartbeat would wait for the servers that are down.

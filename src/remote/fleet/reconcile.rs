@@ -11,6 +11,7 @@
 //!
 //! Invariant: safe with concurrent writes, because each write and delete is conditional on the version.
 
+mod dependents;
 mod sources;
 
 use std::borrow::Cow;
@@ -21,7 +22,7 @@ use super::Fleet;
 use super::batch::{FanOut, ReplicaReply, newest};
 use super::stand_ins::StandInReport;
 use super::view::View;
-use crate::backend::{Backend, Fetch, WriteOptions};
+use crate::backend::{Backend, Fetch};
 use crate::protocol::eviction::{KeyUsage, UsageMetric};
 use crate::protocol::member::State;
 use crate::protocol::record::{Header, Record};
@@ -31,7 +32,6 @@ use dcc_core::model::hash::KeyHash;
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::key::Key;
 use dcc_core::model::node_set::NodeSet;
-use dcc_core::model::write::Write;
 
 /// Limits of one batch, in keys and (approximately) in value bytes. The values pass through this process, and other
 /// clients of the servers wait behind them.
@@ -193,16 +193,6 @@ impl Reconciliation {
             && self.holders().all(|id| view.may_be_stale(id))
     }
 
-    /// Whether the key was found on a server that does not own it, and an owner holds an older computed result.
-    fn replaces_result_from_stand_in(&self) -> bool {
-        let newest = self.newest.map(|newest| newest.version);
-        let is_older_result = |held: Header| held.version.lifetime.is_result() && Some(held.version) < newest;
-        let is_outdated =
-            |&(id, held): &(NodeId, Option<Header>)| self.owners.contains(id) && held.is_some_and(is_older_result);
-
-        self.found_on.is_some_and(|id| !self.owners.contains(id)) && self.headers.iter().any(is_outdated)
-    }
-
     /// Whether a server that holds `held` is to be sent the newest record.
     fn wants_copy(&self, id: NodeId, held: Option<Header>, newest: Header, view: &View) -> bool {
         // A missing record may have been evicted, so it is not pushed back into a server that is nearly full. Eviction
@@ -359,7 +349,7 @@ impl<T: Transport> Fleet<T> {
             rest = later;
         }
 
-        self.invalidate_replaced_results(&items).await;
+        Box::pin(self.invalidate_dependents(&items)).await;
         if let Some(found_on) = found_on {
             self.delete_strays(&mut items, found_on, &view).await;
         }
@@ -411,23 +401,6 @@ impl<T: Transport> Fleet<T> {
         for (item, report) in items.iter_mut().zip(reports) {
             item.stand_ins = report;
         }
-    }
-
-    /// Invalidates the dependents of the results that a stand-in's writes have replaced. Clients that could reach the
-    /// owners may have used those results after the write.
-    async fn invalidate_replaced_results(&self, items: &[Reconciliation]) {
-        let replaced = items.iter().filter(|item| item.replaces_result_from_stand_in());
-        let names: Vec<_> = replaced
-            .map(|item| self.generation_key(Key::stored(&item.key)))
-            .collect();
-        if names.is_empty() {
-            return;
-        }
-
-        let timestamp = self.next_timestamp();
-        let remove = |name| Write::remove(Key::stored(name), timestamp).by_clock(true);
-        let removes: Vec<_> = names.iter().map(Vec::as_slice).map(remove).collect();
-        Box::pin(self.write_replicas(&removes, &WriteOptions::default(), None)).await;
     }
 
     /// Reads the records that replicas lack, and repairs those replicas.

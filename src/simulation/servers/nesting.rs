@@ -134,12 +134,7 @@ impl<S: CallObserver> Process<S> {
             version,
             value: value.clone(),
         };
-        let check = if level == 0 {
-            S::check_read
-        } else {
-            S::check_nested_read
-        };
-        check(self, span, Key::new(&call.row)?, &hit);
+        S::check_read(self, span, Key::new(&call.row)?, &hit);
         Ok(())
     }
 }

@@ -75,11 +75,6 @@ pub(super) trait CallObserver: ServerSet {
     /// The journal has delivered a failed delete, for which a framework's backend has waited.
     fn confirm_change(_network: &mut Network<Self>, _number: u64) {}
 
-    /// A hit of a result has shown this row of `key`.
-    fn check_nested_read(process: &Process<Self>, span: Span, key: Key<'_>, seen: &ReadResult) {
-        Self::check_read(process, span, key, seen);
-    }
-
     /// A read of these keys from the servers has ended.
     fn check_duration(_network: &mut Network<Self>, _span: Span, _keys: &[&[u8]]) {}
 

@@ -54,7 +54,7 @@ fn contradicts(held: Option<Header>, record: Header) -> bool {
 
 impl Reconciliation {
     /// What the owners on the present ring have answered.
-    fn present_headers(&self) -> impl Iterator<Item = (NodeId, Option<Header>)> + '_ {
+    pub(super) fn present_headers(&self) -> impl Iterator<Item = (NodeId, Option<Header>)> + '_ {
         self.headers
             .iter()
             .copied()

@@ -13,7 +13,6 @@ use crate::servers::process::{CallObserver, ChangeResult, Process, RECOVERY_US, 
 use dcc_core::model::hash::KeyHash;
 use dcc_core::model::key::Key;
 use dcc_core::model::version::Version;
-use dcc_remote::backend::Backend;
 use dcc_remote::fleet::Fleet;
 use dcc_remote::protocol::member::RebalanceRole;
 use dcc_remote::protocol::request::{HintState, Request, Response};
@@ -97,13 +96,12 @@ fn present_owners(process: &Process<Nodes>, key: &[u8]) -> Vec<usize> {
     sorted_servers(&view.topology, view.owners(KeyHash::of(key)).take(replicas))
 }
 
-fn judge_read(process: &Process<Nodes>, span: Span, key: Key<'_>, seen: &ReadResult, generation_owners: &[usize]) {
+fn judge_read(process: &Process<Nodes>, span: Span, key: Key<'_>, seen: &ReadResult) {
     let network = &mut *process.network.borrow_mut();
     let mut oracle = network.oracle.borrow_mut();
     let read = Read {
         network,
         span,
-        generation_owners,
         key: key.bytes(),
         owners: &present_owners(process, key.bytes()),
     };
@@ -141,12 +139,7 @@ impl CallObserver for Nodes {
     }
 
     fn check_read(process: &Process<Self>, span: Span, key: Key<'_>, seen: &ReadResult) {
-        judge_read(process, span, key, seen, &[]);
-    }
-
-    fn check_nested_read(process: &Process<Self>, span: Span, key: Key<'_>, seen: &ReadResult) {
-        let generation_key = process.backend().generation_key(key);
-        judge_read(process, span, key, seen, &owners(process, &generation_key));
+        judge_read(process, span, key, seen);
     }
 
     fn version_after_refills(network: &Network<Self>, key: &[u8], version: Version) -> Version {

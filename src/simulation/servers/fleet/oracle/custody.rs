@@ -183,8 +183,11 @@ impl Oracle {
         let serves = |&holder: &Holder| {
             // Readers find a stand-in by its hints, and after the handoff only the owners have the write.
             let held = record(read.network, holder.server, read.key);
-            // A former owner keeps its record beyond the handoff.
-            let is_pending = write.targets == write.owners
+            // A former owner keeps its record beyond the handoff. So does a stand-in just after a rebalance.
+            let lacks_it = |&owner: &usize| {
+                record(read.network, owner, read.key).is_none_or(|held| held.header.version < write.version)
+            };
+            let is_pending = write.targets == write.owners && read.owners.iter().any(lacks_it)
                 || read.network.nodes.all[holder.server].hints_of(read.key).count() >= read.owners.len();
             let is_held = is_pending && held.is_some_and(|held| held.header.version == write.version);
             let is_found = !write.is_on_stand_in

@@ -53,7 +53,13 @@ impl Oracle {
             .collect();
         // Repair gives a short-lived tombstone the full TTL, so its copy can outlive it.
         let has_expired = |&owner: &usize| network.nodes.all[owner].expired.get(key).copied() == newest_held;
-        let is_expiring = newest_held.is_some_and(|held| held.kind() == Kind::Remove) && owners.iter().any(has_expired);
+        // A fill keeps the tombstone that is its fence beyond that TTL, and repair does not copy it then.
+        let is_overdue = |&owner: &usize| {
+            let held = super::record(network, owner, key);
+            held.is_some_and(|held| held.header.written_ms + network.nodes.seed_list.tombstone_ms <= latest_ms(network))
+        };
+        let is_expiring = newest_held.is_some_and(|held| held.kind() == Kind::Remove)
+            && (owners.iter().any(has_expired) || owners.iter().any(is_overdue));
         let has_value = versions.iter().flatten().any(|version| version.kind() == Kind::Put);
         if versions.iter().any(|version| *version != versions[0]) && (has_value || !is_expiring) {
             self.fail(

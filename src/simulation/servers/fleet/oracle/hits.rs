@@ -81,22 +81,11 @@ impl Oracle {
 
     /// The exceptions of F2: whether a read may return this older value in spite of a write.
     fn may_miss(&self, read: &Read<'_>, write: &AcknowledgedWrite, version: Version, value: &[u8]) -> bool {
-        if !read.generation_owners.is_empty() && self.may_spare_dependents(read, write) {
-            return true;
-        }
-
         let is_put_later = self
             .ended_us
             .get(value)
             .is_none_or(|&ended_us| ended_us > write.began_us);
-        // A journal replays its put over any lower version.
-        let mut later = self.attempts.get(&Some(read.key.to_vec())).into_iter().flatten();
-        let may_be_replayed = later.any(|attempt| {
-            attempt.ended_us > write.at_us
-                && attempt.is_applied != Some(false)
-                && attempt.version.is_some_and(|later| later < version)
-        });
-        let is_sent_later = is_put_later || may_be_replayed || self.was_on_its_way(read.key, version, write);
+        let is_sent_later = is_put_later || self.was_on_its_way(read.key, version, write);
         let is_complete = write.complete_us.is_some_and(|complete_us| complete_us < read.due_us());
         if is_complete && !is_sent_later && write.owners == read.owners {
             return false;
@@ -117,25 +106,6 @@ impl Oracle {
         let is_forgotten = || self.counts_as_evicted(write) || self.writes_of(read.key).any(is_missed_and_expired);
 
         !self.can_serve(read, write) || is_dropped || is_sent_later && is_forgotten()
-    }
-
-    /// Whether a write may have missed its generation key, or a later computation may have missed the write.
-    fn may_spare_dependents(&self, read: &Read<'_>, write: &AcknowledgedWrite) -> bool {
-        let network = read.network;
-        let since_us = write.began_us.saturating_sub(STALENESS_US);
-        let is_involved = |server: &usize| {
-            write.servers.contains(server)
-                || read.generation_owners.contains(server)
-                || self.membership_changed_us > since_us
-        };
-        let had_fault = |server: usize| {
-            let others = self.last_fault_us.keys().map(|&(client, _)| client);
-            !others
-                .chain([read.span.client])
-                .all(|client| self.is_reachable_since(network, client, server, since_us))
-        };
-
-        write.complete_us != Some(write.at_us) || (0..network.nodes.all.len()).filter(is_involved).any(had_fault)
     }
 
     /// Whether a version reached a server after a write began, as a delayed message or as a copy that had been read before.

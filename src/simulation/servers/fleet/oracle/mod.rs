@@ -92,8 +92,6 @@ pub(super) struct Read<'a> {
     pub(super) key: &'a [u8],
     /// The key's owners on the reader's present ring, sorted.
     pub(super) owners: &'a [usize],
-    /// The owners of its generation key, if the read has found it inside another result.
-    pub(super) generation_owners: &'a [usize],
 }
 
 impl Read<'_> {
