@@ -18,7 +18,7 @@ use crate::protocol::record::{Header, Record};
 use crate::protocol::request::{HintState, Request, Response};
 use crate::protocol::transport::Transport;
 use dcc_core::model::config::Quorum;
-use dcc_core::model::generation_key::is_generation_key;
+use dcc_core::model::generation_key::{is_generation_key, key_of};
 use dcc_core::model::hash::KeyHash;
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::key::Key;
@@ -73,8 +73,10 @@ impl StandInReport {
             }
         }
 
+        // A server that has room now may have evicted earlier. Doubting a key's generation key only costs computations.
+        let guards_results = key_of(key.bytes()).is_some();
         if let Some(since_ms) = answer.lost_since_ms()
-            && (view.is_evicting(answer.server) || since_ms + view.topology.tombstone_ms <= now_ms)
+            && (guards_results || view.is_evicting(answer.server) || since_ms + view.topology.tombstone_ms <= now_ms)
         {
             self.forgotten_since_ms = self.forgotten_since_ms.max(Some(since_ms));
         }

@@ -99,9 +99,11 @@ fn present_owners(process: &Process<Nodes>, key: &[u8]) -> Vec<usize> {
 fn judge_read(process: &Process<Nodes>, span: Span, key: Key<'_>, seen: &ReadResult) {
     let network = &mut *process.network.borrow_mut();
     let mut oracle = network.oracle.borrow_mut();
+    let view = process.backend().view();
     let read = Read {
         network,
         span,
+        topology: &view.topology,
         key: key.bytes(),
         owners: &present_owners(process, key.bytes()),
     };

@@ -3,6 +3,7 @@
 use super::custody::latest_ms;
 use super::{AcknowledgedWrite, Oracle, Read, name};
 use crate::servers::call::{Change, PendingChange};
+use crate::servers::fleet::nodes::members;
 use dcc_core::model::version::{Kind, Version};
 
 /// How far a client's clock can be from that of the servers which it follows.
@@ -92,5 +93,12 @@ impl Oracle {
         !self.can_serve(read, write)
             || self.dropped(read.network, read.key) >= Some(write.version)
             || self.counts_as_evicted(write)
+            || self.is_cut_off(read)
+    }
+
+    /// Whether the reader reaches none of the members that it knows. It cannot learn of one that has joined.
+    fn is_cut_off(&self, read: &Read<'_>) -> bool {
+        let is_reachable = |(_, server)| self.is_reachable_since(read.network, read.span.client, server, read.due_us());
+        !members(read.topology).into_iter().any(is_reachable)
     }
 }

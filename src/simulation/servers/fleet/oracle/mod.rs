@@ -92,6 +92,8 @@ pub(super) struct Read<'a> {
     pub(super) key: &'a [u8],
     /// The key's owners on the reader's present ring, sorted.
     pub(super) owners: &'a [usize],
+    /// The membership record that the reader knows.
+    pub(super) topology: &'a Topology,
 }
 
 impl Read<'_> {
