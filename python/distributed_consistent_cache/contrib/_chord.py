@@ -50,6 +50,7 @@ class Chord:
         self,
         call: Callable[..., Any],
         read: Callable[[list[str]], dict[str, tuple[Any, int]]],
+        put: Callable[[str, Any, float | None], bool],
         remove: Callable[[str], None],
         key: str,
         counter_ttl: float | None,
@@ -57,6 +58,7 @@ class Chord:
     ) -> None:
         self._call = call
         self._read = read
+        self._put = put
         self._remove = remove
         self.key = key
         self._claim_key = f"{key}.claim"
@@ -120,4 +122,4 @@ class Chord:
 
     def finish(self) -> None:
         """Record that the callback has been sent or failed."""
-        self._call("put", self._claim_key, _FINISHED, ttl=self._flag_ttl)
+        self._put(self._claim_key, _FINISHED, self._flag_ttl)

@@ -40,7 +40,7 @@ from ._shared import LOCAL, Shared, as_ttl
 from ._task_progress import Progress
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
+    from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 
 _LOG: Final = logging.getLogger("distributed_consistent_cache")
 # The time that a worker has to send a chord's callback, besides joining the results. Then another one may take over.
@@ -181,14 +181,21 @@ class Backend(KeyValueStoreBackend):
         return self._retry(lambda: getattr(self._shared.cache(), operation)(*args, **kwargs), retry_on)
 
     def _remove(self, key: str) -> None:
-        """Remove a key. After a failure, wait for the journal's retry as long as the retry policy says."""
+        self._write(Entries.remove, key)
+
+    def _put(self, key: str, value: Any, ttl: float | None) -> bool:
+        return self._write(Entries.set, key, value, ttl)
+
+    def _write(self, operation: Callable[..., Coroutine[Any, Any, bool]], *args: Any) -> bool:
+        """Set or remove a key. After a failure, wait for the journal's retry as long as the retry policy says."""
         cache = self._retry(self._shared.cache)
+        entries = Entries(SyncDriver(cache), guards=False if operation is Entries.set else None)
         since_us = _StallOps.now_us(cache)
         try:
-            cache.remove(key)
+            return run_sync(operation(entries, *args))
         except UNREACHABLE as error:
-            failed = FailedWrite(Entries.remove, Entries(SyncDriver(cache)), (key,), error, since_us)
-            self._retry(lambda: run_sync(failed.resume()))
+            failed = FailedWrite(operation, entries, args, error, since_us)
+            return bool(self._retry(lambda: run_sync(failed.resume())))
 
     def _retry(self, call: Callable[[], Any], retry_on: Any = UNREACHABLE) -> Any:
         policy = self.retry_policy | self.app.conf.result_backend_transport_options.get("retry_policy", {})
@@ -220,7 +227,7 @@ class Backend(KeyValueStoreBackend):
         return {key: value for key, (value, _) in self._read(list(keys)).items()}
 
     def set(self, key: str, value: str | bytes) -> None:
-        is_stored = self._call_with_retry("put", key, value, ttl=as_ttl(self.expires or None))
+        is_stored = self._put(key, value, as_ttl(self.expires or None))
         if not is_stored and self.get(key) != value:
             raise BackendStoreError(
                 "the stored result has a newer timestamp, from a clock that is ahead; nothing changed"
@@ -356,7 +363,13 @@ class Backend(KeyValueStoreBackend):
 
     def _chord(self, key: str) -> Chord:
         return Chord(
-            self._call_with_retry, self._read, self._remove, key, self.chord_expires, self._chord_result_expires
+            self._call_with_retry,
+            self._read,
+            self._put,
+            self._remove,
+            key,
+            self.chord_expires,
+            self._chord_result_expires,
         )
 
     def _apply_chord_incr(self, header_result_args: Any, body: Any, **kwargs: Any) -> Any:

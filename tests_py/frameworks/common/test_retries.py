@@ -10,9 +10,10 @@ from functools import partial
 
 import django
 import pytest
+from celery import Celery
 from django.conf import settings
 
-from distributed_consistent_cache.contrib import _stalls, cachelib
+from distributed_consistent_cache.contrib import _stalls, cachelib, celery
 from distributed_consistent_cache.contrib.django import Cache
 from distributed_consistent_cache.testing import failing
 from faults.proxy import Proxy
@@ -63,8 +64,11 @@ def workers(request):
 
 
 @contextlib.contextmanager
-def interrupted(backend, *, before_retry=lambda: None, after_retry=lambda: None):
-    """Makes the backend's next write fail. The journal retries it during the backend's first pause."""
+def interrupted(backend, *, before_retry=lambda: None, after_retry=lambda: None, at_once=True):
+    """Makes the backend's next write fail. The journal retries it during the backend's first pause.
+
+    Without `at_once`, the outage begins when the value that this yields is first serialized.
+    """
     pauses = []
 
     async def pause(_wait):
@@ -82,10 +86,17 @@ def interrupted(backend, *, before_retry=lambda: None, after_retry=lambda: None)
         pauses.append(True)
         return len(pauses) < 1000
 
+    class Tripwire:
+        def __reduce__(self):
+            if not pauses:
+                outage.enter_context(failing(backend.cache))
+            return int, (0,)
+
     with pytest.MonkeyPatch.context() as patch, contextlib.ExitStack() as outage:
         patch.setattr(_stalls.Wait, "pause", pause)
-        outage.enter_context(failing(backend.cache))
-        yield
+        if at_once:
+            outage.enter_context(failing(backend.cache))
+        yield Tripwire()
     assert pauses
 
 
@@ -145,6 +156,67 @@ def test_failed_set_that_the_journal_cannot_store_is_sent_again(workers, why):
         assert first.set("key", value)
 
     assert second.get("key") == value
+
+
+@pytest.mark.parametrize("backend", [django_backend, FLASK], ids=["django", "flask"])
+def test_partly_failed_set_many_does_not_resend_its_acknowledged_keys(workers, backend):
+    first, second = workers(backend)
+    first.set("old", 100)
+    # More than one batch.
+    items = dict.fromkeys(["deleted", "replaced", *map(str, range(1100))], 0)
+
+    def change():
+        failed_at = first.cache.now()
+        wait_until(lambda: second.cache.now() > failed_at)
+        assert second.delete("deleted")
+        assert second.set("replaced", 1)
+
+    with interrupted(first, before_retry=change, at_once=False) as tripwire:
+        first.set_many({**items, "new": tripwire, "old": 0})
+
+    assert [second.get(key) for key in ("deleted", "replaced", "0", "1099", "new", "old")] == [None, 1, 0, 0, 0, 0]
+
+
+def test_failed_set_many_resends_what_the_journal_cannot_store(workers):
+    first, second = workers(django_backend)
+    first.set_many({"large": 100, "counter": 100})
+    items = {"large": random.Random(0).randbytes(40_000), "counter": 0, "new": 0}
+
+    with interrupted(first, before_retry=lambda: second.incr("counter")):
+        assert first.set_many(items) == []
+
+    assert second.get_many(items) == items
+
+
+def celery_backend(url, **options):
+    app = Celery("shop", broker="memory://", set_as_current=False)
+    app.conf.cache_backend_options = options
+    return celery.Backend(app, url)
+
+
+@pytest.mark.parametrize("case", ["replaced later", "new key", "deleted before", "large value"])
+def test_failed_put_of_celery_takes_effect_once(workers, monkeypatch, case):
+    first, second = workers(celery_backend)
+    value = random.Random(0).randbytes(40_000) if case == "large value" else "retry"
+    if case != "new key":
+        first.set("key", "started")
+    if case == "deleted before":
+        first.delete("key")
+
+    def recover(*_):
+        outage.close()
+        assert first.cache.wait_for_invalidations(60)
+        wait_until_live(first.cache)
+        if case == "replaced later":
+            second.set("key", "success")
+        return 0
+
+    monkeypatch.setattr(celery, "_on_retry", recover)
+    with contextlib.ExitStack() as outage:
+        outage.enter_context(failing(first.cache))
+        first.set("key", value)
+
+    assert second.get("key") == ("success" if case == "replaced later" else value)
 
 
 @pytest.mark.timing
