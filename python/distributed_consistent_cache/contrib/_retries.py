@@ -10,9 +10,9 @@ Invariant: a backend sends no write again that the journal still retries, or has
 from __future__ import annotations
 
 import enum
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from .._core import _Delivery, _GuardOps, _StallOps
+from .._core import _Delivery, _StallOps
 from .._operations.entries import Entries
 from .._operations.generations import Purpose, namespace_key, prefixed
 from ._misses import UNREACHABLE
@@ -85,16 +85,6 @@ def expires_at_once(args: tuple[Any, ...]) -> bool:
     return len(args) > 1 and (ttl := args[-1]) is not None and ttl <= 0
 
 
-class _PartialTry(NamedTuple):
-    """A failed try of a `set_many`, of which the servers may have acknowledged some keys."""
-
-    # By `_StallOps.now_us`.
-    started_us: int
-    failed_us: int
-    # By `Cache.now`.
-    failed_timestamp: int
-
-
 class FailedWrite:
     """A set, a delete or a clear that has failed with `error`. since_us: `_StallOps.now_us` at its start."""
 
@@ -114,7 +104,6 @@ class FailedWrite:
         self._kind = kind_of(operation)
         self._is_put = self._kind in SETS and not expires_at_once(args)
         self._deleted_count = 0
-        self._partial_try = self._note_failure(since_us)
 
     async def resume(self) -> Any:
         """Return the result of the write, after sending what is left of it. Raises its error while it is retried."""
@@ -137,59 +126,20 @@ class FailedWrite:
         return self._is_put or self._deleted_count > 0
 
     async def _send(self) -> Any:
-        started_us = _StallOps.now_us(self._entries.driver.cache)
         try:
             return await self._operation(self._entries, *self._args)
         except UNREACHABLE as error:
             self._error = error
-            self._partial_try = self._note_failure(started_us)
             raise
-
-    def _note_failure(self, started_us: int) -> _PartialTry | None:
-        if not (self._is_put and self._kind is Kind.SET_MANY):
-            return None
-
-        cache = self._entries.driver.cache
-        failed_timestamp = cache.now()
-        failed_us = _StallOps.now_us(cache)
-        # If the journal has already finished, its retries would pass for acknowledgements.
-        return None if cache.wait_for_invalidations(0) else _PartialTry(started_us, failed_us, failed_timestamp)
-
-    async def _acknowledged(self, full_keys: list[str]) -> set[str]:
-        """Return the keys that the last try has stored before it failed. A key that is in doubt is not among them."""
-        if self._partial_try is None:
-            return set()
-
-        started_us, failed_us, failed_timestamp = self._partial_try
-        since_start = self._deliveries(full_keys, started_us)
-        since_failure = self._deliveries(full_keys, failed_us)
-        keys = [
-            key
-            for key, *deliveries in zip(full_keys, since_start, since_failure, strict=True)
-            if deliveries == [_Delivery.INVALIDATED, _Delivery.DROPPED]
-        ]
-        if not keys:
-            return set()
-
-        # The journal reports the removal of an older value alike. Its tombstone is dated before the failure.
-        history = await self._entries.driver.native(_GuardOps.last_writes, keys)
-        started_timestamp = failed_timestamp - (failed_us - started_us)
-        return {
-            key
-            for key, last in zip(keys, history.writes, strict=True)
-            if not last.is_result and last.timestamp > (failed_timestamp if last.is_remove else started_timestamp)
-        }
 
     async def _keys_left(self, keys: list[str]) -> list[str]:
         """Return the keys that the write has had no effect on."""
         path = await self._entries.path(Purpose.READ)
-        full_keys = [prefixed(path.prefix, key) for key in keys]
-        deliveries = self._deliveries(full_keys, self._since_us)
-        acknowledged = await self._acknowledged(full_keys)
+        deliveries = self._deliveries([prefixed(path.prefix, key) for key in keys])
 
         left = []
-        for key, full_key, delivery in zip(keys, full_keys, deliveries, strict=True):
-            if self._is_put and (delivery == _Delivery.STORED or full_key in acknowledged):
+        for key, delivery in zip(keys, deliveries, strict=True):
+            if self._is_put and delivery == _Delivery.STORED:
                 self._entries.note_stored(path, key)
             elif self._is_put or delivery == _Delivery.DROPPED:
                 left.append(key)
@@ -201,14 +151,14 @@ class FailedWrite:
         if self._entries.names:
             # A backend's namespace is not nested.
             (name,) = self._entries.names
-            return self._deliveries([namespace_key("", name)], self._since_us) != [_Delivery.DROPPED]
+            return self._deliveries([namespace_key("", name)]) != [_Delivery.DROPPED]
 
         if _StallOps.has_pending_clear(self._entries.driver.cache):
             raise self._error.with_traceback(None)
         return True
 
-    def _deliveries(self, full_keys: list[str], since_us: int) -> list[_Delivery]:
-        deliveries = _StallOps.deliveries(self._entries.driver.cache, full_keys, since_us)
+    def _deliveries(self, full_keys: list[str]) -> list[_Delivery]:
+        deliveries = _StallOps.deliveries(self._entries.driver.cache, full_keys, self._since_us)
         if deliveries is None:
             raise self._error.with_traceback(None)
         return deliveries

@@ -1,7 +1,7 @@
 //! Tells the caller of a failed write what the journal has done with it: see `recovery/delivery.rs`.
 
 use super::Client;
-use crate::backend::{Backend, WriteOutcome};
+use crate::backend::{Backend, WriteKind, WriteOptions, WriteOutcome};
 use crate::protocol::member::State;
 use crate::protocol::record::Header;
 use crate::recovery::delivery::Delivery;
@@ -10,7 +10,7 @@ use crate::recovery::journal::{PendingInvalidation, RepeatReason};
 use dcc_core::model::error::Error;
 use dcc_core::model::key::Key;
 use dcc_core::model::node_set::NodeSet;
-use dcc_core::model::write::Write;
+use dcc_core::model::write::{Condition, Write};
 
 impl<B: Backend> Client<B> {
     /// What has become of the writes to these keys since a time from [`Backend::now_us`]. `None` while one is still on
@@ -47,6 +47,12 @@ impl<B: Backend> Client<B> {
         backend.shared().request_heartbeat();
         backend.shared().journal.needs_clear() || backend.is_spreading_clear()
     }
+}
+
+/// Whether a write stores a value that does not depend on the key's earlier one.
+#[inline]
+pub(super) fn is_plain_put(write: &Write<'_>, options: &WriteOptions) -> bool {
+    write.value.is_some() && write.only == Condition::Always && options.kind == WriteKind::default()
 }
 
 /// The delivery of an invalidation that needs no write, because its key holds `held`.

@@ -1,6 +1,7 @@
 //! The puts that callers make: `put`, with or without a condition or tags, and `put_many`. The third way to store a
 //! value is a fill.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
 use super::{Client, single};
@@ -35,6 +36,23 @@ const LEAD_MAX_US: u64 = 1_000_000;
 
 /// No server runs the increment script faster.
 const INCREMENT_US_MIN: u64 = 8;
+
+/// Counts a rejected put as stored if a later put of the batch has stored its key. On a fleet, a repair can bring the
+/// later one to a replica first. A retry would get a new timestamp, and so overwrite it.
+fn accept_overtaken(puts: &[Write<'_>], outcomes: &mut [Result<Outcome, Error>]) {
+    if outcomes.iter().flatten().all(|outcome| outcome.newest) {
+        return;
+    }
+
+    let mut stored_later = BTreeSet::new();
+    for (put, outcome) in puts.iter().zip(outcomes).rev().filter(|(put, _)| put.by_clock) {
+        match outcome {
+            Ok(outcome) if outcome.newest => _ = stored_later.insert(put.key.bytes()),
+            Ok(outcome) => outcome.newest = stored_later.contains(put.key.bytes()),
+            Err(_) => {}
+        }
+    }
+}
 
 impl<B: Backend> Client<B> {
     /// Compresses, signs and writes a value with its encoded tags. A put that lost only to clock skew is repeated.
@@ -90,7 +108,9 @@ impl<B: Backend> Client<B> {
 
         let writes: Vec<_> = packed.iter().map(Packed::write).collect();
         let mut results = Vec::with_capacity(puts.len());
-        for (&put, result) in puts.iter().zip(self.write_all(&writes, quorum).await) {
+        let mut outcomes = self.write_all(&writes, quorum).await;
+        accept_overtaken(puts, &mut outcomes);
+        for (&put, result) in puts.iter().zip(outcomes) {
             results.push(match result {
                 Ok(outcome) if !outcome.newest => Box::pin(self.retry_put(codec, put, &[], outcome, quorum)).await,
                 result => result.map(|outcome| (Attempt::of(&put, outcome), None)),
@@ -242,5 +262,37 @@ impl<B: Backend> Client<B> {
 
         let written = self.write_many(writes, &WriteOptions::with_quorum(quorum)).await;
         self.count_writes(writes, written)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn put_that_a_later_one_of_its_batch_has_overtaken_is_not_retried() {
+        let write = |key: &'static str| Write {
+            by_clock: true,
+            ..Write::remove(
+                Key::new(key.as_bytes()).expect("short"),
+                Timestamp::new(1).expect("small"),
+            )
+        };
+        let outcome = |newest| {
+            Ok(Outcome {
+                newest,
+                was_live: true,
+                was_numbered: false,
+                reached: 1,
+            })
+        };
+        let mut outcomes = [false, false, true, false].map(outcome);
+
+        accept_overtaken(&["key", "other", "key", "key"].map(write), &mut outcomes);
+
+        assert_eq!(
+            outcomes.map(|outcome| outcome.is_ok_and(|outcome| outcome.newest)),
+            [true, false, true, false]
+        );
     }
 }

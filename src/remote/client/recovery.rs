@@ -143,6 +143,8 @@ impl<B: Backend> Client<B> {
             let now_us = self.backend.now_us();
             if result.as_ref().is_ok_and(|outcome| outcome.is_on_stand_in) {
                 journal.note_on_stand_in(write.key.bytes(), invalidation, kept(), now_us);
+            } else if deliveries::is_plain_put(write, options) {
+                journal.note_stored(write.key.bytes(), invalidation, kept(), losses, now_us);
             } else {
                 journal.note_acknowledged(write.key.bytes(), invalidation, kept(), losses, now_us);
             }

@@ -9,7 +9,7 @@ pub enum Delivery {
     Dropped,
     /// The servers hold nothing that is older than the write.
     Invalidated,
-    /// The value of a failed put was stored.
+    /// The value of a put was stored.
     Stored,
     /// The retry of a failed remove has deleted a value.
     Deleted,

@@ -324,13 +324,25 @@ impl Journal {
     /// Records an acknowledged write. After another loss, the server that acknowledged it may be the one that was
     /// replaced.
     pub fn note_acknowledged(&self, key: &[u8], invalidation: Invalidation, kept: KeptRecord, losses: u64, at_us: u64) {
+        self.note_write(AcknowledgedWrite::new(key, invalidation, kept, at_us), losses);
+    }
+
+    /// [`Self::note_acknowledged`] for an unconditional put, which a partly failed bulk call must not send again.
+    pub(crate) fn note_stored(&self, key: &[u8], put: Invalidation, kept: KeptRecord, losses: u64, at_us: u64) {
+        let mut write = AcknowledgedWrite::new(key, put, kept, at_us);
+        write.delivery = Delivery::Stored;
+        self.note_write(write, losses);
+    }
+
+    fn note_write(&self, write: AcknowledgedWrite, losses: u64) {
         self.change(|entries| {
-            entries.remove_pending(key, |pending| invalidation.replaces(pending.invalidation));
+            entries.remove_pending(&write.key, |pending| write.invalidation.replaces(pending.invalidation));
 
             if losses == self.losses() {
-                entries.push_recent(AcknowledgedWrite::new(key, invalidation, kept, at_us));
+                entries.push_recent(write);
             } else {
-                entries.push_pending(key, PendingInvalidation::replay(invalidation, kept, RepeatReason::Lost));
+                let replay = PendingInvalidation::replay(write.invalidation, write.kept, RepeatReason::Lost);
+                entries.push_pending(&write.key, replay);
                 entries.evict_to_limit();
             }
         });
@@ -462,10 +474,11 @@ impl Journal {
         let key = repeated.key.bytes();
         self.change(|entries| {
             if losses != self.losses() || !entries.remove_pending(key, |known| known == pending) {
-                return;
-            }
-
-            if pending.reason == RepeatReason::Failed {
+                // Another thread's or a later round finishes it, but only this one knows that there was a value.
+                if repeated.delivery != Delivery::Deleted {
+                    return;
+                }
+            } else if pending.reason == RepeatReason::Failed {
                 entries.counts.retries += 1;
             } else {
                 entries.counts.replays += 1;
