@@ -146,7 +146,7 @@ def test_a_tombstone_rejects_the_other_releases_late_put(workers):
 
 
 @pytest.mark.parametrize("is_refilled", [False, True])
-def test_a_set_after_a_miss_loses_to_the_other_releases_delete(site, workers, is_refilled):
+def test_a_set_after_a_miss_loses_to_the_other_releases_delete(workers, is_refilled):
     (slow, other), key = workers, new_key()
     assert slow("backend.get(key)", key=key) is None
     other("backend.delete(key)", key=key)
@@ -154,8 +154,8 @@ def test_a_set_after_a_miss_loses_to_the_other_releases_delete(site, workers, is
         assert other("backend.set(key, 'new', TTL)", key=key)
 
     assert slow("backend.set(key, 'old', TTL)", key=key) is False
-    # Only this release deletes the other value.
-    other.sees("backend.get(key)", "new" if is_refilled and slow is site[0] else None, key=key)
+    # A rejected set also deletes the other value.
+    other.sees("backend.get(key)", None, key=key)
 
 
 def test_an_add_after_a_miss_does_not_lose_to_the_other_releases_unlock(workers):
