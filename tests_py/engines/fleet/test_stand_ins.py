@@ -3,6 +3,7 @@
 import contextlib
 import subprocess
 import sys
+import time
 
 import pytest
 
@@ -142,8 +143,11 @@ def test_no_old_value_returns_after_more_writes_than_hints_can_hold(fleet, memor
 
     proxies[0].cut()
     writer.remove_many(KEYS, 2)
-    for first in range(0, len(others), 200):
+    for first in range(0, len(others) - 200, 200):
         writer.put_many(dict.fromkeys(others[first : first + 200], b"." * 100), 1)
+    # The server's LRU clock counts seconds. Among the keys of one second, it evicts any.
+    time.sleep(1.2)
+    writer.put_many(dict.fromkeys(others[-200:], b"." * 100), 1)
     writer.close()
     assert len(reader.get_many(others[-200:])) == 200
 

@@ -223,6 +223,8 @@ impl Server {
     fn store_hint(&mut self, member_id: MemberId, key: &[u8], header: Header) {
         let cleared = self.clear_record();
         let metadata = self.memory.metadata.get_or_insert_default();
+        let is_first = !metadata.hinted_since_ms.contains_key(&member_id);
+        let may_have_evicted = metadata.filled.is_none() && self.evictions > 0;
         let (count, resync) = metadata.missed.entry(member_id).or_default();
         let hints = self.memory.hints.entry(member_id).or_default();
         let written_ms = dependency::written_ms(key, header);
@@ -231,7 +233,7 @@ impl Server {
             *since_ms = written_ms;
         }
 
-        if *count != hints.len() as u64 {
+        if *count != hints.len() as u64 || (is_first && may_have_evicted) {
             *resync = Some(LOST);
         }
 

@@ -7,6 +7,13 @@ local function missed(metadata, member)
   return tonumber(known[1] or 0), known[2], known[3]
 end
 
+-- Whether the server may have evicted its metadata key since it was last in sync.
+local function may_have_evicted(metadata)
+  if redis.call('HEXISTS', metadata, 'filled') == 1 then return false end
+  local stats = redis.pcall('INFO', 'stats')
+  return type(stats) == 'string' and stats:find('evicted_keys:[1-9]') ~= nil
+end
+
 -- Records that a member missed a write. With too many hints, the member needs a full resync instead.
 local function store_hint(metadata, hints, member, key, header, cleared)
   local count, all, since_ms = missed(metadata, member)
@@ -18,6 +25,8 @@ local function store_hint(metadata, hints, member, key, header, cleared)
   end
   -- The hints were evicted, so it is unknown which keys the member missed.
   if redis.call('HLEN', hints) ~= count then all = 'lost' end
+  -- The note that earlier hints were lost goes with the metadata key.
+  if not since_ms and may_have_evicted(metadata) then all = 'lost' end
   if all ~= 'lost' then
     local known = redis.call('HGET', hints, key)
     if not known or is_newer(header, known) or is_cleared(known, cleared) then redis.call('HSET', hints, key, header) end
