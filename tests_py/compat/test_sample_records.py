@@ -66,7 +66,10 @@ def hints(dumps):
 
 
 def test_hints_have_the_released_names_and_versions(released):
-    assert hints(sample_records.write_on_a_stand_in()) == hints(released["stand_in"])
+    # 0.4.0 invalidates these generation keys only for removes.
+    of_puts = {f"dcc:dcc:tag:dcc:key:{{AKOB}}row:{number}": None for number in (0, 2, 6)}
+
+    assert hints(sample_records.write_on_a_stand_in()) == hints(released["stand_in"]) | of_puts
 
 
 def test_members_of_a_local_cache_have_the_released_fields(released):

@@ -162,8 +162,8 @@ def test_failed_set_that_the_journal_cannot_store_is_sent_again(workers, why):
 def test_partly_failed_set_many_does_not_resend_its_acknowledged_keys(workers, backend):
     first, second = workers(backend)
     first.set("old", 100)
-    # More than one batch.
-    items = dict.fromkeys(["deleted", "replaced", *map(str, range(1100))], 0)
+    # A batch has at most 2,048 writes.
+    items = dict.fromkeys(["deleted", "replaced", *map(str, range(2100))], 0)
 
     def change():
         failed_at = first.cache.now()
@@ -174,7 +174,7 @@ def test_partly_failed_set_many_does_not_resend_its_acknowledged_keys(workers, b
     with interrupted(first, before_retry=change, at_once=False) as tripwire:
         first.set_many({**items, "new": tripwire, "old": 0})
 
-    assert [second.get(key) for key in ("deleted", "replaced", "0", "1099", "new", "old")] == [None, 1, 0, 0, 0, 0]
+    assert [second.get(key) for key in ("deleted", "replaced", "0", "2099", "new", "old")] == [None, 1, 0, 0, 0, 0]
 
 
 def test_failed_set_many_resends_what_the_journal_cannot_store(workers):
