@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from compat import server_dump
 from distributed_consistent_cache import NoLiveNodeError
 from support.helpers import copies, run_background_ticks, wait_until
 from support.in_process import dccache
@@ -17,13 +18,6 @@ SHARED_HOST = "all their replicas on its host"
 
 def urls_of(servers):
     return ",".join(server.url for server in servers)
-
-
-def restart_from_backup(servers):
-    for server in servers:
-        server.ask("SAVE")
-        server.kill()
-        server.start(saved=True)
 
 
 def needs_loopback(host):
@@ -40,7 +34,7 @@ def test_restarted_members_are_recognised_under_another_host_name(start_server, 
     with connect([f"valkey://127.0.0.1:{port}" for port in ports], unsigned=True) as first:
         assert first.sync().converged
         members = [server.address for server in first.servers()]
-    restart_from_backup(servers)
+    server_dump.restart(servers)
 
     second = connect([f"redis://{host}:{port}/0" for port in reversed(ports)], unsigned=True)
 
@@ -52,7 +46,7 @@ def test_restarted_member_is_recognised_through_a_symbolic_link(start_server, co
     servers = [start_server(), start_server()]
     with connect(urls_of(servers)) as first:
         assert first.sync().converged
-    restart_from_backup(servers)
+    server_dump.restart(servers)
     Path(f"{servers[0].socket}-link").symlink_to(servers[0].socket)
 
     assert len(connect(f"{servers[0].url}-link").servers()) == 2
