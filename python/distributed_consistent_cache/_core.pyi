@@ -1636,7 +1636,7 @@ class Cache(Generic[_Value]):
         Closures: captured variables are read at the first call. Closures over
         different objects have separate results. Processes share results if the
         objects are plain data, such as dicts or dataclasses, and equal then.
-        On servers, an invalidation reaches all of these closures. To share
+        An invalidation reaches all of these closures. To share
         results regardless of an object, name its variable in `ignore`.
 
         Scripts and notebooks: here the path and the function's code are part of

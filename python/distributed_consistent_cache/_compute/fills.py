@@ -223,7 +223,12 @@ class Fills:
             await self._driver.remove(key, timestamp - 1)
 
     async def read_generation_keys(self) -> None:
-        """Read the generation keys of all tags. Call this before the factory reads its source."""
+        """Read the generation keys of tags and closures. Call this before the factory reads its source."""
+        await self._depend_on_tags()
+        for key in list(self._stamps) if self._policy.owner_text else ():
+            await self._depend_on_common_key(key)
+
+    async def _depend_on_tags(self) -> None:
         if not self._policy.tags and self._policy.tags_by_key is None:
             self._stamps = {key: {} for key in self._open}
             self._declare(())
@@ -240,9 +245,6 @@ class Fills:
         for key, tags in tags_by_key.items():
             if all(tag in known for tag in tags):
                 self._stamps[key] = {known[tag].key: known[tag].timestamp for tag in tags}
-
-        for key in list(self._stamps) if self._policy.owner_text else ():
-            await self._depend_on_common_key(key)
 
     async def _depend_on_common_key(self, key: str) -> None:
         cache = self._driver.cache

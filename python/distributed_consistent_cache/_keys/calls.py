@@ -150,7 +150,7 @@ class KeyBuilder:
 
         self._captured_text = captured.text
         self._owners: Owners | None = None
-        # On servers: the part of a key that the other closures of this definition do not have.
+        # The part of a key that the other closures of this definition do not have.
         self.owner_text = ""
         # Captured objects, and values that were assigned after the definition. None until the first call.
         is_late = bool(captured.objects) or captured.may_change
@@ -220,11 +220,10 @@ class KeyBuilder:
         # A key function accounts for the objects that it has captured too.
         in_key = getattr(getattr(self._key, "__code__", None), "co_freevars", ())
         objects = [(name, value) for name, value in captured.objects if name not in in_key]
-        is_on_servers = _CacheInfo.is_on_servers(self._cache)
         owner_text = ""
 
         # Each worker has the decorators of a definition, but may put other wrappers around it.
-        definition = definition_inside(self._function) if is_on_servers else None
+        definition = definition_inside(self._function) if _CacheInfo.is_on_servers(self._cache) else None
         if definition is not None:
             common = Captured(definition, self._ignore)
             common_ids = {id(value) for _, value in common.objects}
@@ -239,8 +238,7 @@ class KeyBuilder:
             owners = self._owners = self._owners or owners
             owner_text += owners.text
 
-        if is_on_servers:
-            self.owner_text = owner_text
+        self.owner_text = owner_text
         return text + owner_text
 
     def _check_ignore(self, captured_names: set[str]) -> None:
@@ -283,6 +281,10 @@ class KeyBuilder:
     def common(self, text: str) -> str:
         """Return the form of a key on which the results of all closures of this definition depend."""
         return text.replace(self.owner_text, "", 1)
+
+    def public(self, text: str) -> str:
+        """Return the form of a key that `key_for` gives. On servers, it is the same in every process."""
+        return self.common(text) if _CacheInfo.is_on_servers(self._cache) else text
 
     def forms(self, text: str) -> list[str]:
         """Return every key under which a process may have stored the result of the call with the key `text`.

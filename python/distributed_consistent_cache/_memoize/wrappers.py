@@ -348,7 +348,7 @@ class Memoized(_Memo, Generic[_Params, _Result]):
         On servers, closures over different objects have one such key. Deleting
         it invalidates the results of them all, but only `peek` reads those.
         """
-        text = self._key_builder.common(self._checked_text(args, kwargs))
+        text = self._key_builder.public(self._checked_text(args, kwargs))
         return self._sync_path(Purpose.FILL).prefix + self._key_builder.stored(text)
 
     def invalidate(self, *args: _Params.args, **kwargs: _Params.kwargs) -> Any:

@@ -168,6 +168,30 @@ def test_invalidation_reaches_the_closure_of_another_worker(worker, invalidate, 
     assert reader("tea") == ("eu", 2)
 
 
+@pytest.mark.parametrize("writer", range(3))
+@pytest.mark.parametrize("invalidate", INVALIDATIONS.values(), ids=INVALIDATIONS)
+def test_invalidation_reaches_the_other_closures_of_an_in_process_cache(invalidate, writer):
+    cache = Cache(nodes=3)
+    prices = [Client(cache, "eu").price for _ in range(3)]
+    assert [price("tea") for price in prices] == [("eu", 1)] * 3
+    PRICES["tea"] = lambda: 2
+    assert [price("tea") for price in prices] == [("eu", 1)] * 3
+
+    invalidate(prices[writer])
+    assert [price("tea") for price in reversed(prices)] == [("eu", 2)] * 3
+
+    PRICES["tea"] = lambda: 3
+    assert [price("tea") for price in prices] == [("eu", 2)] * 3
+
+
+def test_key_of_each_closure_holds_its_result_in_the_process():
+    cache = Cache(nodes=1)
+    for region in ("eu", "us"):
+        price = Client(cache, region).price
+        price("tea")
+        assert cache.get(price.key_for("tea"))[0] == (region, 1)
+
+
 KEY_WRITES = {
     "delete": lambda cache, key: cache.delete(key),
     "remove": lambda cache, key: cache.remove(key),
