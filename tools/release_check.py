@@ -1,13 +1,13 @@
-"""Builds what a release publishes, and looks at it as those do who install it: `make release-check`.
+"""Builds the release files, and tests them as a user would install them: `make release-check`.
 
-    these files ---> sdist ---> wheel: is it the same?
-         |             `------> tests ------------------------------------.
-         `---------> wheel ---> metadata, contents, stable ABI            |
-                       `------> an empty environment of each CPython: the demo, and what is promised
-    the crates ---> licences, notices in the wheel, known faults
+    sources ---> sdist ---> wheel, which must equal the one below
+       |           `------> smoke tests --------------------------------.
+       `-------> wheel ---> metadata, contents, stable ABI              v
+                   `------> an empty environment for each CPython: demo and tests
+    crates ----> licences, third-party notices, security advisories
 
-Each check ends as a line of the summary: passed, left out, or failed. What cannot be had here is left out, and said.
-With wheels as arguments it builds none, and looks at these.
+The summary has a line for each check: passed, failed, or left out because a tool or the network is unavailable.
+With wheels as arguments, it checks those and builds none.
 """
 
 import os
@@ -32,10 +32,10 @@ PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
 NOTICES = ROOT / "THIRD-PARTY.txt"
 
 OUT = ROOT / "target/release-check"
-DIST, AGAIN, UNPACKED, WITHOUT_GIL = (OUT / name for name in ("dist", "again", "unpacked", "without-gil"))
+DIST, REBUILT, UNPACKED, WITHOUT_GIL = (OUT / name for name in ("dist", "rebuilt", "unpacked", "without-gil"))
 
-# What a user notices first, on every CPython. The test targets of `make` run all tests on one.
-PROMISES = [
+# These run on every CPython. The test targets of `make` run the whole suite on one.
+SMOKE_TESTS = [
     "tests_py/contract/test_newest_wins.py",
     "tests_py/contract/test_values.py",
     "tests_py/contract/test_signing.py",
@@ -47,7 +47,7 @@ PROMISES = [
     "tests_py/runtime/interpreter/test_gil.py",
     "tests_py/runtime/interpreter/test_parallel_reads.py",
 ]
-TESTERS = [
+TEST_TOOLS = [
     needed for needed in PROJECT["dependency-groups"]["test"] if str(needed).startswith(("hypothesis", "pytest"))
 ]
 
@@ -62,15 +62,15 @@ MATURIN = ("maturin", "build", "--quiet", "--locked")
 
 
 class FailedError(Exception):
-    """The release is not as it should be."""
+    """A check has found a problem in the release."""
 
 
 class LeftOutError(Exception):
-    """This cannot be checked here."""
+    """A check cannot run on this machine."""
 
 
 def run(*command: object, cwd: Path = ROOT) -> str:
-    """What a command prints. If it fails, the end of that is the error."""
+    """Return a command's output. If it fails, raise FailedError with the last lines."""
     words = [str(word) for word in command]
     pipe, empty = subprocess.PIPE, subprocess.DEVNULL
     done = subprocess.run(words, cwd=cwd, stdin=empty, stdout=pipe, stderr=subprocess.STDOUT, text=True, check=False)
@@ -80,58 +80,60 @@ def run(*command: object, cwd: Path = ROOT) -> str:
 
 
 def fetch(*command: object) -> None:
-    """Run a command that needs the network. Where it fails, the check is left out."""
+    """Run a command that needs the network. If it fails, the check is left out."""
     try:
         run(*command)
     except FailedError as failed:
-        raise LeftOutError(f"{Path(str(command[0])).name} could not fetch it: {last_line(failed)}") from failed
+        raise LeftOutError(
+            f"{Path(str(command[0])).name} could not download its files: {last_line(failed)}"
+        ) from failed
 
 
-def last_line(told: object) -> str:
-    """Where programs say how it went."""
-    return str(told).strip().splitlines()[-1].strip()
+def last_line(output: object) -> str:
+    """Return the last line, which usually holds a program's result."""
+    return str(output).strip().splitlines()[-1].strip()
 
 
 def conda(*packages: str) -> Path:
-    """The programs of packages from conda-forge."""
+    """Install packages from conda-forge once, and return the folder of their programs."""
     folder = OUT / "conda" / "-".join(packages)
     if not folder.exists():
         if not shutil.which("micromamba"):
-            raise LeftOutError("it is not installed here, and neither is micromamba, which could fetch it")
+            raise LeftOutError(f"install {' '.join(packages)}, or micromamba to download it")
         fetch("micromamba", "create", "--yes", "--quiet", "--prefix", folder, "--channel", "conda-forge", *packages)
     return folder / "bin"
 
 
 def passes(*command: object) -> str:
-    """A tool finds nothing to complain of."""
+    """Check that a command exits with 0."""
     run(*command)
     return ""
 
 
 def cargo_deny() -> Path:
-    """The tool that knows licences and faults of crates."""
+    """Return the path of cargo-deny, from PATH or else from conda-forge."""
     return Path(shutil.which("cargo-deny") or conda(f"cargo-deny={CARGO_DENY_VERSION}") / "cargo-deny")
 
 
-# ---- the crates
+# ---- Dependencies
 
 
 def licences() -> str:
-    """Each crate may be shipped by its licence, and comes from crates.io: deny.toml."""
+    """Check that deny.toml allows each crate's licence, and that each comes from crates.io."""
     return passes(cargo_deny(), "--workspace", "--locked", "check", "licenses", "sources")
 
 
-def known_faults() -> str:
-    """No crate has a fault that the database of RustSec knows."""
+def advisories() -> str:
+    """Check that no crate has a RustSec advisory."""
     fetch(cargo_deny(), "fetch", "db")
     return passes(cargo_deny(), "--workspace", "--locked", "check", "advisories")
 
 
-# ---- what is built
+# ---- Builds
 
 
 def sdist() -> str:
-    """The source distribution, also unpacked: tests are taken from there."""
+    """Build the source distribution, and unpack it for the smoke tests."""
     run("maturin", "sdist", "--out", DIST)
     (archive,) = DIST.glob("*.tar.gz")
     with tarfile.open(archive) as files:
@@ -140,44 +142,46 @@ def sdist() -> str:
 
 
 def wheel() -> str:
-    """The wheel, as `make wheel` builds it."""
+    """Build the wheel as `make wheel` does."""
     run(*MATURIN, "--release", "--out", DIST, "--interpreter", sys.executable)
     (built,) = DIST.glob("*.whl")
     return f"{built.name}, {built.stat().st_size / 1e6:.1f} MB"
 
 
 def wheel_of_sdist() -> str:
-    """What pip makes of the source distribution is that wheel."""
+    """Check that pip builds an identical wheel from the source distribution."""
     (sources,) = UNPACKED.iterdir()
-    # Its files have an old date: cargo would take them for those that it has just built.
+    # The unpacked files have old modification times, so cargo would reuse the previous build.
     for crate_root in sources.glob("src/*/lib.rs"):
         crate_root.touch()
-    run(*PIP, "wheel", "--no-deps", "--no-build-isolation", "--wheel-dir", AGAIN, sources)
-    here, again = (contents(built) for folder in (DIST, AGAIN) for built in folder.glob("*.whl"))
-    if other := sorted(name for name in here | again if here.get(name) != again.get(name)):
-        raise FailedError(f"these files of the wheel are not the same: {', '.join(other)}")
-    return f"the same {len(here)} files"
+    run(*PIP, "wheel", "--no-deps", "--no-build-isolation", "--wheel-dir", REBUILT, sources)
+
+    original, rebuilt = (contents(built) for folder in (DIST, REBUILT) for built in folder.glob("*.whl"))
+    differing = sorted(name for name in original | rebuilt if original.get(name) != rebuilt.get(name))
+    if differing:
+        raise FailedError(f"these files differ between the wheels: {', '.join(differing)}")
+    return f"the same {len(original)} files"
 
 
 def contents(built: Path) -> dict[str, bytes]:
-    """The files of a wheel, without those that say when, where and for what it was built."""
+    """Return a wheel's files, except the metadata that differs between builds."""
     with zipfile.ZipFile(built) as files:
-        told = re.compile(r".*\.dist-info/(RECORD|WHEEL|sboms/.*)")
-        return {name: files.read(name) for name in files.namelist() if not told.fullmatch(name)}
+        build_metadata = re.compile(r".*\.dist-info/(RECORD|WHEEL|sboms/.*)")
+        return {name: files.read(name) for name in files.namelist() if not build_metadata.fullmatch(name)}
 
 
-# ---- what is published
+# ---- Checks of a wheel
 
 
 def has_notices(built: Path) -> str:
-    """Its notices are those of the crates it is made of."""
+    """Check that the wheel contains the current third-party notices."""
     if NOTICES.read_bytes() not in contents(built).values():
-        raise FailedError(f"{NOTICES.name} is not in it, or it is another")
+        raise FailedError(f"{NOTICES.name} is missing from the wheel, or is outdated")
     return ""
 
 
 def is_stripped(built: Path) -> str:
-    """Its extension module has no symbol table, which would add megabytes."""
+    """Check that the extension module has no symbol table, which would add megabytes."""
     (module,) = (data for name, data in contents(built).items() if name.endswith((".so", ".pyd")))
     if not module.startswith(ELF_64_LITTLE_ENDIAN):
         raise LeftOutError("only ELF files are checked")
@@ -191,7 +195,7 @@ def is_stripped(built: Path) -> str:
 
 
 def pythons(*, without_gil: bool) -> dict[str, Path]:
-    """The CPythons on this machine that the package is for, by version."""
+    """Return the supported CPythons on this machine, by version."""
     found: dict[str, Path] = {}
     supported = SpecifierSet(PROJECT["project"]["requires-python"])
     for python in findpython.find_all(implementation="cpython", freethreaded=without_gil):
@@ -201,27 +205,28 @@ def pythons(*, without_gil: bool) -> dict[str, Path]:
 
 
 def wanted_pythons() -> dict[str, Path | None]:
-    """The same, and those versions that the package names and that are not on this machine: 3.14 and no place."""
+    """Return the CPythons to test. A version in the classifiers that is not installed has the path None."""
     found = pythons(without_gil=False)
     named = re.findall(r"Python :: (3\.\d+)", "\n".join(PROJECT["project"]["classifiers"]))
-    return found | {minor: None for minor in named if not any(has.startswith(f"{minor}.") for has in found)}
+    return found | {minor: None for minor in named if not any(full.startswith(f"{minor}.") for full in found)}
 
 
 def installed(built: Path, version: str, python: Path | None) -> str:
-    """Where nothing else is installed, the demo runs, and the tests from the source distribution."""
+    """Install the wheel in an empty environment, and run the demo and the smoke tests."""
     python = python or conda(f"python={version}") / "python"
     environment = OUT / "environments" / version
     run(python, "-m", "venv", "--clear", "--without-pip", environment)
     pip = (*PIP, "--python", environment / "bin/python", "install", "--quiet")
     run(*pip, "--no-index", built)
     run(environment / "bin/dccache", "demo")
-    fetch(*pip, "--constraint", ROOT / "constraints.txt", *TESTERS)
+
+    fetch(*pip, "--constraint", ROOT / "constraints.txt", *TEST_TOOLS)
     (sources,) = UNPACKED.iterdir()
-    return f"the demo, and {last_line(run(environment / 'bin/python', '-m', 'pytest', *PROMISES, cwd=sources))}"
+    return f"the demo, and {last_line(run(environment / 'bin/python', '-m', 'pytest', *SMOKE_TESTS, cwd=sources))}"
 
 
 def without_gil(built: Path | None = None) -> str:
-    """The cp314t wheel works on free-threaded Python. If none is given, a quick one is built."""
+    """Test a cp314t wheel on free-threaded Python. By default, build an unoptimised one."""
     found = (python for version, python in pythons(without_gil=True).items() if version.startswith("3.14."))
     python = next(found, None) or conda("python-freethreading=3.14") / "python"
     if built is None:
@@ -230,44 +235,46 @@ def without_gil(built: Path | None = None) -> str:
     return f"{built.name}: {installed(built, 'without-gil', python)}"
 
 
-# ---- one after the other
+# ---- The runner
 
 SUMMARY: list[str] = []
 
 
-def check(name: str, work: Callable[..., str], *given: object) -> None:
-    """Do one check, and keep for the summary how it ended."""
+def check(name: str, work: Callable[..., str], *args: object) -> None:
+    """Run one check, and add its outcome to the summary."""
     print(f"== {name} ..", flush=True)
     began = time.monotonic()
     try:
-        ended, told = "passed", work(*given)
-    except LeftOutError as why:
-        ended, told = "left out", str(why)
-    except FailedError as why:
-        print(why, flush=True)
-        ended, told = "FAILED", last_line(why)
-    SUMMARY.append(f"{ended:8}  {name}, {time.monotonic() - began:.0f} s{told and ': '}{told}")
+        outcome, detail = "passed", work(*args)
+    except LeftOutError as error:
+        outcome, detail = "left out", str(error)
+    except FailedError as error:
+        print(error, flush=True)
+        outcome, detail = "FAILED", last_line(error)
+    SUMMARY.append(f"{outcome:8}  {name}, {time.monotonic() - began:.0f} s{detail and ': '}{detail}")
     print(SUMMARY[-1], flush=True)
 
 
 def main() -> int:
-    """Do all checks, or those of the wheels that are given; 1 if any failed."""
-    # maturin and the checkers are beside this Python. What pip builds finds the crates that are built already.
+    """Run all checks, or only those of the wheels in the arguments. Return 1 if any failed."""
+    # maturin and the checkers are in this Python's environment. pip's build reuses the compiled crates.
     os.environ["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     os.environ.setdefault("CARGO_TARGET_DIR", str(ROOT / "target"))
-    for folder in (DIST, AGAIN, UNPACKED, WITHOUT_GIL):
+    for folder in (DIST, REBUILT, UNPACKED, WITHOUT_GIL):
         shutil.rmtree(folder, ignore_errors=True)
+
     wheels = [Path(name).resolve() for name in sys.argv[1:]]
     if not wheels:
         check("licences of the crates", licences)
         check("notices of the crates", passes, sys.executable, "tools/notices.py", "--check")
-        check("known faults of the crates", known_faults)
+        check("security advisories", advisories)
     check("source distribution", sdist)
     if not wheels:
         check("wheel", wheel)
         check("wheel from the source distribution", wheel_of_sdist)
         check("Python without a GIL", without_gil)
         wheels = list(DIST.glob("*.whl"))
+
     for built in wheels:
         check("notices in the wheel", has_notices, built)
         check("no symbol table", is_stripped, built)
@@ -279,7 +286,8 @@ def main() -> int:
         check("abi3audit: stable ABI", passes, "abi3audit", "--strict", "--summary", built)
         for version, python in wanted_pythons().items():
             check(f"CPython {version}", installed, built, version, python)
-    print("== release-check: what was looked at", *SUMMARY, sep="\n")
+
+    print("== release-check: summary", *SUMMARY, sep="\n")
     return any(line.startswith("FAILED") for line in SUMMARY)
 
 

@@ -9,6 +9,10 @@ on:
 permissions:
   contents: read
 
+env:
+  # The version of release.yml. A newer clippy could fail unchanged code.
+  RUST: "1.95.0"
+
 jobs:
   test:
     strategy:
@@ -35,6 +39,7 @@ jobs:
             ${{ matrix.python }}
           cache: pip
           cache-dependency-path: constraints.txt
+      - run: rustup toolchain install "$RUST" --profile minimal --component clippy,rustfmt && rustup default "$RUST"
       - uses: Swatinem/rust-cache@v2
         with:
           key: ${{ matrix.python }}

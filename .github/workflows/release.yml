@@ -1,4 +1,4 @@
-# Builds what a release publishes, and tries each wheel on a system that it is for. On a tag such as v0.5.0 it publishes them.
+# Builds the release files, and tests each wheel on its target system. On a tag such as v0.5.0 it publishes them.
 name: release
 
 on:
@@ -149,7 +149,7 @@ jobs:
     runs-on: ubuntu-latest
     environment: pypi
     permissions:
-      # PyPI believes who this workflow is, so there is no password: "trusted publishing".
+      # Trusted publishing: PyPI verifies this workflow's identity, so there is no password.
       id-token: write
     steps:
       - uses: actions/download-artifact@v8

@@ -9,6 +9,10 @@ on:
 permissions:
   contents: read
 
+env:
+  # The version of release.yml.
+  RUST: "1.95.0"
+
 jobs:
   timing:
     strategy:
@@ -28,6 +32,7 @@ jobs:
           python-version: ${{ matrix.python }}
           cache: pip
           cache-dependency-path: constraints.txt
+      - run: rustup toolchain install "$RUST" --profile minimal && rustup default "$RUST"
       - uses: Swatinem/rust-cache@v2
         with:
           key: ${{ matrix.python }}
