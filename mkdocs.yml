@@ -34,6 +34,7 @@ nav:
       - near-cache.md
       - transactions.md
       - asyncio.md
+      - snapshots.md
       - unit-tests.md
       - Frameworks:
           - frameworks.md
@@ -49,8 +50,7 @@ nav:
       - fleet.md
       - outages.md
       - sizing.md
-      - signing.md
-      - snapshots.md
+      - security.md
       - monitoring.md
       - errors.md
       - troubleshooting.md

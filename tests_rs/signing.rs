@@ -1,4 +1,4 @@
-//! The guarantees of `docs/signing.md`: a cache with a signing key unpacks only unmodified values signed with it.
+//! The guarantees of `docs/security.md`: a cache with a signing key unpacks only unmodified values signed with it.
 
 use distributed_consistent_cache::model::dictionary::Dictionary;
 use distributed_consistent_cache::model::value::{Form, Value};

@@ -1,4 +1,4 @@
-"""The changes that a signature does not prevent (docs/signing.md), made by a client without the key."""
+"""The changes that a signature does not prevent (docs/security.md), made by a client without the key."""
 
 from pathlib import Path
 

@@ -1,5 +1,4 @@
-"""The Python examples in README.md and in all pages under docs/ run, and say the truth of what they return; links lead
-to what is there."""
+"""The Python examples in README.md and docs/ run and return what their comments say, and all links resolve."""
 
 import ast
 import logging
@@ -138,7 +137,7 @@ def close_caches(namespace: dict[str, Any]) -> None:
 
 GUIDES = (
     "asyncio", "deployment", "fleet", "frameworks", "invalidation", "memoize", "migrate", "monitoring", "near-cache",
-    "nodes", "servers", "signing", "sizing", "snapshots", "timestamps", "troubleshooting", "unit-tests", "values",
+    "nodes", "security", "servers", "sizing", "snapshots", "timestamps", "troubleshooting", "unit-tests", "values",
 )  # fmt: skip
 
 
