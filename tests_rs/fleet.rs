@@ -645,7 +645,7 @@ fn touch_does_not_revive_a_cleared_entry_and_its_memory_is_freed() {
     let record = block_on(client.header(key("user:1"))).expect("open").expect("found");
     block_on(client.clear()).expect("written");
     let options = WriteOptions {
-        since_ms: Some(record.written_ms),
+        since_ms: vec![record.written_ms],
         ..WriteOptions::of(WriteKind::Rewrite)
     };
     let write = Write::put(key("user:1"), at(7), Value::new(b"old").expect("valid"));

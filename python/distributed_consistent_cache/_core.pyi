@@ -3186,8 +3186,8 @@ class Stats:
     def epochs(self) -> dict[str, int] | None:
         """How often a new epoch has made all computed results misses, by cause,
         or None for nodes: "restart", "rollback", "failover", "swap",
-        "eviction", "journal_overflow", and "other_client" for an epoch that
-        another client began.
+        "eviction", "journal_overflow", "late_clear", and "other_client" for an
+        epoch that another client began.
         """
     @property
     def fleet(self) -> dict[str, float] | None:

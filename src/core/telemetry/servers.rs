@@ -76,11 +76,13 @@ pub enum EpochCause {
     JournalOverflow,
     /// Another client has begun the epoch, and has logged why.
     OtherClient,
+    /// A clear has arrived late, so results may have used the values that it covers.
+    LateClear,
 }
 
 impl EpochCause {
     /// Every cause, in the order of declaration.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
         Self::Restart,
         Self::Rollback,
         Self::Failover,
@@ -88,6 +90,7 @@ impl EpochCause {
         Self::Eviction,
         Self::JournalOverflow,
         Self::OtherClient,
+        Self::LateClear,
     ];
 
     /// Its name in statistics, metrics and the log.
@@ -100,6 +103,7 @@ impl EpochCause {
             Self::Eviction => "eviction",
             Self::JournalOverflow => "journal_overflow",
             Self::OtherClient => "other_client",
+            Self::LateClear => "late_clear",
         }
     }
 
@@ -113,6 +117,7 @@ impl EpochCause {
             Self::Eviction => "a server that evicts keys lacks the cache's metadata key",
             Self::JournalOverflow => "the invalidation journal was full",
             Self::OtherClient => "another client has detected a loss of data",
+            Self::LateClear => "a clear() that had failed has reached the servers",
         }
     }
 }

@@ -422,8 +422,8 @@ each_counter! { methods! { Stats {
 
     /// How often a new epoch has made all computed results misses, by cause,
     /// or None for nodes: "restart", "rollback", "failover", "swap",
-    /// "eviction", "journal_overflow", and "other_client" for an epoch that
-    /// another client began.
+    /// "eviction", "journal_overflow", "late_clear", and "other_client" for an
+    /// epoch that another client began.
     #[getter]
     fn epochs<'py>(&self, py: Python<'py>) -> PyResult<Option<Bound<'py, PyDict>>> {
         let Some(fleet) = &self.report.fleet else { return Ok(None) };

@@ -9,7 +9,8 @@
 //! The lead covers earlier writes of clients whose clocks are a little ahead. The call then waits until its date has
 //! passed, like the commit wait of Spanner (Corbett et al., 2012). A client that knows the clear dates its writes after
 //! it. One that does not may still act on a covered record, so what it derives from a read is dated back: see
-//! [`origin_ms`](super::writes::origin_ms), and `increment.lua` for a sum. So a clear also covers those if it arrives late.
+//! [`origin_ms`](super::writes::origin_ms), [`Header::swapping`], and `increment.lua` for a sum. So a clear also covers
+//! those if it arrives late.
 //!
 //! Invariant: a clear covers every write that began before it, and none that began after it returned.
 

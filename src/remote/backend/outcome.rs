@@ -161,8 +161,9 @@ pub struct WriteOptions {
     pub kind: WriteKind,
     /// How many replicas must acknowledge it. `None` uses the configured write quorum.
     pub quorum: Option<Quorum>,
-    /// When the value was first written, in milliseconds since 1970. A clear after that time also removes this write.
-    pub since_ms: Option<u64>,
+    /// For values that are written again, the write time of each. A clear after it also removes the write. Otherwise
+    /// empty.
+    pub since_ms: Vec<u64>,
     /// The earliest write time, unless there is a `since_ms`.
     pub earliest_ms: u64,
     /// For fills, the fence of each write. Otherwise empty.

@@ -207,9 +207,13 @@ impl Shared {
         // Only the client that stores the epoch warns.
         let is_own = cause != EpochCause::OtherClient && !self.settings.read_only;
         let level = if is_own { log::Level::Warn } else { log::Level::Info };
+        let effect = if cause == EpochCause::LateClear {
+            "all computed results are now misses; values that were stored after the call stay"
+        } else {
+            "invalidations may have been lost, so all computed results are now misses; stored values stay"
+        };
         log::log!(target: EPOCH_LOG_TARGET, level,
-            "new epoch ({}): {}; invalidations may have been lost, so all computed results are now misses; stored \
-             values stay",
+            "new epoch ({}): {}; {effect}",
             cause.name(),
             cause.description()
         );

@@ -31,22 +31,26 @@ pub(crate) fn header_of(write: &Write<'_>, written_ms: u64) -> Header {
     }
 }
 
-/// The time that a write is dated with: not before `now_ms`, and after the latest clear. A rewrite keeps its original
-/// time.
+/// The time that a new write is dated with: not before `now_ms`, and after the latest clear.
 #[inline]
 pub(crate) fn written_ms(now_ms: u64, cleared: Option<Header>, options: &WriteOptions) -> u64 {
     let after_clear_ms = cleared.map_or(0, |cleared| cleared.written_ms + 1);
-    options
-        .since_ms
-        .unwrap_or(now_ms.max(after_clear_ms).max(options.earliest_ms))
+    now_ms.max(after_clear_ms).max(options.earliest_ms)
 }
 
-/// The time at which a value was read from its source, as far as its timestamp tells. A fill has the
-/// time of its miss. The write is dated with it, so that a clear since then covers it, even one that arrives later.
+/// [`written_ms`] for the write with this index in its batch. A rewrite keeps its original time.
+#[inline]
+pub(crate) fn written_ms_at(index: usize, now_ms: u64, cleared: Option<Header>, options: &WriteOptions) -> u64 {
+    let since_ms = options.since_ms.get(index).copied();
+    since_ms.unwrap_or_else(|| written_ms(now_ms, cleared, options))
+}
+
+/// The time at which a value was read from its source, as far as its timestamp tells. A fill or a guarded set has
+/// the time of its miss. The write is dated with it, so that a clear since then covers it, even one that arrives later.
 #[inline]
 pub(crate) fn origin_ms(write: &Write<'_>, now_ms: u64, time_us: u64) -> u64 {
     let timestamp = write.version.timestamp;
-    if write.by_clock || write.value.is_none() || !is_past_clock_timestamp(timestamp) {
+    if write.value.is_none() || !is_past_clock_timestamp(timestamp) {
         return now_ms;
     }
 

@@ -143,7 +143,7 @@ impl<B: Backend> Client<B> {
         let write = Write::new(key, version, Some(Value::stored(&value, header.form)));
         // The original write time is kept, so that a clear since the read still removes the value.
         let options = WriteOptions {
-            since_ms: Some(header.written_ms),
+            since_ms: vec![header.written_ms],
             ..WriteOptions::of(WriteKind::Rewrite)
         };
         let outcome = self.write(write, &options).await?;

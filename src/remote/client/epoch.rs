@@ -70,10 +70,7 @@ impl<B: Backend> Client<B> {
         let backend = &self.backend;
         let shared = backend.shared();
         shared.advance_epoch(backend.time_us() + shared.clock.spread_us());
-        log::warn!(target: EPOCH_LOG_TARGET,
-            "new epoch: a clear() that had failed has reached the servers, so all computed results are now misses; values \
-             that were stored after the call stay"
-        );
+        shared.report_epoch(EpochCause::LateClear);
 
         // The heartbeat finds the servers' epochs outdated. The process may end before the next one.
         backend.heartbeat().await;

@@ -176,7 +176,7 @@ impl<B: Backend> Client<B> {
             // A replica is down or differs, so it needs the whole record. A fleet's invalidations leave tombstones,
             // which win over that. The original write time lets a clear win too.
             let options = WriteOptions {
-                since_ms: expiring.iter().map(|key| key.record.header.written_ms).min(),
+                since_ms: expiring.iter().map(|key| key.record.header.written_ms).collect(),
                 ..WriteOptions::of(WriteKind::Rewrite)
             };
             let writes: Vec<_> = expiring.iter().map(Expiring::write).collect();

@@ -276,7 +276,7 @@ impl<B: Backend> Client<B> {
                 && matches!(outcome, Ok(WriteOutcome { newest: false, .. }))
                 // After a `clear()` that raised, an `add` is decided by what its server holds, as on plain Redis.
                 && !(write.only == Condition::IfAbsent && shared.journal.needs_clear())
-                && Box::pin(self.holds_hidden_value(write.key)).await
+                && Box::pin(self.keeps_hidden_value(write.key)).await
             {
                 // Reads hide a record that may be stale, so the caller would try again in vain.
                 *outcome = Err(Error::NoLiveNode);

@@ -288,7 +288,7 @@ impl<B: Backend> Client<B> {
         let mut puts = Vec::new();
         let mut unneeded = Vec::new();
         let mut used = Vec::new();
-        let mut since_ms = u64::MAX;
+        let mut since_ms = Vec::new();
         let mut progress = BatchProgress::default();
         for ((&key, &pending), replicas) in keys.iter().zip(batch).zip(backend.inspect(keys).await) {
             let met = |delivery| Repeated {
@@ -318,8 +318,7 @@ impl<B: Backend> Client<B> {
                 (Requirement::Unknown, _) => _ = failing.insert(backend.first_owner(key)),
                 (Requirement::AlreadyMet, _) => progress.done.push(met(deliveries::without_write(pending, newest))),
                 (Requirement::Tombstone(_), Some((held, Record { header, value }))) => {
-                    // Dated back, so that a clear which this client does not know yet covers it too.
-                    since_ms = since_ms.min(held.written_ms).min(header.written_ms);
+                    since_ms.push(repeated_put_ms(*header, held));
                     let value = Value::stored(value, header.form);
                     puts.push((Write::new(key, header.version, Some(value)), pending));
                 }
@@ -361,7 +360,7 @@ impl<B: Backend> Client<B> {
     async fn send_repeats<'a>(
         &self,
         repeats: Vec<(Write<'a>, &'a PendingInvalidation)>,
-        since_ms: Option<u64>,
+        since_ms: Option<Vec<u64>>,
         progress: &mut BatchProgress<'a>,
         failing: &mut NodeSet,
     ) {
@@ -372,8 +371,10 @@ impl<B: Backend> Client<B> {
         let backend = &self.backend;
         let (writes, batch): (Vec<_>, Vec<_>) = repeats.into_iter().unzip();
         let options = WriteOptions {
-            kind: since_ms.map_or(WriteKind::RepeatedRemove, |_| WriteKind::Rewrite),
-            since_ms,
+            kind: since_ms
+                .as_ref()
+                .map_or(WriteKind::RepeatedRemove, |_| WriteKind::Rewrite),
+            since_ms: since_ms.unwrap_or_default(),
             earliest_ms: backend.repeated_tombstone_ms(),
             ..WriteOptions::default()
         };
@@ -489,6 +490,13 @@ impl<B: Backend> Client<B> {
     pub(super) async fn request(&self, server: NodeId, request: Request<'static>) -> Option<Response> {
         send_request(self.backend.transport(), server, request).await
     }
+}
+
+/// The write time of a put that is repeated over `held`: that of its call. So a late clear or remove covers it only if it
+/// was called later. A version number does not tell that time, and then the put is as old as the record that it replaces.
+fn repeated_put_ms(put: Header, held: Header) -> u64 {
+    let called_ms = put.version.timestamp.get() / 1000;
+    called_ms.max(held.written_ms).min(put.written_ms)
 }
 
 /// Whether any replica may hold a record from before an invalidation, or the fence of a fill.

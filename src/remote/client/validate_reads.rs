@@ -280,8 +280,20 @@ impl<B: Backend> Client<B> {
             || is_recomputable(key, header) && self.is_quarantined(key, header, read_us)
     }
 
+    /// Whether a server holds a value of this key that reads report as a miss, and that this client cannot remove now.
+    pub(super) async fn keeps_hidden_value(&self, key: Key<'_>) -> bool {
+        if !self.holds_hidden_value(key).await {
+            return false;
+        }
+
+        // A failover of any shard makes the recent writes of all keys pending, also during a call.
+        let pending = self.backend.shared().journal.pending(Some(key.bytes()));
+        self.repeat(pending).await;
+        self.holds_hidden_value(key).await
+    }
+
     /// Whether a server holds a value of this key that reads report as a miss.
-    pub(super) async fn holds_hidden_value(&self, key: Key<'_>) -> bool {
+    async fn holds_hidden_value(&self, key: Key<'_>) -> bool {
         // A write that overtakes the inspection may be pending by its end, although it has replaced the value.
         let earlier = self.pending_for(key);
         let replicas = self.backend.inspect(&[key]).await.concat();

@@ -3,17 +3,22 @@
 //! A clear stores one clear record on each primary, and readers ignore older records. One client then scans each
 //! primary and deletes those records. That frees their memory, and keeps them from returning if the clear record
 //! is ever evicted.
+//!
+//! A primary's metadata key is the lowest-numbered one in its slots, so clients with different slot maps read different
+//! keys. A clear therefore goes to all low numbers, wherever they are. A call to a primary that has none of them also reads
+//! key 0. So every call that reads a clear record finds each clear that has returned, also while slots move.
 
 use std::borrow::Cow;
 use std::sync::atomic::Ordering;
 
 use super::Deployment;
-use super::layout::Primary;
+use super::layout::{Layout, Primary};
 use super::route::{RouteMode, RoutedReply};
 use crate::backend::{Backend, clears};
 use crate::protocol::member::State;
 use crate::protocol::record::Header;
 use crate::protocol::request::{ClearState, LeaseKind, MetadataKey, Request, Response, Sweep};
+use crate::protocol::slot::slot_of;
 use crate::protocol::transport::{ServerBatch, Transport, TransportError};
 use dcc_core::model::error::Error;
 use dcc_core::model::ids::NodeId;
@@ -26,6 +31,27 @@ const SWEEP_US: u64 = 100_000;
 
 /// The most `SCAN` pages per primary and tick, of about a thousand keys each. Limits the load on a shared server.
 const SWEEP_PAGES: usize = 20;
+
+/// With this many metadata keys for each primary, every one with a usual share of the slots has one.
+const LOW_KEYS_PER_PRIMARY: usize = 8;
+
+/// A clear also serves the clients that know of this many more primaries.
+const UNKNOWN_PRIMARIES: usize = 2;
+
+impl Layout {
+    /// How many metadata keys count as low for a client that knows of `added` more primaries.
+    const fn low_keys(&self, added: usize) -> usize {
+        LOW_KEYS_PER_PRIMARY * (self.primaries.len() + 1 + added)
+    }
+
+    /// Whether a clear with another slot map can miss this primary's metadata key. A new shard begins so.
+    #[inline]
+    pub(super) fn may_miss_clears(&self, primary: &Primary) -> bool {
+        primary
+            .metadata
+            .is_none_or(|number| usize::from(number) >= self.low_keys(0))
+    }
+}
 
 /// One page of a primary's keys.
 struct ScanPage {
@@ -45,9 +71,11 @@ impl<T: Transport> Deployment<T> {
             let metadata_keys = self.metadata_keys();
             let requests = metadata_keys
                 .iter()
+                .chain(&self.other_low_keys(&metadata_keys))
                 .map(|&metadata| Request::Clear(metadata, clear))
                 .collect();
-            let replies = self.route(requests, RouteMode::Plain).await;
+            let mut replies = self.route(requests, RouteMode::Plain).await;
+            replies.truncate(metadata_keys.len());
 
             let mut stored = Vec::new();
             let mut error = Error::NoLiveNode;
@@ -90,6 +118,20 @@ impl<T: Transport> Deployment<T> {
     fn metadata_keys(&self) -> Vec<MetadataKey> {
         let layout = self.layout.load();
         layout.primaries.iter().filter_map(|primary| primary.metadata).collect()
+    }
+
+    /// The further metadata keys that a client with another slot map may read.
+    fn other_low_keys(&self, own: &[MetadataKey]) -> Vec<MetadataKey> {
+        let layout = self.layout.load();
+        if !layout.is_cluster {
+            return Vec::new();
+        }
+
+        // A hash tag in the prefix puts all of them into one slot, and only key 0 is used.
+        let slot = |number| slot_of(&[&self.config.keyspace.metadata(number)]);
+        let low = (0..).take(layout.low_keys(UNKNOWN_PRIMARIES));
+        low.filter(|number| !own.contains(number) && slot(*number) != slot(0))
+            .collect()
     }
 
     /// Whether a client has used this prefix on these servers, as far as the last heartbeat showed.

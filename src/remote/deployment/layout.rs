@@ -185,6 +185,16 @@ impl Layout {
         }
     }
 
+    /// Whether the client learns of every new key. A slot can begin to migrate unnoticed, and its new keys are then created
+    /// on the target. That may be unreachable, or a node without slots, which no slot map names.
+    pub(super) fn tracks_all_primaries(&self) -> bool {
+        let named_nodes = (self.primaries.len() + self.cluster.replicas.len()) as u64;
+        self.primaries.iter().all(|primary| {
+            let knows_no_others = primary.info.is_some_and(|info| info.nodes <= named_nodes);
+            primary.state == State::Live && (!self.is_cluster || knows_no_others)
+        })
+    }
+
     /// The primary that owns a slot. `slot` is only called in a cluster.
     #[inline]
     pub(super) fn owner(&self, slot: impl FnOnce() -> Option<Slot>) -> Option<NodeId> {

@@ -16,6 +16,8 @@ pub(super) struct PutRound<'a> {
     pub(super) layout: &'a Layout,
     pub(super) options: &'a WriteOptions,
     pub(super) now_ms: u64,
+    /// The same moment by the clock that makes timestamps.
+    pub(super) time_us: u64,
     /// The scripts also delete the generation keys.
     pub(super) deletes_generation_keys: bool,
 }
@@ -27,10 +29,11 @@ impl PutRound<'_> {
 }
 
 impl<T: Transport> Deployment<T> {
-    /// The request for a write. A fill has a fence.
+    /// The request for the write with this index in its batch. A fill has a fence.
     #[inline]
     pub(super) fn put_request<'a>(
         &self,
+        index: usize,
         write: Write<'a>,
         fence: Option<Header>,
         round: &PutRound<'_>,
@@ -39,23 +42,24 @@ impl<T: Transport> Deployment<T> {
             layout,
             options,
             now_ms,
+            time_us,
             ..
         } = *round;
         let rules = options.rules_of(&write);
         let origin_ms = if dependency::is_created_by(&write) {
             dependency::EARLIEST_MS
-        } else if write.by_clock || rules.is_repeat() {
+        } else if rules.is_repeat() {
             now_ms
         } else {
-            writes::origin_ms(&write, now_ms, self.time_us())
+            writes::origin_ms(&write, now_ms, time_us)
         };
-        let header = writes::header_of(&write, writes::written_ms(origin_ms, layout.cleared, options));
+        let header = writes::header_of(&write, writes::written_ms_at(index, origin_ms, layout.cleared, options));
         let ttl = self.shared.tombstones.ttl_of(&write, options, false);
         let tombstone_ms = ttl.ms(options.allowance, self.config.tombstone_ms);
         let server_ttl_ms = writes::server_ttl_ms(header, now_ms, tombstone_ms);
 
         // Only a write by the clock replaces a record from before the clock stepped back.
-        let by_clock = write.by_clock || fence.is_some_and(|fence| fence.is_before_clock_step(self.time_us()));
+        let by_clock = write.by_clock || fence.is_some_and(|fence| fence.is_before_clock_step(time_us));
         let is_owner_slow = || {
             let owner = layout.primary(self.first_owner(write.key));
             owner.is_some_and(|owner| skew::is_slow(owner.clock.skew_us(self.shared.clock.ahead_us())))

@@ -73,8 +73,6 @@ impl<T: Transport> Deployment<T> {
         let now_ms = self.now_ms();
         let layout = self.layout.load();
         let cleared = layout.cleared;
-        // A slot can migrate unnoticed to a primary that is unreachable. Only the keys that exist are invalidated then.
-        let tracks_all = layout.primaries.iter().all(|primary| primary.state == State::Live);
 
         let outcome = |key: &Key<'_>, reply: RoutedReply| {
             let server = reply.server;
@@ -97,7 +95,7 @@ impl<T: Transport> Deployment<T> {
                 KeyContent::Record(None) => {
                     return Ok(ReadOutcome {
                         lookup: Lookup::Miss(Miss::NeverSeen),
-                        is_cacheable: is_cacheable && tracks_all,
+                        is_cacheable: is_cacheable && layout.tracks_all_primaries(),
                     });
                 }
                 KeyContent::Record(Some(record)) if record.header.is_remove() => Lookup::Miss(Miss::Removed),

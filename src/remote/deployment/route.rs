@@ -83,8 +83,8 @@ type Indexes = SmallVec<[SmallVec<[usize; 4]>; 1]>;
 
 /// The state of one call.
 struct Routing<'a> {
-    /// How many requests the caller has made. One more reply may follow theirs: that of a redirected read of a clear
-    /// record.
+    /// How many requests the caller has made. One more reply may follow theirs: that of a clear record on another
+    /// primary.
     count: usize,
     replies: Vec<RoutedReply>,
     pending: Vec<PendingRequest<'a>>,
@@ -124,6 +124,19 @@ impl<'a> Routing<'a> {
             has_identified: false,
         }
     }
+
+    /// The replies to the caller's requests.
+    #[inline]
+    fn into_replies(mut self) -> Vec<RoutedReply> {
+        if self.replies.len() > self.count {
+            self.replies.truncate(self.count);
+            // Their own primaries may lack the latest clear, which the layout has now.
+            for reply in &mut self.replies {
+                reply.clear = ClearRead::NotRead;
+            }
+        }
+        self.replies
+    }
 }
 
 impl<T: Transport> Deployment<T> {
@@ -141,6 +154,9 @@ impl<T: Transport> Deployment<T> {
                 layout = self.layout.load_full();
             }
 
+            if round == 1 && layout.is_cluster {
+                self.add_read_of_first_clear_record(&layout, &mut routing, mode);
+            }
             let (batches, indexes) = self.group(&layout, &mut routing, mode);
             for (batch, indexes) in self.transport.execute(batches).await.into_iter().zip(&indexes) {
                 self.take_replies(&layout, batch, indexes, &mut routing);
@@ -190,8 +206,34 @@ impl<T: Transport> Deployment<T> {
             // replies.
             Box::pin(self.confirm(&mut routing)).await;
         }
-        routing.replies.truncate(routing.count);
-        routing.replies
+        routing.into_replies()
+    }
+
+    fn reads_clear(&self, mode: RouteMode) -> bool {
+        mode == RouteMode::ReadsClear || self.shared.freshness.needs_clear_record()
+    }
+
+    /// Also reads the metadata key 0, which every clear writes, if a target's own may lack one.
+    fn add_read_of_first_clear_record(&self, layout: &Layout, routing: &mut Routing<'_>, mode: RouteMode) {
+        let is_target = |id| {
+            routing
+                .pending
+                .iter()
+                .any(|pending| self.target(layout, pending) == Some(id))
+        };
+        let mut small = layout
+            .primaries
+            .iter()
+            .filter(|primary| layout.may_miss_clears(primary));
+
+        if small.any(|primary| is_target(primary.id())) && self.reads_clear(mode) {
+            routing.replies.push(UNSENT);
+            routing.pending.push(PendingRequest {
+                index: routing.count,
+                request: Request::ReadClearRecord(0),
+                asking: None,
+            });
+        }
     }
 
     /// Fails the replies of unconfirmed primaries, unless a heartbeat confirms them.
@@ -300,7 +342,7 @@ impl<T: Transport> Deployment<T> {
             indexes[position].push(pending.index);
         }
 
-        let reads_clear = mode == RouteMode::ReadsClear || self.shared.freshness.needs_clear_record();
+        let reads_clear = self.reads_clear(mode);
         for batch in batches.iter_mut().filter(|batch| !batch.is_asking) {
             let reads_clear = reads_clear || self.may_meet_another_clear(layout, &batch.requests);
             // A heartbeat that got `CLUSTERDOWN` has not read the clear record.

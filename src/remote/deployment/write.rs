@@ -169,12 +169,12 @@ impl<'a> PendingWrite<'a> {
 
     /// The request that lets the clear cover this write, if it has revived a covered record.
     fn take_undo(&mut self) -> Option<Request<'a>> {
-        let written_ms = self.revived.take()?.written_ms;
+        let revived = self.revived.take()?;
         Some(Request::Renew {
             key: Cow::Borrowed(self.write.key.bytes()),
-            held: self.header,
+            held: self.header.swapping(Some(revived), self.write.only),
             header: Header {
-                written_ms,
+                written_ms: revived.written_ms,
                 ..self.header
             },
             server_ttl_ms: Some(REPLACING_TOMBSTONE_MS),
@@ -342,15 +342,21 @@ impl<T: Transport> Deployment<T> {
         options: &WriteOptions,
     ) -> bool {
         let layout = self.layout.load();
+        let now_us = self.now_us();
         let round = PutRound {
             layout: &layout,
             options,
-            now_ms: self.now_ms(),
+            now_ms: self.shared.clock.lifetime_ms(now_us),
+            time_us: self.shared.clock.time_us(now_us),
             deletes_generation_keys: !layout.is_cluster && self.transport.ignores_slots(),
         };
 
-        for pending in batch.iter_mut().filter(|pending| pending.result.is_none()) {
-            let request = self.put_request(pending.write, pending.fence, &round);
+        for (index, pending) in batch
+            .iter_mut()
+            .enumerate()
+            .filter(|(_, pending)| pending.result.is_none())
+        {
+            let request = self.put_request(index, pending.write, pending.fence, &round);
             pending.header = request.record.header;
             pending.by_clock = request.by_clock;
             requests.push(Request::Put(request));

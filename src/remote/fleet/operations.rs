@@ -117,7 +117,7 @@ impl<T: Transport> Fleet<T> {
             let copy = Write::new(key, header.version, Some(Value::stored(&value, header.form)));
             let options = WriteOptions {
                 kind: WriteKind::Copy,
-                since_ms: Some(header.written_ms),
+                since_ms: vec![header.written_ms],
                 ..Default::default()
             };
             self.write_replicas(&[copy], &options, None).await.pop().transpose()?;
@@ -182,7 +182,7 @@ impl<T: Transport> Fleet<T> {
             let options = WriteOptions {
                 kind: WriteKind::Increment,
                 quorum,
-                since_ms: Some(header.written_ms),
+                since_ms: vec![header.written_ms],
                 ..Default::default()
             };
 

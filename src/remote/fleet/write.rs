@@ -210,7 +210,7 @@ impl<'a> PendingWrite<'a> {
             targets = self.accepted.iter().collect();
         }
 
-        let written_ms = writes::written_ms(self.written_ms, view.cleared, options);
+        let written_ms = writes::written_ms_at(index, self.written_ms, view.cleared, options);
         self.is_redated = written_ms != self.written_ms;
         self.written_ms = written_ms;
         self.queue_puts(&targets, index, view, options, fan_out);
@@ -284,6 +284,9 @@ impl<'a> PendingWrite<'a> {
             Some(Response::Put(PutResult::Before(before))) => {
                 if self.is_removing_current() {
                     self.write.version = self.header().removing(before).version;
+                }
+                if self.stage == Stage::Decide {
+                    self.written_ms = self.header().swapping(before, self.write.only).written_ms;
                 }
 
                 let version = self.write.version;

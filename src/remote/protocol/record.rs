@@ -19,6 +19,7 @@ use dcc_core::model::hybrid_clock::CLOCK_TIMESTAMP_MIN_US;
 use dcc_core::model::lifetime::Lifetime;
 use dcc_core::model::value::Form;
 use dcc_core::model::version::{DIGEST_BITS, Kind, Timestamp, Version, digest_of};
+use dcc_core::model::write::Condition;
 use dcc_core::values::counter::number_of;
 
 /// The size of a header.
@@ -148,6 +149,23 @@ impl Header {
         let held = held.filter(|held| !held.is_placeholder() && keeps_timestamp(held));
         Self {
             version: held.map_or(self.version, |held| Version::remove(held.version.timestamp)),
+            ..self
+        }
+    }
+
+    /// This header as it replaces `held` on a condition. A compare-and-put stems from the value that it replaces, so it
+    /// keeps that write time, and a late clear covers both. It goes back by at most [`AHEAD_MAX_MS`], or it would look
+    /// [postdated](Self::is_postdated).
+    #[must_use]
+    pub fn swapping(self, held: Option<Self>, condition: Condition) -> Self {
+        let Some(held) = held.filter(|held| condition.seen().is_some() && !held.is_remove() && !self.is_remove())
+        else {
+            return self;
+        };
+
+        let earliest_ms = self.written_ms.saturating_sub(AHEAD_MAX_MS);
+        Self {
+            written_ms: held.written_ms.clamp(earliest_ms, self.written_ms),
             ..self
         }
     }

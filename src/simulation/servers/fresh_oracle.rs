@@ -29,8 +29,6 @@ const NOTICE_US: u64 = 2_000_000;
 pub(super) struct FreshLimits {
     /// A migration of the key's slot. A request waits only for the barrier of the owner that it knows.
     pub(super) slot_us: Option<u64>,
-    /// Of any slot. A request reads the clear record on one shard, where the clear may have used another metadata key.
-    pub(super) cluster_us: Option<u64>,
     /// The eviction of a clear record. It is missing until a client that knows it stores it again.
     pub(super) clear_evicted_us: Option<u64>,
 }
@@ -38,19 +36,13 @@ pub(super) struct FreshLimits {
 impl FreshLimits {
     /// From when every write knows of a clear that ran during this time.
     pub(super) fn clear_known_us(self, clear_us: &Range<u64>) -> u64 {
-        let after_move_us = is_recent(self.cluster_us, clear_us.start).then_some(clear_us.end);
-        let unknown_us = after_move_us
-            .max(self.clear_evicted_us)
-            .filter(|&at_us| at_us >= clear_us.start);
+        let unknown_us = self.clear_evicted_us.filter(|&at_us| at_us >= clear_us.start);
         unknown_us.map_or(clear_us.end, |at_us| at_us.saturating_add(NOTICE_US))
     }
 
     /// Whether a request that begins at this time may not see a change yet.
     fn may_delay(self, record: &ChangeRecord, began_us: u64) -> bool {
-        let is_affected = match record.started.change {
-            Change::Clear => is_recent(self.cluster_us, record.started.began_us),
-            _ => is_recent(self.slot_us, began_us),
-        };
+        let is_affected = record.started.change != Change::Clear && is_recent(self.slot_us, began_us);
         is_affected && is_recent(Some(record.applied_us), began_us) || self.may_lack(record, began_us)
     }
 

@@ -28,7 +28,7 @@ use dcc_remote::recovery::delivery::Delivery;
 const POLL_US: u64 = 50_000;
 
 /// A client keeps no delete records for this long after a server has refused it the memory.
-const REFUSAL_US: u64 = 1_000_000 + TIMEOUT_US;
+pub(super) const REFUSAL_US: u64 = 1_000_000 + TIMEOUT_US;
 
 impl<S: CallObserver> Process<S> {
     pub(super) async fn get_then_set(&self, key: Key<'_>, compute_us: u64, is_add: bool) -> Result<(), Error> {

@@ -73,13 +73,12 @@ pub(super) fn settle(client: &Client<impl Backend>) {
     }
 }
 
+fn new_put<'a>(client: &Client<impl Backend>, key: Key<'a>, value: &'a [u8]) -> Write<'a> {
+    Write::put(key, client.backend.next_timestamp(), Value::new(value).expect("valid")).by_clock(true)
+}
+
 pub(super) fn put(client: &Client<impl Backend>) {
-    let write = Write::put(
-        key(),
-        client.backend.next_timestamp(),
-        Value::new(b"value").expect("valid"),
-    );
-    block_on(client.put(&codec(), write.by_clock(true), &[], None)).expect("written");
+    block_on(client.put(&codec(), new_put(client, key(), b"value"), &[], None)).expect("written");
 }
 
 /// Begins a fill. The returned function ends it, and tells whether its result was stored.
@@ -248,4 +247,39 @@ fn put_after_a_pause_in_the_first_heartbeat_is_dated_after_an_earlier_put() {
     block_on(paused.backend.heartbeat());
 
     assert!(paused.backend.next_timestamp() > stored_timestamp(&servers, key()));
+}
+
+#[test]
+fn rejected_add_does_not_fail_because_a_remove_became_pending_meanwhile() {
+    let servers = Direct::new(1);
+    let client = Rc::new(connect(&servers));
+    put(&client);
+
+    let remover = Rc::clone(&client);
+    servers.after_round_trip(move |_| remover.remove_later_unless(key(), None));
+
+    let add = new_put(&client, key(), b"added").only(Condition::IfAbsent);
+    let result = block_on(client.write(add, &WriteOptions::default()));
+    assert_eq!(result.map(|outcome| outcome.newest), Ok(false));
+}
+
+#[test]
+fn retried_remove_spares_a_later_put_that_was_retried_first() {
+    let servers = Direct::new(1);
+    let remover = connect(&servers);
+    let writer = connect(&servers);
+    let other_key = Key::new(b"other").expect("valid");
+    let write = |key, value| block_on(writer.write(new_put(&writer, key, value), &WriteOptions::default()));
+    write(other_key, b"old").expect("written");
+    write(key(), b"old").expect("written");
+
+    remover.invalidate_later(key(), remover.backend.next_timestamp(), true, false);
+    block_on(servers.sleep(100));
+    servers.servers.borrow_mut()[0].is_up = false;
+    assert!(write(other_key, b"new").is_err() && write(key(), b"new").is_err());
+    servers.servers.borrow_mut()[0].is_up = true;
+    settle(&writer);
+    settle(&remover);
+
+    assert!(matches!(block_on(writer.read(key())), Ok(Lookup::Hit(record)) if *record.value == *b"new"));
 }

@@ -59,6 +59,9 @@ class LateClear:
         self._site.ask("ACL", "SETUSER", "deploy", "+@all")
         assert self._deploy.wait_for_invalidations(60)
 
+    def epochs(self):
+        return self._deploy.stats().epochs["late_clear"]
+
 
 def test_retried_clear_spares_what_was_written_after_it_raised(site, connect):
     clear = LateClear(site, connect)
@@ -94,6 +97,43 @@ def test_retried_clear_covers_all_that_stems_from_before_it(site, connect):
     for reader in (worker, site.connect()):
         assert [key for key in cleared if reader.get_value(key) is not None] == []
         assert reader.get_value("new counter") == 2
+
+
+def test_retried_clear_covers_a_compare_and_put_of_a_cleared_value(site, connect):
+    clear = LateClear(site, connect)
+    worker = site.connect(near=None)
+    # No script adds to such a number.
+    large = 2**70
+    worker.set("price", "old")
+    worker.set("total", large)
+
+    clear.fail()
+    assert [worker.incr(key, large) // large for key in ("total", "total", "new", "new")] == [2, 3, 1, 2]
+
+    clear.arrive()
+    wait_until(lambda: worker.get_value("price") is None)
+    assert (worker.get_value("total"), worker.get_value("new")) == (None, 2 * large)
+    assert clear.epochs() > 0
+
+
+@pytest.mark.parametrize("is_retried", [False, True])
+def test_clear_of_another_client_covers_a_set_that_had_missed_before_it(start, connect, is_retried):
+    site = start(1)
+    worker = site.connect(near=None, guard_sets=True)
+    worker.set("price", "old")
+    assert worker.get_value("page") is None
+
+    if is_retried:
+        clear = LateClear(site, connect)
+        clear.fail()
+        assert worker.set("page", "old")
+        clear.arrive()
+    else:
+        site.connect().clear()
+        assert not worker.set("page", "old")
+
+    wait_until(lambda: worker.get_value("price") is None)
+    assert worker.get_value("page") is None
 
 
 def test_first_write_after_a_clear_of_another_client_is_sent_once(start):

@@ -135,6 +135,11 @@ local function put(key, record, keep_ms, condition)
   -- A compare-and-swap counts up from a timestamp from before a clock step. That must not look like a user's.
   local dated = stepped or survives_clear and held
   if dated and written_ms(dated) > written_ms(new) then record = with_written_ms(record, written_ms(dated)) end
+  -- See `Header::swapping`.
+  if replaces_value and not stepped and is_version_condition(condition) and not is_tombstone(new) then
+    local kept_ms = math.max(written_ms(held), written_ms(new) - $AHEAD_MAX_US / 1000)
+    if kept_ms < written_ms(new) then record = with_written_ms(record, kept_ms) end
+  end
   local failure = write(key, record, keep_ms, held, is_copy)
   if failure then return failure end
   return held or '', new

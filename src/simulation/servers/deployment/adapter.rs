@@ -89,8 +89,13 @@ impl ServerSet for Nodes {
                 .arrive_late(message.client, message.sent_us, events.now_us());
         }
 
+        let is_reservation = matches!(message.requests[..], [Request::Reserve(..)]);
         let answer = |request| nodes.answer(node, request, message.is_asking, now, &mut events.rng);
-        message.requests.into_iter().map(answer).collect()
+        let responses: Vec<_> = message.requests.into_iter().map(answer).collect::<Result<_, _>>()?;
+        if is_reservation && matches!(responses[..], [Response::Number(Some(0))]) {
+            oracle.refuse_budget(message.client, events.now_us());
+        }
+        Ok(responses)
     }
 
     fn observe(network: &mut Network<Self>, client: usize, reply: &BatchReply) {

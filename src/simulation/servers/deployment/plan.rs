@@ -102,7 +102,10 @@ impl Plan {
         for (at_us, client, call) in workload.calls(seed, plan.clients.len(), &plan.keys, during_us) {
             plan.events.push((at_us, Event::Call(client, call)));
         }
-        if is_calm && plan.needs_settled_slots() {
+
+        // While a slot moves, a fresh request can be behind by `staleness`.
+        let is_request = |(_, event): &(u64, Event<Fault>)| matches!(event, Event::Call(_, Call::Request { .. }));
+        if is_calm && plan.events.iter().any(is_request) {
             plan.events
                 .retain(|(_, event)| !matches!(event, Event::Fault(Fault::Migrate { .. })));
         }
@@ -126,18 +129,6 @@ impl Plan {
                 self.lost_permille = if rng.permille(150) { 1 + rng.below(60) } else { 0 };
             }
         }
-    }
-
-    /// Whether its calls must see another client's change at once. While slots move, that can take `staleness`.
-    fn needs_settled_slots(&self) -> bool {
-        let has = |is_kind: fn(&Call) -> bool| {
-            self.events
-                .iter()
-                .any(|(_, event)| matches!(event, Event::Call(_, call) if is_kind(call)))
-        };
-        let has_dependent_writes = has(|call| matches!(call, Call::Increment { .. } | Call::GetThenSet { .. }));
-        has(|call| matches!(call, Call::Request { .. }))
-            || has_dependent_writes && has(|call| matches!(call, Call::Clear))
     }
 
     pub(super) const fn calls_end_us(&self) -> u64 {

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use super::fault::Fault;
+use super::fault::{Fault, Outage};
 use super::nodes::{Kind, Nodes};
 use super::plan::Plan;
 use super::run_plan;
@@ -10,6 +10,7 @@ use crate::servers::call::Call;
 use crate::servers::network::Event;
 use crate::servers::world::ClientPlan;
 use dcc_core::store::guarded_set::Deletion;
+use dcc_remote::near;
 use dcc_remote::protocol::keyspace::Keyspace;
 use dcc_remote::protocol::slot::SLOTS;
 
@@ -69,6 +70,11 @@ impl Plan {
     /// A call of the client 0.
     fn call(&mut self, at_ms: u64, call: Call) {
         self.events.push((at_ms * 1000, Event::Call(0, call)));
+    }
+
+    /// A call of the client 1.
+    fn other_call(&mut self, at_ms: u64, call: Call) {
+        self.events.push((at_ms * 1000, Event::Call(1, call)));
     }
 
     /// Reads these keys every 20 ms.
@@ -181,6 +187,37 @@ fn promoted_shard_that_drains_another_costs_only_a_result() {
     assert!(log.iter().any(|line| line.contains(&dropped)));
 }
 
+/// The epoch is ahead of the faster clock by the clocks' spread, and so by twice that of the slower one.
+#[test]
+fn epoch_that_began_on_a_faster_clock_costs_only_results() {
+    let plan = || {
+        let mut plan = Plan::cluster([0; 6]);
+        plan.nodes = Nodes::new(Kind::Single, Keyspace::new("sim:"), 1, &[(0, 0)]);
+        plan.nodes.all[1].server.ahead_us = 3_900_000;
+        plan.quiet_us = 6_000_000;
+        let restart = Outage {
+            shard: 0,
+            for_us: 50_000,
+            failover_us: None,
+            stops_cluster: false,
+        };
+
+        plan.fault(200, Fault::Failover(0));
+        plan.fault(1_500, Fault::Save(0));
+        plan.fault(1_600, Fault::Crash(restart));
+        plan.fault(3_000, Fault::Failover(0));
+
+        let key = plan.keys[0].clone();
+        plan.call(9_100, Call::Fill { key, compute_us: 1_000 });
+        plan.read(9_200..9_220, 0..1);
+        plan
+    };
+    assert_invariants_hold(5, plan);
+
+    let mut logs = (0..5).flat_map(|seed| run_plan(plan(), seed, Some(Vec::new())).1);
+    assert!(logs.any(|line| line.contains("which is Miss")));
+}
+
 #[test]
 fn new_shard_costs_no_result_on_the_others() {
     assert_invariants_hold(5, || {
@@ -219,6 +256,66 @@ fn add_after_a_miss_does_not_lose_to_a_release_beyond_the_budget() {
             },
         );
         plan
+    });
+}
+
+#[test]
+fn key_that_is_created_on_a_shard_without_slots_ends_a_cached_miss() {
+    assert_invariants_hold(3, || {
+        let mut plan = Plan::cluster([0, 1, 0, 1, 0, 1]);
+        plan.is_calm = true;
+        plan.events.clear();
+        plan.faults_end_us = 5_000_000;
+        plan.clients[0].near = Some(near::Settings::default());
+
+        let migration = Fault::Migrate {
+            range: 5,
+            target: 2,
+            for_us: 4_000_000,
+        };
+        plan.fault(1_500, migration);
+        plan.other_call(1_600, Call::put(&plan.keys[5], None, false));
+        plan.read(1_300..3_800, 5..6);
+        plan
+    });
+}
+
+/// Moves a counter to a new shard, and increments it around the clear of a client that does not know that shard yet.
+fn clear_after_moving_a_counter(mut plan: Plan, key: Vec<u8>) -> Plan {
+    plan.is_calm = true;
+    plan.events.clear();
+    plan.migrate(1_100, plan.nodes.range_of(plan.nodes.keyspace.slot(&key)), 2);
+    plan.other_call(1_500, Call::Clear);
+    for at_ms in [200, 1_200, 1_400, 1_600] {
+        plan.call(at_ms, Call::Increment { key: key.clone() });
+    }
+    plan
+}
+
+#[test]
+fn counter_on_a_new_shard_restarts_after_a_clear_with_an_old_slot_map() {
+    for range in 0..6 {
+        assert_invariants_hold(2, || {
+            let plan = Plan::cluster([0, 1, 0, 1, 0, 1]);
+            let key = plan.keys[range].clone();
+            clear_after_moving_a_counter(plan, key)
+        });
+    }
+}
+
+#[test]
+fn counter_on_a_shard_with_one_slot_restarts_after_a_clear_with_an_old_slot_map() {
+    assert_invariants_hold(3, || {
+        let mut plan = Plan::cluster([0; 6]);
+        let key = plan.keys[1].clone();
+        let slot = plan.nodes.keyspace.slot(&key);
+        plan.nodes = Nodes::new(
+            Kind::Cluster,
+            Keyspace::new("sim:"),
+            3,
+            &[(0, 0), (slot, 0), (slot + 1, 1)],
+        );
+        clear_after_moving_a_counter(plan, key)
     });
 }
 

@@ -165,6 +165,8 @@ impl Server {
 
         if let Some(stepped) = stepped.filter(|_| !put.by_clock && new.is_postdated()) {
             put.record.header.written_ms = put.record.header.written_ms.max(stepped.written_ms);
+        } else if put.fence.is_none() {
+            put.record.header = put.record.header.swapping(rival, put.only);
         }
 
         let is_remove = put.record.header.is_remove();

@@ -10,6 +10,9 @@ local function has_prefix(text, prefix) return text:sub(1, #prefix) == prefix en
 
 local function without_prefix(text, prefix) return text:sub(#prefix + 1) end
 
+-- Whether any condition is a version, with or without 'again '. Only a fence or a deadline is as long.
+local function is_version_condition(text) return #text >= $DIGEST_LAST and text:sub(1, 6) ~= 'fence ' and text:sub(1, 3) ~= 'by ' end
+
 -- Whether 'absent' or a version allows a write to replace a stored record.
 local function may_replace(condition, held, new, now_us, writer_ms)
   if condition ~= 'absent' then

@@ -1,9 +1,10 @@
 //! The invariants D4 to D6: which calls may fail, and which may wait.
 
-use super::{Oracle, QUARANTINE_US};
+use super::{Oracle, QUARANTINE_US, RangeState};
 use crate::servers::call::{GENERATION_KEY, Span};
 use crate::servers::network::TIMEOUT_US;
 use crate::servers::process::RECOVERY_US;
+use dcc_remote::protocol::slot::{SLOTS, slot_of};
 
 impl Oracle {
     /// A client that was frozen, or whose heartbeats waited for another shard, cannot tell a planned failover from an outage.
@@ -51,6 +52,21 @@ impl Oracle {
         }
     }
 
+    /// Whether a call for these shards may read the metadata key 0 on a faulty one. A shard with few slots needs that, and
+    /// so does a new one while the client knows only its first slots.
+    fn may_wait_for_first_clear_record(&self, call: Span, shards: u64) -> bool {
+        let is_small = |range: &RangeState| {
+            let owned = (0..SLOTS).filter(|&slot| self.range_at(slot).owner == range.owner);
+            shards >> range.owner & 1 == 1 && owned.count() < usize::from(SLOTS / 6)
+        };
+        let mut imports = self.migrations_since(self.faults_began_us, shards & self.added);
+
+        let first = self.range_at(slot_of(&[&self.keyspace.metadata(0)]));
+        first.shards & self.disturbed != 0
+            && call.began_us < self.recovered_us
+            && (imports.next().is_some() || self.ranges.iter().any(is_small))
+    }
+
     pub(crate) fn check_duration(&mut self, call: Span, keys: &[&[u8]]) {
         let took_us = call.ended_us - call.began_us;
         if took_us < TIMEOUT_US {
@@ -72,7 +88,8 @@ impl Oracle {
         let may_follow = self
             .migrations_since(call.began_us.saturating_sub(RECOVERY_US), own)
             .any(|range| range.shards & self.disturbed != 0);
-        if !may_follow && keys.iter().all(|key| self.is_healthy(call, key)) {
+        let is_healthy = keys.iter().all(|key| self.is_healthy(call, key));
+        if is_healthy && !may_follow && !self.may_wait_for_first_clear_record(call, own) {
             self.violate(
                 "D5",
                 call.ended_us,

@@ -10,21 +10,9 @@ use crate::servers::process::RECOVERY_US;
 const CLEAR_AHEAD_US: u64 = 2 * TIMEOUT_US;
 
 impl Oracle {
-    pub(super) fn miss_violation(
-        &self,
-        read: Span,
-        key: &[u8],
-        is_near: bool,
-        client_ms: u64,
-    ) -> Option<(&'static str, String)> {
+    pub(super) fn miss_violation(&self, read: Span, key: &[u8], client_ms: u64) -> Option<(&'static str, String)> {
         let shards = self.range(key).shards;
         let migrated_us = self.range(key).migrated_us;
-
-        // A key that is created on an importing node is invalidated only there, and clients may not know a new shard yet.
-        let fetched_us = read.began_us.saturating_sub(self.clients[read.client].staleness_us);
-        if is_near && shards & self.added != 0 && migrated_us >= Some(fetched_us) {
-            return None;
-        }
 
         // A put that the server has lost leaves the value before it. A key that has migrated can be lost with any age.
         let is_kept = |entry: &&Entry| {
@@ -72,7 +60,7 @@ impl Oracle {
             // The retry of a remove spares later values, such as the next holder's lock.
             Change::Remove if other.outcome == Outcome::Failed && !other.is_undated => {
                 let is_early = put.span.began_us <= self.losses.arrived_us(other.span) + TIMEOUT_US + 2 * self.skew_us;
-                (is_early || self.has_repeated_put_after(key, other)) && !put.follows_retry_of(other, skew_us)
+                is_early && !put.follows_retry_of(other, skew_us)
             }
             Change::Remove => !put.supersedes(other, skew_us) && !put.follows_retry_of(other, skew_us),
             // A clear that raised keeps its date, and has not waited for it.
@@ -96,14 +84,6 @@ impl Oracle {
         }
     }
 
-    /// Whether a put of the key since `remove` has failed or was lost. Its repeat is dated back, so it can look earlier.
-    fn has_repeated_put_after(&self, key: &[u8], remove: &Entry) -> bool {
-        let shards = self.range(key).shards;
-        self.changes_of(key)
-            .filter(|put| put.change == Change::Put && put.span.began_us >= remove.span.began_us)
-            .any(|put| put.outcome == Outcome::Failed || self.losses.lost_us(put.span, shards).is_some())
-    }
-
     /// Whether a put failed while its client may not have known of a recent clear. Its retry then only removes the old value.
     fn may_count_as_cleared(&self, key: &[u8], put: &Entry) -> bool {
         let is_recent_clear =
@@ -114,9 +94,9 @@ impl Oracle {
     /// Whether the result of a fill may be in doubt: a new epoch drops it, and so does the retry of a clear
     /// or of a put of its key.
     fn may_drop_result(&self, key: &[u8], fill: &Entry) -> bool {
-        // An epoch is dated by the fastest clock.
+        // An epoch is dated ahead by the clocks' spread, also by a client that follows the fastest.
         let since_us = fill.recovered_from_us.saturating_sub(if self.skew_us > 0 {
-            self.skew_us + RECOVERY_US
+            2 * self.skew_us + RECOVERY_US
         } else {
             0
         });

@@ -31,6 +31,7 @@ use super::plan::Plan;
 use crate::Violation;
 use crate::servers::call::{Change, PendingChange, Span};
 use crate::servers::fresh_oracle::FreshLimits;
+use crate::servers::guarded_sets::REFUSAL_US;
 use crate::servers::network::{EPOCH_US, TIMEOUT_US};
 use crate::servers::process::RECOVERY_US;
 use dcc_core::model::key::Key;
@@ -57,6 +58,8 @@ struct ClientState {
     fastest_us: Option<i64>,
     /// When it first received a server's time.
     clock_synced_us: Option<u64>,
+    /// When a server last refused it the memory for tombstones.
+    over_budget_us: Option<u64>,
 }
 
 #[derive(Clone, Copy)]
@@ -74,7 +77,6 @@ pub(super) struct Oracle {
     pub(super) violation: Option<Violation>,
     pub(super) losses: Losses,
     is_calm: bool,
-    has_small_budget: bool,
     history: Vec<Entry>,
     clients: Vec<ClientState>,
     keys: Vec<Vec<u8>>,
@@ -122,7 +124,6 @@ impl Oracle {
             violation: None,
             losses: Losses::default(),
             is_calm: plan.is_calm,
-            has_small_budget: nodes.all[0].server.full_bytes.is_some(),
             fastest_seen_us: i64::MIN,
             fastest_us,
             skew_us: fastest_us.abs_diff(slowest_us),
@@ -241,15 +242,8 @@ impl Oracle {
             return FreshLimits::default();
         }
 
-        let range = self.range(key);
-        let last_us = |shards| {
-            self.migrations_since(0, shards)
-                .filter_map(|moved| moved.migrated_us)
-                .max()
-        };
         FreshLimits {
-            slot_us: range.migrated_us,
-            cluster_us: last_us(u64::MAX),
+            slot_us: self.range(key).migrated_us,
             clear_evicted_us: self.losses.clear_record_evictions_us(u64::MAX).max(),
         }
     }
@@ -289,6 +283,10 @@ impl Oracle {
 
     pub(super) fn age_client(&mut self, client: usize, now_us: u64) {
         self.clients[client].aged_us = now_us;
+    }
+
+    pub(super) fn refuse_budget(&mut self, client: usize, now_us: u64) {
+        self.clients[client].over_budget_us = Some(now_us);
     }
 
     /// A client has received a Sentinel's epoch.
@@ -373,7 +371,10 @@ impl Oracle {
         let change = entry.change;
         let keys = entry.key.clone().map_or_else(|| self.keys.clone(), |key| vec![key]);
         // Beyond the budget, a remove also waits for the shard of its overflow record.
-        let may_overflow = change == Change::Remove && self.has_small_budget;
+        let is_over_budget = client
+            .over_budget_us
+            .is_some_and(|at_us| span.began_us <= at_us + REFUSAL_US);
+        let may_overflow = change == Change::Remove && is_over_budget;
         let records = if may_overflow {
             overflow_names(Key::stored(&keys[0])).to_vec()
         } else {

@@ -23,7 +23,7 @@ impl Oracle {
             }
             Found::Failure | Found::Quarantined => return self.check_failure(read, key),
             Found::Value(ref value) => self.value_violation(read, key, value),
-            Found::Miss { is_near, client_ms } => self.miss_violation(read, key, is_near, client_ms),
+            Found::Miss { client_ms, .. } => self.miss_violation(read, key, client_ms),
         };
 
         if let Some((invariant, what)) = problem {
@@ -70,22 +70,8 @@ impl Oracle {
                 Some(from_us) => is_old && self.is_replayed(entry, from_us, read, shards, is_result),
                 None => is_old,
             };
-            is_due && !is_misled && !(*change == Change::Clear && self.may_miss_clear_record(read, entry, shards))
+            is_due && !is_misled
         })
-    }
-
-    /// Whether a new client may have found no record of a clear: a migration has given the key's shard another metadata key,
-    /// and the client has yet to reach another shard.
-    fn may_miss_clear_record(&self, read: Span, clear: &Entry, shards: u64) -> bool {
-        let is_unreached = |shard: usize| {
-            let reached_us = self.reached_us.get(&(read.client, shard));
-            self.disturbed >> shard & 1 == 1 && reached_us.is_none_or(|at_us| read.began_us < at_us + REPLAY_US)
-        };
-
-        self.clients[read.client].started_us > clear.span.began_us
-            && read.began_us < self.recovered_us
-            && self.migrations_since(clear.recovered_from_us, shards).next().is_some()
-            && (0..u64::BITS as usize).any(is_unreached)
     }
 
     /// From when a change depends on its client's journal, because it failed or one of these shards may have lost it.
