@@ -5,6 +5,7 @@ use distributed_consistent_cache::model::lifetime::Lifetime;
 use distributed_consistent_cache::model::value::{Form, Value};
 use distributed_consistent_cache::model::write::Write;
 use distributed_consistent_cache::remote::backend::{Backend, WriteOptions};
+use distributed_consistent_cache::remote::client::Client;
 use distributed_consistent_cache::remote::client::fill::Fill;
 use distributed_consistent_cache::remote::protocol::request::FILL_LEASE_MS;
 use distributed_consistent_cache::remote::protocol::transport::Transport;
@@ -35,7 +36,7 @@ fn refresh(client: &TestClient) -> Fill {
 }
 
 /// Ends a fill, and returns whether its value was stored.
-fn store(client: &TestClient, fill: Fill) -> bool {
+pub(crate) fn store(client: &Client<impl Backend>, fill: Fill) -> bool {
     let value = (b"computed".to_vec(), Form::Raw);
     let timestamp = fill.start.timestamp;
     let computed = Computed {

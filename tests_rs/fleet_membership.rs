@@ -21,7 +21,7 @@ const UNACKNOWLEDGED: Error = Error::Quorum {
 };
 
 /// A new client whose URL names the first `count` servers. It has repaired nothing.
-fn new_client(servers: &Direct, count: usize, replicas: u8) -> Client<Fleet<Direct>> {
+pub(crate) fn new_client(servers: &Direct, count: usize, replicas: u8) -> Client<Fleet<Direct>> {
     let list = Topology::first(&servers.addresses()[..count], replicas, 3_600_000).expect("valid");
     client_of(servers.another_client(), Settings::default(), list)
 }
@@ -209,7 +209,11 @@ fn client_that_finds_no_record_on_an_evicting_server_reads_only_later_values() {
     let late = new_client(&servers, 2, 2);
     assert!(get(&late, "user:1").is_err());
 
-    put(&late, "user:1", "later", 2).expect("written");
+    assert_eq!(put(&late, "user:1", "later", 2).err(), Some(Error::NoLiveNode));
+    client.backend.transport().cut_off_from.borrow_mut().clear();
+    put(&client, "user:1", "later", 2).expect("written");
+    block_on(late.backend.join());
+    block_on(late.recover());
     assert_eq!(get(&late, "user:1").as_deref(), Ok("later"));
 }
 
@@ -244,4 +248,26 @@ fn put_is_acknowledged_after_a_pause_without_a_rebalance() {
     let (servers, client) = pair();
     servers.after_round_trip(|servers| block_on(servers.sleep(10_000)));
     assert!(put(&client, "user:1", "new", 2).expect("written").newest);
+}
+
+#[test]
+fn new_client_writes_nothing_to_a_removed_and_flushed_server() {
+    let (servers, client) = pair();
+    put_all(&client, "old", 1);
+    block_on(client.backend.remove_server(1)).expect("a majority");
+    finish_rebalance(&client);
+    servers.servers.borrow_mut()[1].memory = Memory::default();
+
+    servers.servers.borrow_mut()[0].is_up = false;
+    let late = new_client(&servers, 2, 1);
+    for name in names() {
+        assert_eq!(put(&late, &name, "new", 2).err(), Some(Error::NoLiveNode));
+    }
+    block_on(late.recover());
+    assert_eq!(block_on(new_client(&servers, 2, 1).clear()), Err(Error::NoLiveNode));
+
+    servers.servers.borrow_mut()[0].is_up = true;
+    block_on(late.backend.join());
+    block_on(late.recover());
+    assert_all_are(&client, "new");
 }

@@ -7,6 +7,7 @@ use distributed_consistent_cache::model::value::Value;
 use distributed_consistent_cache::model::write::{Condition, Write};
 use distributed_consistent_cache::remote::backend::{Backend, WriteOptions};
 use distributed_consistent_cache::remote::client::Client;
+use distributed_consistent_cache::remote::client::fill::Fill;
 use distributed_consistent_cache::remote::fleet::Fleet;
 use distributed_consistent_cache::remote::protocol::request::{PutRequest, Request};
 use distributed_consistent_cache::remote::protocol::transport::Transport;
@@ -14,7 +15,9 @@ use distributed_consistent_cache::simulation::servers::direct::Direct;
 use distributed_consistent_cache::simulation::servers::model::{Memory, Server};
 use distributed_consistent_cache::system::block_on::block_on;
 
+use crate::fills::store;
 use crate::fleet::{at, connect, get, key, put, remove, second};
+use crate::fleet_membership::new_client;
 
 const KEYS: usize = 30;
 
@@ -65,6 +68,19 @@ impl Filled {
             remove(&self.client, &name, 9).expect("written");
         }
         block_on(self.servers.sleep(3_601_000));
+    }
+
+    fn begin_fills(&self) -> Vec<Fill> {
+        let begin = |name: String| block_on(self.client.begin_fills(&[key(&name)])).expect("open");
+        names().flat_map(begin).collect()
+    }
+
+    fn evict_all(&self, server: usize) {
+        let server = &mut self.servers.servers.borrow_mut()[server];
+        server.is_evicting = true;
+        for name in names() {
+            server.answer(Request::Delete(name.into_bytes().into()), self.servers.now_us());
+        }
     }
 
     fn add_server(&self) {
@@ -367,4 +383,111 @@ fn hints_for_a_removed_server_are_deleted() {
     fleet.remove_server(0);
     assert!(fleet.sync());
     assert_eq!((fleet.hints(), fleet.hits()), (0, KEYS));
+}
+
+#[test]
+fn fill_is_rejected_if_its_key_has_moved_away_and_back() {
+    for begins_in_rebalance in [false, true] {
+        let fleet = Filled::new(1, 1);
+        if begins_in_rebalance {
+            fleet.add_server();
+            fleet.set_up(1, false);
+        }
+        let fills = fleet.begin_fills();
+        if !begins_in_rebalance {
+            fleet.add_server();
+        }
+        fleet.set_up(1, true);
+        second(&fleet.client);
+
+        // The former owner still has the fences. The removes pass it by.
+        for name in names() {
+            remove(&fleet.client, &name, 2).expect("written");
+        }
+        fleet.remove_server(1);
+        for fill in fills {
+            assert!(!store(&fleet.client, fill));
+        }
+    }
+}
+
+#[test]
+fn fill_of_a_key_that_stays_outlasts_one_resize() {
+    let fleet = Filled::new(1, 2);
+    let fills = fleet.begin_fills();
+    fleet.add_server();
+    assert!(fleet.sync());
+    for fill in fills {
+        assert!(store(&fleet.client, fill));
+    }
+}
+
+#[test]
+fn server_that_does_not_answer_its_check_is_not_added() {
+    for messages in 0..8 {
+        let fleet = Filled::new(2, 2);
+        fleet.remove_server(1);
+        assert!(fleet.sync());
+
+        fleet.servers.fail_after(1, messages);
+        let added = block_on(fleet.client.backend.add_server("sim:1", 1));
+        assert!(added.is_err_and(|error| error.to_string().contains("does not answer")));
+        assert_eq!(fleet.client.backend.view().members().len(), 1);
+    }
+}
+
+#[test]
+fn older_value_stays_away_if_a_write_that_the_leaving_server_missed_is_evicted() {
+    for (hints_max, stays_down) in [(100, false), (100, true), (1, false)] {
+        let fleet = Filled::new(2, 1);
+        fleet.servers.servers.borrow_mut()[1].hints_max = hints_max;
+        fleet.remove_server(0);
+        let writer = new_client(&fleet.servers, 2, 1);
+        writer.backend.transport().cut_off_from.replace(vec![0]);
+        block_on(fleet.servers.sleep(3_000));
+
+        // The repairer has sent its heartbeat before these removes.
+        block_on(fleet.client.backend.heartbeat());
+        for name in names() {
+            remove(&writer, &name, 2).expect("written");
+        }
+        fleet.evict_all(1);
+        if stays_down {
+            fleet.servers.after_round_trip(stop_once_left);
+        }
+
+        block_on(fleet.client.backend.repair(false));
+        assert_eq!(fleet.hits(), 0, "{hints_max} hints");
+        assert!(fleet.sync());
+        assert_eq!(fleet.hits(), 0, "{hints_max} hints");
+    }
+}
+
+/// Stops server 0 as soon as server 1 has as many records.
+fn stop_once_left(servers: &Direct) {
+    let records = |server: usize| servers.servers.borrow()[server].keys().count();
+    if records(1) == records(0) {
+        servers.fail_after(0, 1);
+    } else {
+        servers.after_round_trip(stop_once_left);
+    }
+}
+
+#[test]
+fn recent_value_stays_away_if_a_write_that_the_joining_server_missed_is_evicted() {
+    let fleet = Filled::new(1, 2);
+    fleet.add_server();
+    let writer = new_client(&fleet.servers, 1, 2);
+    block_on(fleet.servers.sleep(3_000));
+    fleet.put_all("recent", 2);
+
+    writer.backend.transport().cut_off_from.replace(vec![1]);
+    for name in names() {
+        remove(&writer, &name, 3).expect("written");
+    }
+    fleet.evict_all(0);
+    fleet.servers.servers.borrow_mut()[0].evict_hints();
+
+    block_on(fleet.client.backend.repair(false));
+    assert_eq!(fleet.hits(), 0);
 }

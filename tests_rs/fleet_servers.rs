@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use distributed_consistent_cache::embedded::runtime::simulated::Rng;
 use distributed_consistent_cache::model::hash::{KeyFingerprint, digest};
@@ -24,7 +24,7 @@ use distributed_consistent_cache::remote::protocol::member::{MemberId, State};
 use distributed_consistent_cache::remote::protocol::put::Overwrite;
 use distributed_consistent_cache::remote::protocol::record::{Header, Record};
 use distributed_consistent_cache::remote::protocol::request::{
-    LeaseKind, PutRequest, PutResult, Request, Response, ResyncTarget, Sweep,
+    HintState, LeaseKind, PutRequest, PutResult, Request, Response, ResyncTarget, Sweep,
 };
 use distributed_consistent_cache::remote::protocol::transport::{ServerBatch, Transport, TransportError};
 use distributed_consistent_cache::remote::transport::RespTransport;
@@ -439,11 +439,19 @@ fn tombstone_without_a_ttl_only_replaces_a_record_as_in_the_model() {
     });
 }
 
+/// Whether a time is from a server's clock, and not one of the test's random numbers.
+fn is_server_time(time_ms: u64) -> bool {
+    let now = UNIX_EPOCH.elapsed().expect("after 1970");
+    let model_ms = Direct::default().now_us() / 1000;
+    time_ms == model_ms || now.abs_diff(Duration::from_millis(time_ms)) < Duration::from_secs(3_600)
+}
+
 /// A response as text, without the parts that differ between a real server and its model.
 fn shown(answer: &Response) -> String {
     match answer {
         // A server returns a random subset, in any order.
         Response::Hints(hints) => format!("hints: {}", hints.is_empty()),
+        Response::Hint(HintState::Lost { since_ms }) if is_server_time(*since_ms) => "lost since now".to_owned(),
         Response::Heartbeat(heartbeat) => {
             format!(
                 "{:?} {:?} {:?} {:?}",

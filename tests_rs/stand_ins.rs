@@ -82,7 +82,14 @@ impl Setup {
         let partition = self.writer.backend.partition_of(key("key"));
         let names = (0..).map(|number| format!("other:{number}"));
         let neighbours = names.filter(|name| self.writer.backend.partition_of(key(name)) == partition);
-        for name in neighbours.take(101) {
+        let hints_max = self
+            .servers
+            .servers
+            .borrow()
+            .iter()
+            .map(|server| server.hints_max)
+            .min();
+        for name in neighbours.take(hints_max.expect("a server") as usize + 1) {
             put(&self.writer, &name, "other", 1).expect("written");
         }
     }
@@ -437,4 +444,108 @@ fn two_concurrent_handoffs_keep_the_write() {
     for seed in [98_014_375, 98_048_267] {
         assert_eq!(fleet::run(seed, Workload::Full).err(), None, "seed {seed}");
     }
+}
+
+/// A full stand-in has taken a remove and too many other writes, and has evicted the tombstone. Returns that server.
+fn forget_remove(setup: &Setup) -> usize {
+    block_on(setup.servers.sleep(1_000));
+    setup.set_up(&setup.owners, false);
+    remove(&setup.writer, "key", 6).expect("written");
+    let stand_in = setup.stand_in();
+    setup.servers.servers.borrow_mut()[stand_in].hints_max = 1;
+    setup.overflow_hints();
+    setup.servers.servers.borrow_mut()[stand_in].is_evicting = true;
+    setup.evict(stand_in);
+    stand_in
+}
+
+fn assert_stays_removed(setup: &Setup) {
+    setup.servers.servers.borrow_mut()[setup.owners[0]].is_up = true;
+    block_on(setup.reader.backend.heartbeat());
+    assert!(get(&setup.reader, "key").is_err(), "before the resync");
+    setup.repair();
+    assert!(get(&setup.reader, "key").is_err());
+    assert_eq!(setup.reader.backend.view().state(setup.owners[0] as u8), State::Live);
+}
+
+#[test]
+fn new_client_finds_no_old_value_after_a_stand_in_has_evicted_its_metadata() {
+    let setup = Setup::new(1);
+    let stand_in = forget_remove(&setup);
+    block_on(setup.reader.sync()).expect("open");
+    setup.servers.servers.borrow_mut()[stand_in].evict_metadata();
+
+    setup.servers.servers.borrow_mut()[setup.owners[0]].is_up = true;
+    assert!(get(&connect(&setup.servers, 1), "key").is_err());
+}
+
+#[test]
+fn client_that_saw_the_outage_restores_the_note_of_evicted_hints() {
+    let setup = Setup::new(1);
+    let stand_in = forget_remove(&setup);
+    setup.servers.servers.borrow_mut()[stand_in].evict_metadata_and_hints();
+    assert_stays_removed(&setup);
+}
+
+#[test]
+fn client_that_saw_the_hints_restores_the_note_of_their_eviction() {
+    let setup = Setup::new(1);
+    let stand_in = forget_remove(&setup);
+    setup.set_up(&setup.owners, true);
+    setup.servers.servers.borrow_mut()[stand_in].evict_metadata_and_hints();
+
+    assert!(get(&setup.reader, "key").is_err(), "before the heartbeat");
+    assert_stays_removed(&setup);
+}
+
+#[test]
+fn removed_value_stays_away_if_the_stand_in_has_room_again() {
+    let setup = Setup::new(1);
+    let stand_in = forget_remove(&setup);
+    setup.servers.servers.borrow_mut()[stand_in].is_evicting = false;
+    setup.servers.servers.borrow_mut()[stand_in].evictions = 1;
+    assert_stays_removed(&setup);
+}
+
+/// Makes a server miss the round trip that follows the next `round_trips`.
+fn miss_round_trip(servers: &Direct, server: usize, round_trips: u32) {
+    servers.servers.borrow_mut()[server].is_up = round_trips > 0;
+    servers.after_round_trip(move |servers| match round_trips.checked_sub(1) {
+        Some(left) => miss_round_trip(servers, server, left),
+        None => servers.servers.borrow_mut()[server].is_up = true,
+    });
+}
+
+#[test]
+fn removed_value_stays_away_wherever_a_server_stalls_in_the_resync() {
+    for round_trips in 0..8 {
+        for is_owner in [false, true] {
+            let setup = Setup::new(1);
+            let stand_in = forget_remove(&setup);
+            setup.set_up(&setup.owners, true);
+            let names: Vec<_> = setup.servers.servers.borrow()[stand_in].keys().cloned().collect();
+            for name in names {
+                let eviction = Request::Delete(name.into());
+                setup.servers.servers.borrow_mut()[stand_in].answer(eviction, setup.servers.now_us());
+            }
+
+            let stalled = if is_owner { setup.owners[0] } else { stand_in };
+            miss_round_trip(&setup.servers, stalled, round_trips);
+            block_on(setup.reader.backend.repair(false));
+            setup.repair();
+            assert!(get(&setup.reader, "key").is_err(), "{round_trips} {is_owner}");
+        }
+    }
+}
+
+#[test]
+fn eviction_of_metadata_costs_no_value_while_all_servers_are_up() {
+    let setup = Setup::new(1);
+    block_on(setup.servers.sleep(1_000));
+    for server in setup.servers.servers.borrow_mut().iter_mut() {
+        server.is_evicting = true;
+        server.evict_metadata();
+    }
+    setup.repair();
+    assert_eq!(get(&setup.reader, "key").as_deref(), Ok("old"));
 }

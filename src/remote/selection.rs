@@ -10,6 +10,7 @@
 //! The choice can only be made once a server answers, which may be long after `connect`. So both backends exist from
 //! the start. Neither connects until it is used, and they share the clock and the near cache.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -257,6 +258,10 @@ impl Backend for SelectedBackend {
 
     fn first_owner(&self, key: Key<'_>) -> NodeId {
         chosen!(self, backend => backend.first_owner(key))
+    }
+
+    fn fenced_revisions(&self) -> RangeInclusive<u32> {
+        chosen!(self, backend => backend.fenced_revisions())
     }
 
     fn last_clear(&self) -> Option<Header> {

@@ -23,6 +23,7 @@ pub mod tombstones;
 pub(crate) mod write_kind;
 pub(crate) mod writes;
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use super::protocol::edit::Edited;
@@ -102,6 +103,12 @@ pub trait Backend {
 
     /// The server that a read of this key tries first. Statistics count the call there.
     fn first_owner(&self, key: Key<'_>) -> NodeId;
+
+    /// The numbers of the membership records under which a fence from now holds. The first is the current one.
+    fn fenced_revisions(&self) -> RangeInclusive<u32> {
+        // A single server can become a fleet, and grow once.
+        0..=3
+    }
 
     /// The record of the latest `clear` that this client knows of.
     fn last_clear(&self) -> Option<Header>;

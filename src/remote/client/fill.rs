@@ -41,7 +41,20 @@ pub struct Fill {
     ticket: LeaseTicket,
     /// Empty if no server answered. The value cannot be stored then.
     fence: Fence,
+    /// Under a later membership record, the key may have left the fenced servers and returned. They missed the writes
+    /// in between.
+    revision_max: u32,
     extensions: Vec<TtlExtension>,
+}
+
+impl Fill {
+    /// Its fence, or an empty one if that proves nothing under this membership record.
+    fn fence_under(&self, revision: u32) -> Fence {
+        if revision > self.revision_max {
+            return Fence::new();
+        }
+        self.fence.clone()
+    }
 }
 
 /// A fill whose value is ready to be stored.
@@ -110,6 +123,7 @@ impl<B: Backend> Client<B> {
 
         let time_us = backend.time_us();
         let cleared = backend.last_clear();
+        let revision_max = *backend.fenced_revisions().end();
         let mut leased = None;
         let read = async {
             let lease = LeaseRequest::for_fill(key, holder);
@@ -143,7 +157,8 @@ impl<B: Backend> Client<B> {
             self.release_leases(&[(key, holder)]).await;
             return Ok(Some((None, None)));
         }
-        Ok(Some((None, Some(self.new_fill(key, ticket, leased, time_us)))))
+        let fill = self.new_fill(key, ticket, leased, time_us, revision_max);
+        Ok(Some((None, Some(fill))))
     }
 
     /// Begins to fill keys, with one message per server.
@@ -182,6 +197,7 @@ impl<B: Backend> Client<B> {
         // timestamp.
         let time_us = backend.time_us();
         let cleared = backend.last_clear();
+        let revision_max = *backend.fenced_revisions().end();
         let mut outcomes = backend.lease(&requests).await;
         if backend.last_clear() != cleared {
             // The fences are from before a clear that the client has only now learned of. A fill that gets a
@@ -195,12 +211,19 @@ impl<B: Backend> Client<B> {
         }
 
         let leases = keys.iter().zip(tickets).zip(outcomes);
-        let fills = leases.map(|((&key, ticket), leased)| self.new_fill(key, ticket, leased, time_us));
+        let fills = leases.map(|((&key, ticket), leased)| self.new_fill(key, ticket, leased, time_us, revision_max));
         Ok(fills.collect())
     }
 
     /// The fill that began at `time_us` with this lease.
-    fn new_fill(&self, key: Key<'_>, ticket: LeaseTicket, leased: LeaseOutcome, time_us: u64) -> Fill {
+    fn new_fill(
+        &self,
+        key: Key<'_>,
+        ticket: LeaseTicket,
+        leased: LeaseOutcome,
+        time_us: u64,
+        revision_max: u32,
+    ) -> Fill {
         let backend = &self.backend;
 
         // A heartbeat may have set back a clock that was hours ahead. Such a result would reject every put.
@@ -226,6 +249,7 @@ impl<B: Backend> Client<B> {
             key: key.bytes().to_vec(),
             ticket,
             fence: leased.fence,
+            revision_max,
             extensions: Vec::new(),
         }
     }
@@ -276,10 +300,12 @@ impl<B: Backend> Client<B> {
         }
 
         if !ready.is_empty() {
+            self.backend.ready().await?;
+            let revision = *self.backend.fenced_revisions().start();
             let writes: Vec<_> = ready.iter().map(|write| write.packed.write()).collect();
             let extensions = fills.iter().flat_map(|(fill, _)| &fill.extensions);
             let options = WriteOptions {
-                fences: ready.iter().map(|write| write.fill.fence.clone()).collect(),
+                fences: ready.iter().map(|write| write.fill.fence_under(revision)).collect(),
                 releases: ready.iter().map(|write| write.fill.ticket.holder).collect(),
                 extensions: extensions.cloned().collect(),
                 ..WriteOptions::of(WriteKind::Fill)
@@ -375,7 +401,6 @@ impl<B: Backend> Client<B> {
         writes: &[Write<'_>],
         options: WriteOptions,
     ) -> Result<Vec<Result<WriteOutcome, Error>>, Error> {
-        self.backend.ready().await?;
         if self.backend.decides_on_server() {
             for &holder in &options.releases {
                 self.backend.shared().leases.remove(holder);

@@ -23,6 +23,20 @@ enum Claim {
 }
 
 impl<T: Transport> Fleet<T> {
+    /// Whether the members are known. Until then nothing is written: the servers that answer may have left the fleet.
+    pub(super) async fn knows_members(&self) -> bool {
+        let view = self.view();
+        if view.topology.number > 0 {
+            return true;
+        }
+
+        // Another client may just have stored the first record.
+        if view.up().count() > view.members().len() / 2 {
+            Box::pin(self.join()).await;
+        }
+        self.view().topology.number > 0
+    }
+
     /// Makes the given servers a fleet, unless another client is quicker.
     pub(super) async fn store_first_record(&self) {
         // Clients with the same list share the lease, so they do not wait for each other.

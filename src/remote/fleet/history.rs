@@ -3,11 +3,12 @@
 
 use super::Fleet;
 use super::view::{MemberState, View};
-use crate::protocol::member::{RebalanceRole, State};
-use crate::protocol::request::{Heartbeat, Request, Response, ResyncTarget};
+use crate::protocol::member::{MemberId, Rank, RebalanceRole, State};
+use crate::protocol::request::{Heartbeat, MissedWrites, Request, Response, ResyncTarget};
 use crate::protocol::transport::{ServerBatch, Transport};
 use crate::recovery::observation::Observation;
 use dcc_core::model::ids::NodeId;
+use dcc_core::model::node_set::NodeSet;
 
 /// A heartbeat response, and how it arrived.
 pub(super) struct TimedHeartbeat {
@@ -27,7 +28,62 @@ pub(super) fn heartbeats(replies: &[HeartbeatReply]) -> impl Iterator<Item = (No
         .filter_map(|(id, reply)| Some((*id, &reply.as_ref()?.heartbeat)))
 }
 
+/// The members for which a server may have had hints that are gone without a trace. `before` is its state in `view`,
+/// and `answered` has the servers that have answered the `current` heartbeat.
+fn forgotten_members(view: &View, before: &MemberState, current: &Heartbeat, answered: NodeSet) -> Vec<MemberId> {
+    let holder = before.member_id.id;
+    let is_same_run = before.heartbeat.run == current.run;
+    let was_in_sync = is_same_run && before.heartbeat.synced_as.is_some();
+    let has_lost_copy = current.topology != Rank::default() && current.topology_copy == Rank::default();
+    let has_evicted_metadata = !current.has_room && current.synced_as.is_none() && (was_in_sync || has_lost_copy);
+
+    let is_forgotten = |member: &MemberId| {
+        let is_named = current.missed.iter().any(|missed| missed.member_id == *member)
+            || current.caught_up.iter().any(|(caught_up, _)| caught_up == member);
+        let had_hints = is_same_run && view.missed_on(holder, member.id).is_some();
+        let was_down = view.state(member.id) == State::Down || !answered.contains(member.id);
+        member.id != holder && !is_named && (had_hints || has_evicted_metadata && was_down)
+    };
+    view.members()
+        .iter()
+        .map(|member| member.member_id)
+        .filter(is_forgotten)
+        .collect()
+}
+
 impl<T: Transport> Fleet<T> {
+    /// Notes on a server, and in its reply, that it has lost hints together with its metadata key. Their member would
+    /// otherwise count as in sync.
+    pub(super) async fn restore_evicted_hints(&self, view: &View, replies: &mut [HeartbeatReply]) {
+        if self.shared.settings.read_only || view.topology.number == 0 {
+            return;
+        }
+
+        let answered = heartbeats(replies).map(|(id, _)| id).collect();
+        let mut batches = Vec::new();
+        for (before, (server, reply)) in view.members().iter().zip(replies) {
+            let Some(TimedHeartbeat { heartbeat, .. }) = reply else {
+                continue;
+            };
+
+            let mut requests = Vec::new();
+            for member_id in forgotten_members(view, before, heartbeat, answered) {
+                heartbeat.missed.push(MissedWrites { member_id, keys: None });
+                requests.push(Request::BeginResync(
+                    ResyncTarget::Other(member_id),
+                    self.transport.ticket(),
+                ));
+            }
+            if !requests.is_empty() {
+                batches.push(ServerBatch::new(*server, requests));
+            }
+        }
+
+        if !batches.is_empty() {
+            self.transport.execute(batches).await;
+        }
+    }
+
     /// Tells the client's history about each member of `view`. Call it before the view is updated from `replies`.
     pub(super) fn observe_members(
         &self,

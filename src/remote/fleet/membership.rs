@@ -15,7 +15,7 @@ use super::Fleet;
 use super::batch::FanOut;
 use super::topology::Topology;
 use crate::backend::{Backend, Problem};
-use crate::protocol::member::{Consent, Member, RebalanceRole, has_later_format};
+use crate::protocol::member::{Consent, Member, MemberId, RebalanceRole, has_later_format};
 use crate::protocol::request::{LeaseKind, Request, Response};
 use crate::protocol::transport::{Transport, send_request};
 use dcc_core::model::error::Error;
@@ -31,6 +31,7 @@ pub(super) const CHANGE_LEASE_MS: u64 = 3_000;
 
 const OTHER_FLEET: &str = "it holds the member list of another fleet with this prefix. If that fleet no longer uses it, \
                            delete the key <prefix>~ring on it";
+const UNCHECKED: &str = "it does not answer or refuses commands, so it could not be checked and emptied";
 
 impl<T: Transport> Fleet<T> {
     /// Adds a server. Keys are rebalanced in the background, or by [`Backend::sync`].
@@ -183,40 +184,59 @@ impl<T: Transport> Fleet<T> {
     /// Checks and empties the servers that `next` adds. `holder` has the lease.
     async fn prepare_newcomers(&self, holder: u64, current: &Topology, next: &Topology) -> Result<(), Error> {
         for member in next.members.iter().filter(|member| !current.lists(&member.address)) {
-            self.transport.set_members(&next.members);
-            if let Some(why) = self.objection_to(member, next).await {
-                let url = self.transport.url_of(&member.address);
-                return Err(Error::Unreachable {
-                    why: format!("{}: {why}; it was not added", Escaped(&url)),
-                });
-            }
-
             // This can outlast the lease.
-            self.empty_joiner(member.member_id.id).await;
+            let objection = self.prepare_newcomer(member, current, next).await;
             let renewed = self.lease_everywhere(LeaseKind::Change, holder, CHANGE_LEASE_MS).await;
             self.heartbeat().await;
             if renewed.is_none() || self.view().topology.rank() > current.rank() {
                 return Err(Error::NoLiveNode);
             }
+
+            if let Some(why) = objection {
+                let url = self.transport.url_of(&member.address);
+                return Err(Error::Unreachable {
+                    why: format!("{}: {why}; it was not added", Escaped(&url)),
+                });
+            }
         }
         Ok(())
     }
 
-    /// Why a server must not join, by what it stores: it is a member already, of this fleet or of another.
-    async fn objection_to(&self, newcomer: &Member, next: &Topology) -> Option<String> {
-        let ask = |request| send_request(&self.transport, newcomer.member_id.id, request);
-        let Response::Topology(Some(text)) = ask(Request::Topology).await? else {
-            return None;
-        };
+    /// Checks and empties one server, and begins again if it stalls. Returns why it must not join, if so.
+    async fn prepare_newcomer(&self, newcomer: &Member, current: &Topology, next: &Topology) -> Option<String> {
+        let id = newcomer.member_id.id;
+        let ask = |request| send_request(&self.transport, id, request);
+
+        for tries in (1..=TRIES_MAX).take_while(|_| self.view().topology.rank() <= current.rank()) {
+            self.transport.set_members(&next.members);
+            if let Some(Response::Topology(record)) = ask(Request::Topology).await
+                && let Some(Response::Heartbeat(heartbeat)) = ask(Request::Heartbeat(Arc::default())).await
+            {
+                let synced_as = heartbeat.synced_member_id();
+                let objection = record.and_then(|text| self.objection_to(newcomer, &text, synced_as, next));
+                if objection.is_some() || self.empty_joiner(id).await {
+                    return objection;
+                }
+            }
+            self.back_off(tries).await;
+        }
+        Some(UNCHECKED.to_owned())
+    }
+
+    /// Why a server must not join, by its membership record and sync state: it is a member already, of this fleet or
+    /// of another.
+    fn objection_to(
+        &self,
+        newcomer: &Member,
+        text: &str,
+        synced_as: Option<MemberId>,
+        next: &Topology,
+    ) -> Option<String> {
         if has_later_format(text.as_bytes()) {
             return Some(Problem::LaterFormat.to_string());
         }
 
-        let theirs = Topology::parse(&text)?;
-        let synced_as = match ask(Request::Heartbeat(Arc::default())).await {
-            Some(Response::Heartbeat(heartbeat)) => heartbeat.synced_member_id(),
-            _ => None,
-        };
+        let theirs = Topology::parse(text)?;
         if !self.shares_a_member(&theirs) {
             // Their record may spell its address differently.
             let is_newcomer =

@@ -4,6 +4,7 @@
 //! ```text
 //!   read.rs, write.rs, operations.rs     calls        heartbeat.rs, repair.rs, reconcile.rs     every second
 //!   view.rs          the membership record (topology.rs, membership.rs, discovery.rs) and each member's last heartbeat
+//!   handoff.rs       delivers hints
 //!   founding.rs      the first membership record
 //!   recency.rs       keeps keys in use on all replicas; eviction_order.rs keeps their order through a repair
 //!   stand_ins.rs     other servers take the place of unreachable owners; latency.rs finds the slow ones
@@ -15,6 +16,7 @@ mod discovery;
 mod eviction_order;
 mod founding;
 mod generation_keys;
+mod handoff;
 mod heartbeat;
 mod history;
 mod latency;
@@ -31,6 +33,7 @@ pub mod topology;
 pub mod view;
 mod write;
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
@@ -38,7 +41,8 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 
 use super::backend::leases::{LeaseOutcome, LeaseRequest, Renewal};
 use super::backend::{
-    Backend, Fetch, PendingDependents, ReadOutcome, RepairReport, Replica, Roster, Shared, WriteOptions, WriteOutcome,
+    Backend, Fetch, PendingDependents, Problem, ReadOutcome, RepairReport, Replica, Roster, Shared, WriteOptions,
+    WriteOutcome,
 };
 use super::protocol::edit::Edited;
 use super::protocol::member::{MemberId, State};
@@ -155,6 +159,11 @@ impl<T: Transport> Backend for Fleet<T> {
 
     fn roster(&self) -> Roster {
         let mut roster = self.view().roster();
+        if roster.revision == 0 && roster.up().count() <= roster.servers.len() / 2 {
+            for server in roster.servers.iter_mut().filter(|server| server.state > State::Down) {
+                server.problem = Some(Problem::NoMemberList);
+            }
+        }
         if let Some(foreign) = &*self.foreign.load() {
             for server in &mut roster.servers {
                 if foreign.holders.contains(server.id()) {
@@ -187,6 +196,13 @@ impl<T: Transport> Backend for Fleet<T> {
         self.view.load().owners(key.hash()).next().unwrap_or_default()
     }
 
+    /// A server loses keys when a rebalance ends, and the record after that can give them back.
+    fn fenced_revisions(&self) -> RangeInclusive<u32> {
+        let topology = &self.view.load().topology;
+        let changes = if topology.is_rebalancing() { 1 } else { 2 };
+        topology.number..=topology.number.saturating_add(changes)
+    }
+
     fn last_clear(&self) -> Option<Header> {
         self.view.load().cleared
     }
@@ -217,22 +233,24 @@ impl<T: Transport> Backend for Fleet<T> {
         self.inspect_replicas_and_stand_ins(keys)
     }
 
-    fn write_many(
-        &self,
-        writes: &[Write<'_>],
-        options: &WriteOptions,
-    ) -> impl Future<Output = Vec<Result<WriteOutcome, Error>>> {
-        self.write_replicas(writes, options, None)
+    async fn write_many(&self, writes: &[Write<'_>], options: &WriteOptions) -> Vec<Result<WriteOutcome, Error>> {
+        if !self.knows_members().await {
+            return vec![Err(Error::NoLiveNode); writes.len()];
+        }
+        self.write_replicas(writes, options, None).await
     }
 
-    fn write_and_find_dependents(
+    async fn write_and_find_dependents(
         &self,
         writes: &[Write<'_>],
         options: &WriteOptions,
         dependents: &mut PendingDependents,
-    ) -> impl Future<Output = Vec<Result<WriteOutcome, Error>>> {
+    ) -> Vec<Result<WriteOutcome, Error>> {
+        if !self.knows_members().await {
+            return vec![Err(Error::NoLiveNode); writes.len()];
+        }
         self.turnover.note_used(writes.len());
-        self.write_replicas(writes, options, Some(dependents))
+        self.write_replicas(writes, options, Some(dependents)).await
     }
 
     fn renew(&self, renewals: &[Renewal<'_>]) -> impl Future<Output = Vec<bool>> {

@@ -171,19 +171,33 @@ impl<T: Transport> Fleet<T> {
     }
 
     /// Publishes the next ring after a complete scan that began with this view. Returns whether the rebalance has ended.
-    pub(super) async fn end_rebalance(&self, view: &View) -> bool {
-        // If another client changed the membership meanwhile, more keys may have to move.
-        let is_void = |current: &Topology| *current != *view.topology || self.view().has_lost_data_since(view);
+    pub(super) async fn end_rebalance(&self, view: &View, repaired: &mut RepairReport) -> bool {
+        // The scan may have copied an older value in place of an evicted write. The hint of that write deletes it.
+        self.heartbeat().await;
+        self.deliver_hints(repaired).await;
+
+        let is_void = |current: &Topology| {
+            let now = self.view();
+            let needs_resync = |id| {
+                !repaired.refusing.contains(id)
+                    && now
+                        .missed(id)
+                        .any(|(holder, keys)| keys.is_none() && now.state(holder) > State::Down)
+            };
+            // If another client changed the membership meanwhile, more keys may have to move.
+            *current != *view.topology || now.has_lost_data_since(view) || now.up().any(needs_resync)
+        };
         let ended = self.change_membership(is_void, |current| Ok(current.settled())).await;
         let has_ended = ended.is_ok() && !self.view().topology.is_rebalancing();
         if has_ended {
-            self.drop_hints_for_leavers(view).await;
+            self.drop_hints_for_leavers(view, repaired).await;
         }
         has_ended
     }
 
-    /// Deletes the hints for the servers that leave in this view. Later heartbeats would not find those whose count was evicted.
-    async fn drop_hints_for_leavers(&self, view: &View) {
+    /// Applies and deletes the hints for the servers that leave in this view. Later heartbeats would not find those whose
+    /// count was evicted.
+    async fn drop_hints_for_leavers(&self, view: &View, repaired: &mut RepairReport) {
         let holders: NodeSet = self.view().up().collect();
         for leaver in view
             .members()
@@ -191,6 +205,8 @@ impl<T: Transport> Fleet<T> {
             .filter(|member| !view.topology.keeps(member.member_id.id))
         {
             for holder in holders {
+                self.deliver_hints_for(leaver.member_id, holder, &self.view(), repaired)
+                    .await;
                 self.drop_hints(holder, leaver.member_id).await;
             }
         }
@@ -241,20 +257,22 @@ impl<T: Transport> Fleet<T> {
     }
 
     /// Deletes this cache's entries and hints from a server that is about to join, and that the transport knows as `id`.
-    /// If it stops answering, the rebalance finds the rest as leftovers.
-    pub(super) async fn empty_joiner(&self, id: NodeId) {
+    /// Returns whether it has answered throughout.
+    pub(super) async fn empty_joiner(&self, id: NodeId) -> bool {
         let view = self.view();
         let member_ids = view.members().iter().map(|member| member.member_id).collect();
         let Some(Response::Heartbeat(heartbeat)) = self.request(id, Request::Heartbeat(member_ids)).await else {
-            return;
+            return false;
         };
         let is_same = |member: &MemberState| member.heartbeat.run == heartbeat.run;
         if view.members().iter().any(is_same) {
-            return;
+            return true;
         }
 
         for missed in &heartbeat.missed {
-            self.drop_hints(id, missed.member_id).await;
+            if !self.drop_hints(id, missed.member_id).await {
+                return false;
+            }
         }
 
         let everything = Header::clear(Timestamp::MAX, WRITTEN_MS_MAX);
@@ -266,9 +284,10 @@ impl<T: Transport> Fleet<T> {
                 .collect();
             // Another client may have added the server meanwhile.
             if !purges.is_empty() && (self.confirm_ring(&view).await.is_empty() || !self.run_on(id, purges).await) {
-                return;
+                return false;
             }
         }
+        scan.scanned.contains(id)
     }
 
     /// Sends requests to one server. Returns whether all have succeeded.

@@ -171,7 +171,7 @@ impl Reconciliation {
 
     /// Whether the value may have been invalidated by a write that has since expired or been evicted: an in-sync owner
     /// has no record, and every holder may have old data. A tombstone is gone only if it was old enough, or its server
-    /// evicts. A stand-in that has lost its hints takes the place of that owner.
+    /// evicts. Or a stand-in has lost its hints, whichever server has a copy of the value by now.
     fn is_deleted(&self, view: &View, now_ms: u64) -> bool {
         let is_old = self
             .newest
@@ -183,14 +183,12 @@ impl Reconciliation {
             held.is_none() && is_present_owner(id) && !view.may_be_stale(id) && may_have_dropped(id)
         };
 
+        let is_dropped = self.headers.iter().any(is_trusted_miss) && self.holders().all(|id| view.may_be_stale(id));
         let is_forgotten = self
             .newest
             .is_some_and(|newest| self.stand_ins.may_have_forgotten(newest));
 
-        self.newest.is_some_and(|newest| !newest.is_remove())
-            && self.missed.is_none()
-            && (is_forgotten || self.headers.iter().any(is_trusted_miss))
-            && self.holders().all(|id| view.may_be_stale(id))
+        self.newest.is_some_and(|newest| !newest.is_remove()) && self.missed.is_none() && (is_forgotten || is_dropped)
     }
 
     /// Whether a server that holds `held` is to be sent the newest record.
@@ -389,17 +387,28 @@ impl<T: Transport> Fleet<T> {
 
     /// Asks the stand-ins that have lost their hints about each key.
     async fn add_stand_in_reports(&self, items: &mut [Reconciliation], view: &View) {
+        let up: NodeSet = view.up().collect();
         let keys = items.iter().map(|item| Key::stored(&item.key));
-        let asked: Vec<_> = keys
+        let mut asked: Vec<_> = keys
             .map(|key| (key, view.stand_ins_without_hints(key.hash())))
             .collect();
         if asked.iter().all(|(_, stand_ins)| stand_ins.is_empty()) {
             return;
         }
 
+        for (_, stand_ins) in &mut asked {
+            *stand_ins = stand_ins.iter().filter(|&id| up.contains(id)).collect();
+        }
         let reports = self.ask_stand_ins(&asked, Fetch::Header, true, view).await;
+
+        // The resync must not end without their answers.
+        let current = self.view();
+        let answered: NodeSet = current.up().filter(|&id| up.contains(id)).collect();
         for (item, report) in items.iter_mut().zip(reports) {
             item.stand_ins = report;
+            item.result.lacking = view
+                .stand_ins_without_hints(KeyHash::of(&item.key))
+                .difference(answered);
         }
     }
 

@@ -23,8 +23,8 @@ use super::view::{MemberState, View};
 use crate::backend::nested_caches::NestedSearches;
 use crate::backend::scan::Scan;
 use crate::backend::{Backend, HEARTBEAT_AGE_MAX_MS, RepairReport};
-use crate::protocol::member::{MemberId, State};
-use crate::protocol::request::{HINTS_MAX, LeaseKind, Request, Response, ResyncTarget};
+use crate::protocol::member::State;
+use crate::protocol::request::{LeaseKind, Request, Response, ResyncTarget};
 use crate::protocol::transport::{ServerBatch, Transport};
 use dcc_core::model::hash::{KeyFingerprint, KeyHash, point};
 use dcc_core::model::ids::NodeId;
@@ -138,7 +138,7 @@ impl Resync {
     }
 }
 
-fn is_up(member: &MemberState) -> bool {
+pub(super) fn is_up(member: &MemberState) -> bool {
     member.state > State::Down
 }
 
@@ -271,7 +271,7 @@ impl<T: Transport> Fleet<T> {
         repaired.complete &= !repaired.refusing.iter().any(|id| view.topology.keeps(id));
 
         if repaired.complete && view.topology.is_rebalancing() {
-            repaired.complete = self.end_rebalance(&current).await;
+            repaired.complete = self.end_rebalance(&current, &mut repaired).await;
         }
         if repaired.complete && full && view.topology.number > 1 {
             repaired.complete = self.remove_strays().await;
@@ -297,7 +297,8 @@ impl<T: Transport> Fleet<T> {
             if member.heartbeat.synced_member_id() != Some(member.member_id) {
                 resyncs.push(new_resync(ResyncTarget::Own(member.heartbeat.run, member.member_id)));
             }
-            for missed in member.heartbeat.missed.iter().filter(|missed| missed.keys.is_none()) {
+            let lost = member.heartbeat.missed.iter().filter(|missed| missed.keys.is_none());
+            for missed in lost.filter(|missed| view.state(missed.member_id.id) > State::Down) {
                 resyncs.push(new_resync(ResyncTarget::Other(missed.member_id)));
             }
         }
@@ -320,6 +321,7 @@ impl<T: Transport> Fleet<T> {
             ResyncTarget::Other(member_id) => {
                 is_same_topology
                     && repaired.scanned.contains(resync.server)
+                    && repaired.scanned.contains(member_id.id)
                     && !repaired.lacking.contains(resync.server)
                     && !repaired.lacking.contains(member_id.id)
                     && !repaired.refusing.contains(member_id.id)
@@ -448,80 +450,6 @@ impl<T: Transport> Fleet<T> {
         let age_us = now_us.saturating_sub(self.repair.leased_us.load(Relaxed));
         if age_us > LEASE_MS * 1000 / 3 {
             self.take_repair_lease().await;
-        }
-    }
-
-    /// The members for which server `holder` holds hints that can be processed now.
-    fn hinted_members<'v>(&self, view: &'v View, holder: NodeId) -> impl Iterator<Item = MemberId> + 'v {
-        let missed = view.member(holder).map_or(&[][..], |member| &member.heartbeat.missed);
-        // A member that this client does not know yet must keep its hints.
-        let is_deliverable = |member_id: &MemberId| match view.member(member_id.id) {
-            Some(member) if member.member_id == *member_id => is_up(member),
-            _ => member_id.since <= view.topology.number,
-        };
-
-        missed
-            .iter()
-            .filter(|missed| missed.keys.is_some_and(|keys| keys > 0))
-            .map(|missed| missed.member_id)
-            .filter(is_deliverable)
-    }
-
-    /// Hinted handoff: delivers missed writes, then deletes their hints. Those for a former member are only deleted.
-    async fn deliver_hints(&self, repaired: &mut RepairReport) {
-        let view = self.view();
-        for member in view.members().iter().filter(|member| is_up(member)) {
-            let holder = member.member_id.id;
-            if let Some(cleared) = view.cleared.filter(|_| member.heartbeat.cleared != view.cleared) {
-                // Otherwise it would keep hints for cleared keys.
-                self.request(holder, Request::Clear(0, cleared)).await;
-            }
-
-            for member_id in self.hinted_members(&view, holder) {
-                if view.topology.member_id(member_id.id) == Some(member_id) {
-                    self.deliver_hints_for(member_id, holder, &view, repaired).await;
-                } else {
-                    self.drop_hints(holder, member_id).await;
-                }
-            }
-        }
-    }
-
-    /// Delivers the hints that the server `holder` has for one member.
-    async fn deliver_hints_for(&self, member_id: MemberId, holder: NodeId, view: &View, repaired: &mut RepairReport) {
-        // A server that lost count of its hints deletes none of them, and reports that in its next heartbeat.
-        let mut remaining = HINTS_MAX as usize;
-        let mut previous = Vec::new();
-
-        while remaining > 0
-            && let Some(Response::Hints(hints)) = self.request(holder, Request::Hints(member_id)).await
-            && hints != previous
-        {
-            previous.clone_from(&hints);
-            let candidates = hints.iter().map(|(key, header)| (key.clone(), Some(*header))).collect();
-            let reconciled = self.reconcile(candidates, Some(holder), Admission::IfRoom).await;
-
-            // A former owner no longer needs the key.
-            let needs = |key: &[u8]| view.owners(KeyHash::of(key)).any(|id| id == member_id.id);
-            let mut delivered = Vec::new();
-            for ((key, header), reconciled) in hints.into_iter().zip(reconciled) {
-                if reconciled.up_to_date.contains(member_id.id) || !needs(&key) {
-                    delivered.push((key, reconciled.newest.unwrap_or(header)));
-                }
-            }
-            if delivered.is_empty() {
-                break;
-            }
-
-            repaired.hints += delivered.len() as u64;
-            remaining = remaining.saturating_sub(delivered.len());
-            if self
-                .request(holder, Request::DeleteHints(member_id, delivered))
-                .await
-                .is_none()
-            {
-                break;
-            }
         }
     }
 

@@ -73,10 +73,15 @@ impl StandInReport {
             }
         }
 
-        // A server that has room now may have evicted earlier. Doubting a key's generation key only costs computations.
+        // Even a record from before the known start of the loss may be a write that the owners have missed.
+        if let Some(record) = answer.record.as_ref().filter(|_| answer.lost_since_ms().is_some()) {
+            self.hinted = newest(self.hinted, record.header);
+        }
+
+        // Doubting a key's generation key only costs computations.
         let guards_results = key_of(key.bytes()).is_some();
         if let Some(since_ms) = answer.lost_since_ms()
-            && (guards_results || view.is_evicting(answer.server) || since_ms + view.topology.tombstone_ms <= now_ms)
+            && (guards_results || answer.has_evicted || since_ms + view.topology.tombstone_ms <= now_ms)
         {
             self.forgotten_since_ms = self.forgotten_since_ms.max(Some(since_ms));
         }
@@ -115,6 +120,7 @@ struct Answer {
     /// One for each owner on the present ring.
     hints: Vec<HintState>,
     record: Option<Record<'static>>,
+    has_evicted: bool,
 }
 
 impl Answer {
@@ -171,15 +177,20 @@ impl View {
         current.into_iter().chain(self.stand_ins_for(hash, owners)).collect()
     }
 
-    /// The stand-ins that have lost their hints for all owners of a key.
+    /// The stand-ins that have lost their hints for all owners of a key, also those that are down.
     pub(super) fn stand_ins_without_hints(&self, hash: KeyHash) -> NodeSet {
         let owners: NodeSet = self.present_owners(hash).collect();
+        if owners.iter().any(|id| self.state(id) == State::Live) {
+            return NodeSet::new();
+        }
+
         let has_lost = |server, owner| {
             self.missed_on(server, owner)
                 .is_some_and(|missed| missed.keys.is_none())
         };
         let has_lost_all = |&server: &NodeId| owners.iter().all(|owner| has_lost(server, owner));
-        self.stand_ins_for(hash, owners).iter().filter(has_lost_all).collect()
+        let servers = self.members().iter().map(|member| member.member_id.id);
+        servers.filter(has_lost_all).collect()
     }
 }
 
@@ -209,6 +220,7 @@ impl<T: Transport> Fleet<T> {
                     server,
                     hints: Vec::new(),
                     record: None,
+                    has_evicted: view.is_evicting(server),
                 });
             }
         }
@@ -223,6 +235,8 @@ impl<T: Transport> Fleet<T> {
             }
         }
 
+        self.ask_for_evictions(&mut answers, view).await;
+
         let now_ms = self.now_ms();
         let current = self.view();
         let mut reports: Vec<_> = asked.iter().map(|_| StandInReport::default()).collect();
@@ -231,6 +245,23 @@ impl<T: Transport> Fleet<T> {
             reports[answer.key_index].add(answer, key, &current, now_ms);
         }
         reports
+    }
+
+    /// Finds the stand-ins that have lost their hints, and have room now but have evicted keys. Deleting the hints
+    /// alone can make that room.
+    async fn ask_for_evictions(&self, answers: &mut [Answer], view: &View) {
+        // A joining server has evicted them before it was emptied.
+        let is_in_doubt = |answer: &&Answer| {
+            !answer.has_evicted && answer.lost_since_ms().is_some() && !view.topology.is_joining(answer.server)
+        };
+        let servers: NodeSet = answers.iter().filter(is_in_doubt).map(|answer| answer.server).collect();
+
+        for server in servers {
+            let evictions = self.request(server, Request::Evictions).await;
+            for answer in answers.iter_mut().filter(|answer| answer.server == server) {
+                answer.has_evicted = matches!(evictions, Some(Response::Number(Some(1..))));
+            }
+        }
     }
 
     /// What the owners of each key hold, followed by the stand-in with the newest record, if there is one.

@@ -265,6 +265,13 @@ impl Topology {
             .any(|member| member.member_id.id == id && member.role != RebalanceRole::Leaves)
     }
 
+    /// Whether a server is only on the next ring.
+    pub(super) fn is_joining(&self, id: NodeId) -> bool {
+        self.members
+            .iter()
+            .any(|member| member.member_id.id == id && member.role == RebalanceRole::Joins)
+    }
+
     /// The member id of a server.
     pub fn member_id(&self, id: NodeId) -> Option<MemberId> {
         self.members

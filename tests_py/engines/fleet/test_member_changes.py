@@ -94,6 +94,8 @@ def test_minority_without_a_member_list_goes_on_by_force(start_server, connect):
     dead.kill()
     cache = connect([dead.url, kept.url])
 
+    with pytest.raises(NoLiveNodeError, match="no member list and may have left the fleet"):
+        cache.put("key", "value", 1)
     with pytest.raises(NoLiveNodeError, match=r"has the member list .* force=True"):
         cache.remove_server(0)
     cache.remove_server(0, force=True)

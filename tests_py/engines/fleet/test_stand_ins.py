@@ -3,7 +3,6 @@
 import contextlib
 import subprocess
 import sys
-import time
 
 import pytest
 
@@ -132,6 +131,21 @@ def test_first_hint_is_dated_in_the_metadata_key(start_server, connect):
     assert stand_in.ask("HGET", "dcc:~ledger", f"since {owner}.1") == b"%d" % written_ms
 
 
+def assert_keys_stay_removed(cache):
+    wait_until(lambda: is_reachable(cache))
+    assert cache.get_many(KEYS) == {}
+    wait_until(lambda: is_in_sync(cache))
+    assert cache.get_many(KEYS) == {}
+
+
+def overflow_hints(cache, ttl=None):
+    """Write more keys than the hints for one of two servers can hold, and return them."""
+    others = [f"other:{number}" for number in range(30_000)]
+    for first in range(0, len(others), 200):
+        cache.put_many(dict.fromkeys(others[first : first + 200], b"." * 100), 1, ttl=ttl)
+    return others
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("memory", ["1gb", "4mb"])
 def test_no_old_value_returns_after_more_writes_than_hints_can_hold(fleet, memory):
@@ -139,22 +153,49 @@ def test_no_old_value_returns_after_more_writes_than_hints_can_hold(fleet, memor
     writer = open_cache()
     reader = open_cache()
     writer.put_many(dict.fromkeys(KEYS, "old"), 1)
-    others = [f"other:{number}" for number in range(30_000)]
 
     proxies[0].cut()
     writer.remove_many(KEYS, 2)
-    for first in range(0, len(others) - 200, 200):
-        writer.put_many(dict.fromkeys(others[first : first + 200], b"." * 100), 1)
-    # The server's LRU clock counts seconds. Among the keys of one second, it evicts any.
-    time.sleep(1.2)
-    writer.put_many(dict.fromkeys(others[-200:], b"." * 100), 1)
+    others = overflow_hints(writer)
     writer.close()
-    assert len(reader.get_many(others[-200:])) == 200
+    served = reader.get_many(others[-200:])
 
     proxies[0].heal()
-    wait_until(lambda: is_reachable(reader))
-    assert reader.get_many(KEYS) == {}
-    wait_until(lambda: is_in_sync(reader))
-    assert reader.get_many(KEYS) == {}
+    assert_keys_stay_removed(reader)
+    # Among the keys of one second, a full server evicts any.
     if memory == "1gb":
+        assert len(served) == 200
         assert len(reader.get_many(others)) == len(others)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("reader_is", ["new", "running"])
+def test_no_old_value_returns_after_a_stand_in_has_evicted_its_metadata(start_server, connect, tmp_path, reader_is):
+    # Under this policy, only the test deletes the metadata key and the hints.
+    stand_in = start_server("--maxmemory", "4mb", "--maxmemory-policy", "volatile-lru")
+    urls = [f"unix://{tmp_path / 'owner'}", stand_in.url]
+    with Proxy(start_server().socket, str(tmp_path / "owner")) as owner:
+        writer = connect(urls, replicas=1, unsigned=True, near=None)
+        reader = connect(urls, replicas=1, unsigned=True, near=None)
+        assert writer.sync().converged
+        writer.put_many(dict.fromkeys(KEYS, "old"), 1)
+
+        owner.cut()
+        writer.remove_many(KEYS, 2)
+        latest = overflow_hints(writer, ttl=600)[-200:]
+        writer.close()
+        run_background_ticks(reader)
+        served = reader.get_many(latest)
+        assert served.keys() >= {key for key in latest if stand_in.ask("EXISTS", f"dcc:{key}")}
+
+        evicted = ["dcc:~ledger", *(f"dcc:{key}" for key in KEYS)]
+        if reader_is == "new":
+            reader.close()
+        else:
+            evicted += stand_in.ask("KEYS", "dcc:~hints*")
+        stand_in.ask("DEL", *evicted)
+
+        owner.heal()
+        if reader_is == "new":
+            reader = connect(urls, replicas=1, unsigned=True, near=None)
+        assert_keys_stay_removed(reader)

@@ -34,6 +34,8 @@ struct Doubt {
     index: usize,
     server: NodeId,
     header: Header,
+    /// It may still be on its way to the other owners.
+    is_recent: bool,
     /// The owners for which its server has a hint.
     hinted: NodeSet,
 }
@@ -102,15 +104,17 @@ impl Reconciliation {
 impl<T: Transport> Fleet<T> {
     /// Takes the leftovers out of these reconciliations, and deletes those on owners.
     pub(super) async fn discard_leftovers(&self, items: &mut [Reconciliation], view: &View) {
-        let mut doubts = self.find_doubts(items);
+        let mut doubts = self.find_doubts(items, view);
         if doubts.is_empty() {
             return;
         }
 
-        self.read_hints(&mut doubts, items, view).await;
-        let mut indexes: Vec<_> = doubts.iter().map(|doubt| doubt.index).collect();
-        indexes.dedup();
-        self.read_headers(items, indexes, view).await;
+        self.read_evidence(&mut doubts, items, view).await;
+        let is_undecided = |doubt: &Doubt| doubt.is_recent && items[doubt.index].is_leftover(doubt, view);
+        if doubts.iter().any(is_undecided) {
+            self.transport.sleep(EXPIRED_GRACE_MIN_MS).await;
+            self.read_evidence(&mut doubts, items, view).await;
+        }
         let confirmed = self.confirm_ring(view).await;
 
         let current = self.view();
@@ -143,19 +147,32 @@ impl<T: Transport> Fleet<T> {
         }
     }
 
-    fn find_doubts(&self, items: &[Reconciliation]) -> Vec<Doubt> {
-        // No later write has expired yet, and this one may still be on its way to the other owners.
-        let now_ms = self.now_ms();
-        let is_recent = |header: &Header| changed_ms(*header).abs_diff(now_ms) < EXPIRED_GRACE_MIN_MS;
+    /// Reads the hints for these values, and then the headers of their keys.
+    async fn read_evidence(&self, doubts: &mut [Doubt], items: &mut [Reconciliation], view: &View) {
+        self.read_hints(doubts, items, view).await;
+        let mut indexes: Vec<_> = doubts.iter().map(|doubt| doubt.index).collect();
+        indexes.dedup();
+        self.read_headers(items, indexes, view).await;
+    }
 
+    fn find_doubts(&self, items: &[Reconciliation], view: &View) -> Vec<Doubt> {
+        let now_ms = self.now_ms();
         let mut doubts = Vec::new();
         for (index, item) in items.iter().enumerate() {
             for &(server, held) in &item.headers {
-                if let Some(header) = held.filter(|header| !is_recent(header) && item.is_in_doubt(server, *header)) {
+                let Some(header) = held.filter(|&header| item.is_in_doubt(server, header)) else {
+                    continue;
+                };
+
+                // No write after a recent one has expired yet. But one may have passed this server by, and been evicted.
+                let is_recent = changed_ms(header).abs_diff(now_ms) < EXPIRED_GRACE_MIN_MS;
+                let is_lasting_owner = item.present.contains(server) && view.topology.keeps(server);
+                if !is_recent || !is_lasting_owner && item.found_on.is_some() {
                     doubts.push(Doubt {
                         index,
                         server,
                         header,
+                        is_recent,
                         hinted: NodeSet::new(),
                     });
                 }

@@ -150,7 +150,7 @@ for place = #answers + 1, count do
   local answer, newest = put(key, ARGV[records_before + place], ARGV[at], ARGV[at + 1])
   answers[place] = answer
   for member = 1, newest and members or 0 do
-    store_hint(KEYS[1], KEYS[1 + member], ARGV[fixed_arguments + member], key, newest, cleared)
+    store_hint(KEYS[1], KEYS[1 + member], ARGV[fixed_arguments + member], key, newest, cleared, writer_ms)
   end
 end
 -- This comes last, because a full server would accept any write after it.

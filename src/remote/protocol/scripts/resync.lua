@@ -13,7 +13,8 @@ if step == 'begin' then
   if whose == 'other' then
     -- Writes that it misses from now on get new hints.
     redis.call('DEL', KEYS[2])
-    redis.call('HSET', metadata, 'hints ' .. member, 0)
+    local _, _, since_ms = missed(metadata, member)
+    redis.call('HSET', metadata, 'hints ' .. member, 0, 'since ' .. member, since_ms or time_ms())
   end
 elseif redis.call('HGET', metadata, field) == ticket then
   if whose == 'own' then

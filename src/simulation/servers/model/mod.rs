@@ -176,7 +176,12 @@ impl Server {
 
     /// Evicts its metadata key and all hints.
     pub fn evict_metadata_and_hints(&mut self) {
-        self.memory.metadata = None;
+        self.evict_metadata();
+        self.evict_hints();
+    }
+
+    /// Evicts all hints.
+    pub fn evict_hints(&mut self) {
         self.memory.hints = BTreeMap::new();
     }
 
@@ -262,11 +267,11 @@ impl Server {
             Request::Time => Response::Time(self.clock_us(now_us)),
             Request::Scan(from, _) => self.scan(from),
             Request::Hints(member_id) => self.page_of_hints(member_id),
-            Request::Hint(member_id, key) => Response::Hint(self.hint(member_id, &key)),
+            Request::Hint(member_id, key) => Response::Hint(self.hint(member_id, &key, self.clock_us(now_us) / 1000)),
             Request::DeleteHints(member_id, hints) => {
                 self.remove_delivered_hints(member_id, hints, self.clock_us(now_us) / 1000)
             }
-            Request::BeginResync(subject, ticket) => self.begin_resync(subject, ticket),
+            Request::BeginResync(subject, ticket) => self.begin_resync(subject, ticket, self.clock_us(now_us) / 1000),
             Request::EndResync(subject, ticket) => self.end_resync(subject, ticket, self.clock_us(now_us) / 1000),
             Request::Touch(keys) => self.count_existing(&keys, now_us),
             Request::Usage(_, key) => self.usage(&key, now_us),
@@ -293,20 +298,22 @@ impl Server {
     }
 
     /// The model of `hint.lua`.
-    fn hint(&self, member_id: MemberId, key: &[u8]) -> HintState {
+    fn hint(&self, member_id: MemberId, key: &[u8], now_ms: u64) -> HintState {
         let hints = self.memory.hints.get(&member_id);
         if let Some(&header) = hints.and_then(|hints| hints.get(key)) {
             return HintState::Missed(header);
         }
         let Some(metadata) = &self.memory.metadata else {
-            return HintState::Absent;
+            return HintState::Lost { since_ms: now_ms };
         };
 
         let (count, resync) = metadata.missed.get(&member_id).copied().unwrap_or_default();
         let is_lost = resync.is_some() || count != hints.map_or(0, BTreeMap::len) as u64;
-        match metadata.hinted_since_ms.get(&member_id) {
-            Some(&since_ms) if is_lost => HintState::Lost { since_ms },
-            _ => HintState::Absent,
+        let since_ms = metadata.hinted_since_ms.get(&member_id).copied().unwrap_or(now_ms);
+        if is_lost {
+            HintState::Lost { since_ms }
+        } else {
+            HintState::Absent
         }
     }
 
@@ -501,12 +508,13 @@ impl Server {
         Response::Done
     }
 
-    fn begin_resync(&mut self, subject: ResyncTarget, ticket: u64) -> Response {
+    fn begin_resync(&mut self, subject: ResyncTarget, ticket: u64, now_ms: u64) -> Response {
         let metadata = self.memory.metadata.get_or_insert_default();
         match subject {
             ResyncTarget::Own(..) => metadata.resync_ticket = Some(ticket),
             ResyncTarget::Other(member_id) => {
                 metadata.missed.insert(member_id, (0, Some(ticket)));
+                metadata.hinted_since_ms.entry(member_id).or_insert(now_ms);
                 self.memory.hints.remove(&member_id);
             }
         }

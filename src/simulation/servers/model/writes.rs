@@ -127,7 +127,7 @@ impl Server {
         if put.is_hint_only {
             let newest = held.filter(|held| held.version >= version).unwrap_or(new);
             for &member_id in &put.missed {
-                self.store_hint(member_id, &put.key, newest);
+                self.store_hint(member_id, &put.key, newest, put.now_ms);
             }
             return PutResult::Before(held);
         }
@@ -191,7 +191,7 @@ impl Server {
 
         let newest = held.filter(|_| !is_newer).unwrap_or(put.record.header);
         for member_id in put.missed.iter() {
-            self.store_hint(*member_id, &put.key, newest);
+            self.store_hint(*member_id, &put.key, newest, put.now_ms);
         }
         if is_newer {
             self.overwrite(put, rival, now_us);
@@ -222,14 +222,14 @@ impl Server {
     }
 
     /// Stores a hint that another member missed this write.
-    fn store_hint(&mut self, member_id: MemberId, key: &[u8], header: Header) {
+    fn store_hint(&mut self, member_id: MemberId, key: &[u8], header: Header, writer_ms: u64) {
         let cleared = self.clear_record();
         let metadata = self.memory.metadata.get_or_insert_default();
         let is_first = !metadata.hinted_since_ms.contains_key(&member_id);
         let may_have_evicted = metadata.filled.is_none() && self.evictions > 0;
         let (count, resync) = metadata.missed.entry(member_id).or_default();
         let hints = self.memory.hints.entry(member_id).or_default();
-        let written_ms = dependency::written_ms(key, header);
+        let written_ms = dependency::written_ms(key, header).max(writer_ms);
         let since_ms = metadata.hinted_since_ms.entry(member_id).or_insert(written_ms);
         if *count == 0 && resync.is_none() {
             *since_ms = written_ms;
@@ -252,6 +252,7 @@ impl Server {
 
         if *resync == Some(LOST) {
             hints.clear();
+            hints.insert(key.to_vec(), header);
         }
         *count = hints.len() as u64;
     }

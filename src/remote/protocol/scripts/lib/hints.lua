@@ -15,10 +15,11 @@ local function may_have_evicted(metadata)
 end
 
 -- Records that a member missed a write. With too many hints, the member needs a full resync instead.
-local function store_hint(metadata, hints, member, key, header, cleared)
+local function store_hint(metadata, hints, member, key, header, cleared, writer_ms)
   local count, all, since_ms = missed(metadata, member)
   if not since_ms or count == 0 and not all then
-    local first_ms = written_ms(header)
+    -- The write time of a sum or a result is dated back.
+    local first_ms = math.max(written_ms(header), writer_ms)
     -- See `dependency::written_ms`.
     if key:find('$KEY_GENERATION_PREFIX', 1, true) then first_ms = math.max(first_ms, math.floor(timestamp_us(header) / 1000)) end
     redis.call('HSET', metadata, 'since ' .. member, string.format('%.0f', first_ms))
@@ -36,13 +37,20 @@ local function store_hint(metadata, hints, member, key, header, cleared)
   if all == 'lost' then
     redis.call('DEL', hints)
     redis.call('HSET', metadata, 'all ' .. member, 'lost')
-    count = 0
+    -- One hint stays, so that an eviction of the metadata key is noticed too.
+    redis.call('HSET', hints, key, header)
+    count = 1
   end
   redis.call('HSET', metadata, 'hints ' .. member, count)
 end
 
+-- The server's time in milliseconds, as text.
+local function time_ms()
+  local now = redis.call('TIME')
+  return now[1] .. string.format('%03d', math.floor(now[2] / 1000))
+end
+
 -- Records when a member last got the writes that it had missed. Clients choose the replica that decides conditions by this.
 local function caught_up(metadata, member)
-  local now = redis.call('TIME')
-  redis.call('HSET', metadata, 'caught up ' .. member, now[1] .. string.format('%03d', math.floor(now[2] / 1000)))
+  redis.call('HSET', metadata, 'caught up ' .. member, time_ms())
 end

@@ -155,6 +155,7 @@ impl Oracle {
     pub(crate) fn record_lost_hints(&mut self, network: &Network, server: usize, key: &[u8], since_ms: u64) {
         let noticed_us = network.events.now_us().saturating_sub(STALENESS_US);
         let may_have_forgotten = self.evicting_us.get(&server) >= Some(&noticed_us)
+            || network.nodes.all[server].evictions > 0
             || since_ms + network.nodes.seed_list.tombstone_ms <= latest_ms(network) + TIMEOUT_US / 1000;
 
         for write in self.acknowledged.get_mut(key).into_iter().flatten() {

@@ -191,8 +191,8 @@ impl Oracle {
 
     /// A fill is about to store its value. It is late if all these owners accepted a write that began during its
     /// computation. A write below `before`, the key's newest version at the start, is outdated itself: a repair may
-    /// restore that version. After an eviction, a repair may also restore it from a joining or leaving server,
-    /// or from one that it has reached only after its timeout.
+    /// restore that version. After an eviction, a repair may also restore it from a server
+    /// that it has reached only after its timeout.
     pub(super) fn end_computation(&mut self, network: &Network, fill: &PendingChange, key: &[u8], owners: &[usize]) {
         let before = self.before_fill.remove(&fill.number).flatten();
         let arrivals = before.into_iter().flat_map(|before| self.arrivals_of(key, before));
@@ -201,8 +201,7 @@ impl Oracle {
             .map(|arrival| arrival.at_us)
             .max();
         let may_be_undone = |write: &AcknowledgedWrite| {
-            (write.complete_us != Some(write.at_us) || arrived_us > Some(write.began_us))
-                && evicted(network, key) >= Some(write.version)
+            arrived_us > Some(write.began_us) && evicted(network, key) >= Some(write.version)
         };
         let is_binding = |write: &AcknowledgedWrite| {
             write.cancels_fills && !may_be_undone(write) && owners.iter().all(|&owner| write.is_held_by(owner))
