@@ -268,12 +268,7 @@ def _check(arguments: argparse.Namespace, cache: Cache[Any]) -> Said:
 def _placement_warnings(cache: Cache[Any]) -> list[str]:
     """Return the reasons why one failure can cost more keys than the number of replicas suggests."""
     servers = cache.servers()
-    warnings = [
-        f"server {server.id}: {advice}"
-        for server in servers
-        for advice in server.advice
-        if "replicas on its host" in advice or "replicas are not independent" in advice
-    ]
+    warnings = [f"server {server.id}: {advice}" for server in servers for advice in server._placement_advice]
     if len(servers) < cache.replicas:
         warnings.append(
             f"the fleet has only {pluralize(len(servers), 'server')} for {cache.replicas} replicas: add one"

@@ -118,12 +118,16 @@ pub(crate) struct ServerStatus {
     /// Its configuration problems, each with what to do. Each is also logged
     /// once per process.
     advice: Vec<String>,
+    /// The part of `advice` about replicas that fail together.
+    #[pyo3(name = "_placement_advice")]
+    placement_advice: Vec<String>,
 }
 
 impl From<engine::ServerStatus> for ServerStatus {
     fn from(status: engine::ServerStatus) -> Self {
         let trouble = status.trouble();
         let advice = status.advice();
+        let placement_advice = status.placement_advice();
         let engine::ServerStatus {
             id,
             address,
@@ -151,6 +155,7 @@ impl From<engine::ServerStatus> for ServerStatus {
             evictions,
             missed,
             advice,
+            placement_advice,
         }
     }
 }

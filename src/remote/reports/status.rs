@@ -105,6 +105,16 @@ impl ServerStatus {
             .collect()
     }
 
+    /// The part of its advice that says why one failure can cost several replicas of a key.
+    pub fn placement_advice(&self) -> Vec<String> {
+        let same = self.same_as.as_deref().map(same_as);
+        let shared_host = self
+            .findings
+            .contains(&SHARED_HOST_ADVICE)
+            .then(|| SHARED_HOST_ADVICE.to_owned());
+        same.into_iter().chain(shared_host).collect()
+    }
+
     /// Whether it answered the last request.
     pub fn is_up(&self) -> bool {
         self.state > State::Down
