@@ -1,6 +1,7 @@
 """A proxy between clients and one server, which a test can disturb. Clients that connect directly are not affected."""
 
 import contextlib
+import re
 import socket
 import threading
 import time
@@ -108,6 +109,12 @@ class Proxy(contextlib.AbstractContextManager):
         # Data that is on its way in the other direction still arrives.
         if sink not in self._dropped:
             _shut_down(sink, socket.SHUT_WR)
+
+
+def calls_script(piece: bytes, name: bytes) -> bool:
+    """Whether a script call in a piece of the requests contains `name`. A read can share its piece with a heartbeat."""
+    commands = re.split(rb"\*\d+\r\n\$\d+\r\n", piece)
+    return any(command.startswith(b"EVAL") and name in command for command in commands)
 
 
 def _send_at(due: float, sink: socket.socket, piece: bytes) -> None:

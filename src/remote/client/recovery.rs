@@ -185,7 +185,7 @@ impl<B: Backend> Client<B> {
             // Without a reply, it is unknown which unit the key's timestamps have.
             (true, None) => Invalidation::RemoveCurrent {
                 timestamp,
-                written_ms: self.written_ms(),
+                written_ms: self.written_ms_of_call(timestamp),
             },
             (false, None) => Invalidation::Remove(timestamp),
         }
@@ -197,6 +197,14 @@ impl<B: Backend> Client<B> {
             self.backend.last_clear(),
             &WriteOptions::default(),
         )
+    }
+
+    /// The write time of a call with this clock timestamp. It can fail a timeout later, when its lock has the next holder.
+    fn written_ms_of_call(&self, timestamp: Timestamp) -> u64 {
+        let backend = &self.backend;
+        let age_ms = backend.time_us().saturating_sub(timestamp.get()) / 1000;
+        let after_clear_ms = backend.last_clear().map_or(0, |cleared| cleared.written_ms + 1);
+        backend.now_ms().saturating_sub(age_ms).max(after_clear_ms)
     }
 
     pub(super) fn retry_later(&self, key: Key<'_>, invalidation: Invalidation, kept: KeptRecord) {

@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from faults.proxy import Proxy
+from faults.proxy import Proxy, calls_script
 from support.connecting import open_cache, wait_until_live
 from support.helpers import wait_until
 
@@ -97,7 +97,7 @@ def test_overtaken_delete_on_a_fleet_removes_a_sum_but_no_new_value(start, is_ad
 
     class Overtaking(Proxy):
         def forward(self, piece):
-            if self.target in waiting and b"EVAL" in piece and b"visits" in piece:
+            if self.target in waiting and calls_script(piece, b"visits"):
                 waiting.remove(self.target)
                 both_have_arrived.wait()
             return piece
