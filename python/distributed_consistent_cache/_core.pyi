@@ -645,6 +645,9 @@ class _LastWrite:
     @property
     def is_result(self) -> bool:
         """Whether it is a computed result."""
+    @property
+    def may_be_added(self) -> bool:
+        """Whether it is a stored value from a tracked `add`, or with a shortened TTL."""
 
 @final
 class _WriteHistory:
@@ -3451,6 +3454,9 @@ class ServerStatus:
         """Its configuration problems, each with what to do. Each is also logged
         once per process.
         """
+    @property
+    def _placement_advice(self) -> list[str]:
+        """The part of `advice` about replicas that fail together."""
 
 @final
 class SyncReport:

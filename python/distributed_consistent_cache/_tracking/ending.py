@@ -100,15 +100,25 @@ class Ending:
             view.note_deleted(self.cache, self._cleared, are_prefixes=True)
 
     async def _remove_again(self, driver: Driver) -> None:
-        if suspects := [key for key in self._removed if key in self._possible_locks]:
-            # The next holder keeps its lock.
-            locks = await history.locks_among(driver, suspects)
-            taken = locks.certain | locks.possible
-            self._removed = [key for key in self._removed if key not in taken]
+        # The next holder of a lock keeps it.
+        suspects = [key for key in self._removed if key in self._possible_locks]
+        histories = await history.lock_histories(driver, suspects) if suspects else {}
+        free = {key: found.last for key, found in histories.items() if not found.may_be_held()}
+        others = [key for key in self._removed if key not in histories]
+        self._removed = [*others, *free]
 
         records = [history.record_key(Event.DELETED, key) for key in self._removed]
-        await single_trip.record_deletes(driver, self._removed, [False] * len(self._removed))
-        await driver.remove_many([*records, *self._removed])
+        try:
+            await single_trip.record_deletes(driver, self._removed, [False] * len(self._removed))
+            await driver.remove_many([*records, *others])
+            for key, last in list(free.items()):
+                if not await history.remove_unless_held(driver, key, last):
+                    break
+                del free[key]
+        finally:
+            # Only a plain remove is retried for whatever its key holds, which may be a stale result.
+            if free:
+                await driver.remove_many(list(free))
 
     async def _clear_again(self, prefix: str, clear: Clear, driver: Driver) -> None:
         """Repeat a clear, and carry over what the transaction has stored since the first one."""

@@ -19,14 +19,15 @@ from .._base.clock import happened_after, is_far_ahead
 from .._base.subclasses import overrides
 from .._core import CacheError, NoLiveNodeError, _GuardOps
 from .state import tracked
+from .view import MISS
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
 
-    from .._core import Cache
+    from .._core import Cache, _LastWrite
     from .._drivers.driver import Driver
 
-# After this many conflicts with other puts, a put is made without a condition.
+# After this many conflicts with other puts, a write is made without a condition.
 _TRIES_MAX: Final = 8
 # How far back tombstones reach: by default, and the short-lived ones of `src/remote/backend/tombstones.rs`.
 _HORIZON_US: Final = 3600 * 1_000_000
@@ -57,35 +58,58 @@ async def record(driver: Driver, event: Event, keys: Iterable[str]) -> None:
         await driver.remove_many([record_key(event, key) for key in keys])
 
 
-class Locks(NamedTuple):
-    """The keys that an `add` has taken since their last delete."""
+class LockHistory(NamedTuple):
+    """What shows whether an `add` has taken a key since its last delete."""
 
-    certain: set[str]
-    possible: set[str]
-    """Stored values that are older than the overflow record of their `add`."""
+    last: _LastWrite
+    is_recorded: bool
+    """The record of the `add` says so."""
+    is_possible: bool
+    """The key has a stored value, and such a record may have been beyond the memory budget."""
+    overflow_timestamp: int
+
+    def may_be_held(self) -> bool:
+        """Return whether the key's value may come from an `add`, even one that has yet to write its record."""
+        is_overflowed = self.is_possible and self.last.timestamp <= self.overflow_timestamp
+        return self.is_recorded or is_overflowed or self.last.may_be_added
 
 
-async def locks_among(driver: Driver, keys: list[str]) -> Locks:
-    """Find the locks among one or more keys."""
-    locks = Locks(set(), set())
+async def lock_histories(driver: Driver, keys: list[str]) -> dict[str, LockHistory]:
+    """Return the history of one or more keys, or of none if the cache fails."""
     names = [name for key in keys for name in _lock_history_keys(key)]
     try:
         writes = (await driver.native(_GuardOps.last_writes, names)).writes
     except CacheError:
-        return locks
+        return {}
 
     # The record of an `add` outlives that of a delete, because a lock may be held for long.
     known_since = driver.cache.now() - horizon_us(driver.cache)
     step = len(names) // len(keys)
+    histories = {}
     for index, key in enumerate(keys):
         last, added, overflow, *deletes = writes[index * step : (index + 1) * step]
+        has_value = not last.is_remove and last.timestamp != MISS
         is_added_last = added.timestamp > max(known_since, *(deleted.timestamp for deleted in deletes))
         # The last delete may have been dated by a faster clock. The value and its record are dated by the same one.
-        if is_added_last or (not last.is_remove and 0 <= last.timestamp <= added.timestamp):
-            locks.certain.add(key)
-        elif not (last.is_remove or last.is_result) and 0 <= last.timestamp <= overflow.timestamp:
-            locks.possible.add(key)
-    return locks
+        is_recorded = is_added_last or (has_value and last.timestamp <= added.timestamp)
+        is_possible = has_value and not last.is_result and overflow.timestamp >= min(last.timestamp, known_since)
+        histories[key] = LockHistory(last, is_recorded, is_possible, overflow.timestamp)
+    return histories
+
+
+async def remove_unless_held(driver: Driver, key: str, last: _LastWrite) -> bool:
+    """Remove a key, unless an `add` has taken it since its write `last`. Returns False if that stays undecided."""
+    with contextlib.suppress(CacheError):
+        for _ in range(_TRIES_MAX):
+            if await driver.compare_and_remove(key, MISS if last.is_remove else last.timestamp, None):
+                return True
+            if (found := (await lock_histories(driver, [key])).get(key)) is None:
+                break
+
+            last = found.last
+            if last.is_remove or last.timestamp == MISS or found.may_be_held():
+                return True
+    return False
 
 
 def _lock_history_keys(key: str) -> list[str]:

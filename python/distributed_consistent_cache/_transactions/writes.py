@@ -143,25 +143,35 @@ async def remove(
     cache = driver.cache
     keys = [key for key in raw_keys if view.is_key(key) and is_timestamp(timestamp)]
     is_in_transaction = bool(open_for(cache))
-    locks = history.Locks(set(), set())
+    histories: dict[str, history.LockHistory] = {}
     own_locks = {key for key in keys if misses.note_delete(cache, _ADDED, key)}
     deferred_count = sum(view.own_put(cache, key) is not None for key in set(keys)) if is_in_transaction else 0
 
     try:
         with suspended():
             if keys and is_in_transaction:
-                locks = await history.locks_among(driver, keys)
+                histories = await history.lock_histories(driver, keys)
             # The record comes first: a caller that sees a refill of the key must also find the record.
             if keys and timestamp is None:
                 await history.record(driver, Event.DELETED, keys)
             return await native(), deferred_count
     finally:
         for key in keys if is_in_transaction else ():
-            is_lock = key in locks.certain or (key in locks.possible and key in own_locks)
-            view.note_applied(cache, key, Applied.LOCK if is_lock else Applied.INVALIDATION)
-        for transaction in open_for(cache) if locks.possible else ():
-            transaction.changes_of(cache).possible_locks |= locks.possible
+            _note_remove(cache, key, histories.get(key), is_own_lock=key in own_locks, is_alone=len(keys) == 1)
         view.note_deleted(cache, keys)
+
+
+def _note_remove(
+    cache: Cache[Any], key: str, found: history.LockHistory | None, *, is_own_lock: bool, is_alone: bool
+) -> None:
+    """Record whether the commit repeats a remove, and whether it must look for a lock's next holder first."""
+    is_lock = found is not None and (found.is_recorded or (found.is_possible and is_own_lock))
+    view.note_applied(cache, key, Applied.LOCK if is_lock else Applied.INVALIDATION)
+
+    # Looking takes round trips for each key, so a batch needs more evidence.
+    if found is not None and found.is_possible and (is_alone or found.last.may_be_added):
+        for transaction in open_for(cache):
+            transaction.changes_of(cache).possible_locks.add(key)
 
 
 async def remove_one(driver: Driver, native: Native, key: str, timestamp: Any = None, **options: Any) -> bool:

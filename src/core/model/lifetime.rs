@@ -79,6 +79,12 @@ impl Lifetime {
         Self::from_parts(RESULT_MARK, self.expires_at_ms())
     }
 
+    /// This lifetime, counted as shortened at least once.
+    #[must_use]
+    pub fn marked_as_shortened(self) -> Self {
+        Self::from_parts(self.shortened().max(1), self.expires_at_ms())
+    }
+
     /// This lifetime without the mark of [`Lifetime::marked_as_result`].
     #[must_use]
     pub fn without_result_mark(self) -> Self {

@@ -63,6 +63,8 @@ pub(crate) struct LastWrite {
     is_remove: bool,
     /// Whether it is a computed result.
     is_result: bool,
+    /// Whether it is a stored value from a tracked `add`, or with a shortened TTL.
+    may_be_added: bool,
 }
 
 /// The last changes to some keys.
@@ -76,10 +78,14 @@ pub(crate) struct WriteHistory {
 
 impl WriteHistory {
     fn new(versions: &[Option<Version>], cleared: Option<Timestamp>) -> Self {
+        let is_marked = |version: Version| {
+            version.kind() == Kind::Put && !version.lifetime.is_result() && version.lifetime.shortened() > 0
+        };
         let last_write = |version: &Option<Version>| LastWrite {
             timestamp: signed_timestamp(version.map(|version| version.timestamp)),
             is_remove: version.is_some_and(|version| version.kind() == Kind::Remove),
             is_result: version.is_some_and(|version| version.lifetime.is_result()),
+            may_be_added: version.is_some_and(is_marked),
         };
         Self {
             writes: versions.iter().map(last_write).collect(),

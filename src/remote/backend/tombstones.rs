@@ -110,6 +110,16 @@ impl Tombstones {
             .fetch_max(RECORD_MS.saturating_add(lag_ms), Relaxed);
     }
 
+    /// Makes the TTL of an `add` count as shortened, if the cache tracks transactions. The record of an
+    /// `add` comes a round trip after its value. Until then, a commit knows by this count that the value may be a lock.
+    pub(crate) fn marked_if_lock<'a>(&self, mut write: Write<'a>) -> Write<'a> {
+        let is_tracked = self.snapshot_ttl_ms.load(Relaxed) > 0;
+        if is_tracked && write.value.is_some() && !generation_key::is_generation_key(write.key.bytes()) {
+            write.version.lifetime = write.version.lifetime.marked_as_shortened();
+        }
+        write
+    }
+
     /// The kind of a deployment's delete.
     #[inline]
     pub(crate) fn kind_of_delete(&self, retention: Retention, has_records: bool) -> WriteKind {

@@ -232,6 +232,7 @@ impl<B: Backend> Client<B> {
         let pack = |&key| match operation {
             EditOp::Add(bytes, form, ttl) => {
                 let put = Write::put_expiring(key, stamp, Value::stored(bytes, *form), self.lifetime_from_now(*ttl));
+                let put = self.tombstones().marked_if_lock(put);
                 let packed = codec.pack(put.only(Condition::IfAbsent).by_clock(true))?;
                 self.check_size(key, packed.write().value_bytes()).map(|_| packed)
             }

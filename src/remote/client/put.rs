@@ -221,8 +221,11 @@ impl<B: Backend> Client<B> {
     }
 
     /// Applies one put or remove, with or without a condition.
-    pub(crate) async fn write_one(&self, write: Write<'_>, quorum: Option<Quorum>) -> Result<Outcome, Error> {
+    pub(crate) async fn write_one(&self, mut write: Write<'_>, quorum: Option<Quorum>) -> Result<Outcome, Error> {
         self.check_size(write.key, write.value_bytes())?;
+        if write.only == Condition::IfAbsent {
+            write = self.tombstones().marked_if_lock(write);
+        }
 
         // The replica that decides may have evicted a value that others still have.
         if write.only == Condition::IfAbsent
