@@ -8,10 +8,11 @@
 //!   founding.rs      the first membership record
 //!   recency.rs       keeps keys in use on all replicas; eviction_order.rs keeps their order through a repair
 //!   stand_ins.rs     other servers take the place of unreachable owners; latency.rs finds the slow ones
-//!   batch.rs         one message per server
+//!   batch.rs         one message per server; contention.rs finds the keys whose writes overlap
 //! ```
 
 mod batch;
+mod contention;
 mod discovery;
 mod eviction_order;
 mod founding;
@@ -49,6 +50,7 @@ use super::protocol::member::{MemberId, State};
 use super::protocol::record::{Header, Record};
 use super::protocol::request::{Request, Response};
 use super::protocol::transport::Transport;
+use contention::Contention;
 use dcc_core::model::config::Quorum;
 use dcc_core::model::error::Error;
 use dcc_core::model::hash::KeyHash;
@@ -82,6 +84,7 @@ pub struct Fleet<T> {
     rebalance: RebalanceState,
     turnover: Turnover,
     latencies: Latencies,
+    contention: Contention,
     /// How many values a repair copies at once. Adapts to their size.
     values_per_copy: AtomicUsize,
 }
@@ -109,6 +112,7 @@ impl<T: Transport> Fleet<T> {
             rebalance: RebalanceState::default(),
             turnover: Turnover::default(),
             latencies: Latencies::default(),
+            contention: Contention::default(),
             values_per_copy: AtomicUsize::new(1),
         }
     }

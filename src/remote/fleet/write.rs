@@ -16,6 +16,8 @@
 //! restore the first header, which can be a fill's fence. So a value is not stored again. A tombstone is, with a new
 //! write time, because a full server takes a hint only after a deletion.
 
+mod budget;
+mod order;
 mod outcome;
 mod sums;
 
@@ -26,7 +28,6 @@ use smallvec::SmallVec;
 use super::Fleet;
 use super::batch::{FanOut, ReplicaReply, newest};
 use super::generation_keys::GenerationKeySearch;
-use super::reconcile::Admission;
 use super::stand_ins::may_stand_in;
 use super::topology::Topology;
 use super::view::View;
@@ -78,10 +79,22 @@ struct PendingWrite<'a> {
     /// A delete has lost to an increment, and takes the timestamp of what the coordinator holds.
     removes_current: bool,
     stage: Stage,
+    /// The replica whose order of overlapping writes counts.
+    coordinator: Option<NodeId>,
+    /// The write has replaced a value there.
+    was_live_on_coordinator: bool,
+    /// The replies show another write of the key at the same time.
+    has_overlapped: bool,
+    /// Its condition has failed on a record that the other owners may not have yet.
+    needs_write_back: bool,
+    /// An owner had no record of the key.
+    has_empty_owner: bool,
     may_stand_in: bool,
     /// The stand-ins that did not accept it.
     failed_stand_ins: NodeSet,
     accepted: NodeSet,
+    /// The owners that had a newer version.
+    overtaken_on: NodeSet,
     missed: NodeSet,
     /// The owners in `missed` that a hint names.
     hinted: NodeSet,
@@ -122,9 +135,15 @@ impl<'a> PendingWrite<'a> {
                 Stage::Replicate
             },
             fence,
+            coordinator: None,
+            was_live_on_coordinator: false,
+            has_overlapped: false,
+            needs_write_back: false,
+            has_empty_owner: false,
             may_stand_in: false,
             failed_stand_ins: NodeSet::new(),
             accepted: NodeSet::new(),
+            overtaken_on: NodeSet::new(),
             missed: NodeSet::new(),
             hinted: NodeSet::new(),
             before: None,
@@ -210,22 +229,24 @@ impl<'a> PendingWrite<'a> {
             targets = self.accepted.iter().collect();
         }
 
+        // If this thread is preempted between two sends, no reader may be ahead of the coordinator.
+        targets.sort_by_key(|&id| Some(id) != self.coordinator);
+        self.queue_round(&targets, index, view, options, fan_out);
+    }
+
+    /// Dates the write after the latest clear, and queues it for these owners.
+    fn queue_round(
+        &mut self,
+        targets: &[NodeId],
+        index: usize,
+        view: &View,
+        options: &WriteOptions,
+        fan_out: &mut FanOut<'a>,
+    ) {
         let written_ms = writes::written_ms_at(index, self.written_ms, view.cleared, options);
         self.is_redated = written_ms != self.written_ms;
         self.written_ms = written_ms;
-        self.queue_puts(&targets, index, view, options, fan_out);
-    }
-
-    /// The TTL of the write's tombstone. The budget applies only if no owner can be left with the removed value.
-    fn tombstone_ms(&self, view: &View, options: &WriteOptions) -> Option<u64> {
-        let reaches_all = || {
-            let mut owners = view.owners(self.write.key.hash());
-            self.hinted.is_empty() && owners.all(|id| view.state(id) == State::Live)
-        };
-        let is_limited = options.allowance != Allowance::Full && reaches_all();
-
-        let allowance = if is_limited { options.allowance } else { Allowance::Full };
-        self.tombstone_ttl.ms(allowance, view.topology.tombstone_ms)
+        self.queue_puts(targets, index, view, options, fan_out);
     }
 
     /// Queues the write for each of these owners.
@@ -281,31 +302,8 @@ impl<'a> PendingWrite<'a> {
     /// Records one owner's response.
     fn on_reply(&mut self, reply: ReplicaReply) {
         match reply.response {
-            Some(Response::Put(PutResult::Before(before))) => {
-                if self.is_removing_current() {
-                    self.write.version = self.header().removing(before).version;
-                }
-                if self.stage == Stage::Decide {
-                    self.written_ms = self.header().swapping(before, self.write.only).written_ms;
-                }
-
-                let version = self.write.version;
-                let newer = before.filter(|before| before.version > version);
-                if let Some(newer) = newer.filter(|_| !self.is_decided()) {
-                    self.newer = newest(self.newer, newer);
-                    return;
-                }
-
-                if let Some(older) = before.filter(|before| before.version < version) {
-                    self.before = newest(self.before, older);
-                }
-                self.accepted.insert(reply.from);
-                self.missed.remove(reply.from);
-            }
-            Some(Response::Put(PutResult::ConditionFailed(held))) => {
-                self.is_cancelled |= self.fence.is_some();
-                self.reject(held.is_some());
-            }
+            Some(Response::Put(PutResult::Before(before))) => self.on_compared(reply.from, before),
+            Some(Response::Put(PutResult::ConditionFailed(held))) => self.on_failed_condition(held),
             Some(Response::Put(PutResult::Cleared(cleared))) if self.written_ms <= cleared.written_ms => {
                 self.missed_clear = true
             }
@@ -410,6 +408,7 @@ impl<T: Transport> Fleet<T> {
     ) -> Vec<Result<WriteOutcome, Error>> {
         let now_ms = self.now_ms();
         let quorum = options.quorum.unwrap_or(self.shared.settings.write_quorum);
+        let first_view = self.view();
         let mut batch = Vec::with_capacity(writes.len());
         for (index, &write) in writes.iter().enumerate() {
             let tombstone_ttl = self.shared.tombstones.ttl_of(&write, options, true);
@@ -419,6 +418,7 @@ impl<T: Transport> Fleet<T> {
                 pending.written_ms = writes::origin_ms(&write, now_ms, self.time_us());
             }
             pending.deadline_us = dependency::deadline_us(&write, || self.shared.clock.uncertainty_us());
+            pending.coordinator = order::coordinator_of(&write, options, &first_view);
             pending.may_stand_in = dependents.is_some() && may_stand_in(&write, options, quorum);
 
             // Such a timestamp came from a wrong clock that has since been corrected. The caller detects that and
@@ -431,7 +431,7 @@ impl<T: Transport> Fleet<T> {
             batch.push(pending);
         }
 
-        let first_view = self.view();
+        self.lead_contended(&mut batch, &first_view, options).await;
         let mut search = GenerationKeySearch::default();
         for round in 0_u32.. {
             let view = self.view();
@@ -459,6 +459,11 @@ impl<T: Transport> Fleet<T> {
             self.advance_writes(&mut batch, &view, options).await;
         }
 
+        self.settle_overlaps(&mut batch, options).await;
+        if options.allowance != Allowance::Full {
+            Box::pin(self.keep_needed_tombstones(&mut batch, options)).await;
+        }
+
         let retries = |pending: &PendingWrite<'_>| u64::from(pending.tries) + u64::from(pending.silent);
         self.shared.counts.add_retries(batch.iter().map(retries).sum());
         if let Some(dependents) = dependents {
@@ -466,16 +471,7 @@ impl<T: Transport> Fleet<T> {
         }
         self.undo_cancelled(&batch);
         self.delete_from_stand_ins(&batch);
-
-        // If one owner accepted a write that another knows to be outdated, bring all of them to the newest version.
-        let split: Vec<_> = batch
-            .iter()
-            .filter(|pending| pending.newer.is_some() && !pending.accepted.is_empty() && !pending.is_cancelled)
-            .map(|pending| (pending.write.key.bytes().to_vec(), pending.newer))
-            .collect();
-        if !split.is_empty() {
-            Box::pin(self.reconcile(split, None, Admission::IfRoom)).await;
-        }
+        self.write_back(&batch).await;
 
         let outdated = self.outdated_membership(&first_view).await;
         self.check_quorum(batch, quorum, &first_view, outdated)

@@ -2,6 +2,7 @@
 
 import contextlib
 import contextvars
+import itertools
 import weakref
 
 import pytest
@@ -12,6 +13,7 @@ from distributed_consistent_cache._tracking.tracked import track
 from distributed_consistent_cache._transactions.history import Event, record_key
 from distributed_consistent_cache._transactions.state import Outcome, Transaction
 from distributed_consistent_cache.contrib.sqlalchemy import track_transactions
+from faults.proxy import Proxy, calls_script
 from support import servers
 from support.connecting import open_cache, wait_until_live
 from support.helpers import wait_until
@@ -91,6 +93,76 @@ def test_commit_spares_only_the_next_holder_of_a_lock_beyond_the_budget(start, t
         assert other.get_value("lock") == expected
 
 
+def release_in_a_transaction(server, own, other, *, is_extended=False):
+    """Release a lock that `other` has taken beyond the budget. Returns the commit."""
+    lags = weakref.WeakKeyDictionary()
+    track(own, lags, 0)
+    track(other, weakref.WeakKeyDictionary(), 0)
+    add_beyond_the_budget(server, other, "lock", "first")
+    if is_extended:
+        other.set("lock", "first", ttl=600)
+
+    caller = contextvars.Context()
+    transaction = Transaction(lags, server)
+    caller.run(transaction.enter)
+    transaction.note_write()
+    assert caller.run(own.delete, "lock")
+    transaction.prepare()
+    return lambda: caller.run(lambda: run_now(end(transaction, Outcome.COMMITTED)))
+
+
+class Interrupting(Proxy):
+    """Calls `action` once, before it forwards a script call that contains one of `names`."""
+
+    def __init__(self, server, *names):
+        self.url = f"{server.url}-proxy"
+        self.names = names
+        self.action = None
+        super().__init__(server.socket, f"{server.socket}-proxy")
+
+    def forward(self, piece):
+        if any(calls_script(piece, name) for name in self.names) and (action := self.action):
+            self.action = None
+            action()
+        return piece
+
+
+@pytest.mark.parametrize("follows_miss", [False, True])
+def test_commit_spares_a_holder_that_has_yet_to_write_its_record(start, follows_miss):
+    server = start()
+    with (
+        Interrupting(server, b"dcc:added:", b"dcc:gone:o") as proxy,
+        open_cache(server.url) as own,
+        open_cache(proxy.url, near=None, guard_sets=follows_miss) as other,
+    ):
+        commit = release_in_a_transaction(server, own, other)
+        if follows_miss:
+            assert other.get_value("lock") is None
+        proxy.action = commit
+        assert other.add("lock", "next")
+        if proxy.action:
+            # An add after a miss writes no record.
+            assert follows_miss
+            commit()
+        assert other.get_value("lock") == "next"
+
+
+@pytest.mark.parametrize("is_extended", [False, True])
+@pytest.mark.parametrize(("refill", "expected"), [("add", "next"), ("put", None)])
+def test_commit_spares_only_a_holder_that_comes_just_before_its_delete(start, is_extended, refill, expected):
+    server = start()
+    with (
+        Interrupting(server, b"dcc:gone:") as proxy,
+        open_cache(proxy.url) as own,
+        open_cache(server.url, near=None) as other,
+    ):
+        commit = release_in_a_transaction(server, own, other, is_extended=is_extended)
+        proxy.action = lambda: getattr(other, refill)("lock", "next")
+        commit()
+        assert proxy.action is None
+        assert other.get_value("lock") == expected
+
+
 def test_result_from_a_snapshot_loses_to_a_fleets_delete_beyond_the_budget(start):
     members = [start(), start()]
     engine = sqlalchemy.create_engine("sqlite://")
@@ -132,3 +204,81 @@ def test_restart_from_a_snapshot_undoes_no_delete_beyond_the_budget(start, repli
         wait_until(lambda: reader.sync().converged)
         wait_until_live(reader)
         assert set(reader.get_many(revoked + valid, read_quorum="all")) == set(valid)
+
+
+def test_fleet_keeps_the_budget_for_locks_while_a_replica_is_down(start):
+    live = start()
+    down = start()
+    numbers = itertools.count()
+    with open_cache([live.url, down.url]) as cache:
+        wait_until_live(cache)
+        down.kill()
+
+        def leaves_a_brief_tombstone():
+            lock = f"lock:{next(numbers)}"
+            assert cache.set(lock, "holder")
+            assert cache.remove_many([lock, *LONG_KEYS]) == 1
+            return live.ask("TTL", f"dcc:{lock}") <= 2
+
+        # At first, the replica may have taken the lock before it failed.
+        wait_until(leaves_a_brief_tombstone)
+
+
+def test_delete_of_an_absent_key_beyond_the_budget_leaves_only_a_hint(start):
+    live = start()
+    down = start()
+    with open_cache([live.url, down.url]) as cache:
+        wait_until_live(cache)
+        down.kill()
+        cache.remove_many(["absent", *LONG_KEYS])
+
+    (hints,) = live.ask("KEYS", "*hints*")
+    assert live.ask("HEXISTS", hints, "dcc:absent")
+    assert not live.ask("EXISTS", "dcc:absent")
+
+
+def test_delete_beyond_the_budget_leaves_a_tombstone_where_a_copy_may_still_arrive(start):
+    members = [start(), start()]
+    with open_cache([member.url for member in members]) as cache:
+        wait_until_live(cache)
+
+        def is_protected():
+            cache.set("token", "valid")
+            members[1].ask("DEL", "dcc:token")
+            assert cache.remove_many(["token", *LONG_KEYS]) == 1
+            return members[1].ask("TTL", "dcc:token") > 3000
+
+        # A repair can restore the value before the delete.
+        wait_until(is_protected)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("loses_hints", [False, True], ids=["hints", "lost hints"])
+@pytest.mark.parametrize("event", ["restart", "stall", "resize"])
+def test_replica_that_has_missed_deletes_beyond_the_budget_undoes_none(start, event, loses_hints):
+    live = start()
+    away = start()
+    urls = [live.url, away.url]
+    revoked = ["revoked:kept", "revoked:evicted", "revoked:replaced"]
+    with open_cache(urls) as cache:
+        wait_until_live(cache)
+        cache.put_many(dict.fromkeys([*revoked, "valid"], "token"))
+    away.ask("SAVE")
+    live.ask("DEL", "dcc:revoked:evicted")
+
+    away.stop() if event == "stall" else away.kill()
+    with open_cache(urls, timeout=1) as job:
+        job.set("revoked:replaced", "newer token")
+        job.remove_many(revoked + LONG_KEYS)
+    if loses_hints:
+        assert live.ask("DEL", *live.ask("KEYS", "*hints*"))
+    wait_until(lambda: live.ask("KEYS", "dcc:revoked:*") == [b"dcc:revoked:kept"])
+
+    away.resume() if event == "stall" else away.start(saved=True)
+    with open_cache(urls) as reader:
+        assert not reader.get_many(revoked)
+        if event == "resize":
+            reader.add_server(start().url)
+        wait_until(lambda: reader.sync().converged)
+        wait_until_live(reader)
+        assert set(reader.get_many([*revoked, "valid"], read_quorum="all")) == {"valid"}

@@ -157,9 +157,12 @@ def test_fleet_stores_every_tombstone_that_a_missing_replica_needs(server):
     other = servers.Server("--maxmemory", "8mb")
     with open_cache([server.url, other.url], replicas=2) as cache:
         wait_until_live(cache)
+        cache.set("token", "valid")
         other.kill()
-        cache.remove_many(MANY_KEYS)
-    assert server.ask("TTL", f"dcc:{MANY_KEYS[-1]}") > 3000
+        for _ in range(2):
+            cache.remove_many([*MANY_KEYS, "token"])
+            assert server.ask("TTL", "dcc:token") > 3000
+    assert not server.ask("EXISTS", f"dcc:{MANY_KEYS[-1]}")
 
 
 def test_delete_beyond_the_budget_still_beats_a_fill_and_a_swap(server, backend, cache):

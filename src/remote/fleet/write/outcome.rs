@@ -31,7 +31,7 @@ impl PendingWrite<'_> {
         WriteOutcome {
             version: self.write.version,
             newest: true,
-            was_live,
+            was_live: was_live || self.was_live_on_coordinator,
             was_numbered,
             reached: self.accepted.len() as u8,
             is_on_stand_in: self.stage == Stage::StandIn,

@@ -14,19 +14,22 @@ use dcc_core::model::write::Condition;
 use dcc_core::values::counter::may_be_sum;
 
 impl PendingWrite<'_> {
+    /// Whether this is a remove without a condition or a user's timestamp.
+    pub(super) fn is_delete(&self) -> bool {
+        self.write.value.is_none() && self.write.by_clock && self.write.only == Condition::Always
+    }
+
     /// Whether this is a delete that has lost on the coordinator to the sum of an earlier counter.
     pub(super) fn has_lost_to_sum(&self, view: &View, options: &WriteOptions) -> bool {
-        let write = &self.write;
-        let is_delete = write.value.is_none() && write.by_clock && write.only == Condition::Always;
         let is_first_try = options.kind == WriteKind::Plain && self.stage == Stage::Replicate && !self.removes_current;
         // A sum keeps the write time of its counter.
         let is_sum = |newer: Header| may_be_sum(newer.version) && newer.written_ms <= self.written_ms;
         let is_over = self.result.is_some() || self.is_cancelled;
-        if !is_delete || !is_first_try || is_over || !self.newer.is_some_and(is_sum) {
+        if !self.is_delete() || !is_first_try || is_over || !self.newer.is_some_and(is_sum) {
             return false;
         }
 
-        let coordinator = view.coordinator(view.present_owners(write.key.hash()));
+        let coordinator = view.coordinator(view.present_owners(self.write.key.hash()));
         coordinator.is_some_and(|id| !self.accepted.contains(id) && !self.missed.contains(id))
     }
 

@@ -103,8 +103,15 @@ local function put(key, record, keep_ms, condition)
   local is_plain = condition == '' or condition == 'current'
   if not is_plain and not is_copy and not is_met(condition, held, new, now_us, writer_ms) then return 'unmet' .. (held or '') end
   if keep_ms == '0' then
-    if not held then return '' end
+    if not held and members == 0 then return '' end
     keep_ms = '$REPLACING_TOMBSTONE_MS'
+    if not held then
+      -- Only the hints stay. The write finds out whether the server has room for them.
+      local failure = write(key, record, keep_ms, held, is_copy)
+      if failure then return failure end
+      redis.call('DEL', key)
+      return '', new
+    end
   end
 
   -- The replicas of a fleet must all apply one order, whatever their clocks say.

@@ -136,13 +136,25 @@ impl Server {
         }
         if put.only_replaces() {
             if held.is_none() {
-                record_newest(&mut self.refused, &put.key, version);
-                return PutResult::Before(None);
+                return self.store_only_hints(&put);
             }
             put.server_ttl_ms = Some(REPLACING_TOMBSTONE_MS);
         }
 
         self.put_if_newer(put, held, now_us)
+    }
+
+    /// Applies a remove that may only replace a record, to a key that has none.
+    fn store_only_hints(&mut self, put: &PutRequest<'_>) -> PutResult {
+        record_newest(&mut self.refused, &put.key, put.record.header.version);
+        if self.is_full && !put.missed.is_empty() {
+            return PutResult::NoRoom;
+        }
+
+        for &member_id in &put.missed {
+            self.store_hint(member_id, &put.key, put.record.header);
+        }
+        PutResult::Before(None)
     }
 
     /// Applies a put that has passed its checks.

@@ -1,0 +1,74 @@
+//! Tombstones beyond the memory budget (rule 3).
+//!
+//! Repair drops a value that a live replica lacks. So one live replica stands for the tombstone, together with its hints
+//! for those that are down.
+//!
+//! Invariant: a tombstone outlasts the budget only in place of a record, or while no replica of its key is live.
+
+use super::PendingWrite;
+use crate::backend::{Allowance, Backend, HEARTBEAT_AGE_MAX_MS, WriteOptions};
+use crate::fleet::Fleet;
+use crate::fleet::batch::FanOut;
+use crate::fleet::view::View;
+use crate::protocol::member::State;
+use crate::protocol::transport::Transport;
+use dcc_core::model::ids::NodeId;
+
+impl PendingWrite<'_> {
+    /// The TTL of the write's tombstone. `None` if it may only replace a record.
+    pub(super) fn tombstone_ms(&self, view: &View, options: &WriteOptions) -> Option<u64> {
+        let is_witness = |id| view.state(id) == State::Live && !self.missed.contains(id);
+        let is_limited =
+            options.allowance != Allowance::Full && view.present_owners(self.write.key.hash()).any(is_witness);
+
+        let allowance = if is_limited { options.allowance } else { Allowance::Full };
+        self.tombstone_ttl.ms(allowance, view.topology.tombstone_ms)
+    }
+}
+
+impl<T: Transport> Fleet<T> {
+    /// Gives the full TTL to the tombstones of those deletes beyond the budget whose value could return.
+    pub(super) async fn keep_needed_tombstones(&self, batch: &mut [PendingWrite<'_>], options: &WriteOptions) {
+        let view = self.view();
+        let unlimited = WriteOptions {
+            allowance: Allowance::Full,
+            ..options.clone()
+        };
+
+        let mut fan_out = FanOut::default();
+        for (index, pending) in batch.iter_mut().enumerate() {
+            let is_limited = pending.tombstone_ms(&view, options) != pending.tombstone_ms(&view, &unlimited);
+            if is_limited && pending.is_acknowledged() && self.may_return(pending, &view) {
+                let holders: Vec<_> = pending.accepted.iter().collect();
+                pending.written_ms = pending.written_ms.max(self.repeated_tombstone_ms());
+                pending.queue_puts(&holders, index, &view, &unlimited, &mut fan_out);
+            }
+        }
+
+        if !fan_out.is_empty() {
+            self.execute(fan_out).await;
+        }
+    }
+
+    /// Whether a deleted value may be on its way to a replica that lacked it, or still on one that is down.
+    fn may_return(&self, delete: &PendingWrite<'_>, view: &View) -> bool {
+        let Some(before) = delete.before.filter(|before| !before.is_placeholder()) else {
+            return false;
+        };
+        if before.is_remove() {
+            // That tombstone may have been kept by this rule.
+            return !delete.missed.is_empty();
+        }
+
+        let may_hold = |id| before.written_ms <= self.down_since_ms(id, view);
+        delete.has_empty_owner || delete.missed.iter().any(may_hold)
+    }
+
+    /// A time after which a server that is down has taken no write, as far as this client knows.
+    fn down_since_ms(&self, server: NodeId, view: &View) -> u64 {
+        let heard_us = view.member(server).map_or(0, |member| member.heartbeat_sent_us);
+        let silent_us = view.since_us.max(heard_us + HEARTBEAT_AGE_MAX_MS * 1000);
+        self.now_ms()
+            .saturating_sub(self.now_us().saturating_sub(silent_us) / 1000)
+    }
+}
