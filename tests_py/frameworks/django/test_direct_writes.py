@@ -105,3 +105,12 @@ def test_overriding_operations_declare_the_same_kind():
     assert "set" in names
     for name in names:
         assert kind_of(getattr(Operations, name)) is kind_of(getattr(Entries, name)), name
+
+
+def test_replacement_that_does_not_fit_deletes_the_old_value(server):
+    backend = Cache(server.url, {"OPTIONS": {"timeout": TIMEOUT_SECONDS}})
+    with backend.cache:
+        assert backend.set("key", "old")
+        server.ask("CONFIG", "SET", "maxmemory", 1)
+        assert not backend.set("key", list(range(1000)), xx=True)
+        assert backend.get("key") is None

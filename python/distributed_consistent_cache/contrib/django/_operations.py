@@ -79,10 +79,13 @@ class Operations(Entries):
         try:
             return await super().set(key, value, ttl)
         except CacheError as error:
-            # The old value must not outlive the attempt to replace it. But that would end a session.
-            if did_not_fit(error) and not is_session_call():
-                await self.remove(key)
+            await self._after_failed_write(key, error)
             raise
+
+    async def _after_failed_write(self, key: str, error: CacheError) -> None:
+        # The old value must not outlive the attempt to replace it. But that would end a session.
+        if did_not_fit(error) and not is_session_call():
+            await self.remove(key)
 
     @tried_as(Kind.SET_MANY)
     async def set_many(self, items: Mapping[str, Any], ttl: Any = None) -> list[str]:
@@ -125,7 +128,13 @@ class Operations(Entries):
 
     @tried_as(Kind.CHANGE)
     async def replace(self, key: str, value: Any, ttl: Any = None, write_quorum: Any = None) -> bool:
-        return await (self.delete(key) if ttl <= 0 else super().replace(key, value, ttl))
+        if ttl <= 0:
+            return await self.delete(key)
+        try:
+            return await super().replace(key, value, ttl)
+        except CacheError as error:
+            await self._after_failed_write(key, error)
+            raise
 
     @tried_as(Kind.ONCE)
     async def incr_number(self, key: str, delta: int, creates: bool, asks_server: bool = True) -> Any:
