@@ -167,6 +167,8 @@ impl Tombstones {
         let is_internal = tombstone == Tombstone::Internal || generation_key::is_hidden(key);
         match tombstone {
             Tombstone::Configured => TombstoneTtl::Configured,
+            // While a replica is down, every delete also removes a generation key, which rarely exists.
+            Tombstone::Usual if is_fleet && generation_key::key_of(key).is_some() => TombstoneTtl::Long,
             _ if is_internal && is_fleet => TombstoneTtl::Configured,
             _ if is_internal => TombstoneTtl::Fixed(short_ms),
             _ if is_fleet => TombstoneTtl::Long,

@@ -224,6 +224,17 @@ def test_fleet_keeps_the_budget_for_locks_while_a_replica_is_down(start):
         wait_until(leaves_a_brief_tombstone)
 
 
+def test_generation_keys_keep_the_budget_while_a_replica_is_down(start):
+    live = start()
+    down = start()
+    with open_cache([live.url, down.url]) as cache:
+        wait_until_live(cache)
+        down.kill()
+        cache.remove_many([f"{number:0100}" for number in range(6000)])
+
+    assert len(live.ask("KEYS", "dcc:dcc:tag:*")) < 4000
+
+
 def test_delete_of_an_absent_key_beyond_the_budget_leaves_only_a_hint(start):
     live = start()
     down = start()
