@@ -101,9 +101,10 @@ class Ending:
 
     async def _remove_again(self, driver: Driver) -> None:
         # The next holder of a lock keeps it.
-        suspects = [key for key in self._removed if key in self._possible_locks]
+        locks = self._possible_locks
+        suspects = [key for key in self._removed if key in locks]
         histories = await history.lock_histories(driver, suspects) if suspects else {}
-        free = {key: found.last for key, found in histories.items() if not found.may_be_held()}
+        free = {key: found.last for key, found in histories.items() if not found.may_be_held(was_added=locks[key])}
         others = [key for key in self._removed if key not in histories]
         self._removed = [*others, *free]
 
@@ -112,7 +113,7 @@ class Ending:
             await single_trip.record_deletes(driver, self._removed, [False] * len(self._removed))
             await driver.remove_many([*records, *others])
             for key, last in list(free.items()):
-                if not await history.remove_unless_held(driver, key, last):
+                if not await history.remove_unless_held(driver, key, last, was_added=locks[key]):
                     break
                 del free[key]
         finally:

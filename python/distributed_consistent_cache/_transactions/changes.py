@@ -69,7 +69,8 @@ class Changes:
         # Invalidated keys that it has tried to compare-and-swap, and so must see as they are.
         self.swapped: set[str] = set()
         # Invalidated keys that may have been locks, whose records were beyond the memory budget.
-        self.possible_locks: set[str] = set()
+        # Each with whether its value came from an `add`.
+        self.possible_locks: dict[str, bool] = {}
         self.deletes = DeleteLog()
         self.clears: dict[str, Clear] = {}
         # Other invalidations by name, each with whether it is needed only if the database has changed.
@@ -82,7 +83,7 @@ class Changes:
         self.swapped.discard(key)
         if not has_written and len(self.keys) > _READ_ONLY_KEYS_MAX:
             oldest, _ = self.keys.popitem(last=False)
-            self.possible_locks.discard(oldest)
+            self.possible_locks.pop(oldest, None)
 
     def defer(self, put: Put) -> None:
         """Record a deferred put."""

@@ -68,10 +68,16 @@ class LockHistory(NamedTuple):
     """The key has a stored value, and such a record may have been beyond the memory budget."""
     overflow_timestamp: int
 
-    def may_be_held(self) -> bool:
-        """Return whether the key's value may come from an `add`, even one that has yet to write its record."""
-        is_overflowed = self.is_possible and self.last.timestamp <= self.overflow_timestamp
-        return self.is_recorded or is_overflowed or self.last.may_be_added
+    def is_overflowed(self) -> bool:
+        """Return whether the record of this very value may have been beyond the budget."""
+        return self.is_possible and self.last.timestamp <= self.overflow_timestamp
+
+    def may_be_held(self, *, was_added: bool) -> bool:
+        """Return whether a released key may have its next holder.
+
+        was_added: the released value came from an `add`. Another then counts even before it has written its record.
+        """
+        return self.is_recorded or self.is_overflowed() or (was_added and self.last.may_be_added)
 
 
 async def lock_histories(driver: Driver, keys: list[str]) -> dict[str, LockHistory]:
@@ -97,7 +103,7 @@ async def lock_histories(driver: Driver, keys: list[str]) -> dict[str, LockHisto
     return histories
 
 
-async def remove_unless_held(driver: Driver, key: str, last: _LastWrite) -> bool:
+async def remove_unless_held(driver: Driver, key: str, last: _LastWrite, *, was_added: bool) -> bool:
     """Remove a key, unless an `add` has taken it since its write `last`. Returns False if that stays undecided."""
     with contextlib.suppress(CacheError):
         for _ in range(_TRIES_MAX):
@@ -107,7 +113,7 @@ async def remove_unless_held(driver: Driver, key: str, last: _LastWrite) -> bool
                 break
 
             last = found.last
-            if last.is_remove or last.timestamp == MISS or found.may_be_held():
+            if last.is_remove or last.timestamp == MISS or found.may_be_held(was_added=was_added):
                 return True
     return False
 

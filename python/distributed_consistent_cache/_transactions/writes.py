@@ -170,8 +170,9 @@ def _note_remove(
 
     # Looking takes round trips for each key, so a batch needs more evidence.
     if found is not None and found.is_possible and (is_alone or found.last.may_be_added):
+        was_added = found.last.may_be_added and found.is_overflowed()
         for transaction in open_for(cache):
-            transaction.changes_of(cache).possible_locks.add(key)
+            transaction.changes_of(cache).possible_locks[key] = was_added
 
 
 async def remove_one(driver: Driver, native: Native, key: str, timestamp: Any = None, **options: Any) -> bool:

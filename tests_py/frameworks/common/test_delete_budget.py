@@ -163,6 +163,17 @@ def test_commit_spares_only_a_holder_that_comes_just_before_its_delete(start, is
         assert other.get_value("lock") == expected
 
 
+def test_commit_deletes_a_row_that_was_added_after_a_miss_beyond_the_budget(start):
+    server = start()
+    with open_cache(server.url) as own, open_cache(server.url, near=None, guard_sets=True) as other:
+        # The deleted value comes from a set.
+        commit = release_in_a_transaction(server, own, other, is_extended=True)
+        assert other.get_value("lock") is None
+        assert other.add("lock", "from the old row")
+        commit()
+        assert other.get_value("lock") is None
+
+
 def test_result_from_a_snapshot_loses_to_a_fleets_delete_beyond_the_budget(start):
     members = [start(), start()]
     engine = sqlalchemy.create_engine("sqlite://")
