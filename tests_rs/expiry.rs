@@ -83,7 +83,7 @@ pub(super) fn update(node: &mut Node, from: &Node, write: Write<'_>, written: &W
         item: Item::of_write(&write, dot),
         stable_upto: 0,
         last_use: None,
-        epoch: 0,
+        view_number: 0,
     };
     node.handle(&update).expect("answered");
 }
@@ -99,14 +99,14 @@ pub(super) fn delta(answerer: &mut Node, asker: &mut Node) -> Box<Delta> {
     };
     let ticket = begun.pull_id;
     let vector = Cow::Owned(begun.vector);
-    let epoch = begun.epoch;
+    let view_number = begun.view_number;
     let from = asker.peer();
     let pull = Request::Pull {
         from,
         partition: 0,
         pull_id: ticket,
         vector,
-        epoch,
+        view_number,
         after: None,
         chunk_bytes: 1 << 20,
     };

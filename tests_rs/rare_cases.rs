@@ -127,7 +127,7 @@ fn restarted_write_discards_the_acknowledgements_of_its_first_attempt() {
         stable_upto: 0,
         before: Known::Nothing,
         touches_due: false,
-        epoch: 0,
+        view_number: 0,
     };
     let seen = || {
         Ok(Reply::Seen {
@@ -151,7 +151,7 @@ fn restarted_write_discards_the_acknowledgements_of_its_first_attempt() {
         Ok(Reply::Written(WriteReply::Same {
             dot,
             stable_upto: 0,
-            epoch: 0,
+            view_number: 0,
         })),
     )
     .expect("no error");
@@ -278,7 +278,7 @@ fn serving_former_owner_coordinates_while_no_owner_is_synced() {
             &mut nodes[at],
             &Request::SetMembership {
                 incarnations: view.incarnations(),
-                epoch: view.epoch(),
+                view_number: view.epoch(),
             },
         );
         ask(
@@ -355,7 +355,7 @@ fn lost_markers_stay_recorded_when_a_node_sheds_metadata() {
             item,
             stable_upto: 0,
             last_use: None,
-            epoch: 0,
+            view_number: 0,
         };
         node.handle(&update).expect("answered");
     }
@@ -365,7 +365,7 @@ fn lost_markers_stay_recorded_when_a_node_sheds_metadata() {
         partition: 0,
         pull_id: 1,
         vector,
-        epoch: 0,
+        view_number: 0,
         after: None,
         chunk_bytes: 1 << 20,
     };

@@ -154,7 +154,7 @@ fn chunked_pull_returns_both_colliding_keys_and_terminates() {
             partition: 0,
             pull_id: 1,
             vector,
-            epoch: 0,
+            view_number: 0,
             after,
             chunk_bytes: 0,
         };

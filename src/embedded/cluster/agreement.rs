@@ -109,7 +109,7 @@ impl<R: Runtime> Cluster<R> {
         visit: Visit<'_>,
     ) -> Option<Timestamp> {
         let partition = key.hash().partition(self.routes.partitions());
-        let epoch = self.routes.epoch();
+        let sequence = self.routes.epoch();
         if quorum.unwrap_or(self.config.reads()) != Quorum::One || self.is_closed() {
             return None;
         }
@@ -124,7 +124,7 @@ impl<R: Runtime> Cluster<R> {
                 return None;
             };
 
-            let is_valid = self.agreement.holds(partition) && self.routes.is_current(epoch);
+            let is_valid = self.agreement.holds(partition) && self.routes.is_current(sequence);
             if !is_valid || self.is_expired(version.lifetime) {
                 return None;
             }

@@ -49,10 +49,10 @@ pub struct AntiEntropy {
     shared: Vec<PartitionId>,
     comparison: Comparison,
     stage: Stage,
-    /// The initiator's membership epoch at its digest.
-    initiator_epoch: u64,
-    /// The partner's membership epoch at the comparison.
-    partner_epoch: u64,
+    /// The initiator's view number at its digest.
+    initiator_view: u64,
+    /// The partner's view number at the comparison.
+    partner_view: u64,
     /// Whether the exchange ends with an audit.
     includes_audit: bool,
     chunk_bytes: usize,
@@ -110,7 +110,7 @@ struct Pull {
 struct ResponderState {
     vector: VersionVector,
     stable: VersionVector,
-    epoch: u64,
+    view_number: u64,
     synced: bool,
 }
 
@@ -125,8 +125,8 @@ impl AntiEntropy {
             shared: shared.to_vec(),
             comparison: Comparison::default(),
             stage: Stage::Digest,
-            initiator_epoch: 0,
-            partner_epoch: 0,
+            initiator_view: 0,
+            partner_view: 0,
             includes_audit: false,
             chunk_bytes: CHUNK_BYTES,
             pull: None,
@@ -198,13 +198,13 @@ impl AntiEntropy {
                 from: self.initiator,
                 partitions: Cow::Borrowed(&self.comparison.partitions),
                 fingerprint: self.comparison.fingerprint(),
-                epoch: self.initiator_epoch,
+                view_number: self.initiator_view,
             },
             Stage::InSync => Request::InSync {
                 with: self.partner,
                 partitions: Cow::Borrowed(&self.comparison.matching),
                 fingerprints: self.comparison.fingerprints(&self.comparison.matching),
-                epoch: self.partner_epoch,
+                view_number: self.partner_view,
             },
 
             Stage::BeginPull(partition) => Request::BeginPull { partition: *partition },
@@ -215,7 +215,7 @@ impl AntiEntropy {
                     partition: pull.id,
                     pull_id: pull.pull_start.pull_id,
                     vector: Cow::Borrowed(&pull.pull_start.vector),
-                    epoch: pull.pull_start.epoch,
+                    view_number: pull.pull_start.view_number,
                     after: pull.after,
                     chunk_bytes: self.chunk_bytes,
                 }
@@ -260,13 +260,19 @@ impl AntiEntropy {
     pub fn reply(&mut self, reply: Result<Reply, SendError>) {
         let stage = std::mem::replace(&mut self.stage, Stage::Done);
         self.stage = match (stage, reply) {
-            (Stage::Digest, Ok(Reply::Digests { vectors, epoch })) => {
-                self.initiator_epoch = epoch;
+            (Stage::Digest, Ok(Reply::Digests { vectors, view_number })) => {
+                self.initiator_view = view_number;
                 self.comparison = Comparison::new(&self.shared, vectors);
                 Stage::Compare
             }
-            (Stage::Compare, Ok(Reply::Compared { fingerprints, epoch })) => {
-                self.partner_epoch = epoch;
+            (
+                Stage::Compare,
+                Ok(Reply::Compared {
+                    fingerprints,
+                    view_number,
+                }),
+            ) => {
+                self.partner_view = view_number;
                 self.on_compared(fingerprints)
             }
             (Stage::InSync, Ok(_)) => self.next_pull(),
@@ -354,13 +360,13 @@ impl AntiEntropy {
         let state = ResponderState {
             vector: std::mem::take(&mut delta.vector),
             stable: std::mem::take(&mut delta.stable),
-            epoch: delta.epoch,
+            view_number: delta.view_number,
             synced: delta.synced,
         };
         let first = pull.first_chunk_state.get_or_insert(state).clone();
         delta.vector = first.vector;
         delta.stable = first.stable;
-        delta.epoch = first.epoch;
+        delta.view_number = first.view_number;
         delta.synced = first.synced;
         Stage::Apply(delta)
     }

@@ -54,7 +54,7 @@ impl<R: Runtime> Cluster<R> {
         }
 
         self.update_time_if_no_ticker();
-        let epoch = self.routes().epoch();
+        let sequence = self.routes().epoch();
         let quorum = quorum.unwrap_or(self.config().reads());
         let mut answers = vec![ReadResult::Miss; keys.len()];
 
@@ -95,7 +95,7 @@ impl<R: Runtime> Cluster<R> {
 
         for Unresolved { index, first } in unresolved {
             let key = keys[index];
-            let get = Get::new(key.hash().partition(self.routes().partitions()), quorum, epoch);
+            let get = Get::new(key.hash().partition(self.routes().partitions()), quorum, sequence);
             answers[index] = self.finish_read(get, first, key, Usage::Counted, wait, &mut |read, value| {
                 visit(index, read, value)
             });

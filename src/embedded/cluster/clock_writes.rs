@@ -101,9 +101,9 @@ impl<R: Runtime> Cluster<R> {
         let mut restarts = 0;
         let mut membership_guard = None;
         loop {
-            let epoch = self.routes.epoch();
+            let sequence = self.routes.epoch();
             let newest = self.query_newest(key);
-            if self.routes.is_current(epoch) || self.is_closed() {
+            if self.routes.is_current(sequence) || self.is_closed() {
                 return newest;
             }
             // The membership changed, so the wrong nodes may have been queried.

@@ -69,8 +69,8 @@ impl ReadResult {
 pub struct Get {
     partition: PartitionId,
     quorum: Quorum,
-    /// The epoch of the view in which it started.
-    epoch: u64,
+    /// The sequence number of the routes in which it started.
+    sequence: u64,
     /// The index of the next owner to query.
     next_owner: usize,
     /// How many former owners were queried.
@@ -89,13 +89,13 @@ pub struct Get {
 }
 
 impl Get {
-    /// Starts a read of a partition in this epoch. `quorum` says how many owners must reply.
+    /// Starts a read of a partition at this sequence number. `quorum` says how many owners must reply.
     #[inline]
-    pub const fn new(partition: PartitionId, quorum: Quorum, epoch: u64) -> Self {
+    pub const fn new(partition: PartitionId, quorum: Quorum, sequence: u64) -> Self {
         Self {
             partition,
             quorum,
-            epoch,
+            sequence,
             next_owner: 0,
             former_owners_queried: 0,
             is_second_pass: false,
@@ -154,7 +154,7 @@ impl Get {
     /// this restarts the read and returns `None`.
     #[inline]
     pub fn answer(&mut self, routes: &Routes) -> Option<ReadResult> {
-        if self.has_enough(routes) || routes.is_current(self.epoch) {
+        if self.has_enough(routes) || routes.is_current(self.sequence) {
             return Some(self.outcome(routes));
         }
         *self = Self::new(self.partition, self.quorum, routes.epoch());

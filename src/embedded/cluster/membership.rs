@@ -352,7 +352,7 @@ impl<R: Runtime> Cluster<R> {
     pub(super) fn announce_view(&self, before: Option<&View>, next: &View) {
         let membership = Request::SetMembership {
             incarnations: next.incarnations(),
-            epoch: next.epoch(),
+            view_number: next.epoch(),
         };
         for node in next.live().iter() {
             // A node that has just failed receives this when it recovers.

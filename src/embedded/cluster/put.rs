@@ -42,8 +42,8 @@ pub enum Step<'a> {
 pub struct Put<'a> {
     write: Write<'a>,
     quorum: Quorum,
-    /// The epoch of the view that it runs in.
-    epoch: u64,
+    /// The sequence number of the routes that it runs in.
+    sequence: u64,
     partition: PartitionId,
     stage: Stage,
     /// The node the caller is connected to, when it is connected to one.
@@ -63,8 +63,8 @@ pub struct Put<'a> {
     last_use: Option<UseTime>,
     /// The coordinator, if it asked for its touches to be sent.
     pub(super) touches_due: Option<NodeId>,
-    /// The coordinator's membership epoch.
-    coordinator_epoch: u64,
+    /// The coordinator's view number.
+    coordinator_view: u64,
     seen_by: NodeSet,
     newer: Option<Box<Items>>,
     before: Known,
@@ -103,7 +103,7 @@ impl<'a> Put<'a> {
         Self {
             write,
             quorum,
-            epoch: routes.epoch(),
+            sequence: routes.epoch(),
             partition,
             stage: Stage::Accept { force: false },
             via: None,
@@ -119,7 +119,7 @@ impl<'a> Put<'a> {
             stable_upto: 0,
             last_use: None,
             touches_due: None,
-            coordinator_epoch: 0,
+            coordinator_view: 0,
             seen_by: NodeSet::new(),
             newer: None,
             before: Known::Nothing,
@@ -142,7 +142,7 @@ impl<'a> Put<'a> {
 
         let mut put = Self::new(Write::new(item.key, item.version, Some(value)), Quorum::All, routes).into_copy();
         put.last_use = Some(last_use);
-        put.coordinator_epoch = reissued.epoch;
+        put.coordinator_view = reissued.view_number;
         put.start_replication(holder, item.dot, reissued.stable_upto);
         Some(put)
     }
@@ -166,7 +166,7 @@ impl<'a> Put<'a> {
             self.write.only = self.write.only.for_retry();
         }
 
-        self.epoch = routes.epoch();
+        self.sequence = routes.epoch();
         self.stage = Stage::Accept { force: false };
         self.next = 0;
         self.former_owners_updated = 0;
@@ -219,7 +219,7 @@ impl<'a> Put<'a> {
     /// Whether it must restart: an owner that it relied on is gone, or the owners changed while it was being accepted.
     #[inline]
     pub fn is_outdated(&self, routes: &Routes) -> bool {
-        self.stage == Stage::MustRestart || (self.outcome.newest && !routes.is_current(self.epoch))
+        self.stage == Stage::MustRestart || (self.outcome.newest && !routes.is_current(self.sequence))
     }
 
     /// Whether a coordinator may have accepted this attempt.
@@ -334,7 +334,7 @@ impl<'a> Put<'a> {
         loop {
             let owner = routes
                 .owner(self.partition, self.next)
-                .filter(|_| routes.is_current(self.epoch))?;
+                .filter(|_| routes.is_current(self.sequence))?;
             self.next += 1;
             if !routes.is_cut(self.coordinator.node, owner.node) {
                 return Some(owner);
@@ -393,9 +393,9 @@ impl<'a> Put<'a> {
                 stable_upto,
                 before,
                 touches_due,
-                epoch,
+                view_number,
             } => {
-                self.coordinator_epoch = epoch;
+                self.coordinator_view = view_number;
                 self.record_previous(before);
                 self.touches_due = touches_due.then_some(from.node);
                 self.start_replication(from, dot, stable_upto);
@@ -404,9 +404,9 @@ impl<'a> Put<'a> {
             WriteReply::Same {
                 dot,
                 stable_upto,
-                epoch,
+                view_number,
             } => {
-                self.coordinator_epoch = epoch;
+                self.coordinator_view = view_number;
                 self.start_replication(from, dot, stable_upto);
             }
             WriteReply::Superseded => {
@@ -488,7 +488,7 @@ impl<'a> Put<'a> {
             item: Item::of_write(&self.write, self.dot),
             stable_upto: self.stable_upto,
             last_use: self.last_use,
-            epoch: self.coordinator_epoch,
+            view_number: self.coordinator_view,
         }
     }
 

@@ -80,7 +80,7 @@ impl<R: Runtime> Cluster<R> {
         }
 
         self.update_time_if_no_ticker();
-        let epoch = self.routes.epoch();
+        let sequence = self.routes.epoch();
         let quorum = quorum.unwrap_or(self.config.reads());
         let partition = key.hash().partition(self.routes.partitions());
 
@@ -104,7 +104,7 @@ impl<R: Runtime> Cluster<R> {
 
         // The visitor is moved, so that only this path needs it in memory.
         let visit = &mut move |read, borrowed: BorrowedValue<'_>| visit(read, borrowed);
-        self.finish_read(Get::new(partition, quorum, epoch), first, key, usage, wait, visit)
+        self.finish_read(Get::new(partition, quorum, sequence), first, key, usage, wait, visit)
     }
 
     /// Completes the count of a hit on the first owner. A node counts every use as a hit.

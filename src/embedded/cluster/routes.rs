@@ -2,9 +2,9 @@
 //! call loads only the atomic words that it needs, at one or two nanoseconds each, without reference counting.
 //! ```text
 //!   partition 17:  [ node 2, incarnation 5 ] [ node 0, incarnation 1 ] ..        one atomic word each
-//!   epoch: odd while the words are being written
+//!   sequence number: odd while the words are being written
 //! ```
-//! Invariant: as with a seqlock, a call that starts and ends in one epoch saw one view. Any other call restarts, or has
+//! Invariant: as with a seqlock, a call that starts and ends at one number saw one view. Any other call restarts, or has
 //! a result that is valid by itself, because a node replies only for the addressed incarnation.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -23,7 +23,7 @@ const NODE_BITS: u32 = 8;
 
 /// The view in atomic words.
 pub struct Routes {
-    epoch: AtomicU64,
+    sequence: AtomicU64,
     replicas: u8,
     partitions: u16,
     owners: Box<[AtomicU64]>,
@@ -49,7 +49,7 @@ impl Routes {
         let nodes = usize::from(NODES_MAX);
 
         let routes = Self {
-            epoch: AtomicU64::new(0),
+            sequence: AtomicU64::new(0),
             replicas: view.replicas(),
             partitions: view.partitions(),
             owners: words(partitions * usize::from(view.replicas()), NO_OWNER),
@@ -69,7 +69,7 @@ impl Routes {
 
     /// Overwrites the table with another view. The caller must serialize these calls.
     pub fn publish(&self, view: &View) {
-        self.epoch.fetch_add(1, Ordering::SeqCst);
+        self.sequence.fetch_add(1, Ordering::SeqCst);
 
         for id in 0..self.partitions {
             let owners = view.owners(id);
@@ -112,19 +112,19 @@ impl Routes {
             word.store((0..64).map(bit).sum(), Ordering::SeqCst);
         }
 
-        self.epoch.fetch_add(1, Ordering::SeqCst);
+        self.sequence.fetch_add(1, Ordering::SeqCst);
     }
 
     /// The table's sequence number. Odd during an update: a call that started then must restart.
     #[inline]
     pub fn epoch(&self) -> u64 {
-        self.epoch.load(Ordering::Acquire)
+        self.sequence.load(Ordering::Acquire)
     }
 
-    /// Whether a call that started at this epoch saw a single view, which is still current.
+    /// Whether a call that started at this sequence number saw a single view, which is still current.
     #[inline]
-    pub fn is_current(&self, epoch: u64) -> bool {
-        epoch.is_multiple_of(2) && self.epoch() == epoch
+    pub fn is_current(&self, sequence: u64) -> bool {
+        sequence.is_multiple_of(2) && self.epoch() == sequence
     }
 
     /// The replication factor.

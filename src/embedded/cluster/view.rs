@@ -64,7 +64,7 @@ type Partners = Vec<(NodeId, Vec<PartitionId>)>;
 /// One view of the cluster.
 #[derive(Clone)]
 pub struct View {
-    epoch: u64,
+    view_number: u64,
     replicas: u8,
     partitions: u16,
     ring: Arc<Ring>,
@@ -115,7 +115,7 @@ impl View {
             node_bytes: bytes_max,
         };
         let mut view = Self {
-            epoch: 0,
+            view_number: 0,
             slicing,
             replicas: config.replicas(),
             partitions,
@@ -142,7 +142,7 @@ impl View {
     /// crashed or was removed.
     pub fn with_members(&self, change: impl FnOnce(&mut Vec<Option<Member>>)) -> Self {
         let mut view = self.clone();
-        view.epoch += 1;
+        view.view_number += 1;
         view.partners = OnceLock::new();
 
         change(&mut view.members);
@@ -182,7 +182,7 @@ impl View {
     /// The view after the `released` holders dropped their partitions, and all owners synced the `pulled` ones.
     pub(crate) fn handed_over(&self, released: &[(NodeId, PartitionId)], pulled: &[PartitionId]) -> Self {
         let mut view = self.clone();
-        view.epoch += 1;
+        view.view_number += 1;
         view.partners = OnceLock::new();
 
         for &(node, partition) in released {
@@ -198,7 +198,7 @@ impl View {
     /// The view after applying `change` to the network partitions.
     pub fn with_cuts(&self, change: impl FnOnce(&mut [NodeSet])) -> Self {
         let mut view = self.clone();
-        view.epoch += 1;
+        view.view_number += 1;
         change(&mut view.cuts);
         view
     }
@@ -248,9 +248,9 @@ impl View {
             .unwrap_or(0);
     }
 
-    /// The membership epoch, which each change increments.
+    /// The view number, which each change increments.
     pub const fn epoch(&self) -> u64 {
-        self.epoch
+        self.view_number
     }
 
     /// The replication factor.

@@ -82,11 +82,11 @@ impl Partition {
         }
     }
 
-    /// Marks the partition as unsynced: the node may have missed writes until this membership epoch. Earlier reports
+    /// Marks the partition as unsynced: the node may have missed writes until this view. Earlier reports
     /// from peers do not cover those writes.
-    pub(super) fn mark_unsynced(&mut self, epoch: u64) {
+    pub(super) fn mark_unsynced(&mut self, view_number: u64) {
         self.set_synced(false);
-        self.since_epoch = epoch;
+        self.since_view = view_number;
         if let Some(convergence) = &mut self.convergence {
             convergence.unsynced = NodeSet::new();
             convergence.pull = None;

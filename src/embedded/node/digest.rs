@@ -26,11 +26,11 @@ impl Node {
             && self.incarnations.get(usize::from(from.node)) == Some(&from.incarnation)
     }
 
-    /// Records that a peer has seen this version vector of a partition. Ignored unless both have the same membership
-    /// epoch: a peer with an older one may still accept writes of an incarnation that has ended here, and a peer with a
+    /// Records that a peer has seen this version vector of a partition. Ignored unless both have the same
+    /// view: a peer with an older one may still accept writes of an incarnation that has ended here, and a peer with a
     /// newer one may have peers that are unknown here.
     pub(super) fn record_peer_vector(&mut self, index: PartitionIndex, sender: Sender, vector: &VersionVector) {
-        if self.is_peer(index, sender.peer) && sender.epoch == self.epoch {
+        if self.is_peer(index, sender.peer) && sender.view_number == self.view_number {
             let partition = &mut self.partitions[index];
             partition.record_peer_vector(sender.peer.node, vector, |incarnation| {
                 has_ended(&self.incarnations, incarnation)
@@ -93,7 +93,7 @@ impl Node {
 
         for &id in &unchanged {
             let Some(index) = self.index_of(id) else { continue };
-            if self.is_peer(index, partner.peer) && partner.epoch >= self.partitions[index].since_epoch() {
+            if self.is_peer(index, partner.peer) && partner.view_number >= self.partitions[index].since_view() {
                 self.partitions[index].set_synced(true);
                 self.partitions[index].free_if_converged();
                 self.account(index);

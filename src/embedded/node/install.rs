@@ -96,7 +96,7 @@ impl Node {
             stable_upto,
             before,
             touches_due: self.are_touches_due(),
-            epoch: self.epoch,
+            view_number: self.view_number,
         })
     }
 
@@ -130,7 +130,7 @@ impl Node {
             return Some(WriteReply::Same {
                 dot: partition.decode_dot(self.memory.dot(slot_id)),
                 stable_upto: partition.stable_upto(self.peer.incarnation),
-                epoch: self.epoch,
+                view_number: self.view_number,
             });
         }
         None

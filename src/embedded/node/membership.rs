@@ -8,8 +8,8 @@
 
 use super::partition::{Partition, PartitionIndex};
 use super::{NOT_HELD, Node};
-use crate::protocol::Peer;
 use crate::protocol::version_vector::{Incarnation, VersionVector};
+use crate::protocol::{Peer, Reply};
 use dcc_core::model::ids::PartitionId;
 
 /// The last dot counters of the partitions that an incarnation has released.
@@ -40,7 +40,7 @@ impl Node {
         let index = self.index_of(id).unwrap_or_else(|| {
             let index = self.partitions.len();
             self.partitions.reserve_exact(1);
-            self.partitions.push(Partition::new(id, !maybe_stale, self.epoch));
+            self.partitions.push(Partition::new(id, !maybe_stale, self.view_number));
             self.partition_indexes[usize::from(id)] = index as u16;
             self.holder_count += 1;
             index
@@ -55,7 +55,7 @@ impl Node {
         let incarnations = &self.incarnations;
         let partition = &mut self.partitions[index];
         if maybe_stale {
-            partition.mark_unsynced(self.epoch);
+            partition.mark_unsynced(self.view_number);
         }
         partition.set_serves(serves);
 
@@ -82,12 +82,13 @@ impl Node {
     }
 
     /// Applies a membership change.
-    pub(super) fn set_membership(&mut self, incarnations: &[Peer], epoch: u64) {
-        self.epoch = epoch;
+    pub(super) fn set_membership(&mut self, incarnations: &[Peer], view_number: u64) -> Reply {
+        self.view_number = view_number;
         for &peer in incarnations {
             self.record_incarnation(peer);
         }
         self.enforce_capacity();
+        Reply::Done
     }
 
     /// Records a node's current incarnation, and discards the state kept about its earlier one.

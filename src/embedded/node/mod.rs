@@ -85,8 +85,8 @@ pub struct Node {
     released_counters: ReleasedCounters,
     /// The current incarnation of each known node, by node id.
     incarnations: Vec<Incarnation>,
-    /// The membership epoch: the sequence number of the last membership change that this node received.
-    epoch: u64,
+    /// The view number of the last membership change that this node received.
+    view_number: u64,
     /// The sequence number of the latest audit trigger.
     last_audit_trigger: u64,
     /// The id of the latest pull.
@@ -127,7 +127,7 @@ impl Node {
             partitions: Vec::new(),
             released_counters: ReleasedCounters::default(),
             incarnations: Vec::new(),
-            epoch: 0,
+            view_number: 0,
             last_audit_trigger: 0,
             last_pull_id: 0,
             holder_count: 0,

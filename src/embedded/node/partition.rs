@@ -49,8 +49,8 @@ pub(super) struct Partition {
     pub(super) maybe_stale: bool,
     /// A pull is partly applied, so the version vector may not cover all stored items.
     pub(super) is_partial: bool,
-    /// The membership epoch in which the node came to hold the partition or to own it again.
-    pub(super) since_epoch: u64,
+    /// The view in which the node came to hold the partition or to own it again.
+    pub(super) since_view: u64,
     /// Every other node that holds this partition.
     pub(super) peers: NodeSet,
     /// State that exists only until the replicas converge.
@@ -116,7 +116,7 @@ pub(super) struct Pull {
 const _: () = assert!(size_of::<Partition>() == 184);
 
 impl Partition {
-    pub(super) fn new(id: PartitionId, synced: bool, since_epoch: u64) -> Self {
+    pub(super) fn new(id: PartitionId, synced: bool, since_view: u64) -> Self {
         Self {
             id,
             table: Table::new(),
@@ -128,7 +128,7 @@ impl Partition {
             is_fallback: false,
             maybe_stale: false,
             is_partial: false,
-            since_epoch,
+            since_view,
             peers: NodeSet::new(),
             convergence: None,
             incarnations: Vec::new(),
@@ -208,10 +208,10 @@ impl Partition {
         self.peers.is_empty() || (self.synced && self.stable.contains(dot))
     }
 
-    /// The membership epoch in which this node came to hold the partition.
+    /// The view in which this node came to hold the partition.
     #[inline]
-    pub(super) const fn since_epoch(&self) -> u64 {
-        self.since_epoch
+    pub(super) const fn since_view(&self) -> u64 {
+        self.since_view
     }
 
     /// See [`Self::maybe_stale`].

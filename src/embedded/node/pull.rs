@@ -42,7 +42,7 @@ impl Node {
             vector: VersionVector::new(),
             stable: VersionVector::new(),
             synced: false,
-            epoch: self.epoch,
+            view_number: self.view_number,
             lost: None,
         };
 
@@ -114,7 +114,7 @@ impl Node {
         Some(PullStart {
             pull_id: self.last_pull_id,
             vector: self.partitions[index].vector.clone(),
-            epoch: self.epoch,
+            view_number: self.view_number,
         })
     }
 
@@ -206,7 +206,7 @@ impl Node {
         }
 
         self.partitions[index].finish_pull(delta.from.node, &delta.vector, delta.synced);
-        self.record_peer_vector(index, Sender::new(delta.from, delta.epoch), &delta.vector);
+        self.record_peer_vector(index, Sender::new(delta.from, delta.view_number), &delta.vector);
     }
 
     /// Drops the live entries that the responder does not confirm. The responder lost markers that this node has not

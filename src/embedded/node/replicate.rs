@@ -28,17 +28,17 @@ use dcc_core::model::node_set::NodeSet;
 /// for 4 ms between a write and its commit notice lets others commit a hundred writes in its partition.
 const GAPS_MAX: usize = 512;
 
-/// The sender of a message, and its membership epoch.
+/// The sender of a message, and its view number.
 #[derive(Clone, Copy)]
 pub(super) struct Sender {
     pub(super) peer: Peer,
-    pub(super) epoch: u64,
+    pub(super) view_number: u64,
 }
 
 impl Sender {
     #[inline]
-    pub(super) const fn new(peer: Peer, epoch: u64) -> Self {
-        Self { peer, epoch }
+    pub(super) const fn new(peer: Peer, view_number: u64) -> Self {
+        Self { peer, view_number }
     }
 }
 
@@ -51,7 +51,10 @@ impl Node {
         stable_upto: u64,
         last_use: Option<UseTime>,
     ) -> Reply {
-        let Sender { peer: from, epoch } = sender;
+        let Sender {
+            peer: from,
+            view_number,
+        } = sender;
         let Some(index) = self.index_of(self.partition_of(item.key)) else {
             return Reply::Unknown;
         };
@@ -63,7 +66,7 @@ impl Node {
 
         // The update may date from an earlier period in which this node held the partition. By now every replica may
         // have dropped the versions that superseded it.
-        if epoch < self.partitions[index].since_epoch() {
+        if view_number < self.partitions[index].since_view() {
             return Reply::Unknown;
         }
 

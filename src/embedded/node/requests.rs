@@ -27,8 +27,8 @@ impl Node {
                 item,
                 stable_upto,
                 last_use,
-                epoch,
-            } => self.update(Sender::new(*from, *epoch), *item, *stable_upto, *last_use),
+                view_number,
+            } => self.update(Sender::new(*from, *view_number), *item, *stable_upto, *last_use),
             Request::CommitNotice {
                 partition,
                 dot,
@@ -57,10 +57,10 @@ impl Node {
                 self.reclaim_batch();
                 Reply::Done
             }
-            Request::SetMembership { incarnations, epoch } => {
-                self.set_membership(incarnations, *epoch);
-                Reply::Done
-            }
+            Request::SetMembership {
+                incarnations,
+                view_number,
+            } => self.set_membership(incarnations, *view_number),
             Request::Hold {
                 partition,
                 peers,
@@ -97,24 +97,24 @@ impl Node {
         Ok(match request {
             Request::Digest { partitions } => Reply::Digests {
                 vectors: self.refresh_digests(partitions),
-                epoch: self.epoch,
+                view_number: self.view_number,
             },
             Request::Compare {
                 from,
                 partitions,
                 fingerprint,
-                epoch,
+                view_number,
             } => Reply::Compared {
-                fingerprints: self.compare(Sender::new(*from, *epoch), partitions, *fingerprint),
-                epoch: self.epoch,
+                fingerprints: self.compare(Sender::new(*from, *view_number), partitions, *fingerprint),
+                view_number: self.view_number,
             },
             Request::InSync {
                 with,
                 partitions,
                 fingerprints,
-                epoch,
+                view_number,
             } => {
-                self.in_sync(Sender::new(*with, *epoch), partitions, fingerprints);
+                self.in_sync(Sender::new(*with, *view_number), partitions, fingerprints);
                 Reply::Done
             }
 
@@ -124,11 +124,17 @@ impl Node {
                 partition,
                 pull_id,
                 vector,
-                epoch,
+                view_number,
                 after,
                 chunk_bytes,
             } => {
-                let mut delta = self.delta(Sender::new(*from, *epoch), *partition, vector, *after, *chunk_bytes)?;
+                let mut delta = self.delta(
+                    Sender::new(*from, *view_number),
+                    *partition,
+                    vector,
+                    *after,
+                    *chunk_bytes,
+                )?;
                 delta.pull_id = *pull_id;
                 Reply::Delta(delta)
             }

@@ -218,7 +218,7 @@ impl Node {
         Some(Box::new(Reissued {
             entry,
             stable_upto,
-            epoch: self.epoch,
+            view_number: self.view_number,
         }))
     }
 

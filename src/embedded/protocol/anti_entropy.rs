@@ -28,8 +28,8 @@ pub struct PullStart {
     pub pull_id: u64,
     /// The requester's version vector.
     pub vector: VersionVector,
-    /// The requester's membership epoch.
-    pub epoch: u64,
+    /// The requester's view number.
+    pub view_number: u64,
 }
 
 /// The reply to a pull: the writes that the requester has not seen, and the responder's replication state.
@@ -51,8 +51,8 @@ pub struct Delta {
     pub stable: VersionVector,
     /// Whether the responder is synced.
     pub synced: bool,
-    /// The responder's membership epoch.
-    pub epoch: u64,
+    /// The responder's view number.
+    pub view_number: u64,
     /// Markers that the responder had to drop, if the requester has not seen them all.
     pub lost: Option<LossReport>,
 }

@@ -216,6 +216,6 @@ pub struct Reissued {
     pub entry: Items,
     /// Every dot of the node's incarnation up to this one is stable.
     pub stable_upto: u64,
-    /// The node's membership epoch.
-    pub epoch: u64,
+    /// The node's view number.
+    pub view_number: u64,
 }

@@ -81,8 +81,8 @@ pub enum Request<'a> {
         stable_upto: u64,
         /// The last use of a reissued entry. `None` for a client write.
         last_use: Option<UseTime>,
-        /// The coordinator's membership epoch when it accepted the write, or last found that it still had it.
-        epoch: u64,
+        /// The coordinator's view number when it accepted the write, or last found that it still had it.
+        view_number: u64,
     },
     /// Tells a coordinator that every replica has seen one of its dots.
     CommitNotice {
@@ -101,8 +101,8 @@ pub enum Request<'a> {
         partitions: Cow<'a, [PartitionId]>,
         /// The combined fingerprint of the requester's version vectors.
         fingerprint: u128,
-        /// The requester's membership epoch when it took the fingerprint.
-        epoch: u64,
+        /// The requester's view number when it took the fingerprint.
+        view_number: u64,
     },
     /// Asks for the fingerprints of these partitions. A node sends this to itself to start a gossip round.
     Digest {
@@ -135,8 +135,8 @@ pub enum Request<'a> {
         partitions: Cow<'a, [PartitionId]>,
         /// The fingerprints that both had.
         fingerprints: Vec<u64>,
-        /// The partner's membership epoch at the comparison.
-        epoch: u64,
+        /// The partner's view number at the comparison.
+        view_number: u64,
     },
     /// Starts a pull. Replies to earlier pulls are ignored from now on.
     BeginPull {
@@ -200,8 +200,8 @@ pub enum Request<'a> {
         pull_id: u64,
         /// The requester's version vector.
         vector: Cow<'a, VersionVector>,
-        /// The requester's membership epoch at the start of the pull.
-        epoch: u64,
+        /// The requester's view number at the start of the pull.
+        view_number: u64,
         /// The cursor: the last key hash of the previous chunk. Keys with the same hash are never split across chunks.
         after: Option<u64>,
         /// End the chunk when it is longer than this many bytes.
@@ -218,8 +218,8 @@ pub enum Request<'a> {
     SetMembership {
         /// One incarnation for each node that ever existed.
         incarnations: &'a [Peer],
-        /// The membership epoch: the sequence number of this membership change.
-        epoch: u64,
+        /// The view number of this membership change.
+        view_number: u64,
     },
     /// Assigns a partition to the node, together with these peers.
     Hold {
@@ -270,15 +270,15 @@ pub enum Reply {
         /// `None` when the version vectors are equal and the node is synced in all of them. Otherwise each partition's
         /// fingerprint, and whether it is synced.
         fingerprints: Option<Vec<VectorDigest>>,
-        /// The node's membership epoch.
-        epoch: u64,
+        /// The node's view number.
+        view_number: u64,
     },
     /// To [`Request::Digest`].
     Digests {
         /// For each partition a fingerprint of the vector, and whether the node is synced in it.
         vectors: Vec<VectorDigest>,
-        /// The node's membership epoch.
-        epoch: u64,
+        /// The node's view number.
+        view_number: u64,
     },
     /// To [`Request::TakeTouches`].
     Touches {
@@ -333,8 +333,8 @@ pub enum WriteReply {
         before: Known,
         /// The writer should send a batch of this node's touches.
         touches_due: bool,
-        /// This node's membership epoch, passed on with the updates.
-        epoch: u64,
+        /// This node's view number, passed on with the updates.
+        view_number: u64,
     },
     /// An identical write is already stored, under this dot.
     Same {
@@ -342,8 +342,8 @@ pub enum WriteReply {
         dot: Dot,
         /// Every dot of this incarnation up to this one is stable.
         stable_upto: u64,
-        /// This node's membership epoch.
-        epoch: u64,
+        /// This node's view number.
+        view_number: u64,
     },
     /// A newer version is known; nothing changed.
     Superseded,

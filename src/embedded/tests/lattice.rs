@@ -158,7 +158,7 @@ fn deliver(node: &mut Node, number: usize, update: &Update) {
         item,
         stable_upto: 0,
         last_use: None,
-        epoch: 0,
+        view_number: 0,
     })
     .expect("answered");
 }

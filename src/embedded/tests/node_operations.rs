@@ -79,7 +79,7 @@ struct Accepted {
     version: Version,
     dot: Dot,
     stable_upto: u64,
-    epoch: u64,
+    view_number: u64,
     seen_by: NodeSet,
 }
 
@@ -91,7 +91,7 @@ enum Saved {
         partition: PartitionId,
         pull_id: u64,
         vector: VersionVector,
-        epoch: u64,
+        view_number: u64,
         after: Option<u64>,
         chunk_bytes: usize,
     },
@@ -103,7 +103,7 @@ enum Saved {
         with: Peer,
         partitions: Vec<PartitionId>,
         fingerprints: Vec<u64>,
-        epoch: u64,
+        view_number: u64,
     },
     Audit {
         listing: Listing,
@@ -134,7 +134,7 @@ impl Saved {
                 partition,
                 pull_id,
                 vector,
-                epoch,
+                view_number,
                 after,
                 chunk_bytes,
             } => Self::Pull {
@@ -142,7 +142,7 @@ impl Saved {
                 partition: *partition,
                 pull_id: *pull_id,
                 vector: VersionVector::clone(vector),
-                epoch: *epoch,
+                view_number: *view_number,
                 after: *after,
                 chunk_bytes: *chunk_bytes,
             },
@@ -154,12 +154,12 @@ impl Saved {
                 with,
                 partitions,
                 fingerprints,
-                epoch,
+                view_number,
             } => Self::InSync {
                 with: *with,
                 partitions: partitions.to_vec(),
                 fingerprints: fingerprints.clone(),
-                epoch: *epoch,
+                view_number: *view_number,
             },
             Request::Audit { listing } => Self::Audit {
                 listing: Listing::clone(listing),
@@ -184,7 +184,7 @@ impl Saved {
                 partition,
                 pull_id,
                 vector,
-                epoch,
+                view_number,
                 after,
                 chunk_bytes,
             } => Request::Pull {
@@ -192,7 +192,7 @@ impl Saved {
                 partition: *partition,
                 pull_id: *pull_id,
                 vector: Borrowed(vector),
-                epoch: *epoch,
+                view_number: *view_number,
                 after: *after,
                 chunk_bytes: *chunk_bytes,
             },
@@ -204,12 +204,12 @@ impl Saved {
                 with,
                 partitions,
                 fingerprints,
-                epoch,
+                view_number,
             } => Request::InSync {
                 with: *with,
                 partitions: Borrowed(partitions),
                 fingerprints: fingerprints.clone(),
-                epoch: *epoch,
+                view_number: *view_number,
             },
             Self::Audit { listing } => Request::Audit {
                 listing: Borrowed(listing),
@@ -263,7 +263,7 @@ struct Scenario<'a> {
     partitions: u16,
     /// Counts of started incarnations, and of membership changes.
     incarnations: u64,
-    epoch: u64,
+    view_number: u64,
     /// The current time. A node's own time lags until `pass_time` picks that node.
     now_ms: u64,
     /// The current incarnations of the silent nodes.
@@ -292,7 +292,7 @@ impl<'a> Scenario<'a> {
                 .collect(),
             partitions,
             incarnations: u64::from(SILENT_FROM + SILENT),
-            epoch: 0,
+            view_number: 0,
             now_ms: 1,
             silent: (SILENT_FROM..SILENT_FROM + SILENT).map(peer_of).collect(),
             accepted: VecDeque::new(),
@@ -415,7 +415,7 @@ impl<'a> Scenario<'a> {
             Some(Ok(Reply::Written(WriteReply::Accepted {
                 dot,
                 stable_upto,
-                epoch,
+                view_number,
                 ..
             }))) => {
                 assert_eq!(
@@ -438,7 +438,7 @@ impl<'a> Scenario<'a> {
                     version,
                     dot,
                     stable_upto,
-                    epoch,
+                    view_number,
                     seen_by,
                 };
                 push_bounded(&mut self.accepted, accepted);
@@ -472,7 +472,7 @@ impl<'a> Scenario<'a> {
                 version,
                 dot,
                 stable_upto,
-                epoch,
+                view_number,
                 ..
             } = accepted;
             let key = Key::new(&accepted.key).expect("valid");
@@ -493,7 +493,7 @@ impl<'a> Scenario<'a> {
                     item,
                     stable_upto,
                     last_use: None,
-                    epoch,
+                    view_number,
                 },
             );
             let mut accepted = accepted;
@@ -714,7 +714,7 @@ impl<'a> Scenario<'a> {
     fn announce_membership(&mut self) {
         let index = self.draw_node();
         let flags = self.bytes.byte();
-        self.epoch += 1;
+        self.view_number += 1;
         if flags & 4 != 0 {
             self.incarnations += 1;
             let silent = &mut self.silent[usize::from(flags % SILENT)];
@@ -729,7 +729,7 @@ impl<'a> Scenario<'a> {
                     self.nodes[node].peer(),
                     &Request::SetMembership {
                         incarnations: &incarnations,
-                        epoch: self.epoch,
+                        view_number: self.view_number,
                     },
                 );
             }

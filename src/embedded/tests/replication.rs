@@ -46,13 +46,13 @@ fn write(node: &mut Node, write: Write<'_>) -> u64 {
     }
 }
 
-fn update(node: &mut Node, from: Peer, item: Item<'_>, epoch: u64) -> Reply {
+fn update(node: &mut Node, from: Peer, item: Item<'_>, view_number: u64) -> Reply {
     node.handle(&Request::Update {
         from,
         item,
         stable_upto: 0,
         last_use: None,
-        epoch,
+        view_number,
     })
     .expect("answered")
 }
@@ -77,13 +77,13 @@ fn begin_pull(node: &mut Node) -> PullStart {
 fn request_delta(responder: &mut Node, from: Peer, pull_start: &PullStart) -> Box<Delta> {
     let pull_id = pull_start.pull_id;
     let vector = Cow::Borrowed(&pull_start.vector);
-    let epoch = pull_start.epoch;
+    let view_number = pull_start.view_number;
     let pull = Request::Pull {
         from,
         partition: 0,
         pull_id,
         vector,
-        epoch,
+        view_number,
         after: None,
         chunk_bytes: 1 << 20,
     };
@@ -109,13 +109,16 @@ fn pull(requester: &mut Node, responder: &mut Node) -> bool {
     apply(requester, &delta)
 }
 
-fn set_membership(node: &mut Node, incarnations: &[Peer], epoch: u64) {
-    node.handle(&Request::SetMembership { incarnations, epoch })
-        .expect("answered");
+fn set_membership(node: &mut Node, incarnations: &[Peer], view_number: u64) {
+    node.handle(&Request::SetMembership {
+        incarnations,
+        view_number,
+    })
+    .expect("answered");
 }
 
 #[test]
-fn update_is_rejected_if_its_epoch_predates_holding_the_partition() {
+fn update_is_rejected_if_its_view_predates_holding_the_partition() {
     let first = peer_of(1, 0);
     let second = peer_of(2, 1);
     let mut node = Node::new(first, SMALL, 1);
@@ -145,13 +148,13 @@ fn replies_from_before_regaining_a_partition_do_not_make_a_node_synced() {
     // The node was not an owner for a while, so it received no updates.
     set_membership(&mut requester, &all, 2);
     hold(&mut requester, &[second, third], true);
-    assert!(!apply(&mut requester, &late), "the reply is from an earlier epoch");
+    assert!(!apply(&mut requester, &late), "the reply is from an earlier view");
     assert!(
         pull(&mut requester, &mut third_unsynced) && !is_synced(&requester),
         "the second may have newer writes"
     );
 
-    for (epoch, is_trusted) in [(1, false), (2, true)] {
+    for (view_number, is_trusted) in [(1, false), (2, true)] {
         let partitions = Cow::Owned(vec![0]);
         let fingerprints = requester.fingerprints(&[0]);
         requester
@@ -159,10 +162,10 @@ fn replies_from_before_regaining_a_partition_do_not_make_a_node_synced() {
                 with: second,
                 partitions,
                 fingerprints,
-                epoch,
+                view_number,
             })
             .expect("answered");
-        assert_eq!(is_synced(&requester), is_trusted, "compared in epoch {epoch}");
+        assert_eq!(is_synced(&requester), is_trusted, "compared in view {view_number}");
     }
 }
 
@@ -418,10 +421,10 @@ fn audit_distinguishes_values_with_different_expiry_times() {
 }
 
 #[test]
-fn peer_vector_counts_for_stability_only_in_the_same_membership_epoch() {
+fn peer_vector_counts_for_stability_only_in_the_same_view() {
     let first = peer_of(1, 0);
     let second = peer_of(2, 1);
-    for (epoch, counts) in [(4, false), (5, true), (6, false)] {
+    for (view_number, counts) in [(4, false), (5, true), (6, false)] {
         let mut node = node(first, &[second]);
         set_membership(&mut node, &[first, second], 5);
         write(&mut node, put("key", b"value", 1));
@@ -431,11 +434,11 @@ fn peer_vector_counts_for_stability_only_in_the_same_membership_epoch() {
             from: second,
             partitions,
             fingerprint,
-            epoch,
+            view_number,
         })
         .expect("answered");
         let stable_upto = write(&mut node, put("other", b"value", 1));
-        assert_eq!(stable_upto, u64::from(counts), "a peer in epoch {epoch}");
+        assert_eq!(stable_upto, u64::from(counts), "a peer in view {view_number}");
     }
 }
 
@@ -520,7 +523,7 @@ fn second_dot_of_a_write_is_sent_to_a_peer_that_has_seen_the_first() {
         &PullStart {
             pull_id: 1,
             vector,
-            epoch: 0,
+            view_number: 0,
         },
     );
     assert_eq!(delta.items.len(), 1);
@@ -569,7 +572,7 @@ fn seen(coordinator: Peer, counters: &[u64]) -> PullStart {
     PullStart {
         pull_id: 1,
         vector,
-        epoch: 0,
+        view_number: 0,
     }
 }
 
@@ -638,7 +641,7 @@ fn duplicate_update_does_not_revive_a_stable_marker() {
         item,
         stable_upto: 1,
         last_use: None,
-        epoch: 0,
+        view_number: 0,
     };
 
     node.handle(&update_of(next)).expect("answered");

@@ -72,7 +72,7 @@ fn update(node: &mut Node, from: Peer, item: Item<'_>) -> Reply {
         item,
         stable_upto: 0,
         last_use: None,
-        epoch: 0,
+        view_number: 0,
     })
     .expect("answered")
 }
@@ -95,13 +95,13 @@ fn begin_pull(node: &mut Node) -> PullStart {
 fn request_delta(responder: &mut Node, requester: Peer, pull_start: &PullStart, after: Option<u64>) -> Box<Delta> {
     let pull_id = pull_start.pull_id;
     let vector = Cow::Borrowed(&pull_start.vector);
-    let epoch = pull_start.epoch;
+    let view_number = pull_start.view_number;
     let pull = Request::Pull {
         from: requester,
         partition: 0,
         pull_id,
         vector,
-        epoch,
+        view_number,
         after,
         chunk_bytes: CHUNK_BYTES,
     };
@@ -178,7 +178,7 @@ fn delayed_update_does_not_reach_a_restarted_node() {
         item,
         stable_upto: 0,
         last_use: None,
-        epoch: 0,
+        view_number: 0,
     };
 
     assert_eq!(runtime.send(old, &late, Wait::Blocking).err(), Some(SendError::Down));
@@ -678,7 +678,7 @@ fn items_of_an_aborted_pull_are_visible_to_the_next_comparison() {
         from,
         partitions: Cow::Borrowed(&[0]),
         fingerprint,
-        epoch: 0,
+        view_number: 0,
     };
 
     let compared = middle.handle(&compare).expect("answered");
@@ -719,7 +719,7 @@ fn late_pull_reply_does_not_revive_a_value_that_was_overwritten_and_evicted() {
             item: newer,
             stable_upto: upto,
             last_use: None,
-            epoch: 0,
+            view_number: 0,
         })
         .expect("seen");
     for number in 0..6 {
@@ -797,7 +797,7 @@ fn write_is_not_stable_while_an_older_one_may_still_reach_a_peer() {
         item: Item::of_write(&other, dot),
         stable_upto,
         last_use: None,
-        epoch: 0,
+        view_number: 0,
     })
     .expect("answered");
     for number in 0..1_000 {
@@ -830,7 +830,7 @@ fn repair_evicts_only_entries_that_were_used_before_it() {
             item,
             stable_upto: counter,
             last_use: Some(last_use),
-            epoch: 0,
+            view_number: 0,
         };
         full.handle(&request).expect("answered");
 

@@ -57,7 +57,7 @@ fn dot_is_not_reused_after_a_partition_was_released() {
             item,
             stable_upto: 0,
             last_use: None,
-            epoch: 0,
+            view_number: 0,
         })
         .expect("seen");
     let (second, _) = put(&mut nodes[0], b"b");

@@ -218,7 +218,7 @@ impl<T: Transport> Fleet<T> {
         let knows_members = self.knows_members().await;
         let view = self.view();
         let mut fan_out = FanOut::default();
-        let mut guarded = NodeSet::new();
+        let mut fenced = NodeSet::new();
 
         for (index, lease) in leases.iter().enumerate() {
             let LeaseRequest {
@@ -238,7 +238,7 @@ impl<T: Transport> Fleet<T> {
                     fan_out.add(server, index, Request::Lease { kind, holder, ms });
                 }
                 fan_out.add(server, index, self.header_request(key, fences, token));
-                if fences && guarded.insert(server) {
+                if fences && fenced.insert(server) {
                     fan_out.add(server, index, Request::ReadClearRecord(0));
                 }
             }

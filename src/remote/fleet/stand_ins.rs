@@ -79,9 +79,9 @@ impl StandInReport {
         }
 
         // Doubting a key's generation key only costs computations.
-        let guards_results = key_of(key.bytes()).is_some();
+        let validates_results = key_of(key.bytes()).is_some();
         if let Some(since_ms) = answer.lost_since_ms()
-            && (guards_results || answer.has_evicted || since_ms + view.topology.tombstone_ms <= now_ms)
+            && (validates_results || answer.has_evicted || since_ms + view.topology.tombstone_ms <= now_ms)
         {
             self.forgotten_since_ms = self.forgotten_since_ms.max(Some(since_ms));
         }

@@ -208,10 +208,10 @@ impl<'w> World<'w> {
         self.gossip(node);
 
         if node == 0 {
-            let epoch_before = self.cluster.view().epoch();
+            let view_before = self.cluster.view().epoch();
             self.release_handed_over();
             self.counts.outgrown += u64::from(self.cluster.handle_metadata_overflow());
-            if self.cluster.view().epoch() != epoch_before {
+            if self.cluster.view().epoch() != view_before {
                 self.observe_all();
             }
         }

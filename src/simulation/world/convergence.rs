@@ -202,10 +202,10 @@ impl World<'_> {
         }
         self.drain()?;
 
-        let epoch = self.cluster.view().epoch();
+        let view_number = self.cluster.view().epoch();
         self.release_handed_over();
         self.counts.outgrown += u64::from(self.cluster.handle_metadata_overflow());
-        if !self.is_large || self.cluster.view().epoch() != epoch {
+        if !self.is_large || self.cluster.view().epoch() != view_number {
             self.observe_all();
         }
 

@@ -95,19 +95,19 @@ pub(super) fn into_owned_request<'w>(request: Request<'_>) -> Request<'w> {
             from,
             partitions,
             fingerprint,
-            epoch,
+            view_number,
         } => Request::Compare {
             from,
             partitions: Cow::Owned(partitions.into_owned()),
             fingerprint,
-            epoch,
+            view_number,
         },
         Request::Pull {
             from,
             partition,
             pull_id: ticket,
             vector,
-            epoch,
+            view_number,
             after,
             chunk_bytes,
         } => {
@@ -117,7 +117,7 @@ pub(super) fn into_owned_request<'w>(request: Request<'_>) -> Request<'w> {
                 partition,
                 pull_id: ticket,
                 vector,
-                epoch,
+                view_number,
                 after,
                 chunk_bytes,
             }

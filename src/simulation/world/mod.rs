@@ -40,7 +40,7 @@ pub use faults::Fault;
 pub use messages::Operation;
 
 /// The clocks' time at the start of a run.
-const EPOCH_MS: u64 = 1_000_000_000_000;
+const START_MS: u64 = 1_000_000_000_000;
 
 /// An event in the queue.
 enum Event<'w> {
@@ -177,7 +177,7 @@ impl<'w> World<'w> {
     /// A cluster on a network with these faults. Each node starts a gossip round every `gossip_us`.
     pub fn new(seed: u64, config: Config, network_faults: NetworkFaults, gossip_us: u64) -> Self {
         let nodes = config.nodes();
-        let cluster = Cluster::new(config, Embedded::in_virtual_time(EPOCH_MS));
+        let cluster = Cluster::new(config, Embedded::in_virtual_time(START_MS));
         let oracle = Oracle::new(cluster.view().partitions(), cluster.config().entries_of_a_node());
         let mut world = Self {
             cluster: Arc::new(cluster),
@@ -230,7 +230,7 @@ impl<'w> World<'w> {
         let is_set = |&&(at_us, jumping_node, _): &&(u64, NodeId, u64)| jumping_node == node && at_us <= now_us;
         let set_ms = self.clock_jumps.iter().rfind(is_set).map(|&(.., ahead_ms)| ahead_ms);
         let ahead_ms = set_ms.or_else(|| self.skews_ms.get(usize::from(node)).copied());
-        EPOCH_MS + now_us / 1000 + ahead_ms.unwrap_or(0)
+        START_MS + now_us / 1000 + ahead_ms.unwrap_or(0)
     }
 
     /// Makes the following steps use this node's clock.

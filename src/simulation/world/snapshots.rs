@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::{EPOCH_MS, World};
+use super::{START_MS, World};
 use crate::oracle::KeyIndex;
 use dcc_core::model::error::Error;
 use dcc_core::model::key::Key;
@@ -87,7 +87,7 @@ impl World<'_> {
     pub(super) fn use_slowest_clock(&self) {
         self.cluster
             .runtime()
-            .set_now_ms(EPOCH_MS + self.network.now_us() / 1000);
+            .set_now_ms(START_MS + self.network.now_us() / 1000);
     }
 
     fn run_events(&mut self, events: u32) {
@@ -201,7 +201,7 @@ impl World<'_> {
 
     /// Loads a snapshot into a new cache, which must hold only saved records, and all of them if there is room.
     fn check_load(&mut self, directory: &TempDir, records: &[(KeyIndex, Version)]) -> Result<(), Error> {
-        let now_ms = EPOCH_MS + self.network.now_us() / 1000;
+        let now_ms = START_MS + self.network.now_us() / 1000;
         let loaded = Cluster::new(self.cluster.config().clone(), Embedded::in_virtual_time(now_ms));
         let report = loaded.restore(directory.file())?;
 

@@ -52,7 +52,7 @@ impl World<'_> {
             item: Item::of_write(&Write::new(key, item.version, Some(value)), item.dot),
             stable_upto: reissued.stable_upto,
             last_use: Some(last_use),
-            epoch: reissued.epoch,
+            view_number: reissued.view_number,
         });
 
         // No call waits for the replies.

@@ -11,6 +11,7 @@ import sqlalchemy
 from distributed_consistent_cache._tracking.ending import end, run_now
 from distributed_consistent_cache._tracking.tracked import track
 from distributed_consistent_cache._transactions.history import Event, record_key
+from distributed_consistent_cache._transactions.own_calls import note_query
 from distributed_consistent_cache._transactions.state import Outcome, Transaction
 from distributed_consistent_cache.contrib.sqlalchemy import track_transactions
 from faults.proxy import Proxy, calls_script
@@ -169,6 +170,7 @@ def test_commit_deletes_a_row_that_was_added_after_a_miss_beyond_the_budget(star
         # The deleted value comes from a set.
         commit = release_in_a_transaction(server, own, other, is_extended=True)
         assert other.get_value("lock") is None
+        note_query()
         assert other.add("lock", "from the old row")
         commit()
         assert other.get_value("lock") is None

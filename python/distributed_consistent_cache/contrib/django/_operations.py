@@ -128,10 +128,8 @@ class Operations(Entries):
 
     @tried_as(Kind.CHANGE)
     async def replace(self, key: str, value: Any, ttl: Any = None, write_quorum: Any = None) -> bool:
-        if ttl <= 0:
-            return await self.delete(key)
         try:
-            return await super().replace(key, value, ttl)
+            return await (self.delete(key) if ttl <= 0 else super().replace(key, value, ttl))
         except CacheError as error:
             await self._after_failed_write(key, error)
             raise

@@ -152,7 +152,7 @@ impl Server {
         }
 
         for &member_id in &put.missed {
-            self.store_hint(member_id, &put.key, put.record.header);
+            self.store_hint(member_id, &put.key, put.record.header, put.now_ms);
         }
         PutResult::Before(None)
     }
