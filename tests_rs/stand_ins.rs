@@ -549,3 +549,18 @@ fn eviction_of_metadata_costs_no_value_while_all_servers_are_up() {
     setup.repair();
     assert_eq!(get(&setup.reader, "key").as_deref(), Ok("old"));
 }
+
+#[test]
+fn paused_client_does_not_take_delivered_hints_for_lost() {
+    let setup = Setup::new(1);
+    let stand_in = forget_remove(&setup);
+    block_on(setup.writer.backend.heartbeat());
+    assert_stays_removed(&setup);
+    put(&setup.reader, "key", "later", 7).expect("written");
+    setup.servers.servers.borrow_mut()[stand_in].evict_metadata();
+    setup.repair();
+
+    block_on(setup.writer.backend.heartbeat());
+    setup.repair();
+    assert_eq!(get(&setup.reader, "key").as_deref(), Ok("later"));
+}

@@ -2,6 +2,7 @@
 //! metadata.
 
 use super::Fleet;
+use super::repair::SETTLED_MS;
 use super::view::{MemberState, View};
 use crate::protocol::member::{MemberId, Rank, RebalanceRole, State};
 use crate::protocol::request::{Heartbeat, MissedWrites, Request, Response, ResyncTarget};
@@ -36,13 +37,16 @@ fn forgotten_members(view: &View, before: &MemberState, current: &Heartbeat, ans
     let was_in_sync = is_same_run && before.heartbeat.synced_as.is_some();
     let has_lost_copy = current.topology != Rank::default() && current.topology_copy == Rank::default();
     let has_evicted_metadata = !current.has_room && current.synced_as.is_none() && (was_in_sync || has_lost_copy);
+    // While this client was paused or cut off, others may have delivered the hints.
+    let is_recent = current.time_us.abs_diff(before.heartbeat.time_us) < SETTLED_MS * 1000;
 
     let is_forgotten = |member: &MemberId| {
         let is_named = current.missed.iter().any(|missed| missed.member_id == *member)
             || current.caught_up.iter().any(|(caught_up, _)| caught_up == member);
         let had_hints = is_same_run && view.missed_on(holder, member.id).is_some();
         let was_down = view.state(member.id) == State::Down || !answered.contains(member.id);
-        member.id != holder && !is_named && (had_hints || has_evicted_metadata && was_down)
+        let may_be_pending = is_recent || !answered.contains(member.id);
+        member.id != holder && !is_named && may_be_pending && (had_hints || has_evicted_metadata && was_down)
     };
     view.members()
         .iter()
