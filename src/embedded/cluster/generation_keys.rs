@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use super::Cluster;
 use super::generation_table::{SET_BYTES, Table};
 use crate::runtime::Runtime;
+use dcc_core::model::config::Config;
 use dcc_core::model::generation_key;
 use dcc_core::model::hash::KeyHash;
 use dcc_core::model::hybrid_clock;
@@ -19,7 +20,11 @@ use dcc_core::model::write::{Condition, Write};
 use dcc_core::system::lock::{Mutex, RawLock, raw};
 
 /// Threads that write different keys seldom wait for each other.
-const SHARDS: usize = 16;
+const SHARDS_MIN: u64 = 16;
+
+/// A large cache has a table for every so many bytes, because a call resizes one with the GIL.
+const CAPACITY_PER_SHARD: u64 = 4 << 20;
+const SHARDS_MAX: u64 = 1024;
 
 /// The tables may always take the cache's capacity divided by this, in addition to it.
 const CAPACITY_DIVISOR: u64 = 10;
@@ -36,14 +41,18 @@ const MOVED_SETS_MAX: usize = 512;
 /// About what an entry takes beyond its key and value.
 const ENTRY_OVERHEAD_BYTES: usize = 100;
 
+fn capacity_bytes(config: &Config) -> u64 {
+    config.bytes_of_a_node().saturating_mul(u64::from(config.nodes()))
+}
+
 const fn fingerprint(hash: KeyHash) -> u32 {
     (hash.0 >> 32) as u32
 }
 
 /// The generation keys of one cache.
-#[derive(Default)]
 pub struct GenerationKeys {
-    shards: [Mutex<Table>; SHARDS],
+    /// Their number is a power of two.
+    shards: Box<[Mutex<Table>]>,
     /// Lets writes skip the lock in a program without nested computations.
     is_used: AtomicBool,
     /// A table has grown to its share, so writes keep `borrowed_bytes` current.
@@ -57,8 +66,21 @@ pub struct GenerationKeys {
 }
 
 impl GenerationKeys {
+    pub(super) fn new(config: &Config) -> Self {
+        let shards = (capacity_bytes(config) / CAPACITY_PER_SHARD).clamp(SHARDS_MIN, SHARDS_MAX);
+        Self {
+            shards: (0..shards.next_power_of_two()).map(|_| Mutex::default()).collect(),
+            is_used: AtomicBool::new(false),
+            is_borrowing: AtomicBool::new(false),
+            borrowed_bytes: AtomicU64::new(0),
+            written_bytes: AtomicU64::new(0),
+            changes: AtomicU64::new(0),
+            tag_cleared_us: AtomicU64::new(0),
+        }
+    }
+
     fn shard(&self, hash: KeyHash) -> &Mutex<Table> {
-        &self.shards[hash.0 as usize % SHARDS]
+        &self.shards[hash.0 as usize & (self.shards.len() - 1)]
     }
 
     /// Records a write that has ended, and is not a fill.
@@ -121,16 +143,10 @@ impl<R: Runtime> Cluster<R> {
         Some(timestamp)
     }
 
-    fn capacity_bytes(&self) -> u64 {
-        self.config
-            .bytes_of_a_node()
-            .saturating_mul(u64::from(self.config.nodes()))
-    }
-
     /// The most sets of one table, if all tables together borrow this much.
     fn table_sets_max(&self, borrowed_bytes: u64) -> usize {
-        let bytes = self.capacity_bytes() / CAPACITY_DIVISOR + borrowed_bytes;
-        SHARD_SETS_MIN.max((bytes / SET_BYTES) as usize / SHARDS)
+        let bytes = capacity_bytes(&self.config) / CAPACITY_DIVISOR + borrowed_bytes;
+        SHARD_SETS_MIN.max((bytes / SET_BYTES) as usize / self.generation_keys.shards.len())
     }
 
     fn grow_table(&self, table: &mut Table) {
@@ -154,7 +170,7 @@ impl<R: Runtime> Cluster<R> {
         if keys.is_borrowing.load(SeqCst) {
             let value_bytes = write.value.map_or(0, |value| value.bytes().len());
             let bytes = (ENTRY_OVERHEAD_BYTES + write.key.bytes().len() + value_bytes) as u64;
-            if keys.written_bytes.fetch_add(bytes, SeqCst) >= self.capacity_bytes() / REVIEW_DIVISOR {
+            if keys.written_bytes.fetch_add(bytes, SeqCst) >= capacity_bytes(&self.config) / REVIEW_DIVISOR {
                 self.borrow_free_capacity();
             }
         }
@@ -168,7 +184,7 @@ impl<R: Runtime> Cluster<R> {
         };
 
         // A generation key is useful only while a value has its stamp, which is more than twice as large.
-        let used_bytes = self.capacity_bytes().saturating_sub(free_bytes);
+        let used_bytes = capacity_bytes(&self.config).saturating_sub(free_bytes);
         let borrowed_bytes = free_bytes.min(used_bytes / 2);
         keys.borrowed_bytes.store(borrowed_bytes, SeqCst);
 
@@ -201,5 +217,24 @@ impl<R: Runtime> Cluster<R> {
                 .is_some_and(|version| version.timestamp == seen && version.kind() == Kind::Put)
         };
         seen.is_none_or(is_current).then_some(generation)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::runtime::embedded::Embedded;
+
+    #[test]
+    fn million_keys_make_no_table_too_large_to_resize_with_the_gil() {
+        let config = Config::new(1, None).and_then(|config| config.node_bytes(512 << 20));
+        let cluster = Cluster::new(config.expect("valid"), Embedded::default());
+        for number in 0..1_000_000_u32 {
+            cluster.key_generation(KeyHash::of(&number.to_le_bytes()), Some(Timestamp::default()));
+        }
+
+        for shard in &cluster.generation_keys.shards {
+            assert!(shard.lock().sets() <= MOVED_SETS_MAX);
+        }
     }
 }

@@ -159,6 +159,7 @@ impl<R: Runtime> Cluster<R> {
         let incarnations: Vec<_> = (0..config.nodes()).map(start).collect();
         let view = View::new(&config, partitions, &incarnations);
 
+        let generation_keys = generation_keys::GenerationKeys::new(&config);
         let cluster = Self {
             runtime,
             config,
@@ -187,7 +188,7 @@ impl<R: Runtime> Cluster<R> {
             events: Arc::default(),
             warned: dcc_core::store::WarnOnce::default(),
             fills: fills::Fills::new(),
-            generation_keys: generation_keys::GenerationKeys::default(),
+            generation_keys,
         };
 
         cluster.announce_view(None, &cluster.view());

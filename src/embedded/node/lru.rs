@@ -6,10 +6,15 @@
 //! ```
 //! Invariant: the order is exact. Every use moves its entry, with no sampling and no second chance.
 
+use std::ops::Range;
+
 use super::allocators::SlotPage;
 use super::memory::{List, Memory, slot_in};
-use super::slot::{Entry, NONE, Slot, SlotId, State, USE_OFFSET_MAX, UseKind};
+use super::slot::{Entry, NONE, Slot, SlotId, State, USE_BASE_STEP, USE_RANGE, UseKind};
 use crate::protocol::recency::UseTime;
+
+/// One use lets this many slots follow a new base time: some tens of microseconds of work.
+const REBASED_SLOTS_MAX: u32 = 4096;
 
 /// Moves a slot to the front of its list.
 // Through a `Memory`, the address and the length of the pages would be loaded again after each store.
@@ -39,12 +44,11 @@ impl Memory {
     /// Records a read: moves a live entry to the front, and returns its slot.
     #[inline(always)]
     pub(super) fn promote(&mut self, slot_id: SlotId) -> &Slot {
-        let offset = self.next_use_offset();
+        let time = self.next_use();
         let slot = move_to_front(&mut self.pages, &mut self.lists[State::Live as usize], slot_id);
 
-        let last_use = UseTime(self.use_base.0 + u64::from(slot.use_offset()));
-        self.promoted_from = self.promoted_from.min(last_use);
-        slot.set_use(offset, UseKind::Read);
+        self.promoted_from = self.promoted_from.min(slot.last_use(self.use_base));
+        slot.set_use(time, UseKind::Read);
         slot
     }
 
@@ -67,18 +71,18 @@ impl Memory {
     pub(super) fn record_write(&mut self, slot_id: SlotId, entry: &Entry<'_>) {
         match entry.last_use {
             None => {
-                let offset = self.next_use_offset();
-                self.slot_mut(slot_id).set_use(offset, UseKind::Shared);
+                let time = self.next_use();
+                self.slot_mut(slot_id).set_use(time, UseKind::Shared);
             }
             Some(time) => self.record_remote_use(slot_id, time),
         }
     }
 
-    /// Advances the use clock, and returns its time as a slot stores it.
+    /// Advances the use clock, and returns its time.
     #[inline(always)]
-    fn next_use_offset(&mut self) -> u32 {
+    fn next_use(&mut self) -> UseTime {
         self.use_clock = self.use_clock.next();
-        self.use_offset_of(self.use_clock)
+        self.storable(self.use_clock)
     }
 
     fn record_remote_use(&mut self, slot_id: SlotId, time: UseTime) {
@@ -88,40 +92,52 @@ impl Memory {
 
     #[inline]
     pub(super) fn last_use(&self, slot_id: SlotId) -> UseTime {
-        UseTime(self.use_base.0 + u64::from(self.slot(slot_id).use_offset()))
+        self.slot(slot_id).last_use(self.use_base)
     }
 
     #[inline(always)]
     pub(super) fn set_use(&mut self, slot_id: SlotId, time: UseTime, kind: UseKind) {
-        let offset = self.use_offset_of(time);
-        self.slot_mut(slot_id).set_use(offset, kind);
+        let time = self.storable(time);
+        self.slot_mut(slot_id).set_use(time, kind);
     }
 
+    /// The time that a slot stores for a use.
     #[inline(always)]
-    fn use_offset_of(&mut self, time: UseTime) -> u32 {
-        let mut offset = time.0.wrapping_sub(self.use_base.0);
-        if offset > u64::from(USE_OFFSET_MAX) {
-            offset = self.bring_into_range(time);
+    fn storable(&mut self, time: UseTime) -> UseTime {
+        if time.0.wrapping_sub(self.use_base.0) < USE_RANGE && self.slots_to_rebase == 0 {
+            return time;
         }
-        offset as u32
+        self.bring_into_range(time)
     }
 
-    /// The offset for a time that slots cannot store. A later time advances the base, once in 500 million uses.
+    /// Advances the base if a time is too late for it, and lets some more slots follow.
     ///
-    /// Entries that were idle for that long then share one time. They keep their order on this node.
+    /// Entries that were idle for 500 million uses then share one time. They keep their order on this node.
     #[cold]
-    fn bring_into_range(&mut self, time: UseTime) -> u64 {
-        if time < self.use_base {
-            return 0;
+    fn bring_into_range(&mut self, time: UseTime) -> UseTime {
+        let offset = time.0.saturating_sub(self.use_base.0);
+        if offset >= USE_RANGE {
+            if self.slots_to_rebase == 0 && offset < USE_RANGE + USE_BASE_STEP {
+                self.use_base.0 += USE_BASE_STEP;
+                self.slots_to_rebase = self.len;
+            } else {
+                // The node was idle for a whole step, so it has no slack left.
+                self.rebase_slots(0..self.len, UseTime(time.0 - (USE_RANGE - USE_BASE_STEP)));
+            }
         }
 
-        let offset = u64::from(USE_OFFSET_MAX / 2);
-        let advance = time.0 - offset - self.use_base.0;
-        for slot_id in 0..self.len {
-            self.slot_mut(slot_id).rebase_use(advance);
+        // From the end, because a slot only ever moves to a lower index.
+        let end = self.slots_to_rebase.min(self.len);
+        self.rebase_slots(end.saturating_sub(REBASED_SLOTS_MAX)..end, self.use_base);
+        time.max(self.use_base)
+    }
+
+    fn rebase_slots(&mut self, slot_ids: Range<SlotId>, new_base: UseTime) {
+        let base = std::mem::replace(&mut self.use_base, new_base);
+        self.slots_to_rebase = slot_ids.start;
+        for slot_id in slot_ids {
+            self.slot_mut(slot_id).rebase_use(base, new_base);
         }
-        self.use_base.0 += advance;
-        offset
     }
 
     /// Turns a live entry into the newest ghost and frees its value. Returns false, and changes nothing, if the ghost
@@ -266,6 +282,45 @@ impl Memory {
             let before = self.expiry.bytes();
             self.expiry.remove(expires_at_ms, slot_id);
             self.account(before, self.expiry.bytes());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::Node;
+    use crate::protocol::version_vector::Incarnation;
+    use crate::protocol::{Peer, Request};
+    use dcc_core::model::key::Key;
+    use dcc_core::model::value::Value;
+    use dcc_core::model::version::Timestamp;
+    use dcc_core::model::write::Write;
+
+    #[test]
+    fn slots_follow_a_new_base_time_a_few_at_each_use() {
+        let incarnation = Incarnation::new(1, 0);
+        let mut node = Node::new(Peer { node: 0, incarnation }, 8 << 20, 1);
+        node.hold(0, &[], false, true);
+        node.account(0);
+        for number in 0..3 * REBASED_SLOTS_MAX {
+            let name = number.to_string();
+            let value = Value::new(b"value").expect("valid");
+            let write = Write::put(Key::stored(name.as_bytes()), Timestamp::default(), value);
+            node.handle(&Request::Write { write, force: false }).expect("stored");
+        }
+
+        // The stored times wrap around twice. With a single use in a step, the next must finish all slots.
+        let rounds: [&[u32]; 4] = [&[2, 1, 0], &[2, 1, 0], &[2], &[0]];
+        let memory = &mut node.memory;
+        for batches_left in rounds.repeat(3) {
+            memory.use_clock = UseTime(memory.use_base.0 + USE_RANGE);
+            for batches in batches_left {
+                memory.promote(0);
+                assert_eq!(memory.slots_to_rebase, batches * REBASED_SLOTS_MAX);
+                assert_eq!(memory.last_use(0), memory.use_clock);
+                assert!((1..memory.len).all(|idle| memory.last_use(idle) == memory.use_base));
+            }
         }
     }
 }

@@ -70,6 +70,8 @@ pub(super) struct Memory {
     pub(super) use_clock: UseTime,
     /// Slots count their last use from this time.
     pub(super) use_base: UseTime,
+    /// Only the slots below this index may store a time before `use_base`.
+    pub(super) slots_to_rebase: u32,
     /// The earliest last use that a read has replaced, since the runtime last took this.
     pub(super) promoted_from: UseTime,
 }
@@ -89,6 +91,7 @@ impl Memory {
             now_ms: 0,
             use_clock: UseTime::MIN,
             use_base: UseTime::MIN,
+            slots_to_rebase: 0,
             promoted_from: UseTime::MAX,
         }
     }

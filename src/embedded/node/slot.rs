@@ -28,8 +28,14 @@ pub(super) type SlotId = u32;
 /// The low bits of a slot's `last_use`, which hold the [`UseKind`].
 const USE_KIND_BITS: u32 = 2;
 
-/// The latest use that a slot can store, counted from its node's base time.
-pub(super) const USE_OFFSET_MAX: u32 = u32::MAX >> USE_KIND_BITS;
+/// A slot stores the time of its last use modulo this.
+const USE_PERIOD: u64 = 1 << (u32::BITS - USE_KIND_BITS);
+
+/// A node's base time advances by this much at once. No slot is further behind the base.
+pub(super) const USE_BASE_STEP: u64 = USE_PERIOD / 4;
+
+/// Every use is less than this after the base time.
+pub(super) const USE_RANGE: u64 = USE_PERIOD - USE_BASE_STEP;
 
 const _: () = assert!(DIGEST_BITS == u16::BITS + u32::BITS);
 
@@ -188,10 +194,15 @@ impl Slot {
         }
     }
 
-    /// The time of the last use, counted from the node's base time.
+    /// The time of the last use. One before the node's base time counts as one at that time.
     #[inline]
-    pub(super) const fn use_offset(&self) -> u32 {
-        self.last_use >> USE_KIND_BITS
+    pub(super) const fn last_use(&self, base: UseTime) -> UseTime {
+        let offset = ((self.last_use >> USE_KIND_BITS) as u64).wrapping_sub(base.0) % USE_PERIOD;
+        if offset < USE_RANGE {
+            UseTime(base.0 + offset)
+        } else {
+            base
+        }
     }
 
     #[inline]
@@ -200,13 +211,14 @@ impl Slot {
     }
 
     #[inline]
-    pub(super) const fn set_use(&mut self, offset: u32, kind: UseKind) {
-        self.last_use = offset << USE_KIND_BITS | kind as u32;
+    pub(super) const fn set_use(&mut self, time: UseTime, kind: UseKind) {
+        self.last_use = (time.0 as u32) << USE_KIND_BITS | kind as u32;
     }
 
     /// Follows an advance of the node's base time. An earlier use counts as one at the new base.
-    pub(super) fn rebase_use(&mut self, advance: u64) {
-        self.last_use -= (advance.min(self.use_offset().into()) as u32) << USE_KIND_BITS;
+    pub(super) fn rebase_use(&mut self, base: UseTime, new_base: UseTime) {
+        let time = self.last_use(base).max(new_base);
+        self.last_use = (time.0 as u32) << USE_KIND_BITS | (self.last_use % (1 << USE_KIND_BITS));
     }
 
     #[inline]
