@@ -43,6 +43,20 @@ def test_decoded_values_stay_within_their_share_and_are_counted():
         assert cache.stats().bytes_used < before
 
 
+@pytest.mark.parametrize("scale", [1, 2], ids=["one shard", "two shards"])
+def test_values_that_are_no_longer_read_give_way(scale):
+    with Cache(nodes=1, node_capacity=scale * (64 << 20), gossip_interval=None) as cache:
+
+        def share_of_hot(values, scans):
+            cache.put_many(values)
+            *_, earlier, later = ([cache.get_value(key) for key in values] for _ in range(scans))
+            assert later == list(values.values())
+            return sum(one is other for one, other in zip(earlier, later, strict=True)) / len(values)
+
+        assert share_of_hot({f"old:{number}": ("x" * 900,) for number in range(scale * 1500)}, 10) > 0.95
+        assert share_of_hot({f"new:{number}": page(number) for number in range(scale * 300)}, 30) > 0.95
+
+
 def test_reads_of_a_full_cache_evict_nothing_and_later_writes_make_room():
     with Cache(nodes=1, node_capacity=CAPACITY, gossip_interval=None) as cache:
         cache.put_many({f"key:{number}": random.randbytes(2000) for number in range(3000)})

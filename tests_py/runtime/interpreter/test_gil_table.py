@@ -329,3 +329,31 @@ def test_only_the_puts_that_rebuild_a_large_table_release_the_gil() -> None:
     with Cache(1, 1, "64MiB", gossip_interval=None) as cache:
         cache.put_many(rows(215_000))
         assert 0 < turns_lost(lambda: cache.put(f"new:{next(numbers)}", 1), 30_000) <= 64
+
+
+class Freed:
+    """Calls `on_free` at its end."""
+
+    on_free: Call = int
+
+    def __del__(self) -> None:
+        self.on_free()
+
+
+@pytest.mark.parametrize("end", [Cache.clear, Cache.close])
+def test_other_threads_run_while_many_hot_values_are_freed(end) -> None:
+    def has_turn_between_two_values() -> bool:
+        turns_seen: set[int] = set()
+        with Cache(1, 1, "1GiB", gossip_interval=None, copy=False) as cache:
+            for key in rows(5000):
+                cache.put(key, Freed())
+                *_, earlier, shared = (cache.get_value(key) for _ in range(6))
+                if shared is earlier:
+                    shared.on_free = lambda: turns_seen.add(len(turns))
+            del earlier, shared
+
+            with observer() as turns:
+                end(cache)
+        return len(turns_seen) > 1
+
+    wait_until(has_turn_between_two_values, seconds=10)

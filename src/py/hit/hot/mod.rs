@@ -11,6 +11,7 @@
 //! then has its own objects, so that threads do not contend for their reference counts either.
 
 mod calls;
+mod shards;
 mod table;
 mod weigh;
 
@@ -24,6 +25,7 @@ use pyo3::{PyTraverseError, PyVisit};
 use crate::engine::Engine;
 use crate::pickle::decode::{FetchedValue, Unpacker};
 use crate::pickle::format::{Format, is_pickle_of_mutable};
+use crate::runtime::native::WithoutGil;
 use dcc_core::model::hash::KeyHash;
 use dcc_core::model::key::Key;
 use dcc_core::model::value::{Form, Value};
@@ -60,6 +62,9 @@ const PAUSE_READS: u32 = 4096;
 
 /// A longer value is always looked up, because that costs little beside decoding it.
 const PAUSED_BYTES_MAX: usize = 512;
+
+/// Other threads get the GIL after this many entries are dropped, which takes about a millisecond.
+const DROPS_PER_GIL_HOLD: usize = 1024;
 
 /// The stamps of a value's tags, or `None` if it has none.
 pub(crate) type SharedStamps = Option<Arc<Stamps>>;
@@ -101,7 +106,7 @@ impl HotCall<'_> {
     /// Marks the entry as used, and returns what [`HotLookup::Hot`] would.
     #[inline(always)]
     pub(crate) fn take(&mut self, py: Python<'_>) -> (FetchedValue, SharedStamps) {
-        self.entry.is_used = true;
+        self.entry.was_hit = true;
         let content = match &self.entry.content {
             Content::Immutable(object) | Content::Mutable(object) => FetchedValue::Object(object.clone_ref(py)),
             Content::Unpacked(bytes) => FetchedValue::Bytes(bytes.clone_ref(py)),
@@ -415,7 +420,8 @@ impl HotValues {
             content,
             stamps,
             bytes,
-            is_used: true,
+            last_lookup: 0,
+            was_hit: false,
         };
         self.insert(engine, table, limit, entry);
         Ok(value)
@@ -457,7 +463,7 @@ impl HotValues {
 
         let mut table = table.lock();
         let wanted = table
-            .bytes_with(&entry)
+            .bytes_with(&entry, limit)
             .next_multiple_of(limit.div_ceil(BORROW_STEPS))
             .min(limit);
 
@@ -469,7 +475,7 @@ impl HotValues {
             table.granted = *granted - to_others;
         }
 
-        let removed = table.insert(entry);
+        let removed = table.insert(entry, limit);
         drop(table);
         drop(removed);
     }
@@ -489,7 +495,12 @@ impl HotValues {
         // Dropping an object may run Python code, so the locks are released first.
         drop(granted);
         drop(table);
-        drop(old);
+        for (index, entry) in old.into_entries().enumerate() {
+            drop(entry);
+            if (index + 1).is_multiple_of(DROPS_PER_GIL_HOLD) {
+                Python::attach(|py| py.without_gil(std::thread::yield_now));
+            }
+        }
     }
 
     /// For the garbage collector: a mutable value may refer to its cache. Other contents cannot be part of a cycle.

@@ -1,7 +1,7 @@
 //! The hash table behind [`HotValues`](super::HotValues), with its admission and eviction policy.
 //!
-//! A value is admitted when the same version is read twice (a doorkeeper, as in TinyLFU). Eviction is CLOCK. A full table
-//! considers only a few candidates, so that a working set that does not fit costs little.
+//! A value is admitted when the same version is read twice (a doorkeeper, as in TinyLFU). Only idle entries are
+//! evicted. A full table considers only a few candidates, so that a working set that does not fit costs little.
 //!
 //! For a caller that passes `copy=False`, the first read admits the object. Weighing and keeping it takes about as long as
 //! decoding it, so hits must pay for that: see [`Table::debt`]. While they do not, the caller is served as one that copies.
@@ -11,11 +11,11 @@
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use hashbrown::HashTable;
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 
 use super::calls::{Call, OwnedCall};
+use super::shards::Shards;
 use dcc_core::model::hash::KeyHash;
 use dcc_core::model::key::Key;
 use dcc_core::model::value::{Form, Value};
@@ -32,8 +32,15 @@ const FULL_ADMITS_ONE_IN: u32 = 16;
 /// slot and are read in turn would keep each other out for ever.
 const DISPLACES_ONE_IN: u32 = 4;
 
-/// An admission fails after it has passed over this many recently used entries.
-const SECOND_CHANCES_MAX: usize = 4;
+/// An admission fails after it has passed over this many recently used entries in a row.
+const SEARCHED_ENTRIES_MAX: usize = 16;
+
+/// It also fails after this many evictions, because it holds the GIL. A later one continues.
+const EVICTIONS_MAX: usize = 2048;
+
+/// An entry is idle after this many lookups for each entry of the table, so a cycle over some more keys evicts none.
+const IDLE_LOOKUPS_PER_ENTRY: usize = 4;
+const IDLE_LOOKUPS_MIN: usize = 64;
 
 /// The doorkeeper has a slot for every so many bytes of the limit, which is about the smallest entry.
 const BYTES_PER_SLOT: usize = 512;
@@ -166,8 +173,9 @@ pub(super) struct Entry {
     pub(super) stamps: Option<Arc<Stamps>>,
     /// What it takes outside the table's own allocation.
     pub(super) bytes: usize,
-    /// CLOCK's reference bit.
-    pub(super) is_used: bool,
+    /// The table's count of lookups when it was last found.
+    pub(super) last_lookup: u32,
+    pub(super) was_hit: bool,
     /// It has unpacked bytes, and its object has not been found too large to share.
     pub(super) is_promotable: bool,
 }
@@ -185,13 +193,13 @@ impl Entry {
 
 #[derive(Default)]
 pub(super) struct Table {
-    entries: HashTable<Entry>,
+    entries: Shards<Entry>,
     entry_bytes: usize,
     /// The bytes that the engine has set aside for this table.
     pub(super) granted: usize,
-    /// CLOCK's hand: a bucket of `entries`.
-    hand: usize,
-    /// The last candidate did not fit in free space.
+    /// How many lookups there have been, wrapping.
+    lookups: u32,
+    /// The last candidate found no room, or displaced an entry that never had a hit.
     is_full: bool,
     /// By hash: an even fingerprint of a version that was read once, or that plus one if it cannot be kept.
     doorkeeper: Vec<u16>,
@@ -208,11 +216,13 @@ impl Table {
     /// Finds the entry for this stored value, and marks it as used.
     #[inline]
     pub(super) fn find(&mut self, key: Key<'_>, version: Version, stored: Value<'_>) -> Option<&Entry> {
+        self.lookups = self.lookups.wrapping_add(1);
         let entry = self.entries.find_mut(key.hash().0, |entry| {
             !entry.identity.has_call() && *entry.identity.key == *key.bytes()
         })?;
         entry.identity.has_value(version, stored).then(|| {
-            entry.is_used = true;
+            entry.last_lookup = self.lookups;
+            entry.was_hit = true;
             self.debt = self.debt.saturating_sub(entry.saved_bytes());
             self.waste = self.waste.saturating_sub(entry.saved_bytes());
             &*entry
@@ -222,6 +232,7 @@ impl Table {
     /// Finds the entry of a call, whatever its version.
     #[inline(always)]
     pub(super) fn find_call(&mut self, call: &Call<'_, '_>) -> Option<&mut Entry> {
+        self.lookups = self.lookups.wrapping_add(1);
         let entry = self.entries.find_mut(call.hash, |Entry { identity, .. }| {
             identity
                 .call
@@ -229,6 +240,7 @@ impl Table {
                 .is_some_and(|kept| kept.matches(&identity.key, call))
         })?;
         self.debt = self.debt.saturating_sub(entry.saved_bytes());
+        entry.last_lookup = self.lookups;
         Some(entry)
     }
 
@@ -326,67 +338,59 @@ impl Table {
     }
 
     /// The bytes that the table would take with this entry.
-    pub(super) fn bytes_with(&self, entry: &Entry) -> usize {
-        let allocated = self.entries.allocation_size();
-        let is_growing = self.entries.len() == self.entries.capacity();
-        let table = if is_growing {
-            (2 * allocated).max(5 * size_of::<Entry>())
-        } else {
-            allocated
-        };
+    pub(super) fn bytes_with(&mut self, entry: &Entry, limit: usize) -> usize {
+        self.entries.allocate(limit);
+        let table = self.entries.bytes_with(entry.identity.table_hash);
         self.entry_bytes + entry.bytes + table + size_of_val(&*self.doorkeeper)
     }
 
     /// Removes the entry of a key or call, whatever its version.
     pub(super) fn remove(&mut self, identity: &Identity) -> Option<Entry> {
         let is_same = |old: &Entry| old.identity.table_hash == identity.table_hash && old.identity.key == identity.key;
-        let (old, _) = self.entries.find_entry(identity.table_hash, is_same).ok()?.remove();
+        let old = self.entries.remove(identity.table_hash, is_same)?;
         self.entry_bytes -= old.bytes;
         Some(old)
     }
 
     /// Adds an entry if room can be made. Returns the entries that were replaced or evicted, and a rejected `entry`.
-    pub(super) fn insert(&mut self, entry: Entry) -> Vec<Entry> {
-        let table_hash = entry.identity.table_hash;
+    pub(super) fn insert(&mut self, mut entry: Entry, limit: usize) -> Vec<Entry> {
         let mut removed = Vec::from_iter(self.remove(&entry.identity));
-        self.is_full = self.bytes_with(&entry) > self.granted;
-        let mut second_chances = 0;
+        self.is_full = false;
 
-        while self.bytes_with(&entry) > self.granted {
-            if second_chances == SECOND_CHANCES_MAX || self.entries.is_empty() || entry.bytes > self.granted {
+        while self.bytes_with(&entry, limit) > self.granted {
+            let may_evict = entry.bytes <= self.granted && removed.len() < EVICTIONS_MAX;
+            let Some(evicted) = may_evict.then(|| self.evict_idle()).flatten() else {
+                self.is_full = true;
                 removed.push(entry);
                 return removed;
-            }
-            match self.advance_hand() {
-                Some(evicted) => removed.push(evicted),
-                None => second_chances += 1,
-            }
+            };
+            self.is_full |= !evicted.was_hit;
+            removed.push(evicted);
         }
 
         if let Some(mask) = self.doorkeeper.len().checked_sub(1) {
-            self.doorkeeper[table_hash as usize & mask] = 0;
+            self.doorkeeper[entry.identity.table_hash as usize & mask] = 0;
         }
 
+        entry.last_lookup = self.lookups;
         self.entry_bytes += entry.bytes;
-        self.entries
-            .insert_unique(table_hash, entry, |entry| entry.identity.table_hash);
+        self.entries.insert(entry, |entry| entry.identity.table_hash);
         removed
     }
 
-    /// Moves the hand to the next entry, and evicts it unless it was used since the hand last passed. Needs an entry.
-    fn advance_hand(&mut self) -> Option<Entry> {
-        loop {
-            self.hand = (self.hand + 1) % self.entries.num_buckets();
-            let Ok(mut found) = self.entries.get_bucket_entry(self.hand) else {
-                continue;
-            };
-            if std::mem::take(&mut found.get_mut().is_used) {
-                return None;
-            }
-            let (evicted, _) = found.remove();
-            self.entry_bytes -= evicted.bytes;
-            return Some(evicted);
-        }
+    /// Evicts the first idle entry among the next few.
+    fn evict_idle(&mut self) -> Option<Entry> {
+        let len = self.entries.len();
+        let idle_from = (IDLE_LOOKUPS_PER_ENTRY * len).max(IDLE_LOOKUPS_MIN);
+        let is_idle = |entry: &Entry| self.lookups.wrapping_sub(entry.last_lookup) as usize >= idle_from;
+
+        let evicted = (0..len.min(SEARCHED_ENTRIES_MAX)).find_map(|_| self.entries.advance_hand(is_idle))?;
+        self.entry_bytes -= evicted.bytes;
+        Some(evicted)
+    }
+
+    pub(super) fn into_entries(self) -> impl Iterator<Item = Entry> {
+        self.entries.into_items()
     }
 
     pub(super) fn contents(&self) -> impl Iterator<Item = &Content> {
