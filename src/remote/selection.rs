@@ -269,7 +269,7 @@ impl Backend for SelectedBackend {
     }
 
     fn request_bytes_max(&self, server: NodeId) -> Option<u64> {
-        self.transport().health(server)?.facts?.value_bytes_max
+        self.transport().value_bytes_max(server)
     }
 
     #[cold]

@@ -161,7 +161,7 @@ impl Exchange {
 
         for (index, request) in batch.requests.iter().enumerate() {
             // The handshake has found out whether CONFIG GET works.
-            if matches!(request, Request::ClientLimit) && info.value_bytes_max.is_none() {
+            if matches!(request, Request::ClientLimit) && peer.main.value_bytes_max().is_none() {
                 self.responses[index] = Some(Response::Number(None));
             }
             if info.denies_cluster_info && asks_cluster(request) {

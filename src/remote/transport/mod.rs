@@ -131,6 +131,11 @@ impl RespTransport {
         self.peers.get(id).map(|peer| peer.main.health())
     }
 
+    /// The size limit that a server has stated.
+    pub(crate) fn value_bytes_max(&self, id: NodeId) -> Option<u64> {
+        self.peers.get(id)?.main.value_bytes_max()
+    }
+
     /// Whether the servers are a Cluster, or a proxy that enforces hash slots.
     #[inline]
     pub(super) fn enforces_slots(&self) -> bool {

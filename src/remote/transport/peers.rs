@@ -382,8 +382,12 @@ impl Peers {
             ..settings.clone()
         };
 
+        let main = Arc::new(Server::new(endpoint, settings));
+        // Its first request is a heartbeat, which no write overtakes.
+        main.defer_size_limit();
+
         Peer {
-            main: Arc::new(Server::new(endpoint, settings)),
+            main,
             is_sentinel,
             denials: Denials::default(),
             profile: PeerProfile::new(),

@@ -2,7 +2,8 @@
 //! is. A server that cannot hold a cache is refused here, with advice.
 //!
 //! `CLIENT`, `INFO` and `CONFIG GET` may fail: managed services and ACL rules often forbid them. So a user who logs in first
-//! checks the permission for `CONFIG GET`, which costs the first connection a second round trip if it is granted.
+//! checks the permission for `CONFIG GET`. If it is granted, the first connection takes a second round trip, unless
+//! it leaves that command to `size_limit.rs`.
 
 use std::io::ErrorKind;
 use std::sync::Arc;
@@ -25,7 +26,7 @@ use dcc_core::model::text::{file_artifact, trim};
 const FLEET_VERSION_MIN: (u32, u32) = (6, 2);
 
 /// The settings that limit the size of a value. Redis 6 takes one name per `CONFIG GET`.
-const SIZE_LIMITS: [&[u8]; 2] = [b"proto-max-bulk-len", b"client-query-buffer-limit"];
+pub(super) const SIZE_LIMITS: [&[u8]; 2] = [b"proto-max-bulk-len", b"client-query-buffer-limit"];
 
 /// A proxy also does this while its server is away.
 const CLOSED: &str = "it accepted the connection and closed it: it is restarting, or speaks TLS (rediss://), or is a proxy \
@@ -117,7 +118,8 @@ impl Handshake<'_> {
         let checks_config = first.steps.contains(&Step::ConfigCheck);
         exchange(first, deadline)?;
 
-        if checks_config && self.permissions.config() == ConfigAccess::Allowed {
+        if checks_config && self.permissions.config() == ConfigAccess::Allowed && !self.permissions.defers_size_limit()
+        {
             let mut second = Pipeline::default();
             second.add_config(self.settings);
             // A distant server may have needed nearly all the time for the first round trip.
@@ -460,7 +462,7 @@ fn longest_uptime_us(info: &str) -> Option<u64> {
     Some((u64::from(uptime_s) + 1) * 1_000_000)
 }
 
-fn parse_setting(reply: Reply<'_>) -> Option<u64> {
+pub(super) fn parse_setting(reply: Reply<'_>) -> Option<u64> {
     let (Reply::Map(setting) | Reply::List(setting)) = reply else {
         return None;
     };

@@ -17,7 +17,7 @@ use super::connect::open;
 use super::connection::Connection;
 use super::connection_error::{CONNECT_SILENT, ConnectionError};
 use super::endpoint::Endpoint;
-use super::permissions::Permissions;
+use super::permissions::{ConfigAccess, Permissions};
 use super::probe::Probe;
 use super::server_error::ErrorEffect;
 use super::settings::{ServerInfo, Settings};
@@ -205,8 +205,14 @@ impl Link {
             permissions,
             ..
         } = &*self.config;
+        let may_defer = permissions.defers_size_limit() && permissions.config() == ConfigAccess::Unknown;
         let opened = open(endpoint, settings, permissions, timeout)?;
-        Ok(Arc::new(Connection::new(opened, settings.on_push.clone())))
+        let connection = Arc::new(Connection::new(opened, settings.on_push.clone()));
+
+        if may_defer && permissions.config() == ConfigAccess::Allowed {
+            self.size_limit.ask(&connection, timeout);
+        }
+        Ok(connection)
     }
 
     /// Changes the phase, and returns the previous one.

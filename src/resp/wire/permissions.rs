@@ -33,6 +33,8 @@ pub(super) struct Permissions {
     info_denied_us: AtomicU64,
     wants_trimmed_login: AtomicBool,
     has_logged_in: AtomicBool,
+    /// See `Server::defer_size_limit`.
+    defers_size_limit: AtomicBool,
     /// Set only if the user may run `INFO`.
     pub(super) handshake_time: ArcSwapOption<HandshakeTime>,
 }
@@ -45,6 +47,14 @@ impl Permissions {
 
     pub(super) fn set_config(&self, access: ConfigAccess) {
         self.config.store(access as u8, Ordering::Relaxed);
+    }
+
+    pub(super) fn defers_size_limit(&self) -> bool {
+        self.defers_size_limit.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn defer_size_limit(&self) {
+        self.defers_size_limit.store(true, Ordering::Relaxed);
     }
 
     pub(super) fn denies_cluster_info(&self) -> bool {

@@ -354,6 +354,16 @@ impl Server {
         self.process().link.status().info
     }
 
+    /// Saves a user who logs in one round trip of the first handshake. That may then lack [`ServerInfo::value_bytes_max`].
+    pub fn defer_size_limit(&self) {
+        self.config.permissions.defer_size_limit();
+    }
+
+    /// [`ServerInfo::value_bytes_max`]. If it was deferred, it is known once the shared connection has had a reply.
+    pub fn value_bytes_max(&self) -> Option<u64> {
+        self.process().link.size_limit.stated(&self.facts()?)
+    }
+
     /// The server's clock in the last handshake that loaded the scripts, if it told it.
     pub fn handshake_time(&self) -> Option<HandshakeTime> {
         self.config.permissions.handshake_time.load().as_deref().copied()

@@ -5,11 +5,16 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
 
+use super::connection::Connection;
 use super::connection_error::ConnectionError;
+use super::handshake::{SIZE_LIMITS, parse_setting};
+use super::pending::PendingRequest;
 use super::server_error::{ServerError, ServerErrorKind};
 use super::settings::ServerInfo;
 use crate::codec::{Commands, Reply};
+use dcc_core::system::lock::Mutex;
 
 /// Every server accepts a command of this size: `proto-max-bulk-len` and `client-query-buffer-limit` are at least 1 MiB.
 const SAFE_BYTES: usize = 1_000_000;
@@ -21,6 +26,14 @@ pub(super) struct SizeLimit {
     accepted_bytes: AtomicUsize,
     /// The last trial lost its connection.
     was_closed: AtomicBool,
+    deferred: Mutex<Option<Deferred>>,
+}
+
+/// The limit that a handshake has not waited for.
+struct Deferred {
+    handshake: Arc<ServerInfo>,
+    request: Arc<PendingRequest>,
+    bytes_max: Option<u64>,
 }
 
 /// A request that may exceed the server's limit.
@@ -31,6 +44,34 @@ pub(super) struct SizeTrial {
 }
 
 impl SizeLimit {
+    /// Asks for the limit without waiting. The replies arrive ahead of those to the connection's first request.
+    pub(super) fn ask(&self, connection: &Connection, timeout: Duration) {
+        let mut commands = Commands::default();
+        for name in SIZE_LIMITS {
+            commands.command(b"CONFIG", 2).argument(b"GET").argument(name);
+        }
+
+        let request = connection.send(&commands, timeout).ok();
+        *self.deferred.lock() = request.map(|request| Deferred {
+            handshake: Arc::clone(connection.info()),
+            request,
+            bytes_max: None,
+        });
+    }
+
+    /// The limit that the server has stated, in this handshake or after it.
+    pub(super) fn stated(&self, info: &Arc<ServerInfo>) -> Option<u64> {
+        let mut deferred = self.deferred.lock();
+        let Some(deferred) = deferred.as_mut().filter(|late| Arc::ptr_eq(&late.handshake, info)) else {
+            return info.value_bytes_max;
+        };
+
+        deferred.request.deliver_replies(&mut |_, reply| {
+            deferred.bytes_max = parse_setting(reply).into_iter().chain(deferred.bytes_max).min();
+        });
+        deferred.bytes_max
+    }
+
     /// Returns a trial if `commands` need a connection of their own.
     ///
     /// # Errors
@@ -46,7 +87,7 @@ impl SizeLimit {
             return Ok(None);
         }
 
-        match info().and_then(|info| info.value_bytes_max) {
+        match info().and_then(|info| self.stated(&info)) {
             Some(max) if argument_bytes as u64 > max => Err(over_limit(argument_bytes, max)),
             _ => Ok(Some(SizeTrial {
                 limit: Arc::clone(self),

@@ -98,15 +98,16 @@ def test_small_read_does_not_wait_for_a_value_that_is_known_to_be_large(start_se
 
 
 @pytest.mark.timing
-def test_connecting_takes_a_handshake_and_a_heartbeat(start_server, stack, connect):
-    server = start_server("--maxmemory-policy", "volatile-lru")
+@pytest.mark.parametrize("login", ["", "app:secret@"], ids=["no login", "may run CONFIG"])
+def test_connecting_takes_a_handshake_and_a_heartbeat(start_server, stack, connect, login):
+    server = start_server("--maxmemory-policy", "volatile-lru", "--user", "app", "on", ">secret", "~*", "+@all")
     if b"server_time_usec" not in server.ask("INFO", "server"):
         pytest.skip("the server does not tell its time in the handshake")
     connect(server.url).set("key", 1)
     link = stack.enter_context(SlowLink(server, delay=0.25))
 
     began = time.monotonic()
-    cache = connect(link.url)
+    cache = connect(link.url.replace("//", f"//{login}"))
     assert cache.get_value("key") == 1
 
     # The link does not delay TCP's own handshake.
