@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Final
 
 import server_costs
+import single_holds
 from comparison import (
     awaited,
     capacity,
@@ -54,6 +55,7 @@ SUITES: Final = {
         framework_hits.rows,
         round_trips.rows,
         server_costs.idle_rows,
+        single_holds.rows,
     ),
     "nodes": (in_process.node_rows, nodes.rows, extremes.rows, capacity.rows),
     "latency": (latency.rows,),

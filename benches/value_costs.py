@@ -23,13 +23,12 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from comparison.in_process import WARM_UP_CALLS
 from comparison.values import PROTOCOL, User, names, record
 from distributed_consistent_cache import Cache
 
 KEYS: Final = 1_000
 ROUNDS: Final = 31
-# A new cache samples more of its calls, for `advise`.
-WARM_UP_CALLS: Final = 300_000
 
 
 def uuid_field(index: int) -> dict[str, Any]:

@@ -11,12 +11,14 @@ import importlib
 import itertools
 import time
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
-from .rows import THIS, Row, Rows, Sides, Target, Turn, ratio_max, timed
-from .setup import Setup
+from .rows import THIS, Row, Rows, Sides, Target, Turn, ratio_max, seconds_of, timed
+from .setup import Setup, new_server
 from .values import PAGE, RECORD
+from .write_floor import Floor, floor_on, has_msetex, listener_on
 
 VCACHE: Final = "django-vcache"
 CACHEX: Final = "django-cachex"
@@ -33,6 +35,7 @@ CLASSES: Final = {
 }
 
 MANY: Final = {f"many:{number}": RECORD for number in range(100)}
+FLOOR_CALLS: Final = 20
 TASKS: Final = 200
 REQUESTS_PER_TASK: Final = 2
 
@@ -66,8 +69,10 @@ def rows(setup: Setup) -> Rows:
     get_many = call("assert len(cache.get_many(keys)) == 100", "keys = list(MANY)")
     yield row("Django `get_many` of 100 from the server", get_many, ratio_max(1.0), client_side=False)
     yield row("Django `set`", call('cache.set("written", RECORD)'), ratio_max(0.95, REDIS))
-    yield row("Django `set_many` of 100", call("assert not cache.set_many(MANY)"), ratio_max(1.5, VCACHE))
-    yield row("Django `add`", call("assert cache.add(next(keys), RECORD)", fresh_keys), ratio_max(1.3, VCACHE))
+    set_many = row("Django `set_many` of 100", call("assert not cache.set_many(MANY)"), ratio_max(1.5, VCACHE))
+    yield _with_floor(set_many, lambda floor: floor.set_many({**MANY})) if has_msetex(server) else set_many
+    add = row("Django `add`", call("assert cache.add(next(keys), RECORD)", fresh_keys), ratio_max(1.3, VCACHE))
+    yield _with_floor(add, lambda floor: floor.add(new_keys(1)[0], RECORD))
     yield row("Django `incr`", call('cache.incr("counter")'), ratio_max(0.95, REDIS))
     yield row("Django `delete`", call("assert cache.delete(next(keys))", stored_keys), ratio_max(1.0, REDIS))
     yield row(
@@ -116,6 +121,28 @@ def open_backend(name: str, url: str, *, prefix: str, client_side: bool = True, 
         parameters["OPTIONS"] = {"tracking": True}
     module, _, backend = CLASSES[name].rpartition(".")
     return getattr(importlib.import_module(module), backend)(url, parameters)
+
+
+def _with_floor(row: Row, queue: Callable[[Floor], None]) -> Row:
+    """Add a side that sends only the write's commands, to a server with one listener."""
+
+    @contextlib.contextmanager
+    def all_sides() -> Iterator[Sides]:
+        def turn() -> float:
+            discard_pushes()
+            for _ in range(FLOOR_CALLS):
+                queue(floor)
+            return seconds_of(floor.send) / FLOOR_CALLS * 1e6
+
+        with (
+            row.sides() as others,
+            new_server() as server,
+            floor_on(server) as floor,
+            listener_on(server) as discard_pushes,
+        ):
+            yield {**others, "floor": turn}
+
+    return replace(row, sides=all_sides)
 
 
 def _timed_call(statement: str, setup: str, cache: Any) -> Turn:

@@ -33,6 +33,10 @@ VALUES: Final[dict[str, Callable[[int], object]]] = {
     "100 `bytes`": lambda index: f"{index:0100d}".encode(),
     "dict": record,
 }
+# The values that `struct` can create, with a timestamp.
+FLOOR_FORMATS: Final = {"int": "qq", "100 `bytes`": "100sq"}
+# A new cache samples more of its calls, for `advise`.
+WARM_UP_CALLS: Final = 300_000
 # Each side's `get` and `put`, as statements on its `store`.
 OURS: Final = {"get": "store.get(key)", "put": "store.put(key, value)", "miss": "store.get(key)"}
 PICKLES: Final = {"get": "loads(store[key])", "put": f"store[key] = dumps(value, {PROTOCOL})", "miss": "store.get(key)"}
@@ -49,9 +53,9 @@ def get_rows(_setup: Setup) -> Rows:
     """Return the rows that compare the `get` of a small value with a dict of pickles."""
     layouts: dict[str, Callable[[], Cache[Any]]] = {"1 node": partial(Cache, 1, 1, ROOMY), "3 nodes": replicated}
     for layout, open_cache in layouts.items():
-        for kind in ("int", "100 `bytes`"):
+        for kind in VALUES:
             sides = partial(_with_floor, kind, open_cache)
-            yield Row(f"in-process `get`, {layout}, {kind}", sides, ratio_max(0.7, DICT))
+            yield Row(f"in-process `get`, {layout}, {kind}", sides, ratio_max(0.6 if kind == "int" else 0.65, DICT))
 
 
 def peer_rows(setup: Setup) -> Rows:
@@ -100,6 +104,8 @@ def _turn(store: object, statements: dict[str, str], call: str, kind: str) -> Tu
 @contextlib.contextmanager
 def _against_dict(call: str, kind: str, open_cache: Callable[[], Cache[Any]] = replicated) -> Iterator[Sides]:
     with open_cache() as cache:
+        for _ in range(WARM_UP_CALLS):
+            cache.get("")
         yield {THIS: _turn(cache, OURS, call, kind), DICT: _turn({}, PICKLES, call, kind)}
         assert call == "miss" or all(cache.get(key)[0] == value for key, value in _pairs(kind))
 
@@ -107,11 +113,14 @@ def _against_dict(call: str, kind: str, open_cache: Callable[[], Cache[Any]] = r
 @contextlib.contextmanager
 def _with_floor(kind: str, open_cache: Callable[[], Cache[Any]]) -> Iterator[Sides]:
     """The floor is a dict lookup, and a call of C code that only creates the value, a timestamp and their tuple."""
-    layout = struct.Struct("qq" if kind == "int" else "100sq")
-    timestamp = time.time_ns() // 1000
-    store = {key: partial(layout.unpack, layout.pack(value, timestamp)) for key, value in _pairs(kind)}
-
     with _against_dict("get", kind, open_cache) as sides:
+        if kind not in FLOOR_FORMATS:
+            yield sides
+            return
+
+        layout = struct.Struct(FLOOR_FORMATS[kind])
+        timestamp = time.time_ns() // 1000
+        store = {key: partial(layout.unpack, layout.pack(value, timestamp)) for key, value in _pairs(kind)}
         yield {**sides, "floor": _turn(store, {"get": "store[key]()", "put": "pass"}, "get", kind)}
 
 

@@ -25,6 +25,7 @@ from .values import RECORD, SHORT
 
 # Far above the work of a call and the lateness of the proxy's timers.
 DELAY_SECONDS: Final = 0.025
+CONNECT_DELAY_SECONDS: Final = 0.1
 # Other load can only make a call slower, so the fastest of these counts.
 ATTEMPTS: Final = 2
 GREENLETS: Final = 100
@@ -66,6 +67,7 @@ def rows(setup: Setup) -> Rows:
         yield Row(f"round trips: Django {name}", sides, Target(count_max), rounds=1)
     yield Row("round trips: memoized miss", partial(_fill, server, 0), Target(2), rounds=1)
     yield Row("round trips: memoized miss, three new tags", partial(_fill, server, 3), Target(3), rounds=1)
+    yield Experiment("round trips: connecting and a first `get`", _connecting)
     yield Experiment("round trips: fleet", _fleet)
     if setup.installed("gevent"):
         yield Experiment(f"round trips: {GREENLETS} greenlets get a key each", partial(_greenlets, server))
@@ -107,6 +109,21 @@ def _fill(server: loopback.Server, tags: int) -> Iterator[Sides]:
             return SHORT
 
         yield {THIS: _count(lambda: partial(report, *new_keys(1)))}
+
+
+def _connecting() -> Iterator[Result]:
+    def first_get(url: str) -> float:
+        began = time.perf_counter()
+        with connect(url) as cache:
+            cache.get("key")
+            # The proxy does not delay TCP's own handshake.
+            return 1 + (time.perf_counter() - began) // CONNECT_DELAY_SECONDS
+
+    with new_server() as server, delaying_proxy(server.port, CONNECT_DELAY_SECONDS) as port:
+        server.command("ACL SETUSER app on >secret ~* +@all")
+        for name, login in {"no login": "", "with a login": "app:secret@"}.items():
+            url = f"redis://{login}{loopback.HOST}:{port}"
+            yield figure(name, min(first_get(url) for _ in range(ATTEMPTS)), Target(4))
 
 
 def _fleet() -> Iterator[Result]:

@@ -79,6 +79,11 @@ class Floor:
         """Replace many records."""
         self._queue(self._script("batch", [*items], [*map(_generation_key, items)], RECORD_BYTES))
 
+    def add(self, key: str, _value: object) -> None:
+        """Read a key, store a record if it has none, and look for its generation key."""
+        store = _command("SET", key, bytes(RECORD_BYTES), "NX", "PX", 300_000)
+        self._queue(_command("GET", key) + store + _command("GETRANGE", _generation_key(key), 0, TOMBSTONE_BYTES - 1))
+
     def incr(self, key: str) -> None:
         """Replace a counter."""
         self._queue(self._script("counter", [key], [], COUNTER_BYTES) + _command("DEL", _generation_key(key)))
@@ -107,6 +112,11 @@ class Floor:
 
     def _queue(self, commands: bytes) -> None:
         self._requests.append(commands + _command("HGET", "~ledger", "cleared"))
+
+
+def has_msetex(server: loopback.Server) -> bool:
+    """Return whether the server can run the floor of a batch."""
+    return server.command("EVAL \"return #(redis.call('COMMAND', 'INFO', 'MSETEX')[1] or {})\" 0") != "0"
 
 
 def _connect(server: loopback.Server) -> socket.socket:

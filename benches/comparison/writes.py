@@ -17,7 +17,7 @@ from .django_backends import MANY, REDIS, VCACHE, new_keys, open_backend
 from .rows import ROUNDS_MIN, THIS, Experiment, Result, Rows, compared, interleaved, ratio_max, seconds_of
 from .setup import Setup, cpu_seconds, new_server
 from .values import RECORD
-from .write_floor import Floor, floor_on, listener_on
+from .write_floor import Floor, floor_on, has_msetex, listener_on
 
 FLOOR: Final = "floor"
 LISTENING: Final = "listening"
@@ -131,15 +131,11 @@ def _floor_side(server: loopback.Server, state: str) -> Iterator[_Side]:
         yield _Side(server, floor, discard_pushes)
 
 
-def _has_msetex(server: loopback.Server) -> bool:
-    return server.command("EVAL \"return #(redis.call('COMMAND', 'INFO', 'MSETEX')[1] or {})\" 0") != "0"
-
-
 def _measure(write: Write, state: str, names: list[str], scale: float) -> Iterator[Result]:
     with contextlib.ExitStack() as stack:
         sides = {name: stack.enter_context(_backend_side(name, state)) for name in names}
         # On a full server, deletes store fewer records than their floor does.
-        if state != FULL and _has_msetex(server := stack.enter_context(new_server())):
+        if state != FULL and has_msetex(server := stack.enter_context(new_server())):
             sides[FLOOR] = stack.enter_context(_floor_side(server, state))
 
         turns = {name: partial(side.turn, write) for name, side in sides.items()}
