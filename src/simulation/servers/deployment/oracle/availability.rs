@@ -1,7 +1,7 @@
 //! The invariants D4 to D6: which calls may fail, and which may wait.
 
 use super::{Oracle, QUARANTINE_US, RangeState};
-use crate::servers::call::{GENERATION_KEY, Span};
+use crate::servers::call::{Change, GENERATION_KEY, Span};
 use crate::servers::network::TIMEOUT_US;
 use crate::servers::process::RECOVERY_US;
 use dcc_remote::protocol::slot::{SLOTS, slot_of};
@@ -52,9 +52,16 @@ impl Oracle {
         }
     }
 
-    /// Whether a call for these shards may read the metadata key 0 on a faulty one. A shard with few slots needs that, and
+    /// Whether a write to these shards may read the metadata key 0 on a faulty one. A shard with few slots needs that, and
     /// so does a new one while the client knows only its first slots.
-    fn may_wait_for_first_clear_record(&self, call: Span, shards: u64) -> bool {
+    fn may_wait_for_first_clear_record(&self, call: Span, keys: &[&[u8]], shards: u64) -> bool {
+        // A read writes only to remove a result or to renew its tag.
+        let is_call = |span: Span| span.client == call.client && span.began_us == call.began_us;
+        let mut changes = keys.iter().flat_map(|key| self.changes_of(key));
+        if !changes.any(|entry| entry.change == Change::Fill || is_call(entry.span)) {
+            return false;
+        }
+
         let is_small = |range: &RangeState| {
             let owned = (0..SLOTS).filter(|&slot| self.range_at(slot).owner == range.owner);
             shards >> range.owner & 1 == 1 && owned.count() < usize::from(SLOTS / 6)
@@ -89,7 +96,7 @@ impl Oracle {
             .migrations_since(call.began_us.saturating_sub(RECOVERY_US), own)
             .any(|range| range.shards & self.disturbed != 0);
         let is_healthy = keys.iter().all(|key| self.is_healthy(call, key));
-        if is_healthy && !may_follow && !self.may_wait_for_first_clear_record(call, own) {
+        if is_healthy && !may_follow && !self.may_wait_for_first_clear_record(call, &keys, own) {
             self.violate(
                 "D5",
                 call.ended_us,
