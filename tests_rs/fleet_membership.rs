@@ -209,11 +209,7 @@ fn client_that_finds_no_record_on_an_evicting_server_reads_only_later_values() {
     let late = new_client(&servers, 2, 2);
     assert!(get(&late, "user:1").is_err());
 
-    assert_eq!(put(&late, "user:1", "later", 2).err(), Some(Error::NoLiveNode));
-    client.backend.transport().cut_off_from.borrow_mut().clear();
-    put(&client, "user:1", "later", 2).expect("written");
-    block_on(late.backend.join());
-    block_on(late.recover());
+    put(&late, "user:1", "later", 2).expect("written");
     assert_eq!(get(&late, "user:1").as_deref(), Ok("later"));
 }
 
@@ -251,7 +247,7 @@ fn put_is_acknowledged_after_a_pause_without_a_rebalance() {
 }
 
 #[test]
-fn new_client_writes_nothing_to_a_removed_and_flushed_server() {
+fn writes_to_a_removed_and_flushed_server_are_replayed_on_the_fleet() {
     let (servers, client) = pair();
     put_all(&client, "old", 1);
     block_on(client.backend.remove_server(1)).expect("a majority");
@@ -260,11 +256,8 @@ fn new_client_writes_nothing_to_a_removed_and_flushed_server() {
 
     servers.servers.borrow_mut()[0].is_up = false;
     let late = new_client(&servers, 2, 1);
-    for name in names() {
-        assert_eq!(put(&late, &name, "new", 2).err(), Some(Error::NoLiveNode));
-    }
+    put_all(&late, "new", 2);
     block_on(late.recover());
-    assert_eq!(block_on(new_client(&servers, 2, 1).clear()), Err(Error::NoLiveNode));
 
     servers.servers.borrow_mut()[0].is_up = true;
     block_on(late.backend.join());

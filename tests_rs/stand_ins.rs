@@ -517,6 +517,17 @@ fn miss_round_trip(servers: &Direct, server: usize, round_trips: u32) {
 }
 
 #[test]
+fn read_misses_if_the_stand_in_does_not_say_whether_it_has_evicted() {
+    let setup = Setup::new(1);
+    let stand_in = forget_remove(&setup);
+    setup.servers.servers.borrow_mut()[stand_in].is_evicting = false;
+    setup.set_up(&setup.owners, true);
+
+    setup.servers.fail_after(stand_in, 1);
+    assert_eq!(get(&setup.reader, "key"), Err(Miss::Superseded));
+}
+
+#[test]
 fn removed_value_stays_away_wherever_a_server_stalls_in_the_resync() {
     for round_trips in 0..8 {
         for is_owner in [false, true] {

@@ -32,8 +32,6 @@ pub enum Problem {
     UnconfirmedMember(Vec<String>),
     /// A server of its fleet holds a membership record in the format of a later release.
     LaterFormat,
-    /// It has no membership record, and too few of the given servers answer to store a first one.
-    NoMemberList,
 }
 
 impl Problem {
@@ -74,10 +72,6 @@ impl fmt::Display for Problem {
             Self::LaterFormat => f.write_str(
                 "a newer release has written the fleet's member list, and this one would place keys differently: \
                  upgrade distributed-consistent-cache",
-            ),
-            Self::NoMemberList => f.write_str(
-                "it has no member list and may have left the fleet, so it takes no writes until most of the given \
-                 servers answer. Start the others, or remove them with force=True if they are gone for good",
             ),
             Self::UnconfirmedMember(addresses) => write!(
                 f,

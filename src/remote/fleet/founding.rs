@@ -12,6 +12,8 @@ use super::membership::{CHANGE_LEASE_MS, TRIES_MAX};
 use super::topology::Topology;
 use crate::protocol::request::{LeaseKind, Request, Response};
 use crate::protocol::transport::{ServerBatch, Transport};
+use crate::recovery::journal::RepeatReason;
+use dcc_core::telemetry::servers::EpochCause;
 
 /// The result of asking for the right to store the first record.
 enum Claim {
@@ -23,20 +25,6 @@ enum Claim {
 }
 
 impl<T: Transport> Fleet<T> {
-    /// Whether the members are known. Until then nothing is written: the servers that answer may have left the fleet.
-    pub(super) async fn knows_members(&self) -> bool {
-        let view = self.view();
-        if view.topology.number > 0 {
-            return true;
-        }
-
-        // Another client may just have stored the first record.
-        if view.up().count() > view.members().len() / 2 {
-            Box::pin(self.join()).await;
-        }
-        self.view().topology.number > 0
-    }
-
     /// Makes the given servers a fleet, unless another client is quicker.
     pub(super) async fn store_first_record(&self) {
         // Clients with the same list share the lease, so they do not wait for each other.
@@ -78,6 +66,25 @@ impl<T: Transport> Fleet<T> {
             }
         }
         claim
+    }
+
+    /// Runs when this client has found its first record. So far it has placed keys by its URLs, perhaps on servers that
+    /// have left the fleet.
+    pub(super) fn replay_misplaced_writes(&self, found: &Topology) {
+        let is_as_given = found.members == self.given.members && found.replicas == self.given.replicas;
+        // A single server keeps its writes when it becomes a fleet.
+        if is_as_given || self.given.members.len() == 1 {
+            return;
+        }
+
+        let journal = &self.shared.journal;
+        journal.replay(0, RepeatReason::Lost);
+        if journal.has_dropped_since(0) {
+            journal.request_epoch(EpochCause::JournalOverflow);
+        }
+        if journal.has_work() {
+            self.shared.request_heartbeat();
+        }
     }
 
     /// Returns `newer`, unless it has replaced the first record of a larger fleet on servers that had lost that. The

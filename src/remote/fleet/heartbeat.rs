@@ -240,13 +240,17 @@ impl<T: Transport> Fleet<T> {
 
         self.transport.set_members(&topology.members);
         let now_us = self.transport.now_us();
-        self.view.rcu(|view| {
+        let before = self.view.rcu(|view| {
             if topology.rank() > view.topology.rank() {
                 Arc::new(view.with(topology.clone(), now_us))
             } else {
                 Arc::clone(view)
             }
         });
+
+        if before.topology.number == 0 {
+            self.replay_misplaced_writes(&topology);
+        }
 
         // Entries may have been read from a server that no longer owned them.
         self.shared.flush_near();

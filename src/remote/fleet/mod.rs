@@ -42,8 +42,7 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 
 use super::backend::leases::{LeaseOutcome, LeaseRequest, Renewal};
 use super::backend::{
-    Backend, Fetch, PendingDependents, Problem, ReadOutcome, RepairReport, Replica, Roster, Shared, WriteOptions,
-    WriteOutcome,
+    Backend, Fetch, PendingDependents, ReadOutcome, RepairReport, Replica, Roster, Shared, WriteOptions, WriteOutcome,
 };
 use super::protocol::edit::Edited;
 use super::protocol::member::{MemberId, State};
@@ -163,11 +162,6 @@ impl<T: Transport> Backend for Fleet<T> {
 
     fn roster(&self) -> Roster {
         let mut roster = self.view().roster();
-        if roster.revision == 0 && roster.up().count() <= roster.servers.len() / 2 {
-            for server in roster.servers.iter_mut().filter(|server| server.state > State::Down) {
-                server.problem = Some(Problem::NoMemberList);
-            }
-        }
         if let Some(foreign) = &*self.foreign.load() {
             for server in &mut roster.servers {
                 if foreign.holders.contains(server.id()) {
@@ -237,24 +231,22 @@ impl<T: Transport> Backend for Fleet<T> {
         self.inspect_replicas_and_stand_ins(keys)
     }
 
-    async fn write_many(&self, writes: &[Write<'_>], options: &WriteOptions) -> Vec<Result<WriteOutcome, Error>> {
-        if !self.knows_members().await {
-            return vec![Err(Error::NoLiveNode); writes.len()];
-        }
-        self.write_replicas(writes, options, None).await
+    fn write_many(
+        &self,
+        writes: &[Write<'_>],
+        options: &WriteOptions,
+    ) -> impl Future<Output = Vec<Result<WriteOutcome, Error>>> {
+        self.write_replicas(writes, options, None)
     }
 
-    async fn write_and_find_dependents(
+    fn write_and_find_dependents(
         &self,
         writes: &[Write<'_>],
         options: &WriteOptions,
         dependents: &mut PendingDependents,
-    ) -> Vec<Result<WriteOutcome, Error>> {
-        if !self.knows_members().await {
-            return vec![Err(Error::NoLiveNode); writes.len()];
-        }
+    ) -> impl Future<Output = Vec<Result<WriteOutcome, Error>>> {
         self.turnover.note_used(writes.len());
-        self.write_replicas(writes, options, Some(dependents)).await
+        self.write_replicas(writes, options, Some(dependents))
     }
 
     fn renew(&self, renewals: &[Renewal<'_>]) -> impl Future<Output = Vec<bool>> {

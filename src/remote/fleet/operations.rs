@@ -29,8 +29,6 @@ const RECONNECT_STEP_MS: u64 = 20;
 impl<T: Transport> Fleet<T> {
     /// Asks every owner that is up for the header of each key.
     pub(super) async fn inspect_replicas(&self, keys: &[Key<'_>]) -> Vec<Vec<Replica>> {
-        // A former member's answer must not end the retries of a write.
-        let may_ask = self.shared.settings.read_only || self.knows_members().await;
         let view = self.view();
         let mut fan_out = FanOut::new(keys.len() > 1);
         let mut replicas_by_key: Vec<Vec<Replica>> = Vec::with_capacity(keys.len());
@@ -41,7 +39,7 @@ impl<T: Transport> Fleet<T> {
             replicas_by_key.push(owners.collect());
             for replica in replicas_by_key[index]
                 .iter()
-                .filter(|replica| may_ask && replica.state > State::Down)
+                .filter(|replica| replica.state > State::Down)
             {
                 fan_out.add(replica.server, index, Request::Head(Cow::Borrowed(key.bytes())));
             }
@@ -215,7 +213,6 @@ impl<T: Transport> Fleet<T> {
     /// Takes or releases each key's lease on its first owner that is up. A fence covers every owner that is up, because
     /// a remove may reach only one of them.
     pub(super) async fn lease_keys(&self, leases: &[LeaseRequest<'_>]) -> Vec<LeaseOutcome> {
-        let knows_members = self.knows_members().await;
         let view = self.view();
         let mut fan_out = FanOut::default();
         let mut fenced = NodeSet::new();
@@ -253,7 +250,7 @@ impl<T: Transport> Fleet<T> {
                     if !header.is_placeholder() {
                         leased.held = newest(leased.held, header);
                     }
-                    if leases[reply.index].fences && knows_members {
+                    if leases[reply.index].fences {
                         leased.fence.push((reply.from, header));
                     }
                 }
@@ -282,10 +279,6 @@ impl<T: Transport> Fleet<T> {
     /// Stores a clear record on every server that is up. A server that is down gets it later from any client's
     /// heartbeat.
     pub(super) async fn clear_members(&self, late_us: u64) -> Result<(), Error> {
-        if !self.knows_members().await {
-            return Err(Error::NoLiveNode);
-        }
-
         for _ in 0..clears::TRIES {
             let view = self.view();
             let mut fan_out = FanOut::default();

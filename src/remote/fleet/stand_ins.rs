@@ -235,7 +235,7 @@ impl<T: Transport> Fleet<T> {
             }
         }
 
-        self.ask_for_evictions(&mut answers, view).await;
+        self.ask_for_evictions(&mut answers, is_background, view).await;
 
         let now_ms = self.now_ms();
         let current = self.view();
@@ -249,7 +249,7 @@ impl<T: Transport> Fleet<T> {
 
     /// Finds the stand-ins that have lost their hints, and have room now but have evicted keys. Deleting the hints
     /// alone can make that room.
-    async fn ask_for_evictions(&self, answers: &mut [Answer], view: &View) {
+    async fn ask_for_evictions(&self, answers: &mut [Answer], is_background: bool, view: &View) {
         // A joining server has evicted them before it was emptied.
         let is_in_doubt = |answer: &&Answer| {
             !answer.has_evicted && answer.lost_since_ms().is_some() && !view.topology.is_joining(answer.server)
@@ -258,8 +258,10 @@ impl<T: Transport> Fleet<T> {
 
         for server in servers {
             let evictions = self.request(server, Request::Evictions).await;
+            // Without an answer a read is a miss. A repair deletes nothing, and is repeated.
+            let is_assumed = evictions.is_none() && !is_background;
             for answer in answers.iter_mut().filter(|answer| answer.server == server) {
-                answer.has_evicted = matches!(evictions, Some(Response::Number(Some(1..))));
+                answer.has_evicted = is_assumed || matches!(evictions, Some(Response::Number(Some(1..))));
             }
         }
     }

@@ -128,7 +128,7 @@ impl ServerStatus {
                 None => why.log_message(),
             },
             None if self.is_quarantined && self.is_up() => QUARANTINED.to_owned(),
-            None if self.state <= State::Unheard || matches!(self.problem, Some(Problem::NoMemberList)) => {
+            None if self.state <= State::Unheard => {
                 let error = self.errors().next().map(ServerError::to_string);
                 let why = error.or_else(|| self.problem.as_ref().map(Problem::to_string));
                 why.unwrap_or_else(|| "it has not answered yet".to_owned())

@@ -93,9 +93,10 @@ def test_minority_without_a_member_list_goes_on_by_force(start_server, connect):
     dead, kept = sorted((start_server(), start_server()), key=lambda server: server.url)
     dead.kill()
     cache = connect([dead.url, kept.url])
+    assert cache.put("key", "value", 1)
+    assert cache.add("lock", "held")
+    assert cache.incr("visits") == 1
 
-    with pytest.raises(NoLiveNodeError, match="no member list and may have left the fleet"):
-        cache.put("key", "value", 1)
     with pytest.raises(NoLiveNodeError, match=r"has the member list .* force=True"):
         cache.remove_server(0)
     cache.remove_server(0, force=True)
