@@ -571,6 +571,9 @@ fn paused_client_does_not_take_delivered_hints_for_lost() {
     setup.servers.servers.borrow_mut()[stand_in].evict_metadata();
     setup.repair();
 
+    // Its connection to the owner is still down when it resumes.
+    let transport = setup.writer.backend.transport();
+    transport.cut_off_from.replace(setup.owners.clone());
     block_on(setup.writer.backend.heartbeat());
     setup.repair();
     assert_eq!(get(&setup.reader, "key").as_deref(), Ok("later"));

@@ -45,7 +45,8 @@ fn forgotten_members(view: &View, before: &MemberState, current: &Heartbeat, ans
             || current.caught_up.iter().any(|(caught_up, _)| caught_up == member);
         let had_hints = is_same_run && view.missed_on(holder, member.id).is_some();
         let was_down = view.state(member.id) == State::Down || !answered.contains(member.id);
-        let may_be_pending = is_recent || !answered.contains(member.id);
+        // A resync of the holder has needed every member, even one that this client cannot reach yet.
+        let may_be_pending = is_recent || current.synced_as.is_none() && !answered.contains(member.id);
         member.id != holder && !is_named && may_be_pending && (had_hints || has_evicted_metadata && was_down)
     };
     view.members()
