@@ -719,6 +719,8 @@ fn seeds_violate_no_invariant_and_are_deterministic() {
             102_948,
             202_243,
             206_850,
+            308_341,
+            308_688,
             70_034_955,
             70_045_542,
             80_019_485,

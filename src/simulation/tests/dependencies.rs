@@ -108,7 +108,8 @@ fn generation_key_is_refused_after_its_deadline() {
         assert_eq!(generation(client), None);
     }
 
-    let (server, fleet) = (Direct::new(1), Direct::new(2));
+    let server = Direct::new(1);
+    let fleet = Direct::new(2);
     check(&server, &connect(&server));
     check(&fleet, &connect_to_fleet(&fleet));
 }

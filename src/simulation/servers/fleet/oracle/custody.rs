@@ -98,6 +98,15 @@ impl Oracle {
         write.owners = new.to_vec();
     }
 
+    /// Whether none of these servers is in the newest membership record.
+    pub(super) fn are_former_members(&self, mut servers: impl Iterator<Item = usize>) -> bool {
+        let Some((topology, _)) = &self.membership else {
+            return false;
+        };
+        let members = members(topology);
+        servers.all(|server| members.iter().all(|&(_, member)| member != server))
+    }
+
     pub(super) fn has_kept(&self, server: usize, since_us: u64) -> bool {
         self.lost_us.get(&server).is_none_or(|&lost_us| lost_us < since_us)
     }

@@ -114,7 +114,10 @@ impl Oracle {
         let may_be_dropped =
             last.is_some_and(|last| self.counts_as_evicted(last) || is_handed_to_full_owner(network, key, last));
         let is_invalidated = self.failed.get(key).is_some_and(|&failed| failed > acknowledged);
-        if newest_held < acknowledged && !may_be_dropped && !is_invalidated {
+        let is_replayed_as_miss = !network.is_calm
+            && last.is_some_and(|last| last.is_on_former_members)
+            && newest_held.is_none_or(|held| held.kind() == Kind::Remove);
+        if newest_held < acknowledged && !may_be_dropped && !is_invalidated && !is_replayed_as_miss {
             let what = format!(
                 "{} was acknowledged as {acknowledged:?}, and is {newest_held:?}",
                 name(key)

@@ -94,6 +94,7 @@ impl Oracle {
             || self.dropped(read.network, read.key) >= Some(write.version)
             || self.counts_as_evicted(write)
             || self.is_cut_off(read)
+            || write.is_on_former_members
     }
 
     /// Whether the reader reaches none of the members that it knows. It cannot learn of one that has joined.

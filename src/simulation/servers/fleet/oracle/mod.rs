@@ -57,6 +57,8 @@ struct AcknowledgedWrite {
     complete_us: Option<u64>,
     /// No owner held it. The holders have hints for them.
     is_on_stand_in: bool,
+    /// Only servers that had left the fleet held it. The replay may leave a miss, but not the older value.
+    is_on_former_members: bool,
     /// A stand-in has reported that it may have forgotten a later write (rule 25).
     is_doubted: bool,
 }
@@ -301,6 +303,7 @@ impl Oracle {
             .filter(|server| is_involved(server) || is_on_stand_in && is_holder(server))
             .collect();
         let holders = servers.iter().copied().filter(is_holder);
+        let is_on_former_members = self.are_former_members(holders.clone());
 
         let write = AcknowledgedWrite {
             version,
@@ -317,6 +320,7 @@ impl Oracle {
                 .collect(),
             complete_us: None,
             is_on_stand_in,
+            is_on_former_members,
             is_doubted: false,
             targets: targets.to_vec(),
             owners,
