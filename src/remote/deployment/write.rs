@@ -21,7 +21,7 @@ use crate::recovery::invalidation::Invalidation;
 use dcc_core::model::error::Error;
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::key::Key;
-use dcc_core::model::version::Version;
+use dcc_core::model::version::{Timestamp, Version};
 use dcc_core::model::write::{Condition, Write};
 
 /// The error for a write that got this instead of its script's result.
@@ -110,6 +110,7 @@ impl<'a> PendingWrite<'a> {
         let stored = match result {
             PutResult::NoRoom => return Some(Err(writes::no_room(server, key))),
             PutResult::Ahead => return Some(Err(writes::clock_behind(server))),
+            PutResult::Cleared(clear) if self.restamp_delete(clear, options) => return None,
             PutResult::Cleared(_) => return Some(Ok(self.rejected(false))),
             PutResult::ConditionFailed(held) => return Some(Ok(self.rejected(held.is_some()))),
             PutResult::Replaced(stored) => {
@@ -132,6 +133,20 @@ impl<'a> PendingWrite<'a> {
         };
         let stored = stored.filter(|stored| !stored.is_cleared_by(cleared));
         self.outcome_over(stored, version, now_ms, options).map(Ok)
+    }
+
+    /// Stamps a delete after a clear by a faster clock, because the key may have a later value. Returns whether to send
+    /// it again.
+    fn restamp_delete(&mut self, clear: Header, options: &WriteOptions) -> bool {
+        if self.tries > RETRIES_MAX || !options.rules_of(&self.write).removes_current() {
+            return false;
+        }
+        let Some(timestamp) = Timestamp::new(clear.version.timestamp.get() + 1) else {
+            return false;
+        };
+
+        self.write.version = Version::remove(timestamp);
+        true
     }
 
     /// The outcome of a write that met `stored`, and has `version` if it won. `None` if it must be sent again.

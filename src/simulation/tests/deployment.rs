@@ -282,6 +282,11 @@ fn fresh_request_may_miss_a_clear_whose_record_was_evicted() {
 }
 
 #[test]
+fn delete_that_discovers_a_clear_by_a_faster_clock_removes_the_later_value() {
+    assert_full_seeds_pass(&[600_000_464]);
+}
+
+#[test]
 fn clear_spares_a_later_put_on_a_shard_with_few_slots() {
     assert_full_seeds_pass(&[80_043_593]);
 }
