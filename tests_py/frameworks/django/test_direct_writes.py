@@ -5,6 +5,7 @@ import contextlib
 import contextvars
 import itertools
 import random
+import time
 
 import django
 import pytest
@@ -24,7 +25,8 @@ VALUES = {
     "too large": random.Random(0).randbytes(1 << 20),
     "unpicklable": (number for number in ()),
 }
-CALLS = [*itertools.product(["set", "add"], VALUES), ("delete", None), ("incr", None)]
+# While a failed write awaits its retry, `incr` is a compare-and-swap, which a full server accepts. So it comes first.
+CALLS = [("incr", None), *itertools.product(["set", "add"], VALUES), ("delete", None)]
 # What happens to the key before the call. Only the `get` is the caller's own.
 HISTORIES = ["", "set", "text", "get", "get set", "get delete", "get delete set"]
 
@@ -53,11 +55,18 @@ def prepare(backend, key, history):
     return caller
 
 
-def outcomes(backend, server, state, *, is_async, version):
+def outcomes(backend, server, state, *, is_async):
     """Makes every call after every history. Returns its result or error, and the value that it leaves."""
-    backend.version = version
     cases = {f"{call}{history}".replace(" ", "-"): (*call, history) for call in CALLS for history in HISTORIES}
-    callers = {key: prepare(backend, key, history) for key, (_, _, history) in cases.items()}
+
+    # A second after its miss, a write looks for a delete before it checks the size. Both runs must be past that.
+    callers = {
+        key: prepare(backend, key, history)
+        for key, (_, value, history) in cases.items()
+        if value == "too large" and "delete" in history
+    }
+    time.sleep(1.1)
+    callers |= {key: prepare(backend, key, history) for key, (_, _, history) in cases.items() if key not in callers}
     results = {}
 
     server.ask("CONFIG", "SET", "maxmemory", int(state == "full"))
@@ -87,17 +96,22 @@ async def untried(*_):
 @pytest.mark.parametrize("is_async", [False, pytest.param(True, marks=pytest.mark.slow)], ids=["sync", "async"])
 def test_direct_writes_agree_with_their_operations(server, monkeypatch, state, is_async):
     options = {"timeout": TIMEOUT_SECONDS, "unsigned": True, "IGNORE_EXCEPTIONS": False, "near": None}
-    # With `remember_removes`, no budget depends on when the client sees that the server is full.
-    backend = Cache(server.url, {"OPTIONS": options | ({"remember_removes": 3600} if state == "full" else {})})
-    with backend.cache:
-        # Awaited writes are direct from the second call on.
-        asyncio.run(backend.aget("other"))
-        direct = outcomes(backend, server, state, is_async=is_async, version=1)
+    if state == "full":
+        options["remember_removes"] = 3600
 
-        for name in ("PUT", "ADD", "DELETE", "INCR"):
-            general = getattr(_direct, name)._replace(blocking=lambda *_: _direct.UNTRIED, awaited=untried)
-            monkeypatch.setattr(_direct, name, general)
-        assert direct == outcomes(backend, server, state, is_async=is_async, version=2)
+    def outcomes_of_new_client(prefix):
+        # A client that has just seen a full server has no budget for the delete records of the histories.
+        backend = Cache(server.url, {"OPTIONS": options | {"prefix": prefix}})
+        with backend.cache:
+            # Awaited writes are direct from the second call on.
+            asyncio.run(backend.aget("other"))
+            return outcomes(backend, server, state, is_async=is_async)
+
+    direct = outcomes_of_new_client("direct:")
+    for name in ("PUT", "ADD", "DELETE", "INCR"):
+        general = getattr(_direct, name)._replace(blocking=lambda *_: _direct.UNTRIED, awaited=untried)
+        monkeypatch.setattr(_direct, name, general)
+    assert direct == outcomes_of_new_client("general:")
 
 
 def test_overriding_operations_declare_the_same_kind():
