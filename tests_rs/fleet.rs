@@ -738,3 +738,13 @@ fn seeds_violate_no_invariant_and_are_deterministic() {
         }
     }
 }
+
+#[test]
+fn owner_that_has_lost_its_hints_is_not_taken_for_a_stand_in() {
+    fleet::run(332_259, Workload::Full).expect("no violation");
+}
+
+#[test]
+fn sync_ends_a_rebalance_although_another_client_has_restarted_a_resync() {
+    fleet::run(345_323, Workload::Full).expect("no violation");
+}

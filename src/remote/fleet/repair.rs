@@ -190,9 +190,12 @@ impl<T: Transport> Fleet<T> {
             let rank = self.view().topology.rank();
             let repaired = self.repair(true).await;
 
-            // A concurrent repair may have replaced the ticket that marks a server as in sync.
-            let is_in_sync = self.view().members().iter().all(|member| member.state != State::Cold);
-            if repaired.complete && is_in_sync || !repaired.complete && self.view().topology.rank() == rank {
+            // A concurrent repair may have replaced the ticket that marks a server as in sync. A rebalance waits for that.
+            let view = self.view();
+            let is_in_sync = view.members().iter().all(|member| member.state != State::Cold);
+            let compared = repaired.scanned.difference(repaired.lacking.union(repaired.refusing));
+            let is_blocked = view.topology.rank() == rank && compared.len() < view.members().len();
+            if repaired.complete && is_in_sync || !repaired.complete && is_blocked {
                 return repaired;
             }
         }

@@ -190,7 +190,10 @@ impl View {
         };
         let has_lost_all = |&server: &NodeId| owners.iter().all(|owner| has_lost(server, owner));
         let servers = self.members().iter().map(|member| member.member_id.id);
-        servers.filter(has_lost_all).collect()
+        servers
+            .filter(|&id| !owners.contains(id))
+            .filter(has_lost_all)
+            .collect()
     }
 }
 
