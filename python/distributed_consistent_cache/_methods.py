@@ -275,8 +275,8 @@ def memoize(
     Closures: captured variables are read at the first call. Closures over
     different objects have separate results. Processes share results if the
     objects are plain data, such as dicts or dataclasses, and equal then.
-    An invalidation reaches all of these closures. To share
-    results regardless of an object, name its variable in `ignore`.
+    An invalidation reaches all of these closures. To share results
+    regardless of an object, name its variable in `ignore`.
 
     Scripts and notebooks: here the path and the function's code are part of
     the key. After an edit under IPython's autoreload, raise `version`. For

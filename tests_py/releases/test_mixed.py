@@ -63,6 +63,9 @@ def catch_up(*workers):
     After a clear, a near cache may hold a miss for a namespace's generation key. The write to `admins` creates those
     keys again, so that a later write to the namespace can be read at once.
     """
+    # A sweep can delete an entry before a heartbeat reports the clear. Until then, writes go to the old namespace.
+    wait_until(lambda: len({worker("cache.get('dcc:namespace:users')") for worker in workers}) == 1)
+
     for writer, reader in itertools.permutations(workers):
         for client in ("cache", "admins", "backend.cache"):
             key = new_key()
