@@ -270,7 +270,8 @@ def test_delete_beyond_the_budget_leaves_a_tombstone_where_a_copy_may_still_arri
             cache.set("token", "valid")
             members[1].ask("DEL", "dcc:token")
             assert cache.remove_many(["token", *LONG_KEYS]) == 1
-            return members[1].ask("TTL", "dcc:token") > 3000
+            # A repair gives its copy of a tombstone the full TTL too, but not the original.
+            return all(member.ask("TTL", "dcc:token") > 3000 for member in members)
 
         # A repair can restore the value before the delete.
         wait_until(is_protected)
