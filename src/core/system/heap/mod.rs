@@ -218,6 +218,7 @@ impl<const MOVES: bool> Heap<MOVES> {
 
             // Coalesce it with its free neighbours.
             let next = Self::after(block, length);
+            let is_next_purged = *next & (FREE | PURGED) == FREE | PURGED;
             if *next & FREE != 0 {
                 self.unlink(next);
                 length += Self::length(next);
@@ -229,10 +230,14 @@ impl<const MOVES: bool> Heap<MOVES> {
                 length += previous_length;
             }
 
-            *block = free_header(pool, length);
+            // A purged block that gains no page stays purged. Otherwise each free beside it would cause a compaction.
+            let is_whole_pool = length + POOL_OVERHEAD_BYTES == self.pool(pool).bytes;
+            let gains_page = block.addr() / pages::PAGE_BYTES_MIN != next.addr() / pages::PAGE_BYTES_MIN;
+            let stays_purged = MOVES && is_next_purged && !gains_page && !is_whole_pool;
+            *block = free_header(pool, length) | if stays_purged { PURGED } else { 0 };
             self.link(block, length);
 
-            if length + POOL_OVERHEAD_BYTES == self.pool(pool).bytes && self.has_excess_free_memory() {
+            if is_whole_pool && self.has_excess_free_memory() {
                 // No block of the pool is in use.
                 self.unlink(block);
                 self.unmap(pool);
@@ -472,6 +477,21 @@ mod tests {
         assert!(fixed.grow(1));
         assert!(fixed.allocate(usize::MAX).is_none());
         assert!(!fixed.grow(usize::MAX));
+    }
+
+    #[test]
+    fn purged_block_counts_as_resident_only_when_it_gains_a_page() {
+        for (len, is_resident) in [(16, false), (pages::PAGE_BYTES_MIN, true)] {
+            let mut heap = Heap::<true>::new(1 << 26);
+            assert!(heap.grow(1));
+            heap.allocate(16).expect("room");
+            let last = heap.allocate(len).expect("room");
+
+            // Safety: the block is of this heap, and is not used again.
+            unsafe { heap.free(last) };
+            assert_eq!(heap.resident_free_bytes() > 0, is_resident);
+            heap.check(|_, _| {});
+        }
     }
 
     proptest! {
