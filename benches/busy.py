@@ -6,8 +6,8 @@ Calls are due at random times, and each is timed from when it was due, so waitin
 counts. At the rate 0, a call is due when its thread's last call has ended.
 
 A fifth of the calls are puts. This cache has its default timeout and three replicas. redis-py spreads the keys over
-the same servers, with one replica and a connection for each thread. The sides take turns, each run in a new process.
-The servers get the other cores. The exit status is 1 if a call of this cache raised or missed.
+the same servers, with one replica and an open connection for each thread. The sides take turns, each run in a new
+process. The servers get the other cores. The exit status is 1 if a call of this cache raised or missed.
 """
 
 import argparse
@@ -93,6 +93,11 @@ def redis_py(urls: list[str], threads: int) -> Iterator[Client]:
     """Yield the calls of one redis-py client for each server."""
     redis: Any = importlib.import_module("redis")
     shards = [redis.Redis.from_url(url, max_connections=threads) for url in urls]
+
+    # Opening thousands of connections would take up a whole run.
+    for pool in (client.connection_pool for client in shards):
+        for connection in [pool.get_connection() for _ in range(threads)]:
+            pool.release(connection)
 
     def shard(key: str) -> Any:
         return shards[zlib.crc32(key.encode()) % len(shards)]
