@@ -361,7 +361,7 @@ impl Server {
 
     /// [`ServerInfo::value_bytes_max`]. If it was deferred, it is known once the shared connection has had a reply.
     pub fn value_bytes_max(&self) -> Option<u64> {
-        self.process().link.size_limit.stated(&self.facts()?)
+        self.process().link.size_limit.stated(&*self.facts()?)
     }
 
     /// The server's clock in the last handshake that loaded the scripts, if it told it.

@@ -59,10 +59,11 @@ impl SizeLimit {
         });
     }
 
-    /// The limit that the server has stated, in this handshake or after it.
-    pub(super) fn stated(&self, info: &Arc<ServerInfo>) -> Option<u64> {
+    /// The limit that the server has stated, in this handshake or after any with the same server process.
+    pub(super) fn stated(&self, info: &ServerInfo) -> Option<u64> {
         let mut deferred = self.deferred.lock();
-        let Some(deferred) = deferred.as_mut().filter(|late| Arc::ptr_eq(&late.handshake, info)) else {
+        let applies = |late: &&mut Deferred| info.value_bytes_max.is_none() && late.handshake.run() == info.run();
+        let Some(deferred) = deferred.as_mut().filter(applies) else {
             return info.value_bytes_max;
         };
 
