@@ -740,6 +740,11 @@ fn seeds_violate_no_invariant_and_are_deterministic() {
 }
 
 #[test]
+fn oracle_expects_no_result_whose_tag_was_cleared() {
+    fleet::run(364_056, Workload::Full).expect("no violation");
+}
+
+#[test]
 fn owner_that_has_lost_its_hints_is_not_taken_for_a_stand_in() {
     fleet::run(332_259, Workload::Full).expect("no violation");
 }

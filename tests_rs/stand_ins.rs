@@ -57,6 +57,10 @@ impl Setup {
         block_on(self.reader.backend.heartbeat());
     }
 
+    fn cut_writer_off(&self, servers: &[usize]) {
+        self.writer.backend.transport().cut_off_from.replace(servers.to_vec());
+    }
+
     fn holders(&self) -> Vec<usize> {
         let servers = self.servers.servers.borrow();
         let holds = |&server: &usize| servers[server].held(b"key", self.servers.now_us()).is_some();
@@ -322,12 +326,7 @@ fn result_of(name: &str) -> Write<'_> {
 fn handoff_invalidates_what_has_used_a_replaced_result_meanwhile() {
     let setup = Setup::new(1);
     write(&setup.reader, result_of("key"), Quorum::One).expect("written");
-    setup
-        .writer
-        .backend
-        .transport()
-        .cut_off_from
-        .replace(setup.owners.clone());
+    setup.cut_writer_off(&setup.owners);
     remove(&setup.writer, "key", 7).expect("written");
 
     let name = generation_key::of_key(key("key"), 0);
@@ -359,12 +358,7 @@ fn assert_removed_by_repair(client: &FleetClient, name: &[u8]) {
 #[test]
 fn handoff_invalidates_what_has_used_a_lagging_replica() {
     let setup = Setup::new(2);
-    setup
-        .writer
-        .backend
-        .transport()
-        .cut_off_from
-        .replace(vec![setup.owners[0]]);
+    setup.cut_writer_off(&setup.owners[..1]);
     put(&setup.writer, "key", "new", 6).expect("written");
 
     let name = depend_on(&setup.reader, "key");
@@ -372,23 +366,82 @@ fn handoff_invalidates_what_has_used_a_lagging_replica() {
     assert_removed_by_repair(&setup.reader, &name);
 }
 
+/// Keys on the server of "key", whose generation keys are on others.
+fn rows_apart(setup: &Setup) -> impl Iterator<Item = String> {
+    (0..).map(|number| format!("row:{number}")).filter(|row| {
+        let name = generation_key::of_key(key(row), 0);
+        owners_of(&setup.writer, key(row)) == setup.owners
+            && owners_of(&setup.writer, Key::stored(&name)) != setup.owners
+    })
+}
+
+fn is_valid(client: &FleetClient, generation_key: &[u8]) -> bool {
+    block_on(client.backend.heartbeat());
+    matches!(block_on(client.read(Key::stored(generation_key))), Ok(Lookup::Hit(_)))
+}
+
+#[test]
+fn dependents_miss_while_only_a_stand_in_has_the_remove() {
+    let setup = Setup::new(1);
+    let row = rows_apart(&setup).next().expect("endless");
+    setup.cut_writer_off(&setup.owners);
+    remove(&setup.writer, &row, 6).expect("written");
+
+    let name = depend_on(&setup.reader, &row);
+
+    assert!(!is_valid(&setup.reader, &name));
+}
+
+#[test]
+fn generation_key_counts_on_a_live_replica_and_not_on_a_lagging_one() {
+    let setup = Setup::new(2);
+    let name = depend_on(&setup.reader, "key");
+    let owners = owners_of(&setup.reader, Key::stored(&name));
+    setup.cut_writer_off(&owners[1..]);
+    depend_on(&setup.writer, "key");
+    assert!(is_valid(&setup.reader, &name));
+
+    setup.set_up(&owners[..1], false);
+
+    assert!(!is_valid(&setup.reader, &name));
+}
+
+#[test]
+fn resync_after_lost_hints_invalidates_only_the_dependents_since_then() {
+    let setup = Setup::new(1);
+    let rows: Vec<_> = rows_apart(&setup).take(2).collect();
+    let earlier = depend_on(&setup.reader, &rows[0]);
+    setup.repair();
+    setup.cut_writer_off(&setup.owners);
+    setup.overflow_hints();
+
+    // A fill or an expiry leaves no trace of the write that the owner has missed.
+    let later = depend_on(&setup.reader, &rows[1]);
+
+    assert_removed_by_repair(&setup.reader, &later);
+    assert!(is_valid(&setup.reader, &earlier));
+}
+
+#[test]
+fn handoff_invalidates_dependents_after_a_result_has_replaced_the_hint() {
+    let setup = Setup::new(2);
+    setup.cut_writer_off(&setup.owners[..1]);
+    remove(&setup.writer, "key", 5).expect("written");
+    write(&setup.writer, result_of("key"), Quorum::One).expect("written");
+    let name = depend_on(&setup.reader, "key");
+
+    setup.evict(setup.owners[0]);
+
+    assert_removed_by_repair(&setup.reader, &name);
+}
+
 #[test]
 fn put_invalidates_dependents_whose_generation_key_is_unreachable() {
     let setup = Setup::new(1);
-    let owners_of_generation =
-        |used: &str| owners_of(&setup.writer, Key::stored(&generation_key::of_key(key(used), 0)));
-    let used = (0..100)
-        .map(|number| format!("row:{number}"))
-        .find(|used| owners_of_generation(used) != owners_of(&setup.writer, key(used)))
-        .expect("a key on another server");
+    let used = rows_apart(&setup).next().expect("endless");
     let name = depend_on(&setup.reader, &used);
 
-    setup
-        .writer
-        .backend
-        .transport()
-        .cut_off_from
-        .replace(owners_of_generation(&used));
+    setup.cut_writer_off(&owners_of(&setup.writer, Key::stored(&name)));
     put(&setup.writer, &used, "new", 6).expect("written");
 
     assert_removed_by_repair(&setup.reader, &name);
@@ -398,7 +451,7 @@ fn put_invalidates_dependents_whose_generation_key_is_unreachable() {
 fn lagging_servers_count_for_a_read_quorum_and_cold_ones_do_not() {
     let setup = Setup::new(3);
     let others = &setup.owners[1..];
-    setup.writer.backend.transport().cut_off_from.replace(others.to_vec());
+    setup.cut_writer_off(others);
     write(&setup.writer, new_put("key"), Quorum::Majority).expect_err("one of three");
 
     block_on(setup.reader.backend.heartbeat());
@@ -436,6 +489,11 @@ fn oracle_follows_a_write_from_its_stand_in_to_its_owner() {
     for seed in [97_004_680, 97_020_686, 98_027_745] {
         assert_eq!(fleet::run(seed, Workload::Full).err(), None, "seed {seed}");
     }
+}
+
+#[test]
+fn oracle_knows_a_stand_in_whose_put_is_older_than_the_owners_value() {
+    fleet::run(710_148, Workload::Full).expect("no violation");
 }
 
 /// One client reads the owner's header before the other's handoff, and the stand-in's after it.

@@ -10,6 +10,7 @@ use crate::protocol::member::State;
 use crate::protocol::record::Header;
 use crate::protocol::request::{Request, Response};
 use crate::protocol::transport::Transport;
+use dcc_core::model::generation_key;
 use dcc_core::model::key::Key;
 use dcc_core::model::write::Write;
 
@@ -74,6 +75,15 @@ impl GenerationKeySearch {
 }
 
 impl<T: Transport> Fleet<T> {
+    /// Whether this is a key's generation key that proves nothing until the handoff (rule 14). Its own replicas may have
+    /// missed its removal. Or those of its key may have confirmed a value that a stand-in has replaced.
+    pub(super) fn is_doubted_generation_key(&self, key: Key<'_>) -> bool {
+        generation_key::key_hash_of(key.bytes()).is_some_and(|used| {
+            let view = self.view();
+            view.has_only_lagging_owners(key.hash()) || view.has_only_lagging_owners(used)
+        })
+    }
+
     /// Queues the requests of a search. Their indexes follow those of the writes.
     pub(super) fn search_generation_keys(
         &self,

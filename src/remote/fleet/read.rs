@@ -289,6 +289,13 @@ impl<T: Transport> Fleet<T> {
                 return Err(Error::Quorum { required, reached });
             }
 
+            if !is_head && self.is_doubted_generation_key(read.key) {
+                return Ok(ReadOutcome {
+                    is_cacheable: false,
+                    lookup: Lookup::Miss(Miss::Behind),
+                });
+            }
+
             let is_in_sync = !read.live.is_empty();
             let is_from_stand_in = (accepts_stand_in || reached > 0) && read.adopt_stand_in();
             let lookup = read.finish(now_ms, &view);

@@ -347,7 +347,7 @@ impl<T: Transport> Fleet<T> {
             rest = later;
         }
 
-        Box::pin(self.invalidate_dependents(&items)).await;
+        Box::pin(self.invalidate_dependents(&items, &view)).await;
         if let Some(found_on) = found_on {
             self.delete_strays(&mut items, found_on, &view).await;
         }

@@ -26,6 +26,7 @@ use crate::backend::{Backend, HEARTBEAT_AGE_MAX_MS, RepairReport};
 use crate::protocol::member::State;
 use crate::protocol::request::{LeaseKind, Request, Response, ResyncTarget};
 use crate::protocol::transport::{ServerBatch, Transport};
+use dcc_core::model::generation_key;
 use dcc_core::model::hash::{KeyFingerprint, KeyHash, point};
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::node_set::NodeSet;
@@ -252,12 +253,14 @@ impl<T: Transport> Fleet<T> {
         // Servers may have come back during the wait.
         let current = self.view();
         // Scan the servers that need a resync first, while they hold the fewest keys. On the others, only the keys that
-        // they own matter.
+        // they own matter, and the generation keys of those.
         let suspects: NodeSet = resyncs.iter().map(Resync::suspect).collect();
+        let has_suspect = |hash| current.owners(hash).any(|owner| suspects.contains(owner));
         let matters = |id, key: &[u8]| {
             full || view.is_moving(key, id)
                 || suspects.contains(id)
-                || current.owners(KeyHash::of(key)).any(|owner| suspects.contains(owner))
+                || has_suspect(KeyHash::of(key))
+                || generation_key::key_hash_of(key).is_some_and(has_suspect)
         };
         let order = self.choose_copy_order(suspects).await;
         let scan = Scan::beginning_with(suspects, &current.roster()).without_nested_caches();

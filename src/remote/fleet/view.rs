@@ -225,6 +225,15 @@ impl View {
         self.state(id) <= State::Cold || self.missed(id).any(|(_, keys)| keys.is_none())
     }
 
+    /// Whether an owner of a key has missed writes, and every other one has too or is down.
+    pub(super) fn has_only_lagging_owners(&self, hash: KeyHash) -> bool {
+        let is_lagging = |id| self.state(id) != State::Live && self.missed(id).next().is_some();
+        self.present_owners(hash).any(is_lagging)
+            && self
+                .present_owners(hash)
+                .all(|id| self.state(id) == State::Down || is_lagging(id))
+    }
+
     /// Whether a server is nearly full, and has a policy that evicts keys.
     pub(super) fn is_evicting(&self, id: NodeId) -> bool {
         let is_full = self.member(id).is_some_and(|member| !member.heartbeat.has_room);

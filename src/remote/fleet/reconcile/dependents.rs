@@ -3,6 +3,7 @@
 //! ```text
 //!   an owner has missed a key's write      a computation may have used the older value since
 //!   an owner has missed a generation key   a put that asked only this owner has not removed it
+//!   the hints for an owner were lost       both may apply to any generation key since the first hint
 //! ```
 //!
 //! Invariant: the generation key is removed after the repair. So a computation sees the write, or loses its stamp.
@@ -10,11 +11,18 @@
 use super::Reconciliation;
 use crate::backend::{Backend, Replica, WriteOptions};
 use crate::fleet::Fleet;
+use crate::fleet::stand_ins::has_missed;
+use crate::fleet::view::View;
+use crate::protocol::dependency;
+use crate::protocol::member::State;
 use crate::protocol::record::Header;
+use crate::protocol::request::{HintState, Request, Response};
 use crate::protocol::transport::Transport;
 use crate::recovery::invalidation::Invalidation;
 use dcc_core::model::generation_key;
+use dcc_core::model::ids::NodeId;
 use dcc_core::model::key::Key;
+use dcc_core::model::node_set::NodeSet;
 use dcc_core::model::write::Write;
 
 impl Reconciliation {
@@ -23,28 +31,72 @@ impl Reconciliation {
         let newest = self.newest.map(|newest| newest.version.timestamp);
         let is_older = |held: Header| !held.is_remove() && Some(held.version.timestamp) < newest;
 
-        // Read repair or a fill may have replaced that value by now.
-        self.missed.is_some_and(|missed| !missed.version.lifetime.is_result())
-            || self.present_headers().any(|(_, held)| held.is_some_and(is_older))
+        // Read repair or a fill may have replaced that value by now, and a fill's hint that of the write.
+        self.missed.is_some() || self.present_headers().any(|(_, held)| held.is_some_and(is_older))
+    }
+
+    /// Whether this generation key is from after the first of some lost hints.
+    fn is_created_since(&self, lost: HintState) -> bool {
+        self.newest.is_some_and(|newest| {
+            let written_ms = dependency::written_ms(&self.key, newest);
+            !newest.is_remove() && has_missed(lost, Header { written_ms, ..newest })
+        })
     }
 }
 
 impl<T: Transport> Fleet<T> {
+    /// The members that are up and whose hints were lost, with what each server knows of those.
+    async fn lost_hints(&self, view: &View) -> Vec<(NodeId, HintState)> {
+        let mut lost = Vec::new();
+        for member_id in view.up().filter_map(|id| view.topology.member_id(id)) {
+            let reporters: NodeSet = view
+                .missed(member_id.id)
+                .filter_map(|(reporter, keys)| keys.is_none().then_some(reporter))
+                .collect();
+
+            for reporter in reporters.iter().filter(|&id| view.state(id) > State::Down) {
+                let state = match self
+                    .request(reporter, Request::Hint(member_id, generation_key::TAG.into()))
+                    .await
+                {
+                    Some(Response::Hint(state)) => state,
+                    _ => HintState::Lost { since_ms: 0 },
+                };
+                lost.push((member_id.id, state));
+            }
+        }
+        lost
+    }
+
     /// The generation key that a reconciliation has put in doubt.
-    fn doubted_generation_key(&self, item: &Reconciliation) -> Option<Vec<u8>> {
+    fn doubted_generation_key(
+        &self,
+        item: &Reconciliation,
+        lost: &[(NodeId, HintState)],
+        view: &View,
+    ) -> Option<Vec<u8>> {
         if item.key.starts_with(generation_key::TAG) {
+            let used = generation_key::key_hash_of(&item.key)?;
             let was_missed = item.missed.is_some_and(|missed| !missed.is_remove());
-            return (was_missed && generation_key::key_of(&item.key).is_some()).then(|| item.key.clone());
+            let owners = item.owners.union(view.owners(used).collect());
+            let follows_loss = |&(id, state): &(NodeId, HintState)| owners.contains(id) && item.is_created_since(state);
+            return (was_missed || lost.iter().any(follows_loss)).then(|| item.key.clone());
         }
         item.may_have_served_older()
             .then(|| self.generation_key(Key::stored(&item.key)))
     }
 
     /// Removes the generation keys that are in doubt and may exist. The journal repeats a remove that fails.
-    pub(super) async fn invalidate_dependents(&self, items: &[Reconciliation]) {
+    pub(super) async fn invalidate_dependents(&self, items: &[Reconciliation], view: &View) {
+        let has_generation_keys = items.iter().any(|item| generation_key::key_of(&item.key).is_some());
+        let lost = if has_generation_keys {
+            self.lost_hints(view).await
+        } else {
+            Vec::new()
+        };
         let names: Vec<_> = items
             .iter()
-            .filter_map(|item| self.doubted_generation_key(item))
+            .filter_map(|item| self.doubted_generation_key(item, &lost, view))
             .collect();
         if names.is_empty() {
             return;

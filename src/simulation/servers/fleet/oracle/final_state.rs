@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::custody::latest_ms;
 use super::{AcknowledgedWrite, Network, Oracle, evicted, last_clear, name, record};
+use crate::servers::call::GENERATION_KEY;
 use dcc_core::model::version::{Kind, Version};
 
 impl Oracle {
@@ -113,7 +114,8 @@ impl Oracle {
         // An owner that evicts may have lost a tombstone, so a value that only a server out of sync holds is dropped.
         let may_be_dropped =
             last.is_some_and(|last| self.counts_as_evicted(last) || is_handed_to_full_owner(network, key, last));
-        let is_invalidated = self.failed.get(key).is_some_and(|&failed| failed > acknowledged);
+        let is_invalidated = self.failed.get(key).is_some_and(|&failed| failed > acknowledged)
+            || newest_held.is_none() && last.is_some_and(|last| self.has_cleared_tag(key, last));
         let is_replayed_as_miss = !network.is_calm
             && last.is_some_and(|last| last.is_on_former_members)
             && newest_held.is_none_or(|held| held.kind() == Kind::Remove);
@@ -124,6 +126,14 @@ impl Oracle {
             );
             self.fail("F5", at_us, what);
         }
+    }
+
+    /// Whether a write is a result whose tag has been cleared since. Its next reader removes it.
+    fn has_cleared_tag(&self, key: &[u8], write: &AcknowledgedWrite) -> bool {
+        let mut attempts = self.attempts.get(&Some(key.to_vec())).into_iter().flatten();
+        let fill = attempts.find(|attempt| attempt.version == Some(write.version));
+        fill.and_then(|fill| fill.started.generation.as_ref())
+            .is_some_and(|(stamp, _)| self.writes_of(GENERATION_KEY).any(|clear| clear.version > *stamp))
     }
 
     /// All keys that were ever put.

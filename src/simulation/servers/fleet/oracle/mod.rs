@@ -293,7 +293,7 @@ impl Oracle {
         let is_involved = |server: &usize| {
             let was_involved = || self.writes_of(key).any(|earlier| earlier.servers.contains(server));
             owners.contains(server)
-                || record(network, *server, key).is_some() && was_involved()
+                || record(network, *server, key).is_some_and(|held| held.header.version == version || was_involved())
                 || targets.contains(server)
                 || network.nodes.all[*server].hints_of(key).next().is_some()
         };
