@@ -63,6 +63,10 @@ pub enum Call {
     Publish { key: Vec<u8>, is_remove: bool },
     /// Clears the cache.
     Clear,
+    /// A framework's set, which waits for its retry after a failure.
+    BackendSet { key: Vec<u8> },
+    /// A framework's clear, which does the same.
+    BackendClear,
 }
 
 /// A call of the computation at some level above a row.
@@ -182,7 +186,10 @@ impl Workload {
             calls.extend(framework_deletes(rng, clients, keys, during_us.clone()));
         }
         if self.stretch(seed) > 1 {
-            calls.extend(long_computations(rng, clients, during_us));
+            calls.extend(long_computations(rng, clients, during_us.clone()));
+        }
+        if is_enabled(41) && is_enabled(42) {
+            calls.extend(framework_writes(rng, clients, keys, during_us));
         }
         calls
     }
@@ -209,6 +216,27 @@ fn framework_deletes(
             ));
         }
         calls.push((at_us, random_index(rng, clients), Call::Delete { key, deletion }));
+        at_us += 1 + rng.below(800_000);
+    }
+    calls
+}
+
+/// Sets and a few clears by a framework's backend.
+fn framework_writes(rng: &mut Rng, clients: usize, keys: &[Vec<u8>], during_us: Range<u64>) -> Vec<(u64, usize, Call)> {
+    let clears_permille = pick(rng, &[0, 100]);
+    let mut calls = Vec::new();
+    let mut at_us = during_us.start + rng.below(800_000);
+
+    // The retries must fit before the end of the run.
+    while at_us + 2_000_000 < during_us.end {
+        let call = if rng.permille(clears_permille) {
+            Call::BackendClear
+        } else {
+            Call::BackendSet {
+                key: keys[random_index(rng, keys.len())].clone(),
+            }
+        };
+        calls.push((at_us, random_index(rng, clients), call));
         at_us += 1 + rng.below(800_000);
     }
     calls

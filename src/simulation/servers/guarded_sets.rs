@@ -24,9 +24,6 @@ use dcc_remote::backend::{Backend, Retention};
 use dcc_remote::client::edits::EditOp;
 use dcc_remote::recovery::delivery::Delivery;
 
-/// How often a backend asks whether a failed write has arrived.
-const POLL_US: u64 = 50_000;
-
 /// A client keeps no delete records for this long after a server has refused it the memory.
 pub(super) const REFUSAL_US: u64 = 1_000_000 + TIMEOUT_US;
 
@@ -113,21 +110,12 @@ impl<S: CallObserver> Process<S> {
         let has_failed = ended.result.is_err();
         self.report_end(&started, ended);
 
-        if has_failed && self.wait_for_delivery(key, sent_us).await {
+        if has_failed
+            && let Some(delivery) = self.wait_for_delivery(key, sent_us).await
+            && delivery != Delivery::Dropped
+        {
             S::confirm_change(&mut self.network.borrow_mut(), started.number);
         }
-    }
-
-    /// Whether the journal delivers a failed write in time.
-    async fn wait_for_delivery(&self, key: Key<'_>, sent_us: u64) -> bool {
-        let backend = self.backend();
-        while backend.now_us() < sent_us + RECOVERY_US {
-            if let Some(deliveries) = self.client.deliveries(&[key], sent_us) {
-                return !deliveries.contains(&Delivery::Dropped);
-            }
-            backend.transport().wait(POLL_US, || false).await;
-        }
-        false
     }
 
     async fn send_delete(&self, key: Key<'_>, deletion: Deletion) -> ChangeResult {

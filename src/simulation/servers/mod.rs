@@ -17,6 +17,7 @@
 //!
 //! Invariant: the same seed gives the same run.
 
+mod backend_retries;
 mod call;
 mod common_oracle;
 pub mod deployment;

@@ -72,7 +72,7 @@ pub(super) trait CallObserver: ServerSet {
 
     fn check_read(process: &Process<Self>, span: Span, key: Key<'_>, seen: &ReadResult);
 
-    /// The journal has delivered a failed delete, for which a framework's backend has waited.
+    /// The journal has delivered a failed write, for which a framework's backend has waited.
     fn confirm_change(_network: &mut Network<Self>, _number: u64) {}
 
     /// A read of these keys from the servers has ended.

@@ -59,11 +59,7 @@ impl<S: CallObserver> Process<S> {
                 let ended = self.remove(Key::new(&key)?, timestamp.and_then(Timestamp::new)).await;
                 self.report_end(&started, ended);
             }
-            Call::Touch { key, ttl_ms } => {
-                let started = self.report_start(self.next_change(Change::Touch, Some(&key), ttl_ms));
-                let result = self.client.touch(Key::new(&key)?, ttl(ttl_ms)).await;
-                self.report_end(&started, result.into());
-            }
+            Call::Touch { key, ttl_ms } => self.touch(Key::new(&key)?, ttl_ms).await,
             Call::Increment { key } => self.increment(Key::new(&key)?).await?,
             Call::Compute {
                 key,
@@ -96,15 +92,25 @@ impl<S: CallObserver> Process<S> {
             Call::Delete { key, deletion } => self.delete(Key::new(&key)?, deletion).await,
             Call::Request { keys } => self.request(&keys).await?,
             Call::Publish { key, is_remove } => self.publish(Key::new(&key)?, is_remove).await?,
-            Call::Clear => self.clear().await,
+            Call::Clear => _ = self.clear().await,
+            Call::BackendSet { key } => self.backend_set(Key::new(&key)?).await?,
+            Call::BackendClear => self.backend_clear().await,
         }
         Ok(())
     }
 
-    async fn clear(&self) {
+    async fn touch(&self, key: Key<'_>, ttl_ms: Option<u64>) {
+        let started = self.report_start(self.next_change(Change::Touch, Some(key.bytes()), ttl_ms));
+        let result = self.client.touch(key, ttl(ttl_ms)).await;
+        self.report_end(&started, result.into());
+    }
+
+    /// The error is the number of the change.
+    pub(super) async fn clear(&self) -> Result<(), u64> {
         let started = self.report_start(self.next_change(Change::Clear, None, None));
         let result = self.client.clear().await;
-        self.report_end(&started, result.map(|()| true).into());
+        self.report_end(&started, result.clone().map(|()| true).into());
+        result.map_err(|_| started.number)
     }
 
     async fn get_many(&self, keys: &[Key<'_>]) {
@@ -159,7 +165,7 @@ impl<S: CallObserver> Process<S> {
         }
     }
 
-    async fn put(
+    pub(super) async fn put(
         &self,
         key: Key<'_>,
         started: &PendingChange,
