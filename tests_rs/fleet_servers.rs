@@ -185,6 +185,7 @@ fn ask(chance: &mut Rng) -> Request<'static> {
                 record,
                 server_ttl_ms: None,
                 only,
+                needs_record: only.seen().is_some() && header.written_ms.is_multiple_of(2),
                 fence: None,
                 deadline_us: None,
                 removes_current: header.is_remove()

@@ -781,6 +781,17 @@ class _CacheOps:
     ) -> bool:
         """See `Cache.compare_and_put`."""
     @staticmethod
+    def put_unless_newer(
+        cache: Cache[Any],
+        key: str,
+        value: Any,
+        since: _Int,
+        ttl: _Seconds | None,
+        write_quorum: _Quorum | None,
+        executor: _LoopExecutor | None = None,
+    ) -> bool:
+        """Stores a value unless its key has a record from after `since`."""
+    @staticmethod
     def put_many(
         cache: Cache[Any],
         items: Any,

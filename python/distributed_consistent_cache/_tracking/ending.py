@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from .._base import misses
 from .._base.counting import uncounted
-from .._core import CacheError, ClosedError, SerializationError, ValueTooLargeError, _CacheInfo
+from .._core import CacheError, ClosedError, SerializationError, ValueTooLargeError, _CacheInfo, _CacheOps
 from .._drivers.sync_driver import SyncDriver, run_sync
 from .._operations import single_trip
 from .._runtime.threads import log_raised
@@ -179,7 +179,7 @@ class Ending:
             driver,
             key,
             Cutoffs(deletes_after=max(commit_timestamp, self._cleared_at), commits_after=commit_timestamp),
-            lambda expected: driver.compare_and_put(key, value, expected, ttl, None),
+            lambda expected: driver.native(_CacheOps.put_unless_newer, key, value, expected, ttl, None),
             lambda: driver.put(key, value, None, ttl),
         )
 

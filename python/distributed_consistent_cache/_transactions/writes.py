@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 from .._base import misses
 from .._base.serialized import original
-from .._core import CacheError, _FillOps, _GuardOps, _seconds
+from .._core import CacheError, _CacheOps, _FillOps, _GuardOps, _seconds
 from . import history, own_calls, view
 from .changes import Applied
 from .history import Cutoffs, Event
@@ -78,7 +78,7 @@ async def put(
                 driver,
                 key,
                 Cutoffs(since),
-                lambda expected: driver.compare_and_put(key, value, expected, ttl, write_quorum),
+                lambda expected: driver.native(_CacheOps.put_unless_newer, key, value, expected, ttl, write_quorum),
                 native_put,
             )
         else:

@@ -1,4 +1,4 @@
-//! The bindings of the puts. On servers, all but `put_many` end in `Client::put`.
+//! The bindings of the puts. On servers, all but `put_many` end in `Client::put` or `Client::swap`.
 
 use std::sync::Arc;
 
@@ -43,6 +43,8 @@ struct Put<'a, 'py> {
     quorum: Option<Quorum>,
     /// Whether a rejection may be a mistake that deserves a warning.
     warns: bool,
+    /// Its condition is on a value that the caller has read.
+    is_swap: bool,
 }
 
 impl<'a, 'py> Put<'a, 'py> {
@@ -71,11 +73,27 @@ impl<'a, 'py> Put<'a, 'py> {
             ttl,
             quorum,
             warns: true,
+            is_swap: false,
         })
     }
 
-    fn run(self, cache: &Bound<'_, Cache>, executor: Option<&LoopExecutor>) -> Reply {
-        let Self {
+    /// A put on the condition that the key has no write after `expected`.
+    fn conditional(
+        cache: &Cache,
+        key: &'a Bound<'py, PyAny>,
+        value: &'a Bound<'py, PyAny>,
+        expected: &Bound<'_, PyAny>,
+        ttl: Option<&Bound<'_, PyAny>>,
+        write_quorum: Option<&Bound<'_, PyAny>>,
+    ) -> PyResult<Self> {
+        let quorum = cache.quorum("write_quorum", write_quorum)?;
+        let store = cache.engine()?.store();
+        let key = convert::key(key)?;
+        let only = convert::expected(expected)?;
+        let ttl = convert::ttl(ttl)?;
+
+        let (by_clock, timestamp) = compare::put_timestamp(only, || store.now());
+        Ok(Self {
             key,
             value,
             timestamp,
@@ -83,7 +101,28 @@ impl<'a, 'py> Put<'a, 'py> {
             only,
             ttl,
             quorum,
+            warns: by_clock,
+            is_swap: false,
+        })
+    }
+
+    #[inline]
+    fn stamp(&self, store: &dyn Store) -> Stamp {
+        Stamp {
+            timestamp: self.timestamp,
+            by_clock: self.by_clock,
+            only: self.only,
+            lifetime: store.lifetime(self.ttl),
+        }
+    }
+
+    fn run(self, cache: &Bound<'_, Cache>, executor: Option<&LoopExecutor>) -> Reply {
+        let Self {
+            key,
+            quorum,
             warns,
+            is_swap,
+            ..
         } = self;
         let py = cache.py();
         let handle = cache.get().handle()?;
@@ -92,17 +131,12 @@ impl<'a, 'py> Put<'a, 'py> {
             .servers()
             .and_then(|servers| LatencyTimer::begin(servers, Call::Put));
 
-        let encoded = handle.format.encode(value)?;
+        let encoded = handle.format.encode(self.value)?;
         let value = encoded.value()?;
         // The TTL starts now, after serialization.
-        let stamp = Stamp {
-            timestamp,
-            by_clock,
-            only,
-            lifetime: handle.store().lifetime(ttl),
-        };
+        let stamp = self.stamp(handle.store());
 
-        let may_take_lock = only == Condition::IfAbsent && handle.engine.servers().is_some();
+        let may_take_lock = self.only == Condition::IfAbsent && handle.engine.servers().is_some();
         let finish = move |py: Python<'_>, store: &dyn Store, key: Key<'_>, written: Written| {
             if may_take_lock && written.0.outcome.newest && !is_generation_key(key.bytes()) {
                 process::note_lock_taken();
@@ -127,7 +161,11 @@ impl<'a, 'py> Put<'a, 'py> {
                     let fails_fast = cache.get().fails_fast(py);
                     wait_for(py, || {
                         Requests::set_call_fails_fast(fails_fast);
-                        block_on(servers.client.put(handle.codec, stamp.put(key, value), &[], quorum))
+                        let put = stamp.put(key, value);
+                        if is_swap {
+                            return block_on(Box::pin(servers.client.swap(handle.codec, put, quorum)));
+                        }
+                        block_on(servers.client.put(handle.codec, put, &[], quorum))
                     })?
                 }
             };
@@ -139,7 +177,11 @@ impl<'a, 'py> Put<'a, 'py> {
         let codec = Arc::clone(&cache.get().codec);
         let put = OwnedPut::new(key, value, stamp);
         let request = move || async move {
-            let written = servers.client.put(&codec, put.write()?, &[], quorum).await?;
+            let written = if is_swap {
+                Box::pin(servers.client.swap(&codec, put.write()?, quorum)).await?
+            } else {
+                servers.client.put(&codec, put.write()?, &[], quorum).await?
+            };
             Ok((written, put.key))
         };
 
@@ -221,24 +263,24 @@ impl CacheOps {
         write_quorum: Option<&Bound<'_, PyAny>>,
         executor: Option<&LoopExecutor>,
     ) -> Reply {
-        let quorum = cache.get().quorum("write_quorum", write_quorum)?;
-        let store = cache.get().engine()?.store();
-        let key = convert::key(key)?;
-        let only = convert::expected(expected)?;
-        let ttl = convert::ttl(ttl)?;
+        let mut put = Put::conditional(cache.get(), key, value, expected, ttl, write_quorum)?;
+        put.is_swap = put.only.seen().is_some();
+        put.run(cache, executor)
+    }
 
-        let (by_clock, timestamp) = compare::put_timestamp(only, || store.now());
-        Put {
-            key,
-            value,
-            timestamp,
-            by_clock,
-            only,
-            ttl,
-            quorum,
-            warns: by_clock,
-        }
-        .run(cache, executor)
+    /// Stores a value unless its key has a record from after `since`.
+    #[staticmethod]
+    #[pyo3(signature = (cache, key, value, since, ttl, write_quorum, executor=None))]
+    fn put_unless_newer(
+        cache: &Bound<'_, Cache>,
+        key: &Bound<'_, PyAny>,
+        value: &Bound<'_, PyAny>,
+        since: &Bound<'_, PyAny>,
+        ttl: Option<&Bound<'_, PyAny>>,
+        write_quorum: Option<&Bound<'_, PyAny>>,
+        executor: Option<&LoopExecutor>,
+    ) -> Reply {
+        Put::conditional(cache.get(), key, value, since, ttl, write_quorum)?.run(cache, executor)
     }
 
     /// See `Cache.put_many`.

@@ -175,6 +175,8 @@ pub struct WriteOptions {
     pub extensions: Vec<TtlExtension>,
     /// What the budgets allow the tombstones of removes.
     pub allowance: Allowance,
+    /// A condition on a version fails if the key has no record.
+    pub needs_record: bool,
 }
 
 impl WriteOptions {

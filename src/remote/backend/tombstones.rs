@@ -9,12 +9,11 @@
 //! | a delete record | 70 s | 70 s |
 //!
 //! The budgets keep a bulk import from evicting sessions: see `client/budget.rs`. Beyond them, an hour becomes 70 s, and
-//! then a tombstone only replaces an existing record. That still cancels a fill, which has a placeholder, and a
-//! compare-and-swap.
+//! then a tombstone only replaces an existing record, briefly. That still cancels a fill, which has a placeholder.
 //!
 //! Invariant: a rule that needs a tombstone for longer also reads the key's overflow record. Those rules are the check
-//! of a result from a database snapshot, and a transaction's search for locks. A fleet's repair needs none: it drops a
-//! value that a live replica lacks.
+//! of a result from a database snapshot, a compare-and-swap, and a transaction's search for locks. A fleet's repair
+//! needs none: it drops a value that a live replica lacks.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 

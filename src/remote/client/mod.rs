@@ -25,6 +25,7 @@ pub(super) mod put;
 mod recency;
 mod recovery;
 mod remove;
+mod swap;
 mod tick;
 mod validate_reads;
 

@@ -18,7 +18,7 @@ use super::route::{RouteMode, RoutedReply};
 use super::write::{may_leave_generation_key, write_error};
 use crate::backend::tombstones::RECORDED_TOMBSTONE_MS;
 use crate::backend::{Allowance, Backend, NativeDelete, Reads, WriteOptions, WriteOutcome, writes};
-use crate::protocol::put::{Overwrite, REPLACING_TOMBSTONE_MS};
+use crate::protocol::put::{BRIEF_TOMBSTONE_MS, Overwrite};
 use crate::protocol::record::{Header, Record};
 use crate::protocol::request::{Request, Response};
 use crate::protocol::transport::Transport;
@@ -133,7 +133,7 @@ impl<T: Transport> Deployment<T> {
             let overflow_record = overflow_name(key, Overflow::ByArrival);
             [
                 (overflow_record.into(), overwrite(self.config.tombstone_ms, false)),
-                (key.bytes().into(), overwrite(REPLACING_TOMBSTONE_MS, true)),
+                (key.bytes().into(), overwrite(BRIEF_TOMBSTONE_MS, true)),
             ]
         } else {
             [

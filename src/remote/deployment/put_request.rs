@@ -75,6 +75,7 @@ impl<T: Transport> Deployment<T> {
             },
             server_ttl_ms,
             only: if is_copy { Condition::Copy } else { write.only },
+            needs_record: options.needs_record,
             fence,
             deadline_us: dependency::deadline_us(&write, || self.shared.clock.uncertainty_us()),
             removes_current: rules.removes_current(),

@@ -284,6 +284,7 @@ impl<'a> PendingWrite<'a> {
                 },
                 server_ttl_ms: writes::server_ttl_ms(header, self.now_ms, tombstone_ms),
                 only: if is_hint_only { Condition::Copy } else { only },
+                needs_record: options.needs_record,
                 fence: self.fence_of(server).filter(|_| self.stage == Stage::Decide),
                 deadline_us: self.deadline_us.filter(|_| self.stage == Stage::Decide),
                 removes_current: self.is_removing_current(),

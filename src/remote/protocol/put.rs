@@ -3,13 +3,16 @@
 use std::borrow::Cow;
 
 use super::member::MemberId;
-use super::record::{Header, Record};
+use super::record::{EXPIRED_GRACE_MIN_MS, Header, Record};
 use super::slot::Slot;
 use dcc_core::model::write::Condition;
 
-/// The TTL of a tombstone that [only replaces](PutRequest::only_replaces) a record: enough for a compare-and-swap that
-/// has read that record.
+/// The TTL of a fleet's tombstone that [only replaces](PutRequest::only_replaces) a record: enough for a repair that has
+/// read that record.
 pub const REPLACING_TOMBSTONE_MS: u64 = 2_000;
+
+/// The same on a deployment, which makes no copies. A guarded set relies on any record for this long.
+pub const BRIEF_TOMBSTONE_MS: u64 = EXPIRED_GRACE_MIN_MS;
 
 /// A full server replaces a value by one that is longer by at most this fraction of itself, plus these bytes. That is
 /// about what its allocator rounds a size up by.
@@ -28,6 +31,8 @@ pub struct PutRequest<'a> {
     pub server_ttl_ms: Option<u64>,
     /// The condition.
     pub only: Condition,
+    /// A condition on a version fails if the key has no record, or only a placeholder.
+    pub needs_record: bool,
     /// For a fill: the exact header that the key must have.
     pub fence: Option<Header>,
     /// For an add: after this time of the server, its condition counts as failed.
@@ -58,6 +63,7 @@ impl<'a> PutRequest<'a> {
             record: self.record.into_owned(),
             server_ttl_ms: self.server_ttl_ms,
             only: self.only,
+            needs_record: self.needs_record,
             fence: self.fence,
             deadline_us: self.deadline_us,
             removes_current: self.removes_current,
@@ -88,6 +94,7 @@ impl<'a> PutRequest<'a> {
             record,
             server_ttl_ms,
             only: Condition::Copy,
+            needs_record: false,
             fence: None,
             deadline_us: None,
             removes_current: false,

@@ -205,6 +205,7 @@ impl Encoder<'_> {
 
         let condition = if self.is_repeat { put.only.for_retry() } else { put.only };
         let deadline = put.deadline_us.map(|us| format!("by {us} ")).unwrap_or_default();
+        let held: &[u8] = if put.needs_record { b"held " } else { b"" };
         match condition {
             Condition::Always if put.removes_current => self.out.argument(b"current"),
             Condition::Always => self.out.argument(b""),
@@ -212,8 +213,8 @@ impl Encoder<'_> {
             Condition::Copy => self.out.argument(b"copy"),
             Condition::IfAbsent => self.out.argument_of(&[deadline.as_bytes(), b"absent"]),
             Condition::IfAbsentAgain => self.out.argument_of(&[deadline.as_bytes(), b"again absent"]),
-            Condition::IfNothingSince(seen) => self.out.argument(&highest_put_header(seen)),
-            Condition::IfNothingSinceAgain(seen) => self.out.argument_of(&[b"again ", &highest_put_header(seen)]),
+            Condition::IfNothingSince(seen) => self.out.argument_of(&[held, &highest_put_header(seen)]),
+            Condition::IfNothingSinceAgain(seen) => self.out.argument_of(&[held, b"again ", &highest_put_header(seen)]),
         };
     }
 }

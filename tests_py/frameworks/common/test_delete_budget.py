@@ -219,6 +219,44 @@ def test_restart_from_a_snapshot_undoes_no_delete_beyond_the_budget(start, repli
         assert set(reader.get_many(revoked + valid, read_quorum="all")) == set(valid)
 
 
+@pytest.mark.parametrize("count", [1, 2], ids=["server", "fleet"])
+@pytest.mark.parametrize("version", [None, 7], ids=["clock", "version number"])
+def test_swap_loses_to_a_delete_beyond_the_budget_after_its_tombstone(start, count, version):
+    members = [start() for _ in range(count)]
+    with open_cache(" ".join(member.url for member in members)) as cache:
+        wait_until_live(cache)
+        cache.put("session", "valid", version)
+        _, timestamp = cache.get("session")
+
+        cache.remove_many(["session", *LONG_KEYS])
+        wait_until(lambda: not any(member.ask("EXISTS", "dcc:session") for member in members))
+
+        assert not cache.compare_and_put("session", "revived", timestamp)
+        assert "session" not in cache
+
+
+@pytest.mark.parametrize("count", [1, 2], ids=["server", "fleet"])
+def test_swap_replaces_an_evicted_value(start, count):
+    members = [start() for _ in range(count)]
+    with open_cache(" ".join(member.url for member in members)) as cache:
+        wait_until_live(cache)
+        cache.put("visits", 1)
+        _, timestamp = cache.get("visits")
+        for member in members:
+            member.ask("DEL", "dcc:visits")
+
+        assert cache.compare_and_put("visits", 2, timestamp)
+        assert cache.get_value("visits") == 2
+
+
+def test_tombstone_beyond_the_budget_lasts_one_second(start):
+    server = start()
+    with open_cache(server.url) as cache:
+        assert cache.add("lock", "holder")
+        assert cache.remove_many(["lock", *LONG_KEYS]) == 1
+        assert server.ask("PTTL", "dcc:lock") <= 1000
+
+
 def test_fleet_keeps_the_budget_for_locks_while_a_replica_is_down(start):
     live = start()
     down = start()

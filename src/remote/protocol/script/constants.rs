@@ -1,7 +1,7 @@
 //! The values of `$NAME` in the Lua scripts. A value that Rust uses too is imported from its one definition.
 
 use crate::protocol::edit::TOUCH_SLACK_MS;
-use crate::protocol::put::{SIMILAR_SIZE_BYTES, SIMILAR_SIZE_DIVISOR};
+use crate::protocol::put::{BRIEF_TOMBSTONE_MS, SIMILAR_SIZE_BYTES, SIMILAR_SIZE_DIVISOR};
 use crate::protocol::record::{
     CLOCK_HIGH, CLOCK_LEAD_MAX_MS, DIGEST, EXPIRED_GRACE_MIN_MS, EXPIRED_GRACE_MS, FORM, HAS_TAGS, HEADER_BYTES,
     Header, LIFETIME, MAGIC, SHORT_RECORD_BYTES, STAMP, WRITTEN,
@@ -57,6 +57,7 @@ pub(super) fn constants() -> Vec<(&'static str, String)> {
         ("CLOCK_HIGH", CLOCK_HIGH),
         ("AHEAD_MAX_US", AHEAD_MAX_MS * 1000),
         ("CLOCK_LEAD_MAX_MS", CLOCK_LEAD_MAX_MS),
+        ("BRIEF_TOMBSTONE_MS", BRIEF_TOMBSTONE_MS),
         ("REPLACING_TOMBSTONE_MS", REPLACING_TOMBSTONE_MS),
         ("NEVER_MS", never_ms),
         // The count of shortenings has the bits above the expiry time. This is its lowest bit, in the upper word.

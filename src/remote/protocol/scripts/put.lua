@@ -10,6 +10,7 @@
 -- A large record comes alone, and only its header is an argument. It is under the staging key, or a full server has refused it there.
 -- A condition is '' for none, 'copy' for a repeat of an earlier write, 'current' for a remove without a timestamp, or one of
 -- `put/conditions.lua`. With 'hint', the record is only a header, and only its hints are stored.
+-- After 'held ', a condition is also unmet if the key has no record.
 -- A tombstone with the TTL '0' is stored only in place of a record, and briefly.
 -- Returns for each record: the previous header or ''; 'room', 'ahead' or 'foreign'; 'unmet' and the stored header;
 -- 'replaced' and the previous header, if that is from before the server's clock stepped back;
@@ -100,11 +101,16 @@ local function put(key, record, keep_ms, condition)
 
   if condition == 'hint' then return held or '', held and not is_newer(new, held) and held or new end
 
+  if condition:sub(1, 5) == 'held ' then
+    if not held or is_placeholder(held) then return 'unmet' end
+    condition = condition:sub(6)
+  end
+
   local is_plain = condition == '' or condition == 'current'
   if not is_plain and not is_copy and not is_met(condition, held, new, now_us, writer_ms) then return 'unmet' .. (held or '') end
   if keep_ms == '0' then
     if not held and members == 0 then return '' end
-    keep_ms = '$REPLACING_TOMBSTONE_MS'
+    keep_ms = has_metadata and '$REPLACING_TOMBSTONE_MS' or '$BRIEF_TOMBSTONE_MS'
     if not held then
       -- Only the hints stay. The write finds out whether the server has room for them.
       local failure = write(key, record, keep_ms, held, is_copy)

@@ -10,7 +10,7 @@ use dcc_core::model::write::Condition;
 use dcc_remote::protocol::budget::Reservation;
 use dcc_remote::protocol::dependency;
 use dcc_remote::protocol::member::MemberId;
-use dcc_remote::protocol::put::{Overwrite, SIMILAR_SIZE_BYTES, SIMILAR_SIZE_DIVISOR};
+use dcc_remote::protocol::put::{BRIEF_TOMBSTONE_MS, Overwrite, SIMILAR_SIZE_BYTES, SIMILAR_SIZE_DIVISOR};
 use dcc_remote::protocol::record::{HEADER_BYTES, Header, Record};
 use dcc_remote::protocol::request::{
     AHEAD_MAX_MS, FILL_LEASE_MS, MetadataKey, PLACEHOLDER_MS, PutRequest, PutResult, REPLACING_TOMBSTONE_MS, Response,
@@ -131,6 +131,9 @@ impl Server {
             }
             return PutResult::Before(held);
         }
+        if put.needs_record && put.only.seen().is_some() && held.is_none_or(|held| held.is_placeholder()) {
+            return PutResult::ConditionFailed(None);
+        }
         if !is_met(&put, held, self.clock_us(now_us)) {
             return PutResult::ConditionFailed(held);
         }
@@ -138,7 +141,11 @@ impl Server {
             if held.is_none() {
                 return self.store_only_hints(&put);
             }
-            put.server_ttl_ms = Some(REPLACING_TOMBSTONE_MS);
+            put.server_ttl_ms = Some(if put.uses_metadata {
+                REPLACING_TOMBSTONE_MS
+            } else {
+                BRIEF_TOMBSTONE_MS
+            });
         }
 
         self.put_if_newer(put, held, now_us)
@@ -175,6 +182,7 @@ impl Server {
             put.record.header.written_ms = new.written_ms.max(held.written_ms + 1);
         }
 
+        let newest = held.filter(|_| !is_newer).unwrap_or(put.record.header);
         if let Some(stepped) = stepped.filter(|_| !put.by_clock && new.is_postdated()) {
             put.record.header.written_ms = put.record.header.written_ms.max(stepped.written_ms);
         } else if put.fence.is_none() {
@@ -201,7 +209,6 @@ impl Server {
             };
         }
 
-        let newest = held.filter(|_| !is_newer).unwrap_or(put.record.header);
         for member_id in put.missed.iter() {
             self.store_hint(*member_id, &put.key, newest, put.now_ms);
         }

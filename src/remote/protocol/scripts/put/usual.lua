@@ -39,7 +39,7 @@ local function put_usual(answers, count, before, by_clock, cleared, options_step
     end
 
     if keep_ms ~= '0' or held ~= '' then
-      if keep_ms == '0' then keep_ms = '$REPLACING_TOMBSTONE_MS' end
+      if keep_ms == '0' then keep_ms = '$BRIEF_TOMBSTONE_MS' end
       local done
       if keep_ms == '' then
         done = redis.pcall('SET', key, record, only)
