@@ -98,6 +98,35 @@ fn newest_timestamp_wins_and_removes_leave_tombstones() {
 }
 
 #[test]
+fn delete_that_is_overtaken_removes_a_swapped_value_and_spares_a_new_one() {
+    for is_swap in [true, false] {
+        let (_, client) = pair();
+        let write =
+            |write: Write<'_>| block_on(client.write(write.by_clock(true), &WriteOptions::default())).expect("written");
+        let new_put = || {
+            Write::put(
+                key("session"),
+                client.backend.next_timestamp(),
+                Value::new(b"valid").expect("valid"),
+            )
+        };
+        let seen = write(new_put()).version.timestamp;
+        block_on(client.backend.transport().sleep(10));
+
+        let delete = Write::remove(key("session"), client.backend.next_timestamp());
+        let condition = if is_swap {
+            Condition::IfNothingSince(seen)
+        } else {
+            Condition::Always
+        };
+        assert!(write(new_put().only(condition)).newest);
+
+        assert_eq!(write(delete).newest, is_swap);
+        assert_eq!(get(&client, "session").is_err(), is_swap);
+    }
+}
+
+#[test]
 fn lagging_server_is_not_read_until_it_has_caught_up() {
     let (servers, client) = pair();
     for down in 0..2 {

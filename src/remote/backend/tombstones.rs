@@ -35,7 +35,7 @@ const TRANSACTION_RECORDS: [&[u8]; 2] = [b"dcc:deleted:", b"dcc:committed:"];
 const LOCK_RECORD: &[u8] = b"dcc:added:";
 
 const BUDGET_WARNING: &str = "more keys are deleted than the server has room to record. The keys are deleted, but a \
-     concurrent get and set can store an old value again, as on plain Redis. If that matters, use get_or_set or raise \
+     concurrent get and set can store an old value again, as on plain Redis. If that matters, use memoize or raise \
      maxmemory";
 
 /// Logs once that deletes have exceeded the budget.

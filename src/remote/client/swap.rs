@@ -1,8 +1,8 @@
 //! A caller's compare-and-swap. It succeeds if the value that was read has been evicted, but not if that was deleted.
 //! Beyond the memory budget, both leave no record. Only the key's overflow records tell them apart.
 
-use super::Client;
-use crate::backend::{Backend, WriteOptions};
+use super::{Client, single};
+use crate::backend::{Backend, Lookup, WriteOptions};
 use crate::protocol::request::AHEAD_MAX_MS;
 use dcc_core::model::config::Quorum;
 use dcc_core::model::error::Error;
@@ -14,8 +14,8 @@ use dcc_core::store::retry::{Attempt, Written};
 use dcc_core::values::ValueCodec;
 
 impl<B: Backend> Client<B> {
-    /// [`Client::put`] for a condition on a value that the caller has read. A key without a record takes two more round
-    /// trips.
+    /// [`Client::put`] for a condition on a value that the caller has read. A key without a record takes at least two more
+    /// round trips.
     ///
     /// # Errors
     /// Those of [`Client::put`].
@@ -44,9 +44,23 @@ impl<B: Backend> Client<B> {
 
     /// Whether a delete beyond the budget may have removed the value with this timestamp.
     async fn may_be_deleted(&self, key: Key<'_>, seen: Timestamp) -> bool {
+        if !self.may_have_overflowed(key, seen).await {
+            return false;
+        }
+
+        // Only the replica that decides may have evicted it. A read ignores a replica that has loaded a snapshot.
+        let lookup = self.read_many(&[key], Some(Quorum::All)).await.and_then(single);
+        !matches!(lookup, Ok(Lookup::Hit(record)) if record.header.version.timestamp == seen)
+    }
+
+    /// Whether an overflow record of the key may be later than `seen`.
+    async fn may_have_overflowed(&self, key: Key<'_>, seen: Timestamp) -> bool {
         let [compared, by_arrival] = overflow_names(key);
-        let keys = [key, Key::stored(&compared), Key::stored(&by_arrival)];
-        let Ok((versions, _)) = self.newest_versions(&keys).await else {
+        let mut records = vec![Key::stored(&compared)];
+        if self.backend.decides_on_server() {
+            records.push(Key::stored(&by_arrival));
+        }
+        let Ok((versions, _)) = self.newest_versions(&records).await else {
             return true;
         };
 
@@ -54,6 +68,6 @@ impl<B: Backend> Client<B> {
         let may_be_later = |overflow: &Version| {
             self.backend.is_ahead(seen) || overflow.timestamp.get() + AHEAD_MAX_MS * 1000 >= seen.get()
         };
-        versions[0].is_none() && versions[1..].iter().flatten().any(may_be_later)
+        versions.iter().flatten().any(may_be_later)
     }
 }

@@ -14,8 +14,9 @@ use super::unknown_clear::{ClearVerdict, SentWrite};
 use crate::backend::leases::{Fence, LeaseRequest, Renewal, TtlExtension};
 use crate::backend::writes::{self, RETRIES_MAX};
 use crate::backend::{Backend, ReadOutcome, WriteOptions, WriteOutcome, foreign_key};
+use crate::protocol::put::BRIEF_TOMBSTONE_MS;
 use crate::protocol::record::Header;
-use crate::protocol::request::{PutResult, REPLACING_TOMBSTONE_MS, Request, Response};
+use crate::protocol::request::{PutResult, Request, Response};
 use crate::protocol::transport::{Transport, TransportError};
 use crate::recovery::invalidation::Invalidation;
 use dcc_core::model::error::Error;
@@ -192,7 +193,7 @@ impl<'a> PendingWrite<'a> {
                 written_ms: revived.written_ms,
                 ..self.header
             },
-            server_ttl_ms: Some(REPLACING_TOMBSTONE_MS),
+            server_ttl_ms: Some(BRIEF_TOMBSTONE_MS),
         })
     }
 }

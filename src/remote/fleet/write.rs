@@ -19,7 +19,7 @@
 mod budget;
 mod order;
 mod outcome;
-mod sums;
+mod updates;
 
 use std::borrow::Cow;
 
@@ -76,7 +76,7 @@ struct PendingWrite<'a> {
     missed_clear: bool,
     /// A clear is newer than the write, or a fence failed. Owners that accepted the write must delete it.
     is_cancelled: bool,
-    /// A delete has lost to an increment, and takes the timestamp of what the coordinator holds.
+    /// A delete has lost to an update, and takes the timestamp of what the coordinator holds.
     removes_current: bool,
     stage: Stage,
     /// The replica whose order of overlapping writes counts.
@@ -510,7 +510,7 @@ impl<T: Transport> Fleet<T> {
     /// After a round: chooses the next stage of each write.
     async fn advance_writes(&self, batch: &mut [PendingWrite<'_>], view: &View, options: &WriteOptions) {
         for pending in batch.iter_mut() {
-            if pending.has_lost_to_sum(view, options) {
+            if pending.has_lost_to_update(view, options) {
                 pending.remove_on_coordinator();
             } else {
                 pending.advance(options);

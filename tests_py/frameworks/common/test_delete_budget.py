@@ -235,6 +235,24 @@ def test_swap_loses_to_a_delete_beyond_the_budget_after_its_tombstone(start, cou
         assert "session" not in cache
 
 
+def test_swap_ignores_a_deleted_value_in_a_replicas_snapshot(start):
+    live = start()
+    restored = start()
+    keys = [f"session:{number}" for number in range(20)]
+    with open_cache([live.url, restored.url]) as cache:
+        wait_until_live(cache)
+        cache.put_many(dict.fromkeys(keys, "valid"))
+        read = cache.get_many(keys)
+        restored.ask("SAVE")
+        cache.remove_many([*keys, *LONG_KEYS])
+        wait_until(lambda: not live.ask("KEYS", "dcc:session:*"))
+
+        restored.kill()
+        restored.start(saved=True)
+
+        assert [key for key in keys if cache.compare_and_put(key, "revived", read[key][1])] == []
+
+
 @pytest.mark.parametrize("count", [1, 2], ids=["server", "fleet"])
 def test_swap_replaces_an_evicted_value(start, count):
     members = [start() for _ in range(count)]

@@ -148,7 +148,7 @@ impl<T: Transport> Fleet<T> {
 
         pending.has_overlapped = true;
         pending.newer = Some(newer);
-        if pending.has_lost_to_sum(view, options) {
+        if pending.has_lost_to_update(view, options) {
             pending.remove_on_coordinator();
         } else if pending.is_delete() && self.observe_timestamp(newer.version.timestamp) {
             // No reader has seen the delete, so it can still come after that write.

@@ -1,8 +1,8 @@
-//! A delete that an increment has overtaken.
+//! A delete that an update has overtaken: an increment or a compare-and-swap.
 //!
-//! A delete that loses to a put may as well have come just before it. That does not hold for a sum, which continues the
-//! value that was to be deleted. So the coordinator, which makes all sums, removes whatever it holds. The other owners
-//! then get its tombstone.
+//! A delete that loses to a put may as well have come just before it. That does not hold for an update, which continues
+//! the value that was to be deleted. So the coordinator, which decides all updates, removes whatever it holds. The other
+//! owners then get its tombstone.
 //!
 //! Invariant: a delete that the coordinator has accepted is not repeated. It could release the next holder's lock.
 
@@ -19,13 +19,14 @@ impl PendingWrite<'_> {
         self.write.value.is_none() && self.write.by_clock && self.write.only == Condition::Always
     }
 
-    /// Whether this is a delete that has lost on the coordinator to the sum of an earlier counter.
-    pub(super) fn has_lost_to_sum(&self, view: &View, options: &WriteOptions) -> bool {
+    /// Whether this is a delete that has lost on the coordinator to an update of an earlier value.
+    pub(super) fn has_lost_to_update(&self, view: &View, options: &WriteOptions) -> bool {
         let is_first_try = options.kind == WriteKind::Plain && self.stage == Stage::Replicate && !self.removes_current;
-        // A sum keeps the write time of its counter.
+        // An update keeps the write time of the value before it.
         let is_sum = |newer: Header| may_be_sum(newer.version) && newer.written_ms <= self.written_ms;
+        let is_update = |newer: Header| is_sum(newer) || !newer.is_remove() && newer.written_ms < self.written_ms;
         let is_over = self.result.is_some() || self.is_cancelled;
-        if !self.is_delete() || !is_first_try || is_over || !self.newer.is_some_and(is_sum) {
+        if !self.is_delete() || !is_first_try || is_over || !self.newer.is_some_and(is_update) {
             return false;
         }
 
