@@ -42,7 +42,7 @@ WRITE_SECONDS: Final = 2.0
 
 @dataclass(frozen=True)
 class Load:
-    """What the servers spent on one write, or in one second."""
+    """What the servers spent on one key, or in one second."""
 
     sent_bytes: float
     cpu_us: float
@@ -56,6 +56,7 @@ class Measurement:
     idle: Load
     single: Load
     batched: Load
+    read: Load
 
 
 def connect(url: str, **options: Any) -> Cache[Any]:
@@ -108,20 +109,18 @@ def measure(servers: Sequence[loopback.Server], clients: int, **options: Any) ->
     def count_connections() -> float:
         return statistics.mean(int(server.info("connected_clients")) for server in servers)
 
-    def per_write(write_batch: Callable[[], object]) -> Load:
-        writes = 0
+    def per_key(run_batch: Callable[[], object]) -> Load:
+        keys = 0
 
         def work() -> None:
-            nonlocal writes
+            nonlocal keys
             deadline = time.monotonic() + WRITE_SECONDS
             while time.monotonic() < deadline:
-                write_batch()
-                writes += len(BATCH)
+                run_batch()
+                keys += len(BATCH)
 
         load, seconds = spent(servers, work)
-        return Load(
-            (load.sent_bytes - idle.sent_bytes * seconds) / writes, (load.cpu_us - idle.cpu_us * seconds) / writes
-        )
+        return Load((load.sent_bytes - idle.sent_bytes * seconds) / keys, (load.cpu_us - idle.cpu_us * seconds) / keys)
 
     with connect(servers[0].url, near=None) as writer:
         writer.put_many(BATCH)
@@ -131,8 +130,9 @@ def measure(servers: Sequence[loopback.Server], clients: int, **options: Any) ->
             return Measurement(
                 count_connections(),
                 Load(idle.sent_bytes / len(servers), idle.cpu_us / len(servers)),
-                per_write(lambda: [writer.put(key, VALUE) for key in BATCH]),
-                per_write(lambda: writer.put_many(BATCH)),
+                per_key(lambda: [writer.put(key, VALUE) for key in BATCH]),
+                per_key(lambda: writer.put_many(BATCH)),
+                per_key(lambda: [writer.get(key) for key in BATCH]),
             )
 
 

@@ -28,6 +28,7 @@ CASES: Final = {
     "single": Case("single"),
     "single-no-near": Case("single", has_near=False),
     "single-call-every-5s": Case("single", call_seconds=5.0),
+    "single-active": Case("single", call_seconds=1.0),
     "cluster": Case("cluster"),
     "cluster-no-near": Case("cluster", has_near=False),
     "fleet": Case("fleet"),

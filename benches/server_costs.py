@@ -56,3 +56,4 @@ def _fanout(listeners: int) -> Iterator[Result]:
     yield figure("`put`, bytes", measured.single.sent_bytes)
     yield figure("`put`, µs", measured.single.cpu_us)
     yield figure("`put_many`, µs", measured.batched.cpu_us)
+    yield figure("`get`, µs", measured.read.cpu_us)
