@@ -486,7 +486,7 @@ fn client_that_is_cut_off_leaves_the_repair_to_one_that_is_not() {
 /// stand-in evicts.
 #[test]
 fn oracle_follows_a_write_from_its_stand_in_to_its_owner() {
-    for seed in [97_004_680, 97_020_686, 98_027_745] {
+    for seed in [802_229, 97_004_680, 97_020_686, 98_027_745] {
         assert_eq!(fleet::run(seed, Workload::Full).err(), None, "seed {seed}");
     }
 }

@@ -197,7 +197,7 @@ impl<T: Transport> Fleet<T> {
     }
 
     /// Whether a server that has answered after a stall, or on a new connection, is in sync and still decides for a key.
-    async fn is_still_coordinator(&self, server: NodeId, key: Key<'_>) -> bool {
+    pub(super) async fn is_still_coordinator(&self, server: NodeId, key: Key<'_>) -> bool {
         let deadline_us = self.now_us() + RECONNECT_WAIT_US;
         self.heartbeat().await;
 

@@ -510,6 +510,9 @@ impl<T: Transport> Fleet<T> {
     /// After a round: chooses the next stage of each write.
     async fn advance_writes(&self, batch: &mut [PendingWrite<'_>], view: &View, options: &WriteOptions) {
         for pending in batch.iter_mut() {
+            if options.needs_record {
+                Box::pin(self.cancel_if_restarted(pending)).await;
+            }
             if pending.has_lost_to_update(view, options) {
                 pending.remove_on_coordinator();
             } else {

@@ -235,11 +235,13 @@ def test_swap_loses_to_a_delete_beyond_the_budget_after_its_tombstone(start, cou
         assert "session" not in cache
 
 
-def test_swap_ignores_a_deleted_value_in_a_replicas_snapshot(start):
-    live = start()
-    restored = start()
+@pytest.mark.parametrize("restored_index", [0, 1])
+def test_swap_ignores_a_deleted_value_in_a_replicas_snapshot(start, restored_index):
+    members = [start(), start()]
+    restored = members[restored_index]
+    live = members[1 - restored_index]
     keys = [f"session:{number}" for number in range(20)]
-    with open_cache([live.url, restored.url]) as cache:
+    with open_cache([member.url for member in members]) as cache:
         wait_until_live(cache)
         cache.put_many(dict.fromkeys(keys, "valid"))
         read = cache.get_many(keys)

@@ -161,6 +161,19 @@ impl<T: Transport> Fleet<T> {
         pending.result.is_none() && pending.stage == Stage::Replicate
     }
 
+    /// Cancels a compare-and-swap that its coordinator has approved just after a restart, perhaps on an old value.
+    pub(super) async fn cancel_if_restarted(&self, swap: &mut PendingWrite<'_>) {
+        if let Some(coordinator) = swap.coordinator
+            && swap.stage == Stage::Decide
+            && swap.accepted.contains(coordinator)
+            && self.view().state(coordinator) <= State::Cold
+            && !self.is_still_coordinator(coordinator, swap.write.key).await
+        {
+            swap.is_cancelled = true;
+            swap.reject(false);
+        }
+    }
+
     /// After the last round: records the contended keys, and confirms the writes that were overtaken.
     pub(super) async fn settle_overlaps(&self, batch: &mut [PendingWrite<'_>], options: &WriteOptions) {
         for pending in batch.iter().filter(|pending| pending.is_contended(options)) {

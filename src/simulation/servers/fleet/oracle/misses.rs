@@ -1,7 +1,7 @@
 //! F8: a read finds a value that nothing has removed.
 
 use super::custody::latest_ms;
-use super::{AcknowledgedWrite, Oracle, Read, name};
+use super::{AcknowledgedWrite, Oracle, Read, name, record};
 use crate::servers::call::{Change, PendingChange};
 use crate::servers::fleet::nodes::members;
 use dcc_core::model::version::{Kind, Version};
@@ -95,6 +95,16 @@ impl Oracle {
             || self.counts_as_evicted(write)
             || self.is_cut_off(read)
             || write.is_on_former_members
+            || self.is_handed_to_unreachable_owner(read, write)
+    }
+
+    /// Whether a stand-in has handed a write to an owner that has failed since. Its own record no longer counts (rule 25).
+    fn is_handed_to_unreachable_owner(&self, read: &Read<'_>, write: &AcknowledgedWrite) -> bool {
+        let hides_it = |&owner: &usize| {
+            record(read.network, owner, read.key).is_some_and(|held| held.header.version == write.version)
+                && !self.is_reachable_since(read.network, read.span.client, owner, read.due_us())
+        };
+        write.is_on_stand_in && read.owners.iter().any(hides_it)
     }
 
     /// Whether the reader reaches none of the members that it knows. It cannot learn of one that has joined.
