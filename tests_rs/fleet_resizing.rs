@@ -126,6 +126,25 @@ impl Filled {
 }
 
 #[test]
+fn joining_server_serves_what_it_has_stood_in_for_after_further_joins() {
+    let fleet = Filled::new(2, 1);
+    let reader = connect(&fleet.servers, 1);
+    fleet.add_server();
+    fleet.set_up(0, false);
+    fleet.put_all("new", 2);
+    fleet.set_up(0, true);
+
+    for _ in 0..3 {
+        fleet.add_server();
+    }
+
+    block_on(reader.backend.heartbeat());
+    for name in names() {
+        assert_eq!(get(&reader, &name).as_deref(), Ok("new"), "{name}");
+    }
+}
+
+#[test]
 fn sync_after_a_join_leaves_no_record_on_a_former_owner() {
     for replicas in 1..=3 {
         let fleet = Filled::new(3, replicas);

@@ -161,7 +161,9 @@ impl View {
         }
 
         let reports_all = |&server: &NodeId| owners.iter().all(|owner| self.missed_on(server, owner).is_some());
-        self.stand_ins(hash).filter(reports_all).collect()
+        // That includes a joining server which was to receive the key until the members changed again.
+        let is_other = |&server: &NodeId| self.present_owners(hash).all(|owner| owner != server);
+        self.up().filter(is_other).filter(reports_all).collect()
     }
 
     /// The stand-ins that may know of a newer write than the reachable owners of a key.
