@@ -769,6 +769,21 @@ fn seeds_violate_no_invariant_and_are_deterministic() {
 }
 
 #[test]
+fn resumed_client_waits_for_a_clear_record_that_was_evicted() {
+    fleet::run(902_609, Workload::Full).expect("no violation");
+}
+
+#[test]
+fn add_takes_a_lock_whose_release_has_a_tombstone_and_no_delete_record() {
+    fleet::run(913_850, Workload::Full).expect("no violation");
+}
+
+#[test]
+fn oracle_expects_no_value_that_has_expired_after_a_touch() {
+    fleet::run(928_637, Workload::Full).expect("no violation");
+}
+
+#[test]
 fn oracle_expects_no_result_whose_tag_was_cleared() {
     fleet::run(364_056, Workload::Full).expect("no violation");
 }

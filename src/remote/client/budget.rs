@@ -134,6 +134,17 @@ impl<B: Backend> Client<B> {
         results.iter().all(Result::is_ok)
     }
 
+    /// Writes the overflow records of keys whose delete records were refused since this time, unless their tombstones
+    /// are beyond the budget too and so do that. Without either record, a release looks like an invalidation.
+    pub(super) async fn record_refused_deletes(&self, keys: &[Key<'_>], since_us: u64) {
+        let is_refused = |account: &Account, at_us: u64| at_us < account.refused_until_us.load(Relaxed);
+        if is_refused(&self.budgets.short, since_us) && !is_refused(&self.budgets.long, self.backend.now_us()) {
+            let timestamp = self.backend.next_timestamp();
+            let removes: Vec<_> = keys.iter().map(|&key| Write::remove(key, timestamp)).collect();
+            Box::pin(self.record_overflow(&removes, &WriteOptions::default())).await;
+        }
+    }
+
     /// The replicas of each key's overflow record in a fleet, which makes no native deletes and so has only one kind.
     pub(super) async fn inspect_overflow_records(&self, keys: &[Key<'_>]) -> Vec<Vec<Replica>> {
         let names: Vec<_> = keys.iter().map(|&key| overflow_name(key, Overflow::Compared)).collect();

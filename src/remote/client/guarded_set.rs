@@ -105,7 +105,9 @@ impl<B: Backend> Client<B> {
         self.backend.ready().await?;
 
         let writes = record_writes(&names, self.backend.next_timestamp())?;
+        let began_us = self.backend.now_us();
         self.write_many(&writes, &WriteOptions::default()).await?;
+        self.record_refused_deletes(keys, began_us).await;
         Ok(())
     }
 

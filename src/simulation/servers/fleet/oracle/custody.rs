@@ -168,7 +168,10 @@ impl Oracle {
             || since_ms + network.nodes.seed_list.tombstone_ms <= latest_ms(network) + TIMEOUT_US / 1000;
 
         for write in self.acknowledged.get_mut(key).into_iter().flatten() {
-            write.is_doubted |= may_have_forgotten && !write.owners.contains(&server);
+            if !write.owners.contains(&server) {
+                write.is_doubted |= may_have_forgotten;
+                write.without_hints.insert(server);
+            }
         }
     }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::custody::latest_ms;
 use super::{AcknowledgedWrite, Network, Oracle, evicted, last_clear, name, record};
-use crate::servers::call::GENERATION_KEY;
+use crate::servers::call::{Change, GENERATION_KEY};
 use dcc_core::model::version::{Kind, Version};
 
 impl Oracle {
@@ -115,7 +115,9 @@ impl Oracle {
         let may_be_dropped =
             last.is_some_and(|last| self.counts_as_evicted(last) || is_handed_to_full_owner(network, key, last));
         let is_invalidated = self.failed.get(key).is_some_and(|&failed| failed > acknowledged)
-            || newest_held.is_none() && last.is_some_and(|last| self.has_cleared_tag(key, last));
+            || newest_held.is_none()
+                && last
+                    .is_some_and(|last| self.has_cleared_tag(key, last) || self.has_expired_by_touch(key, last, at_us));
         let is_replayed_as_miss = !network.is_calm
             && last.is_some_and(|last| last.is_on_former_members)
             && newest_held.is_none_or(|held| held.kind() == Kind::Remove);
@@ -134,6 +136,20 @@ impl Oracle {
         let fill = attempts.find(|attempt| attempt.version == Some(write.version));
         fill.and_then(|fill| fill.started.generation.as_ref())
             .is_some_and(|(stamp, _)| self.writes_of(GENERATION_KEY).any(|clear| clear.version > *stamp))
+    }
+
+    /// Whether a touch has given a write a TTL that is over.
+    fn has_expired_by_touch(&self, key: &[u8], write: &AcknowledgedWrite, now_us: u64) -> bool {
+        let attempts = self.attempts.get(&Some(key.to_vec())).into_iter().flatten();
+        attempts
+            .filter(|attempt| attempt.started.change == Change::Touch && attempt.is_applied == Some(true))
+            .filter(|touch| touch.ended_us > write.began_us)
+            .any(|touch| {
+                touch
+                    .started
+                    .ttl_ms
+                    .is_some_and(|ttl_ms| touch.started.began_us + ttl_ms * 1000 <= now_us)
+            })
     }
 
     /// All keys that were ever put.

@@ -90,7 +90,11 @@ impl Oracle {
 
     /// The exceptions of F8.
     fn may_be_unavailable(&self, read: &Read<'_>, write: &AcknowledgedWrite) -> bool {
+        let has_failed =
+            |&server: &usize| !self.is_reachable_since(read.network, read.span.client, server, read.span.began_us);
+
         !self.can_serve(read, write)
+            || write.without_hints.iter().any(has_failed)
             || self.dropped(read.network, read.key) >= Some(write.version)
             || self.counts_as_evicted(write)
             || self.is_cut_off(read)

@@ -61,6 +61,8 @@ struct AcknowledgedWrite {
     is_on_former_members: bool,
     /// A stand-in has reported that it may have forgotten a later write (rule 25).
     is_doubted: bool,
+    /// The stand-ins that have reported lost hints since. A reader must also ask them whether they have evicted keys.
+    without_hints: BTreeSet<usize>,
 }
 
 impl AcknowledgedWrite {
@@ -322,6 +324,7 @@ impl Oracle {
             is_on_stand_in,
             is_on_former_members,
             is_doubted: false,
+            without_hints: BTreeSet::new(),
             targets: targets.to_vec(),
             owners,
             servers,
