@@ -145,6 +145,21 @@ fn joining_server_serves_what_it_has_stood_in_for_after_further_joins() {
 }
 
 #[test]
+fn restart_is_quarantined_once_the_fleet_has_no_other_replica() {
+    let fleet = Filled::new(2, 2);
+    fleet.remove_server(1);
+    assert!(fleet.sync());
+    let backend = &fleet.client.backend;
+
+    fleet.servers.restart(0, |_| {});
+    block_on(backend.heartbeat());
+    let restarted_us = backend.now_us();
+
+    assert_eq!(fleet.hits(), KEYS);
+    assert!(backend.now_us() >= restarted_us + 1_000_000, "no wait for replays");
+}
+
+#[test]
 fn sync_after_a_join_leaves_no_record_on_a_former_owner() {
     for replicas in 1..=3 {
         let fleet = Filled::new(3, replicas);

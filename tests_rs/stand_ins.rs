@@ -353,6 +353,8 @@ fn assert_removed_by_repair(client: &FleetClient, name: &[u8]) {
     (0..6).for_each(|_| second(client));
     let lookup = block_on(client.read(Key::stored(name))).expect("open");
     assert_eq!(lookup, Lookup::Miss(Miss::Removed));
+    let view = client.backend.view();
+    assert!(view.members().iter().all(|member| member.state == State::Live));
 }
 
 #[test]

@@ -127,6 +127,8 @@ impl<T: Transport> Fleet<T> {
         let out_of_sync = (0..in_sync.len())
             .filter(|&index| !in_sync[index] && !is_joining(index))
             .count();
+        let present = (0..in_sync.len()).filter(|&index| !is_joining(index)).count();
+        let replicas = present.min(view.topology.replicas.into());
         let mut has_all_writes = !view.topology.is_rebalancing();
 
         for (index, (member, batch)) in view.topology.members.iter().zip(batches).enumerate() {
@@ -155,8 +157,7 @@ impl<T: Transport> Fleet<T> {
                 may_be_successor: false,
                 is_new_shard: false,
                 is_fleet_member: true,
-                is_covered: is_joining(index)
-                    || out_of_sync + usize::from(in_sync[index]) < usize::from(view.topology.replicas),
+                is_covered: is_joining(index) || out_of_sync + usize::from(in_sync[index]) < replicas,
             };
             for response in &reply.responses {
                 match response {

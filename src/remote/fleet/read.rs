@@ -289,10 +289,11 @@ impl<T: Transport> Fleet<T> {
                 return Err(Error::Quorum { required, reached });
             }
 
+            // This is no failed read, which a framework's backend would wait for.
             if !is_head && self.is_doubted_generation_key(read.key) {
                 return Ok(ReadOutcome {
                     is_cacheable: false,
-                    lookup: Lookup::Miss(Miss::Behind),
+                    lookup: Lookup::Miss(Miss::Removed),
                 });
             }
 
