@@ -13,6 +13,7 @@ use distributed_consistent_cache::remote::protocol::request::{PutRequest, Reques
 use distributed_consistent_cache::remote::protocol::transport::Transport;
 use distributed_consistent_cache::simulation::servers::direct::Direct;
 use distributed_consistent_cache::simulation::servers::model::{Memory, Server};
+use distributed_consistent_cache::simulation::servers::{Workload, fleet};
 use distributed_consistent_cache::system::block_on::block_on;
 
 use crate::fills::store;
@@ -157,6 +158,11 @@ fn restart_is_quarantined_once_the_fleet_has_no_other_replica() {
 
     assert_eq!(fleet.hits(), KEYS);
     assert!(backend.now_us() >= restarted_us + 1_000_000, "no wait for replays");
+}
+
+#[test]
+fn rebalance_keeps_a_joining_stand_ins_value_that_is_older_than_a_tombstone_lasts() {
+    fleet::run(1_203_460, Workload::Full).expect("no violation");
 }
 
 #[test]

@@ -183,7 +183,9 @@ impl Reconciliation {
             held.is_none() && is_present_owner(id) && !view.may_be_stale(id) && may_have_dropped(id)
         };
 
-        let is_dropped = self.headers.iter().any(is_trusted_miss) && self.holders().all(|id| view.may_be_stale(id));
+        // A joining server was emptied, and may have stood in since.
+        let may_have_old_data = |id| view.may_be_stale(id) && !view.topology.is_joining(id);
+        let is_dropped = self.headers.iter().any(is_trusted_miss) && self.holders().all(may_have_old_data);
         let is_forgotten = self
             .newest
             .is_some_and(|newest| self.stand_ins.may_have_forgotten(newest));

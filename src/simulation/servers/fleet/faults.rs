@@ -89,7 +89,7 @@ impl Network<Nodes> {
                         Memory::default()
                     };
                     oracle.record_data_loss(node, now_us);
-                    oracle.record_snapshot(server);
+                    oracle.record_snapshot(node, server);
                 }
                 server.start(self.events.rng.bits() | 1);
             }

@@ -132,11 +132,15 @@ impl Oracle {
     }
 
     /// A server has loaded a snapshot, which may have older versions of its keys.
-    pub(crate) fn record_snapshot(&mut self, server: &Server) {
+    pub(crate) fn record_snapshot(&mut self, node: usize, server: &Server) {
         for (key, writes) in &mut self.acknowledged {
             let Some(held) = server.held(key, 0) else { continue };
+            let has_stood_in = writes
+                .iter()
+                .any(|write| write.is_on_stand_in && write.is_held_by(node));
             for write in writes.iter_mut().filter(|write| held.header.version < write.version) {
                 write.complete_us = None;
+                write.servers.extend(has_stood_in.then_some(node));
             }
         }
     }

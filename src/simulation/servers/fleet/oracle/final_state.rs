@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::custody::latest_ms;
+use super::misses::Attempt;
 use super::{AcknowledgedWrite, Network, Oracle, evicted, last_clear, name, record};
 use crate::servers::call::{Change, GENERATION_KEY};
 use dcc_core::model::version::{Kind, Version};
@@ -116,8 +117,7 @@ impl Oracle {
             last.is_some_and(|last| self.counts_as_evicted(last) || is_handed_to_full_owner(network, key, last));
         let is_invalidated = self.failed.get(key).is_some_and(|&failed| failed > acknowledged)
             || newest_held.is_none()
-                && last
-                    .is_some_and(|last| self.has_cleared_tag(key, last) || self.has_expired_by_touch(key, last, at_us));
+                && last.is_some_and(|last| self.has_cleared_tag(key, last) || self.has_ended_by_ttl(key, last, at_us));
         let is_replayed_as_miss = !network.is_calm
             && last.is_some_and(|last| last.is_on_former_members)
             && newest_held.is_none_or(|held| held.kind() == Kind::Remove);
@@ -138,18 +138,21 @@ impl Oracle {
             .is_some_and(|(stamp, _)| self.writes_of(GENERATION_KEY).any(|clear| clear.version > *stamp))
     }
 
-    /// Whether a touch has given a write a TTL that is over.
-    fn has_expired_by_touch(&self, key: &[u8], write: &AcknowledgedWrite, now_us: u64) -> bool {
+    /// Whether a TTL has ended a write: that of a touch, or of a newer write that has failed after it reached a server.
+    fn has_ended_by_ttl(&self, key: &[u8], write: &AcknowledgedWrite, now_us: u64) -> bool {
+        let follows = |attempt: &&Attempt| match (attempt.started.change, attempt.is_applied, attempt.version) {
+            (Change::Touch, Some(true), _) => attempt.ended_us > write.began_us,
+            (_, None, Some(version)) => version > write.version && self.arrivals_of(key, version).next().is_some(),
+            _ => false,
+        };
+        let is_over = |Attempt { started, .. }: &Attempt| {
+            started
+                .ttl_ms
+                .is_some_and(|ttl_ms| started.began_us + ttl_ms * 1000 <= now_us)
+        };
+
         let attempts = self.attempts.get(&Some(key.to_vec())).into_iter().flatten();
-        attempts
-            .filter(|attempt| attempt.started.change == Change::Touch && attempt.is_applied == Some(true))
-            .filter(|touch| touch.ended_us > write.began_us)
-            .any(|touch| {
-                touch
-                    .started
-                    .ttl_ms
-                    .is_some_and(|ttl_ms| touch.started.began_us + ttl_ms * 1000 <= now_us)
-            })
+        attempts.filter(follows).any(is_over)
     }
 
     /// All keys that were ever put.
