@@ -494,6 +494,11 @@ fn oracle_follows_a_write_from_its_stand_in_to_its_owner() {
 }
 
 #[test]
+fn refill_during_an_outage_invalidates_what_has_used_the_older_value() {
+    fleet::run(1_202_930, Workload::Full).expect("no violation");
+}
+
+#[test]
 fn oracle_knows_a_stand_in_whose_put_is_older_than_the_owners_value() {
     fleet::run(710_148, Workload::Full).expect("no violation");
 }

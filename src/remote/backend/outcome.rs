@@ -227,7 +227,7 @@ pub struct PendingDependents {
     /// The generation keys to remove.
     pub generation_keys: Vec<Vec<u8>>,
     /// The indexes of the writes that replaced a computed result and found no generation key. One may have been created
-    /// meanwhile.
+    /// meanwhile. Also those of the fills that replaced a value without reaching every replica.
     pub replaced_results: Vec<usize>,
 }
 

@@ -85,6 +85,8 @@ pub(super) struct RepairState {
     leased_us: AtomicU64,
     /// Whether it got the lease then.
     has_lease: AtomicBool,
+    /// A scan counts as running until then. A flag would stay set after a fork or a cancelled call.
+    scanning_until_us: AtomicU64,
     /// The index of the server that the scrub is scanning, and its cursor.
     scrub_index: AtomicUsize,
     scrub_cursor: AtomicU64,
@@ -156,7 +158,9 @@ impl<T: Transport> Fleet<T> {
 
         let before = situation(&self.view());
         let began_us = self.transport.now_us();
-        if before != 0 && !self.repair.is_stuck(before, began_us) {
+        // Two repairs would keep replacing the tickets of each other's resyncs.
+        let is_syncing = began_us < self.repair.scanning_until_us.load(Relaxed);
+        if before != 0 && !is_syncing && !self.repair.is_stuck(before, began_us) {
             let repaired = self.repair(false).await;
 
             let view = self.view();
@@ -246,6 +250,7 @@ impl<T: Transport> Fleet<T> {
             return repaired;
         }
 
+        self.note_scanning();
         if view.topology.is_rebalancing() {
             self.wait_until_known(&view).await;
         }
@@ -274,6 +279,7 @@ impl<T: Transport> Fleet<T> {
 
         // A server that refuses writes could still be read, so it does not keep the others from being in sync.
         self.end_resyncs(resyncs, &repaired, is_same_topology).await;
+        self.repair.scanning_until_us.store(0, Relaxed);
         repaired.complete &= !repaired.refusing.iter().any(|id| view.topology.keeps(id));
 
         if repaired.complete && view.topology.is_rebalancing() {
@@ -288,6 +294,11 @@ impl<T: Transport> Fleet<T> {
         self.deliver_hints(&mut repaired).await;
         self.heartbeat().await;
         repaired
+    }
+
+    fn note_scanning(&self) {
+        let until_us = self.transport.now_us() + LEASE_MS * 1000;
+        self.repair.scanning_until_us.store(until_us, Relaxed);
     }
 
     /// Records the start of each resync on the servers, so that a loss from now on is recorded separately.
@@ -357,6 +368,7 @@ impl<T: Transport> Fleet<T> {
 
         let mut compared = Compared::default();
         while let Some((id, mut keys)) = scan.next_page(self).await {
+            self.note_scanning();
             self.renew_repair_lease().await;
             match &mut order {
                 CopyOrder::AsScanned(admission) => {

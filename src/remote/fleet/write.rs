@@ -469,6 +469,8 @@ impl<T: Transport> Fleet<T> {
         self.shared.counts.add_retries(batch.iter().map(retries).sum());
         if let Some(dependents) = dependents {
             *dependents = search.finish(|index| batch[index].acceptance());
+            let refills = (0..batch.len()).filter(|&index| batch[index].may_hide_invalidation());
+            dependents.replaced_results.extend(refills);
         }
         self.undo_cancelled(&batch);
         self.delete_from_stand_ins(&batch);

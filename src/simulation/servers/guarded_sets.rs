@@ -80,8 +80,11 @@ impl<S: CallObserver> Process<S> {
                 .ended
                 .map_or(delete.began_us + RECOVERY_US >= from_us, |(at, _)| at > missed_at)
         };
+        // A client that has not heard a server yet may date its delete far ahead.
         let must_win = |delete: &Delete| {
-            !delete.is_over_budget && delete.began > missed_at && delete.ended.is_some_and(|(_, us)| us < began_us)
+            !delete.is_over_budget
+                && delete.began > missed_at
+                && delete.ended.is_some_and(|(_, us)| (read_us..began_us).contains(&us))
         };
         let invariant = match verdict {
             _ if read_us < network.common_oracle.after_clears_us(from_us, limits) => return Ok(()),

@@ -126,16 +126,15 @@ impl<S: CallObserver> Process<S> {
             .borrow_mut()
             .log(|| format!("{span:?} {call:?} has the row {version:?} {value:?}"));
 
+        let version = match level {
+            0 => *version,
+            _ => S::version_after_refills(&self.network.borrow(), &call.row, *version),
+        };
         let hit = ReadResult::Hit {
-            version: *version,
+            version,
             value: value.clone(),
         };
-        let check = if level == 0 {
-            S::check_read
-        } else {
-            S::check_nested_read
-        };
-        check(self, span, Key::new(&call.row)?, &hit);
+        S::check_read(self, span, Key::new(&call.row)?, &hit);
         Ok(())
     }
 }

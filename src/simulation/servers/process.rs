@@ -83,9 +83,9 @@ pub(super) trait CallObserver: ServerSet {
         false
     }
 
-    /// An outer result contains this value of a row. Computing the row again does not invalidate that result.
-    fn check_nested_read(process: &Process<Self>, span: Span, key: Key<'_>, seen: &ReadResult) {
-        Self::check_read(process, span, key, seen);
+    /// The version that a row inside an outer result stands for. Computing the row again does not invalidate that result.
+    fn version_after_refills(_network: &Network<Self>, _key: &[u8], version: Version) -> Version {
+        version
     }
 
     /// The events that limit what a fresh request sees of a key.

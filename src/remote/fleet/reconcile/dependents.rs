@@ -11,6 +11,7 @@
 use super::Reconciliation;
 use crate::backend::{Backend, Replica, WriteOptions};
 use crate::fleet::Fleet;
+use crate::fleet::batch::FanOut;
 use crate::fleet::stand_ins::has_missed;
 use crate::fleet::view::View;
 use crate::protocol::dependency;
@@ -22,7 +23,6 @@ use crate::recovery::invalidation::Invalidation;
 use dcc_core::model::generation_key;
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::key::Key;
-use dcc_core::model::node_set::NodeSet;
 use dcc_core::model::write::Write;
 
 impl Reconciliation {
@@ -47,22 +47,27 @@ impl Reconciliation {
 impl<T: Transport> Fleet<T> {
     /// The members that are up and whose hints were lost, with what each server knows of those.
     async fn lost_hints(&self, view: &View) -> Vec<(NodeId, HintState)> {
+        let mut fan_out = FanOut::new(true);
         let mut lost = Vec::new();
         for member_id in view.up().filter_map(|id| view.topology.member_id(id)) {
-            let reporters: NodeSet = view
-                .missed(member_id.id)
-                .filter_map(|(reporter, keys)| keys.is_none().then_some(reporter))
-                .collect();
+            for (reporter, keys) in view.missed(member_id.id) {
+                if keys.is_none() && view.state(reporter) > State::Down {
+                    fan_out.add(
+                        reporter,
+                        lost.len(),
+                        Request::Hint(member_id, generation_key::TAG.into()),
+                    );
+                    lost.push((member_id.id, HintState::Lost { since_ms: 0 }));
+                }
+            }
+        }
+        if lost.is_empty() {
+            return lost;
+        }
 
-            for reporter in reporters.iter().filter(|&id| view.state(id) > State::Down) {
-                let state = match self
-                    .request(reporter, Request::Hint(member_id, generation_key::TAG.into()))
-                    .await
-                {
-                    Some(Response::Hint(state)) => state,
-                    _ => HintState::Lost { since_ms: 0 },
-                };
-                lost.push((member_id.id, state));
+        for reply in self.execute(fan_out).await {
+            if let Some(Response::Hint(state)) = reply.response {
+                lost[reply.index].1 = state;
             }
         }
         lost

@@ -15,6 +15,11 @@ impl PendingWrite<'_> {
         matches!(self.result, Some(Ok(outcome)) if outcome.newest)
     }
 
+    /// Whether this is a fill that has replaced a value, whose invalidation only an unreachable owner may have.
+    pub(super) fn may_hide_invalidation(&self) -> bool {
+        self.fence.is_some() && !self.missed.is_empty() && self.acknowledged().was_live
+    }
+
     pub(super) fn acceptance(&self) -> Acceptance {
         if self.accepted.is_empty() {
             Acceptance::Rejected

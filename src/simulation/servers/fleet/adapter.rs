@@ -12,6 +12,7 @@ use crate::servers::network::{Message, Network, ServerSet, SimulatedTransport, T
 use crate::servers::process::{CallObserver, ChangeResult, Process, RECOVERY_US, ReadResult};
 use dcc_core::model::hash::KeyHash;
 use dcc_core::model::key::Key;
+use dcc_core::model::version::Version;
 use dcc_remote::fleet::Fleet;
 use dcc_remote::protocol::member::RebalanceRole;
 use dcc_remote::protocol::request::{HintState, Request, Response};
@@ -95,14 +96,13 @@ fn present_owners(process: &Process<Nodes>, key: &[u8]) -> Vec<usize> {
     sorted_servers(&view.topology, view.owners(KeyHash::of(key)).take(replicas))
 }
 
-fn judge_read(process: &Process<Nodes>, span: Span, key: Key<'_>, seen: &ReadResult, is_nested: bool) {
+fn judge_read(process: &Process<Nodes>, span: Span, key: Key<'_>, seen: &ReadResult) {
     let network = &mut *process.network.borrow_mut();
     let mut oracle = network.oracle.borrow_mut();
     let view = process.backend().view();
     let read = Read {
         network,
         span,
-        is_nested,
         topology: &view.topology,
         key: key.bytes(),
         owners: &present_owners(process, key.bytes()),
@@ -141,11 +141,11 @@ impl CallObserver for Nodes {
     }
 
     fn check_read(process: &Process<Self>, span: Span, key: Key<'_>, seen: &ReadResult) {
-        judge_read(process, span, key, seen, false);
+        judge_read(process, span, key, seen);
     }
 
-    fn check_nested_read(process: &Process<Self>, span: Span, key: Key<'_>, seen: &ReadResult) {
-        judge_read(process, span, key, seen, true);
+    fn version_after_refills(network: &Network<Self>, key: &[u8], version: Version) -> Version {
+        network.oracle.borrow().version_after_refills(key, version)
     }
 
     fn is_undisturbed(network: &Network<Self>) -> bool {

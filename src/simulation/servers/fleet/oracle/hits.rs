@@ -56,7 +56,6 @@ impl Oracle {
         let cleared_ms = last_clear(read.network).map_or(0, |clear| clear.written_ms);
         let writes = self.writes_of(read.key);
         writes
-            .filter(|write| !read.is_nested || !write.version.lifetime.is_result())
             .filter(move |write| write.at_us < read.due_us() && (read.network.is_calm || write.written_ms > cleared_ms))
     }
 

@@ -93,8 +93,6 @@ struct Arrival {
 pub(super) struct Read<'a> {
     pub(super) network: &'a Network,
     pub(super) span: Span,
-    /// It has found the value inside an outer result, which no fill invalidates.
-    pub(super) is_nested: bool,
     pub(super) key: &'a [u8],
     /// The key's owners on the reader's present ring, sorted.
     pub(super) owners: &'a [usize],
@@ -424,6 +422,14 @@ impl Oracle {
             .get(key)
             .map(|writes| writes.iter())
             .unwrap_or_default()
+    }
+
+    /// The last fill that follows `version` with no put or remove in between, or else `version`.
+    pub(super) fn version_after_refills(&self, key: &[u8], version: Version) -> Version {
+        let versions = self.writes_of(key).map(|write| write.version);
+        let newer: BTreeSet<_> = versions.filter(|&other| other > version).collect();
+        let refills = newer.into_iter().take_while(|other| other.lifetime.is_result());
+        refills.last().unwrap_or(version)
     }
 }
 
