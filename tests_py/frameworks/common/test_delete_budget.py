@@ -355,6 +355,9 @@ def test_replica_that_has_missed_deletes_beyond_the_budget_undoes_none(start, ev
         job.remove_many(revoked + LONG_KEYS)
     if loses_hints:
         assert live.ask("DEL", *live.ask("KEYS", "*hints*"))
+    assert live.ask("TTL", "dcc:revoked:kept") > 3000
+    # A client that has just started may keep this tombstone too: it does not know since when the replica is away.
+    live.ask("PEXPIRE", "dcc:revoked:replaced", 2000)
     wait_until(lambda: live.ask("KEYS", "dcc:revoked:*") == [b"dcc:revoked:kept"])
 
     away.resume() if event == "stall" else away.start(saved=True)
