@@ -133,6 +133,8 @@ impl Cache {
     ///
     /// Returns True if it wrote. Returns False, and changes nothing, if a
     /// newer write exists or a `clear()` removed the value that was read.
+    /// On servers, an evicted value can give False too: read it again.
+    ///
     /// The key's first owner decides atomically: of several callers that
     /// expect the same timestamp, one gets True, unless a network partition
     /// separates the owners. Two puts with the same timestamp cannot be

@@ -237,6 +237,16 @@ impl<B: Backend> Client<B> {
             return Ok(WriteOutcome::rejected(write.version, true).into());
         }
 
+        if let Some(rejected) = self.reject_if_cleared(&write).await? {
+            return Ok(rejected);
+        }
+
+        let written = self.write_many(&[write], &WriteOptions::with_quorum(quorum)).await;
+        self.count_write(&write, written.and_then(single))
+    }
+
+    /// Rejects a conditional write if the value that was read is gone, and a clear may have removed it.
+    pub(super) async fn reject_if_cleared(&self, write: &Write<'_>) -> Result<Option<Outcome>, Error> {
         // Refresh first, so that the check below sees a clear that the write itself would only learn of afterwards.
         self.backend.ready().await?;
         let cleared_at = self.backend.last_clear().map(|cleared| cleared.version.timestamp);
@@ -244,11 +254,9 @@ impl<B: Backend> Client<B> {
             && self.header(write.key).await?.map(|header| header.version.timestamp) != write.only.seen()
         {
             self.invalidate(write.key);
-            return Ok(WriteOutcome::rejected(write.version, false).into());
+            return Ok(Some(WriteOutcome::rejected(write.version, false).into()));
         }
-
-        let written = self.write_many(&[write], &WriteOptions::with_quorum(quorum)).await;
-        self.count_write(&write, written.and_then(single))
+        Ok(None)
     }
 
     /// Applies many writes: with one message per server, unless one has a condition or is too large.

@@ -20,14 +20,16 @@ impl<B: Backend> Client<B> {
     /// # Errors
     /// Those of [`Client::put`].
     pub async fn swap(&self, codec: &ValueCodec, put: Write<'_>, quorum: Option<Quorum>) -> Result<Written, Error> {
+        // The size limit comes from the servers.
         self.backend.ready().await?;
-        let cleared_at = self.backend.last_clear().map(|cleared| cleared.version.timestamp);
 
-        // If a clear may have removed the value, `put` itself requires it.
-        if let Some(seen) = put.only.seen().filter(|_| !put.only.may_be_cleared(cleared_at)) {
+        if let Some(seen) = put.only.seen() {
             let packed = codec.pack(put)?;
             let write = packed.write();
             self.check_size(write.key, write.value_bytes())?;
+            if let Some(rejected) = self.reject_if_cleared(&write).await? {
+                return Ok((Attempt::of(&put, rejected), None));
+            }
 
             let options = WriteOptions {
                 needs_record: true,

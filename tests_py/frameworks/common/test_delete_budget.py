@@ -235,15 +235,39 @@ def test_swap_loses_to_a_delete_beyond_the_budget_after_its_tombstone(start, cou
         assert "session" not in cache
 
 
+@pytest.mark.parametrize("version", [None, 7], ids=["clock", "version number"])
+def test_delayed_swap_loses_to_a_delete_beyond_the_budget_in_a_cleared_cache(start, version):
+    server = start()
+    with (
+        Interrupting(server, b"revived") as proxy,
+        open_cache(server.url) as deleter,
+        open_cache(proxy.url, near=None, timeout=30) as cache,
+    ):
+        cache.clear()
+        assert cache.put("session", "valid", version)
+        _, timestamp = cache.get("session")
+
+        def delete():
+            deleter.remove_many(["session", *LONG_KEYS])
+            wait_until(lambda: not server.ask("EXISTS", "dcc:session"))
+
+        proxy.action = delete
+        assert not cache.compare_and_put("session", "revived", timestamp)
+        assert "session" not in cache
+
+
 @pytest.mark.parametrize("restored_index", [0, 1])
-def test_swap_ignores_a_deleted_value_in_a_replicas_snapshot(start, restored_index):
+@pytest.mark.parametrize("version", [None, 7], ids=["clock", "version number after a clear"])
+def test_swap_ignores_a_deleted_value_in_a_replicas_snapshot(start, restored_index, version):
     members = [start(), start()]
     restored = members[restored_index]
     live = members[1 - restored_index]
     keys = [f"session:{number}" for number in range(20)]
     with open_cache([member.url for member in members]) as cache:
         wait_until_live(cache)
-        cache.put_many(dict.fromkeys(keys, "valid"))
+        if version:
+            cache.clear()
+        assert cache.put_many(dict.fromkeys(keys, "valid"), version) == []
         read = cache.get_many(keys)
         restored.ask("SAVE")
         cache.remove_many([*keys, *LONG_KEYS])
