@@ -260,6 +260,8 @@ def main() -> int:
     # maturin and the checkers are in this Python's environment. pip's build reuses the compiled crates.
     os.environ["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     os.environ.setdefault("CARGO_TARGET_DIR", str(ROOT / "target"))
+    # It would override the interpreter of each build, and give the free-threaded wheel the wrong ABI.
+    os.environ.pop("PYO3_CONFIG_FILE", None)
     for folder in (DIST, REBUILT, UNPACKED, WITHOUT_GIL):
         shutil.rmtree(folder, ignore_errors=True)
 

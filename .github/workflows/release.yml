@@ -39,6 +39,8 @@ jobs:
       - uses: taiki-e/install-action@v2
         with:
           tool: cargo-deny@${{ env.CARGO_DENY }}
+      # Without this database, `make release-check` would leave the advisories out.
+      - run: cargo-deny fetch db
       - run: sudo apt-get update && sudo apt-get install --yes redis-server
       - run: python tools/pypi_readme.py
       - run: make release-check PYTHON=python
