@@ -2,7 +2,9 @@
 
 import contextlib
 import re
+import signal
 import socket
+from pathlib import Path
 
 import pytest
 
@@ -59,6 +61,18 @@ class Site:
         yield
         for server in self.servers:
             server.start(saved=True)
+
+    def replace_with(self, other):
+        """The servers are killed, and those of another site take over their addresses without an outage."""
+        # Otherwise repair could copy from an old server to a new one.
+        for old in self.servers:
+            old.process.send_signal(signal.SIGSTOP)
+        for old, new in zip(self.servers, other.servers, strict=True):
+            Path(new.socket).replace(old.socket)
+            new.socket = old.socket
+        for old in self.servers:
+            old.process.kill()
+        self.servers = other.servers
 
 
 @pytest.fixture

@@ -130,12 +130,12 @@ def test_deletes_are_not_written_to_an_empty_server(start, size, options, delete
     cache = site.connect(near=None)
     wait_until(lambda: all(site.ask("HGET", METADATA_KEY, "epoch")))
     cache.remove_many(f"row:{number}" for number in range(deletes))
+    # An anti-entropy pass that is under way would copy its page of tombstones to the new servers.
+    site.ask("ACL", "SETUSER", "default", "-scan")
     run_background_ticks(cache)
 
-    with site.down():
-        for server in site.servers:
-            shutil.rmtree(server.folder.name)
-            Path(server.folder.name).mkdir()
+    # All at once: while one replica is down, it may hold old values, and the others rightly get the deletes.
+    site.replace_with(start(size, *options))
 
     def has_recovered():
         run_background_ticks(cache)
