@@ -25,7 +25,7 @@ def assert_no_breaks(release, found):
 
 
 def test_every_release_is_recorded():
-    assert RELEASES.keys() >= {"2b6655f", "939ab09", "c1dfd77", "1fe3eda", "69f5621", "24a2226"}
+    assert RELEASES.keys() >= {"2b6655f", "939ab09", "c1dfd77", "1fe3eda", "69f5621", "24a2226", "a7c98dd"}
 
 
 @pytest.mark.parametrize(

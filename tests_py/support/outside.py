@@ -27,8 +27,8 @@ REDIS_6_2 = os.environ.get("DCC_REDIS_6_2")
 # A Redis that has `SET IFEQ`. `.ci/run` installs it.
 REDIS_8 = os.environ.get("DCC_REDIS_8")
 
-# The package of the previous release. `make test-full` builds it from the git history.
-PREVIOUS_RELEASE = ROOT / "target/released/24a2226/site"
+# The package of the previous release. `make test-faults` builds it from the git history.
+PREVIOUS_RELEASE = ROOT / "target/released/a7c98dd/site"
 
 PACKAGES = (
     "gunicorn", "celery", "uvicorn", "mkdocs", "cachetools", "cashews", "diskcache", "django_redis", "flask_caching",
@@ -91,7 +91,7 @@ def why_missing(what: str) -> str | None:
                 return "DCC_REDIS_8 does not name a Redis 8 server (conda-forge: redis-server=8)"
         case "previous release":
             if not PREVIOUS_RELEASE.with_name("installed").exists():
-                return "the previous release is not built (make test-full builds it if the clone has commit 24a2226)"
+                return "the previous release is not built (make test-faults builds it if the clone has commit a7c98dd)"
         case package if package in PACKAGES and importlib.util.find_spec(package) is None:
             return f"{package} is not installed (pip install {package.replace('_', '-')})"
     return None
