@@ -210,7 +210,7 @@ fn timing_long_reply_does_not_time_out_while_it_makes_progress() {
 }
 
 #[test]
-fn timing_listen_returns_at_its_deadline_during_continuous_pushes() {
+fn listen_returns_at_its_deadline_during_continuous_pushes() {
     let url = fake(|_, mut stream| {
         receive(&mut stream);
         send(&mut stream, GREETING.as_bytes());
@@ -228,7 +228,7 @@ fn timing_listen_returns_at_its_deadline_during_continuous_pushes() {
 }
 
 #[test]
-fn timing_send_times_out_if_the_server_does_not_read() {
+fn send_times_out_if_the_server_does_not_read() {
     let url = fake(|_, mut stream| {
         receive(&mut stream);
         send(&mut stream, GREETING.as_bytes());

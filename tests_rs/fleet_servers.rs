@@ -643,10 +643,14 @@ fn killed_connection_fails_neither_a_read_nor_a_put() {
 }
 
 #[test]
-fn timing_rust_api_works_on_a_server() {
+fn rust_api_works_on_a_server() {
     with_each(&[], |server| {
         let config = Config::new(1, None).expect("valid");
-        let cache = Cache::connect(&[server.url()], Options::default(), &config).expect("connected");
+        let options = Options {
+            timeout: TIMEOUT,
+            ..Options::default()
+        };
+        let cache = Cache::connect(&[server.url()], options, &config).expect("connected");
         assert_eq!(cache.put("key", b"value", 2), Ok(true));
         assert_eq!(cache.put("key", b"older", 1), Ok(false));
         assert_eq!(cache.get("key"), Ok(Some((b"value".to_vec(), 2))));

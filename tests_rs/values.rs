@@ -595,7 +595,7 @@ fn random_values_train_no_dictionary_and_are_stored_uncompressed() {
 }
 
 #[test]
-fn timing_background_training_stops_when_the_cache_is_closed() {
+fn background_training_stops_when_the_cache_is_closed() {
     for pause_ms in [0, 50, 120, 200] {
         let cache = Cache::new(config(Compression::ZstdDict));
         for number in 0..12_000 {

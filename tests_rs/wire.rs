@@ -156,7 +156,7 @@ fn timing_hung_server_delays_one_call_and_is_reconnected() {
 }
 
 #[test]
-fn timing_killed_server_is_down_at_once_and_its_restart_is_detected() {
+fn killed_server_is_down_at_once_and_its_restart_is_detected() {
     for program in programs() {
         let mut real = RealServer::start(&program, &[]);
         let server = server(&real.url());

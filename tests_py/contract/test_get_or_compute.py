@@ -153,7 +153,7 @@ def test_a_result_that_cannot_be_stored_reaches_all_waiters(
     assert [record.getMessage() for record in caplog.records if "cannot be stored" in record.getMessage()]
 
 
-@pytest.mark.timing
+@pytest.mark.fault
 def test_stale_value_is_served_while_one_caller_recomputes(make_cache: MakeCache, run_threads: Any) -> None:
     clock = ManualClock()
     cache, factory = make_cache(clock=clock), Factory()
@@ -204,7 +204,7 @@ def test_a_hit_close_to_expiry_is_refreshed_in_the_background(make_cache: MakeCa
     assert (cache.ttl("key") or 0) > 9
 
 
-@pytest.mark.timing
+@pytest.mark.fault
 def test_waiter_raises_after_its_timeout(cache: Cache[Any], run_threads: Any) -> None:
     has_timed_out = threading.Event()
     factory = Factory(until=has_timed_out.is_set)

@@ -16,7 +16,7 @@ from support.paths import TESTS
 OLD = outside.PREVIOUS_RELEASE
 NEW = Path(distributed_consistent_cache.__file__).parent.parent
 
-MARKS = [outside.needs("previous release"), pytest.mark.slow]
+MARKS = [outside.needs("previous release"), pytest.mark.fault]
 
 
 def environment(build, **variables):

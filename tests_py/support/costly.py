@@ -1,10 +1,13 @@
-"""Moves the cases that `costly.txt` lists from `make test` to `make test-full`."""
+"""Moves the cases that `costly.txt` lists from `make test` to `make test-full` or `make test-faults`."""
 
 from collections.abc import Iterable
 
 import pytest
 
 from support.paths import TESTS
+
+# These tests are scripted faults, so CI also runs their costly cases.
+OF_FAULTS = ("tests_py/engines/recovery/", "tests_py/engines/fleet/test_stand_ins.py")
 
 
 def everyday_cases() -> dict[str, int]:
@@ -15,15 +18,15 @@ def everyday_cases() -> dict[str, int]:
 
 
 def mark_costly(items: Iterable[pytest.Item]) -> None:
-    """Mark all but the first cases of each listed test as `slow` and `costly`."""
+    """Mark all but the first cases of each listed test as `costly`, and as `slow` or `fault`."""
     remaining = everyday_cases()
     for item in items:
         test = item.nodeid.partition("[")[0]
-        if test not in remaining or item.get_closest_marker("slow") or item.get_closest_marker("timing"):
+        if test not in remaining or any(map(item.get_closest_marker, ("slow", "fault", "timing"))):
             continue
 
         if remaining[test]:
             remaining[test] -= 1
         else:
-            item.add_marker(pytest.mark.slow)
+            item.add_marker(pytest.mark.fault if test.startswith(OF_FAULTS) else pytest.mark.slow)
             item.add_marker(pytest.mark.costly)

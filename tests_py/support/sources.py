@@ -3,6 +3,7 @@
 released("cachelib")  ->  a folder with their tests  ->  passed(..): in a process of its own, with the cache at LOCATION
 """
 
+import fcntl
 import importlib.metadata
 import os
 import re
@@ -71,12 +72,17 @@ def released(name: str, part: str = "") -> Path:
 def beside(name: str, *packages: str) -> Path:
     """A folder with these packages alone, for the path of a process. The test is left out where they cannot be had."""
     folder = PLACE / f"beside-{name}"
-    if not folder.is_dir():
-        made = folder.with_suffix(".new")
-        install = [sys.executable, "-m", "pip", "--disable-pip-version-check", "install", "--quiet", "--no-deps"]
-        install += ["--constraint", str(CONSTRAINTS), "--no-compile"]
-        fetch([*install, "--target", str(made), *packages], ", ".join(packages))
-        made.rename(folder)
+    PLACE.mkdir(parents=True, exist_ok=True)
+
+    # The cases of one test may run in several workers.
+    with folder.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not folder.is_dir():
+            made = folder.with_suffix(".new")
+            install = [sys.executable, "-m", "pip", "--disable-pip-version-check", "install", "--quiet", "--no-deps"]
+            install += ["--constraint", str(CONSTRAINTS), "--no-compile"]
+            fetch([*install, "--target", str(made), *packages], ", ".join(packages))
+            made.rename(folder)
     return folder
 
 

@@ -123,7 +123,7 @@ def test_a_put_whose_task_is_cancelled_is_on_all_owners_or_on_none(run: Any) -> 
     run(main())
 
 
-@pytest.mark.timing
+@pytest.mark.fault
 def test_unresponsive_server_times_out_while_other_servers_answer(run: Any) -> None:
     async def main() -> None:
         three = [servers.Server() for _ in range(3)]

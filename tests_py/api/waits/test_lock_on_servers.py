@@ -37,7 +37,7 @@ def update(url, updates):
                 cache.set("count", cache.get_value("count", 0) + 1)
 
 
-@pytest.mark.slow
+@pytest.mark.fault
 @pytest.mark.parametrize("place", ["server", "local"])
 def test_processes_lose_no_update(start_server, place):
     url = start_server().url if place == "server" else f"local://locks-{os.getpid()}?nodes=3"

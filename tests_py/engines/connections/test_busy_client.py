@@ -15,7 +15,7 @@ import pytest
 from distributed_consistent_cache import CacheError
 from support import topologies
 
-pytestmark = pytest.mark.timing
+pytestmark = pytest.mark.timing(alone=True)
 
 LOAD = Path(__file__).with_name("busy_load.py")
 LOAD_SECONDS = 2

@@ -76,7 +76,7 @@ def test_a_user_who_may_read_the_configuration_knows_the_size_limit(start_server
 
 
 @pytest.mark.parametrize("denied", ["-@dangerous", "-client|tracking", "-@write"])
-@pytest.mark.timing
+@pytest.mark.fault
 def test_a_denied_command_is_not_sent_with_each_heartbeat(start_server, connect, denied):
     server = start_server("--user", "app", "on", ">secret", "~*", "+@all", denied)
     # A summary is published at a random time, and is one more denied request.
@@ -94,6 +94,7 @@ def test_a_denied_command_is_not_sent_with_each_heartbeat(start_server, connect,
     assert sum(denials(server).values()) - before <= time.monotonic() - began + 1, denials(server)
 
 
+@pytest.mark.fault
 def test_a_needed_command_is_tried_less_often_and_works_when_it_is_allowed_again(start_server, connect):
     server = start_server("--user", "app", "on", ">secret", "~*", "+@all")
     cache = connect(server.url.replace("//", "//app:secret@"), staleness=0.1)

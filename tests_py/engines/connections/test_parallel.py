@@ -116,8 +116,7 @@ def test_silent_hosts_add_one_connection_attempt(stack, connect, kind):
     assert seconds < 3
 
 
-@pytest.mark.slow
-@pytest.mark.timing
+@pytest.mark.timing(alone=True)
 def test_a_start_with_twelve_shards_takes_little_longer_than_with_two(stack, connect):
     """At 100 ms the round trips decide. For a figure, set DCC_LATENCY=0.02 on an idle machine, and pass `-s`."""
     urls, times, latency = {}, {2: [], 12: []}, float(os.environ.get("DCC_LATENCY", "0.1"))

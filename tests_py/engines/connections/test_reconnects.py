@@ -34,7 +34,7 @@ def test_sessions_counters_and_locks_survive_closed_handshakes(start_server, sta
     assert not cache.add("lock", "second")
 
 
-@pytest.mark.timing
+@pytest.mark.fault
 def test_a_log_filter_that_uses_the_cache_does_not_wait_for_its_own_connection_attempt(start_server, stack, connect):
     """Filters that limit the rate of messages keep their counts in the cache."""
     server = start_server()

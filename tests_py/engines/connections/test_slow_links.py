@@ -19,7 +19,7 @@ MBIT = 125_000
 MEGABYTE = random.Random(0).randbytes(1_000_000)
 
 
-@pytest.mark.timing
+@pytest.mark.timing(alone=True)
 @pytest.mark.parametrize(
     ("value_bytes", "rate", "buffer_bytes"),
     [(1_000_000, 12 * MBIT, 1 << 20), (130_000, MBIT, 4096), (6_000_000, 40 * MBIT, 1 << 16)],
@@ -37,7 +37,7 @@ def test_large_value_is_stored_over_a_slow_link(start_server, stack, connect, st
     assert connect(server.url).get_value("large") == value
 
 
-@pytest.mark.timing
+@pytest.mark.timing(alone=True)
 def test_greenlet_stores_a_large_value_over_a_slow_link(start_server, stack):
     link = stack.enter_context(SlowLink(start_server(), rate=10 * MBIT, buffer_bytes=1 << 16))
     source = f"""
@@ -97,7 +97,7 @@ def test_small_read_does_not_wait_for_a_value_that_is_known_to_be_large(start_se
         assert large.result() == MEGABYTE
 
 
-@pytest.mark.timing
+@pytest.mark.timing(alone=True)
 @pytest.mark.parametrize("login", ["", "app:secret@"], ids=["no login", "may run CONFIG"])
 def test_connecting_takes_a_handshake_and_a_heartbeat(start_server, stack, connect, login):
     server = start_server("--maxmemory-policy", "volatile-lru", "--user", "app", "on", ">secret", "~*", "+@all")

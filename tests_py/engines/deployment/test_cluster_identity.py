@@ -11,8 +11,6 @@ from support import outside, servers
 from support.helpers import run_background_ticks
 from support.topologies import HOST, SLOTS, Cluster, Node, poll, slot_of
 
-pytestmark = [pytest.mark.slow, pytest.mark.timing]
-
 
 def one_node_cluster(*lines):
     node = Node('save ""', "cluster-enabled yes", f"cluster-port {servers.free_port()}", *lines)
@@ -28,6 +26,7 @@ def keys_of(cluster, node, prefix):
     return [key for key in KEYS if cluster.owner(slot_of(prefix + key)) is node]
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("kind", ["cluster", "single server"])
 def test_server_that_takes_a_dead_primarys_address_gets_no_write(connect, kind):
     with one_node_cluster() as foreign_node, contextlib.closing(Node()) as single, Cluster(has_replica=True) as ours:
@@ -50,6 +49,7 @@ def test_server_that_takes_a_dead_primarys_address_gets_no_write(connect, kind):
         assert foreign.ask("DBSIZE") == 0
 
 
+@pytest.mark.timing
 def test_client_follows_its_cluster_when_all_addresses_change(connect):
     with Cluster() as cluster, Endpoint(cluster.primaries[0]) as endpoint:
         cache = connect(endpoint.url, **IMPATIENT)
@@ -64,6 +64,7 @@ def test_client_follows_its_cluster_when_all_addresses_change(connect):
         assert_follows(cache, connect, endpoint.url)
 
 
+@pytest.mark.fault
 def test_node_that_names_its_old_address_is_used_at_its_new_one(connect, options):
     class Outdated(Endpoint):
         def rewrite(self, piece):
@@ -85,6 +86,7 @@ def test_node_that_names_its_old_address_is_used_at_its_new_one(connect, options
                 run_background_ticks(cache)
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("knows_it", [True, False], ids=["knows it", "does not know it"])
 def test_client_leaves_an_isolated_primary_that_serves_reads(connect, knows_it):
     with Cluster("cluster-allow-reads-when-down yes", "enable-debug-command yes", has_replica=True) as cluster:
@@ -110,6 +112,7 @@ def test_client_leaves_an_isolated_primary_that_serves_reads(connect, knows_it):
         assert values(connect(isolated.url, **IMPATIENT)) == ["newer"] * len(KEYS)
 
 
+@pytest.mark.timing
 def test_shards_that_allow_it_are_read_while_the_cluster_is_down(connect, options):
     with Cluster("cluster-allow-reads-when-down yes", node_timeout_ms=500) as cluster:
         running = connect(cluster.url, near=None, **IMPATIENT)
@@ -130,6 +133,7 @@ def test_shards_that_allow_it_are_read_while_the_cluster_is_down(connect, option
         assert_follows(running, connect, cluster.url)
 
 
+@pytest.mark.timing
 def test_endpoint_changes_from_a_single_server_to_clusters_and_back(connect):
     with contextlib.ExitStack() as stack:
         first, last = (stack.enter_context(contextlib.closing(Node('save ""'))) for _ in range(2))
@@ -144,6 +148,7 @@ def test_endpoint_changes_from_a_single_server_to_clusters_and_back(connect):
             assert_follows(cache, connect, endpoint.url)
 
 
+@pytest.mark.timing
 def test_error_says_that_the_cluster_announced_an_unreachable_address(connect):
     port = servers.free_port()
     with one_node_cluster(f"cluster-announce-ip {HOST}", f"cluster-announce-port {port}") as node:

@@ -44,7 +44,7 @@ def test_any_seeds_lead_to_all_primaries(cluster, connect, dead, seeds):
     assert addresses(cache) == sorted(node.address for node in cluster.primaries)
 
 
-@pytest.mark.slow
+@pytest.mark.fault
 def test_clients_without_connect_timeout_find_a_cluster_that_starts_later(connect):
     ports = [servers.free_port() for _ in range(3)]
     urls = [f"redis://{HOST}:{port}" for port in ports]
@@ -78,7 +78,7 @@ def test_one_live_sentinel_is_enough(sentinels, connect, dead):
     assert values(connect(sentinels.url)) == ENTRIES
 
 
-@pytest.mark.timing
+@pytest.mark.fault
 @pytest.mark.parametrize(
     ("mistake", "message"),
     [
@@ -99,7 +99,7 @@ def test_dead_sentinels_are_named(sentinels, connect, dead):
         connect(sentinels.url_with(addresses=[dead]), connect_timeout=0.2)
 
 
-@pytest.mark.slow
+@pytest.mark.fault
 def test_a_client_keeps_its_primary_when_all_sentinels_die(connect):
     with Sentinels() as sentinels:
         cache = connect(sentinels.url, near=None)

@@ -7,7 +7,7 @@ import pytest
 from distributed_consistent_cache import AsyncCache
 from support.topologies import slot_of
 
-pytestmark = [pytest.mark.slow, pytest.mark.timing]
+pytestmark = pytest.mark.fault
 
 
 def test_calls_to_other_shards_finish_while_calls_to_a_frozen_shard_wait(cluster, connect, options):

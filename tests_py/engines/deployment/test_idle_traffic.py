@@ -8,7 +8,7 @@ from engines.deployment.events import IMPATIENT, writes_all
 from support.helpers import run_background_ticks, wait_until
 from support.topologies import SLOTS, Cluster, poll
 
-pytestmark = pytest.mark.timing
+pytestmark = pytest.mark.fault
 
 SECONDS = 4
 

@@ -65,7 +65,7 @@ def test_get_many_gets_one_reply_from_each_shard(cluster, get_many):
     assert fewest_writes_during(get_many) == [count + 1 for count in fewest_writes_during(lambda: None)]
 
 
-@pytest.mark.timing
+@pytest.mark.fault
 @pytest.mark.parametrize("running", range(3))
 def test_get_many_asks_each_shard_without_waiting_for_the_others(cluster, get_many, running):
     node = cluster.primaries[running]

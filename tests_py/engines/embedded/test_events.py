@@ -120,7 +120,7 @@ def test_callback_exception_is_escaped_in_the_log(caplog: pytest.LogCaptureFixtu
     assert [char for char in caplog.text if char != "\n" and not char.isprintable()] == []
 
 
-@pytest.mark.timing
+@pytest.mark.fault
 def test_a_slow_callback_loses_events_and_gets_their_count() -> None:
     received: list[Event] = []
     gate = threading.Event()

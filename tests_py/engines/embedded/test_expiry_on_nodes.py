@@ -22,7 +22,7 @@ def test_expired_value_is_a_miss_on_every_node(cache: Cache) -> None:
     assert (cache.gauges().keys, cache.gauges().copies) == (1, 3)
 
 
-@pytest.mark.timing
+@pytest.mark.fault
 def test_expired_entries_make_room_before_anything_live_is_evicted() -> None:
     with Cache(nodes=1, node_capacity="64KiB", gossip_interval=None) as cache:
         live = [f"live {n}" for n in range(100)]

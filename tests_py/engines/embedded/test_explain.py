@@ -45,7 +45,7 @@ def test_explain_reports_age_ttl_and_lru_position() -> None:
     assert owner.used_since == 0
 
 
-@pytest.mark.timing
+@pytest.mark.timing(alone=True)
 @pytest.mark.parametrize("interval", [0.1, 3600, None], ids=str)
 def test_idle_is_the_time_since_the_last_get_or_put(interval: float | None) -> None:
     with Cache(3, 2, gossip_interval=interval) as cache:

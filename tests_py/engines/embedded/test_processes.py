@@ -404,7 +404,7 @@ late = Late()
 
 
 @pytest.mark.parametrize("what", ENDINGS)
-@pytest.mark.timing
+@pytest.mark.fault
 def test_process_exits_promptly_with_an_open_cache(what: str, run_program: RunProgram) -> None:
     program = START + ENDINGS[what]
     started = time.monotonic()

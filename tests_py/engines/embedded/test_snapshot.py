@@ -165,7 +165,7 @@ def test_versions_are_merged(path: Path) -> None:
     assert state(other)[:2] == before[:2]
 
 
-@pytest.mark.timing
+@pytest.mark.fault
 def test_restore_keeps_expiry_times(path: Path) -> None:
     cache = filled(0)
     cache.put("long", [1] * 2_000, 1, ttl=3_600)
@@ -488,7 +488,7 @@ def test_a_broken_file_is_a_clear_error_and_changes_nothing(what: str, path: Pat
 # ---- the process, threads, signals
 
 
-@pytest.mark.timing
+@pytest.mark.timing(alone=True)
 def test_other_threads_run_while_a_cache_is_saved_and_restored(path: Path) -> None:
     cache = filled(200_000, node_capacity="64MiB")
     steps = 0

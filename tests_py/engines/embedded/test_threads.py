@@ -77,8 +77,7 @@ def full(key: str, timestamp: int) -> dict[str, Any]:
     return {"key": key, "timestamp": timestamp, "filling": "x" * (timestamp % 300), "end": [key, timestamp]}
 
 
-@pytest.mark.slow
-@pytest.mark.timing
+@pytest.mark.timing(alone=True)
 def test_a_thousand_threads_leave_the_newest_version_of_every_key(run_threads: RunThreads) -> None:
     cache = Cache(nodes=5, replicas=3, node_capacity="4MiB", gossip_interval=0.01)
     keys = [f"key-{number}" for number in range(150)]
@@ -181,7 +180,7 @@ def test_capacity_holds_and_nothing_is_lost_during_membership_changes(change: Ch
     assert cache.get_many(keys) == {key: (number, number) for key, number in written.items()}
 
 
-@pytest.mark.timing
+@pytest.mark.timing(alone=True)
 @pytest.mark.parametrize("change", CHANGES)
 def test_continuous_membership_changes_do_not_starve_calls(change: Change, run_threads: RunThreads) -> None:
     cache = Cache(nodes=4, replicas=3, gossip_interval=None)

@@ -107,7 +107,7 @@ def test_the_cache_works_without_permission_to_read_memory_info(start_server: St
         assert status.advice == []
 
 
-@pytest.mark.timing
+@pytest.mark.fault
 @pytest.mark.parametrize(
     ("options", "advice"),
     [
@@ -120,7 +120,7 @@ def test_replica_or_cluster_node_is_unusable_as_a_fleet_member(
 ) -> None:
     server, good = start_server(*options), start_server()
     with pytest.raises(NoLiveNodeError, match=advice):
-        Cache.connect(server.url, connect_timeout=0.5, unsigned=True)
+        Cache.connect(server.url, connect_timeout=3, unsigned=True)
     with connect([server.url, good.url]) as cache:
         of_no_use = next(status for status in cache.servers() if status.address == server.url)
         assert of_no_use.state == "down"

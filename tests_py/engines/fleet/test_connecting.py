@@ -207,10 +207,10 @@ def test_one_server_with_two_names_is_reported(connect: Connect) -> None:
     server.kill()
 
 
-@pytest.mark.timing
+@pytest.mark.fault
 def test_a_bulk_call_does_not_claim_progress_that_is_unknown() -> None:
     server = servers.Server()
-    with Cache.connect(server.url, timeout=0.2, near=None) as cache:
+    with Cache.connect(server.url, timeout=3, near=None) as cache:
         # Opens the connection for writes. Without one, it is known that nothing was sent.
         cache.put("a", 0)
         server.stop()

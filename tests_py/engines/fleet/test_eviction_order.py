@@ -197,7 +197,7 @@ def test_key_in_use_gets_its_evicted_replica_back(idle_fleet, connect):
         wait_until(lambda: second.ask("EXISTS", "dcc:key:0") == 1)
 
 
-@pytest.mark.slow
+@pytest.mark.fault
 @pytest.mark.parametrize(
     ("policy", "metric", "step"), [("allkeys-lru", "IDLETIME", HOUR), ("allkeys-lfu", "FREQ", 40)], ids=["lru", "lfu"]
 )
@@ -219,7 +219,7 @@ def test_resync_keeps_usage_ttl_and_removes(start_fleet, policy, metric, step):
     assert sorted(cache.get_many(KEYS)) == sorted(KEYS[1:])
 
 
-@pytest.mark.slow
+@pytest.mark.fault
 @pytest.mark.parametrize("allows_restore", [True, False])
 @pytest.mark.parametrize("change", ["resync", "resync into less memory", "remove", "add"])
 def test_repair_of_a_full_fleet_keeps_the_recent_keys_and_their_rank(start_fleet, start_server, change, allows_restore):

@@ -11,7 +11,7 @@ from distributed_consistent_cache import Cache
 from support import servers
 from support.connecting import open_cache
 
-pytestmark = pytest.mark.timing
+pytestmark = pytest.mark.timing(alone=True)
 
 
 class PressedError(Exception):

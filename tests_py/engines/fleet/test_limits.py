@@ -9,15 +9,14 @@ import pytest
 
 from distributed_consistent_cache import AsyncCache, Cache, CacheError, ValueTooLargeError
 from support import servers
+from support.connecting import open_cache
 from support.helpers import wait_until
 from support.threads import RunThreads
-
-pytestmark = pytest.mark.timing
 
 KEYS = [f"key {number}" for number in range(200)]
 
 
-@pytest.mark.slow
+@pytest.mark.timing(alone=True)
 def test_reads_miss_no_key_while_a_server_is_paused(run_threads: RunThreads) -> None:
     all_of_them = [servers.Server() for _ in range(2)]
     missed: list[str] = []
@@ -43,9 +42,10 @@ def test_reads_miss_no_key_while_a_server_is_paused(run_threads: RunThreads) -> 
     assert missed == []
 
 
+@pytest.mark.fault
 def test_scans_raise_while_a_server_is_paused() -> None:
     server = servers.Server()
-    with Cache.connect(server.url) as cache:
+    with Cache.connect(server.url, timeout=2) as cache:
         cache.put_many(dict.fromkeys(KEYS, "value"), 1)
         server.stop()
         for what in (lambda: cache.clear(1), lambda: len(cache), lambda: list(cache)):
@@ -57,9 +57,10 @@ def test_scans_raise_while_a_server_is_paused() -> None:
     server.kill()
 
 
+@pytest.mark.fault
 def test_value_that_would_evict_all_others_is_rejected() -> None:
     server = servers.Server("--maxmemory", "32mb")
-    with Cache.connect(server.url, near=None) as cache:
+    with open_cache(server.url, near=None) as cache:
         cache.put_many(dict.fromkeys(KEYS, "value"), 1)
         wait_until(lambda: cache.servers()[0].bytes_max == 32 << 20)
         with pytest.raises(ValueTooLargeError, match="maxmemory"):
@@ -71,6 +72,7 @@ def test_value_that_would_evict_all_others_is_rejected() -> None:
     server.kill()
 
 
+@pytest.mark.timing(alone=True)
 def test_slow_transfer_of_a_large_value_marks_no_server_down() -> None:
     server = servers.Server("--maxmemory", "2gb")
     with Cache.connect(server.url, near=None) as cache:
@@ -81,9 +83,10 @@ def test_slow_transfer_of_a_large_value_marks_no_server_down() -> None:
     server.kill()
 
 
+@pytest.mark.fault
 def test_an_empty_string_of_another_program_is_not_overwritten() -> None:
     server = servers.Server()
-    with Cache.connect(server.url, prefix="shop:") as cache:
+    with open_cache(server.url, prefix="shop:") as cache:
         server.ask("SET", "shop:key", "")
         with pytest.raises(CacheError, match="choose another prefix"):
             cache.put("key", 1)

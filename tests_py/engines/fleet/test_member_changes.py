@@ -55,7 +55,7 @@ def test_member_at_a_new_address_is_not_added_a_second_time(start_fleet, connect
     assert moved.ask("KEYS", "dcc:row:*")
 
 
-@pytest.mark.slow
+@pytest.mark.fault
 def test_dead_server_of_two_is_named_and_can_be_replaced(start_fleet, start_server, caplog):
     cache, (dead, kept) = start_fleet(2)
     spare = start_server()
@@ -71,7 +71,7 @@ def test_dead_server_of_two_is_named_and_can_be_replaced(start_fleet, start_serv
     assert len(cache.get_many(ROWS)) == len(ROWS)
 
 
-@pytest.mark.slow
+@pytest.mark.fault
 def test_lost_majority_is_replaced_by_force(start_fleet, start_server):
     cache, (*lost, kept) = start_fleet(3)
     surviving = {key for key in ROWS if 2 in cache.owners(key)}
@@ -88,7 +88,7 @@ def test_lost_majority_is_replaced_by_force(start_fleet, start_server):
     assert {cache.incr(f"visits:{number}") for number in range(30)} == {1}
 
 
-@pytest.mark.slow
+@pytest.mark.fault
 def test_minority_without_a_member_list_goes_on_by_force(start_server, connect):
     dead, kept = sorted((start_server(), start_server()), key=lambda server: server.url)
     dead.kill()
@@ -104,7 +104,7 @@ def test_minority_without_a_member_list_goes_on_by_force(start_server, connect):
     wait_until(lambda: addresses(cache) == {kept.url})
 
 
-@pytest.mark.slow
+@pytest.mark.fault
 def test_command_waits_for_a_leaving_server_until_it_is_forced(start_fleet):
     cache, (leaving, kept) = start_fleet(2, replicas=1)
     cache.remove_server(0)
@@ -148,7 +148,7 @@ class EndlessScans(Proxy):
         return piece.replace(last_page, b"*2\r\n$1\r\n1\r\n*")
 
 
-@pytest.mark.slow
+@pytest.mark.fault
 def test_lease_is_renewed_and_a_remove_is_retried_during_a_repair(start_server, connect):
     scanned = start_server()
     other = start_server()

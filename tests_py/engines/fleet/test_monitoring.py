@@ -58,6 +58,7 @@ def get(url: str) -> Any:
         return json.load(answer)
 
 
+@pytest.mark.fault
 def test_a_server_that_is_killed_and_restarts_empty_is_reported(cache: Cache, servers: list[Server]) -> None:
     heard: list[Event] = []
     cache.on_event(heard.append)
@@ -73,7 +74,7 @@ def test_a_server_that_is_killed_and_restarts_empty_is_reported(cache: Cache, se
     assert cache.gauges().effective_copies == 2
 
 
-@pytest.mark.slow
+@pytest.mark.fault
 @pytest.mark.parametrize("cache", [2], indirect=True)
 def test_a_lagging_server_is_reported_until_it_is_in_sync(cache: Cache, servers: list[Server]) -> None:
     heard: list[Event] = []
@@ -91,7 +92,7 @@ def test_a_lagging_server_is_reported_until_it_is_in_sync(cache: Cache, servers:
     assert cache.gauges().unseen_writes == 0
 
 
-@pytest.mark.slow
+@pytest.mark.fault
 def test_a_ring_change_has_events_for_its_start_and_for_the_rebalance(cache: Cache) -> None:
     heard: list[Event] = []
     cache.on_event(heard.append)

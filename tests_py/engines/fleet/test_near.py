@@ -177,8 +177,7 @@ def test_a_flush_or_a_lost_connection_empties_the_near_cache(what: str, connect:
     server.kill()
 
 
-@pytest.mark.slow
-@pytest.mark.timing
+@pytest.mark.fault
 def test_without_tracking_near_cache_entries_expire_early(connect: Connect) -> None:
     server = servers.Server()
     server.ask("ACL", "SETUSER", "app", "on", "nopass", "~*", "&*", "+@all", "-client|tracking")
@@ -290,7 +289,7 @@ def test_setting_the_clock_does_not_make_the_near_cache_staler(seconds: int, tmp
     run_shifted(CLOCK_IS_SET, tmp_path, servers.three()[0].url, str(seconds))
 
 
-@pytest.mark.slow
+@pytest.mark.fault
 def test_removed_server_is_no_longer_tracked(connect: Connect) -> None:
     stays, leaves = servers.Server(), servers.Server()
     cache = connect(stays.url, leaves.url, replicas=1)

@@ -67,7 +67,7 @@ def test_exited_processes_leave_no_connections(connect: Connect) -> None:
     server.kill()
 
 
-@pytest.mark.slow
+@pytest.mark.fault
 def test_resumed_process_serves_no_stale_near_hit(connect: Connect) -> None:
     server = servers.Server()
     # One round is not enough: the invalidation may arrive before the read.

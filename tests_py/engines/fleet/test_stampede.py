@@ -18,8 +18,7 @@ def test_concurrent_misses_across_processes_compute_once(near: str | None) -> No
     assert computations(cache, processes=6, threads=20) == 1
 
 
-@pytest.mark.slow
-@pytest.mark.timing
+@pytest.mark.fault
 def test_another_process_takes_over_when_the_computing_one_dies(tmp_path: Path) -> None:
     url = servers.three()[0].url
     source = f"""

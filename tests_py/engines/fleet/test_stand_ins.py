@@ -146,7 +146,7 @@ def overflow_hints(cache, ttl=None):
     return others
 
 
-@pytest.mark.slow
+@pytest.mark.fault
 @pytest.mark.parametrize("memory", ["1gb", "4mb"])
 def test_no_old_value_returns_after_more_writes_than_hints_can_hold(fleet, memory):
     proxies, open_cache = fleet(2, 1, "--maxmemory", memory)
@@ -168,7 +168,7 @@ def test_no_old_value_returns_after_more_writes_than_hints_can_hold(fleet, memor
         assert len(reader.get_many(others)) == len(others)
 
 
-@pytest.mark.slow
+@pytest.mark.fault
 @pytest.mark.parametrize("reader_is", ["new", "running"])
 def test_no_old_value_returns_after_a_stand_in_has_evicted_its_metadata(start_server, connect, tmp_path, reader_is):
     # Under this policy, only the test deletes the metadata key and the hints.

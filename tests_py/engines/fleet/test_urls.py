@@ -96,7 +96,7 @@ def test_backends_sign_values_unless_all_servers_are_sockets():
     assert wants_key(["unix:///a.sock", "redis://127.0.0.1:1"], {})
 
 
-@pytest.mark.timing
+@pytest.mark.fault
 @pytest.mark.parametrize(("query", "arguments"), [("1.5", {}), ("600", {"timeout": 1.5})])
 def test_socket_timeout_applies_unless_timeout_is_given(query, arguments, start):
     server, host = start()

@@ -4,7 +4,7 @@ import pytest
 
 from support.shifted_clock import NEEDS_A_SHIM, run_shifted
 
-pytestmark = [NEEDS_A_SHIM, pytest.mark.slow, pytest.mark.timing]
+pytestmark = [NEEDS_A_SHIM, pytest.mark.timing(alone=True)]
 
 SCRIPT = """
     import os, pathlib, sys, time

@@ -100,7 +100,7 @@ def test_only_the_first_read_after_a_lock_takes_a_round_trip(single, connect):
     assert single.cost(lambda: locked(10))[0] == without_reads + 1
 
 
-@pytest.mark.slow
+@pytest.mark.fault
 @pytest.mark.parametrize("kind", locked_counter.KINDS)
 def test_no_update_is_lost_by_several_processes(start_server, kind):
     assert locked_counter.final_count(start_server().url, kind, 1_000) == 1_000

@@ -142,8 +142,7 @@ def test_hot_reads_take_one_call_and_no_read_takes_none(links, connect, is_async
     assert links.cost(lambda: cache.get_many(keys)) == (0, 0)
 
 
-@pytest.mark.timing
-@pytest.mark.slow
+@pytest.mark.timing(alone=True)
 def test_outdated_hit_and_100_hot_reads_take_the_time_of_one_round_trip(servers, connect):
     latency = 0.05
     keys = [f"key:{number}" for number in range(100)]

@@ -96,7 +96,7 @@ def test_node_that_is_cut_off_keeps_its_process(cache):
     assert of_nodes("pid") == pids
 
 
-@pytest.mark.slow
+@pytest.mark.fault
 def test_node_gets_its_entries_back_while_another_is_down():
     with open_local("shop", nodes=3, replicas=3) as cache:
         cache.put_many(ROWS, 1)
@@ -113,7 +113,7 @@ def test_node_gets_its_entries_back_while_another_is_down():
         assert states(cache) == ["live"] * 3
 
 
-@pytest.mark.slow
+@pytest.mark.fault
 def test_crashed_server_is_restarted_but_failed_one_is_not(cache):
     cache.fail_node(0)
     crashed = of_nodes("pid")[1]
@@ -124,7 +124,7 @@ def test_crashed_server_is_restarted_but_failed_one_is_not(cache):
     assert of_nodes("state") == ["failed", "up", "up"]
 
 
-@pytest.mark.slow
+@pytest.mark.fault
 @outside.needs("/proc")
 def test_failed_node_stays_down_when_the_supervisor_is_replaced(cache):
     cache.fail_node(0)
@@ -212,7 +212,7 @@ def test_other_layout_replaces_idle_servers_and_their_faults():
         assert of_nodes("state") == ["up", "up"]
 
 
-@pytest.mark.slow
+@pytest.mark.fault
 @outside.needs("previous release")
 def test_fleet_replaces_an_idle_server_of_the_previous_release_whose_workers_then_join():
     previous = str(outside.PREVIOUS_RELEASE)

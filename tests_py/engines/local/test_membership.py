@@ -23,7 +23,7 @@ def ids(cache):
     return [server.id for server in cache.servers()]
 
 
-@pytest.mark.slow
+@pytest.mark.fault
 def test_nodes_are_added_and_removed_with_all_keys_kept():
     with open_local("shop", nodes=3) as cache:
         cache.put_many(ROWS, 1)
@@ -61,7 +61,7 @@ def test_prefix_without_a_client_moves_to_the_new_nodes(nodes):
     assert rows_found("other:") == len(ROWS)
 
 
-@pytest.mark.slow
+@pytest.mark.fault
 def test_removal_completes_after_its_caller_is_killed():
     start_and_fill(3)
     program = "from distributed_consistent_cache import Cache; Cache.local('shop', timeout=20).remove_node(1)"
@@ -189,7 +189,7 @@ def test_prefix_that_is_opened_after_a_removal_has_the_same_nodes_and_replicas(n
             wait_until(lambda: {copies(second, key) for key in ROWS} == {2})
 
 
-@pytest.mark.slow
+@pytest.mark.fault
 def test_forced_removal_of_a_failed_majority_applies_to_every_prefix():
     start_and_fill(3, ["other:"])
 

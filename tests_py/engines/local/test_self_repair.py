@@ -34,7 +34,7 @@ from .processes import (
 pytestmark = [outside.needs("server"), outside.needs("/proc")]
 
 
-@pytest.mark.slow
+@pytest.mark.fault
 def test_restarted_servers_are_refilled_under_every_prefix():
     start_and_fill(2, ["dcc:", "other:"])
 
@@ -45,7 +45,7 @@ def test_restarted_servers_are_refilled_under_every_prefix():
     assert [rows_found("dcc:"), rows_found("other:")] == [len(ROWS)] * 2
 
 
-@pytest.mark.slow
+@pytest.mark.fault
 def test_flushed_server_is_refilled():
     start_and_fill(2)
 
@@ -87,7 +87,7 @@ def test_servers_outlive_their_supervisor_and_the_next_one_stops_them(nodes, num
     wait_until(lambda: not any(map(is_alive, pids)) and not pids_of("supervisor.py") + pids_of("watchdog.py"))
 
 
-@pytest.mark.slow
+@pytest.mark.fault
 @pytest.mark.parametrize("script", ["supervisor.py", "watchdog.py"])
 def test_repair_goes_on_after_the_death_of(script):
     start_and_fill(2)
@@ -160,7 +160,7 @@ def test_adopted_servers_stop_when_idle_although_they_are_repaired_and_watched()
     wait_until(lambda: not any(map(is_alive, pids)) and not pids_of("supervisor.py") + pids_of("watchdog.py"))
 
 
-@pytest.mark.slow
+@pytest.mark.fault
 @outside.needs("previous release")
 def test_worker_of_the_previous_release_uses_adopted_servers_and_fails_a_node():
     start_and_fill(3)
@@ -174,7 +174,7 @@ def test_worker_of_the_previous_release_uses_adopted_servers_and_fails_a_node():
         assert (len(cache), cache.get("old")) == (len(ROWS) + 1, (1, 1))
 
 
-@pytest.mark.slow
+@pytest.mark.fault
 @outside.needs("previous release")
 def test_servers_of_the_previous_releases_supervisor_are_used_resized_and_adopted():
     run_previous_release("cache.put('old', 1, 1)")
@@ -196,7 +196,7 @@ def test_servers_of_the_previous_releases_supervisor_are_used_resized_and_adopte
     wait_until(lambda: dccache("local", "stop", "shop").returncode == 0)
 
 
-@pytest.mark.slow
+@pytest.mark.fault
 @outside.needs("previous release")
 def test_worker_of_the_previous_release_follows_added_and_removed_nodes():
     start_and_fill(3)

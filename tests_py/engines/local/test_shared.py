@@ -132,7 +132,7 @@ os.wait()
     held.close()
 
 
-@pytest.mark.slow
+@pytest.mark.fault
 def test_crashed_server_restarts_with_its_memory_limit() -> None:
     with Cache.local("shop", memory="64MiB") as cache:
         cache.put("key", 1)
@@ -143,7 +143,7 @@ def test_crashed_server_restarts_with_its_memory_limit() -> None:
         assert cache.servers()[0].bytes_max == 64 << 20
 
 
-@pytest.mark.slow
+@pytest.mark.fault
 @outside.needs("/proc")
 def test_a_client_restarts_the_server_and_its_supervisor() -> None:
     with Cache.local("shop") as cache:

@@ -51,9 +51,9 @@ worker.work(burst=True)
 }
 
 
-@pytest.mark.slow
+@pytest.mark.fault
 @pytest.mark.parametrize("host", HOSTS)
-@pytest.mark.parametrize("is_back", [True, pytest.param(False, marks=pytest.mark.timing)])
+@pytest.mark.parametrize("is_back", [True, False])
 def test_pending_remove_arrives_or_is_logged(start_server, connect, tmp_path, host, is_back):
     server = start_server()
     reader = connect(server.url, near=None)

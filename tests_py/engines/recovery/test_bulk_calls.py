@@ -57,7 +57,7 @@ def test_large_batch_of_computed_results_is_stored_with_a_tag_for_each(site, sty
     assert min(cache.ttl(f"dcc:tag:{key}") for key in (keys[600], keys[-1])) > 86_400
 
 
-@pytest.mark.timing
+@pytest.mark.timing(alone=True)
 def test_100_000_computed_results_are_stored_within_the_default_timeout(start, style):
     site = start(1)
     cache, keys = site.connect(timeout=0.25), [f"row {number}" for number in range(100_000)]

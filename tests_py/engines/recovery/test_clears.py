@@ -75,7 +75,7 @@ def test_retried_clear_spares_what_was_written_after_it_raised(site, connect):
     assert worker.get_value("session") == "ada"
 
 
-@pytest.mark.slow
+@pytest.mark.fault
 def test_retried_clear_covers_all_that_stems_from_before_it(site, connect):
     clear = LateClear(site, connect)
     worker = site.connect(near=None)

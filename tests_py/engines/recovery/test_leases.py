@@ -7,7 +7,7 @@ import pytest
 from distributed_consistent_cache._core import _FillOps
 from support.helpers import wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.fault
 
 
 def test_lease_is_renewed_while_the_function_runs(start, style):

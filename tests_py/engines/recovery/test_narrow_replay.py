@@ -57,7 +57,7 @@ def computed_pages(cache):
     return len(runs)
 
 
-@pytest.mark.slow
+@pytest.mark.fault
 def test_lossless_restart_replays_no_old_write_and_keeps_nested_results(start, size):
     site = start(size, *APPEND_ONLY)
     cache = site.connect(near=None)
@@ -74,7 +74,7 @@ def test_lossless_restart_replays_no_old_write_and_keeps_nested_results(start, s
     assert cache.stats().journal["replays"] <= size
 
 
-@pytest.mark.timing
+@pytest.mark.fault
 def test_restart_from_a_snapshot_replays_only_later_writes_and_reports_its_epoch(start, caplog):
     site = start(1)
     cache = site.connect(near=None)
@@ -95,10 +95,8 @@ def test_restart_from_a_snapshot_replays_only_later_writes_and_reports_its_epoch
     assert "new epoch (restart)" in caplog.text
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "has_ended", [True, pytest.param(False, marks=pytest.mark.timing)], ids=["ended writer", "running writer"]
-)
+@pytest.mark.fault
+@pytest.mark.parametrize("has_ended", [True, False], ids=["ended writer", "running writer"])
 def test_restored_append_only_file_begins_an_epoch(start, tmp_path, caplog, has_ended):
     site = start(1, *APPEND_ONLY)
     folder = Path(site.servers[0].folder.name)
@@ -186,7 +184,7 @@ def test_epochs_are_logged_and_counted_with_their_cause(start, caplog):
     wait_until(lambda: "new epoch (eviction)" in caplog.text and "new epoch (other_client)" in caplog.text)
 
 
-@pytest.mark.timing
+@pytest.mark.fault
 @pytest.mark.parametrize("is_new_shard", [False, True], ids=["known shard", "new shard"])
 def test_moving_the_slot_of_a_metadata_key_drops_no_result(connect, is_new_shard):
     with Cluster("appendonly yes", "appendfsync no") as cluster:

@@ -203,8 +203,7 @@ def test_products_of_twenty_tenants_are_kept_without_their_sessions(start, conne
     assert near(reader).prefixes[2:] == sorted(f"{tenant}:product:" for tenant in tenants)
 
 
-@pytest.mark.slow
-@pytest.mark.timing
+@pytest.mark.timing(alone=True)
 def test_rare_hits_pay_on_a_distant_server_and_not_on_a_close_one(start, connect):
     server = start()
     with Proxy(server.socket, latency=0.005) as proxy:

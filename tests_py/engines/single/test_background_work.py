@@ -28,8 +28,7 @@ def test_connecting_scans_nothing_and_stores_no_address(start, connect):
     assert re.fullmatch(rb"0 0 0,\d+:0", b",".join(server.ask("HMGET", METADATA, "swept", "epoch")))
 
 
-@pytest.mark.slow
-@pytest.mark.timing
+@pytest.mark.fault
 def test_idle_client_sends_at_most_ten_commands_a_second(start, connect):
     server = start()
     with connect(server.url) as cache:

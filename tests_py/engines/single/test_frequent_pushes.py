@@ -10,7 +10,7 @@ from support.helpers import wait_until
 PAUSE_SECONDS = 0.001
 
 
-@pytest.mark.timing
+@pytest.mark.timing(alone=True)
 def test_request_after_a_burst_of_writes_does_not_wait_for_the_listeners_pause(start, connect):
     cache = connect(start().url, unsigned=True, near_adaptive=False)
     wait_until(lambda: cache.stats().near.hears_all)

@@ -162,7 +162,7 @@ def test_server_without_rename_is_asked_once(start, option, connect):
     assert (calls(server, "persist"), staged(server)) == (1, [])
 
 
-@pytest.mark.timing
+@pytest.mark.timing(alone=True)
 def test_value_of_200_megabytes_is_stored_with_the_default_timeout(start, style, connect):
     server, value = start("--maxmemory", "2gb"), random.randbytes(1 << 20) * 200
     with Cache.connect(server.url, near=None) as cache:

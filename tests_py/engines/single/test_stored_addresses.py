@@ -82,7 +82,7 @@ def production_and_staging(start):
     return production, staging
 
 
-@pytest.mark.slow
+@pytest.mark.fault
 @pytest.mark.parametrize("restored", [0, 1])
 def test_running_client_does_not_follow_a_backup_that_is_restored_under_it(start, connect, restored):
     production, staging = production_and_staging(start)
@@ -95,7 +95,7 @@ def test_running_client_does_not_follow_a_backup_that_is_restored_under_it(start
     assert connections_ever(production[1]) == before + 1
 
 
-@pytest.mark.slow
+@pytest.mark.fault
 def test_new_client_does_not_follow_a_backup_beside_a_member_that_is_in_sync(start, connect):
     production, staging = production_and_staging(start)
     restore(production[0], staging[1])
@@ -107,7 +107,7 @@ def test_new_client_does_not_follow_a_backup_beside_a_member_that_is_in_sync(sta
     assert connections_ever(production[1]) == before + 1
 
 
-@pytest.mark.slow
+@pytest.mark.fault
 def test_restored_server_is_down_while_its_record_cannot_be_read(start, connect, caplog):
     production, staging = production_and_staging(start)
     with connect([server.url for server in staging]) as trial:

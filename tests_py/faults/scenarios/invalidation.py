@@ -31,6 +31,8 @@ HIT_RATE_MIN = 0.25
 # Results that nothing invalidates. A fault that loses nothing must leave 99% of them.
 IDLE_RESULTS = [f"idle:{number}" for number in range(1000)]
 OPTIONS = {"signing_key": "the key of the harness", "connect_timeout": 60}
+# For a short run without stalls. With the default, a busy machine would add outages to those of the scenario.
+SHORT_RUN_TIMEOUT_SECONDS = 1.5
 
 # How much history a snapshot or a replica lacks.
 LAG_SECONDS = 2.5
@@ -249,6 +251,9 @@ def run(set_up, faults, settings, *, life=None, keeps_results=False, is_nested=F
     readers = {"threads": False, "tasks": not settings.is_plain}
     if is_nested and not settings.is_plain:
         workload, readers = "nested_rows:NestedRows", dict(zip(LEVELS, (False, True, False), strict=True))
+    if not (settings.is_long or settings.is_plain or set_up in (stalls, fleet) or "workload" in options):
+        options["timeout"] = SHORT_RUN_TIMEOUT_SECONDS
+
     with Load(settings.seed) as load, set_up(load.note) as (url, fault):
         add = partial(load.add, url=url, **{"workload": workload} | OPTIONS | options)
         with open_cache(url, **OPTIONS) as cache:

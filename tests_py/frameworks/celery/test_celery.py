@@ -19,7 +19,7 @@ from distributed_consistent_cache import ManualClock, NoLiveNodeError
 from distributed_consistent_cache.contrib.celery import Backend
 from distributed_consistent_cache.testing import failing
 from support import outside, servers
-from support.connecting import Connect
+from support.connecting import TIMEOUT_SECONDS, Connect
 from support.helpers import wait_until
 from support.paths import EXAMPLES, TESTS
 from support.programs import RunProgram
@@ -108,7 +108,7 @@ def test_the_example_runs(worker: Path, run_program: RunProgram, monkeypatch: py
     assert run_program("import runpy; runpy.run_module('tasks', run_name='__main__')") == "9 words\n"
 
 
-@pytest.mark.slow
+@pytest.mark.fault
 @outside.needs("server")
 def test_chord_survives_a_server_failure(
     tmp_path: Path, run_program: RunProgram, monkeypatch: pytest.MonkeyPatch, connect: Connect
@@ -145,11 +145,11 @@ def backend(url: str, **settings: Any) -> Backend:
     return Backend(app, url)
 
 
-@pytest.mark.timing
+@pytest.mark.fault
 @outside.needs("server")
 def test_storing_a_result_waits_for_its_server() -> None:
     server = servers.Server()
-    results = backend(server.url, cache_backend_options={"timeout": 0.1})
+    results = backend(server.url, cache_backend_options={"timeout": TIMEOUT_SECONDS})
     results.mark_as_done("first", 1)
     server.kill()
     storing = threading.Thread(target=results.mark_as_done, args=("second", 2))

@@ -166,7 +166,7 @@ WAITING_WRITES = {
 }
 
 
-@pytest.mark.timing
+@pytest.mark.fault
 @pytest.mark.parametrize("write", WAITING_WRITES.values(), ids=WAITING_WRITES)
 def test_alias_waits_in_a_stall_on_a_cache_that_an_ignoring_alias_has_opened(start_server, write):
     server = start_server()
@@ -177,7 +177,7 @@ def test_alias_waits_in_a_stall_on_a_cache_that_an_ignoring_alias_has_opened(sta
     assert write(waiting)
 
 
-@pytest.mark.timing
+@pytest.mark.fault
 def test_ignoring_alias_gives_up_in_a_stall_after_a_waiting_call_of_its_thread(start_server):
     server = start_server()
     waiting = alias(server)

@@ -197,7 +197,7 @@ def test_result_from_a_snapshot_loses_to_a_fleets_delete_beyond_the_budget(start
     engine.dispose()
 
 
-@pytest.mark.slow
+@pytest.mark.fault
 @pytest.mark.parametrize("replicas", [2, 3])
 def test_restart_from_a_snapshot_undoes_no_delete_beyond_the_budget(start, replicas):
     members = [start() for _ in range(3)]
@@ -359,7 +359,7 @@ def test_delete_beyond_the_budget_leaves_a_tombstone_where_a_copy_may_still_arri
         wait_until(is_protected)
 
 
-@pytest.mark.slow
+@pytest.mark.fault
 @pytest.mark.parametrize("loses_hints", [False, True], ids=["hints", "lost hints"])
 @pytest.mark.parametrize("event", ["restart", "stall", "resize"])
 def test_replica_that_has_missed_deletes_beyond_the_budget_undoes_none(start, event, loses_hints):

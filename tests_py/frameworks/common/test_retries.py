@@ -219,7 +219,7 @@ def test_failed_put_of_celery_takes_effect_once(workers, monkeypatch, case):
     assert second.get("key") == ("success" if case == "replaced later" else value)
 
 
-@pytest.mark.timing
+@pytest.mark.fault
 def test_delete_releases_one_lock_after_a_connection_reset(start_server):
     server = start_server()
     with Proxy(server.socket, f"{server.socket}-proxy") as proxy, ThreadPoolExecutor(1) as pool:

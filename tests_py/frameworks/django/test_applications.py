@@ -117,7 +117,7 @@ def test_an_application_passes_its_own_tests(
     assert int(hits[-1]) > 0
 
 
-@pytest.mark.timing
+@pytest.mark.timing(alone=True)
 def test_cachalot_passes_its_own_timed_tests(monkeypatch: pytest.MonkeyPatch) -> None:
     done = run(CACHALOT, f"-m django test {' '.join(CACHALOT.timed)}", "", monkeypatch)
     assert done.returncode == 0, done.stdout[-5000:]

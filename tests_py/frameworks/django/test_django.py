@@ -100,11 +100,11 @@ def test_oversized_value_deletes_the_old_value(caplog: pytest.LogCaptureFixture)
     assert len([record for record in caplog.records if record.levelno == logging.WARNING]) == 1
 
 
-@pytest.mark.timing
+@pytest.mark.fault
 @outside.needs("server")
 def test_unreachable_cache_is_a_miss_until_it_recovers() -> None:
     server = servers.Server()
-    cache = Cache(server.url, {"OPTIONS": {"timeout": 0.1}})
+    cache = Cache(server.url, {"OPTIONS": {"timeout": TIMEOUT_SECONDS}})
     cache.set("key", 1)
     assert cache.get("key") == 1
     server.kill()

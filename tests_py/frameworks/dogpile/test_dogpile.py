@@ -34,8 +34,7 @@ def test_dogpiles_own_tests_pass(place: str) -> None:
     assert left_out == (0 if place else 5)
 
 
-@pytest.mark.slow
-@pytest.mark.timing
+@pytest.mark.fault
 @outside.needs("server")
 def test_concurrent_misses_call_the_creator_once(run_program: RunProgram, run_threads: RunThreads) -> None:
     # On a busy machine the server may take its time to answer.
@@ -70,7 +69,7 @@ def test_concurrent_misses_call_the_creator_once(run_program: RunProgram, run_th
     assert (len(values), len(set(values))) == (24, 1)
 
 
-@pytest.mark.slow
+@pytest.mark.fault
 @outside.needs("server")
 def test_a_process_that_dies_while_it_creates_is_replaced(run_program: RunProgram) -> None:
     location = f"local:{uuid.uuid4().hex}"

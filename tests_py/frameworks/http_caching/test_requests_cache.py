@@ -13,6 +13,7 @@ from requests_cache import CachedSession
 from distributed_consistent_cache import ManualClock
 from distributed_consistent_cache.contrib.requests_cache import Cache
 from support import servers
+from support.connecting import TIMEOUT_SECONDS
 from support.sources import PLACES, beside, passed, released
 
 HERE = Path(__file__).parent
@@ -79,10 +80,10 @@ def test_responses_can_expire(site: str) -> None:
     assert not is_cached(session, f"{site}/7")
 
 
-@pytest.mark.timing
+@pytest.mark.fault
 def test_a_session_continues_while_the_cache_is_unreachable(site: str) -> None:
     server = servers.Server()
-    session = CachedSession(backend=Cache(server.url, near=None, timeout=0.1))
+    session = CachedSession(backend=Cache(server.url, near=None, timeout=TIMEOUT_SECONDS))
     assert [is_cached(session, f"{site}/7") for _ in range(2)] == [False, True]
     server.kill()
     assert [is_cached(session, f"{site}/7") for _ in range(2)] == [False, False]

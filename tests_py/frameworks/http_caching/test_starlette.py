@@ -310,11 +310,11 @@ def test_a_cache_without_nodes_fails_no_request(cache: Cache) -> None:
         assert client.get("/", params=GOOD).text == "1"
 
 
-@pytest.mark.timing
+@pytest.mark.fault
 @outside.needs("server")
 def test_a_server_that_dies_fails_no_request_and_its_cache_comes_back() -> None:
     server, said = servers.Server(), Said()
-    with Cache.connect(server.url, timeout=0.1) as cache, serving(said.answer, AsyncCache(cache)) as client:
+    with Cache.connect(server.url, timeout=TIMEOUT_SECONDS) as cache, serving(said.answer, AsyncCache(cache)) as client:
         assert client.get("/", params=GOOD).text == "1"
         server.kill()
         assert [client.get(f"/{number}", params=GOOD).status_code for number in range(3)] == [200] * 3

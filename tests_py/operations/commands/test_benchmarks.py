@@ -80,7 +80,7 @@ def test_idle_clients_of_the_previous_release_connect():
         assert idle.read_counters([server])["connected_clients"] > 1
 
 
-@pytest.mark.timing
+@pytest.mark.timing(alone=True)
 @outside.needs("server")
 @outside.needs("django_redis")
 def test_the_busy_client_benchmark_has_a_row_for_each_side():

@@ -201,7 +201,7 @@ def test_status_is_unhealthy_while_keys_are_moving(three: list[servers.Server]) 
     assert (done.returncode, done.stdout.splitlines()[0].endswith("; keys are moving")) == (3, True)
 
 
-@pytest.mark.slow
+@pytest.mark.fault
 def test_repair_with_watch_refills_each_restarted_server(three: list[servers.Server], tmp_path: Path) -> None:
     rows = {f"key {number}": number for number in range(300)}
     with connect([server.url for server in three], prefix="shop:") as cache:
@@ -232,7 +232,7 @@ def test_repair_with_watch_refills_each_restarted_server(three: list[servers.Ser
         assert len(cache.get_many(rows)) == len(rows)
 
 
-@pytest.mark.slow
+@pytest.mark.fault
 def test_adding_and_removing_servers_rebalances_entries(three: list[servers.Server]) -> None:
     first, second, third = three
     where = {"DCCACHE_SERVERS": first.url}

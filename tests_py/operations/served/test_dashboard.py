@@ -154,7 +154,7 @@ def test_charts_update_with_traffic(cache: Cache, server: Server, open_page: Any
         thread.join(30)
 
 
-@pytest.mark.timing
+@pytest.mark.timing(alone=True)
 def test_node_failure_and_recovery_show_within_two_seconds(cache: Cache, server: Server, open_page: Any) -> None:
     page = open_page(server)
     for lose_memory, state in ((True, "failed"), (False, "unreachable")):

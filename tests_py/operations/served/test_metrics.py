@@ -125,7 +125,7 @@ def test_openmetrics_text_is_complete_and_described(cache: Cache) -> None:
 ENDINGS = ("_total", "_info", "_bucket", "_sum", "_count")
 
 
-@pytest.mark.timing
+@pytest.mark.timing(alone=True)
 def test_gauges_that_scan_keys_are_refreshed_at_most_once_a_second() -> None:
     with Cache(3, 1) as cache:
         counted: list[float] = []

@@ -384,8 +384,7 @@ def test_arbitrary_bytes_do_not_crash_the_server(server: Server) -> None:
     assert ask(server, "/healthz")[0] == 200
 
 
-@pytest.mark.slow
-@pytest.mark.timing
+@pytest.mark.fault
 def test_idle_client_is_disconnected(server: Server) -> None:
     started = time.monotonic()
     with ExitStack() as stack:
@@ -399,8 +398,7 @@ def test_idle_client_is_disconnected(server: Server) -> None:
     assert 4 < time.monotonic() - started < 20
 
 
-@pytest.mark.slow
-@pytest.mark.timing
+@pytest.mark.timing(alone=True)
 def test_health_probes_succeed_while_clients_pipeline_without_reading(server: Server) -> None:
     asked = b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n" * 50
     stop = threading.Event()
@@ -437,7 +435,7 @@ def test_health_probes_succeed_while_clients_pipeline_without_reading(server: Se
         holder.join()
 
 
-@pytest.mark.timing
+@pytest.mark.timing(alone=True)
 @pytest.mark.parametrize("sent", [b"", b"GET /metr", b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n" * 30], ids=len)
 def test_clients_that_hold_their_connections_do_not_lock_others_out(sent: bytes, server: Server) -> None:
     """They say nothing, half of a request, or ask for much and read none of it; and come again when sent away."""
@@ -539,7 +537,7 @@ def test_requests_in_flight_are_answered_during_close(cache: Cache, run_threads:
         cache.serve(port=server.port).close()
 
 
-@pytest.mark.timing
+@pytest.mark.fault
 def test_server_stops_when_the_cache_is_closed() -> None:
     cache = Cache()
     servers = [cache.serve() for _ in range(3)]
@@ -611,8 +609,7 @@ while time.monotonic() < until:
 """
 
 
-@pytest.mark.slow
-@pytest.mark.timing
+@pytest.mark.timing(alone=True)
 def test_server_answers_while_python_holds_the_gil(server: Server) -> None:
     client = subprocess.Popen([sys.executable, "-c", CLIENT, str(server.port)], stdout=subprocess.PIPE, text=True)
     assert client.stdout
@@ -696,7 +693,7 @@ is_answered.wait()
 
 
 @pytest.mark.parametrize("what", ENDINGS)
-@pytest.mark.timing
+@pytest.mark.fault
 def test_process_exits_promptly_with_an_http_server(what: str, run_program: RunProgram) -> None:
     program = """
 import socket, sys, threading, time, urllib.request

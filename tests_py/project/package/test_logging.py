@@ -240,7 +240,7 @@ def test_a_disabled_record_takes_no_lock_of_logging(run_program: RunProgram) -> 
     assert run_program(program) == "True\n"
 
 
-@pytest.mark.timing
+@pytest.mark.fault
 @outside.needs("server")
 def test_a_process_logs_what_the_background_thread_queued_during_its_exit_and_ends(run_program: RunProgram) -> None:
     server = servers.Server()

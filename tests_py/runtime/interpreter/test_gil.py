@@ -18,7 +18,7 @@ import pytest
 from distributed_consistent_cache import Cache
 from holds import longest_hold
 
-pytestmark = [pytest.mark.timing, pytest.mark.slow]
+pytestmark = pytest.mark.timing(alone=True)
 
 MEGABYTE = 1 << 20
 
