@@ -13,6 +13,8 @@ STAGE := tools/stage
 # Runs a command with a server from PATH, or else with one that it unpacks in target/server.
 WITH_SERVER := $(BIN)/python tools/with_server.py
 RUN_TESTS := $(WITH_SERVER) tools/run-tests
+# Lets a test target go on after a failure that was recorded. Its report then fails.
+GO_ON := || test -s target/stages/failed
 # Each step lists here what it left out, for the end of the run.
 export LEFT_OUT := $(CURDIR)/target/stages/left-out
 SOURCES := Cargo.toml .cargo/config.toml $(wildcard Cargo.lock) pyproject.toml $(wildcard README.md LICENSE THIRD-PARTY.txt) \
@@ -32,11 +34,12 @@ export CARGO_PROFILE_DEV_DEBUG ?= false
 ifndef PARALLEL
 .NOTPARALLEL:
 endif
-IN_PARALLEL := --no-print-directory --jobs=3 PARALLEL=1
+# A failed lint must not hide the results of the tests, so these steps go on too. A failed build still ends the run.
+IN_PARALLEL := --no-print-directory --jobs=3 PARALLEL=1 LINT_GO_ON='$(GO_ON)'
 .PHONY: help demo test check test-full test-free-threaded lint bench bench-nodes bench-threads beside simulate faults collide \
   mutants fuzz docs wheel release-check constraints clean tools lint-python rustfmt clippy lint-rust develop \
   bench-busy bench-celery bench-docs bench-latency bench-replication bench-fleet test-package test-timing test-left-out cross-check sanitize \
-  test-changed rust-tests
+  test-changed rust-tests test-faults test-no-server previous-release
 
 help:
 	@sed -n -E 's/^([a-z-]+):.* ## (.*)/\1|\2/p' Makefile | awk -F '|' '{ printf "make %-19s %s\n", $$1, $$2 }'
@@ -48,9 +51,9 @@ demo: $(VENV)/installed ## build the package, install it into .venv and run it o
 test: | tools ## the everyday check: lints, types and the deterministic tests
 	@$(STAGE) --begin
 	@$(MAKE) $(IN_PARALLEL) EXTENSION=$(EXTENSION) test-package lint-python rustfmt
-	@EXTENSION=$(EXTENSION) $(RUN_TESTS) rust python
+	@EXTENSION=$(EXTENSION) $(RUN_TESTS) rust python $(GO_ON)
 	@$(STAGE) --report
-	@echo "== make test passed; make test-full and make test-timing run the remaining tests"
+	@echo "== make test passed; make test-faults, test-full and test-timing run the remaining tests"
 
 check: test
 
@@ -61,27 +64,35 @@ develop: $(VENV)/dev-tools ## install the package into .venv as editable; run it
 	@rm -f $(VENV)/installed
 	@VIRTUAL_ENV=$(abspath $(VENV)) $(BIN)/maturin develop --target-dir target/develop
 
-test-full: | tools ## clippy, and the slow deterministic tests on the release wheel: browser, foreign suites, other Pythons
+test-faults: | tools ## scripted faults on real servers, tests that wait, and the previous release beside this one
+	@$(STAGE) --begin
+	@$(MAKE) --no-print-directory $(VENV)/installed $(VENV)/dev-tools previous-release
+	@$(RUN_TESTS) faults $(GO_ON)
+	@$(STAGE) --report
+	@echo "== make test-faults passed"
+
+test-full: | tools ## before a release: the slow deterministic tests, such as the browser, foreign suites and other Pythons
 	@$(STAGE) --begin
 	@$(MAKE) $(IN_PARALLEL) dist/.built clippy lint-rust cross-check target/free-threaded/installed $(VENV)/uwsgi
-	@# The previous release copies the dependencies of our builds, so nothing else may write to them.
-	@$(MAKE) --no-print-directory rust-tests target/released/24a2226/installed
+	@$(MAKE) --no-print-directory rust-tests previous-release
 	@$(MAKE) --no-print-directory $(VENV)/docs-tools $(VENV)/installed
-	@$(STAGE) "the hot path uses no code of the simulators" tools/check-hot-path
-	@$(RUN_TESTS) slow lowest-versions newest-python free-threaded
+	@$(STAGE) "the hot path uses no code of the simulators" tools/check-hot-path $(GO_ON)
+	@$(RUN_TESTS) slow-rust slow no-server lowest-versions newest-python free-threaded $(GO_ON)
 	@$(STAGE) --report
 	@echo "== make test-full passed"
 
-test-timing: | tools ## the tests that assert on elapsed time or inject random faults; needs an idle machine
+test-timing: | tools ## bounds on time, random faults and fresh simulator seeds; needs an idle machine
 	@$(STAGE) --begin
-	@$(MAKE) $(IN_PARALLEL) dist/.built rust-tests $(VENV)/uwsgi
+	@$(MAKE) $(IN_PARALLEL) dist/.built rust-tests $(VENV)/dev-tools
 	@$(MAKE) --no-print-directory $(VENV)/installed
-	@$(RUN_TESTS) timing simulators
+	@$(RUN_TESTS) timing-rust timing-alone timing simulators $(GO_ON)
 	@$(STAGE) --report
 	@echo "== make test-timing passed"
 
 test-left-out: target/quick-package/installed $(VENV)/dev-tools ## after an installation, run what `make test` left out
 	@$(RUN_TESTS) left-out
+test-no-server: $(VENV)/installed $(VENV)/dev-tools ## the part of test-full that runs as on a machine without a server
+	@tools/run-tests no-server
 test-free-threaded: target/free-threaded/installed ## the part of test-full that runs without the GIL; needs python3.14t
 	@$(RUN_TESTS) free-threaded
 lint: lint-python rustfmt clippy lint-rust ## formatting, lints and types only
@@ -138,23 +149,25 @@ clean: ## remove everything that was built, including .venv
 # ---- Steps of the targets above. A file target is a stamp: it is made again when one of its inputs has changed.
 
 lint-python: $(VENV)/dev-tools
-	@$(STAGE) "ruff: lints" $(BIN)/ruff check --quiet .
-	@$(STAGE) "ruff: format" $(BIN)/ruff format --quiet --check --diff .
-	@$(STAGE) "mypy: types" $(BIN)/mypy
-	@$(STAGE) "mutants: each still applies" sh -c '$(BIN)/python tests_rs/mutants.py --list >/dev/null'
+	@$(STAGE) "ruff: lints" $(BIN)/ruff check --quiet . $(LINT_GO_ON)
+	@$(STAGE) "ruff: format" $(BIN)/ruff format --quiet --check --diff . $(LINT_GO_ON)
+	@$(STAGE) "mypy: types" $(BIN)/mypy $(LINT_GO_ON)
+	@$(STAGE) "mutants: each still applies" sh -c '$(BIN)/python tests_rs/mutants.py --list >/dev/null' $(LINT_GO_ON)
 rustfmt: | tools
-	@$(STAGE) "rustfmt" tools/lint-rust fmt
+	@$(STAGE) "rustfmt" tools/lint-rust fmt $(LINT_GO_ON)
 clippy: $(VENV)/made
-	@$(STAGE) "clippy" tools/lint-rust clippy --workspace --features dcc-resp/second-parser
+	@$(STAGE) "clippy" tools/lint-rust clippy --workspace --features dcc-resp/second-parser $(LINT_GO_ON)
 lint-rust: | tools
 	@$(STAGE) "cargo check: each feature alone" tools/check-features
 	@$(STAGE) "cargo check: the fuzz targets" \
 	  cargo check --quiet --manifest-path fuzz/Cargo.toml --no-default-features --target-dir target
 # After the lints, because stubtest and mypy share a cache.
 test-package: $(TEST_BUILD) lint-python
-	@EXTENSION=$(EXTENSION) tools/run-tests package
+	@EXTENSION=$(EXTENSION) tools/run-tests package $(LINT_GO_ON)
 rust-tests: $(VENV)/made
 	@tools/build tests
+# It copies the dependencies of our builds, so no other build may write to them meanwhile.
+previous-release: target/released/a7c98dd/installed
 
 tools:
 	@tools/prerequisites

@@ -1,4 +1,4 @@
-# The deterministic checks and tests. timing.yml runs the others.
+# The check of every change, as in .ci/run. timing.yml runs the others.
 name: ci
 
 on:
@@ -28,15 +28,11 @@ jobs:
     steps:
       - uses: actions/checkout@v7
         with:
-          # `make test-full` builds the previous release from the history.
+          # `make test-faults` builds the previous release from the history.
           fetch-depth: 0
       - uses: actions/setup-python@v7
         with:
-          # The last one is `python`.
-          python-version: |
-            3.14t
-            3.15
-            ${{ matrix.python }}
+          python-version: ${{ matrix.python }}
           cache: pip
           cache-dependency-path: constraints.txt
       - run: rustup toolchain install "$RUST" --profile minimal --component clippy,rustfmt && rustup default "$RUST"
@@ -46,12 +42,13 @@ jobs:
           cache-on-failure: true
       # First as a newcomer: `make test` gets its own server, or leaves those tests out.
       - run: make test PYTHON=python
-      - run: rustup target add aarch64-apple-darwin x86_64-pc-windows-msvc
       # Tests whose programs are missing are left out, and the run says so at its end.
       - if: runner.os == 'Linux'
         run: sudo apt-get update && sudo apt-get install --yes redis-server prometheus
       - if: runner.os == 'macOS'
         run: brew install valkey
       - run: make test-left-out PYTHON=python
-      - run: make test-full PYTHON=python
+      - run: make clippy PYTHON=python
+      - run: make test-faults PYTHON=python
       - run: make docs PYTHON=python
+      - run: make demo PYTHON=python

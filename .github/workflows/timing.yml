@@ -1,4 +1,4 @@
-# The tests that assert on elapsed time or inject random faults. A busy runner can fail them, so they block no merge.
+# The checks that block no merge: `make test-timing`, which a busy runner can fail, and the long `make test-full`.
 name: timing
 
 on:
@@ -27,12 +27,20 @@ jobs:
       CARGO_INCREMENTAL: "0"
     steps:
       - uses: actions/checkout@v7
+        with:
+          # `make test-full` builds the previous release from the history.
+          fetch-depth: 0
       - uses: actions/setup-python@v7
         with:
-          python-version: ${{ matrix.python }}
+          # The last one is `python`.
+          python-version: |
+            3.14t
+            3.15
+            ${{ matrix.python }}
           cache: pip
           cache-dependency-path: constraints.txt
       - run: rustup toolchain install "$RUST" --profile minimal && rustup default "$RUST"
+      - run: rustup target add aarch64-apple-darwin x86_64-pc-windows-msvc
       - uses: Swatinem/rust-cache@v2
         with:
           key: ${{ matrix.python }}
@@ -42,3 +50,5 @@ jobs:
       - if: runner.os == 'macOS'
         run: brew install valkey
       - run: make test-timing PYTHON=python
+      - if: ${{ !cancelled() }}
+        run: make test-full PYTHON=python

@@ -32,12 +32,11 @@ def output_of(command: Sequence[str], folder: Path = ROOT) -> str:
 
 def targets_of_ci() -> set[str]:
     script = (ROOT / ".ci/run").read_text(encoding="utf-8")
-    direct = re.findall(r"^make\w* ([\w-]+)", script, re.MULTILINE)
-    (in_loop,) = re.findall(r'^for target in (.*); do\n.*\n  make "\$target"', script, re.MULTILINE)
+    steps = re.findall(r"^step .* make ([\w-]+)", script, re.MULTILINE)
 
     workflow = (ROOT / ".github/workflows/timing.yml").read_text(encoding="utf-8")
-    scheduled = re.findall(r"- run: make ([\w-]+)", workflow)
-    return {*direct, *in_loop.split(), *scheduled}
+    scheduled = re.findall(r"run: make ([\w-]+)", workflow)
+    return {*steps, *scheduled}
 
 
 def test_ci_runs_each_documented_make_command_except_develop() -> None:

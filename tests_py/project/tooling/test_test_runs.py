@@ -1,4 +1,4 @@
-"""What a run of the tests and lints does on a machine that differs from CI's."""
+"""What a run of the tests and lints does after a failure, and on a machine that differs from CI's."""
 
 import os
 import shutil
@@ -9,8 +9,6 @@ import pytest
 
 from support import outside
 from support.paths import ROOT, TESTS
-
-pytestmark = pytest.mark.slow
 
 UNMARKED_TESTS = """
 from support import topologies
@@ -48,6 +46,12 @@ OUTDATED_CRATE = """
 pub fn new() -> f64 { old() }
 """
 
+RECORDING_PYTHON = """#!/bin/sh
+if [ "$1" != -m ]; then exec "{python}" "$@"; fi
+echo "$*" >>calls
+case "$*" in *--fleet) exit 1 ;; esac
+"""
+
 
 def run(command, folder, **variables):
     environment = os.environ | {"LEFT_OUT": str(folder / "left-out")} | variables
@@ -62,6 +66,7 @@ def run_pytest_without_server(folder, source):
     return run([sys.executable, "-m", "pytest", "-p", "conftest"], folder, PYTHONPATH=path, PATH="", DCC_SERVERS="")
 
 
+@pytest.mark.slow
 def test_unmarked_tests_that_need_a_missing_server_are_skipped_and_listed(tmp_path):
     done = run_pytest_without_server(tmp_path, UNMARKED_TESTS)
 
@@ -73,6 +78,7 @@ def test_unmarked_tests_that_need_a_missing_server_are_skipped_and_listed(tmp_pa
     assert "test_new.py::test_local\n" in (tmp_path / "left-out-tests").read_text()
 
 
+@pytest.mark.slow
 def test_a_failure_is_printed_although_the_run_is_cut_off(tmp_path):
     done = run_pytest_without_server(tmp_path, KILLED_RUN)
 
@@ -81,6 +87,7 @@ def test_a_failure_is_printed_although_the_run_is_cut_off(tmp_path):
     assert "assert (1 + 1) == 3" in done.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("tool", "finding"), [("clippy", "use of deprecated function"), ("fmt", "Diff in")])
 @pytest.mark.parametrize("is_ci", [False, True])
 def test_a_rust_warning_is_shown_and_fails_only_ci(tmp_path, tool, finding, is_ci):
@@ -92,3 +99,45 @@ def test_a_rust_warning_is_shown_and_fails_only_ci(tmp_path, tool, finding, is_c
     done = run([ROOT / "tools/lint-rust", tool], tmp_path, CI="true" if is_ci else "")
     assert finding in done.stdout + done.stderr
     assert (done.returncode != 0) == is_ci
+
+
+@pytest.fixture
+def checkout(tmp_path):
+    """A folder with the scripts, whose Python records its arguments and fails the fleet simulator."""
+    (tmp_path / "tools").symlink_to(ROOT / "tools")
+    python = tmp_path / ".venv/bin/python"
+    python.parent.mkdir(parents=True)
+    python.write_text(RECORDING_PYTHON.format(python=sys.executable))
+    python.chmod(0o755)
+
+    assert run(["tools/stage", "--begin"], tmp_path).returncode == 0
+    return tmp_path
+
+
+def test_a_failed_group_stops_no_other_and_fails_the_report(checkout):
+    assert run(["tools/run-tests", "faults"], checkout).returncode == 0
+    assert run(["tools/stage", "--report"], checkout).returncode == 0
+
+    assert run(["tools/run-tests", "simulators", "timing-alone"], checkout).returncode == 1
+    *_, simulator, tests = (checkout / "calls").read_text().splitlines()
+    assert simulator.endswith("--deployment")
+    assert tests.endswith("timing(alone=True)")
+
+    report = run(["tools/stage", "--report"], checkout)
+    failures = [line for line in report.stdout.splitlines() if line.startswith("== failed: ")]
+    assert report.returncode == 1
+    assert len(failures) == 2
+    assert "seeds of fleets" in failures[0]
+    assert failures[1].endswith("tools/run-tests simulators")
+
+
+def test_simulator_seeds_are_fresh_and_the_printed_command_replays_them(checkout):
+    def simulate(command):
+        output = run(["sh", "-c", command], checkout, FIRST_SEED="").stdout
+        calls = (checkout / "calls").read_text().splitlines()[-3:]
+        return calls, output.partition("to replay these seeds: ")[2].splitlines()[0]
+
+    calls, replay = simulate("tools/run-tests simulators")
+
+    assert simulate("tools/run-tests simulators")[0] != calls
+    assert simulate(replay)[0] == calls
