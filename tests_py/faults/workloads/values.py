@@ -154,6 +154,10 @@ class SharedValues(Values):
         return all(server.state == "live" for server in self.cache.servers())
 
     def await_repair(self) -> None:
+        # `servers()` shows the last heartbeat, which may be from before a server evicted its metadata key. A call uses
+        # none that is older than `staleness`.
+        time.sleep(STALENESS)
+        self.cache.get("never written")
         poll(self._is_live, "all servers to become live without a manual repair (F6)", seconds=self.REPAIR_SECONDS)
 
     def repair(self) -> None:
