@@ -60,7 +60,7 @@ pub(super) fn without_write(pending: &PendingInvalidation, held: Option<Header>)
     let is_failed = pending.reason == RepeatReason::Failed;
     match (pending.invalidation, held) {
         // Only the reply was lost, or a later delete has come, which the put must not undo.
-        (Invalidation::PutCurrent { timestamp, digest }, Some(held))
+        (Invalidation::PutCurrent { timestamp, digest, .. }, Some(held))
             if is_failed
                 && (held.is_remove() || (held.version.timestamp, held.version.digest) == (timestamp, digest)) =>
         {

@@ -103,10 +103,8 @@ impl<B: Backend> Client<B> {
             }))
         };
 
-        let digest = write.value.map(|_| write.version.digest);
-        let invalidation = digest.map_or(Invalidation::Remove(timestamp), |digest| {
-            Invalidation::Put(timestamp, digest)
-        });
+        let put = write.value.map(|_| version);
+        let invalidation = put.map_or(Invalidation::Remove(timestamp), Invalidation::Put);
 
         let is_acknowledged = match result {
             Ok(outcome) => outcome.newest && (!is_fill || outcome.was_live),
@@ -122,10 +120,10 @@ impl<B: Backend> Client<B> {
                         self.invalidation_for(timestamp, true, None)
                     }
                     // A full server has kept a stored value. A pending put would hide it until there is room.
-                    None if digest.is_some() && result.as_ref().is_err_and(writes::is_no_room) => {
+                    None if put.is_some() && result.as_ref().is_err_and(writes::is_no_room) => {
                         Invalidation::RemoveResult
                     }
-                    None => self.invalidation_for(timestamp, write.by_clock, digest),
+                    None => self.invalidation_for(timestamp, write.by_clock, put),
                 };
                 let is_removed = matches!(
                     invalidation,
@@ -172,16 +170,20 @@ impl<B: Backend> Client<B> {
         }
     }
 
-    /// The invalidation that stands for a failed remove, or for a failed put of a value with this digest.
-    fn invalidation_for(&self, timestamp: Timestamp, by_clock: bool, digest: Option<u64>) -> Invalidation {
+    /// The invalidation that stands for a failed remove, or for a failed put of this version.
+    fn invalidation_for(&self, timestamp: Timestamp, by_clock: bool, put: Option<Version>) -> Invalidation {
         let clock = &self.backend.shared().clock;
-        match (by_clock, digest) {
+        match (by_clock, put) {
             // This process's own clock may be wrong by hours. Its timestamp would remove nothing, or block later puts.
             (true, _) if !clock.is_plausible(timestamp, self.backend.now_us()) => {
-                digest.map_or(Invalidation::REMOVE_ANY, |_| Invalidation::RemoveResult)
+                put.map_or(Invalidation::REMOVE_ANY, |_| Invalidation::RemoveResult)
             }
-            (true, Some(digest)) => Invalidation::PutCurrent { timestamp, digest },
-            (false, Some(digest)) => Invalidation::Put(timestamp, digest),
+            (true, Some(put)) => Invalidation::PutCurrent {
+                timestamp,
+                digest: put.digest,
+                lifetime: put.lifetime,
+            },
+            (false, Some(put)) => Invalidation::Put(put),
             // Without a reply, it is unknown which unit the key's timestamps have.
             (true, None) => Invalidation::RemoveCurrent {
                 timestamp,

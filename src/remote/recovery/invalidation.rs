@@ -3,19 +3,22 @@
 
 use crate::protocol::record::{AHEAD_MAX_MS, Header};
 use dcc_core::model::hybrid_clock::is_past_clock_timestamp;
+use dcc_core::model::lifetime::Lifetime;
 use dcc_core::model::version::{Timestamp, Version};
 
 /// Which records of a key a call has made stale.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Invalidation {
-    /// A put with this digest: those with an older timestamp, or with the same one and a value that loses the tie.
-    Put(Timestamp, u64),
+    /// A put of this version: those with an older timestamp, or with the same one and another value that loses the tie.
+    Put(Version),
     /// A failed put with the clock's timestamp: those with an older timestamp, and earlier results from a faster clock.
     PutCurrent {
         /// The put's timestamp.
         timestamp: Timestamp,
         /// Tells its value from another with the same timestamp.
         digest: u64,
+        /// It decides a tie before the digest does.
+        lifetime: Lifetime,
     },
     /// A put that cannot be repeated: any computed result. A stored value stays, as with plain Redis.
     RemoveResult,
@@ -68,13 +71,13 @@ impl Invalidation {
             |stored: Timestamp, call: Timestamp| stored.get().checked_sub(call.get()).is_some_and(|us| us <= spread_us);
 
         match self {
-            Self::Put(timestamp, digest)
-                if held.is_some_and(|held| held.version.timestamp == timestamp && held.version.digest < digest) =>
-            {
-                Some(timestamp)
-            }
-            Self::Put(timestamp, _) => held.and_then(|_| up_to(Timestamp::new(timestamp.get().checked_sub(1)?)?)),
-            Self::PutCurrent { timestamp, digest } => match record.map(|held| held.version) {
+            Self::Put(put) if held.is_some_and(|held| loses_tie(held.version, put)) => Some(put.timestamp),
+            Self::Put(put) => held.and_then(|_| up_to(Timestamp::new(put.timestamp.get().checked_sub(1)?)?)),
+            Self::PutCurrent {
+                timestamp,
+                digest,
+                lifetime,
+            } => match record.map(|held| held.version) {
                 Some(stored)
                     if !is_stored_value
                         && is_ahead(stored.timestamp, timestamp)
@@ -82,7 +85,7 @@ impl Invalidation {
                 {
                     Some(stored.timestamp)
                 }
-                _ => Self::Put(timestamp, digest).tombstone(held, spread_us),
+                _ => Self::Put(Version::put(timestamp, digest).with_expiry(lifetime)).tombstone(held, spread_us),
             },
             Self::RemoveResult => held.filter(|_| !is_stored_value).map(|held| held.version.timestamp),
             Self::Remove(timestamp) => up_to(timestamp),
@@ -119,7 +122,7 @@ impl Invalidation {
     /// The call's timestamp, or the highest if it has none.
     pub(crate) fn timestamp(self) -> Timestamp {
         match self {
-            Self::Put(timestamp, _) | Self::Remove(timestamp) => timestamp,
+            Self::Put(Version { timestamp, .. }) | Self::Remove(timestamp) => timestamp,
             Self::PutCurrent { timestamp, .. } | Self::RemoveCurrent { timestamp, .. } => timestamp,
             Self::RemoveResult | Self::RemoveOther { .. } => Timestamp::MAX,
         }
@@ -130,12 +133,17 @@ impl Invalidation {
     pub(crate) fn replaces(self, failed: Self) -> bool {
         match (self, failed) {
             (
-                Self::Put(own, _) | Self::Remove(own),
+                Self::Put(Version { timestamp: own, .. }) | Self::Remove(own),
                 Self::PutCurrent { timestamp, .. } | Self::RemoveCurrent { timestamp, .. },
             ) => own >= timestamp || !is_past_clock_timestamp(own),
             _ => false,
         }
     }
+}
+
+/// Whether `held` is another value with a put's timestamp, which the servers replace with that put.
+fn loses_tie(held: Version, put: Version) -> bool {
+    held.timestamp == put.timestamp && held < put && !held.is_same_value(put)
 }
 
 #[cfg(test)]
@@ -165,6 +173,7 @@ mod tests {
             Invalidation::PutCurrent {
                 timestamp: at(CLOCK),
                 digest: 1,
+                lifetime: Lifetime::NONE,
             },
             Invalidation::RemoveResult,
         ] {
@@ -178,14 +187,14 @@ mod tests {
 
     #[test]
     fn repeated_put_removes_only_older_records_and_cancels_a_fill() {
-        let put = Invalidation::Put(at(8), 1);
+        let put = Invalidation::Put(Version::put(at(8), 1));
         assert_eq!(
             [value(7, 0), value(8, 0), value(9, 0), None].map(|held| put.tombstone(held, 0)),
             [Some(at(7)), None, None, None]
         );
         assert_eq!(put.tombstone(Some(Header::placeholder(5, 0)), 0), Some(at(7)));
         assert_eq!(
-            Invalidation::Put(at(8), 2).tombstone(value(8, 0), 0),
+            Invalidation::Put(Version::put(at(8), 2)).tombstone(value(8, 0), 0),
             Some(at(8)),
             "it had won the tie"
         );
@@ -209,6 +218,7 @@ mod tests {
         let put = Invalidation::PutCurrent {
             timestamp: at(CLOCK),
             digest: 1,
+            lifetime: Lifetime::NONE,
         };
         let remove = Invalidation::RemoveCurrent {
             timestamp: at(CLOCK),
@@ -230,6 +240,7 @@ mod tests {
         let other = Invalidation::PutCurrent {
             timestamp: at(CLOCK),
             digest: 2,
+            lifetime: Lifetime::NONE,
         };
         assert_eq!(other.tombstone(value(CLOCK, 100), 0), Some(at(CLOCK)));
         assert_eq!(
@@ -246,6 +257,7 @@ mod tests {
             Invalidation::PutCurrent {
                 timestamp: at(CLOCK),
                 digest: 1,
+                lifetime: Lifetime::NONE,
             },
             Invalidation::RemoveCurrent {
                 timestamp: at(CLOCK),

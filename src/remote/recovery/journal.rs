@@ -613,9 +613,9 @@ mod tests {
             None,
         );
 
-        journal.note_acknowledged(b"key", Invalidation::Put(at(CLOCK - 1), 1), None, 0, 2);
+        journal.note_acknowledged(b"key", Invalidation::Put(Version::put(at(CLOCK - 1), 1)), None, 0, 2);
         assert!(journal.has_work());
-        journal.note_acknowledged(b"key", Invalidation::Put(at(CLOCK + 1), 1), None, 0, 3);
+        journal.note_acknowledged(b"key", Invalidation::Put(Version::put(at(CLOCK + 1), 1)), None, 0, 3);
         assert!(!journal.has_work());
     }
 
@@ -623,7 +623,13 @@ mod tests {
     fn journal_stays_within_its_limit_and_knows_what_it_dropped() {
         let journal = Journal::default();
         for number in 1..=100_000_u64 {
-            journal.note_acknowledged(&number.to_be_bytes(), Invalidation::Put(at(number), 1), None, 0, number);
+            journal.note_acknowledged(
+                &number.to_be_bytes(),
+                Invalidation::Put(Version::put(at(number), 1)),
+                None,
+                0,
+                number,
+            );
         }
 
         let report = journal.report();
@@ -638,8 +644,8 @@ mod tests {
     fn too_many_failed_puts_need_an_epoch_and_keep_the_removes() {
         let journal = Journal::default();
         journal.note_failed(b"session", Invalidation::Remove(at(1)), None);
-        let overflows =
-            (0..200_000_u64).filter(|n| journal.note_failed(&n.to_be_bytes(), Invalidation::Put(at(1), 1), None));
+        let overflows = (0..200_000_u64)
+            .filter(|n| journal.note_failed(&n.to_be_bytes(), Invalidation::Put(Version::put(at(1), 1)), None));
         assert_eq!(overflows.count(), 1);
         assert!(journal.epoch_cause().is_some() && !journal.needs_clear());
         assert!(journal.pending_of(b"session").len() == 1 && journal.report().bytes <= JOURNAL_BYTES_MAX as u64);
@@ -649,7 +655,13 @@ mod tests {
     fn increments_of_many_counters_push_out_neither_a_put_nor_its_sum() {
         let record = |timestamp| Record::without_value(Header::new(Version::put(at(timestamp), 1), 0, Form::Raw));
         let journal = Journal::default();
-        journal.note_acknowledged(b"key", Invalidation::Put(at(1), 1), Some(Arc::new(record(1))), 0, 1);
+        journal.note_acknowledged(
+            b"key",
+            Invalidation::Put(Version::put(at(1), 1)),
+            Some(Arc::new(record(1))),
+            0,
+            1,
+        );
         journal.note_sum(b"key", record(2), 2);
         for number in 0..60_000_u64 {
             journal.note_sum(&number.to_be_bytes(), record(3), 3);

@@ -11,6 +11,7 @@ use super::network::{Event, Network, SimulatedTransport};
 use super::process::{CallObserver, Process};
 use super::tasks::Tasks;
 use crate::{Counts, Violation};
+use dcc_core::model::version::Version;
 use dcc_remote::backend::{Backend, Settings, Shared};
 use dcc_remote::near;
 use dcc_remote::protocol::record::{Header, Record};
@@ -274,7 +275,7 @@ impl<S: Simulator> World<S> {
         for kept in [Some(Arc::clone(&JOURNAL_SIZED_RECORD)), None] {
             journal.note_acknowledged(
                 b"other",
-                Invalidation::Put(backend.next_timestamp(), 0),
+                Invalidation::Put(Version::put(backend.next_timestamp(), 0)),
                 kept,
                 journal.losses(),
                 backend.now_us(),
