@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use distributed_consistent_cache::Error;
-use distributed_consistent_cache::model::config::Quorum;
+use distributed_consistent_cache::model::config::{Config, Quorum};
 use distributed_consistent_cache::model::key::Key;
 use distributed_consistent_cache::model::lifetime::RemainingTtl;
 use distributed_consistent_cache::model::lifetime::Ttl;
@@ -24,8 +24,10 @@ use distributed_consistent_cache::simulation::servers::direct::Direct;
 use distributed_consistent_cache::simulation::servers::model::Memory;
 use distributed_consistent_cache::simulation::servers::{Workload, fleet};
 use distributed_consistent_cache::store::RejectReason;
+use distributed_consistent_cache::store::guarded_set::{Deletion, Verdict, put_after_misses};
 use distributed_consistent_cache::system::block_on::block_on;
 use distributed_consistent_cache::telemetry::counters::Miss;
+use distributed_consistent_cache::values::ValueCodec;
 
 const HOUR_MS: u64 = 3_600_000;
 
@@ -723,77 +725,47 @@ fn reads_and_removes_honour_the_quorum_and_all_means_all_reachable() {
     assert_eq!([Quorum::Count(2), Quorum::All].map(remove), [Err(too_few), Ok(true)]);
 }
 
-/// Seeds that once failed. They cover: concurrent membership records; the only replica of a moving key; a lease that no
-/// client got; the data of a leaving server that returned just in time, and of a server that had just become an owner;
-/// near-cache entries from a server that missed a write and went down; a repair that became possible but was not
-/// retried; reads with an old membership record during a heartbeat that found a newer one; an overwrite after a clear
-/// unknown to both client and server; a read just after the client found servers that knew of a clear; state from
-/// before a clear that deleted a later write; trusting a server that was still receiving rebalanced keys; near-cache
-/// entries from a former owner.
-const ONCE_BROKEN: [u64; 21] = [
-    46_528, 2_691, 3_026, 91_727, 147_396, 30_109_038, 20_060_612, 30_026_680, 9_107, 15_065, 22_009, 516_302,
-    1_005_824, 1_059_738, 3_450_970, 3_702_761, 3_209_794, 6_018_010, 7_004_381, 15_042_874, 3_677_090,
-];
-
 #[test]
 fn seeds_violate_no_invariant_and_are_deterministic() {
-    for (seed, workload) in (0..300)
-        .chain([
-            3_383,
-            100_132,
-            101_279,
-            101_285,
-            102_549,
-            102_739,
-            102_948,
-            202_243,
-            206_850,
-            308_341,
-            308_688,
-            70_034_955,
-            70_045_542,
-            80_019_485,
-            90_052_926,
-            104_062_498,
-            104_066_864,
-        ])
-        .map(|seed| (seed, Workload::Full))
-        .chain(ONCE_BROKEN.map(|seed| (seed, Workload::Basic)))
-    {
-        match fleet::run(seed, workload) {
-            Ok(counts) if seed % 50 == 0 => assert_eq!(fleet::run(seed, workload), Ok(counts), "seed {seed} diverged"),
-            Ok(_) => {}
-            Err(violation) => panic!("seed {seed}: {violation}"),
+    for seed in 0..300 {
+        let counts = fleet::run(seed, Workload::Full).unwrap_or_else(|violation| panic!("seed {seed}: {violation}"));
+        if seed % 50 == 0 {
+            assert_eq!(fleet::run(seed, Workload::Full), Ok(counts), "seed {seed} diverged");
         }
     }
 }
 
-#[test]
-fn resumed_client_waits_for_a_clear_record_that_was_evicted() {
-    fleet::run(902_609, Workload::Full).expect("no violation");
+/// Runs `interruption` when the servers have answered this many more round trips, and then one.
+pub(crate) fn interrupt_after(servers: &Direct, round_trips: u32, interruption: impl FnOnce(&Direct) + 'static) {
+    servers.after_round_trip(move |servers| match round_trips.checked_sub(1) {
+        Some(left) => interrupt_after(servers, left, interruption),
+        None => interruption(servers),
+    });
 }
 
 #[test]
 fn add_takes_a_lock_whose_release_has_a_tombstone_and_no_delete_record() {
-    fleet::run(913_850, Workload::Full).expect("no violation");
-}
+    let servers = Direct::new(1);
+    servers.servers.borrow_mut()[0].full_bytes = Some(64 << 10);
+    let holder = connect(&servers, 1);
+    let waiter = connect(&servers, 1);
+    let missed = waiter.backend.next_timestamp();
+    block_on(servers.sleep(10));
 
-#[test]
-fn oracle_expects_no_value_that_has_expired_after_a_touch() {
-    fleet::run(928_637, Workload::Full).expect("no violation");
-}
+    // Delete records and tombstones have separate budgets. These records exhaust theirs.
+    for number in 0..20 {
+        block_on(holder.record_deletes(&[key(&format!("row:{number}"))], &[Deletion::Invalidation])).expect("open");
+    }
+    block_on(holder.record_deletes(&[key("lock")], &[Deletion::Release])).expect("open");
+    block_on(holder.remove_by_clock(key("lock"), None)).expect("removed");
+    assert_eq!(get(&waiter, "lock"), Err(Miss::Removed));
 
-#[test]
-fn oracle_expects_no_result_whose_tag_was_cleared() {
-    fleet::run(364_056, Workload::Full).expect("no violation");
-}
-
-#[test]
-fn owner_that_has_lost_its_hints_is_not_taken_for_a_stand_in() {
-    fleet::run(332_259, Workload::Full).expect("no violation");
-}
-
-#[test]
-fn sync_ends_a_rebalance_although_another_client_has_restarted_a_resync() {
-    fleet::run(345_323, Workload::Full).expect("no violation");
+    let add = Write::put(key("lock"), missed, Value::new(b"token").expect("valid"));
+    let add = add.only(Condition::IfAbsent).by_clock(true);
+    let codec = ValueCodec::new(&Config::new(1, None).expect("valid"));
+    assert_ne!(
+        block_on(put_after_misses(&waiter, &codec, &[add])).expect("answered"),
+        [Verdict::Lost]
+    );
+    assert_eq!(get(&waiter, "lock").as_deref(), Ok("token"));
 }

@@ -9,15 +9,14 @@ use distributed_consistent_cache::remote::backend::{Backend, WriteOptions};
 use distributed_consistent_cache::remote::client::Client;
 use distributed_consistent_cache::remote::client::fill::Fill;
 use distributed_consistent_cache::remote::fleet::Fleet;
-use distributed_consistent_cache::remote::protocol::request::{PutRequest, Request};
+use distributed_consistent_cache::remote::protocol::request::{PutRequest, Request, ResyncTarget};
 use distributed_consistent_cache::remote::protocol::transport::Transport;
 use distributed_consistent_cache::simulation::servers::direct::Direct;
 use distributed_consistent_cache::simulation::servers::model::{Memory, Server};
-use distributed_consistent_cache::simulation::servers::{Workload, fleet};
 use distributed_consistent_cache::system::block_on::block_on;
 
 use crate::fills::store;
-use crate::fleet::{at, connect, get, key, put, remove, second};
+use crate::fleet::{at, connect, get, interrupt_after, key, put, remove, second};
 use crate::fleet_membership::new_client;
 
 const KEYS: usize = 30;
@@ -161,8 +160,38 @@ fn restart_is_quarantined_once_the_fleet_has_no_other_replica() {
 }
 
 #[test]
-fn rebalance_keeps_a_joining_stand_ins_value_that_is_older_than_a_tombstone_lasts() {
-    fleet::run(1_203_460, Workload::Full).expect("no violation");
+fn fill_is_dropped_if_its_key_has_moved_meanwhile() {
+    let fleet = Filled::new(1, 1);
+    let fills = fleet.begin_fills();
+    fleet.add_server();
+    second(&fleet.client);
+    assert!(!fleet.client.backend.view().topology.is_rebalancing());
+
+    // The former owner still has the fences. The removes pass it by.
+    for name in names() {
+        remove(&fleet.client, &name, 2).expect("written");
+    }
+    for fill in fills {
+        assert!(!store(&fleet.client, fill));
+    }
+    assert_eq!(fleet.hits(), 0);
+}
+
+#[test]
+fn sync_ends_a_rebalance_although_another_client_has_restarted_a_resync() {
+    for round_trips in 0..12 {
+        let fleet = Filled::new(2, 2);
+        fleet.add_server();
+        let view = fleet.client.backend.view();
+        let target = ResyncTarget::Other(view.members()[1].member_id);
+
+        interrupt_after(&fleet.servers, round_trips, move |servers| {
+            servers.servers.borrow_mut()[0].answer(Request::BeginResync(target, servers.ticket()), servers.now_us());
+        });
+
+        assert!(fleet.sync(), "after {round_trips} round trips");
+        assert!(!fleet.client.backend.view().topology.is_rebalancing());
+    }
 }
 
 #[test]

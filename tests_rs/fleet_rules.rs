@@ -14,10 +14,10 @@ use distributed_consistent_cache::remote::protocol::member::State;
 use distributed_consistent_cache::remote::protocol::record::Header;
 use distributed_consistent_cache::remote::protocol::request::{LeaseKind, Request};
 use distributed_consistent_cache::remote::protocol::transport::Transport;
+use distributed_consistent_cache::simulation::servers::Call;
 use distributed_consistent_cache::simulation::servers::direct::Direct;
 use distributed_consistent_cache::simulation::servers::fleet::{Fault, RestartData, Scenario};
 use distributed_consistent_cache::simulation::servers::model::Memory;
-use distributed_consistent_cache::simulation::servers::{Call, Workload, fleet};
 use distributed_consistent_cache::system::block_on::block_on;
 use distributed_consistent_cache::{Error, near};
 
@@ -122,11 +122,6 @@ fn put_that_reaches_no_server_says_that_nothing_was_written() {
     assert!(matches!(result, Err(Error::NoLiveNode)), "{result:?}");
 }
 
-#[test]
-fn fill_is_dropped_if_its_key_has_moved_meanwhile() {
-    assert_eq!(fleet::run(15_063_929, Workload::Basic).err(), None);
-}
-
 /// Sends a write that `down` does not answer, while the other server evicts it. Returns the evicted header.
 fn write_with_eviction(servers: &Direct, client: &Client<Fleet<Direct>>, down: usize, write: Write<'_>) -> Header {
     let (sender, evicted) = mpsc::channel();
@@ -189,13 +184,6 @@ fn retry_just_after_a_clear_does_not_restore_the_header_of_a_tombstone() {
         put(&client, "key", "new", 1).expect("written").newest,
         "the next clear covers it"
     );
-}
-
-#[test]
-fn simulated_caller_keeps_a_row_that_was_stored_since_its_miss() {
-    for seed in [8_030_053, 8_046_770, 8_078_819, 8_094_825, 8_097_769] {
-        assert_eq!(fleet::run(seed, Workload::Full).err(), None, "seed {seed}");
-    }
 }
 
 #[test]

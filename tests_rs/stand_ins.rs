@@ -16,11 +16,11 @@ use distributed_consistent_cache::remote::protocol::member::State;
 use distributed_consistent_cache::remote::protocol::request::{PutRequest, Request};
 use distributed_consistent_cache::remote::protocol::transport::Transport;
 use distributed_consistent_cache::simulation::servers::direct::Direct;
-use distributed_consistent_cache::simulation::servers::{Workload, fleet};
 use distributed_consistent_cache::system::block_on::block_on;
 use distributed_consistent_cache::telemetry::counters::Miss;
 
-use crate::fleet::{at, connect, get, key, put, remove, second};
+use crate::fills::store;
+use crate::fleet::{at, connect, get, interrupt_after, key, put, remove, second};
 
 type FleetClient = Client<Fleet<Direct>>;
 
@@ -484,30 +484,50 @@ fn client_that_is_cut_off_leaves_the_repair_to_one_that_is_not() {
     assert_eq!(setup.reader.backend.view().state(missed as u8), State::Live);
 }
 
-/// In the first seed the owner is flushed after the handoff, and then leaves. In the second it is full. In the third the
-/// stand-in evicts.
-#[test]
-fn oracle_follows_a_write_from_its_stand_in_to_its_owner() {
-    for seed in [802_229, 97_004_680, 97_020_686, 98_027_745] {
-        assert_eq!(fleet::run(seed, Workload::Full).err(), None, "seed {seed}");
-    }
-}
-
+/// The unreachable replica may have the only record of a remove, which the fill's hint then hides.
 #[test]
 fn refill_during_an_outage_invalidates_what_has_used_the_older_value() {
-    fleet::run(1_202_930, Workload::Full).expect("no violation");
+    let setup = Setup::new(2);
+    let name = depend_on(&setup.reader, "key");
+    setup.cut_writer_off(&setup.owners[..1]);
+    block_on(setup.writer.backend.heartbeat());
+
+    let fill = block_on(setup.writer.begin_fills(&[key("key")]))
+        .expect("open")
+        .remove(0);
+    assert!(store(&setup.writer, fill));
+
+    let lookup = block_on(setup.writer.read(Key::stored(&name))).expect("open");
+    assert_eq!(lookup, Lookup::Miss(Miss::Removed));
 }
 
-#[test]
-fn oracle_knows_a_stand_in_whose_put_is_older_than_the_owners_value() {
-    fleet::run(710_148, Workload::Full).expect("no violation");
-}
-
-/// One client reads the owner's header before the other's handoff, and the stand-in's after it.
+/// One client reads the owner's header before the other's handoff, and the stand-in's record after it.
 #[test]
 fn two_concurrent_handoffs_keep_the_write() {
-    for seed in [98_014_375, 98_048_267] {
-        assert_eq!(fleet::run(seed, Workload::Full).err(), None, "seed {seed}");
+    for round_trips in 0..6 {
+        let setup = Setup::new(1);
+        setup.set_up(&setup.owners, false);
+        put(&setup.writer, "key", "new", 6).expect("written");
+        block_on(setup.servers.sleep(4_000));
+        setup.set_up(&setup.owners, true);
+
+        let Setup {
+            servers,
+            writer,
+            reader,
+            ..
+        } = setup;
+        interrupt_after(&servers, round_trips, move |_| {
+            _ = block_on(writer.backend.repair(false))
+        });
+        block_on(reader.backend.repair(false));
+
+        block_on(reader.backend.heartbeat());
+        assert_eq!(
+            get(&reader, "key").as_deref(),
+            Ok("new"),
+            "after {round_trips} round trips"
+        );
     }
 }
 

@@ -15,19 +15,19 @@ use dcc_remote::client::dependencies::NewGenerationKey;
 use dcc_remote::protocol::transport::Transport;
 use dcc_simulation::servers::direct::Direct;
 
-fn timestamp_of(client: &Client<impl Backend>, key: Key<'_>) -> Option<Timestamp> {
+pub(super) fn timestamp_of(client: &Client<impl Backend>, key: Key<'_>) -> Option<Timestamp> {
     match block_on(client.read(key)).expect("open") {
         Lookup::Hit(record) => Some(record.header.version.timestamp),
         _ => None,
     }
 }
 
-fn generation(client: &Client<impl Backend>) -> Option<Timestamp> {
+pub(super) fn generation(client: &Client<impl Backend>) -> Option<Timestamp> {
     timestamp_of(client, Key::stored(&client.backend.generation_key(key())))
 }
 
 /// The stamp for a computation that has read the value `seen` at most `age_ms` ago.
-fn stamp(client: &Client<impl Backend>, seen: Option<Timestamp>, age_ms: u64) -> Option<Timestamp> {
+pub(super) fn stamp(client: &Client<impl Backend>, seen: Option<Timestamp>, age_ms: u64) -> Option<Timestamp> {
     let new = NewGenerationKey {
         value: (b"1".to_vec(), Form::Raw),
         ttl: Ttl::Forever,

@@ -82,7 +82,7 @@ pub(super) fn put(client: &Client<impl Backend>) {
 }
 
 /// Begins a fill. The returned function ends it, and tells whether its result was stored.
-fn begin_fill<B: Backend>(client: &Client<B>) -> impl FnOnce(&Client<B>) -> bool + use<B> {
+pub(super) fn begin_fill<B: Backend>(client: &Client<B>) -> impl FnOnce(&Client<B>) -> bool + use<B> {
     let fill = block_on(client.begin_fills(&[key()])).expect("open").remove(0);
     let computed = Computed {
         value: (b"result".to_vec(), Form::Raw),

@@ -6,6 +6,12 @@
 use std::time::Duration;
 
 use dcc_core::model::config::Config;
+use dcc_core::model::key::Key;
+use dcc_core::model::value::Value;
+use dcc_core::model::version::Timestamp;
+use dcc_core::model::write::Write;
+use dcc_embedded::cluster::Cluster;
+use dcc_embedded::runtime::embedded::Embedded;
 use dcc_embedded::runtime::simulated::NetworkFaults;
 use dcc_simulation::{Fault, Operation, Options, World, full_cache, run, run_with, trial};
 
@@ -74,11 +80,33 @@ fn full_cache_loses_no_recently_used_key_when_nodes_fail_one_at_a_time() {
     }
 }
 
-/// A full fallback refuses a failed node's entries. When another node leaves, it becomes an owner of that partition.
+/// A full fallback has seen writes that it did not store. If it kept their partition and became an owner, it would pass
+/// them on as seen.
 #[test]
-fn former_fallback_that_becomes_an_owner_gets_the_entries_that_it_had_refused() {
-    for seed in [97_001_050, 97_038_300] {
-        assert_eq!(full_cache::run(seed).expect("no violation").lost_keys, 0, "seed {seed}");
+fn no_fallback_keeps_a_partition_after_a_recovery_in_a_full_cache() {
+    for (nodes, replicas, gossip_rounds) in [(3, 2, 0), (4, 2, 1), (4, 3, 2), (5, 2, 2), (5, 3, 0), (6, 3, 1)] {
+        let config = Config::new(nodes, Some(replicas)).and_then(|config| config.node_bytes(128 << 10));
+        let cluster = Cluster::new(config.expect("valid"), Embedded::in_virtual_time(1));
+        let mut keys = 0_u64..;
+
+        for node in 0..nodes {
+            for key in keys.by_ref().take(1_000) {
+                let name = key.to_be_bytes();
+                let value = Value::new(&[0; 150]).expect("valid");
+                let put = Write::put(Key::new(&name).expect("valid"), Timestamp::default(), value);
+                cluster.write(put, None, None).expect("written");
+            }
+
+            cluster.fail_node(node as _, true).expect("a member");
+            for _ in 0..gossip_rounds {
+                cluster.gossip();
+            }
+            cluster.recover_node(node as _).expect("a member");
+
+            let view = cluster.view();
+            let is_released = |partition| view.holders(partition).is_empty();
+            assert!((0..view.partitions()).all(is_released), "node {node} of {nodes}");
+        }
     }
 }
 

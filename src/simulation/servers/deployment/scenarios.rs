@@ -6,7 +6,7 @@ use super::fault::{Fault, Outage};
 use super::nodes::{Kind, Nodes};
 use super::plan::Plan;
 use super::run_plan;
-use crate::servers::call::Call;
+use crate::servers::call::{Call, REQUEST_KEY_PREFIX};
 use crate::servers::network::Event;
 use crate::servers::world::ClientPlan;
 use dcc_core::store::guarded_set::Deletion;
@@ -303,19 +303,77 @@ fn counter_on_a_new_shard_restarts_after_a_clear_with_an_old_slot_map() {
     }
 }
 
+/// A cluster in which the slot of the key 1 is a range of its own.
+fn cluster_with_one_slot_range() -> Plan {
+    let mut plan = Plan::cluster([0; 6]);
+    let slot = plan.nodes.keyspace.slot(&plan.keys[1]);
+    let ranges = [(0, 0), (slot, 0), (slot + 1, 1)];
+    plan.nodes = Nodes::new(Kind::Cluster, Keyspace::new("sim:"), 3, &ranges);
+    plan
+}
+
 #[test]
 fn counter_on_a_shard_with_one_slot_restarts_after_a_clear_with_an_old_slot_map() {
     assert_invariants_hold(3, || {
-        let mut plan = Plan::cluster([0; 6]);
+        let plan = cluster_with_one_slot_range();
         let key = plan.keys[1].clone();
-        let slot = plan.nodes.keyspace.slot(&key);
-        plan.nodes = Nodes::new(
-            Kind::Cluster,
-            Keyspace::new("sim:"),
-            3,
-            &[(0, 0), (slot, 0), (slot + 1, 1)],
-        );
         clear_after_moving_a_counter(plan, key)
+    });
+}
+
+#[test]
+fn clear_spares_a_later_put_on_a_shard_with_one_slot() {
+    assert_invariants_hold(3, || {
+        let mut plan = cluster_with_one_slot_range();
+        plan.is_calm = true;
+        plan.migrate(300, 1, 2);
+        plan.other_call(1_500, Call::Clear);
+        for at_ms in (1_505..1_600).step_by(10) {
+            plan.call(at_ms, Call::put(&plan.keys[1], None, false));
+            plan.read(at_ms + 6..at_ms + 7, 1..2);
+        }
+        plan.read(4_000..4_020, 1..2);
+        plan
+    });
+}
+
+/// A cluster whose client 0 has a near cache, and the key that its requests read.
+fn cluster_with_requests() -> (Plan, Vec<u8>) {
+    let mut plan = Plan::cluster([0, 1, 0, 1, 0, 1]);
+    plan.events.clear();
+    plan.clients[0].near = Some(near::Settings::default());
+    (plan, format!("{REQUEST_KEY_PREFIX}0").into_bytes())
+}
+
+impl Plan {
+    fn publish(&mut self, at_ms: u64, key: &[u8]) {
+        let key = key.to_vec();
+        self.other_call(at_ms, Call::Publish { key, is_remove: false });
+    }
+
+    fn request(&mut self, at_ms: u64, key: &[u8]) {
+        let keys = vec![key.to_vec(); 2];
+        self.call(at_ms, Call::Request { keys });
+    }
+}
+
+/// A request waits only for the barrier of the owner that it knows.
+#[test]
+fn fresh_requests_keep_to_their_limits_around_a_migration() {
+    assert_invariants_hold(5, || {
+        let (mut plan, key) = cluster_with_requests();
+        let migration = Fault::Migrate {
+            range: plan.nodes.range_of(plan.nodes.keyspace.slot(&key)),
+            target: 2,
+            for_us: 100_000,
+        };
+        plan.fault(1_500, migration);
+        for at_ms in (1_400..2_000).step_by(40) {
+            plan.publish(at_ms, &key);
+            plan.request(at_ms + 10, &key);
+            plan.request(at_ms + 30, &key);
+        }
+        plan
     });
 }
 
