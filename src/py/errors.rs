@@ -33,7 +33,6 @@ use crate::runtime::native::WithoutGil;
 use crate::runtime::unwinding::Run;
 use dcc_core::model::error::{Error, IS_REPLACED};
 use dcc_core::model::escape::{Escaped, EscapedInFull};
-use dcc_remote::backend::is_no_room;
 use dcc_remote::engine::Servers;
 
 /// The module that users see.
@@ -255,7 +254,11 @@ pub(crate) fn raise_with_message(error: Error, message: String) -> PyErr {
 
     if matches!(
         cause,
-        Error::NoLiveNode | Error::Unreachable { .. } | Error::Quorum { .. } | Error::Server { .. }
+        Error::NoLiveNode
+            | Error::Unreachable { .. }
+            | Error::Quorum { .. }
+            | Error::Server { .. }
+            | Error::ServerFull { .. }
     ) {
         exit_hooks::note_failed_call();
     }
@@ -266,7 +269,7 @@ pub(crate) fn raise_with_message(error: Error, message: String) -> PyErr {
         }
         Error::Invalid { argument, .. } => return invalid_argument(argument, message),
         Error::Url { .. } => return invalid_argument("url", message),
-        Error::Server { .. } if is_no_room(cause) => {
+        Error::ServerFull { .. } => {
             return Python::attach(|py| with_attribute(py, CACHE_ERROR.error(py, message), "_is_server_full", true));
         }
         Error::NoSuchNode { .. } => {

@@ -59,16 +59,19 @@ impl Store for Servers {
     }
 
     fn write(&self, write: Write<'_>, quorum: Option<Quorum>) -> Result<Outcome, Error> {
-        block_on(self.client.write_one(write, quorum))
+        block_on(self.client.write_one(write, quorum)).map_err(Error::generalized)
     }
 
     fn write_many(&self, writes: &[Write<'_>], quorum: Option<Quorum>) -> Vec<Result<Outcome, Error>> {
-        block_on(self.client.write_all(writes, quorum))
+        let results = block_on(self.client.write_all(writes, quorum)).into_iter();
+        results.map(|result| result.map_err(Error::generalized)).collect()
     }
 
     fn remove_by_clock(&self, key: Key<'_>, stamp: Timestamp, quorum: Option<Quorum>) -> Result<Outcome, Error> {
         let result = block_on(self.client.remove_by_clock(key, quorum));
-        self.client.count_write(&Write::remove(key, stamp), result)
+        self.client
+            .count_write(&Write::remove(key, stamp), result)
+            .map_err(Error::generalized)
     }
 
     fn newest_timestamp(&self, key: Key<'_>) -> Option<Timestamp> {
@@ -84,7 +87,7 @@ impl Store for Servers {
     }
 
     fn touch(&self, key: Key<'_>, ttl: Ttl) -> Result<bool, Error> {
-        block_on(self.client.touch(key, ttl))
+        block_on(self.client.touch(key, ttl)).map_err(Error::generalized)
     }
 
     fn remaining_ttl(&self, key: Key<'_>) -> Result<RemainingTtl, Error> {

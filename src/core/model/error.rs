@@ -162,8 +162,30 @@ pub enum Error {
         /// Why, and what to do about it.
         why: String,
     },
+    /// A server is full and does not evict. Nothing was stored there. The methods of a store return it as
+    /// [`Error::Server`]: see [`Error::generalized`].
+    ServerFull {
+        /// The server.
+        server: NodeId,
+        /// The key of the write, formatted for a message.
+        key: String,
+    },
     /// The cache is closed. Nothing was done.
     Closed,
+}
+
+impl Error {
+    /// Turns [`Error::ServerFull`] into [`Error::Server`], which programs match for any rejection by a server.
+    #[must_use]
+    pub fn generalized(self) -> Self {
+        match self {
+            Self::ServerFull { server, key } => Self::Server {
+                server,
+                why: format!("it has no room for {key}: set maxmemory-policy to allkeys-lru, or raise maxmemory"),
+            },
+            other => other,
+        }
+    }
 }
 
 /// Writes why a restore broke off, without the error's own statement that nothing was changed.
@@ -242,6 +264,7 @@ impl fmt::Display for Error {
             Self::Url { why } => write!(f, "{why}; nothing was connected"),
             Self::Unreachable { why } => write!(f, "no server can be used: {why}"),
             Self::Server { server, why } => write!(f, "server {server}: {why}; nothing was changed there"),
+            Self::ServerFull { .. } => self.clone().generalized().fmt(f),
             Self::Closed => write!(f, "the cache is closed; nothing was done"),
         }
     }

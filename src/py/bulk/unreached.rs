@@ -50,7 +50,8 @@ impl Unreached {
                 Some(Err(Error::NoLiveNode
                     | Error::Unreachable { .. }
                     | Error::Quorum { .. }
-                    | Error::Server { .. }))
+                    | Error::Server { .. }
+                    | Error::ServerFull { .. }))
             )
         };
         let Some(servers) = self.servers.as_ref().filter(|_| outcomes.iter().any(has_failed)) else {

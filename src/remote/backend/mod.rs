@@ -51,7 +51,6 @@ pub use roster::{Roster, ServerState};
 pub(crate) use shared::EPOCH_LOG_TARGET;
 pub use shared::{OnDataLoss, Settings, Shared};
 pub use write_kind::WriteKind;
-pub use writes::is_no_room;
 
 /// The interval between two heartbeats of a client.
 pub const HEARTBEAT_MS: u64 = 1_000;

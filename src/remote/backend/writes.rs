@@ -18,9 +18,6 @@ use dcc_resp::wire::{ServerError, ServerErrorKind};
 /// How often a write is sent again after it met a clear, or a version that it should replace.
 pub(crate) const RETRIES_MAX: u32 = 8;
 
-/// How the error of a full server begins.
-const NO_ROOM: &str = "it has no room for";
-
 /// The header of a write's record.
 #[inline]
 pub(crate) fn header_of(write: &Write<'_>, written_ms: u64) -> Header {
@@ -140,13 +137,7 @@ pub(crate) const fn unacknowledged() -> Error {
 /// The error for a server that is full and does not evict.
 pub(crate) fn no_room(server: NodeId, key: Key<'_>) -> Error {
     let key = quote_key(key.bytes());
-    let why = format!("{NO_ROOM} {key}: set maxmemory-policy to allkeys-lru, or raise maxmemory");
-    Error::Server { server, why }
-}
-
-/// Whether an error is that of a full server.
-pub fn is_no_room(error: &Error) -> bool {
-    matches!(error, Error::Server { why, .. } if why.starts_with(NO_ROOM))
+    Error::ServerFull { server, key }
 }
 
 /// The error for a write that a server answered with an error.

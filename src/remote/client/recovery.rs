@@ -110,7 +110,7 @@ impl<B: Backend> Client<B> {
             Ok(outcome) => outcome.newest && (!is_fill || outcome.was_live),
             Err(Error::Quorum { reached, .. }) if *reached > 0 => true,
             // A conditional put may not have been meant to happen.
-            Err(Error::NoLiveNode | Error::Quorum { .. } | Error::Server { .. })
+            Err(Error::NoLiveNode | Error::Quorum { .. } | Error::Server { .. } | Error::ServerFull { .. })
                 if !is_fill && (write.value.is_none() || !write.only.is_conditional()) =>
             {
                 let invalidation = match write.only.seen() {
@@ -120,7 +120,7 @@ impl<B: Backend> Client<B> {
                         self.invalidation_for(timestamp, true, None)
                     }
                     // A full server has kept a stored value. A pending put would hide it until there is room.
-                    None if put.is_some() && result.as_ref().is_err_and(writes::is_no_room) => {
+                    None if put.is_some() && matches!(result, Err(Error::ServerFull { .. })) => {
                         Invalidation::RemoveResult
                     }
                     None => self.invalidation_for(timestamp, write.by_clock, put),
