@@ -1138,6 +1138,16 @@ class _StallOps:
         None while one is retried.
         """
     @staticmethod
+    def are_settled(
+        cache: Cache[Any], keys: list[str], since_us: int, may_have_arrived: bool, executor: _LoopExecutor | None = None
+    ) -> list[bool]:
+        """Whether each key has a write from after a time from `now_us`, so that
+        a put that began then must not be sent again.
+        """
+    @staticmethod
+    def timestamp_at(cache: Cache[Any], at_us: int) -> int:
+        """The timestamp of a time from `now_us`. Without servers, that of now."""
+    @staticmethod
     def has_pending_clear(cache: Cache[Any]) -> bool:
         """Whether a failed clear is still retried."""
     @staticmethod
@@ -1942,8 +1952,9 @@ class Cache(Generic[_Value]):
         is a user's version number.
 
         Returns True if it wrote. Returns False, and changes nothing, if a
-        newer write exists or a `clear()` removed the value that was read.
-        On servers, an evicted value can give False too: read it again.
+        newer write exists, or if the value that was read is gone after a
+        `clear()` or the clear of its tag or namespace. An evicted value can
+        give False too: read it again. The new value has no tags.
 
         The key's first owner decides atomically: of several callers that
         expect the same timestamp, one gets True, unless a network partition

@@ -152,3 +152,17 @@ def test_clear_tags_invalidates_the_results_of_those_tags(cache, style):
 def test_tag_that_is_not_a_str_is_refused(cache):
     with pytest.raises(TypeError, match="tag must be a str"):
         cache.clear_tag(7)
+
+
+@pytest.mark.parametrize("version", [None, 7], ids=["clock", "version number"])
+@pytest.mark.parametrize("cleared", ["inner", "outer", None])
+def test_compare_and_put_fails_only_after_its_namespace_was_cleared(cache, style, cleared, version):
+    outer = style.of(cache).namespace("shop")
+    inner = outer.namespace("users")
+    style.run(inner.put("roles", "old", version))
+    _, seen = style.run(inner.get("roles"))
+    if cleared:
+        style.run((inner if cleared == "inner" else outer).clear())
+
+    assert style.run(inner.compare_and_put("roles", "new", seen)) is (not cleared)
+    assert style.run(inner.get_value("roles")) == (None if cleared else "new")

@@ -459,3 +459,10 @@ def test_incr_invalidates_the_results_that_used_its_key(cache):
     for visits in range(3):
         assert cache.get_or_compute("page", page, ttl=600) == visits
         cache.incr("visits")
+
+
+def test_compare_and_put_fails_after_a_result_that_it_depends_on_has_changed(cache):
+    cache.get_or_compute("total", lambda: cache.get_or_compute("price", lambda: 1, ttl=600) + 1, ttl=600)
+    _, seen = cache.get("total")
+    cache.delete("price")
+    assert not cache.compare_and_put("total", 3, seen)

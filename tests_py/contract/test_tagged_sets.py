@@ -50,3 +50,17 @@ def test_guarded_set_loses_to_a_delete_since_its_miss(make_cache):
 
     assert not cache.set("key", "old", tags=["a"])
     assert cache.set("key", "new", tags=["a"])
+
+
+@pytest.mark.parametrize("is_in_namespace", [False, True])
+@pytest.mark.parametrize("is_cleared", [False, True])
+@pytest.mark.parametrize("is_put", [True, False])
+def test_swap_of_a_tagged_value_fails_only_after_its_tag_was_cleared(cache, style, is_put, is_cleared, is_in_namespace):
+    place = style.of(cache).namespace("shop") if is_in_namespace else style.of(cache)
+    style.run(place.set("roles", "old", tags=["user", "other"]))
+    _, seen = style.run(place.get("roles"))
+    cache.clear_tag("user" if is_cleared else "unrelated")
+
+    swap = place.compare_and_put("roles", "new", seen) if is_put else place.compare_and_remove("roles", seen)
+    assert style.run(swap) is not is_cleared
+    assert style.run(place.get_value("roles")) == ("new" if is_put and not is_cleared else None)

@@ -8,6 +8,7 @@ one process queue up. Without that, n concurrent calls could need n attempts eac
 from __future__ import annotations
 
 import math
+from operator import index
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeAlias, TypeVar
 
 from .._base.counting import uncounted
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from .._drivers.driver import Driver
+    from .generations import Path
 
 # A conflict means that another call succeeded, so some call always makes progress.
 TRIES_MAX: Final = 1_000
@@ -71,6 +73,18 @@ async def read_or_skip(driver: Driver, key: str, quorum: Literal["one"] | None =
         found = await driver.get_many([key], "return", quorum)
     value, timestamp = found.get(key, (None, MISS))
     return Entry(timestamp != MISS and not isinstance(value, SerializationError), value, timestamp)
+
+
+async def is_from_earlier_generation(driver: Driver, path: Path, key: Any, expected: Any) -> bool:
+    """Return whether a value that was read at `expected` may be from before a clear of its namespace.
+
+    The key has another name since then, so a swap would take the value for evicted.
+    """
+    if not (path.timestamps and view.is_key(key) and expected is not None and writes.is_timestamp(expected)):
+        return False
+    if index(expected) > max(path.timestamps):
+        return False
+    return (await read_or_skip(driver, path.prefix + key)).timestamp == MISS
 
 
 async def _retry_on_conflict(driver: Driver, key: str, attempt: Callable[[], Awaitable[_Result | None]]) -> _Result:

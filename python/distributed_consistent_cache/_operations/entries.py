@@ -133,6 +133,8 @@ class Entries:
 
     async def compare_and_put(self, key: str, value: Any, expected: Any, ttl: Any, write_quorum: Any) -> Any:
         path = await self.path_for_values(Purpose.WRITE, ttl)
+        if await cas.is_from_earlier_generation(self.driver, path, key, expected):
+            return False
         return await self.call("compare_and_put", path, key, value, expected, ttl=ttl, write_quorum=write_quorum)
 
     # Guarded writes
@@ -203,7 +205,7 @@ class Entries:
         return False
 
     def note_stored(self, path: Path, key: str) -> None:
-        """End a `set` that has failed, and whose value the journal has stored."""
+        """End a `set` that has failed, and has taken effect all the same."""
         note_applied(self.driver.cache, path.prefix + key)
         self._end_miss(key)
 

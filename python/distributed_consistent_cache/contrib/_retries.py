@@ -2,9 +2,10 @@
 
 The journal retries each failed set, delete and clear with the time of the call, so it spares later writes. A second try
 by the backend would not: it could release the next holder's lock. So the backend waits for the journal's result, and
-sends only what that has left undone, such as the set of a key that has no value.
+sends only what that has left undone, such as the set of a key that has no value. Before it sends a value or a TTL
+again, it also looks at the key (`src/remote/client/deliveries.rs`).
 
-Invariant: a backend sends no write again that the journal still retries, or has applied.
+Invariant: a backend sends no write again that the journal still retries or has applied, or that a later write follows.
 """
 
 from __future__ import annotations
@@ -12,7 +13,8 @@ from __future__ import annotations
 import enum
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from .._core import _Delivery, _StallOps
+from .._base.clock import happened_after
+from .._core import NoLiveNodeError, _Delivery, _StallOps
 from .._operations.entries import Entries
 from .._operations.generations import Purpose, namespace_key, prefixed
 from ._misses import UNREACHABLE
@@ -21,6 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from .._core import CacheError
+    from .._operations.generations import Path
 
 _Operation = TypeVar("_Operation")
 
@@ -86,7 +89,7 @@ def expires_at_once(args: tuple[Any, ...]) -> bool:
 
 
 class FailedWrite:
-    """A set, a delete or a clear that has failed with `error`. since_us: `_StallOps.now_us` at its start."""
+    """A write that has failed with `error`. since_us: `_StallOps.now_us` at its start."""
 
     def __init__(
         self,
@@ -103,6 +106,8 @@ class FailedWrite:
         self._since_us = since_us
         self._kind = kind_of(operation)
         self._is_put = self._kind in SETS and not expires_at_once(args)
+        self._is_change = self._kind is Kind.CHANGE and not expires_at_once(args)
+        self._may_have_arrived = not isinstance(error, NoLiveNodeError)
         self._deleted_count = 0
 
     async def resume(self) -> Any:
@@ -121,6 +126,9 @@ class FailedWrite:
             self._args = (left,)
             return self._deleted_count + (await self._send() if left else 0)
 
+        if self._is_change:
+            return await self._is_changed(first) or await self._send()
+
         if await self._keys_left([first]):
             return await self._send()
         return self._is_put or self._deleted_count > 0
@@ -130,22 +138,43 @@ class FailedWrite:
             return await self._operation(self._entries, *self._args)
         except UNREACHABLE as error:
             self._error = error
+            self._may_have_arrived |= not isinstance(error, NoLiveNodeError)
             raise
 
     async def _keys_left(self, keys: list[str]) -> list[str]:
         """Return the keys that the write has had no effect on."""
         path = await self._entries.path(Purpose.READ)
         deliveries = self._deliveries([prefixed(path.prefix, key) for key in keys])
+        delivered = list(zip(keys, deliveries, strict=True))
 
-        left = []
-        for key, delivery in zip(keys, deliveries, strict=True):
-            if self._is_put and delivery == _Delivery.STORED:
-                self._entries.note_stored(path, key)
-            elif self._is_put or delivery == _Delivery.DROPPED:
-                left.append(key)
-            elif delivery == _Delivery.DELETED:
-                self._deleted_count += 1
+        if not self._is_put:
+            self._deleted_count += deliveries.count(_Delivery.DELETED)
+            dropped = [key for key, delivery in delivered if delivery == _Delivery.DROPPED]
+            return [] if self._is_cleared_since(path) else dropped
+
+        left = await self._unsettled(path, [key for key, delivery in delivered if delivery != _Delivery.STORED])
+        for key in set(keys).difference(left):
+            self._entries.note_stored(path, key)
         return left
+
+    async def _is_changed(self, key: str) -> bool:
+        """Return whether a change may have been made, and a second one would undo a later write."""
+        return self._may_have_arrived and not await self._unsettled(await self._entries.path(Purpose.READ), [key])
+
+    async def _unsettled(self, path: Path, keys: list[str]) -> list[str]:
+        """Return the keys that have had no write, delete or clear since the call began."""
+        if not keys or self._is_cleared_since(path):
+            return []
+
+        full_keys = [prefixed(path.prefix, key) for key in keys]
+        driver = self._entries.driver
+        settled = await driver.native(_StallOps.are_settled, full_keys, self._since_us, self._may_have_arrived)
+        return [key for key, is_settled in zip(keys, settled, strict=True) if not is_settled]
+
+    def _is_cleared_since(self, path: Path) -> bool:
+        """Return whether the keys' namespace was cleared since the call began, which has given them other names."""
+        cache = self._entries.driver.cache
+        return happened_after(cache, path.cleared, _StallOps.timestamp_at(cache, self._since_us))
 
     def _is_cleared(self) -> bool:
         if self._entries.names:

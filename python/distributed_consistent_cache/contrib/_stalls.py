@@ -164,7 +164,7 @@ class Wait:
         args: tuple[Any, ...],
         first_failure: Failure | None = None,
     ) -> Any:
-        """`run` for a set, a delete or a clear."""
+        """`run` for a set, a change, a delete or a clear."""
         if first_failure is None:
             attempt = functools.partial(operation, entries, *args)
             key = args[0] if args and not self.names else None
@@ -176,7 +176,9 @@ class Wait:
                 first_failure = Failure(self._started_at, error)
 
         self._started_at = first_failure.started_at
-        since_us = _StallOps.now_us(self.driver.cache) - round(self._elapsed_seconds() * 1e6)
+        # In this order, a thread switch cannot make the caller's previous write look like a part of this one.
+        elapsed_us = round(self._elapsed_seconds() * 1e6)
+        since_us = _StallOps.now_us(self.driver.cache) - elapsed_us
         failed = FailedWrite(operation, entries, args, first_failure.error, max(since_us, 0))
         return await self.run(failed.resume, first_failure=first_failure)
 

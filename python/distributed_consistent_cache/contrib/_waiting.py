@@ -99,7 +99,7 @@ async def run_waiting(
     """Run an operation until its server answers. Raises its last error when the time is up."""
     wait = driver.wait
     kind = kind_of(operation)
-    if kind is Kind.READ or kind is Kind.ONCE or (kind is Kind.CHANGE and not expires_at_once(args)):
+    if kind is Kind.READ or kind is Kind.ONCE:
         attempt = functools.partial(operation, entries, *args)
         return await wait.run(attempt, is_repeatable=kind is not Kind.ONCE, first_failure=first_failure)
 

@@ -18,12 +18,20 @@ const KEY_PREFIX: &[u8] = b"dcc:tag:dcc:key:";
 /// How the generation keys of namespaces start, after the prefix of any outer namespace.
 pub const NAMESPACE: &str = "dcc:namespace:";
 
+/// How many groups of tags there are. This is part of the stored format.
+const TAG_CLEAR_GROUPS: u8 = 16;
+
 /// The length of the hash tag in a key's generation key, with its braces.
 const HASH_TAG_BYTES: usize = 6;
 
 /// A generation key contains this much of its key, so that it fits into a stamp. A longer key is truncated, and
 /// followed by its hash.
 const KEY_BYTES_MAX: usize = 200;
+
+/// The keys that have the time of the latest clear in each group of tags. `_operations/tag_clears.py` writes them.
+pub fn tag_clear_groups() -> impl Iterator<Item = Vec<u8>> {
+    (0..TAG_CLEAR_GROUPS).map(|group| [FUNCTION_PREFIX, format!("clears:{group}").as_bytes()].concat())
+}
 
 /// Whether a key is any generation key. Removing one invalidates as much as overwriting it.
 pub fn is_generation_key(key: &[u8]) -> bool {

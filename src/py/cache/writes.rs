@@ -132,8 +132,9 @@ impl Cache {
     /// is a user's version number.
     ///
     /// Returns True if it wrote. Returns False, and changes nothing, if a
-    /// newer write exists or a `clear()` removed the value that was read.
-    /// On servers, an evicted value can give False too: read it again.
+    /// newer write exists, or if the value that was read is gone after a
+    /// `clear()` or the clear of its tag or namespace. An evicted value can
+    /// give False too: read it again. The new value has no tags.
     ///
     /// The key's first owner decides atomically: of several callers that
     /// expect the same timestamp, one gets True, unless a network partition

@@ -19,7 +19,7 @@ use dcc_core::model::error::Error;
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::key::Key;
 use dcc_core::model::value::Value;
-use dcc_core::model::version::Version;
+use dcc_core::model::version::{Timestamp, Version};
 use dcc_core::model::write::{Condition, Write};
 use dcc_core::store::retry::{Attempt, Written, retry_after_skew};
 use dcc_core::store::{Outcome, RejectReason, Store};
@@ -108,6 +108,44 @@ pub(super) fn put_blocking(
     };
 
     block_on(retry_after_skew(write(put)?, put.only, reject_reason, retry))
+}
+
+/// Whether a swap must fail because a tag of the value that was read at `seen` may have been cleared.
+fn is_invalidated(cluster: &Cluster<Embedded>, key: Key<'_>, seen: Timestamp) -> Result<bool, Error> {
+    let mut tagged = None;
+    let found = Store::read(cluster, key, false, Some(Quorum::One), &mut |_, value| {
+        tagged = value.tagged()
+    })?;
+
+    Ok(match found {
+        Some(timestamp) => tagged.is_some_and(|stored| !cluster.keep_current(key, timestamp, stored.value())),
+        // The tags of an evicted value are unknown.
+        None => {
+            let cleared = Timestamp::new(cluster.generation_keys().tag_cleared_us());
+            Condition::IfNothingSince(seen).may_be_cleared(cleared.filter(|cleared| cleared.get() > 0))
+        }
+    })
+}
+
+/// [`put_blocking`] for a condition on a value that the caller has read.
+pub(super) fn swap(
+    cluster: &Cluster<Embedded>,
+    codec: &ValueCodec,
+    put: Write<'_>,
+    quorum: Option<Quorum>,
+) -> Result<Written, Error> {
+    if let Some(seen) = put.only.seen()
+        && is_invalidated(cluster, put.key, seen)?
+    {
+        let rejected = Outcome {
+            newest: false,
+            was_live: false,
+            was_numbered: false,
+            reached: 0,
+        };
+        return Ok((Attempt::of(&put, rejected), None));
+    }
+    put_blocking(cluster, codec, put, &[], quorum)
 }
 
 /// Compresses, signs and writes a value.

@@ -154,7 +154,11 @@ impl<'a, 'py> Put<'a, 'py> {
                 Engine::Nodes(cluster) => {
                     let work = Work::store(handle.codec, value.bytes().len(), cluster.replicas());
                     py.releasing_gil_if(work.is_long(), || {
-                        nodes::put_blocking(&**cluster, handle.codec, stamp.put(key, value), &[], quorum)
+                        let put = stamp.put(key, value);
+                        if is_swap {
+                            return nodes::swap(cluster, handle.codec, put, quorum);
+                        }
+                        nodes::put_blocking(&**cluster, handle.codec, put, &[], quorum)
                     })
                 }
                 Engine::Servers(servers) => {

@@ -93,6 +93,10 @@ impl CacheOps {
             Engine::Nodes(cluster) => {
                 let store: &dyn Store = &**cluster;
                 return on_nodes(cache.py(), || {
+                    if only.seen().is_some() {
+                        // This removes a value whose tag was cleared, and the condition then fails.
+                        store.contains(key)?;
+                    }
                     let seen = only.seen().or_else(|| store.newest_timestamp(key));
                     store
                         .write(compare::remove(key, only, seen, store.now()), quorum)

@@ -1,16 +1,19 @@
-//! The class `_StallOps`, with which `contrib/_stalls.py` tells a stall from an outage. Nothing here waits.
+//! The class `_StallOps`, with which `contrib/_stalls.py` tells a stall from an outage. Only `are_settled` waits.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use pyo3::IntoPyObjectExt;
 use pyo3::prelude::*;
 use pyo3::types::PyString;
 
-use super::caller::{hashed_keys, owned_keys};
+use super::caller::{Caller, Reply, hashed_keys, owned_keys};
 use crate::errors::raise;
 use crate::handle::Cache;
+use crate::runners::asyncio::executor::LoopExecutor;
 use crate::runtime::once::intern;
 use dcc_remote::backend::Backend;
-use dcc_remote::recovery::delivery::Delivery;
+use dcc_remote::recovery::delivery::{Delivery, FailedCall};
 use dcc_remote::transport::Availability;
 
 /// What the journal has done with a failed write.
@@ -100,6 +103,40 @@ impl StallOps {
         let keys = owned_keys(&keys)?;
         let deliveries = servers.client.deliveries(&hashed_keys(&keys).map_err(raise)?, since_us);
         Ok(deliveries.map(|deliveries| deliveries.into_iter().map(WriteDelivery::from).collect()))
+    }
+
+    /// Whether each key has a write from after a time from `now_us`, so that
+    /// a put that began then must not be sent again.
+    #[staticmethod]
+    #[pyo3(signature = (cache, keys, since_us, may_have_arrived, executor=None))]
+    fn are_settled(
+        cache: &Bound<'_, Cache>,
+        keys: Vec<Bound<'_, PyAny>>,
+        since_us: u64,
+        may_have_arrived: bool,
+        executor: Option<&LoopExecutor>,
+    ) -> Reply {
+        let Some(servers) = cache.get().engine()?.servers().map(Arc::clone) else {
+            return vec![false; keys.len()].into_py_any(cache.py());
+        };
+
+        let keys = owned_keys(&keys)?;
+        let call = FailedCall {
+            since_us,
+            may_have_arrived,
+        };
+        Caller::reading(cache, executor)
+            .run_plain(move || async move { servers.client.are_settled(&hashed_keys(&keys)?, call).await })
+    }
+
+    /// The timestamp of a time from `now_us`. Without servers, that of now.
+    #[staticmethod]
+    fn timestamp_at(cache: &Cache, at_us: u64) -> PyResult<u64> {
+        let engine = cache.engine()?;
+        Ok(match engine.servers() {
+            Some(servers) => servers.client.time_us_at(at_us),
+            None => engine.store().now().get(),
+        })
     }
 
     /// Whether a failed clear is still retried.

@@ -175,7 +175,7 @@ pub struct WriteOptions {
     pub extensions: Vec<TtlExtension>,
     /// What the budgets allow the tombstones of removes.
     pub allowance: Allowance,
-    /// A condition on a version fails if the key has no record.
+    /// A condition on a version fails if the key has no record, or a value with tags.
     pub needs_record: bool,
 }
 

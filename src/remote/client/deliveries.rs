@@ -1,16 +1,64 @@
-//! Tells the caller of a failed write what the journal has done with it: see `recovery/delivery.rs`.
+//! Tells the caller of a failed write what has become of it.
+//!
+//! The journal knows what its own retry has done (`recovery/delivery.rs`). If that has not stored a put, the key's record
+//! decides. A put is *settled* if the key has a write from after the call began. That is the put itself, or one that
+//! it may as well have come just before. Only a put that is not settled is sent again.
+//!
+//! An increment or a swap is such a write only if the value that it has changed is. Otherwise it shows that the put has
+//! not arrived. Both keep the write time of that value, which tells the two apart.
 
 use super::Client;
-use crate::backend::{Backend, WriteKind, WriteOptions, WriteOutcome};
+use crate::backend::{Backend, Replica, ReplicaContent, WriteKind, WriteOptions, WriteOutcome, clears};
 use crate::protocol::member::State;
 use crate::protocol::record::Header;
-use crate::recovery::delivery::Delivery;
+use crate::protocol::transport::Transport;
+use crate::recovery::delivery::{Delivery, FailedCall, OwnWrites};
 use crate::recovery::invalidation::Invalidation;
 use crate::recovery::journal::{PendingInvalidation, RepeatReason};
 use dcc_core::model::error::Error;
 use dcc_core::model::key::Key;
 use dcc_core::model::node_set::NodeSet;
 use dcc_core::model::write::{Condition, Write};
+use dcc_core::values::counter::may_be_sum;
+
+/// One round trip inspects so many keys, which ends well within the timeout.
+const INSPECTED_KEYS_MAX: usize = 1_000;
+
+/// The start of a failed call, by both clocks that date records.
+#[derive(Clone, Copy, Debug)]
+struct CallStart {
+    timestamp_us: u64,
+    written_ms: u64,
+    may_have_arrived: bool,
+}
+
+impl CallStart {
+    /// Whether a record is the call's put, or a write that may have followed it.
+    fn is_settled_by(self, held: Header, own: OwnWrites) -> bool {
+        let timestamp = held.version.timestamp;
+        // A retry removes an older value with a tombstone just below its put.
+        let is_below_put = own.put.is_some_and(|put| timestamp < put);
+        if timestamp.get() < self.timestamp_us || Some(timestamp) <= own.preceding || is_below_put {
+            return false;
+        }
+
+        let is_dated_back = held.written_ms + clears::LEAD_MS < timestamp.get() / 1000;
+        let is_derived = is_dated_back || !held.is_remove() && may_be_sum(held.version);
+        !is_derived || held.written_ms >= self.earliest_base_ms(own)
+    }
+
+    /// The earliest write time of a value that is no older than the call's put. Write times are whole milliseconds, so
+    /// that of the call itself counts only if the put may have arrived.
+    fn earliest_base_ms(self, own: OwnWrites) -> u64 {
+        if !self.may_have_arrived {
+            return self.written_ms + 1;
+        }
+
+        // A guarded set is dated with its miss.
+        let lead_us = own.put.map_or(0, |put| self.timestamp_us.saturating_sub(put.get()));
+        self.written_ms.saturating_sub(lead_us.div_ceil(1000))
+    }
+}
 
 impl<B: Backend> Client<B> {
     /// What has become of the writes to these keys since a time from [`Backend::now_us`]. `None` while one is still on
@@ -20,6 +68,107 @@ impl<B: Backend> Client<B> {
             return None;
         }
         self.backend.shared().journal.deliveries(keys, since_us)
+    }
+
+    /// Whether a failed put of each key is settled, and so must not be sent again. Ask after [`Client::deliveries`].
+    ///
+    /// # Errors
+    /// [`Error::Closed`], and [`Error::NoLiveNode`] if the put may have arrived and no replica of its key answers.
+    pub async fn are_settled(&self, keys: &[Key<'_>], call: FailedCall) -> Result<Vec<bool>, Error> {
+        // An inspection does not show another process's clear.
+        self.backend.ready().await?;
+        self.backend.heartbeat().await;
+
+        let own_writes = self.backend.shared().journal.own_writes(keys, call.since_us);
+        self.find_settled(keys, own_writes, call).await
+    }
+
+    /// Applies callers' writes. The transport repeats a put whose connection is lost. The repeat is rejected if another
+    /// write has followed the first try, and a retry with a new timestamp would undo that. So a settled put counts as
+    /// stored.
+    pub(super) async fn write_once(
+        &self,
+        writes: &[Write<'_>],
+        options: &WriteOptions,
+    ) -> Result<Vec<Result<WriteOutcome, Error>>, Error> {
+        let since_us = self.backend.now_us();
+        let mut outcomes = self.write_many(writes, options).await?;
+
+        if self.backend.transport().last_repeat_us() >= Some(since_us) {
+            Box::pin(self.accept_settled(writes, &mut outcomes, options, since_us)).await;
+        }
+        Ok(outcomes)
+    }
+
+    async fn accept_settled(
+        &self,
+        writes: &[Write<'_>],
+        outcomes: &mut [Result<WriteOutcome, Error>],
+        options: &WriteOptions,
+        since_us: u64,
+    ) {
+        let is_rejected_put = |(write, outcome): &(&Write<'_>, &mut Result<WriteOutcome, Error>)| {
+            write.by_clock && is_plain_put(write, options) && matches!(outcome, Ok(WriteOutcome { newest: false, .. }))
+        };
+        let rejected: Vec<_> = writes.iter().zip(outcomes).filter(is_rejected_put).collect();
+        if rejected.is_empty() {
+            return;
+        }
+
+        let keys: Vec<_> = rejected.iter().map(|(write, _)| write.key).collect();
+        let mut own_writes = self.backend.shared().journal.own_writes(&keys, since_us);
+        for (own, (write, _)) in own_writes.iter_mut().zip(&rejected) {
+            own.put = Some(write.version.timestamp);
+        }
+
+        let call = FailedCall {
+            since_us,
+            may_have_arrived: true,
+        };
+        // If no replica answers, the caller's retry fails too, and enters the put in the journal.
+        let settled = self.find_settled(&keys, own_writes, call).await.unwrap_or_default();
+        for ((_, outcome), is_settled) in rejected.into_iter().zip(settled) {
+            if let Ok(outcome) = outcome {
+                outcome.newest = is_settled;
+            }
+        }
+    }
+
+    async fn find_settled(
+        &self,
+        keys: &[Key<'_>],
+        own_writes: Vec<OwnWrites>,
+        call: FailedCall,
+    ) -> Result<Vec<bool>, Error> {
+        let backend = &self.backend;
+        let mut records = Vec::with_capacity(keys.len());
+        for part in keys.chunks(INSPECTED_KEYS_MAX) {
+            for replicas in backend.inspect_with_stand_ins(part).await {
+                let is_silent = |replica: &Replica| replica.content == ReplicaContent::NoAnswer;
+                if call.may_have_arrived && replicas.iter().all(is_silent) {
+                    return Err(Error::NoLiveNode);
+                }
+                records.push(Replica::newest(&replicas));
+            }
+        }
+
+        let start = CallStart {
+            timestamp_us: self.time_us_at(call.since_us),
+            written_ms: backend.shared().clock.lifetime_ms(call.since_us),
+            may_have_arrived: call.may_have_arrived,
+        };
+        let cleared = backend.last_clear();
+        let is_settled = |(record, own): (Option<Header>, OwnWrites)| {
+            // A record that is far ahead is from before the clock stepped back, or has a user's timestamp.
+            let is_later = |held: Header| !backend.is_ahead(held.version.timestamp) && start.is_settled_by(held, own);
+            record.is_some_and(is_later) || cleared.is_some_and(is_later)
+        };
+        Ok(records.into_iter().zip(own_writes).map(is_settled).collect())
+    }
+
+    /// The servers' time, in microseconds since 1970, at a time from [`Backend::now_us`].
+    pub fn time_us_at(&self, at_us: u64) -> u64 {
+        self.backend.shared().clock.time_us(at_us)
     }
 
     /// Whether enough replicas of each key are in sync. The journal delivers a write to one, and hints do the rest.

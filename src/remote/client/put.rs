@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::time::Duration;
 
 use super::{Client, single};
 use crate::backend::{Backend, WriteOptions, WriteOutcome};
@@ -11,8 +12,8 @@ use dcc_core::model::error::{Error, quote_key};
 use dcc_core::model::key::Key;
 use dcc_core::model::version::{Timestamp, Version};
 use dcc_core::model::write::{Condition, Write};
-use dcc_core::store::Outcome;
 use dcc_core::store::retry::{Attempt, Written, retry_after_skew};
+use dcc_core::store::{Outcome, RejectReason};
 use dcc_core::values::{Packed, ValueCodec};
 
 /// The largest stored value. Valkey and Redis allow 512 MiB, including our header.
@@ -155,8 +156,7 @@ impl<B: Backend> Client<B> {
         rejected: Outcome,
         quorum: Option<Quorum>,
     ) -> Result<Written, Error> {
-        let find_reason =
-            |tried: Attempt| async move { Ok(self.why_refused(put.key, tried.timestamp, tried.by_clock).await) };
+        let find_reason = |tried: Attempt| async move { Ok(self.why_put_lost(&put, tried).await) };
         let rejected_us = self.backend.now_us();
         let retries = &AtomicU32::new(0);
         let retry = || async move {
@@ -170,6 +170,19 @@ impl<B: Backend> Client<B> {
         };
 
         retry_after_skew(Attempt::of(&put, rejected), put.only, find_reason, retry).await
+    }
+
+    /// [`Client::why_refused`] for a put that is repeated if it has lost to a concurrent write.
+    async fn why_put_lost(&self, put: &Write<'_>, tried: Attempt) -> RejectReason {
+        let reason = self.why_refused(put.key, tried.timestamp, tried.by_clock).await;
+
+        // The record that has won may be gone: a native delete overwrites it with an earlier timestamp, or the server
+        // evicts it. A swap must still fail then, but any other put has no reason to.
+        let may_retry = tried.by_clock && put.only.seen().is_none() && self.backend.decides_on_server();
+        if may_retry && matches!(reason, RejectReason::Older) {
+            return RejectReason::ByClockAhead(Duration::ZERO);
+        }
+        reason
     }
 
     /// A timestamp for a put that has kept losing for this long. A busy counter gets a newer one during every round
@@ -221,11 +234,25 @@ impl<B: Backend> Client<B> {
     }
 
     /// Applies one put or remove, with or without a condition.
-    pub(crate) async fn write_one(&self, mut write: Write<'_>, quorum: Option<Quorum>) -> Result<Outcome, Error> {
-        self.check_size(write.key, write.value_bytes())?;
-        if write.only == Condition::IfAbsent {
-            write = self.tombstones().marked_if_lock(write);
+    pub(crate) async fn write_one(&self, write: Write<'_>, quorum: Option<Quorum>) -> Result<Outcome, Error> {
+        let write = if write.only == Condition::IfAbsent {
+            self.tombstones().marked_if_lock(write)
+        } else {
+            write
+        };
+        if let Some(rejected) = self.check_write(&write).await? {
+            return Ok(rejected);
         }
+
+        let written = self.write_once(&[write], &WriteOptions::with_quorum(quorum)).await;
+        self.count_write(&write, written.and_then(single))
+    }
+
+    /// The checks before a write is sent. Returns its outcome if its condition has failed already.
+    pub(super) async fn check_write(&self, write: &Write<'_>) -> Result<Option<Outcome>, Error> {
+        // The size limit and the last clear come from the servers.
+        self.backend.ready().await?;
+        self.check_size(write.key, write.value_bytes())?;
 
         // The replica that decides may have evicted a value that others still have.
         if write.only == Condition::IfAbsent
@@ -234,21 +261,10 @@ impl<B: Backend> Client<B> {
         {
             // The caller's next read must find that value, not a cached miss.
             self.invalidate(write.key);
-            return Ok(WriteOutcome::rejected(write.version, true).into());
+            return Ok(Some(WriteOutcome::rejected(write.version, true).into()));
         }
 
-        if let Some(rejected) = self.reject_if_cleared(&write).await? {
-            return Ok(rejected);
-        }
-
-        let written = self.write_many(&[write], &WriteOptions::with_quorum(quorum)).await;
-        self.count_write(&write, written.and_then(single))
-    }
-
-    /// Rejects a conditional write if the value that was read is gone, and a clear may have removed it.
-    pub(super) async fn reject_if_cleared(&self, write: &Write<'_>) -> Result<Option<Outcome>, Error> {
-        // Refresh first, so that the check below sees a clear that the write itself would only learn of afterwards.
-        self.backend.ready().await?;
+        // The value that was read is gone, and a clear may have removed it.
         let cleared_at = self.backend.last_clear().map(|cleared| cleared.version.timestamp);
         if write.only.may_be_cleared(cleared_at)
             && self.header(write.key).await?.map(|header| header.version.timestamp) != write.only.seen()
@@ -271,7 +287,7 @@ impl<B: Backend> Client<B> {
             return results;
         }
 
-        let written = self.write_many(writes, &WriteOptions::with_quorum(quorum)).await;
+        let written = self.write_once(writes, &WriteOptions::with_quorum(quorum)).await;
         self.count_writes(writes, written)
     }
 }

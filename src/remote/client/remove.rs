@@ -76,7 +76,10 @@ impl<B: Backend> Client<B> {
             _ => self.newest_timestamp(key).await,
         };
         let remove = compare::remove(key, only, seen, self.backend.next_timestamp());
-        self.write_one(remove, quorum).await
+        match self.try_swap(remove, quorum).await? {
+            Some(outcome) => Ok(outcome),
+            None => self.write_one(remove, quorum).await,
+        }
     }
 
     /// Removes a key's current value.

@@ -31,7 +31,7 @@ pub struct PutRequest<'a> {
     pub server_ttl_ms: Option<u64>,
     /// The condition.
     pub only: Condition,
-    /// A condition on a version fails if the key has no record, or only a placeholder.
+    /// A condition on a version fails if the key has no record, only a placeholder, or a value with tags.
     pub needs_record: bool,
     /// For a fill: the exact header that the key must have.
     pub fence: Option<Header>,

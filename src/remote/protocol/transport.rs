@@ -158,6 +158,11 @@ pub trait Transport {
         None
     }
 
+    /// When it last repeated requests that may have arrived before their connection was lost.
+    fn last_repeat_us(&self) -> Option<u64> {
+        None
+    }
+
     /// A number that no other call, in any process, returns.
     fn ticket(&self) -> u64;
 }

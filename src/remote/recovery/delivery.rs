@@ -2,6 +2,26 @@
 //!
 //! Invariant: a deleted value is reported to at most one caller.
 
+use dcc_core::model::version::Timestamp;
+
+/// A call that has failed, and that a backend may send again.
+#[derive(Clone, Copy, Debug)]
+pub struct FailedCall {
+    /// When it began, by [`Backend::now_us`](crate::backend::Backend::now_us).
+    pub since_us: u64,
+    /// False if every try has failed before it was sent.
+    pub may_have_arrived: bool,
+}
+
+/// What the journal knows of this client's writes to the key of a [`FailedCall`].
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct OwnWrites {
+    /// The highest timestamp of an earlier write, or of a tombstone that a retry has written in place of a value.
+    pub(crate) preceding: Option<Timestamp>,
+    /// The timestamp of the call's put. That of a guarded set is the time of its miss.
+    pub(crate) put: Option<Timestamp>,
+}
+
 /// How far the writes of a key have come. Of several writes, the greatest decides.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Delivery {

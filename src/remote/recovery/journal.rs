@@ -18,7 +18,7 @@ use std::mem::discriminant;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use super::delivery::Delivery;
+use super::delivery::{Delivery, OwnWrites};
 use super::invalidation::Invalidation;
 use crate::protocol::record::{Header, Record};
 use dcc_core::model::key::Key;
@@ -109,6 +109,8 @@ struct AcknowledgedWrite {
     /// When it was acknowledged, by this process's clock.
     at_us: u64,
     delivery: Delivery,
+    /// Its call had failed.
+    is_retry: bool,
 }
 
 impl AcknowledgedWrite {
@@ -119,6 +121,7 @@ impl AcknowledgedWrite {
             kept,
             at_us,
             delivery: Delivery::Invalidated,
+            is_retry: false,
         }
     }
 }
@@ -489,6 +492,7 @@ impl Journal {
             let kept = pending.kept.clone().filter(|_| tombstone.is_none());
             entries.push_recent(AcknowledgedWrite {
                 delivery: repeated.delivery,
+                is_retry: pending.reason == RepeatReason::Failed,
                 ..AcknowledgedWrite::new(key, invalidation, kept, at_us)
             });
         });
@@ -569,6 +573,29 @@ impl Journal {
 
         let delivery_of = |key: &Key<'_>| found[key.bytes()].unwrap_or(Delivery::Dropped);
         Some(keys.iter().map(delivery_of).collect())
+    }
+
+    /// This client's writes to these keys, for a call that began at `since_us`.
+    pub(crate) fn own_writes(&self, keys: &[Key<'_>], since_us: u64) -> Vec<OwnWrites> {
+        let mut found: BTreeMap<_, _> = keys.iter().map(|key| (key.bytes(), OwnWrites::default())).collect();
+
+        for write in &self.entries.lock().recent {
+            let Some(own) = found.get_mut(&*write.key) else {
+                continue;
+            };
+            let timestamp = Some(write.invalidation.timestamp());
+            let is_earlier = write.at_us < since_us;
+
+            if write.invalidation.is_undated() || !(is_earlier || write.is_retry) {
+                continue;
+            }
+            if is_earlier || write.invalidation.deleted_at().is_some() {
+                own.preceding = own.preceding.max(timestamp);
+            } else {
+                own.put = own.put.max(timestamp);
+            }
+        }
+        keys.iter().map(|key| found[key.bytes()]).collect()
     }
 
     /// Its size and counters.

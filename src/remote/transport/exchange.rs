@@ -27,7 +27,7 @@ use super::silence::STALL_MAX;
 use crate::protocol::record::HEADER_BYTES;
 use crate::protocol::request::{Request, Response};
 use crate::protocol::script::texts;
-use crate::protocol::transport::{BatchReply, ServerBatch, TransportError};
+use crate::protocol::transport::{BatchReply, ServerBatch, Transport, TransportError};
 use dcc_resp::codec::{Commands, Reply};
 use dcc_resp::wire::{EventLoop, Server, ServerError, ServerErrorKind, ServerInfo};
 
@@ -519,6 +519,9 @@ impl Exchange {
             Failure::Lost { was_sent: true } => {
                 self.failed_tries += 1;
                 self.is_repeat = true;
+                transport
+                    .last_repeat_us
+                    .fetch_max(transport.now_us(), Ordering::Relaxed);
             }
         }
         Ok(())

@@ -77,6 +77,8 @@ pub struct RespTransport {
     pub(super) barriers: Arc<Barriers>,
     /// A simulated outage, for users' tests.
     is_cut_off: AtomicBool,
+    /// See [`Transport::last_repeat_us`]. 0 if it never has.
+    last_repeat_us: AtomicU64,
     /// See [`RespTransport::wait_for_first_replies`].
     waits_for_first_replies: OnceLock<fn() -> bool>,
     /// The scripts' digests, which are the same on every server. Known after the first handshake.
@@ -102,6 +104,7 @@ impl RespTransport {
             peers: Peers::new(given, Settings { scripts, ..settings }),
             barriers: Barriers::new(timeout),
             is_cut_off: AtomicBool::new(false),
+            last_repeat_us: AtomicU64::new(0),
             waits_for_first_replies: OnceLock::new(),
             scripts: OnceLock::new(),
             is_single_key: AtomicBool::new(false),
@@ -317,6 +320,10 @@ impl Transport for RespTransport {
 
     fn handshake_time(&self, server: NodeId) -> Option<HandshakeTime> {
         self.peers.get(server)?.main.handshake_time()
+    }
+
+    fn last_repeat_us(&self) -> Option<u64> {
+        Some(self.last_repeat_us.load(Ordering::Relaxed)).filter(|&at_us| at_us > 0)
     }
 
     fn ticket(&self) -> u64 {

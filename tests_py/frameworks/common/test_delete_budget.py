@@ -293,6 +293,24 @@ def test_swap_replaces_an_evicted_value(start, count):
         assert cache.get_value("visits") == 2
 
 
+@pytest.mark.parametrize("count", [1, 2], ids=["server", "fleet"])
+@pytest.mark.parametrize("is_evicted", [False, True])
+def test_swap_fails_after_another_process_has_cleared_its_tag(start, count, is_evicted):
+    members = [start() for _ in range(count)]
+    url = " ".join(member.url for member in members)
+    with open_cache(url) as cache, open_cache(url) as other:
+        wait_until_live(cache)
+        wait_until_live(other)
+        cache.set("roles", "old", tags=["user"])
+        _, timestamp = cache.get("roles")
+        for member in members if is_evicted else ():
+            member.ask("DEL", "dcc:roles")
+
+        other.clear_tag("user")
+        assert not cache.compare_and_put("roles", "new", timestamp)
+        assert other.get_value("roles") is None
+
+
 def test_tombstone_beyond_the_budget_lasts_one_second(start):
     server = start()
     with open_cache(server.url) as cache:

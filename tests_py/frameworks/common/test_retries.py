@@ -13,6 +13,7 @@ import pytest
 from celery import Celery
 from django.conf import settings
 
+from distributed_consistent_cache._drivers.driver import Driver
 from distributed_consistent_cache.contrib import _stalls, cachelib, celery
 from distributed_consistent_cache.contrib.django import Cache
 from distributed_consistent_cache.testing import failing
@@ -188,17 +189,182 @@ def test_failed_set_many_resends_what_the_journal_cannot_store(workers):
     assert second.get_many(items) == items
 
 
+class LosingReplies(Proxy):
+    """Once `is_armed`, it drops all replies from the next request for the key "job"."""
+
+    is_armed = False
+    is_losing = False
+
+    def forward(self, piece):
+        self.is_losing |= self.is_armed and b"job" in piece
+        return piece
+
+    def rewrite(self, piece):
+        return b"" if self.is_losing else piece
+
+
+def lose_reply(server, backend, write, later, *, is_outage):
+    """Returns the result of a write whose reply is lost, and the value of "job" after another worker's `later`.
+
+    The client repeats the write by itself, or with `is_outage` leaves that to the journal and the backend.
+    """
+
+    async def pause(_wait):
+        proxy.heal()
+        time.sleep(0.05)
+        return time.monotonic() < deadline
+
+    deadline = time.monotonic() + 60
+    options = {"timeout": TIMEOUT_SECONDS, "unsigned": True, "near": None}
+    with (
+        LosingReplies(server.socket, f"{server.socket}-proxy") as proxy,
+        pytest.MonkeyPatch.context() as patch,
+        ThreadPoolExecutor(1) as pool,
+    ):
+        patch.setattr(_stalls.Wait, "pause", pause)
+        first = backend(f"{server.url}-proxy", **options)
+        second = backend(server.url, **options)
+        with first.cache, second.cache:
+            # The server learns the scripts.
+            assert first.set("other", 1)
+            assert first.set("other", 2)
+
+            result = pool.submit(write, first, partial(setattr, proxy, "is_armed", True))
+            wait_until(lambda: second.get("job") == 0)
+            # The workers' clocks may differ a little.
+            time.sleep(0.1)
+            later(second)
+
+            proxy.is_armed = False
+            proxy.cut()
+            proxy.is_losing = False
+            if not is_outage:
+                proxy.heal()
+            return result.result(), second.get("job")
+
+
+def set_job(cache, arm):
+    arm()
+    return cache.set("job", 0)
+
+
+def aset_job(cache, arm):
+    arm()
+    return asyncio.run(cache.aset("job", 0))
+
+
+def set_many_jobs(cache, arm):
+    arm()
+    return cache.set_many({"job": 0, "other": 0}) == []
+
+
+def set_job_after_a_miss(cache, arm):
+    assert cache.get("job") is None
+    return set_job(cache, arm)
+
+
+SETS = {
+    "set": (django_backend, set_job),
+    "aset": (django_backend, aset_job),
+    "set_many": (django_backend, set_many_jobs),
+    "after-a-miss": (django_backend, set_job_after_a_miss),
+    "flask": (FLASK, set_job),
+}
+# Another worker's write, and the value that it leaves.
+LATER_WRITES = {
+    "set": (lambda cache: cache.set("job", "done"), "done"),
+    "incr": (lambda cache: (getattr(cache, "incr", None) or cache.inc)("job"), 1),
+    "delete": (lambda cache: cache.delete("job"), None),
+    "clear": (lambda cache: cache.clear(), None),
+}
+
+
+@pytest.mark.fault
+@pytest.mark.parametrize("is_outage", [False, True], ids=["reset", "outage"])
+@pytest.mark.parametrize(("later", "left"), LATER_WRITES.values(), ids=LATER_WRITES)
+@pytest.mark.parametrize(("backend", "write"), SETS.values(), ids=SETS)
+def test_set_whose_reply_is_lost_spares_a_later_write(start_server, backend, write, later, left, is_outage):
+    assert lose_reply(start_server(), backend, write, later, is_outage=is_outage) == (True, left)
+
+
+@pytest.mark.fault
+def test_replace_whose_reply_is_lost_spares_a_later_set(start_server):
+    def replace(cache, arm):
+        cache.set("job", 100)
+        # The read before the write must be answered.
+        with pytest.MonkeyPatch.context() as patch:
+            swap = Driver.compare_and_put
+            patch.setattr(Driver, "compare_and_put", lambda *args: arm() or swap(*args))
+            return cache.set("job", 0, xx=True)
+
+    later, left = LATER_WRITES["set"]
+    assert lose_reply(start_server(), django_backend, replace, later, is_outage=True) == (True, left)
+
+
+@pytest.mark.parametrize("value", [0, random.Random(0).randbytes(40_000)], ids=["small", "large"])
+@pytest.mark.parametrize("later", ["set", "delete", "clear"])
+def test_failed_set_spares_a_write_after_the_journals_retry(workers, value, later):
+    first, second = workers(django_backend)
+    write, left = LATER_WRITES[later]
+    first.set("job", 100)
+
+    def write_later():
+        # The workers' clocks may differ a little.
+        time.sleep(0.1)
+        write(second)
+
+    with interrupted(first, after_retry=write_later):
+        assert first.set("job", value)
+
+    assert second.get("job") == left
+
+
+class Overtaking(Proxy):
+    """Calls the next of `actions` before it forwards each request for the key "job"."""
+
+    actions = ()
+
+    def forward(self, piece):
+        if b"job" in piece and self.actions:
+            self.actions.pop(0)()
+        return piece
+
+
+@pytest.mark.parametrize("then", ["an earlier delete", "an eviction"])
+def test_set_is_stored_if_the_delete_that_has_overtaken_it_is_gone(start_server, then):
+    server = start_server()
+    options = {"timeout": TIMEOUT_SECONDS, "unsigned": True, "near": None}
+    with Overtaking(server.socket, f"{server.socket}-proxy") as proxy:
+        first = django_backend(f"{server.url}-proxy", **options)
+        second = django_backend(server.url, **options)
+        with first.cache, second.cache:
+            first.set("job", "old")
+            second.delete("job")
+            (name,) = server.ask("KEYS", "*:job")
+            earlier_tombstone = server.ask("GET", name)
+            time.sleep(0.1)
+
+            def overtake():
+                time.sleep(0.1)
+                second.delete("job")
+
+            command = ("SET", name, earlier_tombstone) if then == "an earlier delete" else ("DEL", name)
+            proxy.actions = [overtake, partial(server.ask, *command)]
+            assert first.set("job", "new")
+            assert (proxy.actions, second.get("job")) == ([], "new")
+
+
 def celery_backend(url, **options):
     app = Celery("shop", broker="memory://", set_as_current=False)
     app.conf.cache_backend_options = options
     return celery.Backend(app, url)
 
 
-@pytest.mark.parametrize("case", ["replaced later", "new key", "deleted before", "large value"])
+@pytest.mark.parametrize("case", ["replaced later", "new key, set later", "new key", "deleted before", "large value"])
 def test_failed_put_of_celery_takes_effect_once(workers, monkeypatch, case):
     first, second = workers(celery_backend)
     value = random.Random(0).randbytes(40_000) if case == "large value" else "retry"
-    if case != "new key":
+    if not case.startswith("new key"):
         first.set("key", "started")
     if case == "deleted before":
         first.delete("key")
@@ -207,7 +373,9 @@ def test_failed_put_of_celery_takes_effect_once(workers, monkeypatch, case):
         outage.close()
         assert first.cache.wait_for_invalidations(60)
         wait_until_live(first.cache)
-        if case == "replaced later":
+        if case.endswith("later"):
+            # The workers' clocks may differ a little.
+            time.sleep(0.1)
             second.set("key", "success")
         return 0
 
@@ -216,7 +384,7 @@ def test_failed_put_of_celery_takes_effect_once(workers, monkeypatch, case):
         outage.enter_context(failing(first.cache))
         first.set("key", value)
 
-    assert second.get("key") == ("success" if case == "replaced later" else value)
+    assert second.get("key") == ("success" if case.endswith("later") else value)
 
 
 @pytest.mark.fault

@@ -10,7 +10,7 @@
 -- A large record comes alone, and only its header is an argument. It is under the staging key, or a full server has refused it there.
 -- A condition is '' for none, 'copy' for a repeat of an earlier write, 'current' for a remove without a timestamp, or one of
 -- `put/conditions.lua`. With 'hint', the record is only a header, and only its hints are stored.
--- After 'held ', a condition is also unmet if the key has no record.
+-- After 'held ', a condition is also unmet if the key has no record, or a value with tags.
 -- A tombstone with the TTL '0' is stored only in place of a record, and briefly.
 -- Returns for each record: the previous header or ''; 'room', 'ahead' or 'foreign'; 'unmet' and the stored header;
 -- 'replaced' and the previous header, if that is from before the server's clock stepped back;
@@ -102,7 +102,7 @@ local function put(key, record, keep_ms, condition)
   if condition == 'hint' then return held or '', held and not is_newer(new, held) and held or new end
 
   if condition:sub(1, 5) == 'held ' then
-    if not held or is_placeholder(held) then return 'unmet' end
+    if not held or is_placeholder(held) or has_tags(held) then return 'unmet' end
     condition = condition:sub(6)
   end
 

@@ -131,7 +131,10 @@ impl Server {
             }
             return PutResult::Before(held);
         }
-        if put.needs_record && put.only.seen().is_some() && held.is_none_or(|held| held.is_placeholder()) {
+        if put.needs_record
+            && put.only.seen().is_some()
+            && held.is_none_or(|held| held.is_placeholder() || held.has_tags)
+        {
             return PutResult::ConditionFailed(None);
         }
         if !is_met(&put, held, self.clock_us(now_us)) {
