@@ -6,6 +6,7 @@ Celery's Redis backend publishes every state. A poll sees only the latest, so th
     KEY.state.SLOT  a state and its number; the slots are a ring
 
 Invariant: a state is logged before it is stored at KEY. A log that fails or is evicted loses messages, but no result.
+`forget` deletes the log, so the next run of that task id numbers its states from 1 again.
 """
 
 from __future__ import annotations
@@ -16,7 +17,12 @@ from typing import TYPE_CHECKING, Any, Final
 from kombu.utils.functional import LRUCache
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from ._shared import Shared
+
+# Values and their timestamps, by key.
+_Entries = dict[str, tuple[Any, int]]
 
 # Enough for a worker that reports in a tight loop, while the caller polls 20 times a second.
 _SLOTS: Final = 1000
@@ -33,7 +39,11 @@ class _Cursor:
     number: int = 0
     # Of the last state's payload, which may be large.
     payload_hash: int | None = None
-    is_finished: bool = False
+    # The timestamps of the count, and of the state with that number, when they were read.
+    count_timestamp: int | None = None
+    state_timestamp: int | None = None
+    # Of the final state's payload, once that has been reported.
+    final_hash: int | None = None
 
 
 class Progress:
@@ -50,15 +60,33 @@ class Progress:
         if number is not None:
             self._shared.call("put", _state_key(key, number), (number, payload), ttl=_STATE_SECONDS)
 
-    def finish(self, key: str) -> None:
+    def forget(self, key: str, read: Callable[[list[str]], _Entries], remove: Callable[[list[str]], object]) -> None:
+        """Delete a task's log, with functions that raise if they fail."""
+        self._cursors.pop(key, None)
+        count, _ = read([_count_key(key)]).get(_count_key(key), (0, -1))
+        if count:
+            # The count goes last, so that a call that fails can be repeated.
+            remove([_state_key(key, number) for number in range(1, min(count, _SLOTS) + 1)])
+            remove([_count_key(key)])
+
+    def finish(self, key: str, payload: str | bytes) -> None:
         """Record that a task's final state has been reported."""
-        self._cursor(key).is_finished = True
+        self._cursor(key).final_hash = hash(payload)
+
+    def reopen(self, keys: list[str], read: Callable[[list[str]], dict[str, Any]]) -> None:
+        """Undo `finish` for the tasks that have been forgotten or run again since."""
+        finished = [key for key in keys if self._cursor(key).final_hash is not None]
+        payloads = read(finished) if finished else {}
+        for key in finished:
+            cursor = self._cursor(key)
+            if key not in payloads or hash(payloads[key]) != cursor.final_hash:
+                cursor.final_hash = None
 
     def unfinished(self, keys: list[str]) -> list[str]:
         """Return the keys for which `finish` has not been called."""
         # A cursor that is evicted during a wait would have its task reported again.
         self._cursors.limit = max(self._cursors.limit, 2 * len(keys))
-        return [key for key in keys if not self._cursor(key).is_finished]
+        return [key for key in keys if self._cursor(key).final_hash is None]
 
     def _cursor(self, key: str) -> _Cursor:
         cursor: _Cursor = self._cursors.get(key) or _Cursor()
@@ -72,11 +100,11 @@ class Progress:
         counts = self._read([_count_key(key) for key in current])
 
         payloads = {}
-        for key, payload in current.items():
+        for key, (payload, _) in current.items():
             cursor = self._cursor(key)
-            count = counts.get(_count_key(key))
-            if count is not None:
-                new = self._logged(key, count, cursor)
+            if _count_key(key) in counts:
+                count, count_timestamp = counts[_count_key(key)]
+                new = self._logged(key, count, count_timestamp, cursor)
             else:
                 # Earlier releases keep no log.
                 cursor.number = 0
@@ -87,21 +115,34 @@ class Progress:
             payloads[key] = new
         return payloads
 
-    def _logged(self, key: str, count: int, cursor: _Cursor) -> list[str | bytes]:
-        if count < cursor.number:
-            # The count has expired or was evicted, and has started again.
+    def _logged(self, key: str, count: int, count_timestamp: int, cursor: _Cursor) -> list[str | bytes]:
+        if (count, count_timestamp) == (cursor.number, cursor.count_timestamp):
+            return []
+        cursor.count_timestamp = count_timestamp
+
+        # The last reported state is read again. If it has been replaced, the log is that of another run.
+        states = self._states(key, cursor.number, count)
+        _, timestamp = states.get(cursor.number, (None, None))
+        is_replaced = None not in (timestamp, cursor.state_timestamp) and timestamp != cursor.state_timestamp
+        if is_replaced or count < cursor.number:
             cursor.number = 0
+            states = self._states(key, 1, count)
 
-        numbers = range(max(cursor.number, count - _SLOTS) + 1, count + 1)
-        found = dict(self._read([_state_key(key, number) for number in numbers]).values())
-        if numbers:
-            # The worker may be about to write the last one.
-            cursor.number = count if count in found else count - 1
-        return [found[number] for number in numbers if number in found]
+        new = [payload for number, (payload, _) in sorted(states.items()) if number > cursor.number]
+        # The worker may be about to write the last one.
+        cursor.number = count if count in states else max(cursor.number, count - 1)
+        _, cursor.state_timestamp = states.get(cursor.number, (None, None))
+        return new
 
-    def _read(self, keys: list[str]) -> dict[str, Any]:
-        found = self._shared.call("get_many", keys, fallback={}) if keys else {}
-        return {key: value for key, (value, _) in found.items()}
+    def _states(self, key: str, first: int, last: int) -> dict[int, tuple[str | bytes, int]]:
+        """Return the payload and timestamp of each state in a range that is still in the log, by number."""
+        numbers = range(max(first, last - _SLOTS + 1, 1), last + 1)
+        entries = self._read([_state_key(key, number) for number in numbers]).values()
+        return {number: (payload, timestamp) for (number, payload), timestamp in entries if number in numbers}
+
+    def _read(self, keys: list[str]) -> _Entries:
+        found: _Entries = self._shared.call("get_many", keys, fallback={}) if keys else {}
+        return found
 
 
 def _count_key(key: str) -> str:

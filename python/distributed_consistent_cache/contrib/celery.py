@@ -8,6 +8,7 @@ result is pending.
 
 from __future__ import annotations
 
+import functools
 import logging
 import math
 import pkgutil
@@ -251,6 +252,12 @@ class Backend(KeyValueStoreBackend):
     def delete(self, key: str) -> None:
         self._remove(key)
 
+    def forget(self, task_id: str) -> None:
+        """Delete a task's result, and the states that it has reported."""
+        key = self.get_key_for_task(task_id)
+        self._progress.forget(key, self._read, functools.partial(self._call_with_retry, "remove_many"))
+        super().forget(task_id)
+
     def expire(self, key: str, value: float | None) -> None:
         self._call_with_retry("touch", key, as_ttl(value or None))
 
@@ -290,6 +297,7 @@ class Backend(KeyValueStoreBackend):
         earlier: Sequence[str] = (),
     ) -> Any:
         """Return a task's final state. Raises Celery's TimeoutError. earlier: more tasks for `on_message`."""
+        self._reopen(earlier)
         for _ in polls({task_id, *earlier}, timeout, interval, on_interval, _pause_max(on_message)):
             meta = self.get_task_meta(task_id)
             if on_message is not None:
@@ -322,6 +330,7 @@ class Backend(KeyValueStoreBackend):
 
         earlier = [] if on_message is None else _earlier_tasks([result, *(result.results or ())])
         earlier = [task_id for task_id in earlier if task_id not in pending]
+        self._reopen(earlier)
         for _ in polls(pending, timeout, interval, on_interval, _pause_max(on_message)):
             ready = dict(self.get_many(list(pending), interval=0, no_ack=no_ack, max_iterations=1))
             if on_message is not None:
@@ -335,6 +344,10 @@ class Backend(KeyValueStoreBackend):
             if not pending:
                 return
         raise exceptions.TimeoutError(f"Operation timed out ({timeout})")
+
+    def _reopen(self, task_ids: Sequence[str]) -> None:
+        """Have these tasks reported again, if their final states are no longer those that an earlier wait reported."""
+        self._progress.reopen([self.get_key_for_task(task_id) for task_id in task_ids], self.mget)
 
     def _report_progress(
         self, task_ids: Iterable[str], earlier: Sequence[str], on_message: Callable[[Any], object]
@@ -356,7 +369,7 @@ class Backend(KeyValueStoreBackend):
                 if meta["status"] not in states.READY_STATES:
                     on_message(meta)
             if key in latest and (meta := self.decode_result(latest[key]))["status"] in states.READY_STATES:
-                self._progress.finish(key)
+                self._progress.finish(key, latest[key])
                 on_message(meta)
 
     # ---- chords: Celery runs the callback when `incr` returns how many results the group has

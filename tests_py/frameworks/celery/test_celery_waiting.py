@@ -134,6 +134,43 @@ def test_earlier_tasks_of_a_chain_and_a_chord_are_reported_once_and_in_order(app
     assert results_of(messages) == list("aAbBcCdD")
 
 
+@pytest.mark.parametrize("states", [0, 2, 1003])
+def test_forget_deletes_the_progress_of_a_task(app, states):
+    result = new_result(app)
+    report(result, *range(states))
+    app.backend.mark_as_done(result.id, "done")
+
+    result.forget()
+    assert [key for key in app.backend.cache if result.id in key] == []
+
+
+@pytest.mark.parametrize("second_run", [[1], [1, 2], [1, 2, 3]], ids=["shorter", "equal", "longer"])
+@pytest.mark.parametrize("has_followed", [False, True])
+def test_task_that_another_process_forgot_reports_only_its_next_run(app, worker, has_followed, second_run):
+    # It has the same cache, but its own record of what was reported.
+    other = Celery("shop", broker="memory://", backend=app.conf.result_backend, set_as_current=False)
+    first, last = new_result(other), new_result(other)
+    last.parent = first
+
+    def run(numbers):
+        for task in (first, last):
+            report(task, *numbers)
+            other.backend.mark_as_done(task.id, "done")
+
+    def follow():
+        messages = []
+        app.AsyncResult(last.id, parent=app.AsyncResult(first.id)).get(timeout=10, on_message=messages.append)
+        return results_of(messages)
+
+    run([1, 2])
+    if has_followed:
+        assert follow() == [1, 2, "done"] * 2
+    last.forget()
+
+    worker.steps = [lambda: run(second_run)]
+    assert follow() == [*second_run, "done"] * 2
+
+
 def test_states_from_a_worker_without_a_log_are_reported_when_they_change(app, worker):
     result = new_result(app)
     messages = []
