@@ -4,9 +4,11 @@
     python tools/with_server.py --hide COMMAND...    no server, as on a new machine
 
 SERVER_SOURCES lists where to get a server, in order. The default is "conda-forge debian"; empty means PATH only.
-It needs no root and writes only below target/. Without a server the command still runs, and reports what it left out.
+It needs no root. It writes only below target/, and a link in .venv/bin by which .venv/bin/python finds that server.
+Without a server the command still runs, and reports what it left out.
 """
 
+import contextlib
 import hashlib
 import os
 import re
@@ -20,6 +22,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 FOLDER = ROOT / "target/server"
+ENVIRONMENT = ROOT / ".venv/bin"
 # In the order in which the package looks for them.
 NAMES = ("valkey-server", "redis-server")
 VERSION_MIN = (6, 2)
@@ -190,6 +193,17 @@ def is_unusable(program: Path) -> bool:
     return True
 
 
+def link_into_environment(server: Path | None) -> None:
+    """Make this the only unpacked server that .venv/bin links to. The package looks there after the PATH."""
+    for link in (ENVIRONMENT / name for name in NAMES):
+        if link.is_symlink() and link.readlink().is_relative_to(FOLDER) and link.readlink() != server:
+            link.unlink(missing_ok=True)
+
+    if server is not None and ENVIRONMENT.is_dir():
+        with contextlib.suppress(FileExistsError):
+            (ENVIRONMENT / server.name).symlink_to(server)
+
+
 def path_with_server(sources: list[str]) -> str:
     """Return a PATH that has only supported servers, and at least one if it can be had."""
     path = path_without(is_unusable)
@@ -200,8 +214,10 @@ def path_with_server(sources: list[str]) -> str:
         for source in sources:
             if server := find(source):
                 print(f"== server: {server.relative_to(ROOT)}")
+                link_into_environment(server)
                 return f"{path}{os.pathsep}{server.parent}"
 
+    link_into_environment(None)
     print("== server: none; whatever needs one is left out")
     return path
 
@@ -217,6 +233,7 @@ def main(arguments: list[str]) -> None:
             sys.exit(__doc__)
         case ["--hide", *command]:
             os.environ["PATH"] = path_without(lambda _: True)
+            link_into_environment(None)
         case command:
             os.environ["PATH"] = path_with_server(sources)
 

@@ -4,7 +4,7 @@
     python examples/case_study/run.py               prints the table
     python examples/case_study/run.py --docs docs   also rewrites the table and the charts of docs/case-study.md
 
-It starts its own servers, so `valkey-server` or `redis-server` must be on the PATH.
+It starts its own servers, with `valkey-server` or `redis-server` from the PATH, or the one that `make demo` unpacked.
 """
 
 import argparse
@@ -31,7 +31,7 @@ def main() -> None:
     parser.add_argument("--quick", action="store_true", help="shorten each phase, to check that the script works")
     arguments = parser.parse_args()
     if scenario.server_program() is None:
-        parser.error("neither valkey-server nor redis-server is on the PATH")
+        parser.error("neither valkey-server nor redis-server is on the PATH: install one, or run `make demo`")
     if arguments.docs and not (arguments.docs / PAGE).is_file():
         parser.error(f"{arguments.docs} has no {PAGE}")
 

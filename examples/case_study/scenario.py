@@ -5,10 +5,12 @@ All times are from `time.monotonic`, which the processes of one host share.
 
 import json
 import multiprocessing
+import os
 import random
 import shutil
 import socket
 import subprocess
+import sys
 import tempfile
 import time
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
@@ -76,7 +78,9 @@ class Run:
 
 
 def server_program() -> str | None:
-    return shutil.which("valkey-server") or shutil.which("redis-server")
+    """Find a server in this environment, where `make demo` links the one that it unpacked, or on the PATH."""
+    path = os.pathsep.join([f"{sys.prefix}/bin", *os.get_exec_path()])
+    return shutil.which("valkey-server", path=path) or shutil.which("redis-server", path=path)
 
 
 class Server:

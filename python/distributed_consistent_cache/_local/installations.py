@@ -68,6 +68,6 @@ def servers(folder: Path, own: Installation) -> list[str]:
     return [path for path in paths if os.access(path, os.F_OK)]
 
 
-def server_on_path() -> str | None:
-    """Find Valkey or Redis on the PATH."""
-    return next(filter(None, map(shutil.which, SERVER_NAMES)), None)
+def server_on_path(path: Path | None = None) -> str | None:
+    """Find Valkey or Redis in a folder, or by default on the PATH."""
+    return next(filter(None, (shutil.which(name, path=path) for name in SERVER_NAMES)), None)

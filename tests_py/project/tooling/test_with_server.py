@@ -56,6 +56,22 @@ def test_an_unpacked_server_is_reused_unless_its_source_is_excluded(run_tool, tm
     assert run_tool(*FIND_SERVER, SERVER_SOURCES="").stdout.endswith("\nno server\n")
 
 
+@pytest.mark.parametrize(("arguments", "sources"), [(["--hide"], "debian"), ([], "")], ids=["hidden", "excluded"])
+def test_an_unpacked_server_is_linked_into_the_environment_until_it_is_left_out(run_tool, tmp_path, arguments, sources):
+    unpacked = tmp_path / "target/server/debian/bin/redis-server"
+    link = tmp_path / ".venv/bin/redis-server"
+    for path in (unpacked, link):
+        path.parent.mkdir(parents=True)
+    unpacked.symlink_to(servers.program())
+
+    for _ in range(2):
+        assert run_tool(*FIND_SERVER).returncode == 0
+        assert link.readlink() == unpacked
+
+    run_tool(*arguments, *FIND_SERVER, SERVER_SOURCES=sources)
+    assert not link.is_symlink()
+
+
 @pytest.mark.parametrize("script", ["echo Redis server v=6.0.16", "exit 127"], ids=["too old", "broken"])
 def test_an_unusable_server_on_path_is_ignored(run_tool, programs, script):
     write_script(programs / "redis-server", script)
