@@ -23,6 +23,7 @@ __path__.append(str(_Path(__path__[0], "_compat")))
 try:
     from . import _methods as _methods
     from . import namespace as namespace
+    from ._base import log_escaping as _log_escaping  # noqa: F401
     from ._base.option_types import CacheOptions, Serializer
     from ._core import (
         Advice,

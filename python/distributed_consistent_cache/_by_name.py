@@ -33,7 +33,9 @@ def _look_up(module: str, qualname: str) -> Any:
 
 
 def _message(module: str, qualname: str) -> str:
+    name = f"{module}.{qualname}"
     return (
-        f"the memoized function {module}.{qualname} cannot be sent to a worker by value, only by its name; it was not "
-        "called. Define it and its cache at the top level of a module that the worker can import"
+        f"the memoized function {name if name.isprintable() else ascii(name)} cannot be sent to a worker by value, "
+        "only by its name; it was not called. Define it and its cache at the top level of a module that the worker "
+        "can import"
     )

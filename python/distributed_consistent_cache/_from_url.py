@@ -11,7 +11,7 @@ from urllib.parse import parse_qsl, quote
 
 from ._base.hints import suggestion
 from ._base.options import check_encoding, is_local_url, local_name, parse_options, trim
-from ._base.text import quoted
+from ._base.text import quoted, type_name
 from ._compute.bypass import bypass_always
 from ._core import Cache
 
@@ -75,14 +75,14 @@ def from_url(url: str, **options: Unpack[CacheOptions]) -> Cache[Any]:
     True
     """
     if not isinstance(url, str):
-        raise TypeError(f'url must be a str, such as "memory://", not {type(url).__name__}; no cache was opened')
+        raise TypeError(f'url must be a str, such as "memory://", not {type_name(url)}; no cache was opened')
 
     parsed = parse_options(options)
     for match in _BYPASS.finditer(url):
         parsed |= parse_options({"bypass": match["value"]})
     bypass = parsed.pop("bypass", None)
     if bypass is not None and not isinstance(bypass, bool):
-        raise TypeError(f"bypass must be True or False, not {type(bypass).__name__}; no cache was opened")
+        raise TypeError(f"bypass must be True or False, not {type_name(bypass)}; no cache was opened")
 
     cache = _open(_BYPASS.sub(lambda match: match["before"] if match["more"] else "", url), parsed)
     if bypass:
@@ -176,7 +176,7 @@ def node_count(nodes: Any) -> int | None:
     if nodes is None:
         return None
     if isinstance(nodes, bool) or not hasattr(nodes, "__index__"):
-        raise TypeError(f"nodes must be int, not {type(nodes).__name__}; nothing was started")
+        raise TypeError(f"nodes must be int, not {type_name(nodes)}; nothing was started")
 
     count = operator.index(nodes)
     if not 1 <= count <= NODES_MAX:

@@ -28,6 +28,7 @@ from typing import (
 
 from ._base import misses
 from ._base.hints import hides_unknown, unexpected_keyword
+from ._base.text import type_name
 from ._compute.get_or_compute import resolve_many, resume
 from ._compute.policy import NEVER_FRESH, Policy, parse_tags
 from ._compute.tagged_set import set_tagged
@@ -138,7 +139,7 @@ class AsyncCache(Generic[_Value]):
         """cache: a `Cache`. Raises TypeError for anything else."""
         if not isinstance(cache, Cache):
             hint = ". For a URL, use `await AsyncCache.from_url(url)`" if isinstance(cache, str) else ""
-            raise TypeError(f"cache must be a Cache, not {type(cache).__name__}{hint}")
+            raise TypeError(f"cache must be a Cache, not {type_name(cache)}{hint}")
         self.cache = cache
         self._drivers: LoopDrivers | None = None
 

@@ -16,6 +16,7 @@ from ._base import misses
 from ._base.hints import hides_unknown, unexpected_keyword
 from ._base.options import parse_values
 from ._base.subclasses import overrides_compound_calls
+from ._base.text import type_name
 from ._compute.get_or_compute import resolve_many, resume
 from ._compute.policy import Policy, parse_tags, require_ttl
 from ._compute.tagged_set import set_tagged
@@ -99,7 +100,7 @@ class _NamespaceBase(_Scope):
         or ValueError for an invalid name.
         """
         if not isinstance(name, str):
-            raise TypeError(f"name must be a str, not {type(name).__name__}")
+            raise TypeError(f"name must be a str, not {type_name(name)}")
         if not name:
             raise ValueError("a namespace needs a name")
 
@@ -187,7 +188,7 @@ class _NamespaceBase(_Scope):
 def _refuse_pattern(timestamp: object) -> None:
     if isinstance(timestamp, str | bytes):
         raise TypeError(
-            f"timestamp must be int or None, not {type(timestamp).__name__}; nothing was done. clear() takes no "
+            f"timestamp must be int or None, not {type_name(timestamp)}; nothing was done. clear() takes no "
             "pattern. To delete a group of keys, store them in a nested namespace and clear that"
         )
 

@@ -247,6 +247,9 @@ pub(crate) fn raise(error: Error) -> PyErr {
 /// The Python exception for an error of the core, with a more precise message.
 #[cold]
 pub(crate) fn raise_with_message(error: Error, message: String) -> PyErr {
+    // URLs, paths and names in it were chosen by users.
+    let message = printable(&message);
+
     let mut cause = &error;
     if let Error::BrokenOff { cause: inner, .. } = &error {
         cause = inner;

@@ -8,6 +8,8 @@ import sys
 import warnings
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from .text import escape_text
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
@@ -41,7 +43,7 @@ def warn_caller(message: str) -> None:
     while frame.f_back is not None and str(frame.f_globals.get("__name__")).partition(".")[0] == package:
         frame = frame.f_back
         level += 1
-    warnings.warn(message, RuntimeWarning, stacklevel=level)
+    warnings.warn(escape_text(message), RuntimeWarning, stacklevel=level)
 
 
 def unexpected_keyword(call: str, unknown: Mapping[str, object], known: Iterable[str]) -> TypeError:

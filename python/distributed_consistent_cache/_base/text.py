@@ -43,6 +43,11 @@ def quoted(value: object) -> str:
     return escape_text(mask_tokens(shortener.repr(masked)))
 
 
+def type_name(value: object) -> str:
+    """Return the escaped name of a value's class, for a message."""
+    return escape_text(type(value).__name__)
+
+
 def escape_strings(value: Any) -> Any:
     """Apply `escape_text` to every string in a JSON value, including object keys."""
     if isinstance(value, str):

@@ -13,6 +13,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from .._base.counting import uncounted
+from .._base.text import type_name
 from .._core import Cache, QuorumError, SerializationError, _EditOps, _StatsOps
 from .._drivers.runner import Call, Raised
 from .._keys.key_function import check_keys
@@ -206,9 +207,9 @@ async def resolve_many(
 ) -> dict[str, Any] | Raised:
     """Return the values of those keys that have one, in the order of `keys`, or `Raised`."""
     if isinstance(keys, (str, bytes)):
-        raise TypeError(f"keys must be an iterable of str, not {type(keys).__name__}; nothing was done")
+        raise TypeError(f"keys must be an iterable of str, not {type_name(keys)}; nothing was done")
     if not callable(factory):
-        raise TypeError(f"factory must be a function of a list of keys, not {type(factory).__name__}; nothing was done")
+        raise TypeError(f"factory must be a function of a list of keys, not {type_name(factory)}; nothing was done")
 
     prefix = policy.path.prefix
     # Other types are passed through, so that the cache reports the error.
@@ -225,9 +226,7 @@ async def resolve_many(
     async def compute(missing: list[str]) -> Mapping[str, Any]:
         values = await driver.call(Call(factory, [names[key] for key in missing]))
         if not isinstance(values, Mapping):
-            raise TypeError(
-                f"the factory must return a mapping of keys, not {type(values).__name__}; nothing was stored"
-            )
+            raise TypeError(f"the factory must return a mapping of keys, not {type_name(values)}; nothing was stored")
         return {key: values[names[key]] for key in missing if names[key] in values}
 
     computation = Computation(driver, compute, policy, may_be_absent=True)

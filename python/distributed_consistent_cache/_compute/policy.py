@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from .._base.text import quoted
+from .._base.text import quoted, type_name
 from .._core import _seconds
 from .._operations.generations import Path
 
@@ -57,7 +57,7 @@ def seconds_or_zero(name: str, duration: Any) -> float:
 
 def _check_background(background: Any, *, has_refresh: bool) -> None:
     if background is not None and not isinstance(background, bool):
-        raise TypeError(f"background must be a bool or None, not {type(background).__name__}; nothing was done")
+        raise TypeError(f"background must be a bool or None, not {type_name(background)}; nothing was done")
     if background and not has_refresh:
         raise ValueError("background=True requires soft_timeout or refresh_ahead; nothing was done")
 
@@ -141,7 +141,7 @@ class Policy(NamedTuple):
         ):
             raise ValueError(f"verify is {quoted(verify)}, but must be a share of the hits, 0 to 1; nothing was done")
         if not isinstance(inherit, bool):
-            raise TypeError(f"inherit must be a bool, not {type(inherit).__name__}; nothing was done")
+            raise TypeError(f"inherit must be a bool, not {type_name(inherit)}; nothing was done")
 
         return cls(
             ttl=ttl if ttl is None or callable(ttl) else _seconds("ttl", ttl),

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from .._base import misses
+from .._base.text import type_name
 from .._core import _FillOps, _seconds, _SerializedOnce, _Verdict
 from .._operations import guarded_sets
 from .._operations.generations import Purpose, find_path
@@ -20,7 +21,7 @@ async def set_tagged(
 ) -> bool:
     """See `Cache.set`. names: those of the namespace."""
     if not isinstance(key, str):
-        raise TypeError(f"key must be str, not {type(key).__name__}; nothing was done")
+        raise TypeError(f"key must be str, not {type_name(key)}; nothing was done")
 
     cache = driver.cache
     seconds = None if ttl is None else _seconds("ttl", ttl)

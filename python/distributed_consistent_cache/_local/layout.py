@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from .._base.text import escape_text
 from .._core import CacheError
 from .._runtime.green import sleep
 from . import control, folders, locks
@@ -43,7 +44,8 @@ def change_lock(folder: Path) -> Iterator[None]:
         while not locks.try_lock(lock, fcntl.LOCK_EX):
             if time.monotonic() > deadline:
                 raise CacheError(
-                    f"another process holds {folder / folders.CHANGE_LOCK}; nothing was done. Resume or end it"
+                    f"another process holds {escape_text(str(folder / folders.CHANGE_LOCK))}; nothing was done. "
+                    "Resume or end it"
                 )
             sleep(0.005)
 

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
+from .._base.text import escape_text
 from .._core import Cache, CacheError, _ServerOps
 from .._runtime.green import sleep
 from . import control, folders, resize
@@ -78,7 +79,7 @@ class LocalNodes:
             if time.monotonic() > deadline:
                 raise CacheError(
                     f"the server of node {node} does not answer; it is resynced in the background once it does. "
-                    f"See {self._folder / folders.LOG}"
+                    f"See {escape_text(str(self._folder / folders.LOG))}"
                 )
             sleep(POLL_SECONDS)
 

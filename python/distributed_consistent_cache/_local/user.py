@@ -127,7 +127,7 @@ class User:
         if all(map(_needs_no_restart, folders.nodes_of(self.folder))):
             return True
         if reply is not None and reply.startswith("-"):
-            raise CacheError(reply[1:])
+            raise CacheError(escape_text(reply[1:]))
         return False
 
     def _restore_files(self) -> None:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeAlias, Ty
 
 from .._base.counting import uncounted
 from .._base.serialized import serialized_once
-from .._base.text import quoted
+from .._base.text import quoted, type_name
 from .._core import CacheError, SerializationError
 from .._singleflight.queues import singleflight_of
 from .._transactions import view, writes
@@ -162,7 +162,7 @@ async def incr(driver: Driver, key: str, increment: Increment, read: Read) -> An
         is_present, number, timestamp = await read(driver, key)
         if is_present:
             if only_ints and type(number) is not int:
-                raise TypeError(f"{quoted(key)} has a value of type {type(number).__name__}, not int; nothing changed")
+                raise TypeError(f"{quoted(key)} has a value of type {type_name(number)}, not int; nothing changed")
             total = number + by
             remaining = await driver.ttl(key)
             if remaining == MISS:

@@ -18,6 +18,7 @@ import math
 from typing import TYPE_CHECKING, Any, Final
 
 from .._base.counting import uncounted
+from .._base.text import type_name
 from .._core import CacheError, SerializationError, _CacheInfo, _DependencyOps, _EditOps, _TagStamp
 from .._transactions.state import open_for, repeat_at_end, suspended, tracked
 from . import single_trip, tag_clears
@@ -58,7 +59,7 @@ def digest(text: str) -> str:
 def stored_tag(tag: str) -> str:
     """Return the name under which a tag is stored. A long tag is shortened with a hash."""
     if not isinstance(tag, str):
-        raise TypeError(f"tag must be a str, not {type(tag).__name__}; nothing was done")
+        raise TypeError(f"tag must be a str, not {type_name(tag)}; nothing was done")
     return tag if len(tag.encode()) <= _TAG_BYTES_MAX else f"{tag[:32]}#{digest(tag)}"
 
 

@@ -4,6 +4,7 @@ import codecs
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
+from .._base.text import type_name
 from .green import on_new_hub
 from .hub_calls import HubCalls
 from .threads import log_raised, start_thread
@@ -77,6 +78,6 @@ def fetch_login(provider: Callable[[], object]) -> tuple[str | None, str]:
         case (str(username), str(password)):
             return username or None, password
     raise TypeError(
-        f"credentials must return a str or a (username, password) pair of str, not {type(result).__name__}; "
+        f"credentials must return a str or a (username, password) pair of str, not {type_name(result)}; "
         "nothing was done"
     )

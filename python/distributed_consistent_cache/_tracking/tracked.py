@@ -10,6 +10,7 @@ import functools
 import math
 from typing import TYPE_CHECKING, Any, Final
 
+from .._base.text import escape_text, type_name
 from .._core import Cache, _CacheInfo, _ComputeOps, _GuardOps, _parse_setting, _seconds
 from .._drivers.driver import needs_guard
 from .._drivers.sync_driver import SyncDriver, run_sync
@@ -44,9 +45,9 @@ def track(cache: Cache[Any] | AsyncCache[Any], lags: Lags, lag: Any) -> None:
     lag_us = parse_lag(lag)
     cache = cache.cache if isinstance(cache, AsyncCache) else cache
     if not isinstance(cache, Cache):
-        cls = type(cache)
+        class_name = escape_text(f"{type(cache).__module__}.{type(cache).__name__}")
         raise TypeError(
-            f"cache must be a Cache or an AsyncCache, not {cls.__module__}.{cls.__name__}; nothing is tracked. "
+            f"cache must be a Cache or an AsyncCache, not {class_name}; nothing is tracked. "
             "A namespace is tracked with its cache"
         )
 
@@ -78,7 +79,7 @@ def parse_lag(lag: Any) -> int:
     lag = _parse_setting("lag", lag, default=0)
     seconds = lag.total_seconds() if hasattr(lag, "total_seconds") else lag
     if isinstance(seconds, bool) or not isinstance(seconds, int | float):
-        raise TypeError(f"lag must be a number of seconds, not {type(lag).__name__}; nothing is tracked")
+        raise TypeError(f"lag must be a number of seconds, not {type_name(lag)}; nothing is tracked")
     if not 0 <= seconds <= _LAG_SECONDS_MAX:
         raise ValueError(f"lag is {lag!r}, but must be 0 to {_LAG_SECONDS_MAX} seconds; nothing is tracked")
     return math.ceil(seconds * 1e6)

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, TypeAlias
 
 from .. import AsyncCache, Cache, _core
 from .._base.options import check_encoding, is_local_url, local_name, trim
+from .._base.text import type_name
 from .._compute.dependencies import disable_inheritance, share_dependencies
 from .._core import CacheError, SerializationError, ValueTooLargeError, _CacheInfo, _StallOps
 from .._runtime.green import holding
@@ -56,7 +57,7 @@ def check_flag(name: str, value: object) -> bool:
     """Return an option that is on by default. Raises TypeError unless it is a bool, or spells one."""
     value = _core._parse_setting(name, value, default=True)
     if not isinstance(value, bool):
-        raise TypeError(f"{name} must be True or False, not {type(value).__name__}")
+        raise TypeError(f"{name} must be True or False, not {type_name(value)}")
     return value
 
 

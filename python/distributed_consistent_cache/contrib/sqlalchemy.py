@@ -21,6 +21,7 @@ from sqlalchemy.orm import Session
 from sqlalchemy.util import concurrency
 
 from .._base.foreign import require_private
+from .._base.text import type_name
 from .._drivers.event_loop import running_loop_or_none
 from .._tracking import ending
 from .._tracking.tracked import track
@@ -80,7 +81,7 @@ def track_transactions(
     """
     engine = getattr(engine, "sync_engine", engine)
     if not isinstance(engine, Engine):
-        raise TypeError(f"engine must be an Engine or an AsyncEngine, not {type(engine).__name__}; nothing is tracked")
+        raise TypeError(f"engine must be an Engine or an AsyncEngine, not {type_name(engine)}; nothing is tracked")
 
     _check_private_names()
     with _install_lock:

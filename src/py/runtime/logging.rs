@@ -15,6 +15,7 @@ use super::interpreter;
 use super::package::PackageModule;
 use super::unwinding::Run;
 use crate::simulation::seeds;
+use dcc_core::model::escape::EscapedInFull;
 use dcc_core::system::block_on::has_scheduler;
 use dcc_core::system::lock::{Mutex, RawLock, raw};
 use dcc_core::system::stack;
@@ -108,6 +109,23 @@ extern "C" fn raise_pending(_: *mut c_void) -> c_int {
 /// Python's logging, muted during simulations: their nodes log a lot, and none of it is real.
 struct PythonLogger(pyo3_log::Logger);
 
+impl PythonLogger {
+    /// Logs a record without control characters: its paths, hosts and names were chosen by users.
+    fn log_escaped(&self, record: &log::Record<'_>) {
+        let text = record.args().to_string();
+        log::Log::log(
+            &self.0,
+            &log::Record::builder()
+                .metadata(record.metadata().clone())
+                .module_path(record.module_path())
+                .file(record.file())
+                .line(record.line())
+                .args(format_args!("{}", EscapedInFull(&text)))
+                .build(),
+        );
+    }
+}
+
 impl log::Log for PythonLogger {
     fn enabled(&self, metadata: &log::Metadata<'_>) -> bool {
         metadata.level() <= log::Level::Info && !seeds::is_simulating() && !interpreter::is_shutting_down_elsewhere()
@@ -122,7 +140,7 @@ impl log::Log for PythonLogger {
         if interpreter::is_python_thread() && !has_scheduler() && !stack::is_on_spare() {
             LOGGING_THREADS.fetch_add(1, Ordering::SeqCst);
             if !interpreter::is_shutting_down_elsewhere() {
-                self.0.log(record);
+                self.log_escaped(record);
                 Python::attach(handle_exception);
             }
             LOGGING_THREADS.fetch_sub(1, Ordering::SeqCst);

@@ -21,7 +21,7 @@ from django.core.management.base import SystemCheckError
 from ... import Cache, _core
 from ..._base.errors import is_about_replicas, is_about_url
 from ..._base.options import local_name, parse_options
-from ..._base.text import quoted
+from ..._base.text import escape_text, quoted
 from ..._from_url import local_fleet_options, local_options, node_count, usable_options
 from ..._tracking.tracked import parse_lag
 from .._shared import Kind, Shared, check_flag, kind_of, signing_keys, wants_key
@@ -79,7 +79,7 @@ def shared_cache(location: str | Iterable[str], options: Mapping[str, Any]) -> t
         try:
             resolved = _resolve(location, options, name)
         except (ValueError, TypeError, ImportError) as error:
-            raise SettingsError(f"{name} is invalid: {error}") from error
+            raise SettingsError(f"{name} is invalid: {escape_text(str(error))}") from error
 
         _resolved.append((entry, resolved))
         return resolved

@@ -26,7 +26,7 @@ class Command(BaseCommand):
         """Run the command."""
         name = f"CACHES[{mask_urls(options['alias'])!r}]"
         if options["alias"] not in settings.CACHES:
-            raise CommandError(f"{name} does not exist. Choose from: {', '.join(settings.CACHES)}")
+            raise CommandError(f"{name} does not exist. Choose from: {escape_text(', '.join(settings.CACHES))}")
 
         backend = caches[options["alias"]]
         if not isinstance(backend, Cache):
