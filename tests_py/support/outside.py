@@ -8,6 +8,7 @@ import platform
 import shutil
 import subprocess
 import sys
+import sysconfig
 from pathlib import Path
 
 import pytest
@@ -32,7 +33,7 @@ PREVIOUS_RELEASE = ROOT / "target/released/a7c98dd/site"
 
 PACKAGES = (
     "gunicorn", "celery", "uvicorn", "mkdocs", "cachetools", "cashews", "diskcache", "django_redis", "flask_caching",
-    "gevent", "PyInstaller",
+    "gevent", "PyInstaller", "Cython", "nuitka",
 )  # fmt: skip
 
 
@@ -67,6 +68,9 @@ def why_missing(what: str) -> str | None:
                 return "uwsgi is not installed (pip install uwsgi, which needs a C compiler and Python's headers)"
             if _python_of_uwsgi() != platform.python_version():
                 return "uwsgi was built for another Python (pip install --no-cache-dir --force-reinstall uwsgi)"
+        case "Python.h":
+            if not (shutil.which("cc") and Path(sysconfig.get_path("include"), what).exists()):
+                return "a C compiler or Python's headers are missing (apt-get install gcc python3-dev)"
         case "prometheus" | "promtool":
             if not _works(shutil.which(what)):
                 return f"{what} is not installed (apt-get install prometheus)"

@@ -13,6 +13,7 @@ import sys
 from typing import TYPE_CHECKING, Any, Final
 
 from .._drivers.runner import Call
+from .._keys.opaque import is_compiled_closure
 from .global_connections import describe_connection
 from .resources import describe_held, is_callers_resource
 
@@ -55,7 +56,12 @@ def _uses_known_variable(local_class: type) -> bool:
 
 def describe_resource(factory: Callable[..., Any]) -> str | None:
     """Name a session, a connection or a request that a factory may use, or return None."""
-    return describe_held(objects_of_call(factory), is_callers_resource) or describe_connection(factory)
+    return describe_held(objects_of_call(factory), _may_belong_to_caller) or describe_connection(factory)
+
+
+def _may_belong_to_caller(held: object) -> bool:
+    # The variables of a compiled closure can neither be searched, nor kept from changing when the caller moves on.
+    return is_compiled_closure(held) or is_callers_resource(held)
 
 
 def objects_of_call(factory: Callable[..., Any]) -> list[Any]:

@@ -114,7 +114,8 @@ def run_async(coroutine: Coroutine[Any, Any, Any]) -> Generator[Any, Any, Any]:
                 _check_room_for_miss()
                 call.value = value = call.function(*call.args, **call.kwargs)
                 if is_awaitable(value):
-                    is_native = isinstance(value, types.CoroutineType | types.GeneratorType)
+                    # Nuitka's coroutines pass `isinstance` and `==`, but `yield from` rejects them.
+                    is_native = type(value) is types.CoroutineType or type(value) is types.GeneratorType
                     call.value = yield from cast("Any", value) if is_native else value.__await__()
             except BaseException as error:  # noqa: BLE001 - raised again in the coroutine
                 call.error = error

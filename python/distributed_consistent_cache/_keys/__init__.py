@@ -3,8 +3,8 @@
   report("ada", year=2024)  ->  shop.report('ada', 2024)       arguments in signature order, including defaults
   report(Filter(..))        ->  shop.report(shop.Filter(..))   a dataclass by its fields, a collection by its items
 
-`calls` joins the name of a function (`names`, `source`, `closures`) and the text of its arguments (`values`,
-`libraries`, `replicas`). `key_function` warns of keys that bypass a Django backend's KEY_FUNCTION.
+`calls` joins the name of a function (`names`, `source`, `closures`, `opaque`) and the text of its arguments
+(`values`, `libraries`, `replicas`). `key_function` warns of keys that bypass a Django backend's KEY_FUNCTION.
 
 Invariant: these keys are stored on servers and in snapshots, so their format must not change.
 """

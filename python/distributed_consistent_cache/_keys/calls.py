@@ -10,12 +10,12 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from .._base.text import quoted
+from .._base.text import escape_text, quoted
 from .._core import Cache, _CacheInfo
 from .closures import Captured, definition_inside, distinct_name
 from .key_function import MEMOIZE_ADVICE, check_keys
 from .names import identities, identity_of, other_names_of, unique_name_of
-from .owners import Owners
+from .owners import Owners, warn_of_common_key
 from .text import UnkeyableError, bounded, digest, signature_of, without_hash_tag
 from .values import text_of, text_of_immutable, text_of_self
 
@@ -133,7 +133,7 @@ class KeyBuilder:
         self._names = tuple(parameter.name for parameter in parameters)
 
         captured = Captured(function, ignore)
-        self._check_ignore(captured.names)
+        self._check_ignore(captured)
 
         self.own_name = own_name = own_name or unique_name_of(function)
         name = own_name + _text_of_bound(function)
@@ -241,12 +241,15 @@ class KeyBuilder:
         self.owner_text = owner_text
         return text + owner_text
 
-    def _check_ignore(self, captured_names: set[str]) -> None:
+    def _check_ignore(self, captured: Captured) -> None:
         takes_kwargs = any(parameter.kind is parameter.VAR_KEYWORD for parameter in self._signature.parameters.values())
-        if not takes_kwargs and (unknown := self._ignore - {*self._names, *captured_names}):
+        if takes_kwargs or captured.has_unknown_names:
+            return
+
+        if unknown := self._ignore - {*self._names, *captured.names}:
             raise ValueError(
-                f"ignore names {quoted(min(unknown))}, but the parameters of {self._function.__qualname__} are "
-                f"({', '.join(self._names)}); nothing was done"
+                f"ignore names {quoted(min(unknown))}, but the parameters of "
+                f"{escape_text(self._function.__qualname__)} are ({', '.join(self._names)}); nothing was done"
             )
 
     def _check_key_function(self, key: str) -> None:
@@ -284,7 +287,11 @@ class KeyBuilder:
 
     def public(self, text: str) -> str:
         """Return the form of a key that `key_for` gives. On servers, it is the same in every process."""
-        return self.common(text) if _CacheInfo.is_on_servers(self._cache) else text
+        if not (self.owner_text and _CacheInfo.is_on_servers(self._cache)):
+            return text
+
+        warn_of_common_key(self._cache, self._function)
+        return self.common(text)
 
     def forms(self, text: str) -> list[str]:
         """Return every key under which a process may have stored the result of the call with the key `text`.
@@ -355,7 +362,7 @@ class KeyBuilder:
         if not isinstance(error, UnkeyableError):
             raise error
         raise TypeError(
-            f"cannot build a cache key from {error}, in the argument {name!r} of {self._function.__qualname__}; "
-            "the function was not called. Give the class a __cache_key__ method, pass key= to memoize, "
-            f"or leave the argument out with ignore=[{name!r}]"
+            f"cannot build a cache key from {error}, in the argument {name!r} of "
+            f"{escape_text(self._function.__qualname__)}; the function was not called. Give the class a __cache_key__ "
+            f"method, pass key= to memoize, or leave the argument out with ignore=[{name!r}]"
         ) from None

@@ -14,6 +14,7 @@ from types import FunctionType, MethodType, ModuleType
 from typing import TYPE_CHECKING, Any, Final
 
 from .names import name_of_helper
+from .opaque import UNREADABLE_NAME, is_compiled_closure, is_opaque
 from .text import bounded
 from .values import text_of, text_of_immutable
 
@@ -29,7 +30,7 @@ class Captured:
 
     def __init__(self, function: Any, ignored: Collection[str]) -> None:
         """ignored: the names of variables to leave out."""
-        self.names: set[str] = set()
+        self.names = {UNREADABLE_NAME}
         self.objects: list[tuple[str, Any]] = []
         # The immutable values, as text.
         self.values: list[str] = []
@@ -40,6 +41,12 @@ class Captured:
         functions = [function]
         seen = {id(function): 0}
         innermost = inspect.unwrap(function)
+
+        # Whether it may have captured variables that are not in `names`.
+        self.has_unknown_names = is_compiled_closure(function) or is_compiled_closure(innermost)
+        opaque_layers = {id(layer): layer for layer in _layers(function) if is_opaque(layer)}
+        if UNREADABLE_NAME not in ignored:
+            self.objects += [(UNREADABLE_NAME, layer) for layer in opaque_layers.values()]
 
         for current in functions:
             for name, value in variables(current, is_memoized=current is innermost):
@@ -60,17 +67,27 @@ class Captured:
                     cls = type(value)
                     helper_name = name_of_helper(value, innermost) if cls is FunctionType else cls.__name__
                     parts.append(f"{name}={helper_name}")
+                    if is_opaque(value) and id(value) not in opaque_layers:
+                        self.objects.append((name, value))
                 elif (text := text_if_immutable(value)) is not None:
                     self.may_change = True
                     self.values.append(text)
                     parts.append(f"{name}={text}")
-                else:
+                elif id(value) not in opaque_layers:
                     self.objects.append((name, value))
 
             if type(current) is FunctionType and hasattr(current, "__wrapped__"):
                 parts.append(f"@{current.__code__.co_qualname}")
 
         self.text = f"[{bounded(', '.join(parts))}]" if parts else ""
+
+
+def _layers(function: Any) -> list[Any]:
+    """Return a function and all that it wraps, outermost first."""
+    layers = [function]
+    while hasattr(layers[-1], "__wrapped__"):
+        layers.append(layers[-1].__wrapped__)
+    return layers
 
 
 def is_function(value: Any) -> bool:
@@ -102,7 +119,7 @@ def variables(function: Any, *, is_memoized: bool) -> Iterator[tuple[str, Any]]:
         yield "func", function.func
         yield from ((f"args[{position}]", value) for position, value in enumerate(function.args))
         yield from sorted(function.keywords.items())
-    elif cls is MethodType and not is_memoized:
+    elif issubclass(cls, MethodType) and not is_memoized:
         yield "__func__", function.__func__
         yield "__self__", function.__self__
     elif cls is FunctionType:

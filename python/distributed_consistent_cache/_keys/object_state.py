@@ -13,6 +13,7 @@ from typing import Any, Final, Generic
 from .._core import Cache, _Scope
 from .closures import is_function, text_if_immutable, variables
 from .names import class_name
+from .opaque import is_opaque
 from .text import FROZEN_DICTS, UnkeyableError, digest
 from .values import text_of
 
@@ -96,7 +97,7 @@ def _parts(value: Any) -> list[Any]:
         return [value._names]
     if cls is BuiltinFunctionType:
         return [value.__name__, value.__self__]
-    if is_function(value):
+    if is_function(value) and not is_opaque(value):
         place = (value.__module__, value.__qualname__, value.__code__.co_firstlineno) if cls is FunctionType else ()
         return [place, dict(variables(value, is_memoized=False))]
     return [_attributes(value)]

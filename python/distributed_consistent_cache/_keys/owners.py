@@ -7,6 +7,8 @@ definitions cannot tell owners apart on servers, because it differs between work
   a random name               for later ones, whose state may diverge, and for all that are not plain data
   empty                       for the first owners of a function in an in-process cache, or of a definition's decorators
 
+A compiled closure is its own owner (see `opaque.py`), and always has a random name.
+
 Invariant: different objects have the same text only if they are plain data that was equal at their first calls.
 """
 
@@ -20,6 +22,7 @@ from typing import Any, Final, NamedTuple
 
 from .._core import _CacheInfo
 from .object_state import is_plain_data, state_of
+from .opaque import UNREADABLE_NAME, is_compiled_closure
 from .text import digest
 
 _LOG: Final = logging.getLogger("distributed_consistent_cache")
@@ -60,10 +63,33 @@ class _Registry(NamedTuple):
     claims: dict[tuple[str, str], list[weakref.ref[_Owner]]]
     # By name: the text of the first owners. An entry is never dropped, because their results may still be cached.
     first_texts: dict[str, str]
+    # The functions for which it was logged that they share no results, and that their common key holds none.
     warned: set[str]
+    warned_of_key: set[str]
 
 
 _registries: Final[weakref.WeakKeyDictionary[Any, _Registry]] = weakref.WeakKeyDictionary()
+
+
+def _registry_of(cache: Any) -> _Registry:
+    return _registries.setdefault(cache, _Registry({}, {}, set(), set()))
+
+
+def warn_of_common_key(cache: Any, function: Any) -> None:
+    """Log, once for each function, that the key from `key_for` is not where its results are stored."""
+    warned = _registry_of(cache).warned_of_key
+    name = f"{getattr(function, '__module__', 'builtins')}.{function.__qualname__}"
+    if name in warned:
+        return
+
+    warned.add(name)
+    _LOG.warning(
+        "the key from key_for of %s holds no result, because that function has captured objects. Deleting the key "
+        "invalidates the results, but `key in cache` is False and `get` misses. Call invalidate, peek or prime "
+        "instead, or pass ignore= to memoize if the objects do not affect the result. "
+        "This is logged once for each function",
+        name,
+    )
 
 
 class Owners:
@@ -76,7 +102,7 @@ class Owners:
 
         is_rewrapped: they belong to wrappers that are not part of the function's definition.
         """
-        self._registry = _registries.setdefault(cache, _Registry({}, {}, set()))
+        self._registry = _registry_of(cache)
         self._name = name
         self._function_name: str = function.__qualname__
         self._variables = [variable for variable, _ in objects]
@@ -97,9 +123,13 @@ class Owners:
         else:
             is_omitted = self._is_first(text, is_nested=is_nested)
 
-        self.text = "" if is_omitted else f"&{text}; "
         if unshared is not None and not is_omitted:
             self._warn(unshared)
+
+        # A snapshot may come from a process in which another closure was the first.
+        if is_nested and any(is_compiled_closure(value) for _, value in objects):
+            is_omitted = False
+        self.text = "" if is_omitted else f"&{text}; "
 
     def _claim(self, state: str) -> str | None:
         """Take the digest of a state. If other owners have it, return a variable in which they differ."""
@@ -128,6 +158,16 @@ class Owners:
             return
 
         self._registry.warned.add(self._function_name)
+        if variable == UNREADABLE_NAME:
+            _LOG.warning(
+                "the captured variables of %s cannot be read, as is usual for compiled code, so it shares no results "
+                "with other such functions or processes. To share them, pass ignore=[%r] to memoize, and pass the "
+                "values that affect the result as version=. This is logged once for each function",
+                self._function_name,
+                UNREADABLE_NAME,
+            )
+            return
+
         _LOG.warning(
             "%s has captured the object %r, so it shares no results with other such objects or processes. "
             "To share them, pass ignore=[%r] to memoize if the object does not affect the result, or give the object "

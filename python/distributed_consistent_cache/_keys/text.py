@@ -8,6 +8,8 @@ import inspect
 import sys
 from typing import Any, Final
 
+from .._base.text import escape_text
+
 # Longer argument lists are replaced by a digest.
 CHARS_MAX: Final = 200
 # The built-in `frozendict`, from Python 3.15.
@@ -16,6 +18,9 @@ FROZEN_DICTS: Final[tuple[type, ...]] = (vars(builtins)["frozendict"],) if sys.v
 
 class UnkeyableError(TypeError):
     """A value cannot be part of a key. The message describes the value; `KeyBuilder` adds the parameter and advice."""
+
+    def __init__(self, description: str) -> None:
+        super().__init__(escape_text(description))
 
 
 def digest(data: str | bytes, size: int = 16) -> str:

@@ -8,6 +8,7 @@ import re
 from typing import TYPE_CHECKING, Any
 
 from .._base.hints import unexpected_keyword, warn_caller
+from .._base.text import escape_text, quoted, type_name
 from .._compute.policy import Policy
 from .._keys.calls import KeyBuilder, parse_ignore
 from .._keys.text import signature_of
@@ -51,9 +52,9 @@ def memoizer(
             "For an expiry time, write @cache.memoize(ttl=60). For the default_ttl, add ttl=None"
         )
     if key is not None and not callable(key):
-        raise TypeError(f"key must be a function of the same arguments, not {type(key).__name__}; nothing was done")
+        raise TypeError(f"key must be a function of the same arguments, not {type_name(key)}; nothing was done")
     if copy is not None and not isinstance(copy, bool):
-        raise TypeError(f"copy must be a bool or None, not {type(copy).__name__}; nothing was done")
+        raise TypeError(f"copy must be a bool or None, not {type_name(copy)}; nothing was done")
 
     policy = Policy.of(None if ttl is OMITTED else ttl, **kwargs, tags=() if callable(tags) else tags)
     tags_of = tags if callable(tags) else None
@@ -81,15 +82,18 @@ def memoized(
 
     if not callable(function):
         raise TypeError(
-            f"memoize is for functions, not {type(function).__name__}: write @cache.memoize(ttl=60) above a def"
+            f"memoize is for functions, not {type_name(function)}: write @cache.memoize(ttl=60) above a def"
         )
     if isinstance(function, (Memoized, BoundMemoized)):
-        raise TypeError(f"{function!r} is already memoized")
+        raise TypeError(f"{escape_text(repr(function))} is already memoized")
     if not hasattr(function, "__qualname__") or inspect.isclass(function):
-        raise TypeError(f"memoize is for functions, and {function!r} is not one: wrap it in a def and memoize that")
+        raise TypeError(
+            f"memoize is for functions, and {quoted(function)} is not one: wrap it in a def and memoize that"
+        )
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise TypeError(
-            f"{function.__qualname__} is a generator, which can be consumed only once: return a list instead"
+            f"{escape_text(function.__qualname__)} is a generator, which can be consumed only once: "
+            "return a list instead"
         )
 
     key_builder = key_builder_of(function)

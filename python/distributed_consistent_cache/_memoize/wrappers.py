@@ -16,6 +16,7 @@ from itertools import count
 from types import FunctionType, MethodType
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, NamedTuple, ParamSpec, Self, TypeVar, cast, overload
 
+from .._base.text import escape_text
 from .._by_name import reduce_function
 from .._compute.bypass import call_uncached, is_bypassed
 from .._compute.dependencies import inheriting
@@ -49,7 +50,7 @@ _Awaited = TypeVar("_Awaited")
 
 _FUNCTION_ATTRIBUTES = ("__code__", "__defaults__", "__kwdefaults__", "__globals__", "__closure__")
 # The attributes that a bound method takes from its function: always, and if that is a coroutine function.
-_NAME_ATTRIBUTES = frozenset({"__name__", "__qualname__", "__module__", "__doc__"})
+_NAME_ATTRIBUTES = frozenset({"__name__", "__qualname__", "__module__"})
 _COROUTINE_ATTRIBUTES = frozenset(
     {*_FUNCTION_ATTRIBUTES, "_is_coroutine", "_is_coroutine_mark", "_is_coroutine_marker"}
 )
@@ -346,7 +347,8 @@ class Memoized(_Memo, Generic[_Params, _Result]):
         """Return the cache key of a call. It is the same in every process.
 
         On servers, closures over different objects have one such key. Deleting
-        it invalidates the results of them all, but only `peek` reads those.
+        it invalidates the results of them all, but only `peek` reads those:
+        `key in cache` is False. A warning says so.
         """
         text = self._key_builder.public(self._checked_text(args, kwargs))
         return self._sync_path(Purpose.FILL).prefix + self._key_builder.stored(text)
@@ -416,7 +418,7 @@ class Memoized(_Memo, Generic[_Params, _Result]):
         return MemoizeInfo(self._hits + max(0, calls - misses), misses + self._native_misses)
 
     def __repr__(self) -> str:
-        return f"<{self._key_builder.name}, memoized>"
+        return f"<{escape_text(self._key_builder.name)}, memoized>"
 
     def __copy__(self) -> Self:
         return self
@@ -525,6 +527,11 @@ class BoundMemoized(_BoundMemo, Generic[_Params, _Result]):
 
     else:
 
+        @property
+        def __class__(self) -> type:
+            # `help` and Sphinx show a signature only for what `inspect` takes for a function or a method.
+            return MethodType
+
         def __getattribute__(self, name: str) -> Any:
             # One is made for each call of a method, so it copies no attributes.
             if name == "__wrapped__":
@@ -594,3 +601,19 @@ class BoundMemoized(_BoundMemo, Generic[_Params, _Result]):
 
     def __hash__(self) -> int:
         return hash((id(self.__func__), id(self.__self__)))
+
+
+class _MethodDoc:
+    """The `__doc__` of `BoundMemoized`: its own on the class, and the function's on an instance.
+
+    `help` reads that attribute without calling `__getattribute__`.
+    """
+
+    def __init__(self, class_doc: str | None) -> None:
+        self._class_doc = class_doc
+
+    def __get__(self, method: Any, owner: type | None = None) -> str | None:
+        return self._class_doc if method is None else method.__func__.__doc__
+
+
+BoundMemoized.__doc__ = cast("str", _MethodDoc(BoundMemoized.__doc__))

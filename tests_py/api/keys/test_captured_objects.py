@@ -129,6 +129,36 @@ def test_wrappers_of_a_module_function_stay_apart_across_workers(worker, labels)
     assert first("tea") == (labels[0], 2)
 
 
+class Labelled:
+    """A decorator whose setting is in no closure."""
+
+    def __init__(self, label, function):
+        functools.update_wrapper(self, function)
+        self.label = label
+
+    def __call__(self, product):
+        return self.label, self.__wrapped__(product)
+
+
+@pytest.mark.parametrize(
+    "wrap", [lambda price: price, lambda price: lambda product: price(product.strip())], ids=["memoized", "captured"]
+)
+def test_instances_of_a_decorator_class_stay_apart_across_workers(worker, wrap):
+    prices = [worker().memoize(ttl=600)(wrap(Labelled(label, list_price))) for label in ("eu", "us")]
+    assert [price("tea") for price in prices] == [("eu", 1), ("us", 1)]
+
+
+@functools.partial(Labelled, "eu")
+def labelled_price(product):
+    return PRICES[product]()
+
+
+def test_decorator_class_of_a_definition_does_not_change_its_key(worker):
+    cache = worker()
+    cache.memoize(labelled_price)("tea")
+    assert f"{__name__}.labelled_price('tea')" in cache
+
+
 def test_decorators_of_a_definition_do_not_change_its_key(worker):
     def logged(function):
         return functools.wraps(function)(lambda product: function(product.strip()))
@@ -190,6 +220,21 @@ def test_key_of_each_closure_holds_its_result_in_the_process():
         price = Client(cache, region).price
         price("tea")
         assert cache.get(price.key_for("tea"))[0] == (region, 1)
+
+
+@pytest.mark.parametrize("ignore", [[], ["settings"]])
+def test_key_for_warns_once_if_its_key_holds_no_result(worker, caplog, ignore):
+    cache = worker()
+
+    def price_with(settings):
+        return cache.memoize(ttl=600, ignore=ignore)(lambda product: (settings["region"], product))
+
+    for _ in range(2):
+        price = price_with({"region": "eu"})
+        price("tea")
+        assert (price.key_for("tea") in cache) is bool(ignore)
+
+    assert sum("holds no result" in message for message in caplog.messages) == (0 if ignore else 1)
 
 
 KEY_WRITES = {

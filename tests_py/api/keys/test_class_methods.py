@@ -5,13 +5,14 @@ import dataclasses
 import enum
 import inspect
 import pickle
+import pydoc
 import sys
 import typing
 
 import pydantic
 import pytest
 
-from distributed_consistent_cache import Cache
+from distributed_consistent_cache import BoundMemoized, Cache
 from support.styles import style_fixture  # noqa: F401 - a fixture
 
 CACHE = Cache(nodes=1, gossip_interval=None)
@@ -35,6 +36,39 @@ class Admins(Users):
 def test_key_has_the_class_that_the_method_was_taken_from():
     assert Users.find.key_for(7) == f"{__name__}.Users.find({__name__}.Users, 7, None)"
     assert Admins().find.key_for(language="fr", number=7) == f"{__name__}.Users.find({__name__}.Admins, 7, 'fr')"
+
+
+class Shop:
+    @cached
+    def basket(self, user: str) -> list:
+        """What a user has chosen."""
+
+    @cached
+    async def orders(self, user: str) -> list:
+        """What a user has bought."""
+
+    @classmethod
+    @cached
+    def of_country(cls, country: str) -> list:
+        """The shops of a country."""
+
+
+@pytest.mark.parametrize(
+    ("method", "signature", "docstring"),
+    [
+        (Shop().basket, "basket(user: str) -> list", "What a user has chosen."),
+        (Shop().orders, "orders(user: str) -> list", "What a user has bought."),
+        (Shop.of_country, "of_country(country: str) -> list", "The shops of a country."),
+    ],
+    ids=["method", "coroutine", "class method"],
+)
+def test_help_shows_the_signature_and_docstring_of_a_bound_method(method, signature, docstring):
+    text = pydoc.render_doc(method, renderer=pydoc.plaintext)
+
+    assert signature in text
+    assert docstring in text
+    assert isinstance(method, BoundMemoized)
+    assert BoundMemoized.__doc__.startswith("A memoized method")
 
 
 def test_class_method_has_a_bound_signature_and_can_be_pickled():
