@@ -38,7 +38,7 @@ def test_writes_on_a_stand_in_reach_the_workers_of_both_releases(repairer, failu
             assert writer("all(cache.put(key, 'new', 2) for key in keys)", keys=KEYS[::2])
             writer("[cache.remove(key, 2) for key in keys]", keys=KEYS[1::2])
             assert writer(READ, keys=KEYS) == expected
-            # The old release misses the keys of the failed server, but reads no old value.
+            # Another worker may miss the keys of the failed server, but reads no old value.
             assert staying(READ, keys=KEYS).items() <= expected.items()
             staying.sees(STATES, ["down", "live", "live"])
 

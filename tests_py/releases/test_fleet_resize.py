@@ -36,9 +36,6 @@ def test_both_releases_read_the_last_writes_through_a_resize(operator):
         resizing("cache.add_server(url)", url=servers[3].url)
         other("cache.put_many(dict.fromkeys(keys, 'new'), 2)", keys=kept)
         resizing.sees(SYNC, True)
-        if operator == OLD:
-            # The upgrade step for a fleet that the old release has resized.
-            new.sees(SYNC, True)
         assert records(servers) == 2 * len(KEYS)
 
         other("[cache.remove(key, 2) for key in keys]", keys=removed)
@@ -50,15 +47,22 @@ def test_both_releases_read_the_last_writes_through_a_resize(operator):
             worker.sees(READ, dict.fromkeys(kept, ("new", 2)), keys=KEYS)
 
 
-def test_hints_that_the_old_release_has_left_for_a_removed_server_are_deleted():
+def test_hints_that_an_earlier_release_has_left_for_a_removed_server_are_deleted():
     with server_dump.running(3) as servers:
         with Worker(OLD, servers, **OPTIONS) as old:
             old.sees(SYNC, True)
             servers[0].kill()
             old("cache.put_many(dict.fromkeys(keys, 'value'), 1)", keys=KEYS)
+            wait_until(lambda: servers[1].ask("KEYS", "*~hints*"))
+            (name,) = servers[1].ask("KEYS", "*~hints*")
+            hints = servers[1].ask("DUMP", name)
             old("cache.remove_server(next(server.id for server in cache.servers() if server.state == 'down'))")
             old.sees(SYNC, True)
-        assert servers[1].ask("KEYS", "*~hints*")
+
+        # Releases before 0.5.0 kept the hints and their count.
+        servers[1].ask("RESTORE", name, 0, hints, "REPLACE")
+        count_field = b"hints " + name.rpartition(b":")[2]
+        servers[1].ask("HSET", server_dump.METADATA_KEY, count_field, servers[1].ask("HLEN", name))
 
         with Worker(NEW, servers[1:], **OPTIONS) as new:
             wait_until(lambda: not any(server.ask("KEYS", "*~hints*") for server in servers[1:]))
