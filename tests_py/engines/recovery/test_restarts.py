@@ -22,7 +22,9 @@ def test_invalidations_are_replayed_and_other_entries_stay(site, style):
     source = ["old"]
     memoized = view.memoize(ttl=None, ignore=["source"])(style.function(lambda: source[0]))
     style.run(memoized())
-    cache.put_many({"removed": "old", "put": "old", "large": "old", "counted": 1, "kept": "kept"})
+    cache.put_many({"removed": "old", "put": "old", "large": "old", "kept": "kept"})
+    # If the counting client had put it, a replay of that put could include the increment.
+    site.connect(near=None).put("counted", 1)
     cache.put("versioned", "old", 7)
     cache.get_or_compute("tagged", lambda: "old", tags=["rows"], ttl=60)
     cache.namespace("shop").put("row", "old")
