@@ -21,7 +21,7 @@ jobs:
         system: [ubuntu-latest, macos-latest]
         python: ["3.11", "3.14"]
     runs-on: ${{ matrix.system }}
-    timeout-minutes: 90
+    timeout-minutes: 150
     env:
       # Each crate is built once.
       CARGO_INCREMENTAL: "0"
