@@ -769,3 +769,21 @@ fn add_takes_a_lock_whose_release_has_a_tombstone_and_no_delete_record() {
     );
     assert_eq!(get(&waiter, "lock").as_deref(), Ok("token"));
 }
+
+/// Another client restores the record with its next heartbeat.
+#[test]
+fn resumed_client_waits_for_a_clear_record_that_was_evicted() {
+    let (servers, client) = pair();
+    put(&client, "key", "old", 5).expect("written");
+    let paused = connect(&servers, 2);
+    block_on(client.clear()).expect("written");
+    block_on(servers.sleep(3_000));
+    for server in servers.servers.borrow_mut().iter_mut() {
+        server.evict_metadata();
+    }
+
+    let resumed_us = servers.now_us();
+    let _ = get(&paused, "key");
+
+    assert!(servers.now_us() >= resumed_us + 1_000_000, "no wait");
+}

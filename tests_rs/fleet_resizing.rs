@@ -161,20 +161,19 @@ fn restart_is_quarantined_once_the_fleet_has_no_other_replica() {
 
 #[test]
 fn fill_is_dropped_if_its_key_has_moved_meanwhile() {
-    let fleet = Filled::new(1, 1);
+    let fleet = Filled::new(2, 2);
     let fills = fleet.begin_fills();
     fleet.add_server();
     second(&fleet.client);
     assert!(!fleet.client.backend.view().topology.is_rebalancing());
 
-    // The former owner still has the fences. The removes pass it by.
-    for name in names() {
-        remove(&fleet.client, &name, 2).expect("written");
-    }
-    for fill in fills {
-        assert!(!store(&fleet.client, fill));
-    }
-    assert_eq!(fleet.hits(), 0);
+    // The owner that stays still has its fence. But a repair can restore that from the former one, which writes pass by.
+    let backend = &fleet.client.backend;
+    let has_moved = |name: String| backend.owners_of(backend.partition_of(key(&name))).contains(&2);
+    let moved: Vec<_> = names().map(has_moved).collect();
+    let dropped: Vec<_> = fills.into_iter().map(|fill| !store(&fleet.client, fill)).collect();
+    assert!(moved.contains(&true));
+    assert_eq!(dropped, moved);
 }
 
 #[test]

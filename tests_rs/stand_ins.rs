@@ -13,7 +13,7 @@ use distributed_consistent_cache::remote::backend::{Backend, Lookup, WriteOption
 use distributed_consistent_cache::remote::client::Client;
 use distributed_consistent_cache::remote::fleet::Fleet;
 use distributed_consistent_cache::remote::protocol::member::State;
-use distributed_consistent_cache::remote::protocol::request::{PutRequest, Request};
+use distributed_consistent_cache::remote::protocol::request::{PutRequest, Request, ResyncTarget};
 use distributed_consistent_cache::remote::protocol::transport::Transport;
 use distributed_consistent_cache::simulation::servers::direct::Direct;
 use distributed_consistent_cache::system::block_on::block_on;
@@ -529,6 +529,27 @@ fn two_concurrent_handoffs_keep_the_write() {
             "after {round_trips} round trips"
         );
     }
+}
+
+#[test]
+fn owner_that_has_lost_its_hints_is_not_taken_for_a_stand_in() {
+    let setup = Setup::new(2);
+    block_on(setup.servers.sleep(5_000));
+    let view = setup.reader.backend.view();
+    for &owner in &setup.owners {
+        let server = &mut setup.servers.servers.borrow_mut()[setup.owners[0]];
+        let target = ResyncTarget::Other(view.members()[owner].member_id);
+        server.is_evicting = true;
+        server.answer(
+            Request::BeginResync(target, setup.servers.ticket()),
+            setup.servers.now_us(),
+        );
+    }
+
+    setup.repair();
+
+    assert_eq!(get(&setup.reader, "key").as_deref(), Ok("old"));
+    assert_eq!(setup.holders().len(), 2);
 }
 
 /// A full stand-in has taken a remove and too many other writes, and has evicted the tombstone. Returns that server.

@@ -94,6 +94,7 @@ impl<T: Transport> Fleet<T> {
         let clocks = skew::resample(&self.transport, samples, sent_us, received_us).await;
 
         Box::pin(self.restore_evicted_hints(&view, &mut replies)).await;
+        self.note_lost_clear_records(&view, &replies);
         self.observe_members(&view, &batches, &mut replies, sent_us);
         self.distrust_after_evictions(&batches);
         let newer = self.newer_topology(&mut replies).await;

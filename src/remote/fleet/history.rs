@@ -89,6 +89,23 @@ impl<T: Transport> Fleet<T> {
         }
     }
 
+    /// If every server that answers has lost its metadata key, a pause of this client counts as their outage. It may have
+    /// missed a clear, whose record other clients can restore during the quarantine.
+    pub(super) fn note_lost_clear_records(&self, view: &View, replies: &[HeartbeatReply]) {
+        if heartbeats(replies).any(|(_, heartbeat)| heartbeat.synced_as.is_some()) {
+            return;
+        }
+
+        for (id, _) in heartbeats(replies) {
+            let had_metadata = view
+                .member(id)
+                .is_some_and(|before| before.heartbeat.synced_as.is_some());
+            if had_metadata && let Some(address) = view.topology.address(id) {
+                self.shared.history.note_failure(address);
+            }
+        }
+    }
+
     /// Tells the client's history about each member of `view`. Call it before the view is updated from `replies`.
     pub(super) fn observe_members(
         &self,

@@ -6,6 +6,7 @@
 //!   stepwise.rs                 an operator who resizes the fleet, and waits for each repair
 //!   oracle/, convergence.rs     the invariants F1 to F9
 //!   scenario.rs                 a run that is planned step by step
+//!   scenarios.rs                tests with scripted calls and faults
 //! ```
 
 mod adapter;
@@ -16,6 +17,8 @@ mod nodes;
 mod oracle;
 mod plan;
 mod scenario;
+#[cfg(test)]
+mod scenarios;
 mod stepwise;
 
 pub use fault::{Fault, RestartData};

@@ -1,0 +1,58 @@
+//! Runs with scripted calls and faults that break no guarantee, although they end without an acknowledged value.
+
+use super::{Fault, Scenario};
+use crate::servers::call::{Call, GENERATION_KEY, GENERATION_TTL_MS};
+
+/// Enough that a join moves one.
+const KEYS: u64 = 8;
+
+/// One server and one client, whose tombstones last two seconds.
+fn calm_fleet() -> Scenario {
+    let scenario = Scenario::new(1, 1, 1, &[0], 1_000).expect("valid");
+    scenario.0.network.borrow_mut().is_calm = true;
+    scenario.0.network.borrow_mut().nodes.seed_list.tombstone_ms = 2_000;
+    scenario
+}
+
+fn call_for_each_key(scenario: &Scenario, at_ms: u64, call: impl Fn(Vec<u8>) -> Call) {
+    for number in 0..KEYS {
+        scenario.call((at_ms + number) * 1000, 0, call(format!("key {number}").into_bytes()));
+    }
+}
+
+/// Running fills keep records beyond their TTL as fences. A rebalance deletes those, so no server sees them expire.
+fn assert_no_violation_after_a_join(mut scenario: Scenario, join_ms: u64) {
+    scenario.fault(join_ms * 1000, Fault::Join(0));
+    scenario.run_until(20_000_001);
+    assert_eq!(scenario.settle().err(), None);
+}
+
+#[test]
+fn oracle_expects_no_value_that_has_expired_after_a_touch() {
+    let scenario = calm_fleet();
+    let ttl_ms = Some(300);
+    let compute_us = 12_000_000;
+    call_for_each_key(&scenario, 3_000, |key| Call::put(&key, None, false));
+    call_for_each_key(&scenario, 3_200, |key| Call::Touch { key, ttl_ms });
+    call_for_each_key(&scenario, 3_400, |key| Call::Fill { key, compute_us });
+
+    assert_no_violation_after_a_join(scenario, 4_000);
+}
+
+#[test]
+fn oracle_expects_no_result_whose_tag_was_cleared() {
+    let scenario = calm_fleet();
+    let compute = |key, compute_us| Call::Compute {
+        key,
+        compute_us,
+        ttl_ms: None,
+        is_tagged: true,
+    };
+    let clear_tag = Call::put(GENERATION_KEY, Some(GENERATION_TTL_MS), false);
+    scenario.call(2_500_000, 0, clear_tag.clone());
+    call_for_each_key(&scenario, 3_000, |key| compute(key, 1_000));
+    scenario.call(3_500_000, 0, clear_tag);
+    call_for_each_key(&scenario, 4_000, |key| compute(key, 12_000_000));
+
+    assert_no_violation_after_a_join(scenario, 4_500);
+}
