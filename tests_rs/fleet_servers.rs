@@ -159,12 +159,13 @@ fn ask(chance: &mut Rng) -> Request<'static> {
             } else {
                 chance.bits().to_be_bytes().to_vec()
             };
-            let only = match chance.below(8) {
+            let only = match chance.below(9) {
                 0 => Condition::IfAbsent,
                 2 => Condition::Copy,
                 1 => Condition::IfNothingSince(version(chance).timestamp),
                 3 => Condition::IfAbsent.for_retry(),
                 4 => Condition::IfNothingSince(version(chance).timestamp).for_retry(),
+                5 => Condition::IfHolder(version(chance).digest),
                 _ => Condition::Always,
             };
             let uses_metadata = chance.permille(700);

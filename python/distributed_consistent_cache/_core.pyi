@@ -99,6 +99,8 @@ __all__ = [
     "_IncrementResult",
     "_LastWrite",
     "_LeasedRead",
+    "_LockHolder",
+    "_LockOps",
     "_LoopExecutor",
     "_Memo",
     "_MissLeader",
@@ -873,6 +875,35 @@ class _EditOps:
     ) -> _LeasedRead | None:
         """Reads a key from its server, and takes its lease if it misses.
         `generation_keys` are read into the near cache.
+        """
+
+@final
+class _LockHolder:
+    """One acquisition of a lock on servers. Its token is serialized once, because
+    a serializer may not give the same bytes again.
+    """
+
+@final
+class _LockOps:
+    """The writes of a lock on servers. Each is decided by its server."""
+    @staticmethod
+    def holder(cache: Cache[Any], key: str, token: str) -> _LockHolder | None:
+        """Returns a holder with this token, or None if the cache has no servers."""
+    @staticmethod
+    def take(cache: Cache[Any], holder: _LockHolder, ttl: _Seconds, executor: _LoopExecutor | None = None) -> bool:
+        """Tries once to take the lock."""
+    @staticmethod
+    def extend(cache: Cache[Any], holder: _LockHolder, ttl: _Seconds, executor: _LoopExecutor | None = None) -> bool:
+        """Gives the lock a new TTL, if it has the holder's token."""
+    @staticmethod
+    def release(cache: Cache[Any], holder: _LockHolder, executor: _LoopExecutor | None = None) -> bool:
+        """Removes the lock, if it has the holder's token. After an error, the
+        journal retries that.
+        """
+    @staticmethod
+    def release_later(cache: Cache[Any], holder: _LockHolder) -> None:
+        """Has the journal release the lock, if the holder may have it. It neither
+        waits nor raises.
         """
 
 @final
@@ -1836,8 +1867,8 @@ class Cache(Generic[_Value]):
         raises LockNotOwnedError if the lock was lost meanwhile. Both raise
         CacheError while its server is unreachable.
 
-        It is not reentrant, and waiters are not served in order. An eviction,
-        `Cache.clear` or the failure of a server can release it early.
+        It is not reentrant. The waiters of one process are served in order. An
+        eviction, `Cache.clear` or the failure of a server can release it early.
 
         >>> with cache.lock("stock", ttl=30, timeout=5):
         ...     cache.set("stock", cache.get_value("stock", 10) - 1)

@@ -1,40 +1,37 @@
-"""The locks that `Cache.lock` returns: waiting, cancellation and errors. `_operations/locks.py` has their rules."""
+"""The locks that `Cache.lock` returns: their arguments, blocks and errors. `_operations/locks.py` has their rules.
+
+Each method that takes or releases a lock catches every exception itself, because an interrupt can come in any function
+that it calls. Only one that comes before its first statement can leave the lock held.
+"""
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import math
-import threading
-import time
 import uuid
-from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
+from typing import TYPE_CHECKING, Final, Self
 
-from ._base.text import quoted
+from ._base.text import quoted, type_name
 from ._compute.policy import seconds_or_zero, system_random
 from ._core import CacheError, _seconds
-from ._drivers.event_loop import running_loop, running_loop_or_none
 from ._drivers.sync_driver import run_sync
 from ._operations import locks
+from ._operations.lock_owners import Owners
+from ._operations.lock_queue import Polling
+from ._operations.locks import Holder
 from ._transactions.view import MISS
 
 if TYPE_CHECKING:
-    import asyncio
-    from collections.abc import Awaitable, Callable, Coroutine, Iterator
+    from collections.abc import Callable, Iterator
 
     from ._core import _Seconds
     from ._drivers.driver import Driver
 
-_Result = TypeVar("_Result")
-
 _LOG: Final = logging.getLogger("distributed_consistent_cache")
 
-# A waiter's pause doubles between these bounds. A long wait costs the server about 30 attempts a second.
+# A waiter's pause doubles between these bounds. A long wait costs the server about 30 attempts a second and process.
 _PAUSE_MIN_SECONDS: Final = 0.001
 _PAUSE_MAX_SECONDS: Final = 0.05
-
-# An event loop holds only weak references to its tasks.
-_TASKS: Final[set[asyncio.Task[Any]]] = set()
 
 
 class LockError(CacheError):
@@ -55,89 +52,101 @@ class LockNotOwnedError(LockError):
     __module__ = CacheError.__module__
 
 
+def _pauses() -> Iterator[float]:
+    longest = _PAUSE_MIN_SECONDS
+    while True:
+        yield system_random.uniform(longest / 2, longest)
+        longest = min(2 * longest, _PAUSE_MAX_SECONDS)
+
+
+_POLLING: Final = Polling(_pauses, _PAUSE_MAX_SECONDS)
+
+
 class LockState:
-    """The arguments and tokens of one lock object. Its coroutines work with either driver."""
+    """The arguments and holders of one lock object. Its coroutines work with either driver."""
 
     def __init__(self, names: tuple[str, ...], key: str, ttl: _Seconds, timeout: _Seconds | None) -> None:
         """names: those of the namespace. Raises TypeError or ValueError."""
         if not isinstance(key, str):
-            raise TypeError(f"key must be str, not {type(key).__name__}; nothing was done")
+            raise TypeError(f"key must be str, not {type_name(key)}; nothing was done")
 
         self.name = key
+        self.owners = Owners()
         self._key = locks.lock_key(names, key)
         self._ttl = _seconds("ttl", ttl)
         self._timeout = math.inf if timeout is None else seconds_or_zero("timeout", timeout)
-        # By thread or task. If they share the object, one whose lock has expired must not release its successor's.
-        self._tokens: dict[object, str] = {}
 
-    async def acquire(
-        self, driver: Driver, attempt: Callable[[str], Awaitable[bool]], blocking: bool, timeout: _Seconds | None
-    ) -> bool:
+    def new_holder(self, driver: Driver) -> Holder:
+        self.owners.exclude()
+        return Holder(driver.cache, self._key, uuid.uuid4().hex, _POLLING)
+
+    async def acquire(self, driver: Driver, holder: Holder, blocking: bool, timeout: _Seconds | None) -> bool:
         if not isinstance(blocking, bool):
             raise TypeError("blocking must be a bool; nothing was done. To limit the wait, pass timeout=")
 
         limit = self._timeout if timeout is None else seconds_or_zero("timeout", timeout)
-        pauses = _pauses(time.monotonic(), limit if blocking else 0.0)
-        token = uuid.uuid4().hex
-        while not await attempt(token):
-            if (pause := next(pauses, None)) is None:
-                return False
-            await driver.pause(pause)
+        is_taken = await holder.acquire(driver, lambda: holder.take(driver, self._ttl), limit if blocking else 0.0)
+        if is_taken:
+            self.owners.add(holder)
+        return is_taken
 
-        self._tokens.pop(_caller(), None)
-        self._tokens[_caller()] = token
-        return True
+    async def enter(self, driver: Driver, holder: Holder) -> None:
+        holder.has_block = True
+        if not await self.acquire(driver, holder, blocking=True, timeout=None):
+            raise LockTimeoutError(
+                f"the lock {quoted(self.name)} still had another holder after {self._timeout:g} s; the block did not "
+                "run. Try again, or pass a longer timeout"
+            )
 
-    async def take(self, driver: Driver, token: str) -> bool:
-        try:
-            return await locks.take(driver, self._key, token, self._ttl)
-        except (CacheError, KeyboardInterrupt):
-            await self.abandon(driver, token)
-            raise
+    async def release(self, driver: Driver, holder: Holder | None) -> None:
+        if holder is None or holder.is_inherited():
+            raise self._not_owned("released", holder)
 
-    async def abandon(self, driver: Driver, token: str) -> None:
-        """Release a lock that an unfinished attempt may have taken."""
-        with contextlib.suppress(CacheError):
-            await locks.release(driver, self._key, token)
-
-    def token(self) -> str | None:
-        """Return the caller's token, or else the latest: a holder may hand the object to another thread or task."""
-        tokens = self._tokens.copy()
-        return tokens.get(_caller()) or next(reversed(tokens.values()), None)
-
-    async def release(self, driver: Driver, token: str | None) -> None:
-        was_held = token is not None and await locks.release(driver, self._key, token)
-        for caller, known in self._tokens.copy().items():
-            if known == token:
-                self._tokens.pop(caller, None)
-
+        self.owners.pin(holder)
+        was_held = await holder.release(driver)
+        holder.is_over |= not holder.has_block
         if not was_held:
-            raise self._not_owned("released", token)
+            self.owners.exclude()
+            raise self._not_owned("released", holder)
+
+    async def exit(self, driver: Driver, holder: Holder | None, raised: type[BaseException] | None) -> None:
+        # A forked child leaves the blocks that its parent has entered.
+        if holder is not None and holder.is_inherited():
+            return
+
+        try:
+            await self.release(driver, holder)
+        except CacheError as error:
+            if raised is None:
+                raise
+            _LOG.warning("a block has raised, and so has the release of its lock: %s", error)
+        finally:
+            if holder is not None:
+                holder.is_over = True
+
+    def give_up(self, error: BaseException, holder: Holder | None, *, has_entered: bool = False) -> None:
+        """End a release that has raised. holder: None if an interrupt came before that was known."""
+        if not isinstance(error, CacheError) and (holder := holder or self.owners.holder(has_entered=has_entered)):
+            holder.give_up()
 
     async def extend(self, driver: Driver, ttl: _Seconds | None) -> None:
         seconds = self._ttl if ttl is None else _seconds("ttl", ttl)
-        token = self.token()
-        if token is None or not await locks.extend(driver, self._key, token, seconds):
-            raise self._not_owned("extended", token)
+        holder = self.owners.holder()
+        if holder is None or not await holder.extend(driver, seconds):
+            raise self._not_owned("extended", holder)
 
     async def locked(self, driver: Driver) -> bool:
         return (await locks.read(driver, self._key)).timestamp != MISS
 
     async def owned(self, driver: Driver) -> bool:
-        token = self.token()
-        return token is not None and bool((await locks.read(driver, self._key)).value == token)
+        holder = self.owners.holder()
+        return holder is not None and await holder.is_owner(driver)
 
-    def timed_out(self) -> LockTimeoutError:
-        return LockTimeoutError(
-            f"the lock {quoted(self.name)} still had another holder after {self._timeout:g} s; the block did not run. "
-            "Try again, or pass a longer timeout"
-        )
-
-    def _not_owned(self, action: str, token: str | None) -> LockNotOwnedError:
-        if token is None:
+    def _not_owned(self, action: str, holder: Holder | None) -> LockNotOwnedError:
+        if holder is None or holder.is_inherited():
             return LockNotOwnedError(
-                f"this object does not hold the lock {quoted(self.name)}; nothing was {action}. "
-                "Use the object that acquired it"
+                f"the caller does not hold the lock {quoted(self.name)}; nothing was {action}. "
+                "Use the object that acquired it, in the same process"
             )
         return LockNotOwnedError(
             f"the lock {quoted(self.name)} has expired or was lost, so another caller may have taken it; "
@@ -145,43 +154,14 @@ class LockState:
         )
 
 
-def _caller() -> object:
-    if running_loop_or_none() is None:
-        return threading.get_ident()
-
-    from asyncio import current_task
-
-    return current_task()
-
-
-def _pauses(began: float, limit: float) -> Iterator[float]:
-    """Yield the pauses between attempts, until `limit` seconds have passed."""
-    slept = 0.0
-    longest = _PAUSE_MIN_SECONDS
-    # A test may have frozen the clock.
-    while (remaining := limit - max(time.monotonic() - began, slept)) > 0:
-        pause = min(system_random.uniform(longest / 2, longest), remaining)
-        yield pause
-
-        slept += pause
-        longest = min(2 * longest, _PAUSE_MAX_SECONDS)
-
-
-@contextlib.contextmanager
-def _keeping(raised: object) -> Iterator[None]:
-    """Log the error of a release, if it would replace the exception of the lock's block."""
-    try:
-        yield
-    except CacheError as error:
-        if raised is None:
-            raise
-        _LOG.warning("a block has raised, and its lock could not be released: %s", error)
-
-
 class Lock:
     """A lock, as `Cache.lock` returns it, for `with` or `async with`.
 
-    Its methods raise CacheError while the lock's server is unreachable.
+    Its methods raise CacheError while the lock's server is unreachable. An
+    attempt or a release that ends with any exception does not leave it held.
+
+    Its holder may hand it to another thread or task. One whose own `acquire`
+    has failed does not own it, and neither does a forked child.
     """
 
     def __init__(self, state: LockState, driver: Driver, async_driver: Callable[[], Driver]) -> None:
@@ -196,17 +176,26 @@ class Lock:
         blocking: with False, it tries once. timeout: the longest wait in
         seconds; None for the lock's own.
         """
-        return run_sync(self._state.acquire(self._driver, self._attempt, blocking, timeout))
-
-    def _attempt(self, token: str) -> Awaitable[bool]:
-        return self._state.take(self._driver, token)
+        holder = self._state.new_holder(self._driver)
+        try:
+            return run_sync(self._state.acquire(self._driver, holder, blocking, timeout))
+        except BaseException:
+            holder.give_up()
+            raise
 
     def release(self) -> None:
         """Release the lock. Raises LockNotOwnedError unless it is still held.
 
-        After another CacheError, the call may be repeated.
+        After another CacheError, the release is retried in the background.
+        The call may also be repeated.
         """
-        run_sync(self._state.release(self._driver, self._state.token()))
+        holder = None
+        try:
+            holder = self._state.owners.holder()
+            run_sync(self._state.release(self._driver, holder))
+        except BaseException as error:
+            self._state.give_up(error, holder)
+            raise
 
     def extend(self, ttl: _Seconds | None = None) -> None:
         """Make the lock expire `ttl` seconds from now; None for its own ttl.
@@ -220,23 +209,38 @@ class Lock:
         return run_sync(self._state.locked(self._driver))
 
     def owned(self) -> bool:
-        """Return whether this object still holds the lock."""
+        """Return whether the caller still holds the lock."""
         return run_sync(self._state.owned(self._driver))
 
     def __enter__(self) -> Self:
-        if not self.acquire():
-            raise self._state.timed_out()
+        holder = self._state.new_holder(self._driver)
+        try:
+            run_sync(self._state.enter(self._driver, holder))
+        except BaseException:
+            holder.give_up()
+            raise
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        with _keeping(kind):
-            self.release()
+        holder = None
+        try:
+            holder = self._state.owners.holder(has_entered=True)
+            run_sync(self._state.exit(self._driver, holder, kind))
+        except BaseException as error:
+            self._state.give_up(error, holder, has_entered=True)
+            raise
 
     async def __aenter__(self) -> AsyncLock:
         return await AsyncLock(self._state, self._async_driver()).__aenter__()
 
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        await AsyncLock(self._state, self._async_driver()).__aexit__(kind)
+        holder = None
+        try:
+            holder = self._state.owners.holder(has_entered=True)
+            await self._state.exit(self._async_driver(), holder, kind)
+        except BaseException as error:
+            self._state.give_up(error, holder, has_entered=True)
+            raise
 
     def __repr__(self) -> str:
         return f"<Lock {quoted(self._state.name)}>"
@@ -256,29 +260,22 @@ class AsyncLock:
 
     async def acquire(self, blocking: bool = True, timeout: _Seconds | None = None) -> bool:
         """See `Lock.acquire`."""
-        return await self._state.acquire(self._driver, self._attempt, blocking, timeout)
-
-    async def _attempt(self, token: str) -> bool:
-        from asyncio import CancelledError, shield
-
-        attempt = _start(self._state.take(self._driver, token))
+        holder = self._state.new_holder(self._driver)
         try:
-            return await shield(attempt)
-        except CancelledError:
-            await shield(_start(self._undo(attempt, token)))
+            return await self._state.acquire(self._driver, holder, blocking, timeout)
+        except BaseException:
+            holder.give_up()
             raise
-
-    async def _undo(self, attempt: Awaitable[bool], token: str) -> None:
-        from asyncio import gather
-
-        await gather(attempt, return_exceptions=True)
-        await self._state.abandon(self._driver, token)
 
     async def release(self) -> None:
         """See `Lock.release`."""
-        from asyncio import shield
-
-        await shield(_start(self._state.release(self._driver, self._state.token())))
+        holder = None
+        try:
+            holder = self._state.owners.holder()
+            await self._state.release(self._driver, holder)
+        except BaseException as error:
+            self._state.give_up(error, holder)
+            raise
 
     async def extend(self, ttl: _Seconds | None = None) -> None:
         """See `Lock.extend`."""
@@ -293,21 +290,22 @@ class AsyncLock:
         return await self._state.owned(self._driver)
 
     async def __aenter__(self) -> Self:
-        if not await self.acquire():
-            raise self._state.timed_out()
+        holder = self._state.new_holder(self._driver)
+        try:
+            await self._state.enter(self._driver, holder)
+        except BaseException:
+            holder.give_up()
+            raise
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        with _keeping(kind):
-            await self.release()
+        holder = None
+        try:
+            holder = self._state.owners.holder(has_entered=True)
+            await self._state.exit(self._driver, holder, kind)
+        except BaseException as error:
+            self._state.give_up(error, holder, has_entered=True)
+            raise
 
     def __repr__(self) -> str:
         return f"<AsyncLock {quoted(self._state.name)}>"
-
-
-def _start(coroutine: Coroutine[Any, Any, _Result]) -> asyncio.Task[_Result]:
-    """Run a coroutine in a task that outlives the cancellation of its caller."""
-    task = running_loop().create_task(coroutine)
-    _TASKS.add(task)
-    task.add_done_callback(_TASKS.discard)
-    return task

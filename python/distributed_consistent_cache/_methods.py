@@ -430,8 +430,8 @@ def lock(self: Cache[Any], key: str, ttl: _Seconds, *, timeout: _Seconds | None 
     raises LockNotOwnedError if the lock was lost meanwhile. Both raise
     CacheError while its server is unreachable.
 
-    It is not reentrant, and waiters are not served in order. An eviction,
-    `Cache.clear` or the failure of a server can release it early.
+    It is not reentrant. The waiters of one process are served in order. An
+    eviction, `Cache.clear` or the failure of a server can release it early.
 
     >>> with cache.lock("stock", ttl=30, timeout=5):
     ...     cache.set("stock", cache.get_value("stock", 10) - 1)

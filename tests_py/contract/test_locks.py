@@ -1,6 +1,10 @@
 """`Cache.lock` has one holder at a time, and only that holder releases or extends it."""
 
 import asyncio
+import contextlib
+import os
+import threading
+import uuid
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -43,6 +47,124 @@ def test_expired_holder_leaves_its_successor_alone(cache, is_one_object):
             with pytest.raises(LockNotOwnedError, match="has expired"):
                 call()
         assert pool.submit(second.owned).result()
+
+
+def test_caller_whose_attempt_has_failed_owns_nothing(cache):
+    shared = cache.lock("job", TTL)
+
+    def in_thread():
+        assert not shared.acquire(timeout=0.01)
+        assert not shared.owned()
+        for call in (shared.extend, shared.release):
+            with pytest.raises(LockNotOwnedError, match="does not hold"):
+                call()
+
+    with shared, ThreadPoolExecutor(1) as pool:
+        pool.submit(in_thread).result()
+        # The holder's own second attempt changes nothing.
+        assert not shared.acquire(blocking=False)
+        assert shared.owned()
+
+
+def test_task_whose_attempt_has_failed_or_was_cancelled_owns_nothing(cache):
+    shared = AsyncCache(cache).lock("job", TTL)
+
+    async def refused():
+        return await shared.acquire(blocking=False), await shared.owned()
+
+    async def cancelled():
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(0.01):
+                await shared.acquire()
+        return False, await shared.owned()
+
+    async def main():
+        async with shared:
+            assert await asyncio.gather(refused(), cancelled()) == [(False, False)] * 2
+
+    asyncio.run(main())
+
+
+def test_held_lock_is_handed_to_another_thread_and_back(cache):
+    lock = cache.lock("job", TTL)
+    with ThreadPoolExecutor(1) as pool:
+        for _ in range(2):
+            assert lock.acquire(blocking=False)
+            assert pool.submit(lock.owned).result()
+            pool.submit(lock.extend).result()
+            pool.submit(lock.release).result()
+
+            assert pool.submit(lock.acquire, blocking=False).result()
+            lock.release()
+
+        # A pool may end a block in any of its threads, also in one that has once waited in vain.
+        lock.__enter__()
+        assert not pool.submit(lock.acquire, blocking=False).result()
+        pool.submit(lock.__exit__, None, None, None).result()
+    assert not lock.locked()
+
+
+def test_block_whose_lock_was_released_early_spares_the_next_holder(cache):
+    shared = cache.lock("job", TTL)
+    with ThreadPoolExecutor(1) as pool:
+        with contextlib.suppress(LockNotOwnedError), shared:
+            shared.release()
+            assert pool.submit(shared.acquire).result()
+        assert pool.submit(shared.owned).result()
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_forked_child_does_not_own_its_parents_lock(cache):
+    with cache.lock("job", TTL) as lock:
+        if (child := os.fork()) == 0:
+            try:
+                assert not lock.owned()
+                for call in (lock.extend, lock.release):
+                    with pytest.raises(LockNotOwnedError, match="same process"):
+                        call()
+                lock.__exit__(None, None, None)
+                os._exit(0)
+            finally:
+                os._exit(1)
+
+        assert os.waitpid(child, 0)[1] == 0
+        assert lock.owned()
+
+
+def test_release_that_meets_an_extension_releases_the_lock(cache):
+    def keep_extending(lock, has_begun):
+        with contextlib.suppress(LockNotOwnedError):
+            while True:
+                lock.extend()
+                has_begun.set()
+
+    with ThreadPoolExecutor(1) as pool:
+        for number in range(30):
+            has_begun = threading.Event()
+            with cache.lock(f"job:{number}", TTL) as lock:
+                heartbeat = pool.submit(keep_extending, lock, has_begun)
+                assert has_begun.wait(60)
+            heartbeat.result(60)
+            assert not lock.locked()
+
+
+class Salting:
+    """Gives other bytes each time, as a serializer that encrypts does."""
+
+    def dumps(self, value):
+        return uuid.uuid4().bytes + value.encode() * 100
+
+    def loads(self, data):
+        return bytes(data[16:48]).decode()
+
+
+@pytest.mark.parametrize("options", [{}, {"serializer": Salting()}], ids=["pickle", "salted"])
+def test_lock_works_with_signing_compression_and_any_serializer(make_cache, options):
+    cache = make_cache(signing_key=b"a key for these tests", compression="zstd", **options)
+    with cache.lock("job", TTL) as lock:
+        lock.extend(10 * TTL)
+        assert (lock.owned(), cache.ttl(ENTRY) > 9 * TTL) == (True, True)
+    assert not lock.locked()
 
 
 def test_block_raises_after_its_timeout_or_the_loss_of_its_lock(cache):

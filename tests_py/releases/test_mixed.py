@@ -329,3 +329,26 @@ def test_a_member_that_missed_writes_is_repaired_by_the_other_release(writing, r
             other.sees("cache.sync().converged, {server.state for server in cache.servers()}", (True, {"live"}))
             servers[1].kill()
             other.sees("[cache.get_value(key) for key in keys]", [None] * 15 + ["new"] * 15, keys=keys)
+
+
+def test_locks_exclude_the_other_release(workers):
+    first, second = workers
+    name = new_key()
+    take = "rows.setdefault(name, cache.lock(name, TTL)).acquire(blocking=False)"
+
+    for holder, rival in ((first, second), (second, first)):
+        assert holder(take, name=name)
+        holder("rows[name].extend()", name=name)
+        assert not rival(take, name=name)
+        holder("rows[name].release()", name=name)
+
+
+# The previous release has no such lock on a fleet.
+@pytest.mark.parametrize("site", ["single signed"], indirect=True)
+def test_django_lock_is_released_by_its_token_in_the_other_release(workers):
+    first, second = workers
+    name = new_key()
+    assert first("backend.lock(name).acquire(token='mine')", name=name)
+    assert not second("backend.lock(name).acquire(blocking=False)", name=name)
+    second("backend.lock(name).do_release('mine')", name=name)
+    assert first("backend.lock(name).acquire(blocking=False)", name=name)

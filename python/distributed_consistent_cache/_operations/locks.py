@@ -1,24 +1,40 @@
-"""The rules of `Cache.lock`, for threads and tasks. `_locks.py` has the classes that programs use.
+"""The rules of locks, for threads and tasks. `_locks.py` and `contrib/django/lock.py` have the public classes.
 
-A lock is an entry whose value is its holder's random token. `add` takes it. A release or an extension reads the token
-past the near cache, and writes only if the entry has not changed since.
+A lock is an entry whose value is its holder's token. On servers, taking, extending and releasing it are one conditional
+write each (`src/remote/client/locks.rs`). In the process, `add` takes it, and compare-and-swap changes it.
+
+An exception can come between any two instructions, so only the outermost function of a call sees all of them. It calls
+`Holder.give_up`, which waits for nothing. That leaves the release to the invalidation journal.
 
 Invariant: no call changes an entry that has another token. A lock ignores transactions and the clears of namespaces.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import contextlib
+import os
+import weakref
+from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
 
-from .._core import _GuardOps
+from .._base.counting import uncounted
+from .._core import CacheError, NoLiveNodeError, SerializationError, _CacheInfo, _GuardOps, _LockOps
+from .._drivers.sync_driver import SyncDriver, run_sync
 from .._transactions.state import suspended
 from .._transactions.view import MISS
-from . import cas
+from .cas import Entry
 from .entries import Entries
+from .lock_queue import Turn
 
 if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from .._core import Cache
     from .._drivers.driver import Driver
+    from .lock_queue import Polling
+
+# Nodes in the process have no journal. These are the keys and tokens that the next call on their lock releases first.
+_unreleased: Final[weakref.WeakKeyDictionary[Cache[Any], set[tuple[str, str]]]] = weakref.WeakKeyDictionary()
 
 
 def lock_key(names: tuple[str, ...], key: str) -> str:
@@ -26,38 +42,135 @@ def lock_key(names: tuple[str, ...], key: str) -> str:
     return f"dcc:lock:{'/'.join(quote(name, safe='') for name in names)}:{key}"
 
 
-async def take(driver: Driver, key: str, token: str, ttl: float) -> bool:
-    """Try once to take a lock."""
-    with suspended():
-        return await Entries(driver, guards=False).add(key, token, ttl)
+class Holder:
+    """One acquisition of a lock, from its first attempt until its release.
+
+    is_held: another object or process has taken the lock with this token.
+    """
+
+    def __init__(self, cache: Cache[Any], key: str, token: str, polling: Polling, *, is_held: bool = False) -> None:
+        self.key = key
+        self.token = token
+        # A `with` statement has acquired it, and means it until the end of its block.
+        self.has_block = False
+        # That block has ended or, without one, the release has returned.
+        self.is_over = False
+        self._cache = cache
+        self._on_servers = _LockOps.holder(cache, key, token)
+        self._turn = Turn(cache, key, polling)
+        self._process = os.getpid()
+        self._may_hold = is_held
+        self._is_ending = False
+        self._is_given_up = False
+
+    def is_inherited(self) -> bool:
+        """Return whether this is a forked child's copy, which holds nothing."""
+        return self._process != os.getpid()
+
+    def may_hold(self) -> bool:
+        """Return whether the lock may have been taken, and was neither released nor given up."""
+        return self._may_hold and not self.is_inherited()
+
+    async def acquire(self, driver: Driver, attempt: Callable[[], Awaitable[bool]], limit: float) -> bool:
+        """Wait up to `limit` seconds for the lock. attempt: calls `take`. After any exception, call `give_up`."""
+        return await self._turn.wait(driver, attempt, limit)
+
+    async def take(self, driver: Driver, ttl: float) -> bool:
+        """Try once to take the lock."""
+        self._may_hold = True
+        if self._on_servers is not None:
+            self._may_hold = await driver.native(_LockOps.take, self._on_servers, ttl)
+            return self._may_hold
+
+        _release_leftovers(driver.cache, self.key)
+        try:
+            with suspended():
+                self._may_hold = await Entries(driver, guards=False).add(self.key, self.token, ttl)
+        except NoLiveNodeError:
+            self._may_hold = False
+            raise
+        return self._may_hold
+
+    async def is_owner(self, driver: Driver) -> bool:
+        """Return whether the lock has this token."""
+        return not self.is_inherited() and (await read(driver, self.key)).value == self.token
+
+    async def extend(self, driver: Driver, ttl: float) -> bool:
+        """Give the lock a new TTL, and return whether it still had this token."""
+        if self.is_inherited():
+            return False
+        if self._on_servers is not None and await driver.native(_LockOps.extend, self._on_servers, ttl):
+            return True
+        return not self._is_ending and await _swap(driver, self.key, self.token, ttl)
+
+    async def release(self, driver: Driver) -> bool:
+        """Remove the lock, and return whether it still had this token. After any exception, call `give_up`."""
+        if self.is_inherited():
+            return False
+
+        self._is_ending = True
+        try:
+            is_removed = self._on_servers is not None and await driver.native(_LockOps.release, self._on_servers)
+            is_removed = is_removed or await _swap(driver, self.key, self.token, None)
+        except CacheError:
+            self.give_up()
+            raise
+
+        self._turn.end()
+        self._may_hold = False
+        # The retry of an earlier call may be what has removed it.
+        return is_removed or self._is_given_up
+
+    def give_up(self) -> None:
+        """End a call whose result is unknown: leave the queue, and have the lock released if it may be held."""
+        self._turn.leave()
+        if not self.may_hold():
+            return
+
+        self._is_ending = True
+        self._is_given_up = True
+        if self._on_servers is not None:
+            _LockOps.release_later(self._cache, self._on_servers)
+        else:
+            _unreleased.setdefault(self._cache, set()).add((self.key, self.token))
+            _release_leftovers(self._cache, self.key)
+        self._turn.end()
+        self._may_hold = False
 
 
-async def read(driver: Driver, key: str) -> cas.Entry:
+async def read(driver: Driver, key: str) -> Entry:
     """Return a lock's entry. Raises NoLiveNodeError if its server does not answer."""
-    with suspended():
-        entry = await cas.read_or_skip(driver, key)
-        if entry.timestamp != MISS:
-            return entry
-
-        # A read misses while its server is down, but this call raises.
-        (last,) = (await driver.native(_GuardOps.last_writes, [key])).writes
-        return entry if last.is_remove or last.timestamp == MISS else await cas.read_or_skip(driver, key)
+    _release_leftovers(driver.cache, key)
+    return await _read(driver, key)
 
 
-async def release(driver: Driver, key: str, token: str) -> bool:
-    """Remove a lock, and return whether it still had this token."""
-    return await _change(driver, key, token, None)
+async def _read(driver: Driver, key: str) -> Entry:
+    entry = await _read_replicas(driver, key)
+    if entry.timestamp != MISS:
+        return entry
+
+    # A read misses while its server is down, but this call raises.
+    (last,) = (await driver.native(_GuardOps.last_writes, [key])).writes
+    return entry if last.is_remove or last.timestamp == MISS else await _read_replicas(driver, key)
 
 
-async def extend(driver: Driver, key: str, token: str, ttl: float) -> bool:
-    """Give a lock a new TTL, and return whether it still had this token."""
-    return await _change(driver, key, token, ttl)
+async def _read_replicas(driver: Driver, key: str) -> Entry:
+    """Read past the near cache. One replica may lack an extension that is under way."""
+    with suspended(), uncounted():
+        found = await driver.forward(driver.target.get_many, [key], on_error="return", read_quorum="all")
+    value, timestamp = found.get(key, (None, MISS))
+    return Entry(timestamp != MISS and not isinstance(value, SerializationError), value, timestamp)
 
 
-async def _change(driver: Driver, key: str, token: str, ttl: float | None) -> bool:
+async def _swap(driver: Driver, key: str, token: str, ttl: float | None) -> bool:
+    """Extend a lock or, without a TTL, remove it, by a read and a compare-and-swap. Returns whether it had the token.
+
+    On servers, that finds a token which the conditional write has missed. The replica that decides may have evicted it.
+    Another process may have written it with a faster clock, or with a serializer that gives other bytes each time.
+    """
     tried = None
     # Another thread of the holder may extend the lock between the read and the write.
-    while (entry := await read(driver, key)).value == token and entry.timestamp != tried:
+    while (entry := await _read(driver, key)).value == token and entry.timestamp != tried:
         tried = entry.timestamp
         with suspended():
             if ttl is None:
@@ -66,4 +179,20 @@ async def _change(driver: Driver, key: str, token: str, ttl: float | None) -> bo
                 is_changed = await driver.compare_and_put(key, token, tried, ttl, None)
         if is_changed:
             return True
+
+    if ttl is None and entry.timestamp == MISS and not _CacheInfo.is_on_servers(driver.cache):
+        # A node that is down may have the token. This outranks it, or raises if no other node is left.
+        with suspended():
+            await driver.compare_and_remove(key, MISS, None)
     return False
+
+
+def _release_leftovers(cache: Cache[Any], key: str) -> None:
+    """Release a lock on nodes in the process for the holders that have given it up."""
+    if not (leftovers := _unreleased.get(cache)):
+        return
+
+    with contextlib.suppress(CacheError):
+        for token in [token for name, token in leftovers.copy() if name == key]:
+            run_sync(_swap(SyncDriver(cache), key, token, None))
+            leftovers.discard((key, token))

@@ -19,7 +19,7 @@ from .. import AsyncCache, Cache, _core
 from .._base.options import check_encoding, is_local_url, local_name, trim
 from .._base.text import type_name
 from .._compute.dependencies import disable_inheritance, share_dependencies
-from .._core import CacheError, SerializationError, ValueTooLargeError, _CacheInfo, _StallOps
+from .._core import CacheError, SerializationError, ValueTooLargeError, _StallOps
 from .._runtime.green import holding
 from .._singleflight.queues import counting
 from .._tracking.tracked import track_with_location
@@ -182,10 +182,6 @@ class Shared:
     def is_multiprocess(self) -> bool:
         """Whether other processes share the entries."""
         return kind_of(self._location) != "process"
-
-    def is_fleet(self) -> bool:
-        """Whether the cache is on several independent servers. Raises as `cache` does."""
-        return _CacheInfo.is_fleet(self.cache())
 
     def cache(self) -> Cache[Any]:
         """Return the cache. Raises CacheError if it cannot be created, ValueError or TypeError for a bad option."""

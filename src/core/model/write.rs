@@ -23,6 +23,8 @@ pub enum Condition {
     IfAbsentAgain,
     /// A retry of `IfNothingSince`, which also holds if the key has this write's version.
     IfNothingSinceAgain(Timestamp),
+    /// The key has a value with this digest, such as the token of a lock's holder.
+    IfHolder(u64),
 }
 
 // The released name.
@@ -74,6 +76,7 @@ impl Condition {
             Self::IfAbsentAgain | Self::IfNothingSinceAgain(_) if known.version() == Some(version) => true,
             Self::IfAbsent | Self::IfAbsentAgain => !known.is_live(),
             Self::IfNothingSince(seen) | Self::IfNothingSinceAgain(seen) => known.version().is_none_or(is_before(seen)),
+            Self::IfHolder(digest) => matches!(known, Known::Live(held) if held.digest == digest),
         }
     }
 }

@@ -11,6 +11,7 @@ pub(crate) mod edits;
 mod get;
 mod guarded_set;
 pub(crate) mod info;
+mod locks;
 pub(crate) mod nodes;
 mod put;
 mod remove;
@@ -39,6 +40,8 @@ pub(crate) fn add_to(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<stalls::WriteDelivery>()?;
     module.add_class::<guarded_set::WriteHistory>()?;
     module.add_class::<info::CacheInfo>()?;
+    module.add_class::<locks::LockHolder>()?;
+    module.add_class::<locks::LockOps>()?;
     module.add_class::<ContextRequests>()?;
     module.add_class::<scans::ScanOps>()?;
     module.add_class::<servers::ServerOps>()?;

@@ -173,7 +173,7 @@ impl<B: Backend> Client<B> {
     }
 
     /// [`Client::why_refused`] for a put that is repeated if it has lost to a concurrent write.
-    async fn why_put_lost(&self, put: &Write<'_>, tried: Attempt) -> RejectReason {
+    pub(super) async fn why_put_lost(&self, put: &Write<'_>, tried: Attempt) -> RejectReason {
         let reason = self.why_refused(put.key, tried.timestamp, tried.by_clock).await;
 
         // The record that has won may be gone: a native delete overwrites it with an earlier timestamp, or the server

@@ -43,7 +43,7 @@ use dcc_core::model::key::Key;
 use dcc_core::model::node_set::NodeSet;
 use dcc_core::model::value::Value;
 use dcc_core::model::version::{Timestamp, Version};
-use dcc_core::model::write::Write;
+use dcc_core::model::write::{Condition, Write};
 
 const LOG_TARGET: &str = "distributed_consistent_cache::remote::client::recovery";
 
@@ -109,6 +109,8 @@ impl<B: Backend> Client<B> {
         let is_acknowledged = match result {
             Ok(outcome) => outcome.newest && (!is_fill || outcome.was_live),
             Err(Error::Quorum { reached, .. }) if *reached > 0 => true,
+            // `locks.rs` enters a release itself.
+            Err(_) if matches!(write.only, Condition::IfHolder(_)) => false,
             // A conditional put may not have been meant to happen.
             Err(Error::NoLiveNode | Error::Quorum { .. } | Error::Server { .. } | Error::ServerFull { .. })
                 if !is_fill && (write.value.is_none() || !write.only.is_conditional()) =>
@@ -280,11 +282,20 @@ impl<B: Backend> Client<B> {
             // One failing server must not hold up the others.
             let is_worth_trying =
                 |(key, _): &(Key<'_>, &PendingInvalidation)| !failing.contains(backend.first_owner(*key));
-            let (keys, batch): (Vec<_>, Vec<_>) = remaining.by_ref().filter(is_worth_trying).take(BATCH_KEYS).unzip();
-            if keys.is_empty() {
+            let due = remaining.by_ref().filter(is_worth_trying).take(BATCH_KEYS);
+            let (releases, others): (Vec<_>, Vec<_>) =
+                due.partition(|(_, pending)| pending.invalidation.holder().is_some());
+            if releases.is_empty() && others.is_empty() {
                 break;
             }
-            self.repeat_batch(&keys, &batch, &mut failing).await;
+
+            if !others.is_empty() {
+                let (keys, batch): (Vec<_>, Vec<_>) = others.into_iter().unzip();
+                self.repeat_batch(&keys, &batch, &mut failing).await;
+            }
+            if !releases.is_empty() {
+                Box::pin(self.repeat_releases(&releases, &mut failing)).await;
+            }
         }
     }
 

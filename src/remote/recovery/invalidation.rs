@@ -1,6 +1,8 @@
 //! Which records a put or a remove has made stale. The journal keeps this for each call, so that the call can be
 //! repeated later.
 
+use std::mem::discriminant;
+
 use crate::protocol::record::{AHEAD_MAX_MS, Header};
 use dcc_core::model::hybrid_clock::is_past_clock_timestamp;
 use dcc_core::model::lifetime::Lifetime;
@@ -38,6 +40,20 @@ pub enum Invalidation {
         written_ms: u64,
         /// The timestamp of the record that may stay.
         known: Option<Timestamp>,
+    },
+    /// The release of a lock: those with the holder's token, up to the time of the call.
+    Release {
+        /// The clock's timestamp at the call.
+        timestamp: Timestamp,
+        /// The digest of the token.
+        digest: u64,
+    },
+    /// An attempt to take a lock whose result is unknown: only its own record. Another caller may use the same token.
+    Undo {
+        /// The attempt's timestamp.
+        timestamp: Timestamp,
+        /// The digest of the token.
+        digest: u64,
     },
 }
 
@@ -98,6 +114,28 @@ impl Invalidation {
             // The lowest tombstone cancels a running fill, and rejects no write.
             Self::RemoveOther { .. } if record.is_none() => held.map(|placeholder| placeholder.version.timestamp),
             Self::RemoveOther { written_ms, known } => written_by(written_ms).filter(|&stored| Some(stored) != known),
+            Self::Release { timestamp, digest } => record
+                .filter(|held| held.version.digest == digest)
+                .and_then(|_| up_to(timestamp)),
+            Self::Undo { timestamp, digest } => record
+                .is_some_and(|held| (held.version.timestamp, held.version.digest) == (timestamp, digest))
+                .then_some(timestamp),
+        }
+    }
+
+    /// The digest of a lock's token, if this is a release or an undo.
+    pub(crate) const fn holder(self) -> Option<u64> {
+        match self {
+            Self::Release { digest, .. } | Self::Undo { digest, .. } => Some(digest),
+            _ => None,
+        }
+    }
+
+    /// Whether the greater of the two covers all that the other does.
+    pub(crate) fn is_same_kind(self, other: Self) -> bool {
+        match self {
+            Self::Undo { .. } => self == other,
+            _ => discriminant(&self) == discriminant(&other) && self.holder() == other.holder(),
         }
     }
 
@@ -124,6 +162,7 @@ impl Invalidation {
         match self {
             Self::Put(Version { timestamp, .. }) | Self::Remove(timestamp) => timestamp,
             Self::PutCurrent { timestamp, .. } | Self::RemoveCurrent { timestamp, .. } => timestamp,
+            Self::Release { timestamp, .. } | Self::Undo { timestamp, .. } => timestamp,
             Self::RemoveResult | Self::RemoveOther { .. } => Timestamp::MAX,
         }
     }
@@ -277,6 +316,25 @@ mod tests {
             written_ms: 100,
         };
         assert_eq!(remove.tombstone(Some(held), 0), Some(at(7)));
+    }
+
+    #[test]
+    fn release_covers_only_its_token_and_an_undo_only_its_attempt() {
+        let timestamp = at(CLOCK);
+        let written_ms = CLOCK / 1000;
+        let held = [CLOCK - 1, CLOCK, CLOCK + 1].map(|stored| value(stored, written_ms));
+        let covered = |invalidation: Invalidation| held.map(|held| invalidation.tombstone(held, 2_000).is_some());
+
+        assert_eq!(
+            covered(Invalidation::Release { timestamp, digest: 1 }),
+            [true, true, false]
+        );
+        assert_eq!(
+            covered(Invalidation::Undo { timestamp, digest: 1 }),
+            [false, true, false]
+        );
+        assert_eq!(covered(Invalidation::Release { timestamp, digest: 2 }), [false; 3]);
+        assert_eq!(covered(Invalidation::Undo { timestamp, digest: 2 }), [false; 3]);
     }
 
     #[test]

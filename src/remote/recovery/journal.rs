@@ -14,7 +14,6 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
-use std::mem::discriminant;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -197,8 +196,7 @@ impl Entries {
     }
 
     fn push_pending(&mut self, key: &[u8], new: PendingInvalidation) {
-        let is_same_kind =
-            |known: &PendingInvalidation| discriminant(&known.invalidation) == discriminant(&new.invalidation);
+        let is_same_kind = |known: &PendingInvalidation| known.invalidation.is_same_kind(new.invalidation);
         self.remove_pending(key, |known| {
             let is_weaker = known.invalidation == new.invalidation
                 && matches!(known.reason, RepeatReason::Emptied | RepeatReason::OnStandIn);

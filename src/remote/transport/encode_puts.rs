@@ -215,6 +215,7 @@ impl Encoder<'_> {
             Condition::IfAbsentAgain => self.out.argument_of(&[deadline.as_bytes(), b"again absent"]),
             Condition::IfNothingSince(seen) => self.out.argument_of(&[held, &highest_put_header(seen)]),
             Condition::IfNothingSinceAgain(seen) => self.out.argument_of(&[held, b"again ", &highest_put_header(seen)]),
+            Condition::IfHolder(digest) => self.out.argument_of(&[b"holder ", &digest.to_be_bytes()[2..]]),
         };
     }
 }

@@ -3,6 +3,7 @@
 WHEN says whether monkey-patching comes "before" or "after" the cache is made, or "never".
 """
 
+import contextlib
 import importlib
 import os
 import signal
@@ -179,6 +180,29 @@ def fork(cache):
     assert cache.get("child")[0] == 1
 
 
+def locks(cache):
+    """Waiters are served in order, and a timeout in any step leaves the lock free."""
+    shared, order = cache.lock("job", 600), []
+
+    def take_turn(number):
+        with shared:
+            order.append(number)
+
+    with shared:
+        assert together(lambda: (shared.acquire(blocking=False), shared.owned())) == [(False, False)]
+        for number in range(20):
+            green.spawn(take_turn, number)
+        green.sleep(0.01)
+    wait_until(lambda: len(order) == 20)
+    assert order == [*range(20)]
+
+    for step in range(40):
+        with contextlib.suppress(TimeoutError), green.Timeout(step * 0.00002, TimeoutError):
+            take_turn(step)
+        assert shared.acquire(timeout=60)
+        shared.release()
+
+
 def events(cache):
     heard = []
     cache.on_event(heard.append)
@@ -188,7 +212,7 @@ def events(cache):
 
 def everything(cache):
     computing = one_computes, nested_results, hung_computation_is_taken_over, soft_timeout
-    for case in (calls_yield, *computing, killed_write_completes, connecting_yields, fork, events):
+    for case in (calls_yield, *computing, killed_write_completes, connecting_yields, fork, locks, events):
         cache.clear()
         case(cache)
 

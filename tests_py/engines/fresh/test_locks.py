@@ -53,11 +53,10 @@ def test_each_kind_of_lock_makes_reads_current(links, connect, options):
         "django add after a miss": lambda key: backend.get(key) is None and backend.add(key, 1),
         "cachelib add": lambda key: store.add(key, 1),
         "dogpile": lambda key: region.get_mutex(key).acquire(),
+        "django lock": lambda key: backend.lock(key).acquire(),
     }
-    # A fleet has no `lock()`.
+    # A fleet has no raw client.
     with contextlib.suppress(NotImplementedError):
-        backend.lock("probe")
-        locks["django lock"] = lambda key: backend.lock(key).acquire()
         raw_client = backend.client.get_client()
         locks["raw lock"] = lambda key: raw_client.lock(options["prefix"] + "raw:" + key, timeout=60).acquire()
 

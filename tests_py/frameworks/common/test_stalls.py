@@ -118,8 +118,7 @@ def cases(url):
         yield f"{style}-default", cache, lambda key, call=call: call("get_or_set", key, 1), 7, 7
     yield "ttl", cache, lambda key: cache.ttl(key) > 0, True, 7
     yield "pattern", cache, cache.delete_pattern, deleted, None
-    if not is_fleet:
-        yield "lock", cache, lambda key: cache.lock(f"lock-{key}").acquire(blocking=False), True, 7
+    yield "lock", cache, lambda key: cache.lock(f"lock-{key}").acquire(blocking=False), True, 7
 
     for name in ("cachelib", "cachelib-prefix", "cachelib-unguarded"):
         store = BACKENDS[name](url, near=None)

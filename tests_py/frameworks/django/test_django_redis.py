@@ -8,6 +8,7 @@ import sys
 import threading
 import uuid
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import django
 import pytest
@@ -216,8 +217,10 @@ def test_async_methods_store_querysets(tmp_path):
     subprocess.run([sys.executable, "-c", QUERYSETS], cwd=tmp_path, timeout=100, check=True)
 
 
-def test_a_lock_has_one_holder_at_a_time(connect):
-    caches, holders, counts = [connect(), connect(near=None)], [], []
+@pytest.mark.parametrize("count", [1, 3], ids=["server", "fleet"])
+def test_a_lock_has_one_holder_at_a_time(connect, count):
+    urls = [server.url for server in servers.three()[:count]]
+    caches, holders, counts = [connect(urls), connect(urls, near=None)], [], []
 
     def work(cache):
         with cache.lock("lock", sleep=0.001):
@@ -381,7 +384,27 @@ def test_a_lock_raises_while_its_server_is_down(connect):
 
 
 @pytest.mark.parametrize("replicas", [None, 1])
-def test_a_lock_is_refused_on_a_fleet(connect, replicas):
-    cache = connect([server.url for server in servers.three()], replicas=replicas)
-    with pytest.raises(NotImplementedError, match="fleet"):
-        cache.lock("lock")
+def test_a_lock_works_on_a_fleet(connect, replicas):
+    one, other = (connect([server.url for server in servers.three()], replicas=replicas) for _ in range(2))
+    with one.lock("lock", timeout=100) as lock:
+        assert not other.lock("lock").acquire(blocking=False)
+        assert (lock.extend(100), other.ttl("lock") > 150, lock.owned()) == (True, True, True)
+    assert other.lock("lock").acquire(blocking=False)
+
+
+def test_thread_whose_attempt_has_failed_does_not_own_a_shared_lock(connect, location):
+    lock = connect(location).lock("lock", thread_local=False)
+    with lock, ThreadPoolExecutor(1) as pool:
+        assert pool.submit(lock.owned).result()
+        assert not pool.submit(lock.acquire, blocking=False).result()
+        assert not pool.submit(lock.owned).result()
+        assert isinstance(pool.submit(lock.release).exception(), LockError)
+
+
+def test_lock_is_released_by_its_token_with_a_serializer_that_gives_other_bytes_each_time(connect):
+    salted = SimpleNamespace(dumps=lambda text: os.urandom(8) + text.encode(), loads=lambda data: data[8:].decode())
+    cache = connect(serializer=salted)
+    assert cache.lock("lock").acquire(token="mine")
+
+    cache.lock("lock").do_release("mine")
+    assert not cache.lock("lock").locked()

@@ -20,7 +20,6 @@ from ._scans import delete_matching, scan
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from ... import _core
     from .lock import Lock
 
 # Stands for the key in a call of KEY_FUNCTION, to find out what that puts around it.
@@ -116,16 +115,17 @@ class _RedisExtensions(_FullKeys, _CallRunner):
         *,
         raise_on_release_error: bool = True,
     ) -> Lock:
-        """Return a lock with the semantics of redis-py's; see `Lock`. Raises NotImplementedError on a fleet.
+        """Return a lock with the semantics of redis-py's; see `Lock`.
 
-        client: accepted for django-redis. The lock is always on the cache's server.
+        client: accepted for django-redis. The lock is always on the cache's servers.
         """
         # It imports redis-py if that is installed, which is slow.
         from .lock import Lock
 
-        self._cache_for_locks()
+        # Bad settings raise now.
+        self._shared.cache()
         return Lock(
-            self._cache_for_locks,
+            self._shared.cache,
             self.make_and_validate_key(key, version=version),
             stalls=self._stalls,
             timeout=timeout,
@@ -135,11 +135,3 @@ class _RedisExtensions(_FullKeys, _CallRunner):
             thread_local=thread_local,
             raise_on_release_error=raise_on_release_error,
         )
-
-    def _cache_for_locks(self) -> _core.Cache[Any]:
-        if self._shared.is_fleet():
-            raise NotImplementedError(
-                "lock() is not supported on a fleet, where two servers could each grant the lock; no lock was taken. "
-                "Add an entry to CACHES with a single server, Sentinel or a Cluster, and take locks there"
-            )
-        return self._shared.cache()

@@ -1,6 +1,7 @@
 """The lock that the Django backend's `lock()` returns, with the interface of redis-py's `Lock`.
 
-A lock is an entry whose value is its holder's token. It is taken, extended and released by compare-and-swap.
+It runs the operations of `Cache.lock` (`_operations/locks.py`) on a key of the backend. As in redis-py, `local.token`
+names the holder, and a program may assign it.
 
 Invariant: no method reports success unless the server confirmed it. A stall is waited out. In an outage,
 `CacheError` is raised, although the backend's other methods would return a miss.
@@ -9,26 +10,30 @@ Invariant: no method reports success unless the server confirmed it. A stall is 
 from __future__ import annotations
 
 import functools
+import itertools
 import logging
 import math
 import threading
-import time
 import uuid
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeAlias, TypeVar
 
-from ..._base.text import quoted
+from ..._base.text import quoted, type_name
+from ..._core import CacheError
 from ..._drivers.sync_driver import SyncDriver, run_sync
-from ..._operations.cas import Entry, read_or_skip
-from ..._runtime import green
+from ..._operations import locks
+from ..._operations.lock_owners import Owners
+from ..._operations.lock_queue import Polling
+from ..._operations.locks import Holder
+from ..._singleflight.queues import counting
 from ..._transactions.view import MISS
-from .._misses import UNREACHABLE
+from ..._transactions.writes import note_added
 from .._shared import as_ttl
-from .._stalls import Failure, Stalls, Wait, await_marked
+from .._stalls import Stalls, Wait
 from .._waiting import WaitingDriver
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Awaitable, Callable
 
     from ... import Cache
 
@@ -51,7 +56,12 @@ __all__ = ["Lock", "LockError", "LockNotOwnedError"]
 
 _Token: TypeAlias = str | bytes | bytearray | memoryview | int | float
 
+_Result = TypeVar("_Result")
+
 _LOG: Final = logging.getLogger("distributed_consistent_cache")
+
+# Without a pause, a greenlet that waits for a lock in the process would never let its holder run.
+_SLEEP_MIN_SECONDS: Final = 0.001
 
 
 class Lock:
@@ -62,7 +72,8 @@ class Lock:
     thread may release the lock. raise_on_release_error: with False, a `with` block that outlasts its lock only logs
     a warning.
 
-    Its holder's reads see every write of the previous holder, in any cache.
+    Its holder's reads see every write of the previous holder, in any cache. The waiters of one process are served in
+    order. An attempt or a release that ends with any exception does not leave it held.
 
     Its methods raise CacheError while the server is down. Without redis-py, import the lock exceptions from this
     module. A lock that was signed with another key counts as held.
@@ -92,6 +103,7 @@ class Lock:
         self.raise_on_release_error = raise_on_release_error
         self.local = threading.local() if thread_local else SimpleNamespace()
         self.local.token = None
+        self._owners = Owners()
 
     def __enter__(self) -> Self:
         if not self.acquire():
@@ -99,12 +111,19 @@ class Lock:
         return self
 
     def __exit__(self, *_: object) -> None:
+        holder = None
         try:
-            self.release()
+            holder = self._holder(has_entered=True)
+            # A forked child leaves the blocks that its parent has entered.
+            if holder is None or not holder.is_inherited():
+                self._release(holder)
         except LockError as error:
             if self.raise_on_release_error:
                 raise
             _LOG.warning("%s", error)
+        except BaseException as error:
+            self._give_up(error, holder, has_entered=True)
+            raise
 
     def register_scripts(self) -> None:
         """Accepted for redis-py. The cache loads its scripts when it connects."""
@@ -120,51 +139,92 @@ class Lock:
 
         token: identifies the holder; None for a random one.
         """
-        sleep = self.sleep if sleep is None else sleep
         blocking = self.blocking if blocking is None else blocking
         blocking_timeout = self.blocking_timeout if blocking_timeout is None else blocking_timeout
-        deadline = math.inf if blocking_timeout is None else time.monotonic() + blocking_timeout
+        limit = math.inf if blocking_timeout is None else blocking_timeout
         token = _as_bytes(uuid.uuid4().hex if token is None else token)
 
-        while not self.do_acquire(token):
-            if not blocking or time.monotonic() + sleep > deadline:
-                return False
-            green.sleep(sleep)
-
-        self.local.token = token
-        return True
+        self._owners.exclude()
+        holder = self._new_holder(token, sleep=sleep)
+        try:
+            if is_taken := self._acquire(holder, limit if blocking else 0.0):
+                self._owners.add(holder)
+                with counting():
+                    self.local.holder = holder
+                    self.local.token = token
+        except BaseException:
+            holder.give_up()
+            raise
+        return is_taken
 
     def do_acquire(self, token: _Token) -> bool:
         """Try once to take the lock for a token, which this object does not remember."""
+        holder = self._new_holder(token)
+        try:
+            return self._acquire(holder, 0.0)
+        except BaseException:
+            holder.give_up()
+            raise
+
+    def _acquire(self, holder: Holder, limit: float) -> bool:
+        driver = SyncDriver(self._open_cache())
         # An unreadable entry blocks the lock: its holder may be a worker that already has the next SECRET_KEY.
-        return self._write("add", _as_text(token), as_ttl(self.timeout or None))
+        attempt = functools.partial(self._through_stall, holder.take, as_ttl(self.timeout or None))
+        if is_taken := run_sync(holder.acquire(driver, attempt, limit)):
+            # A transaction that deletes the key must not repeat that at its commit.
+            run_sync(note_added(driver, self.name))
+        return is_taken
 
     def locked(self) -> bool:
         """Return whether any process holds the lock."""
-        return self._read().timestamp != MISS
+        return run_sync(self._through_stall(locks.read, self.name)).timestamp != MISS
 
     def owned(self) -> bool:
-        """Return whether this object holds the lock."""
-        token = getattr(self.local, "token", None)
-        return token is not None and self._timestamp_if_held(token) is not None
+        """Return whether the caller holds the lock."""
+        holder = self._holder()
+        return holder is not None and run_sync(self._through_stall(holder.is_owner))
 
     def release(self) -> None:
         """Release the lock. Raises LockError if it was not acquired, and LockNotOwnedError if it has expired.
 
-        After a CacheError, the call may be repeated.
+        After a CacheError, the release is retried in the background. The call may also be repeated.
         """
-        token = self._token("release")
+        holder = None
         try:
-            self.do_release(token)
-        except LockNotOwnedError:
-            self._forget(token)
+            holder = self._holder()
+            self._release(holder)
+        except BaseException as error:
+            self._give_up(error, holder)
             raise
-        self._forget(token)
+
+    def _release(self, holder: Holder | None) -> None:
+        holder = self._acquired(holder, "release")
+        was_held = run_sync(self._through_stall(holder.release))
+
+        # Without thread_local, another thread may have acquired the lock by now.
+        with counting():
+            if self.local.holder is holder:
+                self.local.token = None
+                self.local.holder = None
+        if not was_held:
+            raise self._not_owned("release")
+
+    def _give_up(self, error: BaseException, holder: Holder | None, *, has_entered: bool = False) -> None:
+        """End a release that has raised. holder: None if an interrupt came before that was known."""
+        if not isinstance(error, LockError | DataError | CacheError):
+            holder = holder or self._holder(has_entered=has_entered)
+        if holder is not None:
+            holder.give_up()
 
     def do_release(self, expected_token: _Token) -> None:
         """Release the lock that was taken with a token, in any process. Raises LockNotOwnedError if it has another."""
-        timestamp = self._timestamp_if_held(expected_token)
-        if timestamp is None or not self._remove(timestamp):
+        holder = self._new_holder(expected_token, is_held=True)
+        try:
+            was_held = run_sync(self._through_stall(holder.release))
+        except BaseException:
+            holder.give_up()
+            raise
+        if not was_held:
             raise self._not_owned("release")
 
     def extend(self, additional_time: float, replace_ttl: bool = False) -> Literal[True]:
@@ -174,21 +234,20 @@ class Lock:
 
     def do_extend(self, additional_time: float, replace_ttl: bool) -> Literal[True]:
         """`extend`, whatever this object's `timeout` is. Raises as `release` does."""
-        token = self._token("extend")
-        timestamp = self._timestamp_if_held(token)
-        remaining = run_sync(self._driver().ttl(self.name))
+        holder = self._acquired(self._holder(), "extend")
+        if replace_ttl and self.timeout:
+            return self._set_ttl(holder, additional_time, "extend")
+
+        remaining = run_sync(WaitingDriver(self._wait()).ttl(self.name))
         # As in redis-py, a lock without a TTL cannot be extended. A timeout of centuries is also stored without one.
-        has_no_ttl = remaining is None and not self.timeout
-        if timestamp is None or has_no_ttl or remaining == MISS:
+        if remaining == MISS or (remaining is None and not self.timeout):
             raise self._not_owned("extend")
+        return self._set_ttl(holder, additional_time + (0 if replace_ttl else as_ttl(remaining)), "extend")
 
-        ttl = additional_time if replace_ttl else as_ttl(remaining) + additional_time
-        return self._set_ttl(token, timestamp, as_ttl(ttl))
-
-    def _set_ttl(self, token: _Token, timestamp: int, ttl: float) -> Literal[True]:
-        # `touch` has no condition, so it could extend the next holder's lock.
-        if ttl > 0 and not self._write("compare_and_put", _as_text(token), timestamp, ttl=ttl):
-            raise self._not_owned("extend")
+    def _set_ttl(self, holder: Holder, ttl: float, action: str) -> Literal[True]:
+        call = self._through_stall(holder.extend, as_ttl(ttl)) if ttl > 0 else self._through_stall(holder.is_owner)
+        if not run_sync(call):
+            raise self._not_owned(action)
         return True
 
     def reacquire(self) -> Literal[True]:
@@ -198,26 +257,36 @@ class Lock:
 
     def do_reacquire(self) -> Literal[True]:
         """`reacquire`, without the check that this object has a `timeout`."""
-        token = self._token("reacquire")
-        if (timestamp := self._timestamp_if_held(token)) is None:
-            raise self._not_owned("reacquire")
-        return self._set_ttl(token, timestamp, as_ttl(self.timeout or 0))
+        return self._set_ttl(self._acquired(self._holder(), "reacquire"), as_ttl(self.timeout or 0), "reacquire")
 
     def _check_timeout(self, action: str) -> None:
-        self._token(action)
+        self._acquired(self._holder(), action)
         if self.timeout is None:
             raise self._error(LockError, f"cannot {action} the lock {quoted(self.name)}: it has no timeout")
 
-    def _forget(self, token: _Token) -> None:
-        # Without thread_local, another thread may have acquired the lock by now.
-        if self.local.token == token:
-            self.local.token = None
+    def _new_holder(self, token: _Token, *, sleep: float | None = None, is_held: bool = False) -> Holder:
+        interval = max(self.sleep if sleep is None else sleep, _SLEEP_MIN_SECONDS)
+        polling = Polling(functools.partial(itertools.repeat, interval), interval)
+        return Holder(self._open_cache(), self.name, _as_text(token), polling, is_held=is_held)
 
-    def _token(self, action: str) -> _Token:
-        token: _Token | None = getattr(self.local, "token", None)
+    def _holder(self, *, has_entered: bool = False) -> Holder | None:
+        """Return the holder of `local.token`. has_entered: the caller leaves a block, so its attempt has not failed."""
+        with counting():
+            token = getattr(self.local, "token", None)
+            holder: Holder | None = getattr(self.local, "holder", None)
         if token is None:
+            return None
+
+        if holder is None or holder.token != _as_text(token):
+            # The program has assigned the token.
+            self.local.holder = holder = self._new_holder(token, is_held=True)
+            self._owners.add(holder)
+        return holder if has_entered or not self._owners.is_excluded() else None
+
+    def _acquired(self, holder: Holder | None, action: str) -> Holder:
+        if holder is None:
             raise self._error(LockError, f"cannot {action} the lock {quoted(self.name)}: it is not acquired")
-        return token
+        return holder
 
     def _error(self, kind: type[Exception], message: str) -> Exception:
         # The constructor of an older redis-py takes no name.
@@ -230,30 +299,13 @@ class Lock:
             LockNotOwnedError, f"cannot {action} the lock {quoted(self.name)}: it has expired or was deleted"
         )
 
-    def _timestamp_if_held(self, token: _Token) -> int | None:
-        entry = self._read()
-        return entry.timestamp if entry.is_present and entry.value == _as_text(token) else None
+    def _wait(self) -> Wait:
+        return Wait(SyncDriver(self._open_cache()), self._stalls, raises=True)
 
-    def _driver(self) -> WaitingDriver:
-        return WaitingDriver(Wait(SyncDriver(self._open_cache()), self._stalls, raises=True))
-
-    def _read(self) -> Entry:
-        return run_sync(read_or_skip(self._driver(), self.name))
-
-    def _write(self, method: str, *args: Any, **kwargs: Any) -> bool:
-        driver = self._driver()
-        attempt = functools.partial(driver.forward, getattr(driver.cache, method), self.name, *args, **kwargs)
-        return run_sync(driver.wait.run(attempt, is_repeatable=False))
-
-    def _remove(self, timestamp: int) -> bool:
-        driver = self._driver()
-        attempt = functools.partial(driver.compare_and_remove, self.name, timestamp, None)
-        try:
-            return run_sync(await_marked(attempt) if self._stalls.marks_calls else attempt())
-        except UNREACHABLE as error:
-            # Either try may be the one that removes it.
-            run_sync(driver.wait.run(attempt, first_failure=Failure(time.monotonic(), error)))
-            return True
+    async def _through_stall(self, operation: Callable[..., Awaitable[_Result]], *args: Any) -> _Result:
+        """Run an operation until its server answers. An attempt that has failed is undone before the next."""
+        wait = self._wait()
+        return await wait.run(functools.partial(operation, wait.driver, *args))
 
 
 def _as_text(token: _Token) -> str:
@@ -269,4 +321,4 @@ def _as_bytes(token: _Token) -> bytes:
         return token.encode()
     if not isinstance(token, bool) and isinstance(token, int | float):
         return repr(token).encode()
-    raise DataError(f"token must be bytes, a str or a number, not {type(token).__name__}; nothing was done")
+    raise DataError(f"token must be bytes, a str or a number, not {type_name(token)}; nothing was done")

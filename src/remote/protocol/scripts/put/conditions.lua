@@ -3,6 +3,7 @@
 --   'absent'             the key has no value
 --   a version            the stored version is not newer
 --   'again ' and either  the same, or the key has this very write, from an earlier try
+--   'holder ' and digest the key has a value with this digest: for a lock
 --   'fence ' and header  the key has exactly this header: for a fill
 --   'by <time> ' first   also, the server's time in microseconds is not later
 
@@ -29,6 +30,9 @@ local function is_met(condition, held, new, now_us, writer_ms)
     local deadline_us, rest = condition:match('^by (%d+) (.*)')
     if now_us(new) > tonumber(deadline_us) then return false end
     condition = rest
+  end
+  if has_prefix(condition, 'holder ') then
+    return held and not is_over(held, writer_ms) and digest_bytes(held) == without_prefix(condition, 'holder ')
   end
   if not held then return true end
   if not has_prefix(condition, 'again ') then return may_replace(condition, held, new, now_us, writer_ms) end
