@@ -6,6 +6,7 @@ use std::ops::Range;
 use smallvec::SmallVec;
 
 use super::plan::{Encoding, Plan};
+use super::read_limits::{BULK_READS_MIN, ReadLimits};
 use crate::protocol::edit::{Change, Claim, Edit, IfMissing};
 use crate::protocol::keyspace::Keyspace;
 use crate::protocol::record::{HEADER_BYTES, Header};
@@ -17,9 +18,6 @@ use dcc_resp::codec::Commands;
 
 /// The most records in one script call. The server does nothing else meanwhile, for about half a millisecond.
 pub(super) const RECORDS_MAX: usize = 100;
-
-/// A batch of this many requests reads with `MGET`, which takes a key of another type for a missing one.
-const READS_MIN: usize = 32;
 
 /// The page size of `SCAN`.
 pub(super) const KEYS_PER_PAGE: i64 = 1_000;
@@ -50,6 +48,7 @@ pub(super) struct Encoder<'a> {
     /// The server is known to hold large values, which no script may read.
     pub(super) has_large_values: bool,
     pub(super) plan: &'a Plan,
+    pub(super) read_limits: &'a ReadLimits,
     pub(super) out: &'a mut Commands,
 }
 
@@ -76,7 +75,14 @@ impl Encoder<'_> {
                     let next = if may_combine { &chosen[from + 1..] } else { &[] };
                     self.similar_puts(put, &batch.requests, next)
                 }
-                Request::Read(_) if may_combine && batch.requests.len() >= READS_MIN => {
+                Request::Read(key) if self.read_limits.has_limits() => {
+                    match self.read_limits.limit(first) {
+                        Some(limit) => self.first_bytes(key, limit),
+                        None => self.single_request(&batch.requests[first]),
+                    }
+                    1
+                }
+                Request::Read(_) if may_combine && batch.requests.len() >= BULK_READS_MIN => {
                     let keys = chosen[from..].iter().map_while(|&index| match &batch.requests[index] {
                         Request::Read(key) => Some(key),
                         _ => None,
@@ -157,11 +163,15 @@ impl Encoder<'_> {
 
     /// Reads the bytes where a key's header would be.
     pub(super) fn head(&mut self, key: &[u8]) {
+        self.first_bytes(key, HEADER_BYTES);
+    }
+
+    fn first_bytes(&mut self, key: &[u8], count: usize) {
         self.out
             .command(b"GETRANGE", 3)
             .argument_of(&self.keyspace.name_parts(key))
             .number(0)
-            .number(HEADER_BYTES as i64 - 1);
+            .number(count as i64 - 1);
     }
 
     /// A server-side TTL.

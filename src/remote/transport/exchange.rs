@@ -5,7 +5,7 @@
 //!
 //! A bulk read is cut into pipelines by the expected size of the replies. If the server still closes the connection,
 //! as it does at its output-buffer limit, the rest is read in smaller pipelines, so that entries do not turn into
-//! misses.
+//! misses. `read_limits.rs` bounds the replies to concurrent reads.
 
 use std::cell::Cell;
 use std::ops::Range;
@@ -23,6 +23,9 @@ use super::failure::{Failure, transport_error};
 use super::in_flight::InFlight;
 use super::peers::{BatchKind, Peer};
 use super::plan::{Encoding, Plan, PutReply};
+use super::read_limits::{BULK_READS_MIN, ReadLimits, Waited};
+use super::read_load::REPLY_BUDGET_MIN;
+use super::read_queue::SharedReplies;
 use super::silence::STALL_MAX;
 use crate::protocol::record::HEADER_BYTES;
 use crate::protocol::request::{Request, Response};
@@ -38,10 +41,6 @@ thread_local! {
 
 /// How often requests are repeated after losing their connection.
 const FAILED_TRIES_MAX: u32 = 3;
-
-/// The bytes of values that one pipeline asks for, at first and at the least.
-pub(super) const REPLY_BUDGET: usize = 8 << 20;
-const REPLY_BUDGET_MIN: usize = 256 << 10;
 
 /// The requests of a batch that were sent together.
 struct Pipeline {
@@ -72,6 +71,9 @@ pub(super) struct Exchange {
     /// A proxy has put a key and its lease into different slots, as it may if the key has several braces.
     omits_leases: bool,
     plan: Plan,
+    read_limits: ReadLimits,
+    /// The next pipeline begins with the scripts.
+    loads_scripts: bool,
     /// An earlier pipeline has answered a write.
     has_written: bool,
 }
@@ -84,6 +86,7 @@ struct ReplySummary {
     /// A request has got another encoding.
     is_replanned: bool,
     largest_value: usize,
+    value_bytes: usize,
 }
 
 impl ReplySummary {
@@ -92,9 +95,16 @@ impl ReplySummary {
         match response {
             Some(Response::Record(Some(record))) => {
                 self.largest_value = self.largest_value.max(HEADER_BYTES + record.value.len());
+                self.value_bytes += record.value.len();
                 peer.profile.note_value(record.value.len());
             }
             Some(Response::Time(time_us)) => peer.profile.note_time(*time_us),
+            Some(Response::Memory(Some(memory))) => peer.load.note_memory(memory),
+            Some(Response::Heartbeat(heartbeat)) => {
+                if let Some(memory) = &heartbeat.memory {
+                    peer.load.note_memory(memory);
+                }
+            }
             _ => {}
         }
     }
@@ -115,6 +125,8 @@ impl Exchange {
             is_repeat: false,
             omits_leases: false,
             plan: Plan::default(),
+            read_limits: ReadLimits::default(),
+            loads_scripts: false,
             has_written: false,
         };
 
@@ -135,7 +147,7 @@ impl Exchange {
         }
 
         match exchange.answer_denied(transport, batch) {
-            Ok(()) => exchange.send(transport, batch, false),
+            Ok(()) => exchange.send(transport, batch),
             Err(error) => exchange.pipeline = Err(error),
         }
         exchange
@@ -185,8 +197,9 @@ impl Exchange {
         Ok(())
     }
 
-    /// Sends the next requests that have no response, after the scripts if `loads_scripts`.
-    fn send(&mut self, transport: &RespTransport, batch: &ServerBatch<'_>, loads_scripts: bool) {
+    /// Sends the next requests that have no response, unless they must wait for a turn.
+    fn send(&mut self, transport: &RespTransport, batch: &ServerBatch<'_>) {
+        self.read_limits.keep_order(&batch.requests, &mut self.responses);
         self.sent.clear();
         for (index, response) in self.responses.iter().enumerate() {
             let is_due = response.is_none() && !matches!(self.plan.encoding(index), Encoding::Deferred { .. });
@@ -195,19 +208,79 @@ impl Exchange {
             }
         }
 
-        self.pipeline = self.start_pipeline(transport, batch, loads_scripts);
+        let peers = &transport.peers;
+        let peer = peers.get(batch.server);
+        if let Some(peer) = &peer {
+            self.read_limits
+                .plan(&peer.load, &peers.large_keys, batch, &mut self.sent);
+        }
+        if self.kind == BatchKind::Read && self.read_limits.has_found_large_value() && peers.deployment.is_some() {
+            self.kind = BatchKind::LargeRead;
+        }
+
+        if !self.is_held_back() {
+            self.pipeline = self.start_pipeline(transport, batch, peer);
+        }
+    }
+
+    /// Whether its next pipeline must wait for a turn.
+    #[inline]
+    pub(super) const fn is_held_back(&self) -> bool {
+        self.read_limits.is_held_back()
+    }
+
+    /// Sends the pipeline that is held back when its turn has come. If another call has read the same keys, it takes
+    /// those responses, and returns their link.
+    async fn wait_for_turn(&mut self, transport: &RespTransport, batch: &ServerBatch<'_>) -> Option<u64> {
+        let mut link = None;
+        while self.is_held_back() {
+            let waited = self.read_limits.wait().await;
+            // The wait says nothing about the server's speed.
+            self.began = Instant::now();
+
+            match waited {
+                Waited::ForTurn => {
+                    self.pipeline = self.start_pipeline(transport, batch, transport.peers.get(batch.server));
+                }
+                Waited::ForReplies(replies) => {
+                    for (&index, response) in self.sent.iter().zip(&replies.responses) {
+                        self.responses[index] = Some(response.clone());
+                    }
+                    self.began = replies.began;
+                    link = Some(transport.peers.link_of(batch, self.kind, Arc::clone(&replies.info)));
+                    if self.missing() > 0 {
+                        self.send(transport, batch);
+                    }
+                }
+                Waited::InVain => self.send(transport, batch),
+            }
+        }
+        link
+    }
+
+    /// Ends the turn of the current pipeline, if it had one. `info` is from its connection, if it has got its replies.
+    #[inline]
+    fn end_turn(&mut self, info: Option<&Arc<ServerInfo>>) {
+        let Some(turn) = self.read_limits.take_turn() else {
+            return;
+        };
+        turn.share(|| {
+            let responses = self.sent.iter().map(|&index| self.responses[index].clone());
+            Some(SharedReplies {
+                info: Arc::clone(info?),
+                responses: responses.collect::<Option<_>>()?,
+                began: self.began,
+            })
+        });
     }
 
     fn start_pipeline(
         &self,
         transport: &RespTransport,
         batch: &ServerBatch<'_>,
-        loads_scripts: bool,
+        peer: Option<Arc<Peer>>,
     ) -> Result<Pipeline, TransportError> {
-        let peer = transport
-            .peers
-            .get(batch.server)
-            .filter(|_| !transport.is_cut_off.load(Ordering::Relaxed));
+        let peer = peer.filter(|_| !transport.is_cut_off.load(Ordering::Relaxed));
         let peer = peer.ok_or(TransportError::Down)?;
 
         let scripts = match transport.scripts.get() {
@@ -228,7 +301,7 @@ impl Exchange {
         if checks_slots {
             commands.push(0..0);
         }
-        for text in loads_scripts.then(texts).into_iter().flatten() {
+        for text in self.loads_scripts.then(texts).into_iter().flatten() {
             bytes.command(b"SCRIPT", 2).argument(b"LOAD").argument(text.as_bytes());
             commands.push(0..0);
         }
@@ -244,6 +317,7 @@ impl Exchange {
             is_no_touch: batch.is_background && peer.main.facts().is_some_and(|info| info.has_no_touch),
             has_large_values: peer.profile.has_large_values(),
             plan: &self.plan,
+            read_limits: &self.read_limits,
             out: &mut bytes,
         };
         encoder.encode(batch, &self.sent, &mut commands);
@@ -261,24 +335,39 @@ impl Exchange {
         })
     }
 
-    /// Receives all responses, and sends whatever is still missing.
+    /// Receives all responses, and sends whatever is still missing. Without `may_wait`, it returns `None` instead of
+    /// waiting for a turn, and can be called again.
     pub(super) async fn finish(
         &mut self,
         transport: &RespTransport,
         batch: &ServerBatch<'_>,
-    ) -> Result<BatchReply, TransportError> {
+        may_wait: bool,
+    ) -> Result<Option<BatchReply>, TransportError> {
         let mut link = 0;
         let mut progressed_at = self.began;
         loop {
-            let missing_before = self.missing();
-            let mut loads_scripts = false;
-            let mut is_replanned = false;
+            if self.is_held_back() {
+                if !may_wait {
+                    return Ok(None);
+                }
+                link = Box::pin(self.wait_for_turn(transport, batch)).await.unwrap_or(link);
+                if self.missing() == 0 {
+                    return Ok(Some(self.take_reply(link)));
+                }
+                progressed_at = Instant::now();
+            }
 
-            match self.receive(transport, batch, progressed_at).await {
+            let missing_before = self.missing();
+            let mut is_replanned = false;
+            self.loads_scripts = false;
+
+            let received = self.receive(transport, batch, progressed_at).await;
+            self.end_turn(received.as_ref().ok().map(|(info, _)| info));
+            match received {
                 Ok((info, summary)) => {
                     link = transport.peers.link_of(batch, self.kind, info);
-                    loads_scripts = summary.lacks_script;
-                    is_replanned = summary.is_replanned;
+                    self.loads_scripts = summary.lacks_script;
+                    is_replanned = summary.is_replanned || self.read_limits.has_truncated();
                     if self.missing() > 0 {
                         self.keep_order(&batch.requests);
                     }
@@ -287,6 +376,9 @@ impl Exchange {
                     self.failed_tries += u32::from(self.missing() == missing_before && !is_replanned);
                     if is_bulk_read(batch) {
                         transport.value_bytes.store(summary.largest_value, Ordering::Relaxed);
+                    }
+                    if self.sent.len() >= BULK_READS_MIN {
+                        self.read_limits.note_bulk(summary.value_bytes / self.sent.len());
                     }
                     if self.overflows < 2 {
                         let affordable = transport.reads_within_budget(summary.largest_value);
@@ -297,26 +389,31 @@ impl Exchange {
             }
 
             if self.missing() == 0 {
-                let took_us = u64::try_from(self.began.elapsed().as_micros()).unwrap_or(u64::MAX);
-                // Unlike `flatten`, this reuses the allocation.
-                let responses = std::mem::take(&mut self.responses)
-                    .into_iter()
-                    .map_while(std::convert::identity)
-                    .collect();
-                return Ok(BatchReply {
-                    link,
-                    took_us,
-                    responses,
-                });
+                return Ok(Some(self.take_reply(link)));
             }
 
             if self.failed_tries > FAILED_TRIES_MAX {
                 return Err(TransportError::Silent);
             }
-            if self.missing() < missing_before || self.window == 1 || is_replanned || loads_scripts {
+            if self.missing() < missing_before || self.window == 1 || is_replanned || self.loads_scripts {
                 progressed_at = Instant::now();
             }
-            self.send(transport, batch, loads_scripts);
+            self.send(transport, batch);
+        }
+    }
+
+    #[inline]
+    fn take_reply(&mut self, link: u64) -> BatchReply {
+        let took_us = u64::try_from(self.began.elapsed().as_micros()).unwrap_or(u64::MAX);
+        // Unlike `flatten`, this reuses the allocation.
+        let responses = std::mem::take(&mut self.responses)
+            .into_iter()
+            .map_while(std::convert::identity)
+            .collect();
+        BatchReply {
+            link,
+            took_us,
+            responses,
         }
     }
 
@@ -442,6 +539,15 @@ impl Exchange {
             peer.denials.record_if_denied(request, error, is_optional(request));
         }
 
+        let reply = match (reply, self.read_limits.limit(indexes[0])) {
+            (Reply::Bytes(bytes), Some(limit)) if bytes.len() >= limit => {
+                return self.read_limits.note_truncated(indexes[0]);
+            }
+            // `GETRANGE` takes a missing key for an empty one.
+            (Reply::Bytes(b""), Some(_)) => Reply::Null,
+            _ => reply,
+        };
+
         match decoder.decode(requests, indexes, reply, &mut self.responses) {
             Err(error) if error.kind == ServerErrorKind::NoScript => summary.lacks_script = true,
             Err(error) if error.said.contains("CROSSSLOT") && transport.peers.deployment.is_some() => {
@@ -459,9 +565,10 @@ impl Exchange {
                 for &index in indexes {
                     summary.note(self.responses[index].as_ref(), peer);
                     if let Request::Read(key) = &requests[index]
-                        && let Some(Response::Record(Some(record))) = &self.responses[index]
+                        && let Some(Response::Record(record)) = &self.responses[index]
                     {
-                        transport.peers.large_keys.note(key, record.value.len());
+                        let value_bytes = record.as_ref().map_or(0, |record| record.value.len());
+                        transport.peers.large_keys.note(key, value_bytes);
                     }
                 }
             }
@@ -475,6 +582,9 @@ impl Exchange {
         batch: &ServerBatch<'_>,
         failure: Failure,
     ) -> Result<(), TransportError> {
+        let has_lower_budget =
+            matches!(failure, Failure::Lost { was_sent: true }) && self.read_limits.note_lost_connection();
+
         match failure {
             Failure::Final(TransportError::Refused(error)) if error.kind == ServerErrorKind::TooLarge => {
                 // Sent one by one, only the request that is too large fails.
@@ -517,7 +627,7 @@ impl Exchange {
                 self.overflows += 1;
             }
             Failure::Lost { was_sent: true } => {
-                self.failed_tries += 1;
+                self.failed_tries += u32::from(!has_lower_budget);
                 self.is_repeat = true;
                 transport
                     .last_repeat_us

@@ -1,40 +1,61 @@
-//! The keys whose values this process has seen to be large. A deployment reads them on a separate connection, so that
-//! small reads do not queue behind them on a slow link.
+//! The sizes of the larger values that this process has read or written. They bound the replies in flight, and a
+//! deployment reads the largest on a separate connection, so that small reads do not queue behind them on a slow link.
 //!
-//! Invariant: it is only a hint. Either connection gives the same answer.
+//! Invariant: it is only a hint. A read gives the same answer with a wrong size.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
+use crate::protocol::record::HEADER_BYTES;
 use crate::protocol::request::Request;
 use dcc_core::model::hash::digest;
 
 /// At 100 Mbit/s, such a value holds a connection for 40 ms.
-const LARGE_BYTES: usize = 500_000;
+pub(super) const LARGE_BYTES: usize = 500_000;
+
+/// Shorter records are not remembered: every read may bring this much.
+pub(super) const SMALL_BYTES: usize = 4096;
 
 /// A key replaces another that has the same slot.
-const SLOTS: usize = 256;
+const SLOTS: usize = 1024;
 
-/// Hashes of keys. It takes no lock, so a forked child keeps it.
+/// The half of a slot that holds the upper half of a key's hash. The other holds the size.
+const HASH_BITS: u64 = u64::MAX << 32;
+
+/// Sizes by the hash of their key. It takes no lock, so a forked child keeps it.
 pub(super) struct LargeKeys {
     /// Spares the hashing in a cache that has only small values.
     is_used: AtomicBool,
-    hashes: Box<[AtomicU64; SLOTS]>,
+    slots: Box<[AtomicU64]>,
 }
 
 impl LargeKeys {
     pub(super) fn new() -> Self {
         Self {
             is_used: AtomicBool::new(false),
-            hashes: Box::new([const { AtomicU64::new(0) }; SLOTS]),
+            slots: (0..SLOTS).map(|_| AtomicU64::new(0)).collect(),
         }
     }
 
     /// Records the length of a value that was read or written.
     #[inline]
     pub(super) fn note(&self, key: &[u8], value_bytes: usize) {
-        if value_bytes >= LARGE_BYTES {
-            let hash = digest(key);
-            self.hashes[hash as usize % SLOTS].store(hash, Relaxed);
+        let bytes = HEADER_BYTES + value_bytes;
+        if bytes >= SMALL_BYTES || self.is_used.load(Relaxed) {
+            self.update(digest(key), bytes);
+        }
+    }
+
+    fn update(&self, hash: u64, bytes: usize) {
+        let slot = &self.slots[hash as usize % SLOTS];
+        let held = slot.load(Relaxed);
+        let is_same_key = held & HASH_BITS == hash & HASH_BITS;
+
+        if bytes < SMALL_BYTES {
+            if is_same_key {
+                slot.store(0, Relaxed);
+            }
+        } else if is_same_key || bytes >= LARGE_BYTES || held & !HASH_BITS < LARGE_BYTES as u64 {
+            slot.store(hash & HASH_BITS | bytes as u64 & !HASH_BITS, Relaxed);
             self.is_used.store(true, Relaxed);
         }
     }
@@ -48,11 +69,27 @@ impl LargeKeys {
         }
     }
 
-    /// Whether any of these requests reads such a key.
+    /// The length of a key's record, or 0 if it is small or unknown.
+    #[inline]
+    pub(super) fn bytes_of(&self, key: &[u8]) -> usize {
+        if !self.is_used.load(Relaxed) {
+            return 0;
+        }
+
+        let hash = digest(key);
+        let held = self.slots[hash as usize % SLOTS].load(Relaxed);
+        if held & HASH_BITS == hash & HASH_BITS {
+            (held & !HASH_BITS) as usize
+        } else {
+            0
+        }
+    }
+
+    /// Whether any of these requests reads a value of at least [`LARGE_BYTES`].
     #[inline]
     pub(super) fn is_any_read(&self, requests: &[Request<'_>]) -> bool {
-        let is_known = |hash: u64| self.hashes[hash as usize % SLOTS].load(Relaxed) == hash;
-        let is_large = |request: &Request<'_>| matches!(request, Request::Read(key) if is_known(digest(key)));
+        let is_large =
+            |request: &Request<'_>| matches!(request, Request::Read(key) if self.bytes_of(key) >= LARGE_BYTES);
         self.is_used.load(Relaxed) && requests.iter().any(is_large)
     }
 }

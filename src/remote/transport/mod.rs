@@ -5,12 +5,14 @@
 //!   exchange.rs   one batch: send, receive, resend     in_flight.rs           a thread blocks; a task sleeps
 //!   denials.rs    requests that the ACL has denied     plan.rs                native commands for puts
 //!   silence.rs    how long a server has been silent    stalls.rs              what that means for a batch
-//!   large_keys.rs reads that get their own connection
+//!   large_keys.rs the sizes of large values            read_limits.rs         bounds the replies in flight
+//!   read_load.rs  a server's budget for replies        read_queue.rs          where large reads wait, and merge
 //! ```
 //!
 //! Invariant: missing connections open in parallel, and all batches are sent before any reply is awaited. Each server's
 //! timeout counts from the write to it. A call that makes no progress ends within two timeouts, plus the time to connect
-//! once. Only a write that waits for its first reply takes longer: see `stalls.rs`.
+//! once. Only a write that waits for its first reply takes longer: see `stalls.rs`. A read of large values may first wait
+//! for its turn.
 
 mod aliases;
 pub(crate) mod barriers;
@@ -28,6 +30,9 @@ mod large_keys;
 mod peers;
 mod plan;
 mod put_batch;
+mod read_limits;
+mod read_load;
+mod read_queue;
 mod silence;
 mod slot_check;
 mod stalls;
@@ -110,7 +115,7 @@ impl RespTransport {
             is_single_key: AtomicBool::new(false),
             is_proxy: AtomicBool::new(false),
             value_bytes: AtomicUsize::new(0),
-            reply_budget: AtomicUsize::new(exchange::REPLY_BUDGET),
+            reply_budget: AtomicUsize::new(read_load::REPLY_BUDGET),
         }
     }
 
@@ -211,12 +216,22 @@ impl Transport for RespTransport {
         // On the heap, because every layer above copies this future.
         let mut exchanges: Vec<_> = batches.iter().map(|batch| Exchange::start(self, batch)).collect();
 
-        for (batch, exchange) in batches.iter_mut().zip(&mut exchanges) {
-            batch.reply = exchange.finish(self, batch).await;
-            if batch.reply.is_ok() {
-                self.note_answer(batch.server);
-            } else {
-                self.note_failure(batch, exchange.kind, exchange.began.elapsed());
+        // No batch waits for a turn while another has one: two calls could wait for each other.
+        for may_wait in [false, true] {
+            for (batch, exchange) in batches.iter_mut().zip(&mut exchanges) {
+                if may_wait && !exchange.is_held_back() {
+                    continue;
+                }
+                let Some(reply) = exchange.finish(self, batch, may_wait).await.transpose() else {
+                    continue;
+                };
+
+                batch.reply = reply;
+                if batch.reply.is_ok() {
+                    self.note_answer(batch.server);
+                } else {
+                    self.note_failure(batch, exchange.kind, exchange.began.elapsed());
+                }
             }
         }
 
@@ -239,7 +254,7 @@ impl Transport for RespTransport {
                     .get(batch.server)
                     .is_some_and(|peer| peer.denials.denies_writes())
             {
-                drop(block_on(exchange.finish(self, batch)));
+                drop(block_on(exchange.finish(self, batch, true)));
             }
         }
     }

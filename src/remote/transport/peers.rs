@@ -13,6 +13,7 @@ use arc_swap::{ArcSwap, ArcSwapOption, Guard};
 use super::denials::Denials;
 use super::large_keys::LargeKeys;
 use super::plan::PeerProfile;
+use super::read_load::ProcessLoad;
 use super::run_of;
 use super::silence::{Availability, STALL_MAX, Silence, may_be_stall};
 use crate::protocol::member::Member;
@@ -53,6 +54,7 @@ pub(super) struct Peer {
     pub(super) is_sentinel: bool,
     pub(super) denials: Denials,
     pub(super) profile: PeerProfile,
+    pub(super) load: ProcessLoad,
     /// The era of `main` in which it was last asked whether it enforces hash slots.
     pub(super) slots_checked: AtomicU64,
     pub(super) silence: Silence,
@@ -391,6 +393,7 @@ impl Peers {
             is_sentinel,
             denials: Denials::default(),
             profile: PeerProfile::new(),
+            load: ProcessLoad::new(),
             slots_checked: AtomicU64::new(u64::MAX),
             silence: Silence::default(),
             separates_writes: self.deployment.is_some(),

@@ -262,7 +262,7 @@ impl EventLoop {
     }
 
     /// A waker with which any thread can wake a task of this loop.
-    pub(super) fn waker_for_threads(&self, task: &task::Waker) -> task::Waker {
+    pub fn waker_for_threads(&self, task: &task::Waker) -> task::Waker {
         let task = task.clone();
         let event_loop = Arc::clone(&self.inner.waker);
         Arc::new(CrossThreadWaker { task, event_loop }).into()
