@@ -333,6 +333,19 @@ def test_explain_names_the_dependency(cache, way, named):
     assert named in explained.sentence
 
 
+def test_own_tags_do_not_count_against_the_limit_of_dependencies(cache, monkeypatch):
+    monkeypatch.setattr(dependencies, "STAMPS_MAX", 10)
+    tags = [f"row:{row}" for row in range(11)]
+
+    def inner():
+        return cache.get_or_compute("inner", int, ttl=60, tags=tags)
+
+    cache.get_or_compute("outer", inner, ttl=60)
+    assert list(cache.get_many(["inner", "outer"])) == ["inner"]
+    cache.clear_tag(tags[-1])
+    assert "inner" not in cache
+
+
 def test_result_with_too_many_dependencies_is_not_stored_and_is_logged_once(cache, caplog, monkeypatch):
     monkeypatch.setattr(dependencies, "STAMPS_MAX", 10)
 

@@ -6,6 +6,9 @@ use std::path::{Path, PathBuf};
 use crate::model::escape::{Escaped, Quoted};
 use crate::model::ids::NodeId;
 
+/// The `bytes_max` of [`Error::ValueTooLarge`] if a server has refused a value without stating its limit.
+pub const UNKNOWN_LIMIT: u64 = 0;
+
 /// Formats a key for an error message.
 pub fn quote_key(key: &[u8]) -> String {
     Quoted(&String::from_utf8_lossy(key)).to_string()
@@ -65,7 +68,7 @@ pub enum Error {
         key: Option<String>,
         /// The bytes that the entry would take in a node.
         bytes: u64,
-        /// The size limit of an entry on the smallest of its owners.
+        /// The size limit of an entry on the smallest of its owners, or [`UNKNOWN_LIMIT`].
         bytes_max: u64,
     },
     /// An allocation failed. Nothing was changed.
@@ -217,11 +220,18 @@ impl fmt::Display for Error {
             }
             Self::ValueTooLarge { key, bytes, bytes_max } => {
                 match key {
+                    Some(key) if *bytes_max == UNKNOWN_LIMIT => write!(
+                        f,
+                        "the entry of {key} takes {bytes} bytes with its key and overhead, and its server has refused \
+                         it. The server's limit is unknown: store less, or raise proto-max-bulk-len and \
+                         client-query-buffer-limit, or the request limit of a proxy"
+                    )?,
                     Some(key) => write!(
                         f,
                         "the entry of {key} takes {bytes} bytes with its key and overhead, and the smallest of its \
                          nodes has room for {bytes_max}: raise node_capacity, or the capacity of added nodes (on \
-                         servers: maxmemory)"
+                         servers, the limit is the smallest of a quarter of maxmemory, proto-max-bulk-len, \
+                         client-query-buffer-limit and 512 MiB)"
                     )?,
                     None => write!(
                         f,

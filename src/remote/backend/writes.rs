@@ -4,7 +4,7 @@ use super::WriteOptions;
 use crate::protocol::edit::{Change, Edit, IfMissing};
 use crate::protocol::record::{Header, Record, UNKNOWN_CLEAR_MAX_MS};
 use crate::protocol::request::Request;
-use dcc_core::model::error::{Error, quote_key};
+use dcc_core::model::error::{Error, UNKNOWN_LIMIT, quote_key};
 use dcc_core::model::generation_key;
 use dcc_core::model::hybrid_clock::is_past_clock_timestamp;
 use dcc_core::model::ids::NodeId;
@@ -17,6 +17,9 @@ use dcc_resp::wire::{ServerError, ServerErrorKind};
 
 /// How often a write is sent again after it met a clear, or a version that it should replace.
 pub(crate) const RETRIES_MAX: u32 = 8;
+
+/// What a put's command needs besides the key and the value: the header, the prefix and the script's arguments.
+pub(crate) const REQUEST_OVERHEAD_BYTES: u64 = 1024;
 
 /// The header of a write's record.
 #[inline]
@@ -149,12 +152,12 @@ pub(crate) fn rejected(server: NodeId, write: &Write<'_>, error: &ServerError) -
         };
     }
 
-    // The server does not say what its limit is, only that this exceeds it.
+    let limit = error.exceeded_limit();
     let bytes = (write.key.bytes().len() + write.value_bytes()) as u64;
     Error::ValueTooLarge {
         key: Some(quote_key(write.key.bytes())),
         bytes,
-        bytes_max: bytes.saturating_sub(1),
+        bytes_max: limit.map_or(UNKNOWN_LIMIT, |limit| limit.saturating_sub(REQUEST_OVERHEAD_BYTES)),
     }
 }
 

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
 use super::{Client, single};
+use crate::backend::writes::REQUEST_OVERHEAD_BYTES;
 use crate::backend::{Backend, WriteOptions, WriteOutcome};
 use dcc_core::model::config::Quorum;
 use dcc_core::model::error::{Error, quote_key};
@@ -18,9 +19,6 @@ use dcc_core::values::{Packed, ValueCodec};
 
 /// The largest stored value. Valkey and Redis allow 512 MiB, including our header.
 pub(crate) const VALUE_BYTES_MAX: u64 = (512 << 20) - REQUEST_OVERHEAD_BYTES;
-
-/// What a put's command needs besides the key and the value: the header, the prefix and the script's arguments.
-const REQUEST_OVERHEAD_BYTES: u64 = 1024;
 
 /// A value may take this fraction of a server's `maxmemory`. The server holds it several times during the write, and
 /// would evict everything else for a larger one.
@@ -233,6 +231,15 @@ impl<B: Backend> Client<B> {
         Ok(bytes)
     }
 
+    /// Learns the servers' limits before a large value is checked. A client that has just started does not know them.
+    pub(crate) async fn learn_size_limits(&self, writes: &[Write<'_>]) {
+        let is_large = |write: &Write<'_>| (write.key.bytes().len() + write.value_bytes()) as u64 > ALWAYS_FITS_BYTES;
+        if writes.iter().any(is_large) {
+            // The write reports an error itself.
+            let _ = Box::pin(self.backend.ready()).await;
+        }
+    }
+
     /// Applies one put or remove, with or without a condition.
     pub(crate) async fn write_one(&self, write: Write<'_>, quorum: Option<Quorum>) -> Result<Outcome, Error> {
         let write = if write.only == Condition::IfAbsent {
@@ -277,6 +284,7 @@ impl<B: Backend> Client<B> {
 
     /// Applies many writes: with one message per server, unless one has a condition or is too large.
     pub(crate) async fn write_all(&self, writes: &[Write<'_>], quorum: Option<Quorum>) -> Vec<Result<Outcome, Error>> {
+        self.learn_size_limits(writes).await;
         let is_simple =
             |write: &Write<'_>| !write.only.is_conditional() && self.check_size(write.key, write.value_bytes()).is_ok();
         if !writes.iter().all(is_simple) {

@@ -61,12 +61,24 @@ impl RestoreTarget<'_> {
     }
 
     fn write_all(&self, writes: &[Write<'_>], report: &mut dyn FnMut(RestoreOutcome)) -> Result<(), Error> {
+        let client = &self.servers.client;
+        block_on(client.learn_size_limits(writes));
+        let fits = |write: &Write<'_>| client.check_size(write.key, write.value_bytes()).is_ok();
+        let (writes, too_large): (Vec<_>, Vec<_>) = writes.iter().copied().partition(fits);
+        too_large.iter().for_each(|_| report(RestoreOutcome::TooLarge));
+
         let options = WriteOptions::of(WriteKind::Restore);
-        let results = block_on(self.servers.client.write_many(writes, &options))?;
+        let results = block_on(client.write_many(&writes, &options))?;
 
         for (write, result) in writes.iter().zip(results) {
+            // A server that hides its limit refuses the value itself.
+            if matches!(result, Err(Error::ValueTooLarge { .. })) {
+                report(RestoreOutcome::TooLarge);
+                continue;
+            }
+
             let is_expired = write.version.lifetime.is_expired(self.servers.backend().now_ms());
-            let outcome = self.servers.client.count_write(write, result)?;
+            let outcome = client.count_write(write, result)?;
             report(match outcome.newest {
                 true if write.value.is_some() && is_expired => RestoreOutcome::Expired,
                 true => RestoreOutcome::Applied,

@@ -226,6 +226,9 @@ pub struct ServerError {
     pub said: String,
 }
 
+/// What stands between the two numbers of [`ServerError::over_limit`].
+const OVER_LIMIT: &str = " bytes, and the limit is ";
+
 /// After this text, an "unknown command" error echoes the arguments, which may include a password.
 const ECHOED_ARGUMENTS: &str = ", with args beginning with";
 
@@ -238,6 +241,16 @@ impl ServerError {
             kind: ServerErrorKind::classify(message),
             said: message.to_owned(),
         }
+    }
+
+    /// The error for an argument that exceeds the limit which its server has stated.
+    pub(super) fn over_limit(bytes: usize, bytes_max: u64) -> Self {
+        Self::new(ServerErrorKind::TooLarge, format!("{bytes}{OVER_LIMIT}{bytes_max}"))
+    }
+
+    /// The stated limit that a request has exceeded. `None` if the server has only refused it.
+    pub fn exceeded_limit(&self) -> Option<u64> {
+        self.said.split_once(OVER_LIMIT)?.1.parse().ok()
     }
 
     /// Whether the server has no room for a write.

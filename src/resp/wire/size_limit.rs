@@ -137,7 +137,7 @@ impl SizeTrial {
 }
 
 fn over_limit(bytes: usize, bytes_max: u64) -> ConnectionError {
-    too_large(format!("{bytes} bytes, and the limit is {bytes_max}"))
+    ServerError::over_limit(bytes, bytes_max).into()
 }
 
 fn too_large(detail: String) -> ConnectionError {
