@@ -39,7 +39,7 @@ IN_PARALLEL := --no-print-directory --jobs=3 PARALLEL=1 LINT_GO_ON='$(GO_ON)'
 .PHONY: help demo test check test-full test-free-threaded lint bench bench-nodes bench-threads beside simulate faults collide \
   mutants fuzz docs wheel release-check constraints clean tools lint-python rustfmt clippy lint-rust develop \
   bench-busy bench-celery bench-docs bench-latency bench-replication bench-fleet test-package test-timing test-left-out cross-check sanitize \
-  test-changed rust-tests test-faults test-no-server previous-release
+  test-changed rust-tests test-faults test-no-server previous-release bench-large
 
 help:
 	@sed -n -E 's/^([a-z-]+):.* ## (.*)/\1|\2/p' Makefile | awk -F '|' '{ printf "make %-19s %s\n", $$1, $$2 }'
@@ -117,6 +117,8 @@ bench-replication: $(VENV)/installed ## measure what a full cache loses when nod
 	@$(WITH_SERVER) $(BIN)/python benches/replication.py $(BENCH)
 bench-fleet: $(VENV)/installed ## measure how an idle client and a resync grow with a fleet, up to 100 servers
 	@$(WITH_SERVER) $(BIN)/python benches/fleet_costs.py $(BENCH)
+bench-large: $(VENV)/installed ## measure many readers of one large value beside redis-py, and the first key of a large cache
+	@$(WITH_SERVER) $(BIN)/python benches/large.py $(BENCH)
 beside: $(VENV)/installed ## compare with lru_cache, cachetools, diskcache and Redis clients, also under load
 	@$(WITH_SERVER) tools/bench beside $(BENCH)
 
