@@ -1231,7 +1231,7 @@ class _CacheInfo:
 class _ScanOps:
     """Finds the keys of a cache on servers."""
     @staticmethod
-    def matching(cache: Cache[Any], pattern: str) -> list[str]:
+    def matching(cache: Cache[Any], pattern: str) -> KeyIterator:
         """The keys that match a pattern of literals and stars, including deleted ones."""
     @staticmethod
     def live(cache: Cache[Any], keys: list[str]) -> list[str]:

@@ -368,7 +368,10 @@ class AsyncCache(Generic[_Value]):
     async def __aiter__(self) -> AsyncGenerator[str, None]:
         """Iterate over the live keys, as a `Cache` does."""
         keys = iter(self.cache)
-        while batch := await in_thread(list, islice(keys, _KEY_BATCH_SIZE)):
+        # The first keys do not wait for a whole batch.
+        count = 1
+        while batch := await in_thread(list, islice(keys, count)):
+            count = min(4 * count, _KEY_BATCH_SIZE)
             for key in batch:
                 yield key
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import time
 from collections.abc import ItemsView, Iterator, MutableMapping, ValuesView
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -19,6 +21,9 @@ else:
 
 # The clock skew that is tolerated between processes.
 _SKEW_MICROSECONDS = 1_000_000
+
+# After a longer pause, `popitem` begins a new iteration, because the keys that the last one has found may be gone.
+_POP_PAUSE_SECONDS_MAX = 1.0
 
 
 class _Items(ItemsView[str, _Value]):
@@ -48,12 +53,14 @@ class CacheMapping(MutableMapping[str, _Value]):
     that is not a str is never found, and cannot be stored.
     """
 
-    __slots__ = ("__weakref__", "cache", "ttl")
+    __slots__ = ("__weakref__", "_paused", "cache", "ttl")
 
     def __init__(self, cache: Cache[_Value], ttl: _Seconds | None = None) -> None:
         """cache: a `Cache`. ttl: see `Cache.mapping`."""
         self.cache = cache
         self.ttl = ttl
+        # The iterations of `popitem`, and when each was last used. A thread takes one out while it uses it.
+        self._paused: list[tuple[Iterator[str], float]] = []
 
     def __getitem__(self, key: object) -> _Value:
         if isinstance(key, str):
@@ -110,10 +117,19 @@ class CacheMapping(MutableMapping[str, _Value]):
 
     def popitem(self) -> tuple[str, _Value]:
         """Remove an entry and return it. Raises KeyError if there is none."""
-        for key in self:
-            value, timestamp = self.cache.pop(key)
-            if timestamp >= 0:
-                return key, value
+        iterations = [iter(self)]
+        # A new iteration would first pass the tombstones of all earlier calls.
+        with contextlib.suppress(IndexError):
+            paused, used_at = self._paused.pop()
+            if time.monotonic() - used_at < _POP_PAUSE_SECONDS_MAX:
+                iterations.insert(0, paused)
+
+        for keys in iterations:
+            for key in keys:
+                value, timestamp = self.cache.pop(key)
+                if timestamp >= 0:
+                    self._paused.append((keys, time.monotonic()))
+                    return key, value
         raise KeyError("the cache is empty")
 
     def pop(self, key: object, *default: Any) -> Any:

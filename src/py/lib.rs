@@ -56,7 +56,7 @@ fn _core(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<admin::servers::PublishedSummary>()?;
     module.add_class::<arguments::credentials::CredentialSlot>()?;
     module.add_class::<handle::Cache>()?;
-    module.add_class::<bulk::keys::KeyIterator>()?;
+    module.add_class::<bulk::key_iterator::KeyIterator>()?;
     module.add_class::<hit::memo::BoundMemo>()?;
     module.add_class::<hit::memo::Memo>()?;
     module.add_class::<pickle::serialized_once::SerializedOnce>()?;

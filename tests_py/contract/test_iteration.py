@@ -31,6 +31,18 @@ def test_each_key_can_be_removed_while_they_are_iterated_over(cache: Cache) -> N
     assert list(cache) == []
 
 
+def test_popitem_drains_a_cache_that_is_refilled_meanwhile(cache: Cache) -> None:
+    mapping = cache.mapping()
+    mapping.update(a=1, b=2)
+    popped = [mapping.popitem()]
+    mapping["c"] = 3
+    popped += [mapping.popitem(), mapping.popitem()]
+
+    assert dict(popped) == {"a": 1, "b": 2, "c": 3}
+    with pytest.raises(KeyError):
+        mapping.popitem()
+
+
 def test_keys_come_back_as_they_were_put(cache: Cache) -> None:
     keys = ["", "a", "é", "\U0001f980", "\0", "k" * 65536, "e\u0301", "line\nbreak"]
     cache.put_many(dict.fromkeys(keys))

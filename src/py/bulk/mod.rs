@@ -2,6 +2,7 @@
 
 pub(crate) mod batches;
 pub(crate) mod get_many;
+pub(crate) mod key_iterator;
 pub(crate) mod keys;
 pub(crate) mod put_many;
 pub(crate) mod remove_many;

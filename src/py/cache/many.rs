@@ -8,7 +8,7 @@ use crate::runtime::native::WithoutGil;
 use pyo3::prelude::*;
 
 use crate::arguments::convert;
-use crate::bulk::keys::KeyIterator;
+use crate::bulk::key_iterator::KeyIterator;
 use crate::calls::caller::{CacheOps, Reply};
 use crate::engine::Engine;
 use crate::errors::raise;
@@ -132,7 +132,7 @@ impl Cache {
         keys::len(py, self.engine()?.store())
     }
 
-    /// Iterates over the live keys, unordered, a few partitions at a time.
+    /// Iterates over the live keys, unordered, while it scans for them.
     /// A key that is live throughout appears exactly once, even while nodes
     /// join and leave. A key that is written, removed, evicted or expires
     /// meanwhile may or may not appear. Raises ClosedError if the cache is

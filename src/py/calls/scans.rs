@@ -2,6 +2,7 @@
 
 use pyo3::prelude::*;
 
+use crate::bulk::key_iterator::KeyIterator;
 use crate::engine::Engine;
 use crate::errors::raise;
 use crate::handle::Cache;
@@ -17,18 +18,8 @@ pub(crate) struct ScanOps;
 impl ScanOps {
     /// The keys that match a pattern of literals and stars, including deleted ones.
     #[staticmethod]
-    fn matching(py: Python<'_>, cache: &Cache, pattern: &str) -> PyResult<Vec<String>> {
-        let client = &cache.on_servers()?.client;
-        let scan = || {
-            let mut found = Vec::new();
-            let scanned = block_on(client.scan_keys(pattern.as_bytes(), async |keys| {
-                found.extend(keys.iter().copied().filter_map(text));
-                Ok(())
-            }));
-            scanned.map(|()| found)
-        };
-
-        wait_for(py, scan)?.map_err(raise)
+    fn matching(cache: Bound<'_, Cache>, pattern: &str) -> PyResult<KeyIterator> {
+        KeyIterator::matching(cache, pattern)
     }
 
     /// Those of the keys that have a value. No value is read.

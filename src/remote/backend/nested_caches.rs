@@ -2,20 +2,24 @@
 //! their keys alone.
 //!
 //! Such a cache has a metadata key on each of its servers. That may come last in a scan, so a scan for those keys goes
-//! first.
+//! first. An iteration cannot wait for that: until the search is complete, it looks up each prefix of its keys.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use arc_swap::ArcSwap;
 
 use super::Backend;
-use crate::protocol::keyspace::{NESTED_METADATA_PATTERN, nested_prefix_of};
+use crate::protocol::keyspace::{NESTED_METADATA_PATTERN, nested_metadata_key, nested_prefix_of};
 use crate::protocol::request::{Request, Response};
-use crate::protocol::transport::send_request;
+use crate::protocol::transport::{ServerBatch, Transport, send_request};
 use dcc_core::model::ids::NodeId;
+use dcc_core::model::key::Key;
 
 /// The most `SCAN` pages of one background step, of about a thousand keys each. Limits the load on a shared server.
 const PAGES_MAX: usize = 20;
+
+/// Only so many bytes of a key are looked up as a prefix. The lookups of a long key would take quadratic space.
+const PROBED_BYTES_MAX: usize = 256;
 
 /// The nested caches on one server, as far as the search for them has come.
 #[derive(Clone, Debug, Default)]
@@ -55,6 +59,47 @@ impl NestedCaches {
         self.cursor = next;
         self.is_complete = next == 0;
         Some(())
+    }
+
+    /// Finds the nested caches that own any of the first `keys`, in one round trip of about `probes_max` requests.
+    /// Returns for how many keys [`NestedCaches::owns`] is now right: 0 if a server has not answered.
+    pub(crate) async fn probe(
+        &mut self,
+        backend: &impl Backend,
+        server: NodeId,
+        keys: &[Vec<u8>],
+        probes_max: usize,
+    ) -> usize {
+        let mut prefixes = BTreeSet::new();
+        let mut decided = 0;
+        while let Some(key) = keys.get(decided).filter(|_| prefixes.len() < probes_max) {
+            prefixes.extend((1..=key.len().min(PROBED_BYTES_MAX)).map(|end| &key[..end]));
+            decided += 1;
+        }
+
+        let mut requests = BTreeMap::<NodeId, Vec<Request<'_>>>::new();
+        for name in prefixes.into_iter().map(nested_metadata_key) {
+            // On a Cluster, only the owner of its slot is sure to have the key.
+            let owners = backend.owners_of(backend.partition_of(Key::stored(&name)));
+            let owner = owners.first().copied().filter(|_| backend.decides_on_server());
+            let asked = requests.entry(owner.unwrap_or(server)).or_default();
+            asked.push(Request::Head(name.into()));
+        }
+
+        let batches = requests.into_iter().map(|(id, asked)| ServerBatch::new(id, asked));
+        for batch in backend.transport().execute(batches.collect()).await {
+            let Ok(reply) = batch.reply else { return 0 };
+            for (request, response) in batch.requests.iter().zip(reply.responses) {
+                match (request, response) {
+                    (_, Response::Head(_)) => {}
+                    (Request::Head(name), Response::ForeignData) => {
+                        self.prefixes.extend(nested_prefix_of(name).map(<[u8]>::to_vec));
+                    }
+                    _ => return 0,
+                }
+            }
+        }
+        decided
     }
 }
 

@@ -20,6 +20,7 @@ mod fresh;
 pub mod generation_ttls;
 mod get;
 mod guarded_set;
+pub mod key_scan;
 pub mod locks;
 mod operations;
 pub(super) mod put;

@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use super::Client;
+use super::key_scan::NOT_SCANNED;
 use crate::backend::leases::LeaseRequest;
 use crate::backend::scan::Scan;
 use crate::backend::{Backend, Fetch, RepairReport, Replica, ReplicaContent, clears};
@@ -186,8 +187,7 @@ impl<B: Backend> Client<B> {
             visit_page(&keys).await?;
         }
 
-        let why = "it does not answer, and may have keys that no other server has";
-        self.backend.roster().check_covered(scan.scanned, why)
+        self.backend.roster().check_covered(scan.scanned, NOT_SCANNED)
     }
 
     /// Invalidates everything written so far, and waits until no new write can count as cleared. If no server stores

@@ -195,6 +195,11 @@ pub(crate) fn prefix_of_metadata(name: &[u8]) -> Option<&str> {
 /// The pattern of the keys that may be the metadata key of a cache with a longer prefix.
 pub(crate) const NESTED_METADATA_PATTERN: &[u8] = b"*~ledger*";
 
+/// The key that is the first metadata key of a cache whose prefix is longer by `added`.
+pub(crate) fn nested_metadata_key(added: &[u8]) -> Vec<u8> {
+    [added, b"~ledger"].concat()
+}
+
 /// What the longer prefix adds, if this key has the name of such a metadata key.
 pub(crate) fn nested_prefix_of(key: &[u8]) -> Option<&[u8]> {
     const NAME: &[u8] = b"~ledger";

@@ -238,6 +238,15 @@ def test_missing_client_raises_and_is_logged_once(backend, caplog, monkeypatch, 
     assert sum("get_redis_connection" in message for message in caplog.messages) == 1
 
 
+def test_iter_keys_yields_before_the_scan_ends(backend, start_server):
+    server = start_server()
+    cache = backend(server.url)
+    cache.set_many({f"row:{number}": 1 for number in range(5000)})
+
+    assert next(cache.iter_keys("row:*")).startswith("row:")
+    assert b"cmdstat_scan:calls=1," in server.ask("INFO", "commandstats")
+
+
 @pytest.mark.parametrize("kind", ["process", "single", "cluster", "fleet"])
 @pytest.mark.parametrize("key_prefix", ["", "~a*"])
 def test_patterns_match_characters_and_skip_deleted_keys(backend, kind, key_prefix):

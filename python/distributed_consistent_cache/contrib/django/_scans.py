@@ -51,17 +51,23 @@ def scan(
             raise
 
 
-def _matching(shared: Shared, stalls: Stalls, pattern: str) -> list[str]:
+def _matching(shared: Shared, stalls: Stalls, pattern: str) -> Iterator[str]:
     """Scan the servers, and wait out a stall."""
     cache = shared.cache()
-    wait = Wait(SyncDriver(cache), stalls)
+    keys = _ScanOps.matching(cache, server_pattern(pattern))
+    wait = None
 
     while True:
         try:
-            return _ScanOps.matching(cache, server_pattern(pattern))
+            for key in keys:
+                wait = None
+                yield key
         except CacheError:
+            wait = wait or Wait(SyncDriver(cache), stalls)
             if not run_sync(wait.pause()):
                 raise
+        else:
+            return
 
 
 def _live(shared: Shared, stalls: Stalls, keys: list[str], *, with_fills: bool) -> list[str]:

@@ -237,6 +237,11 @@ impl Counters {
         });
     }
 
+    /// The number of accepted puts on all nodes.
+    pub fn puts(&self) -> u64 {
+        self.nodes.iter().map(|node| node.puts.load(Ordering::Relaxed)).sum()
+    }
+
     /// Adds to the gossip counters.
     pub fn count_gossip(&self, rounds: u64, items: u64, bytes: u64) {
         if ON {
