@@ -32,8 +32,9 @@ TASKS: Final = 1000
 TASK_VALUE_BYTES: Final = 1_000_000
 THREADS: Final = 32
 THREAD_VALUE_BYTES: Final = 10_000_000
-# As in redis-py, which waits for ever by default, a busy machine must not turn into misses.
+# A busy machine must not turn into misses or errors.
 TIMEOUT_SECONDS: Final = 10
+NO_TIMEOUTS: Final[dict[str, Any]] = {"socket_timeout": None, "socket_connect_timeout": None}
 READER_HEADERS: Final = ["readers", "cache", "misses", "seconds", "redis-py, seconds", "ratio"]
 SCAN_HEADERS: Final = ["cache", "keys", "round trips to the busiest server", "first key, ms"]
 
@@ -119,7 +120,8 @@ def plain_tasks(site: Site) -> Run:
     """Run one round of tasks with redis-py."""
 
     async def run() -> Run:
-        async with redis.asyncio.Redis.from_url(site.plain_url, max_connections=TASKS) as client:
+        client: Any = redis.asyncio.Redis.from_url(site.plain_url, max_connections=TASKS, **NO_TIMEOUTS)
+        async with client:
 
             async def read() -> Any:
                 return pickle.loads(await client.get("large"))
@@ -131,7 +133,7 @@ def plain_tasks(site: Site) -> Run:
 
 def plain_threads(site: Site) -> Run:
     """Run one round of threads with redis-py."""
-    client: Any = redis.Redis.from_url(site.plain_url)
+    client: Any = redis.Redis.from_url(site.plain_url, **NO_TIMEOUTS)
     with client:
         return in_threads(lambda: pickle.loads(client.get("large")))
 
