@@ -1,7 +1,6 @@
 """An mkdocs hook that makes links to repository files outside docs/ work on the site.
 
 A link to a source file or a Markdown file leads to a generated page under source/. A link to a folder becomes text.
-It also expands `::: Cache: get put` to the reference of those members, so that a page can group them under headings.
 """
 
 import os
@@ -19,12 +18,6 @@ DOCS = ROOT / "docs"
 
 # Code matches first, so that link syntax inside code is left unchanged.
 CODE_OR_LINK = re.compile(r"^ *```.*?^ *```|`[^`\n]*`|\[([^]]*)]\(([^)\s]+)\)", re.MULTILINE | re.DOTALL)
-
-MEMBER_GROUP = re.compile(r"^::: (\w+): (.+)$", re.MULTILINE)
-MEMBER = """::: distributed_consistent_cache.{owner}.{name}
-    options:
-      heading_level: 3
-"""
 
 SHOWN = """# {name}
 
@@ -74,11 +67,6 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
     return files
 
 
-def expand_members(group: re.Match[str]) -> str:
-    """One mkdocstrings block for each member of a group."""
-    return "\n".join(MEMBER.format(owner=group[1], name=name) for name in group[2].split())
-
-
 def on_page_markdown(markdown: str, page: Page, config: MkDocsConfig, files: Files) -> str:
     """Point links at site pages. Links to folders and Rust items become plain text."""
     here = page.file.src_uri
@@ -99,4 +87,4 @@ def on_page_markdown(markdown: str, page: Page, config: MkDocsConfig, files: Fil
 
     if file.suffix != ".md":
         return markdown
-    return CODE_OR_LINK.sub(rewritten, MEMBER_GROUP.sub(expand_members, markdown))
+    return CODE_OR_LINK.sub(rewritten, markdown)

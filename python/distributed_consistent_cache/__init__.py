@@ -24,6 +24,7 @@ try:
     from . import _methods as _methods
     from . import namespace as namespace
     from ._base import log_escaping as _log_escaping  # noqa: F401
+    from ._base import report_dicts as _report_dicts  # noqa: F401
     from ._base.option_types import CacheOptions, Serializer
     from ._core import (
         Advice,

@@ -2831,6 +2831,8 @@ class NodeStatus:
         """Expired entries freed since the node last started. They do not count as
         evictions.
         """
+    def as_dict(self) -> dict[str, Any]:
+        """Returns the fields as a dict of plain types."""
 
 @final
 class Gauges:
@@ -2860,6 +2862,8 @@ class Gauges:
     @property
     def oldest_unseen(self) -> int | None:
         """The lowest timestamp among the unseen writes, or None."""
+    def as_dict(self) -> dict[str, Any]:
+        """Returns the fields as a dict of plain types."""
 
 @final
 class NearStats:
@@ -3512,6 +3516,8 @@ class ServerStatus:
     @property
     def _placement_advice(self) -> list[str]:
         """The part of `advice` about replicas that fail together."""
+    def as_dict(self) -> dict[str, Any]:
+        """Returns the fields as a dict of plain types."""
 
 @final
 class SyncReport:
@@ -3535,6 +3541,8 @@ class SyncReport:
     @property
     def seconds(self) -> float:
         """How long it took, in seconds."""
+    def as_dict(self) -> dict[str, Any]:
+        """Returns the fields as a dict of plain types."""
 
 @final
 class ValueStats:
@@ -3600,6 +3608,8 @@ class SaveReport:
     @property
     def seconds(self) -> float:
         """How long it took, in seconds."""
+    def as_dict(self) -> dict[str, Any]:
+        """Returns the fields as a dict of plain types."""
 
 @final
 class RestoreReport:
@@ -3632,6 +3642,8 @@ class RestoreReport:
     @property
     def seconds(self) -> float:
         """How long it took, in seconds."""
+    def as_dict(self) -> dict[str, Any]:
+        """Returns the fields as a dict of plain types."""
 
 @final
 class SnapshotInfo:

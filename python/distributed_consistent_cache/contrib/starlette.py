@@ -1,4 +1,4 @@
-"""ASGI middleware that caches responses by the rules in `_http.py`.
+"""ASGI middleware that caches responses by the rules of HTTP caching, which `_http.py` implements.
 
     app.add_middleware(CacheMiddleware, cache=cache)      # stores `Cache-Control: max-age=60` for a minute
 

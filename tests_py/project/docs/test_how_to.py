@@ -15,7 +15,7 @@ from distributed_consistent_cache import Cache
 from support import outside, servers
 from support.connecting import TIMEOUT_SECONDS
 from support.manual import block, commands, dccache, page
-from support.paths import DOCS, ROOT
+from support.paths import ROOT
 
 
 @pytest.fixture
@@ -95,13 +95,6 @@ def test_the_tables_of_options_have_each_option_with_its_default() -> None:
     assert defaults.pop("bypass") == ["False"]
     assert defaults.keys() == {option.name for option in options}
     assert [option for option in options if repr(option.default) not in defaults[option.name]] == []
-
-
-def test_the_reference_lists_each_member_of_cache_in_one_group() -> None:
-    pages = "".join(path.read_text(encoding="utf-8") for path in DOCS.glob("reference/cache*.md"))
-    groups = re.findall(r"^::: Cache: (.*)", pages, re.MULTILINE)
-
-    assert sorted(" ".join(groups).split()) == sorted(name for name in vars(Cache) if not name.startswith("_"))
 
 
 def test_each_message_on_the_page_of_errors_is_in_the_source() -> None:

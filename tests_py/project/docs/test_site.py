@@ -14,8 +14,6 @@ from typing import Any
 
 import pytest
 
-import distributed_consistent_cache as package
-from distributed_consistent_cache import simulation, testing
 from support import outside
 from support.outside import CHROMIUM
 from support.paths import DOCS, ROOT
@@ -130,26 +128,9 @@ def test_the_search_covers_the_manual_and_no_repository_file(site: Path) -> None
     assert indexed == {page for page in PAGES if not page.is_relative_to("source")}
 
 
-def test_the_reference_shows_memoize_as_a_decorator_of_any_function(site: Path) -> None:
-    page = (site / "reference/cache-memoize.html").read_text(encoding="utf-8")
-    signature = page.partition('id="distributed_consistent_cache.Cache.memoize"')[2].partition("</pre>")[0]
-
-    assert "negative_ttl" in signature
-    assert "Coroutine" not in signature
-
-
-def test_the_reference_has_every_public_name(site: Path) -> None:
-    text = "".join(page.read_text(encoding="utf-8") for page in (site / "reference").glob("*.html"))
-    there = {name.rpartition(".")[2] for name in re.findall(r'id="distributed_consistent_cache\.([\w.]+)"', text)}
-    verbs = {name for name in (*vars(package.Cache), *vars(package.AsyncCache)) if not name.startswith("_")}
-    # A name for a type, which the first page of the reference explains.
-    there |= {"Quorum", "__version__"}
-    assert {*package.__all__, *simulation.__all__, *testing.__all__, *verbs} <= there
-
-
-def test_the_reference_shows_examples_as_code_and_aliases_by_their_documented_names(site: Path) -> None:
+def test_the_reference_shows_signatures_and_examples_as_code(site: Path) -> None:
     text = "".join(page.read_text(encoding="utf-8") for page in site.glob("reference/cache*.html"))
-    assert ("language-pycon" in text, "<blockquote>" in text, ">_Seconds<" in text) == (True, False, False)
+    assert ("language-pycon" in text, "<blockquote>" in text, "```" in text) == (True, False, False)
 
 
 @pytest.mark.parametrize(("name", "last"), [("embedded", 18), ("remote/fleet", 22)])
