@@ -1,7 +1,7 @@
 """The command line: `python -m distributed_consistent_cache <command>`, or `dccache <command>`.
 
 A command is a module or an object in `_cli/` with `HELP` (one line), `add_arguments(parser)` and
-`run(arguments) -> exit code`. To add one, write it and list it in `COMMANDS`.
+`run(arguments) -> exit code`. To add one, write it and list it in `COMMANDS` and in `_cli/examples.py`.
 """
 
 import argparse
@@ -16,6 +16,7 @@ from typing import Final, NoReturn, Protocol, TextIO
 from . import __version__, _core
 from ._base import text as _text
 from ._cli import bench, demo, entries, explain, fleet, local, metrics, report, simulate, snapshot, status, top
+from ._cli.examples import examples_of
 
 
 class Command(Protocol):
@@ -31,22 +32,23 @@ class Command(Protocol):
         ...
 
 
+# In the order of `--help`: what operators use comes first.
 COMMANDS: Final[Mapping[str, Command]] = {
-    "demo": demo,
-    "bench": bench,
-    "simulate": simulate,
-    "snapshot": snapshot,
+    "status": status,
+    "report": report,
+    "fleet": fleet,
+    "explain": explain,
+    "top": top,
+    "metrics": metrics,
     "get": entries.GET,
     "put": entries.PUT,
     "remove": entries.REMOVE,
     "clear": entries.CLEAR,
-    "fleet": fleet,
     "local": local,
-    "report": report,
-    "status": status,
-    "top": top,
-    "explain": explain,
-    "metrics": metrics,
+    "snapshot": snapshot,
+    "demo": demo,
+    "bench": bench,
+    "simulate": simulate,
 }
 
 EXIT_FAILED: Final = 1
@@ -68,15 +70,10 @@ def _parse(argv: Sequence[str] | None) -> argparse.Namespace:
     parser = _parser()
     arguments, unknown = parser.parse_known_args(argv)
     if unknown:
-        advice = _url_advice(arguments) if any("://" in word for word in unknown) else ""
+        lacks_flag = "servers" in arguments and any("://" in word for word in unknown)
+        advice = "a URL goes after --server; " if lacks_flag else ""
         parser.error(f"{advice}unrecognized arguments: {' '.join(unknown)}")
     return arguments
-
-
-def _url_advice(arguments: argparse.Namespace) -> str:
-    if "servers" in arguments:
-        return "a URL goes after --server; "
-    return "a URL goes after --url; " if "url" in arguments else ""
 
 
 def _run(arguments: argparse.Namespace) -> int:
@@ -122,14 +119,25 @@ def _discard_unwritable_output() -> None:
 
 
 class _Parser(argparse.ArgumentParser):
-    """Escapes control characters and hides passwords in usage errors. Subparsers use this class too."""
+    """Ends its help with examples. Escapes control characters and hides passwords in usage errors.
+
+    Subparsers use this class too.
+    """
+
+    def format_help(self) -> str:
+        lines = "".join(f"  {line}\n" for line in examples_of(self.prog.partition(" ")[2]))
+        return f"{super().format_help()}\nexamples:\n{lines}"
 
     def error(self, message: str) -> NoReturn:
         super().error(_core.mask_urls(_text.escape_text(message)))
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = _Parser(prog="dccache", description="Monitor, administer and test a distributed-consistent-cache.")
+    parser = _Parser(
+        prog="dccache",
+        description="Monitor, administer and test a distributed-consistent-cache.",
+        epilog="Each command has its own --help.",
+    )
     parser.add_argument("--version", action="version", version=f"%(prog)s {__version__}")
 
     commands = parser.add_subparsers(dest="command", metavar="command", required=True)

@@ -16,7 +16,8 @@ from typing import Any, Final, NamedTuple
 from .. import Cache, CacheError, NoLiveNodeError, SerializationError, _core
 from .._base.options import is_local_url
 from .._base.text import escape_text, pluralize, print_error, quoted, wrapped
-from .fleet import EXIT_FAILED, PREFIX_VARIABLE, SERVERS_VARIABLE, is_no_such_cache, server_urls, start_server_command
+from .fleet import EXIT_FAILED, is_no_such_cache, server_urls, start_server_command
+from .server_options import PREFIX_VARIABLE, add_prefix, add_server
 from .signing import KEY_VARIABLE, signing_conflict
 
 EXIT_NO_EFFECT: Final = 3
@@ -58,15 +59,8 @@ class EntryCommand:
         if self.takes_key:
             parser.add_argument("key", metavar="KEY", help="the key")
         self.add_own_arguments(parser)
-        parser.add_argument(
-            "--server",
-            action="append",
-            dest="servers",
-            metavar="URL",
-            help="a server of the cache, as for Cache.connect, or a running local://NAME; may be repeated (default: "
-            f"the list of URLs in ${SERVERS_VARIABLE})",
-        )
-        parser.add_argument("--prefix", help=f"the cache's key prefix (default: ${PREFIX_VARIABLE}, or dcc:)")
+        add_server(parser)
+        add_prefix(parser)
         parser.add_argument("--json", action="store_true", help="print one JSON object and nothing else")
 
         parser.set_defaults(parser=parser)

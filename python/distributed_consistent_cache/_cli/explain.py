@@ -1,13 +1,14 @@
-"""The `explain` command: shows why a key is a hit or a miss, from `/api/explain.json` of a served cache."""
+"""The `explain` command: shows why a key is a hit or a miss, on servers or in a served cache."""
 
 import argparse
+import json
 from typing import Any, Final
 
-from .._base.text import duration, size, tables, wrapped
-from .._core import _label
-from . import http_client
+from .._base.text import duration, escape_strings, size, tables, wrapped
+from .._core import _label, look_at_servers
+from . import fleet, http_client
 
-HELP: Final = "show why a key is a hit or a miss in a process that calls Cache.serve, and the state of each replica"
+HELP: Final = "show why a key is a hit or a miss, and the state of each replica"
 
 
 EXIT_MISS: Final = 3
@@ -16,7 +17,7 @@ EXIT_MISS: Final = 3
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the command's options."""
     parser.add_argument("key", metavar="KEY", help="the key")
-    http_client.add_arguments(parser)
+    http_client.add_arguments(parser, also_servers=True)
     parser.add_argument("--json", action="store_true", help="print one JSON object and nothing else")
     parser.epilog = (
         "Changes nothing, not even LRU order. Exit code: 0 if a get would find it, 3 if not, 1 if no cache "
@@ -31,10 +32,21 @@ def run(arguments: argparse.Namespace) -> int:
     except UnicodeEncodeError:
         arguments.parser.error("KEY is not valid Unicode")
 
-    def exit_code(explained: dict[str, Any]) -> int:
-        return 0 if explained["hit"] else EXIT_MISS
+    if http_client.names_servers(arguments):
+        return fleet.run_on_servers(arguments, _explain_on_servers)
+    return http_client.ask(arguments, "/api/explain.json", summary, _exit_code, key=arguments.key)
 
-    return http_client.ask(arguments, "/api/explain.json", summary, exit_code, key=arguments.key)
+
+def _explain_on_servers(arguments: argparse.Namespace, urls: list[str], prefix: str) -> int:
+    with look_at_servers(urls, prefix=prefix) as cache:
+        explained = cache.explain(arguments.key).as_dict()
+
+    print(json.dumps(explained) if arguments.json else summary(escape_strings(explained)))
+    return _exit_code(explained)
+
+
+def _exit_code(explained: dict[str, Any]) -> int:
+    return 0 if explained["hit"] else EXIT_MISS
 
 
 def summary(explained: dict[str, Any]) -> str:

@@ -37,14 +37,12 @@ from .._base.text import (
 )
 from . import watch
 from .progress import Progress
+from .server_options import PREFIX_VARIABLE, SERVERS_VARIABLE, add_prefix, add_server
 
 # The result of an action, and the function that formats it as text. Its `is_healthy` field decides the exit code.
 Said: TypeAlias = tuple[dict[str, Any], Callable[[dict[str, Any]], str]]
 
 HELP: Final = "administer the Valkey or Redis servers of a cache"
-
-SERVERS_VARIABLE: Final = "DCCACHE_SERVERS"
-PREFIX_VARIABLE: Final = "DCCACHE_PREFIX"
 
 EXIT_FAILED: Final = 1
 EXIT_NOT_ALL_WELL: Final = 3
@@ -86,15 +84,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
                 help="keep running: repair each server as soon as it returns, and print a line when a state changes",
             )
 
-        subparser.add_argument(
-            "--server",
-            action="append",
-            dest="servers",
-            metavar="URL",
-            help="a server of the cache, as for Cache.connect, or local://NAME; may be repeated (default: the list "
-            f"of URLs in ${SERVERS_VARIABLE}, which keeps passwords out of the process list)",
-        )
-        subparser.add_argument("--prefix", help=f"the cache's key prefix (default: ${PREFIX_VARIABLE}, or dcc:)")
+        add_server(subparser)
+        add_prefix(subparser)
         subparser.add_argument("--json", action="store_true", help="print one JSON object and nothing else")
         subparser.set_defaults(parser=subparser)
 
@@ -132,7 +123,9 @@ def _urls_at(location: str) -> list[str]:
     if re.fullmatch(r"[\w.-]+", location):
         raise ValueError("invalid URL: this is only a name. Write local://NAME or redis://HOST")
     if location.lower().startswith("memory:"):
-        raise ValueError("invalid URL: memory:// has no server. Call Cache.serve, and use `dccache status --url URL`")
+        raise ValueError(
+            "invalid URL: memory:// has no server. Call Cache.serve, and use `dccache status --server URL`"
+        )
     if not is_local_url(location) or sys.platform == "win32":
         return [location]
 
@@ -163,22 +156,29 @@ def start_server_command(arguments: argparse.Namespace) -> list[str]:
 
 def run(arguments: argparse.Namespace) -> int:
     """Run the action and print its result. Returns 3 if the cache is unhealthy, 1 if the action fails."""
+    return run_on_servers(arguments, _run_action)
+
+
+def _run_action(arguments: argparse.Namespace, urls: list[str], prefix: str) -> int:
+    # For every action: this fails if a fleet does not exist, where `connect` would create it.
+    with _core.look_at_servers(urls, prefix=prefix) as cache:
+        if arguments.action in LOOKS:
+            return _report(arguments, *LOOKS[arguments.action](arguments, cache))
+    if getattr(arguments, "watch", False):
+        watch.run(urls, prefix, as_json=arguments.json)
+    with Cache.connect(urls, prefix=prefix, decode="plain") as cache:
+        return _report(arguments, *CHANGES[arguments.action](arguments, cache))
+
+
+def run_on_servers(arguments: argparse.Namespace, command: Callable[[argparse.Namespace, list[str], str], int]) -> int:
+    """Call a command with the selected URLs and prefix, and return its exit code. Prints its errors."""
     parser: argparse.ArgumentParser = arguments.parser
     urls = start_server_command(arguments)
     explicit_prefix = arguments.prefix if arguments.prefix is not None else os.environ.get(PREFIX_VARIABLE)
     prefix = "dcc:" if explicit_prefix is None else explicit_prefix
 
     try:
-        urls = server_urls(urls)
-
-        # For every action: this fails if a fleet does not exist, where `connect` would create it.
-        with _core.look_at_servers(urls, prefix=prefix) as cache:
-            if arguments.action in LOOKS:
-                return _report(arguments, *LOOKS[arguments.action](arguments, cache))
-        if getattr(arguments, "watch", False):
-            watch.run(urls, prefix, as_json=arguments.json)
-        with Cache.connect(urls, prefix=prefix, decode="plain") as cache:
-            return _report(arguments, *CHANGES[arguments.action](arguments, cache))
+        return command(arguments, server_urls(urls), prefix)
     except ValueError as error:
         parser.error(str(error))
     except CacheError as error:

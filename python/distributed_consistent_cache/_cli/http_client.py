@@ -22,6 +22,7 @@ from typing import Any, Final
 from .._base.options import is_local_url, trim
 from .._base.text import escape_strings, escape_text
 from .._core import urls_use_network
+from .server_options import SERVERS_VARIABLE, add_prefix, add_server
 
 URL_VARIABLE: Final = "DCCACHE_URL"
 # The timeout of each read, and the deadline of the whole response.
@@ -37,17 +38,35 @@ class UnreachableError(Exception):
     """The URL does not respond, or the response is not from a cache."""
 
 
-def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Declare the `--url` option."""
+def add_arguments(parser: argparse.ArgumentParser, *, also_servers: bool = False) -> None:
+    """Declare `--server`, and `--url`, its released name. With `also_servers`, it may name Redis or Valkey servers."""
+    process = "the URL of a process that calls Cache.serve, such as http://127.0.0.1:8080"
+    if also_servers:
+        add_server(
+            parser,
+            f"a server of the cache, such as redis://HOST:6379 or a running local://NAME, or {process} "
+            f"(default: ${URL_VARIABLE}, or else ${SERVERS_VARIABLE})",
+        )
+        add_prefix(parser)
+    else:
+        add_server(parser, f"{process} (default: ${URL_VARIABLE})")
+
     parser.add_argument(
         "--url",
         type=_url,
         default=os.environ.get(URL_VARIABLE) or None,
         metavar="URL",
-        help=f"the URL from Cache.serve, such as http://127.0.0.1:8080 (default: ${URL_VARIABLE})",
+        help="another name for --server with an http:// URL",
     )
     # For usage errors that are detected after parsing.
     parser.set_defaults(parser=parser)
+
+
+def names_servers(arguments: argparse.Namespace) -> bool:
+    """Return whether the command is to connect to Redis or Valkey servers, instead of a process."""
+    if servers := getattr(arguments, "servers", None):
+        return not trim(servers[0]).lower().startswith(("http:", "https:"))
+    return not arguments.url and bool(os.environ.get(SERVERS_VARIABLE))
 
 
 def _url(text: str) -> str:
@@ -55,7 +74,7 @@ def _url(text: str) -> str:
     if urls_use_network(text) or is_local_url(text) or text.startswith("unix:"):
         raise argparse.ArgumentTypeError(
             "a cache's location is not a URL like http://127.0.0.1:8080, which Cache.serve returns. "
-            "For servers, use `dccache report --server URL` or `dccache fleet status --server URL`"
+            "For servers, use `dccache report --server URL` or `dccache status --server URL`"
         )
 
     invalid_url = argparse.ArgumentTypeError(f"{escape_text(text)!r} is not a URL like http://127.0.0.1:8080")
@@ -78,12 +97,17 @@ def _url(text: str) -> str:
 def address(arguments: argparse.Namespace) -> str:
     """Return the URL of the cache. Exits with a usage error if none was given."""
     parser: argparse.ArgumentParser = arguments.parser
-    if not arguments.url:
-        parser.error(f"no cache given: pass --url URL, or set {URL_VARIABLE}")
+    # Callers of earlier releases build their own arguments, without `servers`.
+    servers = getattr(arguments, "servers", None) or []
+    if len(servers) > 1:
+        parser.error("this command reads one process: pass --server once")
+    if not servers and not arguments.url:
+        parser.error(f"no cache given: pass --server URL, or set {URL_VARIABLE}")
+
     try:
-        return _connectable(_url(arguments.url).rstrip("/"))
+        return _connectable(_url(servers[0] if servers else arguments.url).rstrip("/"))
     except argparse.ArgumentTypeError as error:
-        parser.error(f"{URL_VARIABLE}: {error}")
+        parser.error(f"{'argument --server' if servers else URL_VARIABLE}: {error}")
 
 
 def _connectable(url: str) -> str:

@@ -28,7 +28,7 @@ if sys.platform != "win32":
 # The result of an action: as JSON, as text, and its exit code.
 Said: TypeAlias = tuple[dict[str, Any], str, int]
 
-HELP: Final = "manage the servers that Cache.local starts on this host"
+HELP: Final = "manage the servers of local:// caches on this host"
 
 EXIT_FAILED: Final = 1
 EXIT_NOT_SO: Final = 3
@@ -61,7 +61,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     ):
         subparser = actions.add_parser(action, help=description, description=description)
         if action != "list":
-            subparser.add_argument("location", metavar="NAME", help="a name as for Cache.local, or local://NAME")
+            subparser.add_argument("location", metavar="NAME", help="the cache's name, or local://NAME")
         if action == "start":
             subparser.add_argument(
                 "--memory", metavar="SIZE", help="each server's limit, such as 1GiB (default: unchanged, or 256MiB)"
@@ -91,7 +91,7 @@ def run(arguments: argparse.Namespace) -> int:
     try:
         if sys.platform == "win32":
             raise CacheError(
-                "Cache.local is not available on Windows: run a server, and use Cache.connect and `dccache fleet`"
+                "local:// is not available on Windows: run a server, and use its redis:// URL and `dccache fleet`"
             )
         if arguments.action != "list":
             arguments.name = local_name(arguments.location)
@@ -182,7 +182,7 @@ def _list(_: argparse.Namespace) -> Said:
 def list_text(servers: list[dict[str, Any]]) -> str:
     """Format a table of the running servers."""
     if not servers:
-        return "No Cache.local server is running for this user."
+        return "No local:// server is running for this user."
 
     headers = ["name", "clients", "used", "limit", "evicted", "uptime", "kept running", "nodes"]
     rows = [

@@ -11,7 +11,8 @@ from typing import Final
 from .. import CacheError, _core
 from .._base.text import escape_text, print_error
 from .._report.command import add_output_arguments, show
-from .fleet import EXIT_FAILED, PREFIX_VARIABLE, SERVERS_VARIABLE, server_urls, start_server_command
+from .fleet import EXIT_FAILED, server_urls, start_server_command
+from .server_options import PREFIX_VARIABLE, add_prefix, add_server
 
 HELP: Final = "explain the hit rate of a cache on servers, across all its processes"
 
@@ -21,17 +22,10 @@ _SEARCH_SECONDS: Final = 2.5
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the command's options."""
-    parser.add_argument(
-        "--server",
-        action="append",
-        dest="servers",
-        metavar="URL",
-        help="a server of the cache, as for Cache.connect, or local://NAME; may be repeated (default: the list of "
-        f"URLs in ${SERVERS_VARIABLE}, which keeps passwords out of the process list)",
-    )
-    parser.add_argument(
-        "--prefix",
-        help=f"the cache's key prefix (default: ${PREFIX_VARIABLE}). Without one, the servers are scanned for caches: "
+    add_server(parser)
+    add_prefix(
+        parser,
+        f"the cache's key prefix (default: ${PREFIX_VARIABLE}). Without one, the servers are scanned for caches: "
         "a single one is reported, and several are listed",
     )
     add_output_arguments(parser)

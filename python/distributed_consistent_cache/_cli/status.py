@@ -1,13 +1,16 @@
-"""The `status` command: a summary of a served cache and a table of its nodes or servers, from `/api/stats.json`."""
+"""The `status` command: a summary of a served cache and a table of its nodes or servers, from `/api/stats.json`.
+
+Given Redis or Valkey servers instead of a process, it is `fleet status`.
+"""
 
 import argparse
 from typing import Any, Final
 
 from .._base.text import about_server, duration, percent, size, tables, wrapped
 from .._core import _label
-from . import http_client
+from . import fleet, http_client
 
-HELP: Final = "show the state of a process that calls Cache.serve: nodes or servers, memory, hits and misses"
+HELP: Final = "show the state and memory of each server or node; for a process, also its hits and misses"
 
 EXIT_NODE_DOWN: Final = 3
 
@@ -16,7 +19,8 @@ EVICTED: Final = "A key that a server has evicted counts as not found here. `dcc
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the command's options."""
-    http_client.add_arguments(parser)
+    http_client.add_arguments(parser, also_servers=True)
+    parser.set_defaults(action="status")
     parser.add_argument("--json", action="store_true", help="print one JSON object and nothing else")
     parser.epilog = (
         "Exit code: 0 if every node or server is live, 3 if one is down or catching up, 1 if no cache answers, "
@@ -26,6 +30,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Fetch and print the status."""
+    if http_client.names_servers(arguments):
+        return fleet.run(arguments)
 
     def exit_code(stats: dict[str, Any]) -> int:
         return 0 if all(node["live"] and node["state"] == "live" for node in stats["nodes"]) else EXIT_NODE_DOWN

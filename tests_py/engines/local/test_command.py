@@ -51,7 +51,7 @@ def test_status_says_how_to_recover_a_failed_node_and_logs_nothing() -> None:
 
 
 def test_list_shows_running_servers_with_escaped_names() -> None:
-    assert run("list").stdout == "No Cache.local server is running for this user.\n"
+    assert run("list").stdout == "No local:// server is running for this user.\n"
     with Cache.local("shop"), Cache.local("\x1b[2J" + "x" * 100):
         done = run("list")
         assert (done.returncode, done.stderr) == (0, "")

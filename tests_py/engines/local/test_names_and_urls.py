@@ -38,6 +38,7 @@ def test_a_url_of_another_kind_is_referred_to_from_url(constructor, url):
         (["fleet", "remove", SERVER_URL], "the server's number"),
         (["snapshot", "info", SERVER_URL], "not a URL"),
         (["status", "--url", SERVER_URL], "dccache report --server"),
+        (["top", "--server", SERVER_URL], "dccache status --server"),
         (["fleet", "status", "--server", "shop"], "Write local://NAME or redis://HOST"),
         (["report", "--server", "memory://"], "has no server"),
     ],
@@ -51,11 +52,11 @@ def test_a_command_says_what_it_takes_instead(arguments, advice, capsys):
     assert "sesame" not in error
 
 
-@pytest.mark.parametrize(("command", "flag"), [("report", "--server"), ("fleet status", "--server"), ("top", "--url")])
-def test_a_url_without_its_flag_is_referred_to_that_flag(command, flag, capsys):
+@pytest.mark.parametrize("command", ["report", "fleet status", "top"])
+def test_a_url_without_its_flag_is_referred_to_that_flag(command, capsys):
     with pytest.raises(SystemExit):
         main([*command.split(), SERVER_URL])
 
     errors = capsys.readouterr().err
-    assert f"a URL goes after {flag}" in errors
+    assert "a URL goes after --server" in errors
     assert "sesame" not in errors

@@ -291,7 +291,7 @@ class TestWithoutACache:
     def test_a_missing_url_is_reported(self, command: list[str]) -> None:
         done = run(*command)
         assert done.returncode == 2
-        assert "no cache given: pass --url URL, or set DCCACHE_URL" in done.stderr
+        assert "no cache given: pass --server URL, or set DCCACHE_URL" in done.stderr
 
     @pytest.mark.parametrize(
         "wrong",
