@@ -11,6 +11,7 @@ import argparse
 import os
 import platform
 import re
+import secrets
 import subprocess
 from dataclasses import astuple
 from importlib.metadata import version
@@ -38,6 +39,9 @@ def main() -> None:
     timeline = scenario.Timeline()
     if arguments.quick:
         timeline = scenario.Timeline(*(seconds / QUICK_SPEEDUP for seconds in astuple(timeline)))
+
+    # The workers inherit it.
+    os.environ.setdefault("CACHE_KEY", secrets.token_hex(32))
 
     runs = scenario.run_all(timeline)
     results = f"{figures.table(runs, timeline)}\n\n{conditions()}"

@@ -1,6 +1,7 @@
 """The site of the case study: a Flask shop, and three ways to read its prices."""
 
 import logging
+import os
 import sqlite3
 import time
 from contextlib import closing, suppress
@@ -91,7 +92,7 @@ class ThisCache:
 
     def __init__(self, database: Database, urls: list[str]) -> None:
         self._database = database
-        self._cache = Cache.from_url(",".join(urls), signing_key="the case study's secret")
+        self._cache = Cache.from_url(",".join(urls), signing_key=os.environ["CACHE_KEY"])
 
     def price(self, product: int) -> int:
         # The request sees every earlier invalidation. The backends for Flask and Django do this for you.

@@ -1,7 +1,7 @@
 """The keys whose waiters give up, because they are cancelled or time out. Used by computation.py.
 
 Callers with short deadlines never wait long enough for a takeover (wait_limits.py), so one hung computation would fail
-them all. Their waits therefore add up, and the takeover falls to a caller that has just arrived and has time left.
+them all. So their waits are counted together, and the next caller takes over, because it still has time left.
 
 Invariant: as with any takeover, the number of concurrent computations grows with the logarithm of the time waited.
 """
@@ -51,7 +51,7 @@ class AbandonedWaits:
     def takeover(self, key: str, timeout: float | None) -> int:
         """Return the number of the takeover that a new caller with this `timeout` may make, or 0."""
         record = self._current(key)
-        # A single one may be a client that has disconnected.
+        # One abandoned wait may be a client that disconnected, so require two.
         if record is None or record.first_ended == record.last_ended:
             return 0
 

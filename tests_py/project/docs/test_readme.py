@@ -111,6 +111,7 @@ def test_an_example_of_a_page_runs(block: Block, tmp_path: Path, monkeypatch: py
     source = block.source.replace('"local://shop?', '"local://shop&')
     source = source.replace('"local://shop', f'"local://{tmp_path.name}?timeout={TIMEOUT_SECONDS}')
     monkeypatch.setenv("CACHE_KEY", "a secret of 16 to 64 bytes")
+    monkeypatch.setenv("CACHE_PASSWORD", "change-me")
     with ExitStack() as stack:
         # An example may configure logging.
         logger = logging.getLogger("distributed_consistent_cache")
@@ -118,7 +119,7 @@ def test_an_example_of_a_page_runs(block: Block, tmp_path: Path, monkeypatch: py
 
         urls = {}
         for name in set(SERVER.findall(source)):
-            server = servers.Server()
+            server = servers.Server(*(documented_acl() if "CACHE_PASSWORD" in source else ()))
             stack.callback(server.kill)
             urls[name] = f"{server.url}?socket_timeout={TIMEOUT_SECONDS}"
         if "REDIS_URL" in urls:
@@ -127,6 +128,12 @@ def test_an_example_of_a_page_runs(block: Block, tmp_path: Path, monkeypatch: py
         namespace = {"__name__": "__main__"}
         stack.callback(close_caches, namespace)
         run(block._replace(source=source), namespace)
+
+
+def documented_acl() -> list[str]:
+    """The users of the configuration in docs/servers.md, as options of a server."""
+    rules = re.findall(r"^user .*", (DOCS / "servers.md").read_text(encoding="utf-8"), re.MULTILINE)
+    return [word for rule in rules for word in f"--{rule}".split()]
 
 
 def close_caches(namespace: dict[str, Any]) -> None:
@@ -150,6 +157,7 @@ def test_a_page_for_users_has_examples(page: Path) -> None:
 # test_build_commands.py.
 OTHER_BLOCK_TESTS = {
     "docs/installation.md": "project/docs/test_how_to.py",
+    "docs/outages.md": "project/docs/test_outages_page.py",
     "docs/quickstart.md": "project/docs/test_quickstart.py",
     "docs/reference/commands.md": "project/docs/test_how_to.py",
     "docs/servers.md": "project/docs/test_fleet_page.py",
@@ -160,9 +168,19 @@ OTHER_BLOCK_TESTS = {
 
 def test_each_page_with_shell_or_configuration_blocks_has_a_test() -> None:
     other_block = re.compile(r"^ *```(?!python)\w", re.MULTILINE)
-    names = {name_of(page) for page in PAGES if page != README and other_block.search(page.read_text(encoding="utf-8"))}
+    # test_docstrings.py runs the examples of the generated parts.
+    generated = re.compile(r"<!--api: .*?<!--end of api-->", re.DOTALL)
+    texts = {page: generated.sub("", page.read_text(encoding="utf-8")) for page in PAGES if page != README}
+    names = {name_of(page) for page, text in texts.items() if other_block.search(text)}
 
     assert names == OTHER_BLOCK_TESTS.keys()
+
+
+def test_no_example_has_a_signing_key_that_could_be_copied() -> None:
+    files = [*PAGES, *(ROOT / "examples").rglob("*.py")]
+    literal = re.compile(r"""signing_key["']?\s*[=:]\s*b?["']""", re.IGNORECASE)
+
+    assert [name_of(file) for file in files if literal.search(file.read_text(encoding="utf-8"))] == []
 
 
 def test_readme_stays_short() -> None:

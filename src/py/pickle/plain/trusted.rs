@@ -11,7 +11,7 @@ use crate::runtime::native::serializing;
 /// Giving up within this many bytes wastes little.
 const HEAD_BYTES: usize = 1024;
 
-/// A failed attempt adds up to a quarter to pickle's time, so one in this many more adds little.
+/// After a failure, skip this many reads of the class. A failed attempt adds up to a quarter to pickle's time.
 const SKIPPED_READS: u8 = 31;
 
 /// Whether this is likely to be read here, and faster than by pickle.

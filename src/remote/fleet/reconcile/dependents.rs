@@ -31,7 +31,7 @@ impl Reconciliation {
         let newest = self.newest.map(|newest| newest.version.timestamp);
         let is_older = |held: Header| !held.is_remove() && Some(held.version.timestamp) < newest;
 
-        // Read repair or a fill may have replaced that value by now, and a fill's hint that of the write.
+        // Read repair or a later fill can overwrite the old value, and a fill also its hint. So any hint counts.
         self.missed.is_some() || self.present_headers().any(|(_, held)| held.is_some_and(is_older))
     }
 
