@@ -66,7 +66,8 @@ develop: $(VENV)/dev-tools ## install the package into .venv as editable; run it
 
 test-faults: | tools ## scripted faults on real servers, tests that wait, and the previous release beside this one
 	@$(STAGE) --begin
-	@$(MAKE) --no-print-directory $(VENV)/installed $(VENV)/dev-tools previous-release
+	@$(MAKE) --no-print-directory $(VENV)/installed $(VENV)/dev-tools
+	@$(MAKE) --no-print-directory previous-release $(GO_ON)
 	@$(RUN_TESTS) faults $(GO_ON)
 	@$(STAGE) --report
 	@echo "== make test-faults passed"
@@ -74,7 +75,8 @@ test-faults: | tools ## scripted faults on real servers, tests that wait, and th
 test-full: | tools ## before a release: the slow deterministic tests, such as the browser, foreign suites and other Pythons
 	@$(STAGE) --begin
 	@$(MAKE) $(IN_PARALLEL) dist/.built clippy lint-rust cross-check target/free-threaded/installed $(VENV)/uwsgi
-	@$(MAKE) --no-print-directory rust-tests previous-release
+	@$(MAKE) --no-print-directory rust-tests
+	@$(MAKE) --no-print-directory previous-release $(GO_ON)
 	@$(MAKE) --no-print-directory $(VENV)/docs-tools $(VENV)/installed
 	@$(STAGE) "the hot path uses no code of the simulators" tools/check-hot-path $(GO_ON)
 	@$(RUN_TESTS) slow-rust slow no-server lowest-versions newest-python free-threaded $(GO_ON)
@@ -168,7 +170,7 @@ test-package: $(TEST_BUILD) lint-python
 	@EXTENSION=$(EXTENSION) tools/run-tests package $(LINT_GO_ON)
 rust-tests: $(VENV)/made
 	@tools/build tests
-# It copies the dependencies of our builds, so no other build may write to them meanwhile.
+# It copies the dependencies of our builds, so no other build may write to them meanwhile. Most tests can do without it.
 previous-release: target/released/a7c98dd/installed
 
 tools:

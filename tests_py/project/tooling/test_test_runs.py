@@ -4,6 +4,7 @@ import os
 import shutil
 import subprocess
 import sys
+import venv
 
 import pytest
 
@@ -63,7 +64,11 @@ def run(command, folder, **variables):
 def run_pytest_without_server(folder, source):
     (folder / "test_new.py").write_text(source)
     path = os.pathsep.join([str(TESTS), *sys.path])
-    return run([sys.executable, "-m", "pytest", "-p", "conftest"], folder, PYTHONPATH=path, PATH="", DCC_SERVERS="")
+    # `make` may have linked a server into this Python's environment.
+    venv.create(folder / "venv", symlinks=True)
+
+    command = [folder / "venv/bin/python", "-m", "pytest", "-p", "conftest"]
+    return run(command, folder, PYTHONPATH=path, PATH="", DCC_SERVERS="")
 
 
 @pytest.mark.slow
@@ -129,6 +134,14 @@ def test_a_failed_group_stops_no_other_and_fails_the_report(checkout):
     assert len(failures) == 2
     assert "seeds of fleets" in failures[0]
     assert failures[1].endswith("tools/run-tests simulators")
+
+
+def test_the_command_that_repeats_a_failed_group_runs_the_same_seeds_on_the_same_build(checkout):
+    run(["tools/run-tests", "simulators"], checkout, FIRST_SEED="", SEEDS="8", EXTENSION="wheel", TESTS="")
+
+    first_seed = (checkout / "calls").read_text().partition("--first-seed ")[2].split()[0]
+    advice = (checkout / "target/stages/failed").read_text().splitlines()[-1]
+    assert advice.startswith(f"to repeat it: EXTENSION=wheel SEEDS=8 FIRST_SEED={first_seed} python3 ")
 
 
 def test_simulator_seeds_are_fresh_and_the_printed_command_replays_them(checkout):
