@@ -103,8 +103,9 @@ class Run:
         for injector in injectors:
             injector.result()
         load.ask("finish", *CLIENTS)
-        # With the other seeds, the last repair finds the work undone.
-        if self.seed % 2:
+        # With the other seeds, the last repair finds the work undone. But the resync after an eviction may drop a value
+        # that the live replicas have evicted (rule 13), and the oracle would take that for a fault of the repair.
+        if self.seed % 2 or "eviction" in self.kinds:
             load.ask("await_repair", *CLIENTS)
         load.stop(*CLIENTS)
         before = self._contents()
