@@ -10,7 +10,7 @@ use distributed_consistent_cache::model::hybrid_clock;
 use distributed_consistent_cache::model::key::Key;
 use distributed_consistent_cache::model::value::Value;
 use distributed_consistent_cache::model::version::Timestamp;
-use distributed_consistent_cache::model::write::Write;
+use distributed_consistent_cache::model::write::{Condition, Write};
 use distributed_consistent_cache::{Cache, Config};
 
 fn cache(nodes: usize, replicas: usize) -> Cache {
@@ -108,6 +108,43 @@ fn write_in_progress_sends_no_repair_after_a_clear() {
         }
     }
     assert_eq!(cache.get("key").expect("answered"), Some((b"new".to_vec(), 1)));
+}
+
+#[test]
+fn restarted_write_spreads_no_version_that_it_found_before_a_clear() {
+    let cache = cache(2, 2);
+    let key = Key::new(b"key").expect("valid");
+    let write = |timestamp: u64| {
+        let value = Value::new(b"value").expect("valid");
+        Write::put(key, Timestamp::new(timestamp).expect("valid"), value)
+    };
+    let carry = |to, request: &_| cache.runtime().send(to, request, Wait::Blocking);
+
+    // An add has succeeded even if an owner returns a newer version. So it restarts after the clear.
+    let add = write(4).only(Condition::IfAbsent);
+    let mut writing = cache.begin(add, None, None).expect("it fits");
+    let mut is_cleared = false;
+    let mut has_restarted = false;
+    loop {
+        match cache.turn(&mut writing).expect("all are live") {
+            WriteAction::Send(to, request @ Request::Update { .. }) if !is_cleared => {
+                let newer = Request::Write {
+                    write: write(5),
+                    force: true,
+                };
+                carry(to, &newer).expect("accepted");
+                writing.reply(to, carry(to, &request)).expect("written");
+                cache.clear().expect("open");
+                is_cleared = true;
+            }
+            WriteAction::Send(to, request) => writing.reply(to, carry(to, &request)).expect("written"),
+            WriteAction::Pause(_) => has_restarted = true,
+            WriteAction::Done(_) => break,
+        }
+    }
+
+    assert!(has_restarted);
+    assert_eq!(cache.get("key").expect("answered"), Some((b"value".to_vec(), 4)));
 }
 
 #[test]

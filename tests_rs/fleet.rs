@@ -725,9 +725,51 @@ fn reads_and_removes_honour_the_quorum_and_all_means_all_reachable() {
     assert_eq!([Quorum::Count(2), Quorum::All].map(remove), [Err(too_few), Ok(true)]);
 }
 
+/// More of the fixed sample. Each once found a fault, but any new message changes a run, so none guards its fix.
+const FURTHER_SEEDS: [u64; 38] = [
+    2_691,
+    3_026,
+    3_383,
+    9_107,
+    15_065,
+    22_009,
+    46_528,
+    91_727,
+    100_132,
+    101_279,
+    101_285,
+    102_549,
+    102_739,
+    102_948,
+    147_396,
+    202_243,
+    206_850,
+    308_341,
+    308_688,
+    516_302,
+    1_005_824,
+    1_059_738,
+    3_209_794,
+    3_450_970,
+    3_677_090,
+    3_702_761,
+    6_018_010,
+    7_004_381,
+    15_042_874,
+    20_060_612,
+    30_026_680,
+    30_109_038,
+    70_034_955,
+    70_045_542,
+    80_019_485,
+    90_052_926,
+    104_062_498,
+    104_066_864,
+];
+
 #[test]
 fn seeds_violate_no_invariant_and_are_deterministic() {
-    for seed in 0..300 {
+    for seed in (0..300).chain(FURTHER_SEEDS) {
         let counts = fleet::run(seed, Workload::Full).unwrap_or_else(|violation| panic!("seed {seed}: {violation}"));
         if seed % 50 == 0 {
             assert_eq!(fleet::run(seed, Workload::Full), Ok(counts), "seed {seed} diverged");
@@ -758,16 +800,37 @@ fn add_takes_a_lock_whose_release_has_a_tombstone_and_no_delete_record() {
     }
     block_on(holder.record_deletes(&[key("lock")], &[Deletion::Release])).expect("open");
     block_on(holder.remove_by_clock(key("lock"), None)).expect("removed");
-    assert_eq!(get(&waiter, "lock"), Err(Miss::Removed));
+
+    assert_add_takes_the_lock(&waiter, missed);
+}
+
+/// A fleet dates a release's tombstone after its delete record.
+#[test]
+fn add_takes_a_lock_whose_release_was_under_way_at_its_miss() {
+    let servers = Direct::new(1);
+    let holder = connect(&servers, 1);
+    let waiter = connect(&servers, 1);
+
+    block_on(holder.record_deletes(&[key("lock")], &[Deletion::Release])).expect("open");
+    block_on(servers.sleep(1));
+    let missed = waiter.backend.next_timestamp();
+    block_on(servers.sleep(1));
+    block_on(holder.remove_by_clock(key("lock"), None)).expect("removed");
+
+    assert_add_takes_the_lock(&waiter, missed);
+}
+
+fn assert_add_takes_the_lock(waiter: &Client<Fleet<Direct>>, missed: Timestamp) {
+    assert_eq!(get(waiter, "lock"), Err(Miss::Removed));
 
     let add = Write::put(key("lock"), missed, Value::new(b"token").expect("valid"));
     let add = add.only(Condition::IfAbsent).by_clock(true);
     let codec = ValueCodec::new(&Config::new(1, None).expect("valid"));
     assert_ne!(
-        block_on(put_after_misses(&waiter, &codec, &[add])).expect("answered"),
+        block_on(put_after_misses(waiter, &codec, &[add])).expect("answered"),
         [Verdict::Lost]
     );
-    assert_eq!(get(&waiter, "lock").as_deref(), Ok("token"));
+    assert_eq!(get(waiter, "lock").as_deref(), Ok("token"));
 }
 
 /// Another client restores the record with its next heartbeat.

@@ -43,18 +43,21 @@ impl Filled {
     /// A fleet whose keys were all removed, with the old values on every server that does not own them.
     fn with_leftovers(count: usize, replicas: u8) -> Self {
         let fleet = Self::new(count, replicas);
-        let now_us = fleet.servers.now_us();
+        fleet.copy_to_all_servers();
+        fleet.remove_all_long_ago();
+        fleet
+    }
+
+    fn copy_to_all_servers(&self) {
+        let now_us = self.servers.now_us();
         for name in names() {
-            let servers = &mut *fleet.servers.servers.borrow_mut();
+            let servers = &mut *self.servers.servers.borrow_mut();
             let record = servers.iter().find_map(|server| server.held(name.as_bytes(), now_us));
             let copy = PutRequest::copy(name.into_bytes().into(), record.expect("stored").clone(), None, None);
             for server in servers {
                 server.answer(Request::Put(copy.clone()), now_us);
             }
         }
-
-        fleet.remove_all_long_ago();
-        fleet
     }
 
     fn put_all(&self, value: &str, timestamp: u64) {
@@ -141,6 +144,57 @@ fn joining_server_serves_what_it_has_stood_in_for_after_further_joins() {
     block_on(reader.backend.heartbeat());
     for name in names() {
         assert_eq!(get(&reader, &name).as_deref(), Ok("new"), "{name}");
+    }
+}
+
+/// The hints arrive after the rebalance has looked for them, so its scan finds values that the owner lacks.
+#[test]
+fn rebalance_keeps_a_joining_stand_ins_value_that_is_older_than_a_tombstone_lasts() {
+    for round_trips in 0..6 {
+        let fleet = Filled::new(1, 1);
+        fleet.remove_all_long_ago();
+        let writer = connect(&fleet.servers, 1);
+        fleet.add_server();
+        block_on(writer.backend.heartbeat());
+        block_on(writer.backend.heartbeat());
+
+        // The joining server stands in only for the keys that it receives.
+        let backend = &fleet.client.backend;
+        let is_moving = |name: &String| backend.owners_of(backend.partition_of(key(name))).contains(&1);
+        let moving: Vec<_> = names().filter(is_moving).collect();
+        let count = moving.len();
+        assert!(count > 0);
+
+        interrupt_after(&fleet.servers, round_trips, move |servers| {
+            writer.backend.transport().cut_off_from.replace(vec![0]);
+            for name in moving {
+                put(&writer, &name, "new", 10).expect("written");
+            }
+            block_on(servers.sleep(3_601_000));
+        });
+
+        assert!(fleet.sync());
+        assert_eq!(fleet.hits(), count, "after {round_trips} round trips");
+    }
+}
+
+#[test]
+fn repair_deletes_no_record_from_a_server_that_has_just_become_its_owner() {
+    for round_trips in 0..12 {
+        let fleet = Filled::new(2, 1);
+        let operator = connect(&fleet.servers, 1);
+        fleet.copy_to_all_servers();
+
+        // By the old ring, the repair takes some records on server 0 for those of a former owner.
+        interrupt_after(&fleet.servers, round_trips, move |_| {
+            block_on(operator.backend.remove_server(1)).expect("a majority");
+            assert!(block_on(operator.sync()).expect("open").complete);
+        });
+        block_on(fleet.client.backend.repair(true));
+
+        block_on(fleet.client.backend.heartbeat());
+        assert_eq!(fleet.client.backend.view().members().len(), 1);
+        assert_eq!(fleet.hits(), KEYS, "after {round_trips} round trips");
     }
 }
 

@@ -395,6 +395,30 @@ fn cached_miss_is_dropped_when_the_lease_finds_a_value() {
     assert_eq!(cached(), near::NearLookup::Unknown);
 }
 
+/// Its entries may have been read from a server that no longer owned them.
+#[test]
+fn near_cache_is_flushed_when_the_membership_changes() {
+    let (servers, operator) = pair();
+    let topology = (*operator.backend.view().topology).clone();
+    let settings = Settings {
+        near: Some(near::Settings::default()),
+        ..Settings::default()
+    };
+    let reader = client_of(servers.another_client(), settings, topology);
+    let cached_after_a_heartbeat = || {
+        block_on(reader.backend.heartbeat());
+        reader.backend.trust_near(|_| Some(servers.now_us()));
+        reader.read_near(key("key"), near::Usage::Counted, true, &mut |_, _| {})
+    };
+    assert_eq!(cached_after_a_heartbeat(), near::NearLookup::Unknown);
+    assert!(get(&reader, "key").is_err());
+    assert!(matches!(cached_after_a_heartbeat(), near::NearLookup::Miss(_)));
+
+    block_on(operator.backend.remove_server(1)).expect("a majority");
+
+    assert_eq!(cached_after_a_heartbeat(), near::NearLookup::Unknown);
+}
+
 #[test]
 fn full_server_stays_cold_until_it_has_stored_its_resync() {
     for (servers, client, full) in either() {

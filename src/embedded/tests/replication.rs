@@ -711,6 +711,35 @@ fn write_between_two_chunks_of_a_pull_is_not_seen_until_it_arrives() {
     }
 }
 
+/// What made it synced may lie before the place where the next chunk begins.
+#[test]
+fn responder_that_becomes_synced_between_two_chunks_does_not_sync_the_puller() {
+    let [first, second, third] = [peer_of(1, 0), peer_of(2, 1), peer_of(3, 2)];
+    let [mut requester, mut responder] = [(first, second), (second, first)].map(|(this, other)| {
+        let mut node = Node::new(this, 16 << 20, 1);
+        hold(&mut node, &[other, third], true);
+        node
+    });
+    let mut synced = node(third, &[first, second]);
+    let large = vec![0; 100_000];
+    for number in 0..30 {
+        write(&mut responder, put(&format!("key {number}"), &large, 1));
+    }
+
+    let mut exchange = AntiEntropy::new(first, second, &[0]);
+    while let Some((to, request)) = exchange.next() {
+        if matches!(request, Request::Pull { after: Some(_), .. }) && !is_synced(&responder) {
+            assert!(pull(&mut responder, &mut synced));
+        }
+        let receiver = if to == first { &mut requester } else { &mut responder };
+        let reply = receiver.handle(&request).expect("answered");
+        exchange.reply(Ok(reply));
+    }
+
+    assert!(is_synced(&responder));
+    assert!(!is_synced(&requester));
+}
+
 #[test]
 fn tombstone_that_does_not_fit_raises_the_lost_watermark() {
     let first = peer_of(1, 0);

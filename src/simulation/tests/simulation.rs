@@ -1,5 +1,5 @@
-//! The simulator of in-process nodes: runs are deterministic, and every seed that ever violated an invariant now
-//! passes. `make test` runs many more seeds through the command line, from the release build.
+//! The simulator of in-process nodes: runs are deterministic, and a fixed sample of seeds violates no
+//! invariant. `make test` runs many more seeds through the command line, from the release build.
 //!
 //! replay: cargo run --profile simulation --example simulate -- SEED 1
 
@@ -15,8 +15,9 @@ use dcc_embedded::runtime::embedded::Embedded;
 use dcc_embedded::runtime::simulated::NetworkFaults;
 use dcc_simulation::{Fault, Operation, Options, World, full_cache, run, run_with, trial};
 
-/// Seeds that once found a bug in the nodes, the cluster or the simulator itself.
-const REGRESSION_SEEDS: [u64; 68] = [
+/// A fixed sample. Each seed once found a fault, but any new message changes a run, so none guards its fix. The tests
+/// and mutants of the rules do that.
+const SAMPLE: [u64; 68] = [
     1_028_713, 1_028_038, 1_033_966, 1_167_377, 1, 4, 7, 8, 13, 16, 19, 24, 25, 33, 60, 82, 151, 190, 191, 235, 256,
     269, 325, 362, 376, 381, 473, 592, 680, 980, 1041, 1098, 1406, 2296, 5700, 8131, 9634, 11_246, 12_157, 23_202,
     31_320, 35_652, 46_987, 134_339, 225_646, 328_999, 1_011_127, 1_022_018, 1_025_578, 1_027_100, 1_037_383,
@@ -24,8 +25,8 @@ const REGRESSION_SEEDS: [u64; 68] = [
     20_000_708, 20_022_524, 20_029_042, 30_250_189, 30_563_855, 30_960_355, 30_034_735,
 ];
 
-/// Seeds that once failed with a fixed number of nodes and replicas.
-const SIZED_REGRESSION_SEEDS: [(u64, u8, u8); 3] = [(27, 16, 16), (37, 16, 3), (21_445, 5, 3)];
+/// Seeds with a fixed number of nodes and replicas.
+const SIZED_SAMPLE: [(u64, u8, u8); 3] = [(27, 16, 16), (37, 16, 3), (21_445, 5, 3)];
 
 /// A put without a TTL.
 const fn put<'w>(key: &'w [u8], value: &'w [u8], timestamp: u64) -> Operation<'w> {
@@ -46,13 +47,13 @@ const fn crash(node: u8) -> Fault {
 }
 
 #[test]
-fn every_seed_that_ever_failed_passes() {
-    for seed in REGRESSION_SEEDS {
+fn fixed_sample_violates_no_invariant_with_and_without_ttls() {
+    for seed in SAMPLE {
         if let Err(violation) = run(seed, Options::default()) {
             panic!("seed {seed}: {violation}");
         }
 
-        // Most of these seeds found their bug in a run without TTLs, and all without an entry limit.
+        // Without TTLs and an entry limit, only a lack of memory drops an entry.
         let mut without_ttls = trial(seed, Options::default()).expect("valid");
         without_ttls.ttls = None;
         without_ttls.config = without_ttls.config.node_entries(None);
@@ -61,7 +62,7 @@ fn every_seed_that_ever_failed_passes() {
         }
     }
 
-    for (seed, nodes, replicas) in SIZED_REGRESSION_SEEDS {
+    for (seed, nodes, replicas) in SIZED_SAMPLE {
         let options = Options {
             nodes: Some(nodes),
             replicas: Some(replicas),
