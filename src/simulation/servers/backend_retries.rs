@@ -1,6 +1,8 @@
 //! A framework backend's set and clear, as `contrib/_retries.py` makes them. After a failure, the backend waits for the
 //! journal's retry, and sends only what that has left undone.
 
+use std::cell::Cell;
+
 use super::call::Change;
 use super::process::{CallObserver, Process, RECOVERY_US};
 use dcc_core::model::error::Error;
@@ -12,44 +14,65 @@ use dcc_remote::recovery::delivery::{Delivery, FailedCall};
 const POLL_US: u64 = 50_000;
 
 impl<S: CallObserver> Process<S> {
-    /// Each try is a put of its own to the oracles.
-    pub(super) async fn backend_set(&self, key: Key<'_>) -> Result<(), Error> {
+    /// The oracles of reads go by versions, so they learn of each try. `decisions/` judges that a set is one write.
+    pub(super) async fn backend_set(&self, key: Key<'_>) {
+        let last_try = Cell::new(0);
+        let send = async || {
+            let started = self.report_start(self.next_change(Change::Put, Some(key.bytes()), None));
+            last_try.set(started.number);
+            let ended = self.put(key, &started, None).await?;
+            let result = ended.result.clone();
+            self.report_end(&started, ended);
+            result
+        };
+        let confirm = || S::confirm_change(&mut self.network.borrow_mut(), last_try.get());
+        self.set_until_stored(key, send, confirm).await;
+    }
+
+    /// Runs a set, of which `send` makes one try. Calls `confirm` if the journal has stored it. Returns whether the
+    /// backend reports success.
+    pub(super) async fn set_until_stored(
+        &self,
+        key: Key<'_>,
+        send: impl AsyncFn() -> Result<bool, Error>,
+        confirm: impl FnOnce(),
+    ) -> bool {
         let sent_us = self.backend().now_us();
         let mut call = FailedCall {
             since_us: sent_us,
             may_have_arrived: false,
         };
         loop {
-            let started = self.report_start(self.next_change(Change::Put, Some(key.bytes()), None));
-            let ended = self.put(key, &started, None).await?;
-            let has_failed = ended.result.is_err();
-            call.may_have_arrived |= !matches!(ended.result, Err(Error::NoLiveNode));
-            self.report_end(&started, ended);
-            if !has_failed {
-                return Ok(());
+            match send().await {
+                Ok(is_stored) => return is_stored,
+                Err(error) => call.may_have_arrived |= error != Error::NoLiveNode,
             }
 
             self.backend().transport().wait(POLL_US, || false).await;
-            let delivery = self.wait_for_delivery(key, sent_us).await;
-            if delivery == Some(Delivery::Stored) {
-                S::confirm_change(&mut self.network.borrow_mut(), started.number);
+            let Some(delivery) = self.wait_for_delivery(key, sent_us).await else {
+                return false;
+            };
+            if delivery == Delivery::Stored {
+                confirm();
+                return true;
             }
-            if matches!(delivery, None | Some(Delivery::Stored)) || !self.must_send_again(key, call).await {
-                return Ok(());
+            match self.is_settled(key, call).await {
+                Some(false) => {}
+                is_settled => return is_settled.is_some(),
             }
         }
     }
 
-    /// Whether a failed set is not settled. False if no replica tells in time.
-    async fn must_send_again(&self, key: Key<'_>, call: FailedCall) -> bool {
+    /// Whether a failed set need not be sent again. `None` if no replica tells in time.
+    async fn is_settled(&self, key: Key<'_>, call: FailedCall) -> Option<bool> {
         let backend = self.backend();
         while backend.now_us() < call.since_us + RECOVERY_US {
             if let Ok(settled) = self.client.are_settled(&[key], call).await {
-                return settled == [false];
+                return Some(settled != [false]);
             }
             backend.transport().wait(POLL_US, || false).await;
         }
-        false
+        None
     }
 
     pub(super) async fn backend_clear(&self) {

@@ -2,6 +2,8 @@
 
 use std::ops::Range;
 
+use super::decisions::Decision;
+use dcc_core::model::config::Quorum;
 use dcc_core::model::version::Version;
 use dcc_core::store::guarded_set::Deletion;
 use dcc_embedded::runtime::simulated::Rng;
@@ -67,6 +69,8 @@ pub enum Call {
     BackendSet { key: Vec<u8> },
     /// A framework's clear, which does the same.
     BackendClear,
+    /// A call on a counter, a swapped value or a lock, with its write quorum.
+    Decide { decision: Decision, quorum: Option<Quorum> },
 }
 
 /// A call of the computation at some level above a row.
@@ -107,9 +111,40 @@ pub enum Workload {
     Full,
 }
 
+/// A kind of call that a seed can enable. Its value is its bit in the seed's choice.
+#[derive(Clone, Copy)]
+enum Kind {
+    /// It also enables TTLs.
+    Put = 0,
+    Add = 1,
+    Touch = 2,
+    Increment = 3,
+    /// Clears the tag, or computes. It also enables the tags of all computations.
+    Tag = 4,
+    Compute = 5,
+    ComputeMore = 6,
+}
+
+const KINDS: &[(u64, Kind)] = &[
+    (1, Kind::Put),
+    (1, Kind::Add),
+    (1, Kind::Touch),
+    (1, Kind::Increment),
+    (1, Kind::Tag),
+    (1, Kind::Compute),
+    (1, Kind::ComputeMore),
+];
+
+// A seed has such a group of calls if its choice has all of these bits.
+const NESTED_CALLS: u64 = 0b11 << 7;
+const FRAMEWORK_DELETES: u64 = 0b1 << 40;
+const FRAMEWORK_WRITES: u64 = 0b11 << 41;
+const FRESH_REQUESTS: u64 = 0b11 << 50;
+const GUARDED_SETS: u64 = 0b11 << 60;
+
 impl Workload {
     /// Whether a seed is calm: servers have room, clocks agree, and no fault loses the last replica of a write. The oracles
-    /// then excuse nothing. Two of any five consecutive seeds are calm.
+    /// then excuse only what follows from the stall of a key's only replica. Two of any five consecutive seeds are calm.
     pub(super) const fn is_calm(self, seed: u64) -> bool {
         matches!((self, seed % 5), (Self::Full, 1 | 2))
     }
@@ -139,7 +174,8 @@ impl Workload {
     ) -> Vec<(u64, usize, Call)> {
         let rng = &mut Rng::new(seed ^ 0xCA115);
         let kinds = if self == Self::Full { rng.bits() } else { 0 };
-        let is_enabled = |kind: u64| kinds >> kind & 1 == 1;
+        let has_all = |bits: u64| kinds & bits == bits;
+        let is_enabled = |kind: Kind| has_all(1 << kind as u64);
 
         let mut calls = Vec::new();
         let pause_us = pick(rng, &[100_000, 400_000]);
@@ -148,22 +184,22 @@ impl Workload {
             let key = keys[random_index(rng, keys.len())].clone();
             let longest_ms = pick(rng, &[300, 3_000]);
             let longest_us = pick(rng, &[10_000, 600_000]);
-            let ttl_ms = (is_enabled(0) && rng.permille(700)).then(|| 1 + rng.below(longest_ms));
+            let ttl_ms = (is_enabled(Kind::Put) && rng.permille(700)).then(|| 1 + rng.below(longest_ms));
 
-            let kind = rng.below(7);
+            let kind = pick_weighted(rng, KINDS);
             let call = match kind {
-                0 => Call::put(&key, ttl_ms, false),
-                1 => Call::put(&key, ttl_ms, true),
-                2 => Call::Touch { key, ttl_ms },
-                3 => Call::Increment {
+                Kind::Put => Call::put(&key, ttl_ms, false),
+                Kind::Add => Call::put(&key, ttl_ms, true),
+                Kind::Touch => Call::Touch { key, ttl_ms },
+                Kind::Increment => Call::Increment {
                     key: format!("counter {}", rng.below(2)).into_bytes(),
                 },
-                4 if rng.permille(400) => Call::put(GENERATION_KEY, Some(GENERATION_TTL_MS), false),
-                _ => Call::Compute {
+                Kind::Tag if rng.permille(400) => Call::put(GENERATION_KEY, Some(GENERATION_TTL_MS), false),
+                Kind::Tag | Kind::Compute | Kind::ComputeMore => Call::Compute {
                     key,
                     compute_us: rng.below(longest_us),
                     ttl_ms,
-                    is_tagged: is_enabled(4),
+                    is_tagged: is_enabled(Kind::Tag),
                 },
             };
 
@@ -173,22 +209,22 @@ impl Workload {
             at_us += 1 + rng.below(pause_us);
         }
 
-        if is_enabled(7) && is_enabled(8) {
+        if has_all(NESTED_CALLS) {
             calls.extend(nested_calls(rng, clients, during_us.clone()));
         }
-        if is_enabled(60) && is_enabled(61) {
+        if has_all(GUARDED_SETS) {
             calls.extend(guarded_sets(rng, clients, during_us.clone()));
         }
-        if is_enabled(50) && is_enabled(51) {
+        if has_all(FRESH_REQUESTS) {
             calls.extend(fresh_requests(rng, clients, during_us.clone()));
         }
-        if is_enabled(40) {
+        if has_all(FRAMEWORK_DELETES) {
             calls.extend(framework_deletes(rng, clients, keys, during_us.clone()));
         }
         if self.stretch(seed) > 1 {
             calls.extend(long_computations(rng, clients, during_us.clone()));
         }
-        if is_enabled(41) && is_enabled(42) {
+        if has_all(FRAMEWORK_WRITES) {
             calls.extend(framework_writes(rng, clients, keys, during_us));
         }
         calls
@@ -262,17 +298,12 @@ fn long_computations(rng: &mut Rng, clients: usize, during_us: Range<u64>) -> Ve
             },
         );
         let changed_us = began_us + rng.below(compute_us);
-        match rng.below(12) {
-            0 => add(rng, changed_us, Call::Clear),
-            1..5 => add(
-                rng,
-                changed_us,
-                Call::Delete {
-                    key: key.clone(),
-                    deletion: Deletion::Invalidation,
-                },
-            ),
-            _ => {}
+        let delete = Call::Delete {
+            key: key.clone(),
+            deletion: Deletion::Invalidation,
+        };
+        if let Some(change) = pick_weighted(rng, &[(1, Some(Call::Clear)), (4, Some(delete)), (7, None)]) {
+            add(rng, changed_us, change);
         }
         for at_us in (began_us + compute_us..during_us.end).step_by(eighth_us as usize / 2) {
             add(
@@ -322,6 +353,20 @@ fn nested_calls(rng: &mut Rng, clients: usize, during_us: Range<u64>) -> Vec<(u6
     calls
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum GuardedStep {
+    Delete(Deletion),
+    Add,
+    Set,
+}
+
+const GUARDED_STEPS: &[(u64, GuardedStep)] = &[
+    (2, GuardedStep::Delete(Deletion::Invalidation)),
+    (1, GuardedStep::Delete(Deletion::Release)),
+    (1, GuardedStep::Add),
+    (4, GuardedStep::Set),
+];
+
 /// Readers and deleters of two keys. Quick readers overtake slow ones, and some of those take more than a second.
 fn guarded_sets(rng: &mut Rng, clients: usize, during_us: Range<u64>) -> Vec<(u64, usize, Call)> {
     let mut calls = Vec::new();
@@ -331,19 +376,12 @@ fn guarded_sets(rng: &mut Rng, clients: usize, during_us: Range<u64>) -> Vec<(u6
     while at_us + 2_000_000 < during_us.end {
         let key = format!("{GUARDED_KEY_PREFIX}{}", rng.below(2)).into_bytes();
         let longest_us = pick(rng, &[5_000, 1_300_000]);
-        let call = match rng.below(8) {
-            0 | 1 => Call::Delete {
-                key,
-                deletion: Deletion::Invalidation,
-            },
-            2 => Call::Delete {
-                key,
-                deletion: Deletion::Release,
-            },
-            kind => Call::GetThenSet {
+        let call = match pick_weighted(rng, GUARDED_STEPS) {
+            GuardedStep::Delete(deletion) => Call::Delete { key, deletion },
+            step => Call::GetThenSet {
                 key,
                 compute_us: rng.below(longest_us),
-                is_add: kind == 3,
+                is_add: step == GuardedStep::Add,
             },
         };
 
@@ -366,13 +404,11 @@ fn fresh_requests(rng: &mut Rng, clients: usize, during_us: Range<u64>) -> Vec<(
         let request = Call::Request {
             keys: vec![random_key(rng), key.clone(), key.clone()],
         };
-        let change = match rng.below(40) {
-            0 => Call::Clear,
-            kind => Call::Publish {
-                key,
-                is_remove: kind < 10,
-            },
+        let publish = |is_remove| Call::Publish {
+            key: key.clone(),
+            is_remove,
         };
+        let change = pick_weighted(rng, &[(1, Call::Clear), (9, publish(true)), (30, publish(false))]);
 
         calls.push((at_us, reader, request.clone()));
         calls.push((at_us + rng.below(20_000), random_index(rng, clients), change));
@@ -428,4 +464,16 @@ pub(super) fn random_index(rng: &mut Rng, len: usize) -> usize {
 
 pub(super) fn pick<T: Copy>(rng: &mut Rng, choices: &[T]) -> T {
     choices[random_index(rng, choices.len())]
+}
+
+/// Picks from a table in which each choice follows its weight.
+pub(super) fn pick_weighted<T: Clone>(rng: &mut Rng, table: &[(u64, T)]) -> T {
+    let mut left = rng.below(table.iter().map(|(weight, _)| weight).sum());
+    for (weight, choice) in table {
+        if left < *weight {
+            return choice.clone();
+        }
+        left -= weight;
+    }
+    unreachable!("the draw is below the sum of the weights")
 }

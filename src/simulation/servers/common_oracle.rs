@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use super::call::{Change, PendingChange, Row, Span};
+use super::decisions::History;
 use super::fresh_oracle::{FreshLimits, FreshOracle};
 use crate::Violation;
 use dcc_core::model::version::{Timestamp, Version};
@@ -56,6 +57,7 @@ pub(super) struct CommonOracle {
     /// When a server last refused each client the memory for short tombstones.
     pub(super) over_budget_us: BTreeMap<usize, u64>,
     pub(super) fresh: FreshOracle,
+    pub(super) decisions: History,
     pub(super) deletes: Vec<Delete>,
     /// The key of each guarded set, and the time up to which it may have deleted another value because it was rejected.
     pub(super) deleting_sets: Vec<(Vec<u8>, Timestamp)>,
@@ -69,6 +71,7 @@ impl CommonOracle {
             (None, _) => {
                 self.clears_us.insert(started.number, started.began_us..u64::MAX);
                 self.fresh.begin_change(started);
+                self.decisions.begin_clear();
             }
             (_, Change::Remove | Change::Increment) => {}
             (Some(key), _) => {
@@ -91,6 +94,12 @@ impl CommonOracle {
         if let Some((_, expires_ms)) = changes.rfind(|(other, _)| other.number == started.number) {
             *expires_ms = client_ms.max(started.client_ms) + ttl_ms;
         }
+    }
+
+    /// Judges the conditional writes, at the end of a run. Their violation replaces a later one.
+    pub(super) fn check_decisions(&mut self) {
+        let violations = [self.violation.take(), self.decisions.violation()];
+        self.violation = violations.into_iter().flatten().min_by_key(|violation| violation.at_us);
     }
 
     /// The time from which neither a clear nor a fault has touched a key that is undisturbed from `from_us`.

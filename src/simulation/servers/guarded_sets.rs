@@ -121,7 +121,7 @@ impl<S: CallObserver> Process<S> {
         }
     }
 
-    async fn send_delete(&self, key: Key<'_>, deletion: Deletion) -> ChangeResult {
+    pub(super) async fn send_delete(&self, key: Key<'_>, deletion: Deletion) -> ChangeResult {
         let operation = EditOp::Delete {
             deletions: vec![deletion],
             reads: true,

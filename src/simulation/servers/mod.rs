@@ -11,6 +11,7 @@
 //!   common_oracle.rs           the invariants S1 to S3, on TTLs and counters
 //!   guarded_sets.rs            get-then-set, and its invariants S4 and S5
 //!   fresh_requests.rs          fresh requests; fresh_oracle.rs has their invariant S6
+//!   decisions/                 counters, swaps and locks, and their invariants S8 to S10
 //!   idle.rs                    the periods in which a client makes no calls
 //!   direct.rs                  modelled servers without a network, for step-by-step tests
 //! ```
@@ -20,6 +21,7 @@
 mod backend_retries;
 mod call;
 mod common_oracle;
+mod decisions;
 pub mod deployment;
 pub mod direct;
 pub mod fleet;
@@ -38,3 +40,4 @@ mod workload;
 mod world;
 
 pub use call::{Call, Workload};
+pub use decisions::{Decision, Release, Subject};

@@ -4,7 +4,7 @@
 //! overtake each other, as they do on the separate connections of threads and event loops.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -24,8 +24,14 @@ use dcc_remote::protocol::request::{Request, Response};
 use dcc_remote::protocol::transport::{BatchReply, ServerBatch, Transport, TransportError};
 use dcc_resp::wire::ServerError;
 
-/// A client's timeout for a message.
+/// A client's timeout for a message, unless it is patient.
 pub(super) const TIMEOUT_US: u64 = 250_000;
+
+/// The timeout of a patient client, which outlasts every short stall.
+const PATIENT_TIMEOUT_US: u64 = 2_000_000;
+
+/// The longest short stall of a server.
+pub(super) const SHORT_STALL_US_MAX: u64 = 1_500_000;
 
 /// How often a fresh request looks whether its barrier has passed.
 const BARRIER_STEP_US: u64 = 2_000;
@@ -159,6 +165,8 @@ pub(super) struct Network<S: ServerSet> {
     pub(super) partitions: Vec<(Option<usize>, usize, u64)>,
     /// The extra delay of each slow node's messages, and when that ends.
     pub(super) slow: BTreeMap<usize, (u64, u64)>,
+    /// The clients that have a long timeout.
+    pub(super) patient: BTreeSet<usize>,
     /// The task that is being polled.
     pub(super) running: usize,
     pub(super) log: Option<Vec<String>>,
@@ -184,6 +192,7 @@ impl<S: ServerSet> Network<S> {
             last_loss_us: None,
             partitions: Vec::new(),
             slow: BTreeMap::new(),
+            patient: BTreeSet::new(),
             running: 0,
             log: None,
             connections: BTreeMap::new(),
@@ -213,6 +222,15 @@ impl<S: ServerSet> Network<S> {
     pub(super) const fn next_number(&mut self) -> u64 {
         self.last_number += 1;
         self.last_number
+    }
+
+    /// A client's timeout for a message.
+    pub(super) fn timeout_us(&self, client: usize) -> u64 {
+        if self.patient.contains(&client) {
+            PATIENT_TIMEOUT_US
+        } else {
+            TIMEOUT_US
+        }
     }
 
     pub(super) fn is_partitioned(&self, client: usize, node: usize) -> bool {
@@ -436,7 +454,8 @@ impl<S: ServerSet> SimulatedTransport<S> {
         }
 
         network.round_trips.insert(number, round_trip);
-        network.events.after(TIMEOUT_US, Event::Timeout(number));
+        let timeout_us = network.timeout_us(client);
+        network.events.after(timeout_us, Event::Timeout(number));
         number
     }
 

@@ -93,7 +93,8 @@ impl<S: CallObserver> Process<S> {
             Call::Request { keys } => self.request(&keys).await?,
             Call::Publish { key, is_remove } => self.publish(Key::new(&key)?, is_remove).await?,
             Call::Clear => _ = self.clear().await,
-            Call::BackendSet { key } => self.backend_set(Key::new(&key)?).await?,
+            Call::BackendSet { key } => self.backend_set(Key::new(&key)?).await,
+            Call::Decide { decision, quorum } => Box::pin(self.decide(decision, quorum)).await,
             Call::BackendClear => self.backend_clear().await,
         }
         Ok(())
@@ -110,7 +111,10 @@ impl<S: CallObserver> Process<S> {
         let started = self.report_start(self.next_change(Change::Clear, None, None));
         let result = self.client.clear().await;
         self.report_end(&started, result.clone().map(|()| true).into());
-        result.map_err(|_| started.number)
+        result.map_err(|_| started.number)?;
+
+        self.network.borrow_mut().common_oracle.decisions.acknowledge_clear();
+        Ok(())
     }
 
     async fn get_many(&self, keys: &[Key<'_>]) {

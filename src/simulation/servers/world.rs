@@ -148,7 +148,11 @@ impl<S: Simulator> World<S> {
                 seconds(last_us)
             ));
         }
-        for &(at_us, fault) in self.faults.iter().filter(|&&(_, fault)| S::is_listed(fault)) {
+        // A violation of S8 to S10 is found at the end of the run. A panic has no time.
+        let is_listed = |&&(at_us, fault): &&(u64, S::Fault)| {
+            S::is_listed(fault) && (at_us <= violation.at_us || violation.at_us == 0)
+        };
+        for &(at_us, fault) in self.faults.iter().filter(is_listed) {
             lines.push(format!("{:.6} s: {fault:?}", seconds(at_us)));
         }
 

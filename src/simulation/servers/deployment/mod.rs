@@ -47,7 +47,9 @@ pub fn run_with_log(seed: u64, workload: Workload) -> (Result<Counts, Violation>
 
 fn simulate(seed: u64, workload: Workload, log: Option<Vec<String>>) -> (Result<Counts, Violation>, Vec<String>) {
     let mut plan = Plan::new(seed, workload);
-    plan.add_identity_faults(seed);
+    if !plan::has_only_stalls(seed, workload) {
+        plan.add_identity_faults(seed);
+    }
     run_plan(plan, seed, log)
 }
 
@@ -106,6 +108,8 @@ fn run_to_end(world: &mut World<Nodes>, calls_end_us: u64) {
         let clear_wait_us = world.network.borrow().oracle.clear_wait_us();
         world.run_until(end_us + oracle::QUARANTINE_US + clear_wait_us);
     }
+
+    world.network.borrow_mut().common_oracle.check_decisions();
 
     // Each client has a background task, and an exit may still be waiting for a replica.
     let exits = world.plans.len() - world.processes.borrow().len();

@@ -7,7 +7,8 @@ use std::time::Duration;
 use super::fault::{Fault, Outage};
 use super::nodes::{Kind, Nodes, SENTINELS};
 use crate::servers::call::{Call, Workload, pick, random_index};
-use crate::servers::network::Event;
+use crate::servers::decisions::{Decision, Subject, draw_decisions};
+use crate::servers::network::{Event, SHORT_STALL_US_MAX};
 use crate::servers::process::RECOVERY_US;
 use crate::servers::world::{ClientPlan, near_pace};
 use dcc_embedded::runtime::simulated::Rng;
@@ -20,6 +21,14 @@ pub(super) const START_US: u64 = 50_000;
 
 /// Enough for the last quarantine to end, and for a write after it to become due.
 const QUIET_US: u64 = 6_000_000;
+
+/// The last conditional write begins this long before the other calls end, so that a lock's holder can finish.
+const LAST_DECISION_US: u64 = 1_000_000;
+
+/// Whether a seed is like a calm one, except that its servers stall briefly, and its slots stay.
+pub(super) fn has_only_stalls(seed: u64, workload: Workload) -> bool {
+    workload == Workload::Full && seed.is_multiple_of(10)
+}
 
 /// One run.
 pub(super) struct Plan {
@@ -83,7 +92,8 @@ impl Plan {
             },
         };
 
-        plan.set_clocks(rng);
+        let has_only_stalls = has_only_stalls(seed, workload);
+        plan.set_clocks(rng, is_calm || has_only_stalls);
         plan.add_calls(rng, START_US..faults_end_us + RECOVERY_US);
         if plan.quiet_us > 0 {
             plan.add_calls(
@@ -92,15 +102,23 @@ impl Plan {
             );
         }
         for node in &mut plan.nodes.all {
-            node.server.full_bytes = workload.memory_bytes(seed);
+            node.server.full_bytes = workload.memory_bytes(seed).filter(|_| !has_only_stalls);
         }
 
-        plan.draw_faults(rng);
+        if has_only_stalls {
+            plan.add_stalls(rng);
+        } else {
+            plan.draw_faults(rng);
+        }
         plan.add_client_lifecycle(&mut Rng::new(seed ^ 0x11FE));
 
         let during_us = START_US..plan.calls_end_us();
         for (at_us, client, call) in workload.calls(seed, plan.clients.len(), &plan.keys, during_us) {
             plan.events.push((at_us, Event::Call(client, call)));
+        }
+
+        if is_calm || has_only_stalls {
+            plan.add_decisions(seed);
         }
 
         // While a slot moves, a fresh request can be behind by `staleness`.
@@ -143,11 +161,46 @@ impl Plan {
         }
     }
 
+    /// Stalls of one shard at a time, without a failover.
+    fn add_stalls(&mut self, rng: &mut Rng) {
+        let mut at_us = START_US + rng.below(1_000_000);
+        while at_us < self.faults_end_us {
+            let stall = Outage {
+                shard: random_index(rng, self.nodes.shards()),
+                for_us: 1 + rng.below(SHORT_STALL_US_MAX),
+                failover_us: None,
+                stops_cluster: false,
+            };
+            self.events.push((at_us, Event::Fault(Fault::Freeze(stall))));
+            self.add_set_in_stall(at_us..self.faults_end_us.min(at_us + stall.for_us));
+            at_us += stall.for_us + 1 + rng.below(RECOVERY_US);
+        }
+    }
+
+    /// A backend's set that waits in a stall, and another client's increments, which show if it is applied again.
+    fn add_set_in_stall(&mut self, stall_us: Range<u64>) {
+        let call = |client, decision| Event::Call(client, Call::Decide { decision, quorum: None });
+        self.events
+            .push((stall_us.start, call(0, Decision::BackendSet(Subject::Counter))));
+        for at_us in (stall_us.end..stall_us.end + 400_000).step_by(25_000) {
+            self.events
+                .push((at_us, call(1, Decision::Increment(Subject::Counter))));
+        }
+    }
+
+    fn add_decisions(&mut self, seed: u64) {
+        let keeps_tombstones = self.nodes.tombstone_ms * 1000 > self.calls_end_us();
+        let during_us = START_US..self.faults_end_us + RECOVERY_US - LAST_DECISION_US;
+        for (at_us, client, call) in draw_decisions(seed, self.clients.len(), keeps_tombstones, during_us) {
+            self.events.push((at_us, Event::Call(client, call)));
+        }
+    }
+
     /// All servers may be wrong by an hour, and differ from each other by less than the 5 seconds that clients tolerate.
-    fn set_clocks(&mut self, rng: &mut Rng) {
+    fn set_clocks(&mut self, rng: &mut Rng, must_agree: bool) {
         let common_us = pick(rng, &[0, 0, 3_600_000_000, -3_600_000_000]);
         let spread_us = pick(rng, &[1, 1, 100_000, 4_000_000]);
-        let spread_us = if self.is_calm { 1 } else { spread_us };
+        let spread_us = if must_agree { 1 } else { spread_us };
         for node in &mut self.nodes.all {
             node.server.ahead_us = common_us + rng.below(spread_us).cast_signed();
         }

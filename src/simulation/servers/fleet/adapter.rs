@@ -8,7 +8,7 @@ use super::oracle::{Oracle, Read};
 use crate::Violation;
 use crate::servers::call::{PendingChange, Span};
 use crate::servers::model::Server;
-use crate::servers::network::{Message, Network, ServerSet, SimulatedTransport, TIMEOUT_US};
+use crate::servers::network::{Event, Message, Network, ServerSet, SimulatedTransport, TIMEOUT_US};
 use crate::servers::process::{CallObserver, ChangeResult, Process, RECOVERY_US, ReadResult};
 use dcc_core::model::hash::KeyHash;
 use dcc_core::model::key::Key;
@@ -39,8 +39,14 @@ impl ServerSet for Nodes {
         server_at(address)
     }
 
+    fn frozen_until_us(&self, node: usize) -> u64 {
+        self.stalled_until_us.get(&node).copied().unwrap_or(0)
+    }
+
     fn execute(network: &mut Network<Self>, message: Message) -> Result<Vec<Response>, TransportError> {
         network.oracle.borrow_mut().record_arrival(network, &message);
+        network.note_stand_in_writes(&message);
+        network.freeze_at_read(&message);
 
         let clock_us = network.clock_us();
         let node = message.connection.node;
@@ -66,6 +72,9 @@ impl ServerSet for Nodes {
             && !Self::is_undisturbed(network)
         {
             network.oracle.get_mut().disturbed_us = Some(network.events.now_us());
+            if !heartbeat.missed.is_empty() {
+                network.oracle.get_mut().hints_seen_us = network.events.now_us();
+            }
         }
         Ok(responses)
     }
@@ -78,6 +87,36 @@ impl ServerSet for Nodes {
 
     fn violation(oracle: &Self::Oracle) -> Option<Violation> {
         oracle.borrow().violation.clone()
+    }
+}
+
+impl Network<Nodes> {
+    /// Tells the history of the writes that go to another server than their key's only replica.
+    fn note_stand_in_writes(&mut self, message: &Message) {
+        if self.nodes.seed_list.replicas > 1 {
+            return;
+        }
+
+        for request in &message.requests {
+            if let Request::Put(put) = request
+                && !put.missed.is_empty()
+                && self.oracle.get_mut().owners_of(&put.key) != [message.connection.node]
+            {
+                self.common_oracle.decisions.note_stand_in(&put.key, message.client);
+            }
+        }
+    }
+
+    /// Carries out [`Fault::FreezeAtRead`]. The freeze ends with the run's calls at the latest.
+    fn freeze_at_read(&mut self, message: &Message) {
+        let is_read = |request: &Request<'_>| matches!(request, Request::Read(_));
+        if message.requests.iter().any(is_read)
+            && let Some(for_us) = self.nodes.freezes_at_read_us.remove(&message.client)
+        {
+            let left_us = self.calls_end_us.saturating_sub(self.events.now_us());
+            let freeze = Fault::Freeze(message.client, for_us.min(left_us));
+            self.events.after(0, Event::Fault(freeze));
+        }
     }
 }
 
@@ -106,6 +145,7 @@ fn judge_read(process: &Process<Nodes>, span: Span, key: Key<'_>, seen: &ReadRes
         topology: &view.topology,
         key: key.bytes(),
         owners: &present_owners(process, key.bytes()),
+        is_calm: oracle.is_calm_since(network, span.began_us),
     };
 
     oracle.note_complete_writes(network, key.bytes());
@@ -158,6 +198,11 @@ impl CallObserver for Nodes {
         }
 
         let oracle = network.oracle.borrow();
+        if network.nodes.has_one_decider {
+            let handed_off_us = |ended_us: u64| ended_us.max(oracle.hints_seen_us).saturating_add(RECOVERY_US);
+            return oracle.outage_ended_us(network).map_or(0, handed_off_us);
+        }
+
         let is_faulty = |(node, server): (usize, &Server)| !server.is_up || server.is_full || network.slow_us(node) > 0;
         let is_changing = oracle
             .membership
@@ -171,6 +216,7 @@ impl CallObserver for Nodes {
             .frozen_us
             .values()
             .copied()
+            .chain(network.nodes.stalled_until_us.values().copied())
             .chain(oracle.disturbed_us)
             .chain(network.last_loss_us);
         ends_us.fold(oracle.membership_changed_us, u64::max) + network.loss.late_us_max + RECOVERY_US

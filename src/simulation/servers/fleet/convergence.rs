@@ -108,6 +108,7 @@ impl World<Nodes> {
         network.loss = MessageLoss::default();
         network.partitions.clear();
         network.slow.clear();
+        network.nodes.freezes_at_read_us.clear();
 
         for server in &mut network.nodes.all {
             server.is_full = false;

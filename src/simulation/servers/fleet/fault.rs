@@ -19,6 +19,8 @@ pub enum Fault {
     Evicting(usize, bool),
     /// A server's messages take this many extra microseconds.
     Slow(usize, u64),
+    /// A server stops for this many microseconds, and then answers the messages that have arrived meanwhile.
+    Stall(usize, u64),
     /// A network partition between a client and a server begins or ends.
     Partition(usize, usize, bool),
     /// A client dies in the middle of its calls, and a new one starts.
@@ -29,6 +31,8 @@ pub enum Fault {
     Age(usize),
     /// A client is suspended for this many microseconds, without noticing.
     Freeze(usize, u64),
+    /// A client is suspended for this many microseconds when it next reads a value, which an idle one does to copy it.
+    FreezeAtRead(usize, u64),
     /// A client adds a new server.
     Join(usize),
     /// A client removes the member with this index, whether it is up or down.
@@ -60,11 +64,13 @@ impl Fault {
             | Self::Full(server, _)
             | Self::Evicting(server, _)
             | Self::Slow(server, _)
+            | Self::Stall(server, _)
             | Self::Partition(_, server, _) => Some(server),
             Self::Die(_)
             | Self::Exit(_)
             | Self::Age(_)
             | Self::Freeze(..)
+            | Self::FreezeAtRead(..)
             | Self::Join(_)
             | Self::Leave(..)
             | Self::Dismiss(..) => None,

@@ -46,6 +46,10 @@ impl Simulator for Nodes {
                 world.restart_client(client);
             }
             Fault::Exit(client) => world.exit_client(client, Fault::Die(client), |_, _| {}),
+            Fault::FreezeAtRead(client, us) => {
+                world.network.borrow_mut().nodes.freezes_at_read_us.insert(client, us);
+                return;
+            }
             Fault::Age(client) => world.age_client(client),
             Fault::Freeze(client, us) => {
                 let until_us = now_us + us;
@@ -111,6 +115,13 @@ impl Network<Nodes> {
                     .insert(node, if is_evicting { u64::MAX } else { now_us });
             }
             Fault::Slow(_, by_us) => _ = self.slow.insert(node, (by_us, u64::MAX)),
+            Fault::Stall(_, for_us) => {
+                let until_us = self.nodes.stalled_until_us.entry(node).or_default();
+                *until_us = (now_us + for_us).max(*until_us);
+                for client in 0..clients {
+                    oracle.record_fault(client, node, *until_us);
+                }
+            }
             Fault::Partition(client, _, begins) => {
                 oracle.record_fault(client, node, now_us);
                 self.partitions

@@ -1,5 +1,7 @@
 //! The modelled servers of a fleet. Server `n` has the address `sim:n`.
 
+use std::collections::BTreeMap;
+
 use crate::servers::model::Server;
 use dcc_core::model::hash::KeyHash;
 use dcc_core::model::ids::NodeId;
@@ -17,6 +19,12 @@ pub(super) struct Nodes {
     pub(super) reuses_servers: bool,
     /// How many calls that add or remove a server have not returned.
     pub(super) running_changes: usize,
+    /// When the last stall of each server ends.
+    pub(super) stalled_until_us: BTreeMap<usize, u64>,
+    /// For how long each of these clients is suspended at its next read.
+    pub(super) freezes_at_read_us: BTreeMap<usize, u64>,
+    /// The run is calm, and at most one server fails at a time. Conditional writes are then exact.
+    pub(super) has_one_decider: bool,
 }
 
 impl Nodes {

@@ -6,8 +6,9 @@
 
 use super::fault::{Fault, RestartData};
 use super::scenario::Scenario;
-use super::stepwise::Operator;
-use crate::servers::call::{Call, Workload, pick};
+use super::stepwise::{ALL_FAILURES, LONG_FAILURES, ONLY_STALLS, Operator, SHORT_FAILURES};
+use crate::servers::call::{Call, Workload, pick, pick_weighted, random_index};
+use crate::servers::decisions::draw_decisions;
 use crate::servers::idle::IdlePeriods;
 use crate::{Counts, Violation};
 use dcc_core::model::error::Error;
@@ -18,6 +19,28 @@ const FAULT_KINDS: u64 = 12;
 
 /// Enough that nearly every resize moves one.
 const QUIET_KEYS: u64 = 8;
+
+/// A limit on hints that a short stall exceeds.
+const FEW_HINTS: u64 = 3;
+
+/// Longer than any run.
+const LONG_TOMBSTONE_MS: u64 = 3_600_000;
+
+/// A call on the keys that the fleet's oracle judges.
+#[derive(Clone, Copy)]
+enum CallKind {
+    Get,
+    Put,
+    Touch,
+    Remove,
+}
+
+const CALL_KINDS: &[(u64, CallKind)] = &[
+    (8, CallKind::Get),
+    (8, CallKind::Put),
+    (1, CallKind::Touch),
+    (3, CallKind::Remove),
+];
 
 /// Runs one seed.
 ///
@@ -82,22 +105,30 @@ impl Plan {
         let replicas = pick(&mut rng, if is_calm { &[1, 2, 2, 3] } else { &[1, 1, 1, 2] });
         let servers = usize::from(replicas) + rng.below(3) as usize;
         let clients = 2 + rng.below(2) as usize;
-        let scenario = Scenario::new(seed, servers, replicas, &vec![0; clients], pick(&mut rng, &[3, 1_000]))?;
+        let idle_clients = usize::from(is_calm && rng.permille(250));
+        let skews_us = vec![0; clients + idle_clients];
+        let scenario = Scenario::new(seed, servers, replicas, &skews_us, pick(&mut rng, &[FEW_HINTS, 1_000]))?;
         let ends_us = 8_000_000 + 4_000_000 * workload.stretch(seed) + rng.below(16_000_000);
         {
             let mut network = scenario.0.network.borrow_mut();
             network.is_calm = is_calm;
             network.idle = IdlePeriods::new(seed, ends_us);
-            network.nodes.seed_list.tombstone_ms = pick(&mut rng, &[2_000, 3_600_000]);
+            network.nodes.seed_list.tombstone_ms = pick(&mut rng, &[2_000, LONG_TOMBSTONE_MS]);
             for server in &mut network.nodes.all {
                 server.full_bytes = workload.memory_bytes(seed);
             }
         }
 
-        let operator = Operator {
+        let mut operator = Operator {
             rng: Rng::new(rng.bits()),
-            failures_max: usize::from(replicas) - usize::from(is_calm),
+            failures_max: usize::from(replicas),
+            failures: LONG_FAILURES,
+            callers: clients,
         };
+        if is_calm {
+            make_calm(&mut operator, &scenario, seed, ends_us);
+        }
+
         let plan = Self {
             scenario,
             servers,
@@ -189,19 +220,19 @@ impl Plan {
                 .then(|| 1 + if rng.permille(300) { rng.below(50) } else { at_us / 1000 });
             let ttl_ms = (has_ttls && rng.permille(500)).then(|| 1 + rng.below(ttl_ms_max));
 
-            let call = match rng.below(20) {
-                0..8 => Call::Get {
+            let call = match pick_weighted(rng, CALL_KINDS) {
+                CallKind::Get => Call::Get {
                     keys: (0..1 + rng.below(4)).map(|_| key_of(rng.below(self.keys))).collect(),
                 },
-                8..16 => Call::Put {
+                CallKind::Put => Call::Put {
                     key,
                     value: None,
                     timestamp,
                     ttl_ms,
                     if_absent: rng.permille(100),
                 },
-                16 => Call::Touch { key, ttl_ms },
-                _ => Call::Remove { key, timestamp },
+                CallKind::Touch => Call::Touch { key, ttl_ms },
+                CallKind::Remove => Call::Remove { key, timestamp },
             };
             self.scenario.call(at_us, client, call);
         }
@@ -318,6 +349,35 @@ impl Plan {
                 fault(from_us, change);
             }
         }
+    }
+}
+
+/// Limits the operator's failures to those that lose no write. If one server fails at a time, adds conditional writes.
+fn make_calm(operator: &mut Operator, scenario: &Scenario, seed: u64, ends_us: u64) {
+    let mut network = scenario.0.network.borrow_mut();
+    let rng = &mut operator.rng;
+    (operator.failures_max, operator.failures) = match network.nodes.seed_list.replicas {
+        1 => (usize::from(rng.permille(750)), SHORT_FAILURES),
+        2 => (1, ALL_FAILURES),
+        _ => (pick(rng, &[1, 2]), ALL_FAILURES),
+    };
+    if rng.permille(250) {
+        network.patient.insert(random_index(rng, operator.callers));
+        operator.failures = ONLY_STALLS;
+    }
+    // A stand-in that has lost both its hints and its tombstones costs the replica's older values.
+    if network.nodes.seed_list.replicas == 1 && network.nodes.all[0].hints_max == FEW_HINTS {
+        network.nodes.seed_list.tombstone_ms = LONG_TOMBSTONE_MS;
+    }
+    if operator.failures_max > 1 {
+        return;
+    }
+
+    network.nodes.has_one_decider = true;
+    let keeps_tombstones = network.nodes.seed_list.tombstone_ms * 1000 > ends_us;
+    drop(network);
+    for (at_us, client, call) in draw_decisions(seed, operator.callers, keeps_tombstones, 100_000..ends_us) {
+        scenario.call(at_us, client, call);
     }
 }
 

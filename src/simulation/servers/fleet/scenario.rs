@@ -44,6 +44,9 @@ impl Scenario {
                 seed_list,
                 reuses_servers: false,
                 running_changes: 0,
+                stalled_until_us: BTreeMap::new(),
+                freezes_at_read_us: BTreeMap::new(),
+                has_one_decider: false,
             },
             RefCell::default(),
         );
@@ -107,6 +110,7 @@ impl Scenario {
     /// The first violated invariant.
     pub fn settle(&mut self) -> Result<Counts, Violation> {
         self.0.settle();
+        self.0.network.borrow_mut().common_oracle.check_decisions();
         self.0.result().map(|counts| Counts { rounds: 1, ..counts })
     }
 

@@ -1,13 +1,13 @@
 //! A careful operator: makes one step at a time, and waits until the fleet is in sync before the next.
 //!
 //! A step adds or removes a server, lets servers fail, or does both at once. In a calm run, fewer servers fail than a key
-//! has replicas.
+//! has replicas, or its only replica stalls briefly.
 
 use super::fault::{Fault, RestartData};
 use super::nodes::members;
 use super::scenario::Scenario;
-use crate::servers::call::{pick, random_index};
-use crate::servers::network::TIMEOUT_US;
+use crate::servers::call::{pick, pick_weighted, random_index};
+use crate::servers::network::{SHORT_STALL_US_MAX, TIMEOUT_US};
 use dcc_embedded::runtime::simulated::Rng;
 use dcc_remote::protocol::member::State;
 
@@ -19,10 +19,46 @@ const NOTICED_US: u64 = 1_600_000;
 /// A rebalance moves the keys this long after a change, or within a second more.
 const REBALANCE_US: u64 = 3_000_000;
 
+/// A removal that finds its server unreachable gives up its keys. It has made that choice by this time.
+const REMOVAL_US: u64 = 500_000;
+
+/// How a server fails.
+#[derive(Clone, Copy)]
+pub(super) enum Failure {
+    Slow,
+    /// No client reaches it.
+    Partition,
+    Crash,
+    /// It stops briefly. Only the clients that wait for it meanwhile notice that.
+    Stall,
+    /// One client does not reach it, for as long as a stall.
+    PartialStall,
+}
+
+pub(super) const LONG_FAILURES: &[(u64, Failure)] = &[(1, Failure::Slow), (1, Failure::Partition), (2, Failure::Crash)];
+
+pub(super) const ALL_FAILURES: &[(u64, Failure)] = &[
+    (1, Failure::Slow),
+    (1, Failure::Partition),
+    (2, Failure::Crash),
+    (1, Failure::Stall),
+    (1, Failure::PartialStall),
+];
+
+/// For keys with one replica.
+pub(super) const SHORT_FAILURES: &[(u64, Failure)] = &[(3, Failure::Stall), (1, Failure::PartialStall)];
+
+/// For patient clients, which then never time out.
+pub(super) const ONLY_STALLS: &[(u64, Failure)] = &[(1, Failure::Stall)];
+
 pub(super) struct Operator {
     pub(super) rng: Rng,
     /// How many servers fail at once, at most.
     pub(super) failures_max: usize,
+    /// The weights of their failures.
+    pub(super) failures: &'static [(u64, Failure)],
+    /// The clients below this number make calls. One more client may be idle, and is frozen while it copies keys.
+    pub(super) callers: usize,
 }
 
 impl Operator {
@@ -41,7 +77,7 @@ impl Operator {
 
     /// Plans a step on a fleet of these servers, and returns when its last fault ends.
     fn plan_step(&mut self, scenario: &Scenario, now_us: u64, mut servers: Vec<usize>) -> u64 {
-        let client = random_index(&mut self.rng, scenario.0.plans.len());
+        let client = random_index(&mut self.rng, self.callers);
         let replicas = usize::from(scenario.0.network.borrow().nodes.seed_list.replicas);
         let first = random_index(&mut self.rng, servers.len());
         servers.rotate_left(first);
@@ -54,6 +90,11 @@ impl Operator {
                 scenario.fault(now_us, Fault::Join(client));
             }
             _ => {}
+        }
+
+        if self.callers < scenario.0.plans.len() {
+            let freeze = Fault::FreezeAtRead(self.callers, 2_000_000 + self.rng.below(6_000_000));
+            scenario.fault(now_us + self.rng.below(REBALANCE_US), freeze);
         }
 
         // Mostly, the first to fail is the server that joins or leaves.
@@ -73,18 +114,30 @@ impl Operator {
         let longest_us = pick(rng, &[300_000, 5_000_000, 5_000_000]);
         let until_us = from_us + 1 + rng.below(longest_us);
 
-        match rng.below(4) {
-            0 => {
+        match pick_weighted(rng, self.failures) {
+            Failure::Slow => {
                 scenario.fault(from_us, Fault::Slow(server, rng.below(2 * TIMEOUT_US)));
                 scenario.fault(until_us, Fault::Slow(server, 0));
             }
-            1 => {
+            Failure::Partition => {
                 for client in 0..scenario.0.plans.len() {
                     scenario.fault(from_us, Fault::Partition(client, server, true));
                     scenario.fault(until_us, Fault::Partition(client, server, false));
                 }
             }
-            _ => {
+            Failure::Stall => {
+                let for_us = 1 + rng.below(SHORT_STALL_US_MAX);
+                scenario.fault(from_us + REMOVAL_US, Fault::Stall(server, for_us));
+                return from_us + REMOVAL_US + for_us;
+            }
+            Failure::PartialStall => {
+                let client = random_index(rng, self.callers);
+                let until_us = from_us + REMOVAL_US + 1 + rng.below(SHORT_STALL_US_MAX);
+                scenario.fault(from_us + REMOVAL_US, Fault::Partition(client, server, true));
+                scenario.fault(until_us, Fault::Partition(client, server, false));
+                return until_us;
+            }
+            Failure::Crash => {
                 let data = pick(rng, &[RestartData::Whole, RestartData::Old, RestartData::Empty]);
                 scenario.fault(now_us, Fault::Save(server));
                 scenario.fault(from_us, Fault::Stop(server));

@@ -14,7 +14,7 @@ impl Oracle {
         let late_fill = self
             .late_fills
             .get(value)
-            .filter(|(at_us, owners)| read.network.is_calm || owners.iter().all(|&owner| self.has_kept(owner, *at_us)));
+            .filter(|(at_us, owners)| read.is_calm || owners.iter().all(|&owner| self.has_kept(owner, *at_us)));
 
         let (invariant, problem) = if !is_known {
             ("F1", "a value that was never put there".to_owned())
@@ -55,8 +55,7 @@ impl Oracle {
     pub(super) fn due_writes(&self, read: &Read<'_>) -> impl DoubleEndedIterator<Item = &AcknowledgedWrite> {
         let cleared_ms = last_clear(read.network).map_or(0, |clear| clear.written_ms);
         let writes = self.writes_of(read.key);
-        writes
-            .filter(move |write| write.at_us < read.due_us() && (read.network.is_calm || write.written_ms > cleared_ms))
+        writes.filter(move |write| write.at_us < read.due_us() && (read.is_calm || write.written_ms > cleared_ms))
     }
 
     /// A clear that has removed this value, on a server that the reader can reach.
@@ -69,14 +68,14 @@ impl Oracle {
             };
             ended_us < clear.began_us
                 && clear.at_us < read.due_us()
-                && (read.network.is_calm || clear.holders.iter().any(can_serve))
+                && (read.is_calm || clear.holders.iter().any(can_serve))
         })
     }
 
     /// A write that has replaced this value, and that the reader must know.
     fn missed_write(&self, read: &Read<'_>, version: Version, value: &[u8]) -> Option<&AcknowledgedWrite> {
         let mut newer = self.due_writes(read).filter(|write| write.version > version);
-        newer.rfind(|write| read.network.is_calm || !self.may_miss(read, write, version, value))
+        newer.rfind(|write| read.is_calm || !self.may_miss(read, write, version, value))
     }
 
     /// The exceptions of F2: whether a read may return this older value in spite of a write.

@@ -60,7 +60,7 @@ impl Oracle {
         let mut current = self.writes_of(read.key).filter(|write| write.version >= last.version);
         // A journal replays an earlier write with a higher timestamp, also after a clear.
         let is_excuse = |write: &AcknowledgedWrite| write.at_us < last.at_us || self.may_be_unavailable(read, write);
-        if read.network.is_calm || !current.any(is_excuse) {
+        if read.is_calm || !current.any(is_excuse) {
             let what = format!(
                 "client {} finds no {}, and misses {last}",
                 read.span.client,
@@ -83,8 +83,7 @@ impl Oracle {
         let keys = [Some(read.key.to_vec()), None];
         let mut attempts = keys.iter().filter_map(|key| self.attempts.get(key)).flatten();
         attempts.any(|attempt| {
-            attempt.may_follow(write, skew_us)
-                && attempt.may_leave_no_value(read.span.ended_us + skew_us, network.is_calm)
+            attempt.may_follow(write, skew_us) && attempt.may_leave_no_value(read.span.ended_us + skew_us, read.is_calm)
         })
     }
 

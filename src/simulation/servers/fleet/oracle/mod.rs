@@ -6,7 +6,8 @@
 //!                  the end: do all owners hold the newest version of any server? did acknowledged writes survive?
 //! ```
 //!
-//! `src/simulation/README.md` lists its exceptions. None applies in a calm run.
+//! `src/simulation/README.md` lists its exceptions. None applies in a calm run, except around the stall of a
+//! key's only replica.
 
 mod custody;
 mod final_state;
@@ -98,6 +99,8 @@ pub(super) struct Read<'a> {
     pub(super) owners: &'a [usize],
     /// The membership record that the reader knows.
     pub(super) topology: &'a Topology,
+    /// No exception applies to it.
+    pub(super) is_calm: bool,
 }
 
 impl Read<'_> {
@@ -157,6 +160,8 @@ pub(super) struct Oracle {
     pub(super) flushed_us: BTreeMap<usize, u64>,
     /// When a fault last began or ended, or a server last reported the need for a repair after one.
     pub(super) disturbed_us: Option<u64>,
+    /// When a server last reported hints.
+    pub(super) hints_seen_us: u64,
     /// The first violated invariant.
     pub(super) violation: Option<Violation>,
 }
@@ -165,6 +170,23 @@ impl Oracle {
     /// Records a violation, unless there is an earlier one.
     pub(super) fn fail(&mut self, invariant: &'static str, at_us: u64, what: String) {
         self.violation.get_or_insert(Violation { invariant, at_us, what });
+    }
+
+    /// When the last fault ended that has left keys of a calm run without a reachable replica. `u64::MAX` during a partition.
+    pub(super) fn outage_ended_us(&self, network: &Network) -> Option<u64> {
+        if network.nodes.seed_list.replicas > 1 {
+            None
+        } else if network.partitions.is_empty() {
+            self.last_fault_us.values().copied().max()
+        } else {
+            Some(u64::MAX)
+        }
+    }
+
+    /// Whether a call that began at this time is in a calm run, and its client has had time to notice the end of an outage.
+    pub(super) fn is_calm_since(&self, network: &Network, began_us: u64) -> bool {
+        let is_over = |ended_us: u64| ended_us.saturating_add(STALENESS_US) < began_us;
+        network.is_calm && self.outage_ended_us(network).is_none_or(is_over)
     }
 
     /// Records that a change has begun.
@@ -238,7 +260,10 @@ impl Oracle {
         match (&started.key, &ended.result, ended.version) {
             (None, Ok(_), _) => self.acknowledge_clear(network, started.began_us),
             (Some(_), Ok(true), Some(version)) => self.acknowledge(network, started, version, targets, ended.reached),
-            (Some(key), Err(error), _) if network.is_calm && matches!(started.change, Change::Put | Change::Remove) => {
+            (Some(key), Err(error), _)
+                if matches!(started.change, Change::Put | Change::Remove)
+                    && self.is_calm_since(network, started.began_us) =>
+            {
                 self.fail("F8", now_us, format!("a write of {} failed: {error}", name(key)));
             }
             (Some(key), Err(_), Some(version)) if started.change == Change::Remove || key == GENERATION_KEY => {
@@ -334,7 +359,7 @@ impl Oracle {
     }
 
     /// A key's owners on the newest present ring.
-    fn owners_of(&self, key: &[u8]) -> Vec<usize> {
+    pub(super) fn owners_of(&self, key: &[u8]) -> Vec<usize> {
         let membership = self.membership.as_ref();
         membership.map_or_else(Vec::new, |(topology, ring)| present_owners(topology, ring, key))
     }
