@@ -156,6 +156,7 @@ impl Steps {
                 change: Change::Claim(claim),
                 cleared: self.cleared,
                 now_ms: 1 << 40,
+                mandate: None,
             }),
         )
     }

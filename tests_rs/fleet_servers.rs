@@ -24,7 +24,7 @@ use distributed_consistent_cache::remote::protocol::member::{MemberId, State};
 use distributed_consistent_cache::remote::protocol::put::Overwrite;
 use distributed_consistent_cache::remote::protocol::record::{Header, Record};
 use distributed_consistent_cache::remote::protocol::request::{
-    HintState, LeaseKind, PutRequest, PutResult, Request, Response, ResyncTarget, Sweep,
+    HINTS_MAX, HintState, LeaseKind, PutRequest, PutResult, Request, Response, ResyncTarget, Sweep,
 };
 use distributed_consistent_cache::remote::protocol::transport::{ServerBatch, Transport, TransportError};
 use distributed_consistent_cache::remote::transport::RespTransport;
@@ -64,7 +64,7 @@ fn version(chance: &mut Rng) -> Version {
     .with_expiry(lifetime)
 }
 
-fn ask(chance: &mut Rng) -> Request<'static> {
+pub(crate) fn ask(chance: &mut Rng) -> Request<'static> {
     let member_id = MemberId {
         id: 1 + chance.below(2) as u8,
         since: 1,
@@ -200,6 +200,7 @@ fn ask(chance: &mut Rng) -> Request<'static> {
                 is_hint_only: only == Condition::Copy && !missed.is_empty() && chance.permille(500),
                 missed,
                 generation_key_slot: None,
+                mandate: None,
             })
         }
     }
@@ -220,6 +221,7 @@ fn claim(key: Vec<u8>, placeholder: Header, cleared: Option<Header>, chance: &mu
             change: Change::Claim(claim),
             cleared,
             now_ms: 1 << 40,
+            mandate: None,
         }),
     )
 }
@@ -228,7 +230,7 @@ fn claim(key: Vec<u8>, placeholder: Header, cleared: Option<Header>, chance: &mu
 const NOW_MS: u64 = 1 << 41;
 
 /// A touch, an increment, or a put of what they may meet: a counter, another value, one with tags, or a tombstone.
-fn edit(chance: &mut Rng) -> Request<'static> {
+pub(crate) fn edit(chance: &mut Rng) -> Request<'static> {
     let ends = |chance: &mut Rng| {
         let ttl = [None, Some(1), Some(7_200), Some(7_201)][chance.below(4) as usize];
         Lifetime::new(NOW_MS - 3_600_000, ttl.map(Duration::from_secs))
@@ -297,6 +299,7 @@ fn edit(chance: &mut Rng) -> Request<'static> {
             change,
             cleared,
             now_ms: NOW_MS,
+            mandate: None,
         }),
     )
 }
@@ -311,6 +314,12 @@ impl Compared {
         real.set_members(&Topology::first(&[server.url()], 1, 1).expect("valid").members);
         model.set_members(&Topology::first(&model.addresses(), 1, 1).expect("valid").members);
         Self(real, model)
+    }
+
+    /// Gives the model the real limit on hints.
+    pub(crate) fn with_all_hints(self) -> Self {
+        self.1.servers.borrow_mut()[0].hints_max = HINTS_MAX;
+        self
     }
 
     /// Sends requests that the model need not see.
@@ -459,6 +468,14 @@ fn shown(answer: &Response) -> String {
                 "{:?} {:?} {:?} {:?}",
                 heartbeat.synced_as, heartbeat.missed, heartbeat.topology, heartbeat.cleared
             )
+        }
+        Response::Lags(lags) => {
+            let time = |ms| Some(ms).filter(|&ms| !is_server_time(ms));
+            let lags: Vec<_> = lags
+                .iter()
+                .map(|lag| (lag.has_missed, time(lag.caught_up_ms)))
+                .collect();
+            format!("{lags:?}")
         }
         Response::Epoch(report) => format!(
             "{:?}",

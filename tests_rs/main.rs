@@ -22,10 +22,14 @@ mod fills;
 #[cfg(feature = "fleet")]
 mod fleet;
 #[cfg(feature = "fleet")]
+mod fleet_decisions;
+#[cfg(feature = "fleet")]
 mod fleet_membership;
 #[cfg(feature = "fleet")]
 mod fleet_resizing;
 mod fleet_rules;
+#[cfg(all(feature = "fleet", unix))]
+mod fleet_scripts;
 #[cfg(all(feature = "fleet", unix))]
 mod fleet_servers;
 mod gauges;

@@ -133,8 +133,11 @@ pub(crate) fn note_lock_taken() {
     let caches = live_caches();
     let usable = caches.iter().filter(|cache| !cache.is_lost());
     let servers = usable.filter_map(|cache| cache.engine.servers());
+    for servers in servers.clone() {
+        servers.freshness().note_lock();
+    }
 
-    // Without a near cache, every read is current.
+    // Without a near cache, every read goes to the servers.
     let with_near = servers.filter(|servers| servers.near().is_some());
     requests::begin_after_lock(with_near.map(|servers| servers.freshness()));
 }

@@ -32,9 +32,28 @@ pub struct Freshness {
     unsynced: AtomicUsize,
     /// The write time of the clear record for which the near cache was last flushed.
     pub(super) flushed_clear_ms: AtomicU64,
+    /// How many locks the process has taken, and after how many of them a fleet has checked its view of the servers.
+    locks: AtomicU64,
+    checked_locks: AtomicU64,
 }
 
 impl Freshness {
+    /// Records that the process has taken a lock. A fleet's next read then checks for replicas that have missed writes.
+    pub fn note_lock(&self) {
+        self.locks.fetch_add(1, Ordering::AcqRel);
+    }
+
+    /// The number of the latest lock, unless a read has made its check.
+    pub(crate) fn unchecked_lock(&self) -> Option<u64> {
+        let lock = self.locks.load(Ordering::Acquire);
+        (self.checked_locks.load(Ordering::Acquire) < lock).then_some(lock)
+    }
+
+    /// Records the check that follows this lock.
+    pub(crate) fn note_checked(&self, lock: u64) {
+        self.checked_locks.fetch_max(lock, Ordering::AcqRel);
+    }
+
     /// Whether any request, in any thread, is not in sync.
     #[inline]
     pub fn has_unsynced(&self) -> bool {

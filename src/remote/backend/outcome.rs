@@ -22,6 +22,8 @@ pub enum Fetch {
     Value,
     /// Only the header. The record comes back with an empty value.
     Header,
+    /// The header, for an `add`. It is a hit only if the `add` must fail, whichever replica decides.
+    Presence,
 }
 
 impl Fetch {
@@ -29,7 +31,7 @@ impl Fetch {
     pub(crate) fn request(self, key: Key<'_>) -> Request<'_> {
         match self {
             Self::Value => Request::Read(key.bytes().into()),
-            Self::Header => Request::Head(key.bytes().into()),
+            Self::Header | Self::Presence => Request::Head(key.bytes().into()),
         }
     }
 }

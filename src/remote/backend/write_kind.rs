@@ -10,7 +10,7 @@ pub enum WriteKind {
     Plain,
     /// A remove with the user's timestamp.
     DatedRemove,
-    /// A remove of whatever its key holds on a deployment. A fleet reads the key, and makes a plain remove.
+    /// A remove of whatever its key holds. In a fleet, that is what the replica holds that decides.
     Delete,
     /// A `Delete` that no put with a user's timestamp has to lose to, such as that of a memoized result.
     ShortDelete,
@@ -87,7 +87,7 @@ impl WriteKind {
         match self {
             Self::Plain           => row(Always,      Usual,      SETS_TTL | INVALIDATES | MAY_STAND_IN),
             Self::DatedRemove     => row(Always,      Configured, SETS_TTL | INVALIDATES | MAY_STAND_IN),
-            Self::Delete          => row(Always,      Usual,      SETS_TTL | INVALIDATES | REMOVES_CURRENT),
+            Self::Delete          => row(Always,      Usual,      SETS_TTL | INVALIDATES | REMOVES_CURRENT | MAY_STAND_IN),
             Self::ShortDelete     => row(Always,      Short,      SETS_TTL | INVALIDATES | REMOVES_CURRENT),
             Self::FrameworkDelete => row(Always,      Recorded,   SETS_TTL | INVALIDATES | REMOVES_CURRENT),
             Self::Fill            => row(IfReplacing, Usual,      SETS_TTL | FOLLOWS_READ),

@@ -1,7 +1,10 @@
 //! The rules and errors of a write that are the same on every backend.
 
+use std::sync::Arc;
+
 use super::WriteOptions;
 use crate::protocol::edit::{Change, Edit, IfMissing};
+use crate::protocol::mandate::Mandate;
 use crate::protocol::record::{Header, Record, UNKNOWN_CLEAR_MAX_MS};
 use crate::protocol::request::Request;
 use dcc_core::model::error::{Error, UNKNOWN_LIMIT, quote_key};
@@ -74,6 +77,7 @@ pub(crate) fn increment<'a>(
     cleared: Option<Header>,
     creates: Option<u64>,
     verified: Option<(Header, i64)>,
+    mandate: Option<Arc<Mandate>>,
 ) -> Request<'a> {
     let header = header_of(counter, written_ms(now_ms, cleared, &WriteOptions::default()));
     let record = Record {
@@ -96,6 +100,7 @@ pub(crate) fn increment<'a>(
         change,
         cleared,
         now_ms,
+        mandate,
     };
     Request::Edit(counter.key.bytes().into(), Box::new(edit))
 }

@@ -285,7 +285,7 @@ impl<B: Backend> Client<B> {
 
     fn owners_of_keys(&self, keys: &[Key<'_>]) -> NodeSet {
         let backend = &self.backend;
-        if backend.replicas() == 1 {
+        if backend.decides_on_server() {
             return keys.iter().map(|&key| backend.first_owner(key)).collect();
         }
         keys.iter().flat_map(|&key| backend.read_owners(key)).collect()

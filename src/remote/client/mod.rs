@@ -201,9 +201,14 @@ impl<B: Backend> Client<B> {
     /// # Errors
     /// Those of [`Client::read_many`].
     pub async fn peek(&self, key: Key<'_>) -> Result<Lookup, Error> {
+        self.look_up(key, Fetch::Header).await
+    }
+
+    /// Reads part of a key's record from the servers. Does not fill the near cache.
+    async fn look_up(&self, key: Key<'_>, fetch: Fetch) -> Result<Lookup, Error> {
         self.backend.ready().await?;
         let keys = [key];
-        let read = self.backend.read_many(&keys, Fetch::Header, None);
+        let read = self.backend.read_many(&keys, fetch, None);
         let outcome = single(self.read_validated(&keys, read).await)?;
         Ok(outcome.lookup)
     }

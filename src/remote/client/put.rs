@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::{Client, single};
 use crate::backend::writes::REQUEST_OVERHEAD_BYTES;
-use crate::backend::{Backend, WriteOptions, WriteOutcome};
+use crate::backend::{Backend, Fetch, WriteOptions, WriteOutcome};
 use dcc_core::model::config::Quorum;
 use dcc_core::model::error::{Error, quote_key};
 use dcc_core::model::key::Key;
@@ -264,7 +264,7 @@ impl<B: Backend> Client<B> {
         // The replica that decides may have evicted a value that others still have.
         if write.only == Condition::IfAbsent
             && !self.backend.decides_on_server()
-            && self.header(write.key).await?.is_some()
+            && self.look_up(write.key, Fetch::Presence).await?.header().is_some()
         {
             // The caller's next read must find that value, not a cached miss.
             self.invalidate(write.key);

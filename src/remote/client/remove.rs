@@ -100,39 +100,16 @@ impl<B: Backend> Client<B> {
         quorum: Option<Quorum>,
     ) -> Result<Vec<Result<WriteOutcome, Error>>, Error> {
         self.backend.ready().await?;
-        let removes_current = self.backend.decides_on_server();
-
-        let mut own_timestamps = vec![None; keys.len()];
-        if !removes_current {
-            for (own, replicas) in own_timestamps
-                .iter_mut()
-                .zip(self.backend.inspect_with_stand_ins(keys).await)
-            {
-                let newest = replicas
-                    .iter()
-                    .filter_map(|replica| replica.header())
-                    .map(|held| held.version.timestamp)
-                    .max();
-                *own = newest.filter(|&timestamp| !self.backend.observe_timestamp(timestamp));
-            }
-        }
 
         // Not retried if it loses to a put: the newer value may have been written because the key was already gone.
         let stamp = self.backend.next_timestamp();
-        let remove = |key, own: Option<Timestamp>| Write::remove(key, own.unwrap_or(stamp)).by_clock(own.is_none());
         let removes: Vec<_> = keys
             .iter()
-            .zip(own_timestamps)
-            .map(|(&key, own)| remove(key, own))
+            .map(|&key| Write::remove(key, stamp).by_clock(true))
             .collect();
         let options = WriteOptions {
             quorum,
-            kind: if removes_current {
-                WriteKind::Delete
-            } else {
-                WriteKind::Plain
-            },
-            ..WriteOptions::default()
+            ..WriteOptions::of(WriteKind::Delete)
         };
         self.write_many(&removes, &options).await
     }

@@ -23,6 +23,7 @@ impl<T: Transport> Deployment<T> {
             change,
             cleared,
             now_ms: self.now_ms(),
+            mandate: None,
         };
         Request::Edit(Cow::Borrowed(key.bytes()), Box::new(edit))
     }
@@ -153,7 +154,7 @@ impl<T: Transport> Deployment<T> {
         verified: Option<(Header, i64)>,
     ) -> Result<Edited, Error> {
         let creates = creates.then_some(self.config.tombstone_ms);
-        let request = writes::increment(counter, self.now_ms(), self.last_clear(), creates, verified);
+        let request = writes::increment(counter, self.now_ms(), self.last_clear(), creates, verified, None);
         let requests = vec![request, Request::Delete(self.generation_key(counter.key).into())];
 
         let RoutedReply { server, response, .. } = self.route(requests, RouteMode::ReadsClear).await.swap_remove(0);

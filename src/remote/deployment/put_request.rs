@@ -85,6 +85,7 @@ impl<T: Transport> Deployment<T> {
             uses_metadata: false,
             missed: Vec::new(),
             is_hint_only: false,
+            mandate: None,
             generation_key_slot: deletes_generation_key.then(|| self.partition_of(write.key)),
         }
     }

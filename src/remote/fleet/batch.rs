@@ -130,7 +130,8 @@ impl<T: Transport> Fleet<T> {
             has_read = true;
         }
 
-        if has_read {
+        // Until the check that follows a lock, the request must not use the near cache.
+        if has_read && self.shared.freshness.unchecked_lock().is_none() {
             self.confirm_last_clear();
         }
         batches

@@ -55,7 +55,7 @@ impl GenerationKeySearch {
         let mut dependents = PendingDependents::default();
         for lookup in self.0 {
             let was_result = match acceptance(lookup.write_index) {
-                // The replica that decides has applied it, even if a later sum has overtaken its copy.
+                // The replica that decides has applied it, even if it has failed since.
                 Acceptance::Rejected if lookup.is_increment => false,
                 Acceptance::Rejected => continue,
                 Acceptance::Accepted { replaced } => replaced.is_some_and(|header| header.version.lifetime.is_result()),

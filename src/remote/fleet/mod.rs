@@ -4,6 +4,9 @@
 //! ```text
 //!   read.rs, write.rs, operations.rs     calls        heartbeat.rs, repair.rs, reconcile.rs     every second
 //!   view.rs          the membership record (topology.rs, membership.rs, discovery.rs) and each member's last heartbeat
+//!   mandates.rs      one replica decides a key; disputes.rs settles a refused decision; counters.rs increments
+//!   standing.rs      whether a replica's record counts, and whether it may be deleted
+//!   lock_holders.rs  reads after a lock see the previous holder's writes
 //!   handoff.rs       delivers hints
 //!   founding.rs      the first membership record
 //!   recency.rs       keeps keys in use on all replicas; eviction_order.rs keeps their order through a repair
@@ -13,7 +16,9 @@
 
 mod batch;
 mod contention;
+mod counters;
 mod discovery;
+mod disputes;
 mod eviction_order;
 mod founding;
 mod generation_keys;
@@ -21,6 +26,8 @@ mod handoff;
 mod heartbeat;
 mod history;
 mod latency;
+mod lock_holders;
+mod mandates;
 mod membership;
 mod operations;
 mod read;
@@ -29,6 +36,7 @@ mod recency;
 mod reconcile;
 mod repair;
 mod stand_ins;
+mod standing;
 mod sweep;
 pub mod topology;
 pub mod view;
@@ -135,11 +143,12 @@ impl<T: Transport> Fleet<T> {
         self.view.load_full()
     }
 
-    /// The owners of a key that reads leave out, because an in-sync one is much quicker.
+    /// The owners of a key that reads leave out, because an in-sync one is much quicker. A receiver is never left out:
+    /// it may be the only owner by now.
     fn slow_owners(&self, hash: KeyHash, view: &View) -> NodeSet {
         let in_sync = view.present_owners(hash).filter(|&id| view.state(id) == State::Live);
         self.latencies
-            .slow_among(view.owners(hash).collect(), in_sync.collect())
+            .slow_among(view.present_owners(hash).collect(), in_sync.collect())
     }
 
     fn ticket(&self) -> u64 {

@@ -1,4 +1,4 @@
-//! The fleet's operations besides read and write: inspect, touch, increment, lease and clear.
+//! The fleet's operations besides read and write: inspect, touch, lease and clear.
 
 use std::borrow::Cow;
 
@@ -6,25 +6,19 @@ use super::Fleet;
 use super::batch::{FanOut, newest};
 use super::view::View;
 use crate::backend::leases::{LeaseOutcome, LeaseRequest, Renewal};
-use crate::backend::{Backend, PendingDependents, Replica, WriteKind, WriteOptions, clears, writes};
-use crate::protocol::edit::{Change, Edit, Edited};
+use crate::backend::{Backend, Replica, WriteKind, WriteOptions, clears, writes};
+use crate::protocol::edit::{Change, Edit};
 use crate::protocol::member::State;
 use crate::protocol::record::{Header, Record};
 use crate::protocol::request::{LeaseKind, Request, Response};
 use crate::protocol::transport::Transport;
-use dcc_core::model::config::Quorum;
 use dcc_core::model::error::Error;
 use dcc_core::model::hash::KeyFingerprint;
-use dcc_core::model::ids::NodeId;
 use dcc_core::model::key::Key;
 use dcc_core::model::lifetime::Lifetime;
 use dcc_core::model::node_set::NodeSet;
 use dcc_core::model::value::Value;
 use dcc_core::model::write::Write;
-
-/// How long an increment waits for a heartbeat of its server. After a stall, reconnecting takes up to a quarter of this.
-const RECONNECT_WAIT_US: u64 = 1_000_000;
-const RECONNECT_STEP_MS: u64 = 20;
 
 impl<T: Transport> Fleet<T> {
     /// Asks every owner that is up for the header of each key.
@@ -85,7 +79,7 @@ impl<T: Transport> Fleet<T> {
     /// Gives a value a new expiry time on the replica that decides, and copies it to the others. Later sums inherit it.
     pub(super) async fn touch_and_copy(&self, key: Key<'_>, lifetime: Lifetime) -> Result<bool, Error> {
         let view = self.view();
-        let coordinator = view.coordinator(view.present_owners(key.hash()));
+        let coordinator = view.decider(key.hash());
         let Some(coordinator) = coordinator.filter(|&id| view.state(id) == State::Live) else {
             return Ok(false);
         };
@@ -98,6 +92,7 @@ impl<T: Transport> Fleet<T> {
             },
             cleared: view.cleared,
             now_ms: self.now_ms(),
+            mandate: None,
         };
         let mut fan_out = FanOut::default();
         fan_out.add(coordinator, 0, Request::Edit(key.bytes().into(), Box::new(touch)));
@@ -123,91 +118,6 @@ impl<T: Transport> Fleet<T> {
             self.write_replicas(&[copy], &options, None).await.pop().transpose()?;
         }
         Ok(true)
-    }
-
-    /// Adds the number in `counter` to the key's counter on the replica that decides, and copies the sum to the others.
-    /// Creates no counter, since that replica may have evicted one that others have. `None` if it cannot be trusted;
-    /// nothing has changed then.
-    pub(super) async fn add_to_counter(
-        &self,
-        counter: &Write<'_>,
-        verified: Option<(Header, i64)>,
-        quorum: Option<Quorum>,
-        dependents: &mut PendingDependents,
-    ) -> Result<Option<Edited>, Error> {
-        let view = self.view();
-        let key = counter.key;
-        let coordinator = view.coordinator(view.present_owners(key.hash()));
-        let Some(coordinator) = coordinator.filter(|&id| view.state(id) == State::Live) else {
-            return Ok(None);
-        };
-
-        let increment = writes::increment(counter, self.now_ms(), view.cleared, None, verified);
-        let mut fan_out = FanOut::default();
-        fan_out.add(coordinator, 0, increment);
-        fan_out.add(coordinator, 0, Request::ReadClearRecord(0));
-        let mut replies = self.execute(fan_out).await.into_iter();
-        let (Some(reply), Some(clear_reply)) = (replies.next(), replies.next()) else {
-            return Ok(None);
-        };
-
-        if let Some(Response::ClearState(state)) = clear_reply.response
-            && let Some(cleared) = state.cleared
-            && !view.is_cleared(&cleared)
-        {
-            self.note_clear(cleared);
-        }
-
-        let edited = match reply.response {
-            Some(Response::Edited(edited)) => *edited,
-            None if !reply.is_undelivered => return Err(writes::unacknowledged()),
-            _ => return Ok(None),
-        };
-        let Some(Record { header, value }) = &edited.record else {
-            return Ok(None);
-        };
-
-        if reply.state != State::Live && !Box::pin(self.is_still_coordinator(coordinator, key)).await {
-            // It has restarted or missed writes, so its counter may be old. The sum must not outrank the other replicas.
-            if edited.is_done {
-                let mut undo = FanOut::default();
-                undo.add(coordinator, 0, Request::DeleteUpTo(Cow::Borrowed(key.bytes()), *header));
-                self.execute(undo).await;
-            }
-            return Ok(None);
-        }
-
-        if edited.is_done {
-            let sum = Write::new(key, header.version, Some(Value::stored(value, header.form)));
-            let options = WriteOptions {
-                kind: WriteKind::Increment,
-                quorum,
-                since_ms: vec![header.written_ms],
-                ..Default::default()
-            };
-
-            // The deciding replica has the sum, so no error may say that nothing was written.
-            match self.write_replicas(&[sum], &options, Some(dependents)).await.pop() {
-                Some(Err(error @ Error::Quorum { .. })) => return Err(error),
-                Some(Err(_)) => return Err(writes::unacknowledged()),
-                _ => {}
-            }
-        }
-        Ok(Some(edited))
-    }
-
-    /// Whether a server that has answered after a stall, or on a new connection, is in sync and still decides for a key.
-    pub(super) async fn is_still_coordinator(&self, server: NodeId, key: Key<'_>) -> bool {
-        let deadline_us = self.now_us() + RECONNECT_WAIT_US;
-        self.heartbeat().await;
-
-        while self.view().state(server) <= State::Unheard && self.now_us() < deadline_us {
-            self.shared.request_heartbeat();
-            self.transport.sleep(RECONNECT_STEP_MS).await;
-        }
-
-        let view = self.view();
-        view.state(server) == State::Live && view.coordinator(view.present_owners(key.hash())) == Some(server)
     }
 
     /// Takes or releases each key's lease on its first owner that is up. A fence covers every owner that is up, because

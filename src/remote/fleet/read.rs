@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   before:  the key's stand-ins, if no owner is in sync
-//!   round 1: the first in-sync owner, and with it the owners whose state is unknown or that need a resync
+//!   round 1: the first in-sync owner, and with it the owners that are receiving the key, unheard or cold
 //!            | the in-sync owner has a value or a tombstone: the newest response wins
 //!            v it has no record, or did not respond
 //!   round 2: all other owners that are up
@@ -22,7 +22,10 @@ use smallvec::SmallVec;
 
 use super::Fleet;
 use super::batch::{FanOut, ReplicaReply};
+use super::lock_holders::{CHECK_INDEX, ViewCheck};
+use super::mandates::copy_limit;
 use super::stand_ins::{StandInReport, is_sloppy};
+use super::standing::is_recent;
 use super::view::View;
 use crate::backend::{Backend, Fetch, Lookup, ReadOutcome, foreign_key};
 use crate::protocol::member::State;
@@ -122,7 +125,10 @@ impl<'k> PendingRead<'k> {
         let targets: SmallVec<[NodeId; 8]> = if is_first && live.clone().count() == required {
             // A server that lost its data may have held hints saying that the in-sync owner missed a write.
             let unknown = |id: &&NodeId| matches!(state(id), State::Unheard | State::Cold);
-            live.chain(self.owners.iter().filter(unknown)).copied().collect()
+            // A client that already has the next membership record writes only to the next owners.
+            let is_receiver = |id: &&NodeId| !self.present.contains(**id) && state(id) > State::Down;
+            let others = self.owners.iter().filter(|id| unknown(id) || is_receiver(id));
+            live.chain(others).copied().collect()
         } else {
             let is_unasked = |id: &&NodeId| state(id) > State::Down && !self.asked.contains(**id);
             let is_worth_asking = |id: &&NodeId| self.live.len() < required || is_quick(id);
@@ -175,12 +181,19 @@ impl<'k> PendingRead<'k> {
         self.holders.insert(reply.from);
     }
 
-    /// A receiver of the key that has a record, if no owner has one and no in-sync one has answered.
+    /// A receiver of the key that has the newest record, if no owner on the present ring has that.
     fn only_source(&self) -> Option<NodeId> {
-        if self.has_present_record || !self.live.is_empty() {
-            return None;
+        let receivers = self.holders.difference(self.present);
+        receivers.iter().next().filter(|_| receivers == self.holders)
+    }
+
+    /// Counts the receivers that have the newest record as in-sync owners.
+    fn trust_receivers(&mut self) {
+        self.has_present_record = true;
+        if self.only_source().is_some() {
+            self.has_synced_value = true;
+            self.live_with_record = self.live_with_record.union(self.holders);
         }
-        self.holders.iter().next()
     }
 
     /// After the last round: drops a value that only receivers of the key have. It counts only as a stand-in's.
@@ -228,9 +241,11 @@ impl<'k> PendingRead<'k> {
     /// The result after the last round.
     fn finish(self, now_ms: u64, view: &View) -> Lookup {
         let is_trusted = self.is_trusted();
+        // The newest record may be a decision that will be taken back, so the replica that decides must judge the `add`.
+        let is_disputed = self.fetch == Fetch::Presence && !self.live_with_record.difference(self.holders).is_empty();
         match self.newest {
             Some(newest) if newest.header.is_remove() => Lookup::Miss(Miss::Removed),
-            Some(_) if !is_trusted => Lookup::Miss(Miss::Superseded),
+            Some(_) if !is_trusted || is_disputed => Lookup::Miss(Miss::Superseded),
             Some(newest) if newest.header.is_miss_at(now_ms) => Lookup::Miss(Miss::Expired),
             Some(newest) => Lookup::Hit(newest),
             None if !self.live.is_empty() => Lookup::Miss(Miss::NeverSeen),
@@ -255,8 +270,9 @@ impl<T: Transport> Fleet<T> {
         fetch: Fetch,
         quorum: Option<Quorum>,
     ) -> Vec<Result<ReadOutcome, Error>> {
-        let view = self.view();
-        let is_head = fetch == Fetch::Header;
+        let lock = self.shared.freshness.unchecked_lock();
+        let mut view = self.view();
+        let is_head = fetch != Fetch::Value;
         let quorum = quorum.unwrap_or(self.shared.settings.read_quorum);
         let accepts_stand_in = is_sloppy(quorum);
         // `None` stands for all owners that can be reached.
@@ -264,10 +280,22 @@ impl<T: Transport> Fleet<T> {
 
         // Only scans read the headers of many keys.
         let is_scan = is_head && keys.len() > 1;
-        let required = quorum.unwrap_or(usize::MAX);
-        let reads = self.query_owners(keys, fetch, is_scan, required, &view).await;
+        let is_for_add = fetch == Fetch::Presence;
+        let required = quorum.filter(|_| !is_for_add).unwrap_or(usize::MAX);
+
+        let read_us = self.now_us();
+        let mut check = lock.filter(|_| !is_for_add).map(|lock| ViewCheck::new(lock, &view));
+        let mut reads = self
+            .query_owners(keys, fetch, is_scan, required, check.as_mut(), &view)
+            .await;
+        if let Some(check) = check
+            && self.finish_check(check).await
+        {
+            view = self.view();
+            reads = Box::pin(self.query_owners(keys, fetch, is_scan, required, None, &view)).await;
+        }
         if !is_head {
-            self.read_repair(&reads, &view);
+            self.read_repair(&reads, read_us, &view);
         }
 
         let is_unconfirmed = |read: &PendingRead<'_>| read.has_unheard && read.live.is_empty() && read.newest.is_some();
@@ -311,17 +339,19 @@ impl<T: Transport> Fleet<T> {
 
     /// The newest trusted record of each key, including tombstones.
     pub(super) async fn read_newest(&self, keys: &[Key<'_>]) -> Vec<Option<Record<'static>>> {
-        let reads = self.query_owners(keys, Fetch::Value, true, 1, &self.view()).await;
+        let reads = self.query_owners(keys, Fetch::Value, true, 1, None, &self.view()).await;
         reads.into_iter().map(PendingRead::newest).collect()
     }
 
-    /// Reads all keys until `required` owners have responded, and asks the stand-ins of those that need it.
+    /// Reads all keys until `required` owners have responded, and asks the stand-ins of those that need it. A `check` goes along
+    /// with the first round.
     async fn query_owners<'k>(
         &self,
         keys: &[Key<'k>],
         fetch: Fetch,
         is_scan: bool,
         required: usize,
+        mut check: Option<&mut ViewCheck>,
         view: &View,
     ) -> Vec<PendingRead<'k>> {
         let new_read = |&key: &Key<'k>| PendingRead::new(key, fetch, self.slow_owners(key.hash(), view), view);
@@ -332,17 +362,23 @@ impl<T: Transport> Fleet<T> {
             Box::pin(self.query_stand_ins(&mut reads, lacks_live_owner, is_scan, view)).await;
         }
 
-        for _ in 0..2 {
+        for round in 0..2 {
             let mut fan_out = FanOut::new(is_scan);
             for (index, read) in reads.iter_mut().enumerate() {
                 read.queue_requests(index, view, required, &mut fan_out);
+            }
+            if let Some(check) = check.as_ref().filter(|_| round == 0) {
+                check.queue_requests(&mut fan_out);
             }
             if fan_out.is_empty() {
                 break;
             }
 
             for reply in self.execute(fan_out).await {
-                reads[reply.index].on_reply(reply);
+                match &mut check {
+                    Some(check) if reply.index == CHECK_INDEX => check.on_reply(&reply, view),
+                    _ => reads[reply.index].on_reply(reply),
+                }
             }
         }
 
@@ -350,7 +386,7 @@ impl<T: Transport> Fleet<T> {
             && Box::pin(self.has_ended_rebalance(receiver, view)).await
         {
             // The receivers are the owners by now, and the former ones may have been stopped.
-            reads.iter_mut().for_each(|read| read.has_present_record = true);
+            reads.iter_mut().for_each(PendingRead::trust_receivers);
         }
         reads.iter_mut().for_each(PendingRead::drop_unconfirmed);
 
@@ -387,7 +423,7 @@ impl<T: Transport> Fleet<T> {
     }
 
     /// Sends the newest record to in-sync owners that responded with an older one or with none.
-    fn read_repair(&self, reads: &[PendingRead<'_>], view: &View) {
+    fn read_repair(&self, reads: &[PendingRead<'_>], read_us: u64, view: &View) {
         let now_ms = self.now_ms();
         let mut fan_out = FanOut::default();
 
@@ -399,8 +435,20 @@ impl<T: Transport> Fleet<T> {
             }
 
             for server in read.live.difference(read.holders).iter() {
+                // A record that the decider has not got yet may be about to be taken back.
+                let is_decider =
+                    read.live_with_record.contains(server) && view.decider(read.key.hash()) == Some(server);
+                if is_decider && is_recent(newest.header, now_ms) {
+                    continue;
+                }
+
                 let key = Cow::Borrowed(read.key.bytes());
-                let copy = PutRequest::copy(key, newest.clone(), server_ttl_ms, view.cleared);
+                let limit = copy_limit(read_us).for_bytes(newest.value.len());
+                let mandate = read.holders.iter().find_map(|holder| view.mandate_of(holder));
+                let copy = PutRequest {
+                    mandate: mandate.map(|mandate| view.limited(mandate, server, Some(limit))),
+                    ..PutRequest::copy(key, newest.clone(), server_ttl_ms, view.cleared)
+                };
                 fan_out.add(server, 0, Request::Put(copy));
             }
         }

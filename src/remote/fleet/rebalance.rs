@@ -249,11 +249,9 @@ impl<T: Transport> Fleet<T> {
     pub(super) async fn drop_hints(&self, holder: NodeId, member_id: MemberId) -> bool {
         let target = ResyncTarget::Other(member_id);
         let ticket = self.transport.ticket();
-        self.run_on(
-            holder,
-            vec![Request::BeginResync(target, ticket), Request::EndResync(target, ticket)],
-        )
-        .await
+        let resync = [Request::BeginResync(target, ticket), Request::EndResync(target, ticket)];
+        // A resync that is needed only for generation keys keeps the other hints. The second one deletes them.
+        self.run_on(holder, [resync.clone(), resync].concat()).await
     }
 
     /// Deletes this cache's entries and hints from a server that is about to join, and that the transport knows as `id`.

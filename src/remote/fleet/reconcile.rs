@@ -3,13 +3,14 @@
 //!
 //! ```text
 //!   Head        the owners, and the server where the key was found: which version is the newest?
-//!               `sources.rs` leaves out the values that later writes have passed by
+//!               `sources.rs` leaves out the records that do not count
 //!   Read        one server that has it
 //!   Put         owners that have an older version or none, which then rank it for eviction as its source does
-//!   DeleteUpTo  a server that has the key but does not own it
+//!   Discard     a server that has the key but does not own it
 //! ```
 //!
-//! Invariant: safe with concurrent writes, because each write and delete is conditional on the version.
+//! Invariant: safe with concurrent writes, because each write and delete is conditional on the version. A copy is also sent
+//! under a mandate, so it never lands after its source has lost its role, or after a later write may have come and gone.
 
 mod dependents;
 mod sources;
@@ -20,8 +21,10 @@ use std::sync::atomic::Ordering;
 
 use super::Fleet;
 use super::batch::{FanOut, ReplicaReply, newest};
+use super::mandates::{TimeLimit, copy_limit};
 use super::stand_ins::StandInReport;
 use super::view::View;
+use crate::backend::writes::RETRIES_MAX;
 use crate::backend::{Backend, Fetch};
 use crate::protocol::eviction::{KeyUsage, UsageMetric};
 use crate::protocol::member::State;
@@ -75,6 +78,8 @@ pub(super) struct ReconcileOutcome {
     pub(super) lacking: NodeSet,
     /// Owners that answered, and refused the record.
     pub(super) refusing: NodeSet,
+    /// A server has refused a step's mandate, so another try may succeed.
+    is_outdated: bool,
 }
 
 /// The state of one key's reconciliation.
@@ -86,6 +91,8 @@ struct Reconciliation {
     headers: Vec<(NodeId, Option<Header>)>,
     /// The servers that were in sync when they sent their header.
     live: NodeSet,
+    /// Those that were only lagging.
+    lagging: NodeSet,
     /// The record on `found_on`, if that is no owner.
     stray: Option<Header>,
     /// The newest header that a server holds or a hint names.
@@ -97,7 +104,11 @@ struct Reconciliation {
     admission: Admission,
     /// What the stand-ins that have lost their hints know about the key.
     stand_ins: StandInReport,
+    /// The newest value may have been invalidated by a write that has since expired or been evicted.
+    is_superseded: bool,
     record: Option<Record<'static>>,
+    /// The server from which `record` was read.
+    read_from: Option<NodeId>,
     /// The record's place in the eviction order, on the holder that ranks it highest.
     usage: Option<(UsageMetric, u64)>,
     result: ReconcileOutcome,
@@ -126,8 +137,10 @@ impl Reconciliation {
                 if !self.owners.contains(reply.from) {
                     self.stray = header;
                 }
-                if reply.state == State::Live {
-                    self.live.insert(reply.from);
+                match reply.state {
+                    State::Live => _ = self.live.insert(reply.from),
+                    State::Behind => _ = self.lagging.insert(reply.from),
+                    _ => {}
                 }
                 self.headers
                     .push((reply.from, header.filter(|header| !header.is_placeholder())));
@@ -165,32 +178,9 @@ impl Reconciliation {
     /// Whether it is known what the owners should hold: the newest record, or none if that was evicted. It is not known
     /// while the server that had the key does not respond.
     fn is_settled(&self) -> bool {
-        let has_answered = |id: NodeId| self.headers.iter().any(|&(server, _)| server == id);
+        let has_answered =
+            |id| self.result.up_to_date.contains(id) || self.headers.iter().any(|&(server, _)| server == id);
         self.record.is_some() || self.found_on.map_or(self.result.lacking.is_empty(), has_answered)
-    }
-
-    /// Whether the value may have been invalidated by a write that has since expired or been evicted: an in-sync owner
-    /// has no record, and every holder may have old data. A tombstone is gone only if it was old enough, or its server
-    /// evicts. Or a stand-in has lost its hints, whichever server has a copy of the value by now.
-    fn is_deleted(&self, view: &View, now_ms: u64) -> bool {
-        let is_old = self
-            .newest
-            .is_some_and(|newest| newest.written_ms + view.topology.tombstone_ms <= now_ms);
-        // During a rebalance, a full owner also lacks the records that it has handed over.
-        let may_have_dropped = |id| is_old || !view.topology.is_rebalancing() && view.is_evicting(id);
-        let is_present_owner = |id| view.present_owners(KeyHash::of(&self.key)).any(|owner| owner == id);
-        let is_trusted_miss = |&(id, held): &(NodeId, Option<Header>)| {
-            held.is_none() && is_present_owner(id) && !view.may_be_stale(id) && may_have_dropped(id)
-        };
-
-        // A joining server was emptied, and may have stood in since.
-        let may_have_old_data = |id| view.may_be_stale(id) && !view.topology.is_joining(id);
-        let is_dropped = self.headers.iter().any(is_trusted_miss) && self.holders().all(may_have_old_data);
-        let is_forgotten = self
-            .newest
-            .is_some_and(|newest| self.stand_ins.may_have_forgotten(newest));
-
-        self.newest.is_some_and(|newest| !newest.is_remove()) && self.missed.is_none() && (is_forgotten || is_dropped)
     }
 
     /// Whether a server that holds `held` is to be sent the newest record.
@@ -223,22 +213,24 @@ impl Reconciliation {
             .iter()
             .any(|&(id, held)| self.wants_copy(id, held, newest, view))
             && newest.server_ttl_ms(now_ms, view.topology.tombstone_ms) != Some(0)
-            && !self.is_deleted(view, now_ms);
+            && !self.is_superseded;
 
         self.holders().next().filter(|_| is_wanted)
     }
 
     /// Queues a put or a delete for each server that needs one, and marks the others as done.
-    fn queue_repairs(&mut self, index: usize, view: &View, now_ms: u64, fan_out: &mut FanOut<'_>) {
+    fn queue_repairs(&mut self, index: usize, view: &View, now_ms: u64, limit: TimeLimit, fan_out: &mut FanOut<'_>) {
         let Some(newest) = self.newest else {
-            self.result.up_to_date = self.headers.iter().map(|&(id, _)| id).collect();
+            let answered = self.headers.iter().map(|&(id, _)| id).collect();
+            self.result.up_to_date = self.result.up_to_date.union(answered);
             return;
         };
 
         let server_ttl_ms = newest.server_ttl_ms(now_ms, view.topology.tombstone_ms);
-        let is_deleted = self.is_deleted(view, now_ms);
+        let is_deleted = self.is_superseded;
         let is_settled = self.is_settled();
         let record = self.record.take().filter(|_| server_ttl_ms != Some(0) && !is_deleted);
+        let source = self.read_from.or_else(|| self.holders().next());
 
         for &(id, held) in &self.headers {
             let is_older = held.is_some_and(|held| held.version < newest.version);
@@ -248,7 +240,12 @@ impl Reconciliation {
             match &record {
                 _ if is_deleted && held.is_some() => fan_out.add(id, index, Request::DeleteUpTo(key, newest)),
                 Some(record) if self.wants_copy(id, held, newest, view) => {
-                    let copy = PutRequest::copy(key, record.clone(), server_ttl_ms, view.cleared);
+                    let limit = Some(limit.for_bytes(record.value.len()));
+                    let mandate = view.mandate_of(source.unwrap_or(id));
+                    let copy = PutRequest {
+                        mandate: mandate.map(|mandate| view.limited(mandate, id, limit)),
+                        ..PutRequest::copy(key, record.clone(), server_ttl_ms, view.cleared)
+                    };
                     fan_out.add(id, index, Request::Put(copy));
                 }
                 _ if !is_settled && !is_newest => _ = self.result.lacking.insert(id),
@@ -267,8 +264,13 @@ impl Reconciliation {
                 self.result.up_to_date.insert(reply.from);
             }
             Some(Response::Put(PutResult::NoRoom) | Response::Failed(_)) => _ = self.result.refusing.insert(reply.from),
-            _ => _ = self.result.lacking.insert(reply.from),
+            _ => self.on_failure(reply),
         }
+    }
+
+    fn on_failure(&mut self, reply: &ReplicaReply) {
+        self.result.lacking.insert(reply.from);
+        self.result.is_outdated |= matches!(reply.response, Some(Response::Outdated));
     }
 }
 
@@ -297,13 +299,48 @@ impl<T: Transport> Fleet<T> {
         items
     }
 
-    /// Reconciles one batch.
+    /// Reconciles one batch, and starts again with the keys for which a server has refused a mandate.
     async fn reconcile_batch(
+        &self,
+        mut candidates: Vec<Candidate>,
+        found_on: Option<NodeId>,
+        admission: Admission,
+    ) -> Vec<ReconcileOutcome> {
+        let mut outcomes = vec![ReconcileOutcome::default(); candidates.len()];
+        let mut indexes: Vec<_> = (0..candidates.len()).collect();
+
+        for tries in 0..RETRIES_MAX {
+            let items = self.try_to_reconcile(candidates, found_on, admission, tries).await;
+            candidates = Vec::new();
+            for (index, item) in std::mem::take(&mut indexes).into_iter().zip(items) {
+                outcomes[index] = ReconcileOutcome {
+                    newest: item.newest,
+                    ..item.result
+                };
+                if item.result.is_outdated {
+                    indexes.push(index);
+                    candidates.push((item.key, item.missed));
+                }
+            }
+            if candidates.is_empty() {
+                break;
+            }
+
+            // The copies may have been too many to arrive in time.
+            self.values_per_copy.store(1, Ordering::Relaxed);
+            Box::pin(self.heartbeat()).await;
+        }
+        outcomes
+    }
+
+    /// Compares and repairs the replicas of these keys once. `tries` is how often that was refused before.
+    async fn try_to_reconcile(
         &self,
         candidates: Vec<Candidate>,
         found_on: Option<NodeId>,
         admission: Admission,
-    ) -> Vec<ReconcileOutcome> {
+        tries: u32,
+    ) -> Vec<Reconciliation> {
         let view = self.view();
         let mut items = Vec::with_capacity(candidates.len());
         for (key, known) in candidates {
@@ -315,13 +352,16 @@ impl<T: Transport> Fleet<T> {
                 present: view.present_owners(hash).collect(),
                 headers: Vec::new(),
                 live: NodeSet::new(),
+                lagging: NodeSet::new(),
                 stray: None,
                 newest: None,
                 missed: known,
                 found_on,
                 admission,
                 stand_ins: StandInReport::default(),
+                is_superseded: false,
                 record: None,
+                read_from: None,
                 usage: None,
                 result: ReconcileOutcome::default(),
             });
@@ -330,7 +370,7 @@ impl<T: Transport> Fleet<T> {
         self.add_stand_in_reports(&mut items, &view).await;
         let all = (0..items.len()).collect();
         self.read_headers(&mut items, all, &view).await;
-        Box::pin(self.discard_leftovers(&mut items, &view)).await;
+        Box::pin(self.judge_records(&mut items, &view)).await;
 
         // Headers are small, but the values are copied in parts.
         let mut rest = &mut items[..];
@@ -345,7 +385,7 @@ impl<T: Transport> Fleet<T> {
                 .map_or(rest.len(), |(index, _)| index);
 
             let (part, later) = rest.split_at_mut(end);
-            self.copy(part, &view).await;
+            self.copy(part, &view, tries).await;
             rest = later;
         }
 
@@ -354,12 +394,6 @@ impl<T: Transport> Fleet<T> {
             self.delete_strays(&mut items, found_on, &view).await;
         }
         items
-            .into_iter()
-            .map(|item| ReconcileOutcome {
-                newest: item.newest,
-                ..item.result
-            })
-            .collect()
     }
 
     /// Reads the headers of the keys with these indexes, from their owners and from the server where they were found.
@@ -369,6 +403,7 @@ impl<T: Transport> Fleet<T> {
             let item = &mut items[index];
             item.headers.clear();
             item.live = NodeSet::new();
+            item.lagging = NodeSet::new();
 
             for id in item.owners.union(item.found_on.into_iter().collect()) {
                 if view.state(id) == State::Down {
@@ -415,14 +450,15 @@ impl<T: Transport> Fleet<T> {
     }
 
     /// Reads the records that replicas lack, and repairs those replicas.
-    async fn copy(&self, items: &mut [Reconciliation], view: &View) {
+    async fn copy(&self, items: &mut [Reconciliation], view: &View, tries: u32) {
+        let limit = copy_limit(self.now_us()).after(tries);
         self.fetch(items, view).await;
         self.adapt_copy_size(items, view);
 
         let now_ms = self.now_ms();
         let mut fan_out = FanOut::new(true);
         for (index, item) in items.iter_mut().enumerate() {
-            item.queue_repairs(index, view, now_ms, &mut fan_out);
+            item.queue_repairs(index, view, now_ms, limit, &mut fan_out);
         }
 
         let replies = self.execute(fan_out).await;
@@ -531,6 +567,7 @@ impl<T: Transport> Fleet<T> {
                     item.newest = newest(item.newest, record.header);
                     item.usage = item.usage.filter(|_| record.value.len() <= RANKED_BYTES_MAX);
                     item.record = Some(record);
+                    item.read_from = Some(reply.from);
                 }
                 // It was evicted, so older versions are deleted too.
                 Some(Response::Record(_)) => {}

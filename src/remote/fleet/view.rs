@@ -8,6 +8,7 @@
 //! according to any other server, and is still on the connection that carried that heartbeat.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::topology::Topology;
@@ -40,6 +41,8 @@ pub struct MemberState {
     pub clock: ClockOffset,
     /// How far its clock is ahead of the fleet's.
     pub skew_us: i64,
+    /// Since when it has been in sync and has not been passed over, by all reports.
+    pub since_ms: u64,
     /// Whether it responded to the latest request.
     is_up: bool,
 }
@@ -74,6 +77,7 @@ impl View {
             heartbeat_sent_us: 0,
             clock: ClockOffset::default(),
             skew_us: 0,
+            since_ms: 0,
             is_up: true,
         };
 
@@ -197,15 +201,7 @@ impl View {
     /// the one that has been in sync longest: other clients may not know yet about a server that just caught up. The
     /// role therefore stays with a replica that took over during a pause.
     pub fn coordinator(&self, owners: impl Iterator<Item = NodeId>) -> Option<NodeId> {
-        let since_ms = |member: &MemberState| {
-            let reports = self.members.iter().flat_map(|reporter| &reporter.heartbeat.caught_up);
-            let own_reports = reports.filter(|(member_id, _)| *member_id == member.member_id);
-            let synced_ms = member.heartbeat.synced_since_s.saturating_mul(1000);
-            own_reports
-                .map(|&(_, caught_up_ms)| caught_up_ms)
-                .fold(synced_ms, u64::max)
-        };
-
+        let since_ms = |member: &MemberState| member.since_ms;
         owners
             .filter(|&id| self.state(id) > State::Down)
             .max_by_key(|&id| (self.state(id), Reverse(self.member(id).map(since_ms)), id))
@@ -405,11 +401,22 @@ impl View {
         }
     }
 
-    /// Recomputes each server's state and clock skew. Call it after recording responses.
+    /// Recomputes each server's state, seniority and clock skew. Call it after recording responses.
     pub(crate) fn update_states(&mut self) {
         let states: Vec<State> = self.members.iter().map(|member| self.state_of(member)).collect();
         let ahead_us = self.ahead_us();
+
+        let mut caught_up = BTreeMap::new();
+        for &(member_id, at_ms) in self.members.iter().flat_map(|reporter| &reporter.heartbeat.caught_up) {
+            let latest_ms = caught_up.entry(member_id).or_insert(at_ms);
+            *latest_ms = at_ms.max(*latest_ms);
+        }
+
         for (member, state) in self.members.iter_mut().zip(states) {
+            let synced_ms = member.heartbeat.synced_since_s.saturating_mul(1000);
+            member.since_ms = caught_up
+                .get(&member.member_id)
+                .map_or(synced_ms, |&ms| ms.max(synced_ms));
             member.state = state;
             member.skew_us = member.clock.skew_us(ahead_us);
         }

@@ -1,6 +1,8 @@
-//! Replicated puts and removes with hinted handoff, batched into one message per server.
+//! Replicated puts and removes with hinted handoff: the states of one write. `write/rounds.rs` sends them.
 //!
 //! ```text
+//!   A conditional write or a delete goes to the owner that decides first: see `write/decisions.rs`.
+//!
 //!   Put to every owner that is up. It names the owners that are down, and each receiver stores a hint for them.
 //!     | all accepted: done                  | a newer version exists: done, the write lost
 //!     v some accepted, others did not respond
@@ -17,39 +19,60 @@
 //! write time, because a full server takes a hint only after a deletion.
 
 mod budget;
+mod decisions;
+mod deletes;
 mod order;
 mod outcome;
-mod updates;
+mod rounds;
 
 use std::borrow::Cow;
+use std::sync::Arc;
 
 use smallvec::SmallVec;
 
-use super::Fleet;
 use super::batch::{FanOut, ReplicaReply, newest};
-use super::generation_keys::GenerationKeySearch;
-use super::stand_ins::may_stand_in;
-use super::topology::Topology;
+use super::mandates::TimeLimit;
 use super::view::View;
 use crate::backend::leases::Fence;
 use crate::backend::tombstones::TombstoneTtl;
 use crate::backend::writes::{self, RETRIES_MAX};
-use crate::backend::{Allowance, Backend, PendingDependents, WriteOptions, WriteOutcome, foreign_key};
+use crate::backend::{WriteOptions, WriteOutcome, foreign_key};
 use crate::protocol::dependency;
+use crate::protocol::mandate::Mandate;
 use crate::protocol::member::{MemberId, State};
 use crate::protocol::record::{Header, Record};
 use crate::protocol::request::{PutRequest, PutResult, Request, Response};
-use crate::protocol::transport::Transport;
-use dcc_core::model::config::Quorum;
 use dcc_core::model::error::Error;
+use dcc_core::model::generation_key::is_generation_key;
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::node_set::NodeSet;
 use dcc_core::model::write::{Condition, Write};
+pub(super) use decisions::Sum;
+
+/// What gives a write its place among the other writes of its key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Order {
+    /// Its version, on each owner.
+    Version,
+    /// The headers that the owners had when its computation began. It is a fill.
+    Fence(Fence),
+    /// Its condition, on the owner that decides.
+    Condition,
+    /// It removes whatever the owner holds that decides.
+    Removal,
+    /// The same, unless that owner has no record. Its version then gives it its place.
+    RemovalIfHeld,
+    /// The owner that decides has made it from a counter.
+    Sum {
+        /// It has the timestamp of its call, which no other sum has.
+        is_unique: bool,
+    },
+}
 
 /// Where a write is sent next.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    /// To one owner, which evaluates the condition. A fill goes to all owners that it has a fence for.
+    /// To the owner that decides. A fill goes to all owners that it has a fence for.
     Decide,
     /// To all owners that do not have it.
     Replicate,
@@ -57,169 +80,236 @@ enum Stage {
     Hint,
     /// To a stand-in, because no owner is reachable.
     StandIn,
+    /// To the owners that accepted it, to delete it: a clear is newer, or a fence has failed on another owner.
+    Undo,
+}
+
+/// Why a round does not lead to the next stage. Of several in one round, the last in this list counts.
+#[derive(Clone, Copy, Debug)]
+enum Setback {
+    /// This owner's clock is far behind the write's timestamp.
+    Ahead(NodeId),
+    /// The write's timestamp is older than a clear.
+    BeforeClear,
+    /// The write's date is older than a clear that this client did not know about.
+    MissedClear,
+    /// Its condition or fence has failed on this record.
+    Unmet(Option<Header>),
+    /// These servers have refused its mandate, or have decided on a connection that no heartbeat has confirmed.
+    Disputed(NodeSet),
+}
+
+impl Setback {
+    const fn rank(self) -> u8 {
+        match self {
+            Self::Ahead(_) => 0,
+            Self::BeforeClear => 1,
+            Self::MissedClear => 2,
+            Self::Unmet(_) => 3,
+            Self::Disputed(_) => 4,
+        }
+    }
+}
+
+/// The worst failure of an owner to respond.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Silence {
+    None,
+    /// The request has not reached it.
+    Undelivered,
+    /// It may have applied the write.
+    Unanswered,
+}
+
+/// What the owners have reported about the key.
+#[derive(Default)]
+struct Sightings {
+    /// The newest header that the write replaced, and the newest header that is newer than the write.
+    before: Option<Header>,
+    newer: Option<Header>,
+    /// For a delete: the newest header on the servers that do not decide, from before it was sent there.
+    inspected: Option<Header>,
+    /// The header that the write has replaced on the coordinator.
+    before_on_coordinator: Option<Header>,
+    /// The owners that had a newer version.
+    overtaken_on: NodeSet,
+    /// Those of them whose version continues a value from before the write.
+    bypassed_on: NodeSet,
+    /// The owners that had no record.
+    empty: NodeSet,
+    /// There was another write of the key at the same time.
+    has_overlapped: bool,
+}
+
+/// What all writes of one round trip share.
+#[derive(Clone, Copy)]
+struct Round<'r> {
+    view: &'r View,
+    options: &'r WriteOptions,
+    /// How long a decision may take to reach its owner.
+    limit: Option<TimeLimit>,
+}
+
+impl<'r> Round<'r> {
+    /// A round in which nothing is decided.
+    const fn new(view: &'r View, options: &'r WriteOptions) -> Self {
+        Self {
+            view,
+            options,
+            limit: None,
+        }
+    }
 }
 
 /// The state of one write.
 struct PendingWrite<'a> {
     write: Write<'a>,
-    /// The fence, if the write is a fill.
-    fence: Option<Fence>,
-    /// The deadline for the owner that evaluates its condition.
-    deadline_us: Option<u64>,
+    order: Order,
+    stage: Stage,
+    setback: Option<Setback>,
+    result: Option<Result<WriteOutcome, Error>>,
+    tries: u32,
+
     now_ms: u64,
-    tombstone_ttl: TombstoneTtl,
     /// The time that the write is dated with, which is after the latest clear.
     written_ms: u64,
-    /// A clear has changed that time since the last round, so what the owners have accepted counts as cleared.
-    is_redated: bool,
-    /// A server reported a clear that this client did not know about.
-    missed_clear: bool,
-    /// A clear is newer than the write, or a fence failed. Owners that accepted the write must delete it.
-    is_cancelled: bool,
-    /// A delete has lost to an update, and takes the timestamp of what the coordinator holds.
-    removes_current: bool,
-    stage: Stage,
+    tombstone_ttl: TombstoneTtl,
+    /// For a new generation key: the deadline for the owner that evaluates its condition.
+    deadline_us: Option<u64>,
+
+    /// The mandate of the owner that decides, or has decided.
+    mandate: Option<Arc<Mandate>>,
     /// The replica whose order of overlapping writes counts.
     coordinator: Option<NodeId>,
-    /// The write has replaced a value there.
-    was_live_on_coordinator: bool,
-    /// The replies show another write of the key at the same time.
-    has_overlapped: bool,
-    /// Its condition has failed on a record that the other owners may not have yet.
-    needs_write_back: bool,
-    /// An owner had no record of the key.
-    has_empty_owner: bool,
-    may_stand_in: bool,
-    /// The stand-ins that did not accept it.
-    failed_stand_ins: NodeSet,
     accepted: NodeSet,
-    /// The owners that had a newer version.
-    overtaken_on: NodeSet,
     missed: NodeSet,
     /// The owners in `missed` that a hint names.
     hinted: NodeSet,
-    /// The newest header that the write replaced, and the newest header that is newer than the write.
-    before: Option<Header>,
-    newer: Option<Header>,
-    tries: u32,
-    /// An owner did not respond.
-    silent: bool,
-    /// One of those may have applied the write.
-    may_be_applied: bool,
+    /// The stand-ins that did not accept it. `None` if no stand-in may take it.
+    failed_stand_ins: Option<NodeSet>,
+
+    seen: Sightings,
+    silence: Silence,
     /// Why an owner that responded did not store it.
     rejection: Option<Error>,
-    /// An owner whose clock is far behind the write's timestamp.
-    ahead: Option<NodeId>,
-    result: Option<Result<WriteOutcome, Error>>,
 }
 
 impl<'a> PendingWrite<'a> {
-    fn new(write: Write<'a>, fence: Option<Fence>, now_ms: u64, tombstone_ttl: TombstoneTtl) -> Self {
+    fn new(write: Write<'a>, order: Order, now_ms: u64, tombstone_ttl: TombstoneTtl) -> Self {
         Self {
             write,
-            deadline_us: None,
+            stage: match order {
+                Order::Version | Order::Sum { .. } => Stage::Replicate,
+                _ => Stage::Decide,
+            },
+            order,
+            setback: None,
+            result: None,
+            tries: 0,
             now_ms,
-            tombstone_ttl,
             written_ms: if dependency::is_created_by(&write) {
                 dependency::EARLIEST_MS
             } else {
                 now_ms
             },
-            is_redated: false,
-            missed_clear: false,
-            is_cancelled: false,
-            removes_current: false,
-            stage: if write.only.is_conditional() || fence.is_some() {
-                Stage::Decide
-            } else {
-                Stage::Replicate
-            },
-            fence,
+            tombstone_ttl,
+            deadline_us: None,
+            mandate: None,
             coordinator: None,
-            was_live_on_coordinator: false,
-            has_overlapped: false,
-            needs_write_back: false,
-            has_empty_owner: false,
-            may_stand_in: false,
-            failed_stand_ins: NodeSet::new(),
             accepted: NodeSet::new(),
-            overtaken_on: NodeSet::new(),
             missed: NodeSet::new(),
             hinted: NodeSet::new(),
-            before: None,
-            newer: None,
-            tries: 0,
-            silent: false,
-            may_be_applied: false,
+            failed_stand_ins: None,
+            seen: Sightings::default(),
+            silence: Silence::None,
             rejection: None,
-            ahead: None,
-            result: None,
+        }
+    }
+
+    fn fence(&self) -> &[(NodeId, Header)] {
+        match &self.order {
+            Order::Fence(fence) => fence,
+            _ => &[],
         }
     }
 
     fn fence_of(&self, server: NodeId) -> Option<Header> {
-        self.fence
-            .iter()
-            .flatten()
-            .find(|(fenced, _)| *fenced == server)
-            .map(|&(_, header)| header)
+        let fenced = self.fence().iter().find(|(fenced, _)| *fenced == server);
+        fenced.map(|&(_, header)| header)
     }
 
     fn header(&self) -> Header {
         writes::header_of(&self.write, self.written_ms)
     }
 
+    /// Whether the next round asks one owner to decide.
+    const fn is_deciding(&self) -> bool {
+        matches!(self.stage, Stage::Decide) && self.result.is_none() && !matches!(self.order, Order::Fence(_))
+    }
+
+    /// Whether one owner has approved the write. A newer version on another owner was written after that.
+    const fn is_decided(&self) -> bool {
+        !matches!(self.order, Order::Version | Order::Fence(_)) && !matches!(self.stage, Stage::Decide)
+    }
+
     /// Queues the requests of the next round, or finishes the write if none are needed.
-    fn queue_requests(&mut self, index: usize, view: &View, options: &WriteOptions, fan_out: &mut FanOut<'a>) {
+    fn queue_requests(&mut self, index: usize, round: Round<'_>, fan_out: &mut FanOut<'a>) {
         if self.result.is_some() {
             return;
         }
 
-        let owners: SmallVec<[NodeId; 8]> = view.owners(self.write.key.hash()).collect();
+        let view = round.view;
+        let hash = self.write.key.hash();
+        let owners: SmallVec<[NodeId; 8]> = view.owners(hash).collect();
         // The key has moved since the fill began. A repair can then restore a fence from a former owner, which missed
         // later writes.
-        if self.stage == Stage::Decide && self.fence.iter().flatten().any(|(server, _)| !owners.contains(server)) {
+        if self.stage == Stage::Decide && self.fence().iter().any(|(server, _)| !owners.contains(server)) {
             return self.reject(false);
         }
 
+        // Of two new generation keys, the older one only costs a miss.
+        if self.is_deciding() && (self.order != Order::Condition || !is_generation_key(self.write.key.bytes())) {
+            self.mandate = view.mandate_for(hash).map(Arc::new);
+        }
+        if self.is_removing_current() && self.mandate.is_none() {
+            self.remove_by_version();
+        }
+
         let is_up = |id: &NodeId| view.state(*id) > State::Down;
-        if self.may_stand_in && self.accepted.is_empty() && !owners.iter().any(is_up) {
+        if self.may_stand_in() && self.accepted.is_empty() && !owners.iter().any(is_up) {
             self.stage = Stage::StandIn;
         }
 
         let up = owners.iter().copied().filter(is_up);
         let mut targets: SmallVec<[NodeId; 8]> = match self.stage {
-            Stage::Decide if self.fence.is_some() => up.filter(|&id| self.fence_of(id).is_some()).collect(),
-            // A server that is still receiving the key does not know what it holds.
-            Stage::Decide => view
-                .coordinator(view.present_owners(self.write.key.hash()))
-                .into_iter()
-                .collect(),
+            Stage::Decide if self.is_deciding() => view.decider(hash).into_iter().collect(),
+            Stage::Decide => up.filter(|&id| self.fence_of(id).is_some()).collect(),
             Stage::Replicate => up.filter(|&id| !self.accepted.contains(id)).collect(),
-            Stage::Hint => self.accepted.iter().collect(),
+            Stage::Hint | Stage::Undo => self.accepted.iter().collect(),
             Stage::StandIn => {
-                let tried = self.failed_stand_ins.union(owners.iter().copied().collect());
-                let stand_in = view.next_stand_in(self.write.key.hash(), tried);
-                stand_in.into_iter().collect()
+                let tried = self
+                    .failed_stand_ins
+                    .unwrap_or_default()
+                    .union(owners.iter().copied().collect());
+                view.next_stand_in(hash, tried).into_iter().collect()
             }
         };
         if self.stage == Stage::StandIn {
             self.missed = owners.iter().copied().collect();
             self.hinted = self.missed;
         } else if self.stage != Stage::Decide {
-            let down = owners.iter().copied().filter(|id| !is_up(id));
+            let down = owners
+                .iter()
+                .copied()
+                .filter(|id| !is_up(id) && !self.accepted.contains(*id));
             self.missed = down.chain(self.missed).collect();
             self.hinted = self.missed;
         }
 
         // With no owner left to write to, only hints may remain.
         if targets.is_empty() {
-            if self.stage == Stage::StandIn {
-                self.result = Some(Err(self.rejection_error(options, None)));
-                return;
-            }
             if self.accepted.is_empty() {
-                self.result = Some(Err(Error::NoLiveNode));
+                self.result = Some(Err(self.rejection_error(round.options, None)));
                 return;
             }
             if self.missed.is_empty() {
@@ -231,33 +321,38 @@ impl<'a> PendingWrite<'a> {
 
         // If this thread is preempted between two sends, no reader may be ahead of the coordinator.
         targets.sort_by_key(|&id| Some(id) != self.coordinator);
-        self.queue_round(&targets, index, view, options, fan_out);
+        self.queue_round(&targets, index, round, fan_out);
     }
 
-    /// Dates the write after the latest clear, and queues it for these owners.
-    fn queue_round(
-        &mut self,
-        targets: &[NodeId],
-        index: usize,
-        view: &View,
-        options: &WriteOptions,
-        fan_out: &mut FanOut<'a>,
-    ) {
-        let written_ms = writes::written_ms_at(index, self.written_ms, view.cleared, options);
-        self.is_redated = written_ms != self.written_ms;
+    /// Dates the write after the latest clear, and queues it for these servers.
+    fn queue_round(&mut self, targets: &[NodeId], index: usize, round: Round<'_>, fan_out: &mut FanOut<'a>) {
+        let written_ms = writes::written_ms_at(index, self.written_ms, round.view.cleared, round.options);
+        // After a new date, what the owners have accepted counts as cleared.
+        let holders = if written_ms == self.written_ms {
+            self.accepted
+        } else {
+            NodeSet::new()
+        };
         self.written_ms = written_ms;
-        self.queue_puts(targets, index, view, options, fan_out);
+        self.queue_puts(targets, holders, index, round, fan_out);
     }
 
-    /// Queues the write for each of these owners.
+    /// Queues the write for each of these servers. The `holders` have its value, and only store hints.
     fn queue_puts(
         &self,
         targets: &[NodeId],
+        holders: NodeSet,
         index: usize,
-        view: &View,
-        options: &WriteOptions,
+        round: Round<'_>,
         fan_out: &mut FanOut<'a>,
     ) {
+        let Round { view, options, .. } = round;
+        debug_assert!(!self.is_deciding() || targets.len() == 1, "one owner decides");
+        debug_assert!(
+            self.stage != Stage::StandIn || self.order == Order::Version,
+            "a stand-in decides nothing"
+        );
+
         let missed: Vec<MemberId> = self
             .hinted
             .iter()
@@ -274,7 +369,7 @@ impl<'a> PendingWrite<'a> {
         let tombstone_ms = self.tombstone_ms(view, options);
 
         for &server in targets {
-            let is_hint_only = self.accepted.contains(server) && !header.is_remove() && !self.is_redated;
+            let is_hint_only = holders.contains(server) && !header.is_remove();
             let value = self.write.value.filter(|_| !is_hint_only);
             let put = PutRequest {
                 key: Cow::Borrowed(self.write.key.bytes()),
@@ -284,7 +379,7 @@ impl<'a> PendingWrite<'a> {
                 },
                 server_ttl_ms: writes::server_ttl_ms(header, self.now_ms, tombstone_ms),
                 only: if is_hint_only { Condition::Copy } else { only },
-                needs_record: options.needs_record,
+                needs_record: options.needs_record || self.order == Order::RemovalIfHeld,
                 fence: self.fence_of(server).filter(|_| self.stage == Stage::Decide),
                 deadline_us: self.deadline_us.filter(|_| self.stage == Stage::Decide),
                 removes_current: self.is_removing_current(),
@@ -295,71 +390,104 @@ impl<'a> PendingWrite<'a> {
                 missed: missed.clone(),
                 is_hint_only,
                 generation_key_slot: None,
+                mandate: self.mandate_in(round),
             };
             fan_out.add(server, index, Request::Put(put));
         }
     }
 
-    /// Records one owner's response.
-    fn on_reply(&mut self, reply: ReplicaReply) {
+    /// Records one server's response in a round that was sent with this view.
+    fn on_reply(&mut self, reply: ReplicaReply, view: &View) {
+        if self.is_removing_current() && self.decider() != Some(reply.from) {
+            return self.on_inspected(&reply);
+        }
+
         match reply.response {
-            Some(Response::Put(PutResult::Before(before))) => self.on_compared(reply.from, before),
-            Some(Response::Put(PutResult::ConditionFailed(held))) => self.on_failed_condition(held),
-            Some(Response::Put(PutResult::Cleared(cleared))) if self.written_ms <= cleared.written_ms => {
-                self.missed_clear = true
+            Some(Response::Put(PutResult::Before(before))) => {
+                self.on_compared(reply.from, before);
+                if self.is_deciding() && reply.state < view.state(reply.from) {
+                    self.doubt_if_restarted(reply.state, view);
+                }
             }
-            // The write's timestamp is older than the clear.
+            Some(Response::Put(PutResult::ConditionFailed(held))) => self.note(Setback::Unmet(held)),
             Some(Response::Put(PutResult::Cleared(cleared))) => {
-                self.newer = newest(self.newer, cleared);
-                self.is_cancelled = true;
+                // A delete that has not been decided takes a new timestamp.
+                if self.written_ms <= cleared.written_ms || self.is_removing_current() {
+                    self.note(Setback::MissedClear);
+                } else {
+                    self.seen.newer = newest(self.seen.newer, cleared);
+                    self.note(Setback::BeforeClear);
+                }
             }
+            Some(Response::Put(PutResult::Ahead)) => self.note(Setback::Ahead(reply.from)),
+            Some(Response::Outdated) => self.note(Setback::Disputed([reply.from].into_iter().collect())),
             // A hint delivers the write when the server has room. Until then the server is not trusted.
             Some(Response::Put(PutResult::NoRoom)) => {
-                self.accepted.remove(reply.from);
-                self.missed.insert(reply.from);
+                self.note_missed(reply.from);
                 self.rejection = Some(writes::no_room(reply.from, self.write.key));
             }
             Some(Response::Failed(error)) => {
-                self.accepted.remove(reply.from);
-                self.missed.insert(reply.from);
+                self.note_missed(reply.from);
                 self.rejection = Some(writes::rejected(reply.from, &self.write, &error));
             }
             Some(Response::ForeignData) => self.result = Some(Err(foreign_key(reply.from, self.write.key))),
-            Some(Response::Put(PutResult::Ahead)) => self.ahead = Some(reply.from),
             _ => {
-                self.silent = true;
-                self.may_be_applied |= !reply.is_undelivered;
-                self.accepted.remove(reply.from);
-                self.missed.insert(reply.from);
+                let silence = if reply.is_undelivered {
+                    Silence::Undelivered
+                } else {
+                    Silence::Unanswered
+                };
+                self.silence = self.silence.max(silence);
+                self.note_missed(reply.from);
             }
         }
     }
 
+    fn note_missed(&mut self, server: NodeId) {
+        self.accepted.remove(server);
+        self.missed.insert(server);
+    }
+
+    fn note(&mut self, setback: Setback) {
+        self.setback = Some(match (self.setback, setback) {
+            (Some(Setback::Disputed(known)), Setback::Disputed(servers)) => Setback::Disputed(known.union(servers)),
+            (Some(known), _) if known.rank() > setback.rank() => known,
+            _ => setback,
+        });
+    }
+
     /// After a round: finishes the write, or chooses its next stage.
     fn advance(&mut self, options: &WriteOptions) {
+        let setback = self.setback.take();
         if self.result.is_some() {
             return;
         }
 
-        let ahead = self.ahead.take();
-        if std::mem::take(&mut self.missed_clear) {
+        let mut ahead = None;
+        match setback {
             // A write that depends on a read from before the clear is cancelled by the clear.
-            if !writes::follows_read(&self.write, options) && self.tries < RETRIES_MAX {
+            Some(Setback::MissedClear) if !writes::follows_read(&self.write, options) && self.tries < RETRIES_MAX => {
                 return self.begin_again();
             }
-            self.is_cancelled = true;
-            return self.reject(false);
+            Some(Setback::MissedClear) => return self.cancel(false),
+            Some(Setback::Unmet(held)) => return self.on_failed_condition(held),
+            Some(Setback::Ahead(server)) => ahead = Some(server),
+            Some(Setback::Disputed(_)) => debug_assert!(false, "a dispute is settled first"),
+            Some(Setback::BeforeClear) | None => {}
         }
 
-        if let Some(newer) = self.newer.take() {
+        if let Some(newer) = self.seen.newer {
+            let was_live = !newer.is_miss_at(self.now_ms);
             if self.tries < RETRIES_MAX && self.outrank(newer, options) {
-                self.is_cancelled = false;
-                return self.begin_again();
+                self.seen.newer = None;
+                self.begin_again();
+            } else if matches!(setback, Some(Setback::BeforeClear)) {
+                self.cancel(was_live);
+            } else {
+                self.reject(was_live);
             }
-            self.newer = Some(newer);
-            self.reject(!newer.is_miss_at(self.now_ms));
         } else if self.accepted.is_empty() && ahead.is_none() && self.needs_stand_in() {
-            self.failed_stand_ins = self.failed_stand_ins.union(self.missed);
+            self.failed_stand_ins = self.failed_stand_ins.map(|failed| failed.union(self.missed));
             self.stage = Stage::StandIn;
         } else if self.accepted.is_empty() {
             self.result = Some(Err(self.rejection_error(options, ahead)));
@@ -381,9 +509,19 @@ impl<'a> PendingWrite<'a> {
         }
     }
 
+    /// Rejects the write, and has the owners delete it that have accepted it.
+    fn cancel(&mut self, was_live: bool) {
+        self.stage = Stage::Undo;
+        self.reject(was_live);
+    }
+
+    fn may_stand_in(&self) -> bool {
+        self.failed_stand_ins.is_some() && self.order == Order::Version
+    }
+
     /// Whether a write that no server has accepted goes on to a stand-in. An owner that rejects it is still reachable.
     fn needs_stand_in(&self) -> bool {
-        self.may_stand_in && (self.stage == Stage::StandIn || self.rejection.is_none())
+        self.may_stand_in() && (self.stage == Stage::StandIn || self.rejection.is_none())
     }
 
     fn seeks_stand_in(&self) -> bool {
@@ -396,166 +534,20 @@ impl<'a> PendingWrite<'a> {
         // A write that one owner approved must not override the others: they may have approved a later one.
         !self.is_decided() && writes::outrank(&mut self.write, newer, options)
     }
-}
 
-impl<T: Transport> Fleet<T> {
-    /// Sends each write to all its owners, and leaves hints for those that miss it. With `dependents`, the first round
-    /// also looks for their generation keys, and a write may go to a stand-in.
-    pub(super) async fn write_replicas(
-        &self,
-        writes: &[Write<'_>],
-        options: &WriteOptions,
-        dependents: Option<&mut PendingDependents>,
-    ) -> Vec<Result<WriteOutcome, Error>> {
-        let now_ms = self.now_ms();
-        let quorum = options.quorum.unwrap_or(self.shared.settings.write_quorum);
-        let first_view = self.view();
-        let mut batch = Vec::with_capacity(writes.len());
-        for (index, &write) in writes.iter().enumerate() {
-            let tombstone_ttl = self.shared.tombstones.ttl_of(&write, options, true);
-            let mut pending = PendingWrite::new(write, options.fences.get(index).cloned(), now_ms, tombstone_ttl);
-            if pending.fence.is_some() {
-                // Its replicas may all lack a clear that came during the computation.
-                pending.written_ms = writes::origin_ms(&write, now_ms, self.time_us());
-            }
-            pending.deadline_us = dependency::deadline_us(&write, || self.shared.clock.uncertainty_us());
-            pending.coordinator = order::coordinator_of(&write, options, &first_view);
-            pending.may_stand_in = dependents.is_some() && may_stand_in(&write, options, quorum);
-
-            // Such a timestamp came from a wrong clock that has since been corrected. The caller detects that and
-            // retries.
-            let is_ahead = write.by_clock && self.is_ahead(write.version.timestamp);
-            let is_unfenced_fill = pending.fence.as_ref().is_some_and(Fence::is_empty);
-            if is_ahead || is_unfenced_fill {
-                pending.reject(false);
-            }
-            batch.push(pending);
+    /// Checks the invariants of a write whose rounds have ended.
+    fn assert_finished(&self) {
+        debug_assert!(self.result.is_some(), "every write has a result");
+        if self.is_acknowledged() {
+            debug_assert!(!self.accepted.is_empty(), "a server has an acknowledged write");
+            debug_assert!(
+                self.missed.difference(self.hinted).is_empty(),
+                "each owner that has missed it is in a hint"
+            );
+            debug_assert!(
+                !matches!(self.stage, Stage::Decide | Stage::Undo),
+                "it was sent to all owners"
+            );
         }
-
-        self.lead_contended(&mut batch, &first_view, options).await;
-        let mut search = GenerationKeySearch::default();
-        for round in 0_u32.. {
-            let view = self.view();
-            let mut fan_out = FanOut::default();
-            for (index, pending) in batch.iter_mut().enumerate() {
-                pending.queue_requests(index, &view, options, &mut fan_out);
-            }
-            if fan_out.is_empty() {
-                break;
-            }
-            if round == 0 && dependents.is_some() {
-                search = self.search_generation_keys(writes, options, &view, &mut fan_out);
-            }
-
-            for reply in self.execute(fan_out).await {
-                if let Some(index) = reply.index.checked_sub(writes.len()) {
-                    search.on_reply(index, &reply);
-                    continue;
-                }
-                if let Some(Response::Put(PutResult::Cleared(cleared))) = reply.response {
-                    self.note_clear(cleared);
-                }
-                batch[reply.index].on_reply(reply);
-            }
-            self.advance_writes(&mut batch, &view, options).await;
-        }
-
-        self.settle_overlaps(&mut batch, options).await;
-        if options.allowance != Allowance::Full {
-            Box::pin(self.keep_needed_tombstones(&mut batch, options)).await;
-        }
-
-        let retries = |pending: &PendingWrite<'_>| u64::from(pending.tries) + u64::from(pending.silent);
-        self.shared.counts.add_retries(batch.iter().map(retries).sum());
-        if let Some(dependents) = dependents {
-            *dependents = search.finish(|index| batch[index].acceptance());
-            let refills = (0..batch.len()).filter(|&index| batch[index].may_hide_invalidation());
-            dependents.replaced_results.extend(refills);
-        }
-        self.undo_cancelled(&batch);
-        self.delete_from_stand_ins(&batch);
-        self.write_back(&batch).await;
-
-        let outdated = self.outdated_membership(&first_view).await;
-        self.check_quorum(batch, quorum, &first_view, outdated)
-    }
-
-    /// The results of finished writes. One is an error if too few owners have accepted it, or if a rebalance can lose it.
-    fn check_quorum(
-        &self,
-        batch: Vec<PendingWrite<'_>>,
-        quorum: Quorum,
-        first_view: &View,
-        outdated: Option<&Topology>,
-    ) -> Vec<Result<WriteOutcome, Error>> {
-        let view = self.view();
-        let required = quorum.required(view.topology.replicas).unwrap_or(1);
-        let may_be_lost = |pending: &PendingWrite<'_>| {
-            // A rebalance that has begun meanwhile waits for this write.
-            let is_awaited = || outdated.is_none() && pending.accepted.iter().any(|id| first_view.topology.keeps(id));
-            view.may_lose(pending.write.key.hash(), pending.accepted, pending.hinted, outdated) && !is_awaited()
-        };
-        let quorum_error = |reached: u8| Error::Quorum {
-            required: required.into(),
-            reached: reached.into(),
-        };
-
-        let results = batch.into_iter().map(|pending| match pending.result {
-            Some(Ok(outcome)) if outcome.newest && outcome.reached < required => Err(quorum_error(outcome.reached)),
-            Some(Ok(outcome)) if outcome.newest && may_be_lost(&pending) => Err(quorum_error(0)),
-            Some(result) => result,
-            None => Err(quorum_error(0)),
-        });
-        results.collect()
-    }
-
-    /// After a round: chooses the next stage of each write.
-    async fn advance_writes(&self, batch: &mut [PendingWrite<'_>], view: &View, options: &WriteOptions) {
-        for pending in batch.iter_mut() {
-            if options.needs_record {
-                Box::pin(self.cancel_if_restarted(pending)).await;
-            }
-            if pending.has_lost_to_update(view, options) {
-                pending.remove_on_coordinator();
-            } else {
-                pending.advance(options);
-            }
-            if pending.silent && pending.write.value.is_none() {
-                pending.written_ms = pending.written_ms.max(self.repeated_tombstone_ms());
-            }
-        }
-
-        // One heartbeat finds all servers that are down. Trying each as a stand-in would take a timeout each.
-        if batch.iter().any(PendingWrite::seeks_stand_in) {
-            self.shared.request_heartbeat();
-            let _ = Box::pin(self.refresh_if_stale()).await;
-        }
-    }
-
-    /// Deletes what these writes have replaced from the stand-ins that have not handed it back yet. They would serve it
-    /// again if the new holders failed.
-    fn delete_from_stand_ins(&self, batch: &[PendingWrite<'_>]) {
-        let view = self.view();
-        let mut fan_out = FanOut::default();
-        for pending in batch.iter().filter(|pending| pending.is_acknowledged()) {
-            let key = pending.write.key;
-            let stand_ins = view.stand_ins_for(key.hash(), view.present_owners(key.hash()).collect());
-            for server in stand_ins.difference(pending.accepted).difference(pending.hinted) {
-                fan_out.add(server, 0, Request::DeleteUpTo(key.bytes().into(), pending.header()));
-            }
-        }
-        self.send_no_reply(fan_out);
-    }
-
-    /// Deletes cancelled writes from the owners that accepted them because they had missed a clear or an invalidation.
-    fn undo_cancelled(&self, batch: &[PendingWrite<'_>]) {
-        let mut fan_out = FanOut::default();
-        for pending in batch.iter().filter(|pending| pending.is_cancelled) {
-            for server in pending.accepted.iter() {
-                let key = Cow::Owned(pending.write.key.bytes().to_vec());
-                fan_out.add(server, 0, Request::DeleteUpTo(key, pending.header()));
-            }
-        }
-        self.send_no_reply(fan_out);
     }
 }

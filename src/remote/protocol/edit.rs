@@ -1,6 +1,9 @@
 //! Requests that a script decides from the stored record, so that the client need not read it first. They are for a
 //! deployment, where one server has the only copy that counts, and for the counters of a fleet.
 
+use std::sync::Arc;
+
+use super::mandate::Mandate;
 use super::record::{Header, Record};
 use super::slot::Slot;
 use dcc_core::model::hash::KeyFingerprint;
@@ -19,6 +22,8 @@ pub struct Edit {
     pub cleared: Option<Header>,
     /// The time that TTLs are measured against.
     pub now_ms: u64,
+    /// For an increment in a fleet: the server refuses it if this is outdated.
+    pub mandate: Option<Arc<Mandate>>,
 }
 
 /// What an [`Edit`] does. The script of the same name has the details.

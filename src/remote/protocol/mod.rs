@@ -9,6 +9,7 @@ pub mod durability;
 pub mod edit;
 pub mod eviction;
 pub mod keyspace;
+pub mod mandate;
 pub mod member;
 pub mod monitoring;
 pub mod put;

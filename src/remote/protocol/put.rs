@@ -1,7 +1,9 @@
 //! The request that stores a record, and its result. `scripts/put.lua` defines what a server does with it.
 
 use std::borrow::Cow;
+use std::sync::Arc;
 
+use super::mandate::Mandate;
 use super::member::MemberId;
 use super::record::{EXPIRED_GRACE_MIN_MS, Header, Record};
 use super::slot::Slot;
@@ -38,6 +40,7 @@ pub struct PutRequest<'a> {
     /// For an add: after this time of the server, its condition counts as failed.
     pub deadline_us: Option<u64>,
     /// For a remove without a timestamp: the server stores [`Header::removing`].
+    /// With `needs_record`, it does so only if the key has a record.
     pub removes_current: bool,
     /// The timestamp is a clock's, so the server rejects it if it is more than `AHEAD_MAX_MS` ahead.
     pub by_clock: bool,
@@ -54,6 +57,9 @@ pub struct PutRequest<'a> {
     pub is_hint_only: bool,
     /// The key's slot, if the script must also delete the key's generation key, whatever becomes of the record.
     pub generation_key_slot: Option<Slot>,
+    /// The server refuses the request if this is outdated. Needs `uses_metadata`. A condition on a version then also fails
+    /// on an older record, because the value that was read may be a decision that is being taken back.
+    pub mandate: Option<Arc<Mandate>>,
 }
 
 impl<'a> PutRequest<'a> {
@@ -74,6 +80,7 @@ impl<'a> PutRequest<'a> {
             missed: self.missed,
             is_hint_only: self.is_hint_only,
             generation_key_slot: self.generation_key_slot,
+            mandate: self.mandate,
         }
     }
 
@@ -105,6 +112,7 @@ impl<'a> PutRequest<'a> {
             missed: Vec::new(),
             is_hint_only: false,
             generation_key_slot: None,
+            mandate: None,
         }
     }
 }

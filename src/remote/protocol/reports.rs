@@ -16,6 +16,15 @@ pub struct MissedWrites {
     pub keys: Option<u64>,
 }
 
+/// What a server knows about another member's missed writes, without the cost of a heartbeat.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Lag {
+    /// It has hints for the member, or has lost them.
+    pub has_missed: bool,
+    /// When the member last caught up or was passed over, or 0.
+    pub caught_up_ms: u64,
+}
+
 /// A fleet member's answer to a heartbeat.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Heartbeat {

@@ -10,6 +10,7 @@ use super::budget::Reservation;
 use super::durability::{Checkpoint, EpochReport, Persistence, Replication, StoredEpoch};
 use super::edit::{Change, Edit, Edited};
 use super::eviction::{KeyUsage, UsageMetric};
+use super::mandate::Mandate;
 use super::member::MemberId;
 use super::monitoring::Monitoring;
 use super::put::Overwrite;
@@ -17,7 +18,7 @@ pub use super::put::{PutRequest, PutResult, REPLACING_TOMBSTONE_MS};
 pub use super::record::AHEAD_MAX_MS;
 use super::record::{Header, Record};
 pub use super::reports::{
-    ClearState, ClusterInfo, ClusterNode, Heartbeat, Hello, Memory, MissedWrites, NodeName, SlotReport, Sweep,
+    ClearState, ClusterInfo, ClusterNode, Heartbeat, Hello, Lag, Memory, MissedWrites, NodeName, SlotReport, Sweep,
 };
 use super::slot::Slot;
 use dcc_core::model::hash::KeyFingerprint;
@@ -132,10 +133,14 @@ pub enum Request<'a> {
     /// Fleet: deletes a record that is not newer than this header, unless the header predates a clear.
     /// [`Response::Done`].
     DeleteUpTo(Bytes<'a>, Header),
+    /// Fleet: [`Request::DeleteUpTo`] for exactly this version, and under a mandate. [`Response::Done`].
+    Discard(Bytes<'a>, Header, Arc<Mandate>),
     /// Fleet: deletes those of these keys whose records were cleared. [`Response::Done`].
     Sweep(Vec<Vec<u8>>),
     /// Fleet: the server's state, and its hints for these members. [`Response::Heartbeat`].
     Heartbeat(Arc<[MemberId]>),
+    /// Fleet: whether each of these members has missed writes. [`Response::Lags`].
+    Lags(Arc<[MemberId]>),
     /// Fleet: some of the hints for a member. [`Response::Hints`].
     Hints(MemberId),
     /// Fleet: the hint of one key for a member. [`Response::Hint`].
@@ -242,6 +247,8 @@ pub enum Response {
     Edited(Box<Edited>),
     /// A fleet member's state.
     Heartbeat(Box<Heartbeat>),
+    /// One for each member that was asked about.
+    Lags(Vec<Lag>),
     /// A page of keys and the next cursor, which is 0 at the end. A key may be returned twice.
     Keys(Vec<Vec<u8>>, u64),
     /// Some hints.
@@ -295,6 +302,8 @@ pub enum Response {
     Done,
     /// The key holds something that is not a record of this cache. Nothing changed.
     ForeignData,
+    /// The request's mandate is outdated or past its deadline. Nothing changed.
+    Outdated,
     /// `MOVED`: the slot now belongs to the node at this address. Nothing changed.
     Moved(Slot, Arc<str>),
     /// `ASK`: the key's slot is migrating, and this request must go to the node at this address. Nothing changed.
@@ -352,6 +361,7 @@ impl Request<'_> {
                 | Self::Topology
                 | Self::TopologyCopy
                 | Self::Heartbeat(_)
+                | Self::Lags(_)
                 | Self::Hints(_)
                 | Self::Hint(..)
                 | Self::Hello
@@ -414,6 +424,8 @@ impl Request<'_> {
             Self::KeysWithoutTtl => Request::KeysWithoutTtl,
             Self::Evictions => Request::Evictions,
             Self::DeleteUpTo(key, newest) => Request::DeleteUpTo(own(key), newest),
+            Self::Discard(key, header, mandate) => Request::Discard(own(key), header, mandate),
+            Self::Lags(member_ids) => Request::Lags(member_ids),
             Self::Sweep(keys) => Request::Sweep(keys),
             Self::Heartbeat(member_ids) => Request::Heartbeat(member_ids),
             Self::Hints(member_id) => Request::Hints(member_id),

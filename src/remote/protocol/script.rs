@@ -79,10 +79,11 @@ const SOURCES: [&str; 18] = [
     include_str!("scripts/hint.lua"),
 ];
 
-const LIBRARY: [&str; 8] = [
+const LIBRARY: [&str; 9] = [
     include_str!("scripts/lib/header.lua"),
     include_str!("scripts/lib/keys.lua"),
     include_str!("scripts/lib/hints.lua"),
+    include_str!("scripts/lib/mandate.lua"),
     include_str!("scripts/put/usual.lua"),
     include_str!("scripts/put/batch.lua"),
     include_str!("scripts/put/clock.lua"),

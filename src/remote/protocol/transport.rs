@@ -89,6 +89,11 @@ pub trait Transport {
     /// Sends all batches at once and waits for their replies, usually within one timeout.
     fn execute<'a>(&'a self, batches: Vec<ServerBatch<'a>>) -> impl Future<Output = Vec<ServerBatch<'a>>>;
 
+    /// How long a server may leave a batch unanswered, in microseconds. `None` if there is no limit.
+    fn timeout_us(&self) -> Option<u64> {
+        None
+    }
+
     /// Sends batches and ignores their replies.
     fn send_no_reply(&self, batches: Vec<ServerBatch<'_>>);
 

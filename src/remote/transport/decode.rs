@@ -15,7 +15,7 @@ use crate::protocol::keyspace::Keyspace;
 use crate::protocol::member::{LATER_FORMAT, MemberId, Rank, has_later_format};
 use crate::protocol::record::{HEADER_BYTES, Header, Record};
 use crate::protocol::request::{
-    ClearState, ClusterNode, Heartbeat, Hello, HintState, Memory, MissedWrites, PutResult, Request, Response,
+    ClearState, ClusterNode, Heartbeat, Hello, HintState, Lag, Memory, MissedWrites, PutResult, Request, Response,
     SlotReport, Sweep,
 };
 use crate::protocol::slot::SLOTS;
@@ -149,12 +149,16 @@ impl Decoder<'_> {
             (Request::Head(_) | Request::Fence(..), Reply::Bytes(bytes)) => {
                 Header::parse(bytes).map_or(Response::ForeignData, |header| Response::Head(Some(header)))
             }
-            (Request::DeleteUpTo(..) | Request::Edit(..), Reply::Bytes(b"foreign")) => Response::ForeignData,
+            (Request::DeleteUpTo(..) | Request::Discard(..) | Request::Edit(..), Reply::Bytes(b"foreign")) => {
+                Response::ForeignData
+            }
+            (Request::Discard(..) | Request::Edit(..), Reply::Bytes(b"outdated")) => Response::Outdated,
             (Request::Edit(..), Reply::Bytes([flag, record @ ..])) => edit_result(*flag == b'1', record),
             (Request::Clear(..), Reply::Bytes(bytes)) => Response::Cleared(Header::parse(bytes).ok()?),
             (
                 Request::Sweep(_)
                 | Request::DeleteUpTo(..)
+                | Request::Discard(..)
                 | Request::DeleteHints(..)
                 | Request::BeginResync(..)
                 | Request::EndResync(..),
@@ -162,9 +166,8 @@ impl Decoder<'_> {
             )
             | (Request::Purge(..) | Request::SetSweep(..) | Request::ProbeWrite(_) | Request::SetHistory(..), _)
             | (Request::SetEpoch(..) | Request::AdvanceWatermark(_) | Request::SetCheckpoint(..), _) => Response::Done,
-            (Request::Heartbeat(_), Reply::List(fields)) => {
-                Response::Heartbeat(Box::new(heartbeat(fields, self.info)?))
-            }
+            (Request::Heartbeat(_), Reply::List(fields)) => Response::Heartbeat(heartbeat(fields, self.info)?.into()),
+            (Request::Lags(_), Reply::List(fields)) => Response::Lags(lags(fields)?),
             (Request::Hint(..), Reply::Number(since_ms)) => Response::Hint(HintState::Lost {
                 since_ms: since_ms.try_into().ok()?,
             }),
@@ -342,6 +345,7 @@ fn put_result(result: &[u8]) -> Option<Response> {
 
     Some(match result {
         b"foreign" => Response::ForeignData,
+        b"outdated" => Response::Outdated,
         b"room" => Response::Put(PutResult::NoRoom),
         b"ahead" => Response::Put(PutResult::Ahead),
         _ => match (result.strip_prefix(b"unmet"), result.strip_prefix(b"cleared")) {
@@ -435,6 +439,19 @@ fn hint_pairs<'a>(keyspace: &Keyspace, hints: impl Iterator<Item = Reply<'a>>) -
         Some((key.to_vec(), header))
     };
     flat.chunks(2).filter_map(pair).collect()
+}
+
+/// The fields `hints`, `all` and `caught up` of each member.
+fn lags<'a>(mut fields: impl Iterator<Item = Reply<'a>>) -> Option<Vec<Lag>> {
+    let mut lags = Vec::new();
+    while let Some(hints) = fields.next() {
+        let needs_resync = fields.next()?.bytes().is_some();
+        lags.push(Lag {
+            has_missed: needs_resync || number::<u64>(&hints) > Some(0),
+            caught_up_ms: number(&fields.next()?).unwrap_or(0),
+        });
+    }
+    Some(lags)
 }
 
 /// The result of the heartbeat script: see `heartbeat.lua`.

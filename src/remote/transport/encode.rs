@@ -196,6 +196,7 @@ impl Encoder<'_> {
             change,
             cleared,
             now_ms,
+            mandate,
         } = edit;
         let (script, lease) = match change {
             Change::Claim(claim) => (Script::Claim, self.lease_of(claim)),
@@ -203,10 +204,14 @@ impl Encoder<'_> {
             Change::Increment { .. } => (Script::Increment, None),
         };
 
-        self.begin_script(script, 1 + usize::from(lease.is_some()), 5);
+        let mandates = usize::from(mandate.is_some());
+        self.begin_script(script, 1 + usize::from(lease.is_some()) + mandates, 5 + mandates);
         self.out.argument_of(&self.keyspace.name_parts(key));
         if let Some(lease) = lease {
             self.out.argument(&lease);
+        }
+        if mandate.is_some() {
+            self.out.argument(&self.keyspace.metadata(0));
         }
         self.header_or_none(*cleared);
 
@@ -250,6 +255,10 @@ impl Encoder<'_> {
                     None => self.out.argument(b""),
                 };
             }
+        }
+
+        if let Some(mandate) = mandate {
+            self.out.argument(mandate.to_string().as_bytes());
         }
     }
 

@@ -3,7 +3,9 @@
 use super::encode::Encoder;
 use crate::protocol::durability::CHECKPOINT_FIELDS;
 use crate::protocol::eviction::{KeyUsage, UsageMetric};
+use crate::protocol::mandate::Mandate;
 use crate::protocol::member::MemberId;
+use crate::protocol::record::Header;
 use crate::protocol::request::{Request, ResyncTarget};
 use crate::protocol::script::Script;
 
@@ -134,6 +136,8 @@ impl Encoder<'_> {
                 let keys = [&keyspace.metadata(0)[..], &keyspace.name_parts(key).concat()];
                 self.call_script(Script::Forget, &keys, 1).argument(&newest.to_bytes());
             }
+            Request::Discard(key, header, mandate) => self.discard(key, *header, mandate),
+            Request::Lags(member_ids) => self.lags(member_ids),
             Request::Sweep(keys) => {
                 self.begin_script(Script::Sweep, 1 + keys.len(), 0);
                 self.out.argument(&keyspace.metadata(0));
@@ -187,6 +191,24 @@ impl Encoder<'_> {
             }
             Request::SetUsage(metric, usages) => self.set_usage(*metric, usages),
             other => debug_assert!(false, "{other:?} has no encoding"),
+        }
+    }
+
+    fn discard(&mut self, key: &[u8], header: Header, mandate: &Mandate) {
+        let keys = [&self.keyspace.metadata(0)[..], &self.keyspace.name_parts(key).concat()];
+        self.call_script(Script::Forget, &keys, 2)
+            .argument(&header.to_bytes())
+            .argument(mandate.to_string().as_bytes());
+    }
+
+    fn lags(&mut self, member_ids: &[MemberId]) {
+        let fields = ["hints", "all", "caught up"];
+        let command = self.out.command(b"HMGET", 1 + fields.len() * member_ids.len());
+        command.argument(&self.keyspace.metadata(0));
+        for member_id in member_ids.iter() {
+            for field in fields {
+                command.argument(format!("{field} {member_id}").as_bytes());
+            }
         }
     }
 

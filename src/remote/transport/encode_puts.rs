@@ -206,16 +206,24 @@ impl Encoder<'_> {
         let condition = if self.is_repeat { put.only.for_retry() } else { put.only };
         let deadline = put.deadline_us.map(|us| format!("by {us} ")).unwrap_or_default();
         let held: &[u8] = if put.needs_record { b"held " } else { b"" };
+        let mandate = put.mandate.as_ref().map(|mandate| format!("under {mandate};"));
+        let under = mandate.as_deref().unwrap_or_default().as_bytes();
+        let same: &[u8] = if mandate.is_some() { b"same " } else { b"" };
+
         match condition {
-            Condition::Always if put.removes_current => self.out.argument(b"current"),
-            Condition::Always => self.out.argument(b""),
-            Condition::Copy if put.is_hint_only => self.out.argument(b"hint"),
-            Condition::Copy => self.out.argument(b"copy"),
-            Condition::IfAbsent => self.out.argument_of(&[deadline.as_bytes(), b"absent"]),
-            Condition::IfAbsentAgain => self.out.argument_of(&[deadline.as_bytes(), b"again absent"]),
-            Condition::IfNothingSince(seen) => self.out.argument_of(&[held, &highest_put_header(seen)]),
-            Condition::IfNothingSinceAgain(seen) => self.out.argument_of(&[held, b"again ", &highest_put_header(seen)]),
-            Condition::IfHolder(digest) => self.out.argument_of(&[b"holder ", &digest.to_be_bytes()[2..]]),
+            Condition::Always if put.removes_current && put.needs_record => self.out.argument_of(&[under, b"existing"]),
+            Condition::Always if put.removes_current => self.out.argument_of(&[under, b"current"]),
+            Condition::Always => self.out.argument(under),
+            Condition::Copy if put.is_hint_only => self.out.argument_of(&[under, b"hint"]),
+            Condition::Copy => self.out.argument_of(&[under, b"copy"]),
+            Condition::IfAbsent => self.out.argument_of(&[under, deadline.as_bytes(), b"absent"]),
+            Condition::IfAbsentAgain => self.out.argument_of(&[under, deadline.as_bytes(), b"again absent"]),
+            Condition::IfNothingSince(seen) => self.out.argument_of(&[under, held, same, &highest_put_header(seen)]),
+            Condition::IfNothingSinceAgain(seen) => {
+                self.out
+                    .argument_of(&[under, held, b"again ", same, &highest_put_header(seen)])
+            }
+            Condition::IfHolder(digest) => self.out.argument_of(&[under, b"holder ", &digest.to_be_bytes()[2..]]),
         };
     }
 }

@@ -241,6 +241,10 @@ impl Transport for RespTransport {
         batches
     }
 
+    fn timeout_us(&self) -> Option<u64> {
+        self.timeout.as_micros().try_into().ok()
+    }
+
     fn send_no_reply(&self, batches: Vec<ServerBatch<'_>>) {
         self.start_connecting(&batches);
 

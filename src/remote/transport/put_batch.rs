@@ -20,6 +20,8 @@ pub(super) fn share_options(one: &PutRequest<'_>, other: &PutRequest<'_>) -> boo
         && one.deadline_us == other.deadline_us
         && one.removes_current == other.removes_current
         && one.is_hint_only == other.is_hint_only
+        && one.needs_record == other.needs_record
+        && one.mandate == other.mandate
 }
 
 /// Whether puts that share all their arguments and options are a batch.

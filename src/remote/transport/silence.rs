@@ -143,7 +143,9 @@ pub(super) fn needs_first_reply(request: &Request<'_>) -> bool {
         Request::Put(put) => {
             let header = put.record.header;
             let is_stored_value = !header.is_remove() && put.fence.is_none() && !header.version.lifetime.is_result();
-            (put.removes_current || put.only.is_conditional() && is_stored_value) && !is_generation_key(&put.key)
+            // A fleet's delete goes on to the other replicas, which have its result too.
+            let is_only_delete = put.removes_current && !put.uses_metadata;
+            (is_only_delete || put.only.is_conditional() && is_stored_value) && !is_generation_key(&put.key)
         }
         _ => false,
     }

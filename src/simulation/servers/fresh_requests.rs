@@ -29,7 +29,7 @@ impl<S: CallObserver> Process<S> {
             network.log(|| format!("{span:?} a request read {}: {found:?}", key.escape_ascii()));
             let limits = S::fresh_limits(network, key);
             let oracle = &network.common_oracle.fresh;
-            let from_us = S::undisturbed_from_us(network, key);
+            let from_us = S::fresh_from_us(network, key);
             if let Some(violation) = oracle.check_read(span, key, found.as_deref(), limits, from_us) {
                 network.common_oracle.violation.get_or_insert(violation);
             }

@@ -511,6 +511,10 @@ impl<S: ServerSet> Transport for SimulatedTransport<S> {
         batches
     }
 
+    fn timeout_us(&self) -> Option<u64> {
+        Some(self.network.borrow().timeout_us(self.client))
+    }
+
     fn send_no_reply(&self, batches: Vec<ServerBatch<'_>>) {
         let number = self.send(&batches);
         self.network.borrow_mut().round_trips.remove(&number);

@@ -97,9 +97,14 @@ pub(super) trait CallObserver: ServerSet {
     fn is_undisturbed(network: &Network<Self>) -> bool;
 
     /// The time from which no write of a key can have been lost or hidden: 0 without a fault, and in the future until the
-    /// clients have recovered from the last one. S3 to S6 judge the calls that began from then on.
+    /// clients have recovered from the last one. S3 to S5 judge the calls that began from then on.
     fn undisturbed_from_us(network: &Network<Self>, _key: &[u8]) -> u64 {
         if Self::is_undisturbed(network) { 0 } else { u64::MAX }
+    }
+
+    /// The same for S6: the time from which every client knows which servers have missed writes.
+    fn fresh_from_us(network: &Network<Self>, key: &[u8]) -> u64 {
+        Self::undisturbed_from_us(network, key)
     }
 }
 

@@ -53,6 +53,7 @@ class Fleet:
     def __init__(self, stack, site):
         gates = [stack.enter_context(Gate(server)) for server in site.servers]
         urls = [f"{server.url}-proxy" for server in site.servers]
+        self.urls = urls
         self.cache = stack.enter_context(open_cache(urls, near=None))
         self.other = stack.enter_context(open_cache(urls, near=None))
         wait_until_live(self.cache)
@@ -116,7 +117,7 @@ def test_set_beats_a_faster_clocks_value_that_the_coordinator_has_evicted(fleet)
 
 @pytest.mark.parametrize("late", ["follower", "coordinator"])
 def test_one_of_two_deletes_reports_the_value(fleet, late):
-    with fleet.delaying(getattr(fleet, late), fleet.cache.delete) as first:
+    with getattr(fleet, late).delaying(fleet.cache.delete, fleet.key) as first:
         second = fleet.other.delete(fleet.key)
     assert first.result() != second
 
@@ -136,8 +137,10 @@ def test_contended_set_is_not_read_before_the_coordinator_has_it(fleet):
     assert fleet.other.get_value(fleet.key) == 200
 
 
-def test_contended_delete_does_not_lose_to_a_replace(fleet):
-    fleet.contend()
+@pytest.mark.parametrize("is_contended", [False, True])
+def test_delete_does_not_lose_to_a_replace(fleet, is_contended):
+    if is_contended:
+        fleet.contend()
     with fleet.coordinator.delaying(fleet.cache.delete, fleet.key) as is_deleted:
         fleet.pass_time()
         assert fleet.other.replace(fleet.key, "replaced")
@@ -149,3 +152,20 @@ def test_sets_of_other_keys_still_go_to_all_replicas_at_once(fleet):
     fleet.contend()
     with fleet.coordinator.delaying(fleet.cache.set, "page:1", "text"):
         wait_until(lambda: fleet.follower.record("page:1"))
+
+
+@pytest.mark.fault
+def test_late_copy_does_not_bring_back_a_value_whose_successor_has_expired(fleet):
+    def lose_and_repair(key):
+        fleet.follower.server.ask("DEL", f"dcc:{key}")
+        fleet.cache.sync()
+
+    with fleet.follower.delaying(lose_and_repair, fleet.key):
+        # The repair of either client may be the one that is delayed.
+        writer = open_cache(fleet.urls, near=None)
+        writer.set(fleet.key, "brief", ttl=0.01)
+        wait_until(lambda: not fleet.follower.record(fleet.key) and not fleet.coordinator.record(fleet.key))
+
+    with writer:
+        writer.sync()
+        assert fleet.key not in writer

@@ -171,10 +171,7 @@ def test_calls_in_a_stall_have_their_usual_results(topology, fault, seconds):
 @pytest.mark.fault
 @pytest.mark.parametrize("topology", ["fleet"], indirect=True)
 @pytest.mark.parametrize("fault", [stalled, writes_paused])
-@pytest.mark.parametrize(
-    "replicas",
-    [pytest.param(1, marks=pytest.mark.xfail(reason="a stall can delete a counter's only replica", strict=False)), 2],
-)
+@pytest.mark.parametrize("replicas", [1, 2])
 @pytest.mark.parametrize("is_counter", [False, True], ids=["number", "counter"])
 def test_increment_counts_once_if_the_whole_fleet_stalls(topology, fault, replicas, is_counter):
     url, servers = topology

@@ -55,7 +55,7 @@ impl<T: Transport> Fleet<T> {
                     fan_out.add(
                         reporter,
                         lost.len(),
-                        Request::Hint(member_id, generation_key::TAG.into()),
+                        Request::Hint(member_id, self.generation_key(Key::stored(b"")).into()),
                     );
                     lost.push((member_id.id, HintState::Lost { since_ms: 0 }));
                 }

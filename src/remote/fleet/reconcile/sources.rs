@@ -1,11 +1,7 @@
-//! Decides which values a reconciliation may copy (rule 13).
-//!
-//! Tombstones and expired values vanish, so the highest version that is left need not be the key's last write. A former
-//! owner, a server that rejoins and one that has loaded a snapshot can all hold a *leftover*: a value that later writes
-//! have passed by.
+//! Gathers the evidence by which `standing.rs` judges each record of a reconciliation, and acts on the result (rule 13).
 //!
 //! ```text
-//!   a value is in doubt  ->  read its server's hints  ->  read all headers again  ->  heartbeat  ->  keep or delete it
+//!   a record is in doubt  ->  read the key's hints  ->  read all headers again  ->  heartbeat  ->  keep or delete it
 //! ```
 //!
 //! In that order, a concurrent handoff shows as a hint or as a record, and the end of a rebalance as a new ring.
@@ -14,44 +10,57 @@
 
 use std::borrow::Cow;
 
+use smallvec::SmallVec;
+
 use super::Reconciliation;
 use crate::backend::Backend;
 use crate::fleet::Fleet;
 use crate::fleet::batch::FanOut;
 use crate::fleet::stand_ins::has_missed;
+use crate::fleet::standing::{Age, Holding, Origin, Place, Standing, Witness, is_recent, standing};
 use crate::fleet::view::View;
 use crate::protocol::member::State;
 use crate::protocol::record::{EXPIRED_GRACE_MIN_MS, Header};
-use crate::protocol::request::{Request, Response};
+use crate::protocol::request::{HintState, Request, Response};
 use crate::protocol::transport::Transport;
-use dcc_core::model::hybrid_clock::is_past_clock_timestamp;
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::node_set::NodeSet;
 
-/// A value that may be a leftover.
-struct Doubt {
+/// One server's record, and what the hints say about it.
+#[derive(Clone, Copy)]
+struct Evidence {
     /// The index of its key's reconciliation.
     index: usize,
     server: NodeId,
     header: Header,
-    /// It may still be on its way to the other owners.
-    is_recent: bool,
     /// The owners for which its server has a hint.
     hinted: NodeSet,
+    /// Its server may have missed a write of the key.
+    may_have_missed: bool,
+    /// It was there before a wait.
+    is_watched: bool,
 }
 
-/// When a record was last changed. The write time of a sum or a result is dated back.
-fn changed_ms(header: Header) -> u64 {
-    let timestamp = Some(header.version.timestamp).filter(|&timestamp| is_past_clock_timestamp(timestamp));
-    header
-        .written_ms
-        .max(timestamp.map_or(0, |timestamp| timestamp.get() / 1000))
+impl Evidence {
+    /// What speaks most against a record. No hint can make its standing worse.
+    const fn worst(index: usize, server: NodeId, header: Header) -> Self {
+        Self {
+            index,
+            server,
+            header,
+            hinted: NodeSet::new(),
+            may_have_missed: true,
+            is_watched: false,
+        }
+    }
 }
 
-/// Whether what a live owner holds speaks against another server's record. An older tombstone does: repair and replays store
-/// those where a key has no record.
-fn contradicts(held: Option<Header>, record: Header) -> bool {
-    !record.is_remove() && held.is_none_or(|held| held.is_remove())
+/// The moment at which records are judged.
+struct Situation<'v> {
+    /// The view with which the reconciliation began.
+    view: &'v View,
+    current: &'v View,
+    now_ms: u64,
 }
 
 impl Reconciliation {
@@ -63,33 +72,93 @@ impl Reconciliation {
             .filter(|&(id, _)| self.present.contains(id))
     }
 
-    /// Whether a server's record may be a leftover.
-    fn is_in_doubt(&self, server: NodeId, header: Header) -> bool {
-        let has_it = |(_, held): (NodeId, Option<Header>)| held.is_some_and(|held| held.version >= header.version);
-        let live = || self.present_headers().filter(|&(id, _)| self.live.contains(id));
-        let is_unknown_to_live = live().any(|(_, held)| contradicts(held, header)) && !live().any(has_it);
-
-        let is_unknown_to_all = !self.present.contains(server) && !self.present_headers().any(has_it);
-        is_unknown_to_live || is_unknown_to_all
+    fn records(&self) -> impl Iterator<Item = (NodeId, Header)> + '_ {
+        self.headers.iter().filter_map(|&(id, held)| Some((id, held?)))
     }
 
-    fn is_leftover(&self, doubt: &Doubt, view: &View) -> bool {
-        let Doubt {
-            server, header, hinted, ..
-        } = *doubt;
-        if !self.headers.contains(&(server, Some(header))) || !self.is_in_doubt(server, header) {
-            return false;
+    /// The state in which a server has sent its header.
+    fn state_of(&self, server: NodeId) -> State {
+        if self.live.contains(server) {
+            State::Live
+        } else if self.lagging.contains(server) {
+            State::Behind
+        } else if self.headers.iter().any(|&(id, _)| id == server) {
+            State::Cold
+        } else {
+            State::Down
         }
+    }
 
-        // Such an owner has had the value. It has evicted it, or a later write has come and gone.
-        let has_dropped_it = |(id, held): (NodeId, Option<Header>)| {
-            contradicts(held, header) && self.live.contains(id) && view.state(id) == State::Live && !hinted.contains(id)
+    fn witness(&self, owner: NodeId, evidence: &Evidence, situation: &Situation<'_>) -> Witness {
+        let Situation { view, current, .. } = *situation;
+        let held = self.records().find(|&(id, _)| id == owner).map(|(_, held)| held);
+
+        // An owner speaks against a record only if it is still in sync.
+        let lacks_it = held.is_none_or(|held| held.version < evidence.header.version);
+        let state = match self.state_of(owner) {
+            State::Live if lacks_it => current.state(owner).max(State::Cold),
+            state => state,
         };
-        // An earlier record proves a missed write, even if the hint was evicted.
-        let is_earlier = |held: Header| held.version <= header.version && changed_ms(held) <= changed_ms(header);
-        let is_confirmed = !hinted.is_empty() || self.present_headers().any(|(_, held)| held.is_some_and(is_earlier));
 
-        self.present_headers().any(has_dropped_it) || !is_confirmed
+        Witness {
+            state,
+            held,
+            is_decider: lacks_it && view.coordinator(self.present.iter()) == Some(owner),
+            is_hinted: evidence.hinted.contains(owner),
+            is_stale: lacks_it && view.may_be_stale(owner),
+            // During a rebalance, a full owner also lacks the records that it has handed over.
+            is_evicting: !view.topology.is_rebalancing() && view.is_evicting(owner),
+        }
+    }
+
+    fn standing_of(&self, evidence: &Evidence, situation: &Situation<'_>) -> Standing {
+        let Evidence { server, header, .. } = *evidence;
+        let Situation { view, now_ms, .. } = *situation;
+        let state = self.state_of(server);
+
+        let holding = Holding {
+            header,
+            origin: self.missed.map_or(Origin::Unknown, Origin::Known),
+            age: match (evidence.is_watched, is_recent(header, now_ms)) {
+                (true, _) => Age::Watched,
+                (false, true) => Age::Recent,
+                (false, false) => Age::Settled,
+            },
+            outlasts_tombstones: header.written_ms + view.topology.tombstone_ms <= now_ms,
+            place: match (self.present.contains(server), view.topology.keeps(server)) {
+                (true, true) => Place::Owner,
+                (true, false) => Place::Leaver,
+                (false, _) => Place::Outsider,
+            },
+            state,
+            // A joining server was emptied, and may have stood in since.
+            is_stale: state != State::Live && view.may_be_stale(server) && !view.topology.is_joining(server),
+            may_have_missed: evidence.may_have_missed,
+            may_be_forgotten: self.stand_ins.may_have_forgotten(header),
+        };
+
+        let others = self.present.iter().filter(|&id| id != server);
+        let witnesses: SmallVec<[Witness; 4]> = others.map(|id| self.witness(id, evidence, situation)).collect();
+        standing(&holding, &witnesses)
+    }
+
+    /// The standing of each record. One that has arrived since the hints were read counts, unless it may be in flight.
+    fn standings(&self, index: usize, doubts: &[Evidence], situation: &Situation<'_>) -> Vec<(Evidence, Standing)> {
+        let judge = |(server, header)| {
+            if let Some(doubt) = doubts
+                .iter()
+                .find(|doubt| (doubt.server, doubt.header) == (server, header))
+            {
+                return (*doubt, self.standing_of(doubt, situation));
+            }
+
+            let evidence = Evidence::worst(index, server, header);
+            match self.standing_of(&evidence, situation) {
+                Standing::InFlight => (evidence, Standing::InFlight),
+                _ => (evidence, Standing::Current),
+            }
+        };
+        self.records().map(judge).collect()
     }
 
     /// Continues as if a server had no record.
@@ -99,110 +168,185 @@ impl Reconciliation {
         }
         self.find_newest();
     }
+
+    /// Continues without a server, and leaves its record alone.
+    fn leave_out(&mut self, server: NodeId) {
+        if self.headers.extract_if(.., |(id, _)| *id == server).count() > 0 {
+            self.result.up_to_date.insert(server);
+        }
+        self.stray.take_if(|_| self.found_on == Some(server));
+        self.find_newest();
+    }
 }
 
 impl<T: Transport> Fleet<T> {
-    /// Takes the leftovers out of these reconciliations, and deletes those on owners.
-    pub(super) async fn discard_leftovers(&self, items: &mut [Reconciliation], view: &View) {
+    /// Takes the records that do not count out of these reconciliations, and deletes the leftovers on owners.
+    pub(super) async fn judge_records(&self, items: &mut [Reconciliation], view: &View) {
         let mut doubts = self.find_doubts(items, view);
         if doubts.is_empty() {
             return;
         }
 
         self.read_evidence(&mut doubts, items, view).await;
-        let is_undecided = |doubt: &Doubt| doubt.is_recent && items[doubt.index].is_leftover(doubt, view);
-        if doubts.iter().any(is_undecided) {
+        // A caller's own repair, which has no `found_on`, does not wait.
+        if items[0].found_on.is_some() && self.has_standing(Standing::InFlight, &doubts, items, view) {
             self.transport.sleep(EXPIRED_GRACE_MIN_MS).await;
+            doubts.iter_mut().for_each(|doubt| doubt.is_watched = true);
             self.read_evidence(&mut doubts, items, view).await;
         }
-        let confirmed = self.confirm_ring(view).await;
+
+        let mut confirmed = NodeSet::new();
+        if self.has_standing(Standing::Leftover, &doubts, items, view) {
+            confirmed = self.confirm_ring(view).await;
+        }
 
         let current = self.view();
-        let left_out = self.dispensable_leavers(&current);
-        doubts.retain(|doubt| items[doubt.index].is_leftover(doubt, &current));
-
+        let situation = Situation {
+            view,
+            current: &current,
+            now_ms: self.now_ms(),
+        };
         let mut deletes = FanOut::new(true);
-        for Doubt {
-            index, server, header, ..
-        } in doubts
-        {
-            let item = &mut items[index];
-            item.disregard(server);
-
-            // Another client may have copied the value from an owner that has not answered this one.
-            let is_heard = |id| confirmed.contains(id) && !item.result.lacking.contains(id);
-            let is_certain = is_heard(server)
-                && (item.present.difference(left_out).iter().all(is_heard) || item.present.contains(server));
-            if !is_certain {
-                item.abandon();
-            } else if item.owners.contains(server) {
-                deletes.add(server, index, Request::DeleteUpTo(Cow::Owned(item.key.clone()), header));
-            }
+        for doubts in doubts.chunk_by(|one, other| one.index == other.index) {
+            self.apply_standings(&mut items[doubts[0].index], doubts, confirmed, &situation, &mut deletes);
+        }
+        if deletes.is_empty() {
+            return;
         }
 
         for reply in self.execute(deletes).await {
             if !matches!(reply.response, Some(Response::Done)) {
+                items[reply.index].on_failure(&reply);
                 items[reply.index].abandon();
             }
         }
     }
 
-    /// Reads the hints for these values, and then the headers of their keys.
-    async fn read_evidence(&self, doubts: &mut [Doubt], items: &mut [Reconciliation], view: &View) {
+    /// Acts on the standings of one key's records. `confirmed` are the servers that have just confirmed the ring.
+    fn apply_standings(
+        &self,
+        item: &mut Reconciliation,
+        doubts: &[Evidence],
+        confirmed: NodeSet,
+        situation: &Situation<'_>,
+        deletes: &mut FanOut<'_>,
+    ) {
+        let standings = item.standings(doubts[0].index, doubts, situation);
+        for &(
+            Evidence {
+                index, server, header, ..
+            },
+            standing,
+        ) in &standings
+        {
+            match standing {
+                Standing::Current | Standing::Superseded => {}
+                // The hint stays, because it is the evidence against the record.
+                Standing::InFlight if item.missed.is_some() => item.abandon(),
+                Standing::InFlight | Standing::Unconfirmed => item.leave_out(server),
+                Standing::Leftover => {
+                    item.disregard(server);
+
+                    // Another client may have copied the value from an owner that has not answered this one.
+                    let is_heard = |id| confirmed.contains(id) && !item.result.lacking.contains(id);
+                    let awaited = item.present.difference(self.dispensable_leavers(situation.current));
+                    if !is_heard(server) || !item.present.contains(server) && !awaited.iter().all(is_heard) {
+                        item.abandon();
+                    } else if item.owners.contains(server) {
+                        queue_discard(item, index, server, header, situation.view, deletes);
+                    }
+                }
+            }
+        }
+
+        let is_superseded = |id| {
+            let mut standings = standings.iter();
+            standings.any(|(evidence, standing)| evidence.server == id && *standing == Standing::Superseded)
+        };
+        item.is_superseded = item.holders().next().is_some() && item.holders().all(is_superseded);
+    }
+
+    /// Whether one of these records is still there, and has this standing.
+    fn has_standing(&self, wanted: Standing, doubts: &[Evidence], items: &[Reconciliation], view: &View) -> bool {
+        let situation = Situation {
+            view,
+            current: view,
+            now_ms: self.now_ms(),
+        };
+        doubts.iter().any(|doubt| {
+            let item = &items[doubt.index];
+            item.headers.contains(&(doubt.server, Some(doubt.header))) && item.standing_of(doubt, &situation) == wanted
+        })
+    }
+
+    /// The records that do not count without evidence.
+    fn find_doubts(&self, items: &[Reconciliation], view: &View) -> Vec<Evidence> {
+        let situation = Situation {
+            view,
+            current: view,
+            now_ms: self.now_ms(),
+        };
+
+        let mut doubts = Vec::new();
+        for (index, item) in items.iter().enumerate() {
+            let records = item
+                .records()
+                .map(|(server, header)| Evidence::worst(index, server, header));
+            doubts.extend(records.filter(|evidence| item.standing_of(evidence, &situation) != Standing::Current));
+        }
+        doubts
+    }
+
+    /// Reads the hints for these records, and then the headers of their keys.
+    async fn read_evidence(&self, doubts: &mut [Evidence], items: &mut [Reconciliation], view: &View) {
         self.read_hints(doubts, items, view).await;
         let mut indexes: Vec<_> = doubts.iter().map(|doubt| doubt.index).collect();
         indexes.dedup();
         self.read_headers(items, indexes, view).await;
     }
 
-    fn find_doubts(&self, items: &[Reconciliation], view: &View) -> Vec<Doubt> {
-        let now_ms = self.now_ms();
-        let mut doubts = Vec::new();
-        for (index, item) in items.iter().enumerate() {
-            for &(server, held) in &item.headers {
-                let Some(header) = held.filter(|&header| item.is_in_doubt(server, header)) else {
-                    continue;
-                };
-
-                // No write after a recent one has expired yet. But one may have passed this server by, and been evicted.
-                let is_recent = changed_ms(header).abs_diff(now_ms) < EXPIRED_GRACE_MIN_MS;
-                let is_lasting_owner = item.present.contains(server) && view.topology.keeps(server);
-                if !is_recent || !is_lasting_owner && item.found_on.is_some() {
-                    doubts.push(Doubt {
-                        index,
-                        server,
-                        header,
-                        is_recent,
-                        hinted: NodeSet::new(),
-                    });
-                }
-            }
-        }
-        doubts
-    }
-
-    /// Finds out which owners have missed each value, according to its server.
-    async fn read_hints(&self, doubts: &mut [Doubt], items: &mut [Reconciliation], view: &View) {
+    /// Finds out which owners have missed each record, and whether its server has missed a write of the key.
+    async fn read_hints(&self, doubts: &mut [Evidence], items: &mut [Reconciliation], view: &View) {
         let mut fan_out = FanOut::new(true);
         let mut asked = Vec::new();
-        for (position, doubt) in doubts.iter().enumerate() {
-            let item = &items[doubt.index];
-            let others = item.present.iter().filter(|&id| id != doubt.server);
-            for owner in others.filter_map(|id| view.topology.member_id(id)) {
+        let mut ask = |position, item: &Reconciliation, server, subject| {
+            if let Some(member_id) = view.topology.member_id(subject) {
                 fan_out.add(
-                    doubt.server,
+                    server,
                     asked.len(),
-                    Request::Hint(owner, Cow::Owned(item.key.clone())),
+                    Request::Hint(member_id, Cow::Owned(item.key.clone())),
                 );
-                asked.push((position, owner.id));
+                asked.push((position, subject));
+            }
+        };
+
+        for (position, doubt) in doubts.iter_mut().enumerate() {
+            let item = &items[doubt.index];
+            for owner in item.present.iter().filter(|&id| id != doubt.server) {
+                ask(position, item, doubt.server, owner);
+            }
+
+            // A stand-in may have such a hint too.
+            let reporters = item
+                .present
+                .union(view.missed(doubt.server).map(|(id, _)| id).collect());
+            doubt.may_have_missed =
+                !item.present.contains(doubt.server) || reporters.iter().any(|id| view.state(id) == State::Down);
+            for reporter in reporters
+                .iter()
+                .filter(|&id| id != doubt.server && !doubt.may_have_missed)
+            {
+                ask(position, item, reporter, doubt.server);
             }
         }
 
         for reply in self.execute(fan_out).await {
-            let (position, owner) = asked[reply.index];
+            let (position, subject) = asked[reply.index];
             let doubt = &mut doubts[position];
             match reply.response {
-                Some(Response::Hint(state)) if has_missed(state, doubt.header) => _ = doubt.hinted.insert(owner),
+                Some(Response::Hint(HintState::Absent)) => {}
+                _ if subject == doubt.server => doubt.may_have_missed = true,
+                Some(Response::Hint(state)) if has_missed(state, doubt.header) => _ = doubt.hinted.insert(subject),
                 Some(Response::Hint(_)) => {}
                 _ => _ = items[doubt.index].result.lacking.insert(doubt.server),
             }
@@ -219,11 +363,7 @@ impl<T: Transport> Fleet<T> {
         for (index, item) in items.iter().enumerate() {
             let is_repaired = item.result.lacking.union(item.result.refusing).is_empty();
             if let Some(stray) = item.stray.filter(|_| is_repaired && is_ring_known) {
-                deletes.add(
-                    found_on,
-                    index,
-                    Request::DeleteUpTo(Cow::Owned(item.key.clone()), stray),
-                );
+                queue_discard(item, index, found_on, stray, view, &mut deletes);
                 indexes.push(index);
             }
         }
@@ -232,14 +372,34 @@ impl<T: Transport> Fleet<T> {
         }
 
         // The ring may just have changed and made this server an owner.
-        let is_deleted = self.confirm_ring(view).await.contains(found_on)
-            && self
-                .execute(deletes)
-                .await
-                .iter()
-                .all(|reply| matches!(reply.response, Some(Response::Done)));
-        for index in indexes.into_iter().filter(|_| !is_deleted) {
-            items[index].result.lacking.insert(found_on);
+        if !self.confirm_ring(view).await.contains(found_on) {
+            for index in indexes {
+                items[index].result.lacking.insert(found_on);
+            }
+            return;
         }
+        for reply in self.execute(deletes).await {
+            if !matches!(reply.response, Some(Response::Done)) {
+                items[reply.index].on_failure(&reply);
+            }
+        }
+    }
+}
+
+/// Queues the deletion of a server's record. The server refuses that if the ring has changed by then.
+fn queue_discard(
+    item: &Reconciliation,
+    index: usize,
+    server: NodeId,
+    header: Header,
+    view: &View,
+    deletes: &mut FanOut<'_>,
+) {
+    if let Some(mandate) = view.mandate_of(server) {
+        deletes.add(
+            server,
+            index,
+            Request::Discard(Cow::Owned(item.key.clone()), header, mandate.into()),
+        );
     }
 }

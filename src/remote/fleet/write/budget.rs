@@ -5,7 +5,7 @@
 //!
 //! Invariant: a tombstone outlasts the budget only in place of a record, or while no replica of its key is live.
 
-use super::PendingWrite;
+use super::{PendingWrite, Round};
 use crate::backend::{Allowance, Backend, HEARTBEAT_AGE_MAX_MS, WriteOptions};
 use crate::fleet::Fleet;
 use crate::fleet::batch::FanOut;
@@ -41,7 +41,15 @@ impl<T: Transport> Fleet<T> {
             if is_limited && pending.is_acknowledged() && self.may_return(pending, &view) {
                 let holders: Vec<_> = pending.accepted.iter().collect();
                 pending.written_ms = pending.written_ms.max(self.repeated_tombstone_ms());
-                pending.queue_puts(&holders, index, &view, &unlimited, &mut fan_out);
+                // It is acknowledged, so no server may refuse it any more.
+                pending.mandate = None;
+                pending.queue_puts(
+                    &holders,
+                    pending.accepted,
+                    index,
+                    Round::new(&view, &unlimited),
+                    &mut fan_out,
+                );
             }
         }
 
@@ -52,7 +60,7 @@ impl<T: Transport> Fleet<T> {
 
     /// Whether a deleted value may be on its way to a replica that lacked it, or still on one that is down.
     fn may_return(&self, delete: &PendingWrite<'_>, view: &View) -> bool {
-        let Some(before) = delete.before.filter(|before| !before.is_placeholder()) else {
+        let Some(before) = delete.seen.before.filter(|before| !before.is_placeholder()) else {
             return false;
         };
         if before.is_remove() {
@@ -61,7 +69,7 @@ impl<T: Transport> Fleet<T> {
         }
 
         let may_hold = |id| before.written_ms <= self.down_since_ms(id, view);
-        delete.has_empty_owner || delete.missed.iter().any(may_hold)
+        !delete.seen.empty.is_empty() || delete.missed.iter().any(may_hold)
     }
 
     /// A time after which a server that is down has taken no write, as far as this client knows.

@@ -6,8 +6,8 @@
 //!
 //! Invariant: a write that the coordinator has accepted and then replaced is not repeated.
 
-use super::{PendingWrite, Stage};
-use crate::backend::writes::{self, RETRIES_MAX};
+use super::{Order, PendingWrite, Round, Stage};
+use crate::backend::writes::RETRIES_MAX;
 use crate::backend::{Backend, WriteKind, WriteOptions};
 use crate::fleet::Fleet;
 use crate::fleet::batch::{FanOut, ReplicaReply, newest};
@@ -24,8 +24,11 @@ use dcc_core::values::counter::may_be_sum;
 
 /// The replica whose order counts for a write. `None` unless a caller has made it, and several replicas are in sync.
 pub(super) fn coordinator_of(write: &Write<'_>, options: &WriteOptions, view: &View) -> Option<NodeId> {
-    let is_call = matches!(options.kind, WriteKind::Plain | WriteKind::Increment) && write.only != Condition::Copy;
-    if !is_call || is_generation_key(write.key.bytes()) {
+    let is_call = matches!(
+        options.kind,
+        WriteKind::Plain | WriteKind::Delete | WriteKind::Increment
+    );
+    if !is_call || write.only == Condition::Copy || is_generation_key(write.key.bytes()) {
         return None;
     }
 
@@ -37,23 +40,31 @@ pub(super) fn coordinator_of(write: &Write<'_>, options: &WriteOptions, view: &V
 }
 
 impl PendingWrite<'_> {
-    /// The coordinator, if this is a put or a remove without a condition.
-    fn coordinator_if_plain(&self, options: &WriteOptions) -> Option<NodeId> {
-        let is_plain = options.kind == WriteKind::Plain && self.write.only == Condition::Always;
-        self.coordinator.filter(|_| is_plain)
+    /// The coordinator, if only the write's version gives it its place.
+    fn coordinator_if_plain(&self) -> Option<NodeId> {
+        self.coordinator.filter(|_| self.order == Order::Version)
     }
 
     /// Whether it has overlapped with another write, and the result of one of them depends on their order.
     fn is_contended(&self, options: &WriteOptions) -> bool {
-        let reports_previous = self.write.by_clock && (self.write.value.is_none() || self.write.only.is_conditional());
-        let has_sum = options.kind == WriteKind::Increment || self.newer.is_some_and(|newer| may_be_sum(newer.version));
-        self.coordinator.is_some() && self.has_overlapped && (reports_previous || has_sum)
+        let is_undated = self.write.by_clock || options.kind == WriteKind::Delete;
+        let reports_previous = is_undated && (self.write.value.is_none() || self.write.only.is_conditional());
+        let has_sum =
+            options.kind == WriteKind::Increment || self.seen.newer.is_some_and(|newer| may_be_sum(newer.version));
+        self.coordinator.is_some() && self.seen.has_overlapped && (reports_previous || has_sum)
+    }
+
+    /// Whether a newer record is an update of a value from before this write. An update keeps the write time of its
+    /// value, so the replica that has decided it had not applied this write.
+    fn is_bypassed_by(&self, newer: Header) -> bool {
+        let called_ms = self.now_ms.min(self.write.version.timestamp.get() / 1000);
+        self.write.by_clock && newer.written_ms < called_ms
     }
 
     /// Records the header with which an owner has compared the write.
     pub(super) fn on_compared(&mut self, owner: NodeId, held: Option<Header>) {
         if self.is_removing_current() {
-            self.write.version = self.header().removing(held).version;
+            self.take_timestamp_of(held);
         }
         if self.stage == Stage::Decide {
             self.written_ms = self.header().swapping(held, self.write.only).written_ms;
@@ -61,32 +72,34 @@ impl PendingWrite<'_> {
 
         let version = self.write.version;
         let newer = held.filter(|held| held.version > version);
-        self.has_overlapped |= newer.is_some();
-        self.has_empty_owner |= held.is_none();
+        self.seen.has_overlapped |= newer.is_some();
+        if held.is_none() {
+            self.seen.empty.insert(owner);
+        }
         if let Some(newer) = newer.filter(|_| !self.is_decided()) {
-            self.newer = newest(self.newer, newer);
-            self.overtaken_on.insert(owner);
-            return;
+            let is_bypassed = self.is_bypassed_by(newer);
+            // An owner that has accepted the write in an earlier round has applied it, whatever has come since.
+            let has_applied = self.order == Order::Version && self.accepted.contains(owner) && !is_bypassed;
+            if !has_applied {
+                self.seen.newer = newest(self.seen.newer, newer);
+                self.seen.overtaken_on.insert(owner);
+                if is_bypassed {
+                    self.seen.bypassed_on.insert(owner);
+                }
+                return;
+            }
         }
 
         // An equal version is this write from an earlier round, unless the write has just taken it over.
         if let Some(older) = held.filter(|held| held.version < version || self.is_removing_current()) {
-            self.has_overlapped |= self.before.is_some_and(|before| before.version != older.version);
-            self.was_live_on_coordinator |= self.coordinator == Some(owner) && !older.is_miss_at(self.now_ms);
-            self.before = newest(self.before, older);
+            self.seen.has_overlapped |= self.seen.before.is_some_and(|before| before.version != older.version);
+            if self.coordinator == Some(owner) && !older.is_miss_at(self.now_ms) {
+                self.seen.before_on_coordinator = Some(older);
+            }
+            self.seen.before = newest(self.seen.before, older);
         }
         self.accepted.insert(owner);
         self.missed.remove(owner);
-    }
-
-    /// Records the header that has failed the write's condition. The caller's next read must not contradict that. After
-    /// a compare-and-swap that has met a value, an older one only costs another try.
-    pub(super) fn on_failed_condition(&mut self, held: Option<Header>) {
-        let is_final = |held: Header| writes::is_add(&self.write) || held.is_remove();
-        self.needs_write_back = self.coordinator.is_some() && held.is_some_and(is_final);
-        self.has_overlapped = true;
-        self.is_cancelled |= self.fence.is_some();
-        self.reject(held.is_some());
     }
 }
 
@@ -103,8 +116,8 @@ impl<T: Transport> Fleet<T> {
             let mut fan_out = FanOut::default();
             for index in due.drain(..) {
                 let pending = &mut batch[index];
-                if let Some(coordinator) = pending.coordinator_if_plain(options) {
-                    pending.queue_round(&[coordinator], index, view, options, &mut fan_out);
+                if let Some(coordinator) = pending.coordinator_if_plain() {
+                    pending.queue_round(&[coordinator], index, Round::new(view, options), &mut fan_out);
                 }
             }
             if fan_out.is_empty() {
@@ -139,39 +152,21 @@ impl<T: Transport> Fleet<T> {
             Some(_) => return false,
         };
         let Some(newer) = newer else {
-            pending.on_reply(reply);
+            pending.on_reply(reply, view);
             return false;
         };
         if !is_first_delivery || pending.tries == RETRIES_MAX {
             return false;
         }
 
-        pending.has_overlapped = true;
-        pending.newer = Some(newer);
+        pending.seen.has_overlapped = true;
+        pending.seen.newer = Some(newer);
         if pending.has_lost_to_update(view, options) {
-            pending.remove_on_coordinator();
-        } else if pending.is_delete() && self.observe_timestamp(newer.version.timestamp) {
-            // No reader has seen the delete, so it can still come after that write.
-            pending.write.version.timestamp = self.next_timestamp();
-            pending.newer = None;
-            pending.begin_again();
+            pending.remove_on_decider();
         } else {
             pending.advance(options);
         }
         pending.result.is_none() && pending.stage == Stage::Replicate
-    }
-
-    /// Cancels a compare-and-swap that its coordinator has approved just after a restart, perhaps on an old value.
-    pub(super) async fn cancel_if_restarted(&self, swap: &mut PendingWrite<'_>) {
-        if let Some(coordinator) = swap.coordinator
-            && swap.stage == Stage::Decide
-            && swap.accepted.contains(coordinator)
-            && self.view().state(coordinator) <= State::Cold
-            && !self.is_still_coordinator(coordinator, swap.write.key).await
-        {
-            swap.is_cancelled = true;
-            swap.reject(false);
-        }
     }
 
     /// After the last round: records the contended keys, and confirms the writes that were overtaken.
@@ -182,19 +177,21 @@ impl<T: Transport> Fleet<T> {
 
         // A server can answer the first question before a write that is already waiting on another connection.
         for _ in 0..2 {
-            self.confirm_overtaken(batch, options).await;
+            self.confirm_overtaken(batch).await;
         }
     }
 
     /// Acknowledges the writes that were overtaken only after their coordinator had accepted them.
-    async fn confirm_overtaken(&self, batch: &mut [PendingWrite<'_>], options: &WriteOptions) {
+    async fn confirm_overtaken(&self, batch: &mut [PendingWrite<'_>]) {
         let mut fan_out = FanOut::default();
         for (index, pending) in batch.iter().enumerate() {
             let is_overtaken =
-                pending.newer.is_some() && !pending.is_cancelled && matches!(pending.result, Some(Ok(_)));
-            if let Some(coordinator) = pending.coordinator_if_plain(options)
+                pending.seen.newer.is_some() && pending.stage != Stage::Undo && matches!(pending.result, Some(Ok(_)));
+            if let Some(coordinator) = pending.coordinator_if_plain()
                 && is_overtaken
                 && pending.accepted.contains(coordinator)
+                // Otherwise another replica decides by now.
+                && pending.seen.bypassed_on.is_empty()
                 && pending.missed.difference(pending.hinted).is_empty()
             {
                 fan_out.add(coordinator, index, Request::Head(pending.write.key.bytes().into()));
@@ -210,8 +207,8 @@ impl<T: Transport> Fleet<T> {
             if let Some(Response::Head(Some(held))) = reply.response
                 && held.version > pending.write.version
             {
-                pending.newer = None;
-                pending.accepted = pending.accepted.union(pending.overtaken_on);
+                pending.seen.newer = None;
+                pending.accepted = pending.accepted.union(pending.seen.overtaken_on);
                 pending.result = Some(Ok(pending.acknowledged()));
             }
         }
@@ -219,11 +216,11 @@ impl<T: Transport> Fleet<T> {
 
     /// Brings all replicas to the newest version, where these writes have lost to one that only some may have.
     pub(super) async fn write_back(&self, batch: &[PendingWrite<'_>]) {
-        let is_split = |pending: &PendingWrite<'_>| pending.newer.is_some() && !pending.accepted.is_empty();
+        let is_split = |pending: &PendingWrite<'_>| pending.seen.newer.is_some() && !pending.accepted.is_empty();
         let candidates: Vec<_> = batch
             .iter()
-            .filter(|pending| !pending.is_cancelled && (is_split(pending) || pending.needs_write_back))
-            .map(|pending| (pending.write.key.bytes().to_vec(), pending.newer))
+            .filter(|pending| pending.stage != Stage::Undo && is_split(pending))
+            .map(|pending| (pending.write.key.bytes().to_vec(), pending.seen.newer))
             .collect();
 
         if !candidates.is_empty() {

@@ -1,6 +1,6 @@
 //! What a replicated write reports once its rounds have ended.
 
-use super::{PendingWrite, Stage};
+use super::{PendingWrite, Silence, Stage};
 use crate::backend::{WriteOptions, WriteOutcome, writes};
 use crate::fleet::generation_keys::Acceptance;
 use dcc_core::model::error::Error;
@@ -17,7 +17,7 @@ impl PendingWrite<'_> {
 
     /// Whether this is a fill that has replaced a value, whose invalidation only an unreachable owner may have.
     pub(super) fn may_hide_invalidation(&self) -> bool {
-        self.fence.is_some() && !self.missed.is_empty() && self.acknowledged().was_live
+        !self.fence().is_empty() && !self.missed.is_empty() && self.acknowledged().was_live
     }
 
     pub(super) fn acceptance(&self) -> Acceptance {
@@ -26,17 +26,19 @@ impl PendingWrite<'_> {
         } else if self.stage == Stage::StandIn {
             Acceptance::OnStandIn
         } else {
-            Acceptance::Accepted { replaced: self.before }
+            Acceptance::Accepted {
+                replaced: self.seen.before,
+            }
         }
     }
 
     pub(super) fn acknowledged(&self) -> WriteOutcome {
-        let was_live = self.before.is_some_and(|before| !before.is_miss_at(self.now_ms));
-        let was_numbered = self.before.is_some_and(|before| before.has_version_number());
+        let was_live = self.seen.before.is_some_and(|before| !before.is_miss_at(self.now_ms));
+        let was_numbered = self.seen.before.is_some_and(|before| before.has_version_number());
         WriteOutcome {
             version: self.write.version,
             newest: true,
-            was_live: was_live || self.was_live_on_coordinator,
+            was_live: was_live || self.seen.before_on_coordinator.is_some(),
             was_numbered,
             reached: self.accepted.len() as u8,
             is_on_stand_in: self.stage == Stage::StandIn,
@@ -44,13 +46,16 @@ impl PendingWrite<'_> {
     }
 
     pub(super) fn rejection_error(&self, options: &WriteOptions, ahead: Option<NodeId>) -> Error {
-        if let Some(rejection) = &self.rejection {
+        // The owner that has decided it still has it, even if it has failed since.
+        let is_stored = self.is_decided() && self.mandate.is_some();
+        if let Some(rejection) = self.rejection.as_ref().filter(|_| !is_stored) {
             return rejection.clone();
         }
 
+        let may_be_applied = is_stored || self.silence == Silence::Unanswered;
         match ahead {
-            Some(server) if !self.may_be_applied => writes::clock_behind(server),
-            _ if self.may_be_applied => {
+            Some(server) if !may_be_applied => writes::clock_behind(server),
+            _ if may_be_applied => {
                 let required = options.quorum.and_then(|quorum| quorum.required(1)).unwrap_or(1);
                 Error::Quorum {
                     required: required.into(),

@@ -1,12 +1,17 @@
 -- Adds to a counter: see `values/counter.rs`. The sum gets a later timestamp and keeps the counter's TTL.
 --
---   KEYS  the key
+--   KEYS  the key; in a fleet, the metadata key
 --   ARGV  the latest clear that the client knows or ''; the time in milliseconds; the record of a counter with the amount to add;
 --         the TTL of a new counter, '' for none, or 'no' to create none; '' or the header and the number of a value that the client
---         has verified
+--         has verified; in a fleet, the mandate
 --
 -- A value is a counter if all its bytes before the number equal those of the given counter. They include the signature.
 -- Returns '1' and the new record; '0' for a missing key; or '0' and the record that is in the way, without its value if that is long.
+-- Returns 'outdated' if the mandate is.
+
+if KEYS[2] then
+  if is_outdated(KEYS[2], ARGV[6]) then return 'outdated' end
+end
 
 local key, cleared, now_ms, new, keep_ms, verified = KEYS[1], ARGV[1], tonumber(ARGV[2]), ARGV[3], ARGV[4], ARGV[5]
 local held = redis.pcall('GETRANGE', key, '0', '$COUNTER_END_OFFSET')

@@ -11,8 +11,9 @@
 -- A condition is '' for none, 'copy' for a repeat of an earlier write, 'current' for a remove without a timestamp, or one of
 -- `put/conditions.lua`. With 'hint', the record is only a header, and only its hints are stored.
 -- After 'held ', a condition is also unmet if the key has no record, or a value with tags.
+-- 'existing' is 'current', but unmet if the key has no record. 'under <mandate>;' may come before any condition.
 -- A tombstone with the TTL '0' is stored only in place of a record, and briefly.
--- Returns for each record: the previous header or ''; 'room', 'ahead' or 'foreign'; 'unmet' and the stored header;
+-- Returns for each record: the previous header or ''; 'room', 'ahead', 'outdated' or 'foreign'; 'unmet' and the stored header;
 -- 'replaced' and the previous header, if that is from before the server's clock stepped back;
 -- or 'cleared' and the clear record, if the record or its clock timestamp is from before the latest clear.
 -- In a short batch, the previous header may be followed by its value.
@@ -106,6 +107,11 @@ local function put(key, record, keep_ms, condition)
     condition = condition:sub(6)
   end
 
+  if condition == 'existing' then
+    if not held or is_placeholder(held) then return 'unmet' end
+    condition = 'current'
+  end
+
   local is_plain = condition == '' or condition == 'current'
   if not is_plain and not is_copy and not is_met(condition, held, new, now_us, writer_ms) then return 'unmet' .. (held or '') end
   if keep_ms == '0' then
@@ -158,9 +164,17 @@ local function put(key, record, keep_ms, condition)
   return held or '', new
 end
 
+-- The records of a call often share a mandate, which is then checked once.
+local accepted_mandate
+
 for place = #answers + 1, count do
   local key, at = KEYS[keys_before + place], options_at + options_step * (place - 1)
-  local answer, newest = put(key, ARGV[records_before + place], ARGV[at], ARGV[at + 1])
+  local mandate, condition = ARGV[at + 1]:match('^under ([^;]*);(.*)')
+  local answer, newest = 'outdated', nil
+  if not mandate or mandate == accepted_mandate or not is_outdated(KEYS[1], mandate) then
+    accepted_mandate = mandate
+    answer, newest = put(key, ARGV[records_before + place], ARGV[at], condition or ARGV[at + 1])
+  end
   answers[place] = answer
   for member = 1, newest and members or 0 do
     store_hint(KEYS[1], KEYS[1 + member], ARGV[fixed_arguments + member], key, newest, cleared, writer_ms)

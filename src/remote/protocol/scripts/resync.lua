@@ -8,15 +8,20 @@
 local step, whose, member, ticket, filled = unpack(ARGV)
 local metadata, field = KEYS[1], whose == 'own' and 'life' or 'all ' .. member
 even_if_full(metadata)
-if step == 'begin' then
+local stored = redis.call('HGET', metadata, field)
+if step == 'begin' and whose == 'own' then
   redis.call('HSET', metadata, field, ticket)
-  if whose == 'other' then
+elseif step == 'begin' then
+  local count, _, since_ms = missed(metadata, member)
+  if lacks_only_generations(stored) and redis.call('HLEN', KEYS[2]) == count then
+    -- The hints of all other keys are complete, and stay.
+    redis.call('HSET', metadata, field, 'generations ' .. ticket)
+  else
     -- Writes that it misses from now on get new hints.
     redis.call('DEL', KEYS[2])
-    local _, _, since_ms = missed(metadata, member)
-    redis.call('HSET', metadata, 'hints ' .. member, 0, 'since ' .. member, since_ms or time_ms())
+    redis.call('HSET', metadata, field, ticket, 'hints ' .. member, 0, 'since ' .. member, since_ms or time_ms())
   end
-elseif redis.call('HGET', metadata, field) == ticket then
+elseif stored == ticket or stored == 'generations ' .. ticket then
   if whose == 'own' then
     local now = redis.call('TIME')
     redis.call('HSET', metadata, 'filled', filled .. ' ' .. now[1])

@@ -220,6 +220,7 @@ impl<S: CallObserver> Caller<'_, S> {
         let process = self.process;
         let backend = process.backend();
         let began_us = process.now_us();
+        backend.shared().freshness.note_lock();
         let requests = Requests::default().with_new(&backend.shared().freshness, Some(backend.now_us()));
 
         let keys = [key];

@@ -111,23 +111,27 @@ impl Plan {
             plan.draw_faults(rng);
         }
         plan.add_client_lifecycle(&mut Rng::new(seed ^ 0x11FE));
+        plan.add_workload(seed, workload);
+        plan
+    }
 
-        let during_us = START_US..plan.calls_end_us();
-        for (at_us, client, call) in workload.calls(seed, plan.clients.len(), &plan.keys, during_us) {
-            plan.events.push((at_us, Event::Call(client, call)));
+    /// Adds the calls of a workload, and the decisions.
+    fn add_workload(&mut self, seed: u64, workload: Workload) {
+        let during_us = START_US..self.calls_end_us();
+        for (at_us, client, call) in workload.calls(seed, self.clients.len(), &self.keys, during_us) {
+            self.events.push((at_us, Event::Call(client, call)));
         }
 
-        if is_calm || has_only_stalls {
-            plan.add_decisions(seed);
+        if self.is_calm || has_only_stalls(seed, workload) {
+            self.add_decisions(seed);
         }
 
         // While a slot moves, a fresh request can be behind by `staleness`.
         let is_request = |(_, event): &(u64, Event<Fault>)| matches!(event, Event::Call(_, Call::Request { .. }));
-        if is_calm && plan.events.iter().any(is_request) {
-            plan.events
+        if self.is_calm && self.events.iter().any(is_request) {
+            self.events
                 .retain(|(_, event)| !matches!(event, Event::Fault(Fault::Migrate { .. })));
         }
-        plan
     }
 
     fn draw_faults(&mut self, rng: &mut Rng) {

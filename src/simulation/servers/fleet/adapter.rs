@@ -192,6 +192,15 @@ impl CallObserver for Nodes {
         network.oracle.borrow().disturbed_us.is_none() && network.last_loss_us.is_none()
     }
 
+    fn fresh_from_us(network: &Network<Self>, key: &[u8]) -> u64 {
+        let noticed_us = network
+            .oracle
+            .borrow()
+            .failure_ended_us(network)
+            .map_or(0, |us| us.saturating_add(RECOVERY_US));
+        Self::undisturbed_from_us(network, key).max(noticed_us)
+    }
+
     fn undisturbed_from_us(network: &Network<Self>, _: &[u8]) -> u64 {
         if Self::is_undisturbed(network) {
             return 0;

@@ -5,15 +5,17 @@
 //! ```
 
 mod edits;
+mod mandates;
 mod membership;
 mod migration;
 pub(super) mod recovery;
 mod usage;
 mod writes;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use dcc_core::model::generation_key;
 use dcc_core::model::hash::KeyHash;
 use dcc_core::model::version::Timestamp;
 use dcc_core::model::version::Version;
@@ -53,6 +55,15 @@ struct Metadata {
     hinted_since_ms: BTreeMap<MemberId, u64>,
     /// For each member: the expected number of hints and, if it needs a full resync, the resync's ticket or `LOST`.
     missed: BTreeMap<MemberId, (u64, Option<u64>)>,
+    /// The members whose resync is needed only because the hints of generation keys were dropped.
+    lacking_generations: BTreeSet<MemberId>,
+}
+
+impl Metadata {
+    fn note_caught_up(&mut self, member_id: MemberId, at_ms: u64) {
+        let known_ms = self.caught_up.entry(member_id).or_default();
+        *known_ms = at_ms.max(*known_ms);
+    }
 }
 
 /// A record, and its expiry time on the server.
@@ -232,6 +243,16 @@ impl Server {
             self.memory.next_expiry_us = 0;
         }
 
+        // The script stores the client's clear record even if it then refuses the put.
+        if let Request::Put(put) = &request
+            && let Some(cleared) = put.cleared.filter(|_| put.mandate.is_some())
+        {
+            self.clear(0, cleared);
+        }
+        if mandates::mandate_of(&request).is_some_and(|mandate| self.is_outdated(mandate, now_us)) {
+            return Response::Outdated;
+        }
+
         match request {
             Request::Read(key) => Response::Record(self.held(&key, now_us).cloned()),
             Request::Head(key) => Response::Head(self.held(&key, now_us).map(|record| record.header)),
@@ -254,6 +275,11 @@ impl Server {
                 Response::Renewed(is_unchanged)
             }
             Request::DeleteUpTo(key, upto) => self.delete_up_to(&key, upto, now_us),
+            Request::Discard(key, header, _) => match self.held(&key, now_us) {
+                Some(held) if held.header.version == header.version => self.delete_up_to(&key, header, now_us),
+                _ => Response::Done,
+            },
+            Request::Lags(member_ids) => Response::Lags(member_ids.iter().map(|&id| self.lag_of(id)).collect()),
             Request::Clear(number, clear) => Response::Cleared(self.clear(number, clear)),
             Request::Sweep(keys) => {
                 if let Some(cleared) = self.clear_record() {
@@ -308,7 +334,8 @@ impl Server {
         };
 
         let (count, resync) = metadata.missed.get(&member_id).copied().unwrap_or_default();
-        let is_lost = resync.is_some() || count != hints.map_or(0, BTreeMap::len) as u64;
+        let is_complete = metadata.lacking_generations.contains(&member_id) && generation_key::key_of(key).is_none();
+        let is_lost = resync.is_some() && !is_complete || count != hints.map_or(0, BTreeMap::len) as u64;
         let since_ms = metadata.hinted_since_ms.get(&member_id).copied().unwrap_or(now_ms);
         if is_lost {
             HintState::Lost { since_ms }
@@ -503,7 +530,7 @@ impl Server {
                 }
             }
             *count = hints.len() as u64;
-            self.memory.metadata_mut(0).caught_up.insert(member_id, now_ms);
+            self.memory.metadata_mut(0).note_caught_up(member_id, now_ms);
         }
         Response::Done
     }
@@ -513,7 +540,15 @@ impl Server {
         match subject {
             ResyncTarget::Own(..) => metadata.resync_ticket = Some(ticket),
             ResyncTarget::Other(member_id) => {
-                metadata.missed.insert(member_id, (0, Some(ticket)));
+                let held = self.memory.hints.get(&member_id).map_or(0, BTreeMap::len) as u64;
+                let (count, resync) = metadata.missed.entry(member_id).or_default();
+                *resync = Some(ticket);
+                if metadata.lacking_generations.contains(&member_id) && *count == held {
+                    return Response::Done;
+                }
+
+                *count = 0;
+                metadata.lacking_generations.remove(&member_id);
                 metadata.hinted_since_ms.entry(member_id).or_insert(now_ms);
                 self.memory.hints.remove(&member_id);
             }
@@ -536,7 +571,8 @@ impl Server {
                     && *resync == Some(ticket)
                 {
                     *resync = None;
-                    metadata.caught_up.insert(member_id, now_ms);
+                    metadata.lacking_generations.remove(&member_id);
+                    metadata.note_caught_up(member_id, now_ms);
                 }
             }
             ResyncTarget::Own(..) => {}

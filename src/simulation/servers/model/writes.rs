@@ -32,6 +32,12 @@ fn is_met(put: &PutRequest<'_>, held: Option<Header>, time_us: u64) -> bool {
         && put.only.seen().is_some_and(is_ahead)
         && held.is_some_and(|held| !is_ahead(held.version.timestamp) && !held.has_version_number());
 
+    let is_other =
+        |held: Header| !held.is_placeholder() && (held.is_remove() || Some(held.version.timestamp) != put.only.seen());
+    if put.mandate.is_some() && put.only.seen().is_some() {
+        return is_own_retry || !held.is_some_and(is_other);
+    }
+
     put.fence.is_none_or(|fence| held == Some(fence))
         && put.deadline_us.is_none_or(|deadline_us| time_us <= deadline_us)
         && put.only.holds(new.version, known.at(put.now_ms))
@@ -135,6 +141,9 @@ impl Server {
             && put.only.seen().is_some()
             && held.is_none_or(|held| held.is_placeholder() || held.has_tags)
         {
+            return PutResult::ConditionFailed(None);
+        }
+        if put.needs_record && put.removes_current && held.is_none_or(|held| held.is_placeholder()) {
             return PutResult::ConditionFailed(None);
         }
         if !is_met(&put, held, self.clock_us(now_us)) {
@@ -257,22 +266,28 @@ impl Server {
             *since_ms = written_ms;
         }
 
-        if *count != hints.len() as u64 || (is_first && may_have_evicted) {
-            *resync = Some(LOST);
-        }
+        let is_generation = |key: &[u8]| generation_key::key_of(key).is_some();
+        let lacks_generations = metadata.lacking_generations.contains(&member_id);
+        let mut is_lost = *resync == Some(LOST) && !lacks_generations;
+        is_lost |= *count != hints.len() as u64 || (is_first && may_have_evicted);
 
-        if *resync != Some(LOST) {
+        if !is_lost && (*resync != Some(LOST) || !is_generation(key)) {
             let known = hints.entry(key.to_vec()).or_insert(header);
             let is_cleared = cleared.is_some_and(|cleared| cleared.clears(known));
             if known.version < header.version || is_cleared {
                 *known = header;
             }
-            if hints.len() as u64 > self.hints_max {
+            if hints.len() as u64 > self.hints_max && (resync.is_none() || lacks_generations) {
+                hints.retain(|hinted, _| hinted == key || !is_generation(hinted));
+                metadata.lacking_generations.insert(member_id);
                 *resync = Some(LOST);
             }
+            is_lost = hints.len() as u64 > self.hints_max;
         }
 
-        if *resync == Some(LOST) {
+        if is_lost {
+            *resync = Some(LOST);
+            metadata.lacking_generations.remove(&member_id);
             hints.clear();
             hints.insert(key.to_vec(), header);
         }

@@ -35,6 +35,8 @@ local function is_same_version(a, b) return a:sub(1, $DIGEST_LAST) == b:sub(1, $
 
 ---- The stamp: twice the timestamp, plus 1 for a remove
 
+local function stamp_bytes(header) return header:sub($STAMP_FIRST, $STAMP_LAST) end
+
 local function stamp_words(header) return struct.unpack('>I4I4', header, $STAMP_FIRST) end
 
 -- Exact up to 2^53 microseconds: the year 2255.

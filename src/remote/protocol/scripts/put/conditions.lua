@@ -2,7 +2,8 @@
 --
 --   'absent'             the key has no value
 --   a version            the stored version is not newer
---   'again ' and either  the same, or the key has this very write, from an earlier try
+--   'same ' and version  the key has no record, or a put with this timestamp
+--   'again ' and those   the same, or the key has this very write, from an earlier try
 --   'holder ' and digest the key has a value with this digest: for a lock
 --   'fence ' and header  the key has exactly this header: for a fill
 --   'by <time> ' first   also, the server's time in microseconds is not later
@@ -16,6 +17,10 @@ local function is_version_condition(text) return #text >= $DIGEST_LAST and text:
 
 -- Whether 'absent' or a version allows a write to replace a stored record.
 local function may_replace(condition, held, new, now_us, writer_ms)
+  if has_prefix(condition, 'same ') then
+    local expected = without_prefix(condition, 'same ')
+    return is_placeholder(held) or stamp_bytes(held) == stamp_bytes(expected)
+  end
   if condition ~= 'absent' then
     -- After the clock has stepped back, a later write can have a lower timestamp than the expected version.
     local is_replaced = is_postdated(new) and is_ahead(condition, now_us) and not is_ahead(held, now_us)

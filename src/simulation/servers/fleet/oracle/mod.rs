@@ -174,9 +174,13 @@ impl Oracle {
 
     /// When the last fault ended that has left keys of a calm run without a reachable replica. `u64::MAX` during a partition.
     pub(super) fn outage_ended_us(&self, network: &Network) -> Option<u64> {
-        if network.nodes.seed_list.replicas > 1 {
-            None
-        } else if network.partitions.is_empty() {
+        self.failure_ended_us(network)
+            .filter(|_| network.nodes.seed_list.replicas == 1)
+    }
+
+    /// When a client last failed to reach a server that was running. `u64::MAX` during a partition.
+    pub(super) fn failure_ended_us(&self, network: &Network) -> Option<u64> {
+        if network.partitions.is_empty() {
             self.last_fault_us.values().copied().max()
         } else {
             Some(u64::MAX)
@@ -392,7 +396,9 @@ impl Oracle {
                     let write = (put.key.to_vec(), put.record.header.version.timestamp);
                     self.arrivals.entry(write).or_default().push(Arrival { at_us, is_late });
                 }
-                Request::DeleteUpTo(key, header) if filled.get(&**key) == Some(&header.version) => {
+                Request::DeleteUpTo(key, header) | Request::Discard(key, header, _)
+                    if filled.get(&**key) == Some(&header.version) =>
+                {
                     self.record_eviction(key, header.version);
                 }
                 Request::StoreTopology(text) => {

@@ -1,0 +1,283 @@
+//! Settles a decision whose copy a server has refused, or whose decider may have restarted (rule 22).
+//!
+//! ```text
+//!   refresh the view  ->  the decider has kept its role, or the new one has accepted the copy:  it stands
+//!                     ->  fence the new decider, and read its record
+//!                     ->  replace the decision with that record wherever it is
+//!                     ->  nothing has built on it: it is void, and is decided again        otherwise: the call raises
+//! ```
+//!
+//! Invariant: a decision is void only if no acknowledged write includes it, and no reachable server has it any more.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use super::Fleet;
+use super::batch::FanOut;
+use super::reconcile::Admission;
+use super::standing::{Age, Holding, Origin, Place, Standing, Witness, is_recent, standing};
+use super::view::View;
+use crate::backend::Backend;
+use crate::backend::writes::RETRIES_MAX;
+use crate::protocol::mandate::Mandate;
+use crate::protocol::member::State;
+use crate::protocol::record::{Header, Record};
+use crate::protocol::request::{HintState, PutRequest, Request, Response};
+use crate::protocol::transport::Transport;
+use dcc_core::model::ids::NodeId;
+use dcc_core::model::key::Key;
+use dcc_core::model::node_set::NodeSet;
+
+/// A decision that may not count.
+pub(super) struct Dispute<'a> {
+    pub(super) key: Key<'a>,
+    pub(super) header: Header,
+    /// It continues the value that it has replaced.
+    pub(super) is_update: bool,
+    /// A clock made its timestamp, so no other decision has the same version.
+    pub(super) is_unique: bool,
+    /// The mandate under which it was made.
+    pub(super) mandate: &'a Mandate,
+    /// Its decider, and the servers that have accepted its copy.
+    pub(super) holders: NodeSet,
+    /// The servers that have put it in doubt.
+    pub(super) objectors: NodeSet,
+}
+
+/// How a [`Dispute`] ends.
+pub(super) enum Verdict {
+    /// The replica that decides now has it. Its copies go on under this mandate.
+    Stands(Mandate),
+    /// It has had no effect.
+    Void,
+    /// It may have counted.
+    Unknown,
+}
+
+/// What the servers have said about a disputed key, after its present decider was fenced.
+#[derive(Default)]
+struct Testimony {
+    /// The decider's record.
+    record: Option<Record<'static>>,
+    /// The servers that may have a write of the key which the decider has missed.
+    ahead_of_decider: NodeSet,
+    /// The holders that may have missed a write of the key.
+    behind_decider: NodeSet,
+    /// The servers that hold the decision itself, and no later record.
+    unchanged: NodeSet,
+}
+
+/// A step could not be finished. These servers have refused its mandate; if there are none, one did not answer.
+struct Interrupted(NodeSet);
+
+impl Dispute<'_> {
+    /// Whether no other replica can have decided since, if `current` is the key's mandate now.
+    fn has_kept_role(&self, current: &Mandate) -> bool {
+        let old = self.mandate;
+        let is_unchallenged = (current.source, current.is_complete) == (old.source, old.is_complete)
+            || current.source.member_id == old.source.member_id && current.juniors.is_empty() && old.juniors.is_empty();
+
+        // It takes two membership records to give a key away and back.
+        is_unchallenged && current.ring <= old.ring.saturating_add(1)
+    }
+
+    /// Whether a holder's copy may be replaced by the decider's record.
+    fn may_go(&self, holder: NodeId, decider: NodeId, testimony: &Testimony, view: &View) -> bool {
+        let is_owner = view.present_owners(self.key.hash()).any(|id| id == holder);
+        let holding = Holding {
+            header: self.header,
+            origin: Origin::Refused {
+                is_update: self.is_update,
+            },
+            age: Age::Recent,
+            outlasts_tombstones: false,
+            place: if is_owner { Place::Owner } else { Place::Outsider },
+            state: view.state(holder),
+            is_stale: view.may_be_stale(holder),
+            may_have_missed: testimony.behind_decider.contains(holder),
+            may_be_forgotten: false,
+        };
+        let witness = Witness {
+            state: view.state(decider),
+            held: testimony.record.as_ref().map(|record| record.header),
+            is_decider: true,
+            is_hinted: testimony.ahead_of_decider.contains(holder),
+            is_stale: view.may_be_stale(decider),
+            is_evicting: view.is_evicting(decider),
+        };
+        standing(&holding, &[witness]) == Standing::Leftover
+    }
+}
+
+impl<T: Transport> Fleet<T> {
+    /// Finds out whether a decision counts, and takes it back if it does not.
+    pub(super) async fn settle(&self, dispute: &Dispute<'_>) -> Verdict {
+        let hash = dispute.key.hash();
+        let mut refused = dispute.mandate.clone();
+        let mut objectors = dispute.objectors;
+
+        for tries in 0..RETRIES_MAX {
+            let view = self.view_after(&refused, hash, objectors).await;
+            let Some(mandate) = view.mandate_for(hash) else { break };
+
+            let decider = mandate.source_id();
+            let has_moved = decider != dispute.mandate.source_id();
+            // Without its heartbeat, it is unknown why a server has objected.
+            let is_silent = |id| view.member(id).is_some_and(|member| member.state <= State::Unheard);
+            if !has_moved && objectors.iter().any(is_silent) {
+                break;
+            }
+            if dispute.has_kept_role(&mandate) || has_moved && dispute.holders.contains(decider) {
+                return Verdict::Stands(mandate);
+            }
+
+            match self.ask_decider(dispute, &mandate, &view, tries).await {
+                Ok(verdict) => return verdict,
+                Err(Interrupted(refusers)) if refusers.is_empty() => break,
+                Err(Interrupted(refusers)) => objectors = refusers,
+            }
+            refused = mandate;
+        }
+        Verdict::Unknown
+    }
+
+    /// Settles a dispute by the record of the replica that decides under `mandate`.
+    async fn ask_decider(
+        &self,
+        dispute: &Dispute<'_>,
+        mandate: &Mandate,
+        view: &View,
+        tries: u32,
+    ) -> Result<Verdict, Interrupted> {
+        let decider = mandate.source_id();
+        let testimony = self.hear(dispute, mandate, view).await?;
+        let held = testimony.record.as_ref().map(|record| record.header.version);
+        let has_it = held == Some(dispute.header.version);
+
+        // Other clients may be building on the record of the present decider, so it is never taken back.
+        let has_moved = decider != dispute.mandate.source_id();
+        if !has_moved || has_it {
+            let is_own = has_it && (dispute.is_unique || !has_moved);
+            let stands = is_own && testimony.ahead_of_decider.is_empty();
+            return Ok(if stands {
+                Verdict::Stands(mandate.clone())
+            } else {
+                Verdict::Unknown
+            });
+        }
+
+        let is_gone = self.take_back(dispute, mandate, &testimony, view, tries).await?;
+
+        // A write that includes the decision has a higher version. It was made on the old decider, unless a repair has had
+        // time to copy the decision from there.
+        let is_last =
+            testimony.unchanged.contains(dispute.mandate.source_id()) && is_recent(dispute.header, self.now_ms());
+        let is_unused = held < Some(dispute.header.version) || is_last;
+        Ok(if is_gone && is_unused {
+            Verdict::Void
+        } else {
+            Verdict::Unknown
+        })
+    }
+
+    /// Has the decider refuse all further copies under the old mandate, and then reads the key and its hints.
+    async fn hear(&self, dispute: &Dispute<'_>, mandate: &Mandate, view: &View) -> Result<Testimony, Interrupted> {
+        let key = || Cow::Borrowed(dispute.key.bytes());
+        let decider = mandate.source_id();
+        let fence = PutRequest {
+            is_hint_only: true,
+            mandate: Some(Arc::new(mandate.clone())),
+            ..PutRequest::copy(key(), Record::without_value(dispute.header), None, view.cleared)
+        };
+
+        // The index of each request is the server that it asks about.
+        let mut fan_out = FanOut::default();
+        fan_out.add(decider, decider.into(), Request::Put(fence));
+        fan_out.add(decider, decider.into(), Request::Read(key()));
+
+        let others = dispute.holders.union(view.present_owners(dispute.key.hash()).collect());
+        let members = others.iter().filter_map(|id| view.member(id));
+        for other in members.filter(|other| other.state > State::Down && other.member_id.id != decider) {
+            let id = other.member_id.id;
+            fan_out.add(decider, id.into(), Request::Hint(other.member_id, key()));
+            fan_out.add(id, decider.into(), Request::Hint(mandate.source.member_id, key()));
+            fan_out.add(id, id.into(), Request::Head(key()));
+        }
+
+        let mut testimony = Testimony::default();
+        for reply in self.execute(fan_out).await {
+            match reply.response {
+                Some(Response::Outdated) => return Err(Interrupted([decider].into_iter().collect())),
+                Some(Response::Record(record)) if reply.state > State::Unheard => {
+                    testimony.record = record.filter(|record| !record.header.is_placeholder());
+                }
+                Some(Response::Head(Some(held))) if held.version == dispute.header.version => {
+                    testimony.unchanged.insert(reply.from);
+                }
+                Some(Response::Put(_) | Response::Head(_) | Response::Hint(HintState::Absent)) => {}
+                Some(Response::Hint(_)) if reply.from == decider => {
+                    _ = testimony.behind_decider.insert(reply.index as NodeId)
+                }
+                // A server that has lost its metadata reports a loss, but the decider is known to have missed nothing.
+                Some(Response::Hint(HintState::Lost { .. })) if view.missed(decider).next().is_none() => {}
+                _ if reply.from == decider => return Err(Interrupted(NodeSet::new())),
+                _ => _ = testimony.ahead_of_decider.insert(reply.from),
+            }
+        }
+        Ok(testimony)
+    }
+
+    /// Replaces the decision with the decider's record. Returns whether no member holds it any more.
+    async fn take_back(
+        &self,
+        dispute: &Dispute<'_>,
+        mandate: &Mandate,
+        testimony: &Testimony,
+        view: &View,
+        tries: u32,
+    ) -> Result<bool, Interrupted> {
+        let key = || Cow::Borrowed(dispute.key.bytes());
+        let limit = self.decision_limit().map(|limit| limit.after(tries));
+        let mut is_gone = true;
+
+        let mut fan_out = FanOut::default();
+        for holder in dispute.holders.iter().filter(|&id| view.member(id).is_some()) {
+            if view.state(holder) == State::Down || !dispute.may_go(holder, mandate.source_id(), testimony, view) {
+                is_gone = false;
+                continue;
+            }
+
+            // Both in one message: a repair that found neither record would take the decision for evicted.
+            let bytes = testimony.record.as_ref().map_or(0, |record| record.value.len());
+            let mandate = view.limited(mandate.clone(), holder, limit.map(|limit| limit.for_bytes(bytes)));
+            fan_out.add(holder, 0, Request::Discard(key(), dispute.header, Arc::clone(&mandate)));
+
+            let is_owner = view.owners(dispute.key.hash()).any(|id| id == holder);
+            if let Some(record) = testimony.record.as_ref().filter(|_| is_owner) {
+                let ttl_ms = record.header.server_ttl_ms(self.now_ms(), view.topology.tombstone_ms);
+                let copy = PutRequest {
+                    mandate: Some(mandate),
+                    ..PutRequest::copy(key(), record.clone(), ttl_ms.map(|ms| ms.max(1)), view.cleared)
+                };
+                fan_out.add(holder, 1, Request::Put(copy));
+            }
+        }
+
+        let mut refusers = NodeSet::new();
+        for reply in self.execute(fan_out).await.into_iter().filter(|reply| reply.index == 0) {
+            match reply.response {
+                Some(Response::Done) => {}
+                Some(Response::Outdated) => _ = refusers.insert(reply.from),
+                _ => is_gone = false,
+            }
+        }
+        if !refusers.is_empty() {
+            return Err(Interrupted(refusers));
+        }
+
+        // The decision may have hidden a later copy from the holders, and a computation may have used it.
+        let known = testimony.record.as_ref().map(|record| record.header);
+        Box::pin(self.reconcile(vec![(dispute.key.bytes().to_vec(), known)], None, Admission::IfRoom)).await;
+        Ok(is_gone)
+    }
+}

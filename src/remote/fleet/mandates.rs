@@ -1,0 +1,162 @@
+//! Keeps two replicas from deciding one key at once (rule 22).
+//!
+//! Each client chooses the replica that decides from its own view, which can be a second old. So a decision and its copies
+//! carry that view as a fencing token, the [`Mandate`]. A server refuses one that it knows to be outdated.
+//!
+//! ```text
+//!   A stalls.   X: "B decides, A is junior"  ->  B stores that, and decides
+//!   A resumes.  Y: "A decides"               ->  A decides  ->  B refuses the copy  ->  `disputes.rs`
+//! ```
+//!
+//! Why that is enough: a decision is acknowledged only after every reachable replica has accepted it under its mandate.
+//! With one server silent, the old and the new decider therefore meet on a server, which accepts the old mandate only
+//! before the new one. What it has accepted by then is in the record on which the new decider builds.
+//!
+//! Invariant: after a replica has decided for a key, it accepts no copy under a mandate that ranked another one first.
+
+use std::sync::Arc;
+
+use super::Fleet;
+use super::view::View;
+use crate::backend::Backend;
+use crate::protocol::mandate::{Mandate, Seniority};
+use crate::protocol::member::State;
+use crate::protocol::record::EXPIRED_GRACE_MIN_MS;
+use crate::protocol::transport::Transport;
+use dcc_core::model::hash::KeyHash;
+use dcc_core::model::ids::NodeId;
+use dcc_core::model::node_set::NodeSet;
+
+/// How long a call waits for a heartbeat of a server that has just answered. After a stall, reconnecting takes up to a
+/// quarter of this.
+const RECONNECT_WAIT_US: u64 = 1_000_000;
+const RECONNECT_STEP_MS: u64 = 20;
+
+/// A value gets its time limit once more for each this many bytes.
+const BYTES_PER_LIMIT: u64 = 4 << 20;
+
+/// How long a request may take to reach its server.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct TimeLimit {
+    /// By this process's clock.
+    pub(super) from_us: u64,
+    pub(super) us: u64,
+}
+
+impl TimeLimit {
+    /// The limit after this many refusals. It doubles, so that a request gets through even the slowest link.
+    pub(super) const fn after(self, refusals: u32) -> Self {
+        Self {
+            us: self.us.saturating_mul(2_u64.saturating_pow(refusals)),
+            ..self
+        }
+    }
+
+    /// The limit for a value of this size.
+    pub(super) const fn for_bytes(self, bytes: usize) -> Self {
+        Self {
+            us: self.us.saturating_mul(1 + bytes as u64 / BYTES_PER_LIMIT),
+            ..self
+        }
+    }
+}
+
+/// The limit for the copy of a record that was read after this time. Later, a newer write may have come and gone.
+pub(super) const fn copy_limit(read_us: u64) -> TimeLimit {
+    TimeLimit {
+        from_us: read_us,
+        us: EXPIRED_GRACE_MIN_MS * 1000,
+    }
+}
+
+impl View {
+    /// The mandate for copying a server's record.
+    pub(super) fn mandate_of(&self, source: NodeId) -> Option<Mandate> {
+        let member = self.member(source)?;
+        Some(Mandate {
+            ring: self.topology.number,
+            source: Seniority {
+                member_id: member.member_id,
+                since_ms: member.since_ms,
+            },
+            is_complete: member.state == State::Live || self.missed(source).next().is_none(),
+            juniors: Vec::new(),
+            deadline_us: None,
+        })
+    }
+
+    /// The replica that decides for a key. A server that is still receiving the key does not know what it holds.
+    pub(super) fn decider(&self, hash: KeyHash) -> Option<NodeId> {
+        self.coordinator(self.present_owners(hash))
+    }
+
+    /// The mandate of the replica that decides for a key. A replica that is passed over becomes its junior.
+    pub(super) fn mandate_for(&self, hash: KeyHash) -> Option<Mandate> {
+        let decider = self.decider(hash)?;
+        let mut mandate = self.mandate_of(decider)?;
+
+        let others = self.present_owners(hash).filter(|&id| id != decider);
+        for other in others.filter_map(|id| self.member(id)) {
+            let earliest_ms = mandate.source.since_ms + u64::from(other.member_id.id > decider);
+            mandate.juniors.push(Seniority {
+                member_id: other.member_id,
+                since_ms: other.since_ms.max(earliest_ms),
+            });
+        }
+        Some(mandate)
+    }
+
+    /// A mandate that `server` refuses after a time limit.
+    pub(super) fn limited(&self, mandate: Mandate, server: NodeId, limit: Option<TimeLimit>) -> Arc<Mandate> {
+        // The latest that the server's clock can show by then.
+        let deadline_us = limit.zip(self.member(server)).and_then(|(limit, member)| {
+            let own_us = limit.from_us.saturating_add(limit.us);
+            let server_us = own_us.saturating_add_signed(member.clock.ahead_us?);
+            Some(server_us.saturating_add(member.clock.error_us))
+        });
+        Arc::new(Mandate { deadline_us, ..mandate })
+    }
+}
+
+impl<T: Transport> Fleet<T> {
+    /// The limit for a decision that is sent now. A stalled server must not decide after the client has stopped waiting,
+    /// because no client would copy that decision or take it back.
+    pub(super) fn decision_limit(&self) -> Option<TimeLimit> {
+        Some(TimeLimit {
+            us: self.transport.timeout_us()?,
+            from_us: self.transport.now_us(),
+        })
+    }
+
+    /// A view from which to choose a decider. It has the hints that were stored under the previous membership record.
+    pub(super) async fn view_for_decisions(&self) -> Arc<View> {
+        let view = self.view();
+        if view.topology.number <= 1 || view.refreshed_us >= view.since_us {
+            return view;
+        }
+
+        Box::pin(self.heartbeat()).await;
+        self.view()
+    }
+
+    /// The view after these servers have refused a mandate for a key, or have answered it on a new connection.
+    pub(super) async fn view_after(&self, refused: &Mandate, hash: KeyHash, objectors: NodeSet) -> Arc<View> {
+        let is_unheard = || {
+            let view = self.view();
+            let mut members = objectors.iter().filter_map(|id| view.member(id));
+            members.any(|member| member.state <= State::Unheard)
+        };
+
+        // Another thread may have been refused too, and have sent the heartbeat.
+        if is_unheard() || self.view().mandate_for(hash).is_none_or(|current| current == *refused) {
+            self.heartbeat().await;
+        }
+
+        let deadline_us = self.now_us() + RECONNECT_WAIT_US;
+        while is_unheard() && self.now_us() < deadline_us {
+            self.shared.request_heartbeat();
+            self.transport.sleep(RECONNECT_STEP_MS).await;
+        }
+        self.view_for_decisions().await
+    }
+}

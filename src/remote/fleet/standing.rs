@@ -1,0 +1,203 @@
+//! Decides whether one server's record of a key counts, and whether it may be deleted (rule 13). Repair and the undo of a
+//! decision both ask here.
+//!
+//! The highest version that is left need not be the key's last write. Tombstones and expired values vanish, so a former
+//! owner or a server with a snapshot can hold a value that later writes have passed by. And a replica that has lost its
+//! role can hold a decision that the others have refused.
+//!
+//! Invariant: a record may go only if there is evidence that a later write has replaced it, or that no caller was told of
+//! it. Without that evidence it stays, even if it does not count.
+
+use crate::protocol::member::State;
+use crate::protocol::record::{EXPIRED_GRACE_MIN_MS, Header};
+use dcc_core::model::hybrid_clock::is_past_clock_timestamp;
+
+/// What is to become of a record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Standing {
+    /// It counts, and is copied if it is the newest.
+    Current,
+    /// Its writer may be about to deliver it, or to take it back. It stays, and is not copied yet.
+    InFlight,
+    /// It may be the last current copy, but nothing confirms it. It stays, and is not copied.
+    Unconfirmed,
+    /// It does not count, and may be deleted.
+    Leftover,
+    /// A later write may have come and gone. If that holds for all its copies, it may be deleted with all older versions.
+    Superseded,
+}
+
+/// Which part a server has in a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Place {
+    /// An owner on the present ring, which stays in the fleet.
+    Owner,
+    /// An owner on the present ring, which is leaving the fleet.
+    Leaver,
+    /// A receiver, a stand-in or a former owner.
+    Outsider,
+}
+
+/// What the caller knows about the write of a record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Origin {
+    /// Nothing.
+    Unknown,
+    /// A write of the key with this header was made, as a hint shows.
+    Known(Header),
+    /// It is the caller's own decision, which the present decider has not got.
+    Refused {
+        /// It has replaced the value that it continues, as a sum or a swap does.
+        is_update: bool,
+    },
+}
+
+/// How long a record has been there.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Age {
+    /// See [`is_recent`].
+    Recent,
+    /// Older, by its own date.
+    Settled,
+    /// The caller has waited, and found it unchanged.
+    Watched,
+}
+
+/// A record, and the server that holds it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Holding {
+    pub(super) header: Header,
+    pub(super) origin: Origin,
+    pub(super) age: Age,
+    /// The tombstone of a later delete may have expired.
+    pub(super) outlasts_tombstones: bool,
+    pub(super) place: Place,
+    pub(super) state: State,
+    /// The server may hold records whose tombstones have expired.
+    pub(super) is_stale: bool,
+    /// False only if all other servers have confirmed that it has missed no write of this key.
+    pub(super) may_have_missed: bool,
+    /// A stand-in may have dropped a later write, together with its hint.
+    pub(super) may_be_forgotten: bool,
+}
+
+/// Another owner of the key on the present ring.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Witness {
+    /// `Down` if it has not answered.
+    pub(super) state: State,
+    pub(super) held: Option<Header>,
+    pub(super) is_decider: bool,
+    /// The record's server has a hint which says that this owner has missed the record.
+    pub(super) is_hinted: bool,
+    /// It may have lost records or hints.
+    pub(super) is_stale: bool,
+    /// It may have evicted a tombstone.
+    pub(super) is_evicting: bool,
+}
+
+/// When a record was last changed. The write time of a sum or a result is dated back.
+fn changed_ms(header: Header) -> u64 {
+    let timestamp = Some(header.version.timestamp).filter(|&timestamp| is_past_clock_timestamp(timestamp));
+    header
+        .written_ms
+        .max(timestamp.map_or(0, |timestamp| timestamp.get() / 1000))
+}
+
+/// Whether a record is from the last second. It may still be on its way to other owners, and no later write has expired.
+pub(super) fn is_recent(header: Header, now_ms: u64) -> bool {
+    changed_ms(header).abs_diff(now_ms) < EXPIRED_GRACE_MIN_MS
+}
+
+impl Witness {
+    fn has(&self, header: Header) -> bool {
+        self.held.is_some_and(|held| held.version >= header.version)
+    }
+
+    /// Whether it holds a record from before this one.
+    fn precedes(&self, header: Header) -> bool {
+        self.held
+            .is_some_and(|held| held.version < header.version && changed_ms(held) <= changed_ms(header))
+    }
+
+    /// Whether it must have got every acknowledged write that the record's server has.
+    fn is_informed(&self) -> bool {
+        self.state == State::Live && !self.is_hinted
+    }
+}
+
+/// What is to become of a record, given the key's other owners.
+pub(super) fn standing(holding: &Holding, witnesses: &[Witness]) -> Standing {
+    let Holding { header, age, place, .. } = *holding;
+    let any = |test: &dyn Fn(&Witness) -> bool| witnesses.iter().any(test);
+    let is_value = !header.is_remove();
+
+    // No later write can have passed such a server by, so its value is current even if the others have evicted it.
+    let is_intact =
+        holding.state > State::Cold && !holding.may_have_missed && !any(&|other| other.state <= State::Cold);
+
+    let is_known = match holding.origin {
+        Origin::Unknown => false,
+        Origin::Known(known) => known.version >= header.version,
+        Origin::Refused { is_update } => {
+            let is_replaceable = |other: &Witness| other.held.is_some() || !is_update || !is_intact;
+            let may_go = any(&|other| other.state > State::Cold && !other.is_hinted && is_replaceable(other));
+            return if may_go {
+                Standing::Leftover
+            } else {
+                Standing::Unconfirmed
+            };
+        }
+    };
+
+    let is_on_live_owner = place != Place::Outsider && holding.state == State::Live
+        || any(&|other| other.state == State::Live && other.has(header));
+
+    // A live owner has had the value, and has evicted it or a later write. An older tombstone says the same: repair and
+    // replays store those where a key has no record.
+    let is_dropped = is_value
+        && !is_on_live_owner
+        && any(&|other| other.is_informed() && other.held.is_none_or(|held| held.is_remove()));
+    // An earlier record proves a missed write, even if the hint was evicted.
+    let is_stray =
+        place == Place::Outsider && !any(&|other| other.has(header) || other.is_hinted || other.precedes(header));
+
+    match (is_dropped || is_stray, age) {
+        (false, _) => {}
+        (true, Age::Recent) if place == Place::Owner => {}
+        (true, Age::Recent) => return Standing::InFlight,
+        (true, _) if is_intact && place != Place::Outsider => return Standing::Unconfirmed,
+        (true, _) => return Standing::Leftover,
+    }
+
+    // Its server has missed a write of the key, and has then taken one that no live owner got. That can be a decision on
+    // an outdated value, which must not replace the acknowledged write.
+    let is_rival = !is_known
+        && !is_on_live_owner
+        && (place != Place::Outsider && holding.state == State::Behind && holding.may_have_missed)
+        && any(&|other| other.is_informed() && other.precedes(header));
+    let is_undecided = !is_known && any(&|other| other.is_decider && other.is_informed() && other.precedes(header));
+
+    match age {
+        Age::Watched if is_rival => return Standing::Leftover,
+        Age::Settled if is_rival => return Standing::InFlight,
+        Age::Recent if is_rival || is_undecided => return Standing::InFlight,
+        _ => {}
+    }
+
+    // An owner that has lost nothing lacks the value, and may have dropped its tombstone.
+    let lacks_tombstone = |other: &Witness| {
+        let may_have_dropped = holding.outlasts_tombstones || other.is_evicting;
+        other.state > State::Down && other.held.is_none() && !other.is_stale && may_have_dropped
+    };
+    let is_outlived = holding.is_stale && !(is_intact && place != Place::Outsider) && any(&lacks_tombstone);
+
+    if is_value && holding.origin == Origin::Unknown && (is_outlived || holding.may_be_forgotten) {
+        Standing::Superseded
+    } else {
+        Standing::Current
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,266 @@
+//! Writes that one owner decides (rule 22): what follows when its answer, or its role, is in doubt.
+//!
+//! ```text
+//!   Decide     refused, or not delivered  ->  refresh the view, and decide again
+//!              the condition has failed   ->  repair the key; decide again if its newest record meets the condition
+//!   Replicate  refused                    ->  `disputes.rs`: go on, decide again, or raise
+//! ```
+//!
+//! Invariant: a write that is rejected, or fails with `NoLiveNode`, is on no reachable server.
+
+use std::sync::Arc;
+
+use super::{Order, PendingWrite, Round, Setback, Sightings, Silence, Stage, order};
+use crate::backend::writes::{self, RETRIES_MAX};
+use crate::backend::{Backend, PendingDependents, WriteKind, WriteOptions};
+use crate::fleet::Fleet;
+use crate::fleet::disputes::{Dispute, Verdict};
+use crate::fleet::reconcile::Admission;
+use crate::fleet::view::View;
+use crate::protocol::mandate::Mandate;
+use crate::protocol::member::State;
+use crate::protocol::record::{Header, Record};
+use crate::protocol::transport::Transport;
+use dcc_core::model::config::Quorum;
+use dcc_core::model::error::Error;
+use dcc_core::model::ids::NodeId;
+use dcc_core::model::key::Key;
+use dcc_core::model::known::Known;
+use dcc_core::model::node_set::NodeSet;
+use dcc_core::model::value::Value;
+use dcc_core::model::write::Write;
+
+/// A counter's new record, which only the owner that decides has.
+pub(in crate::fleet) struct Sum<'a> {
+    pub(in crate::fleet) key: Key<'a>,
+    pub(in crate::fleet) record: &'a Record<'a>,
+    /// See [`Order::Sum`].
+    pub(in crate::fleet) is_unique: bool,
+    pub(in crate::fleet) mandate: Arc<Mandate>,
+    /// The state of that owner on the connection that brought the sum.
+    pub(in crate::fleet) decider_state: State,
+}
+
+impl PendingWrite<'_> {
+    /// The owner that decides under a mandate, or has done so.
+    pub(super) fn decider(&self) -> Option<NodeId> {
+        self.mandate.as_ref().map(|mandate| mandate.source_id())
+    }
+
+    /// The mandate for a request of this round. A decision has a deadline, and its copies have none.
+    pub(super) fn mandate_in(&self, round: Round<'_>) -> Option<Arc<Mandate>> {
+        let mandate = self.mandate.as_ref()?;
+        if self.stage != Stage::Decide {
+            return Some(Arc::clone(mandate));
+        }
+
+        let limit = round
+            .limit
+            .map(|limit| limit.after(self.tries).for_bytes(self.write.value_bytes()));
+        Some(round.view.limited(Mandate::clone(mandate), mandate.source_id(), limit))
+    }
+
+    /// Disputes a decision that was answered in this state, if the owner may have restarted with an old record.
+    pub(super) fn doubt_if_restarted(&mut self, state: State, view: &View) {
+        let has_other_owner = view.owners(self.write.key.hash()).nth(1).is_some();
+        if let Some(decider) = self.decider().filter(|&id| self.accepted.contains(id))
+            && state <= State::Cold
+            && has_other_owner
+        {
+            self.note(Setback::Disputed([decider].into_iter().collect()));
+        }
+    }
+
+    /// Whether the request to decide has not reached its owner. Another one may decide by now.
+    pub(super) fn has_missed_decider(&self) -> bool {
+        let is_missed = self.decider().is_some_and(|decider| self.missed.contains(decider));
+        self.is_deciding()
+            && is_missed
+            && self.silence == Silence::Undelivered
+            && self.tries < RETRIES_MAX
+            && self.rejection.is_none()
+    }
+
+    /// Starts again with the owner that decides now. No server has the write.
+    pub(super) fn decide_again(&mut self) {
+        self.tries += 1;
+        self.stage = Stage::Decide;
+        self.setback = None;
+        self.accepted = NodeSet::new();
+        self.missed = NodeSet::new();
+        self.hinted = NodeSet::new();
+        self.seen = Sightings {
+            inspected: self.seen.inspected,
+            has_overlapped: self.seen.has_overlapped,
+            ..Sightings::default()
+        };
+    }
+
+    /// Whether its condition has failed on a record that may be outdated, or that the other owners may not have yet.
+    pub(super) fn may_fail_wrongly(&self, view: &View) -> bool {
+        let Some(Setback::Unmet(held)) = self.setback.filter(|_| self.mandate.is_some()) else {
+            return false;
+        };
+
+        // A later value has replaced the one that a swap has read. The caller of a swap looks for a missing record itself.
+        let is_later_value = |held: Header, seen| !held.is_remove() && held.version.timestamp > seen;
+        let is_final = self
+            .write
+            .only
+            .seen()
+            .is_some_and(|seen| held.is_none_or(|held| is_later_value(held, seen)));
+
+        let hash = self.write.key.hash();
+        let up = view.owners(hash).filter(|&id| view.state(id) > State::Down);
+        !is_final && (up.count() > 1 || !view.stand_ins_to_read(hash).is_empty())
+    }
+
+    /// Ends a write whose condition or fence has failed on this record.
+    pub(super) fn on_failed_condition(&mut self, held: Option<Header>) {
+        self.seen.has_overlapped = true;
+        if matches!(self.order, Order::Fence(_)) {
+            self.cancel(held.is_some());
+        } else {
+            self.reject(held.is_some());
+        }
+    }
+
+    /// Whether the owner that decides would approve the write if it had this record.
+    fn is_met_by(&self, record: Option<Header>) -> bool {
+        let known = match record {
+            None => Known::Nothing,
+            Some(record) if record.is_remove() => Known::Marker(record.version),
+            Some(record) => Known::Live(record.version),
+        };
+        self.write.only.holds(self.write.version, known.at(self.now_ms))
+    }
+}
+
+impl<T: Transport> Fleet<T> {
+    /// Copies a sum to the other owners. Returns false if it was taken back or cleared, and so has had no effect.
+    pub(in crate::fleet) async fn replicate_sum(
+        &self,
+        sum: Sum<'_>,
+        quorum: Option<Quorum>,
+        dependents: &mut PendingDependents,
+    ) -> Result<bool, Error> {
+        let Record { header, value } = sum.record;
+        let write = Write::new(sum.key, header.version, Some(Value::stored(value, header.form)));
+        let options = WriteOptions {
+            quorum,
+            since_ms: vec![header.written_ms],
+            ..WriteOptions::of(WriteKind::Increment)
+        };
+
+        let view = self.view();
+        let order = Order::Sum {
+            is_unique: sum.is_unique,
+        };
+        let tombstone_ttl = self.shared.tombstones.ttl_of(&write, &options, true);
+        let mut pending = PendingWrite::new(write, order, self.now_ms(), tombstone_ttl);
+        pending.written_ms = header.written_ms;
+        pending.coordinator = order::coordinator_of(&write, &options, &view);
+        pending.accepted.insert(sum.mandate.source_id());
+        pending.mandate = Some(sum.mandate);
+
+        pending.doubt_if_restarted(sum.decider_state, &view);
+        if let Some(Setback::Disputed(objectors)) = pending.setback {
+            Box::pin(self.after_dispute(&mut pending, objectors, &options)).await;
+        }
+
+        let writes = [write];
+        match self
+            .finish_writes(vec![pending], &writes, &options, Some(dependents), &view)
+            .await
+            .pop()
+        {
+            Some(Ok(outcome)) => Ok(outcome.newest),
+            Some(Err(error @ Error::Quorum { .. })) => Err(error),
+            // The owner that decides has the sum, so no error may say that nothing was written.
+            _ => Err(writes::unacknowledged()),
+        }
+    }
+
+    /// After servers have put a write's mandate in doubt: repeats its round, or has it decided again.
+    pub(super) async fn after_dispute(
+        &self,
+        pending: &mut PendingWrite<'_>,
+        objectors: NodeSet,
+        options: &WriteOptions,
+    ) {
+        pending.setback = None;
+        let Some(mandate) = pending.mandate.clone() else {
+            debug_assert!(false, "only a mandate can be disputed");
+            return pending.result = Some(Err(writes::unacknowledged()));
+        };
+
+        let key = pending.write.key;
+        let is_unsent = pending.stage == Stage::Decide && pending.accepted.is_empty();
+        let is_removal = matches!(pending.order, Order::Removal | Order::RemovalIfHeld);
+        if is_unsent || is_removal {
+            let view = self.view_after(&mandate, key.hash(), objectors).await;
+            pending.coordinator = order::coordinator_of(&pending.write, options, &view);
+            return match (is_unsent && pending.tries < RETRIES_MAX, is_removal) {
+                (true, _) => pending.decide_again(),
+                // A tombstone need not be taken back: the delete takes effect in any case.
+                (false, true) => pending.remove_by_version(),
+                (false, false) => pending.result = Some(Err(Error::NoLiveNode)),
+            };
+        }
+
+        let mut holders = pending.accepted;
+        holders.insert(mandate.source_id());
+        let dispute = Dispute {
+            key,
+            header: pending.header(),
+            is_update: pending.write.value.is_some() && !writes::is_add(&pending.write),
+            is_unique: pending.write.by_clock || pending.order == Order::Sum { is_unique: true },
+            mandate: &mandate,
+            holders,
+            objectors,
+        };
+
+        match self.settle(&dispute).await {
+            Verdict::Stands(mandate) if pending.tries < RETRIES_MAX => {
+                pending.tries += 1;
+                pending.mandate = Some(Arc::new(mandate));
+                pending.stage = Stage::Replicate;
+            }
+            Verdict::Void => {
+                pending.decide_again();
+                pending.coordinator = order::coordinator_of(&pending.write, options, &self.view());
+                if matches!(pending.order, Order::Sum { .. }) {
+                    pending.reject(false);
+                } else if pending.tries > RETRIES_MAX {
+                    pending.result = Some(Err(Error::NoLiveNode));
+                } else if dispute.is_unique {
+                    // A repair may be copying the first decision to an owner that has no record.
+                    pending.write.only = pending.write.only.for_retry();
+                }
+            }
+            _ => pending.result = Some(Err(writes::unacknowledged())),
+        }
+    }
+
+    /// Repairs the key of a failed condition, so that the caller's next read agrees with the failure. Has the write decided
+    /// again if the owner that failed it had an outdated record.
+    pub(super) async fn confirm_failure(&self, pending: &mut PendingWrite<'_>, view: &View, options: &WriteOptions) {
+        let Some(Setback::Unmet(held)) = pending.setback else {
+            return;
+        };
+        let key = pending.write.key;
+        let stand_in = view.stand_ins_to_read(key.hash()).iter().next();
+        let outcomes = self
+            .reconcile(vec![(key.bytes().to_vec(), None)], stand_in, Admission::IfRoom)
+            .await;
+
+        let newest = outcomes.first().and_then(|outcome| outcome.newest);
+        let is_outdated = newest.map(|newest| newest.version) != held.map(|held| held.version);
+        if is_outdated && pending.is_met_by(newest) && pending.tries < RETRIES_MAX {
+            pending.seen.has_overlapped = true;
+            pending.decide_again();
+        } else {
+            pending.advance(options);
+        }
+    }
+}

@@ -1,0 +1,148 @@
+//! A delete without a timestamp (rule 6). It removes whatever the owner holds that decides, so it cannot lose to an update
+//! of the value: an increment or a compare-and-swap. The other owners then get its tombstone.
+//!
+//! ```text
+//!   round 1   the decider removes its record, if it has one; the other owners send their headers
+//!   round 2   it had one: the others get its tombstone
+//!             it had none, or is silent: all get a tombstone that covers those headers
+//! ```
+//!
+//! In the last case, a delete that loses to a put may as well have come just before it. One that loses to an update goes
+//! to the decider again.
+//!
+//! Invariant: a delete that the decider has accepted is not repeated. It could release the next holder's lock.
+
+use super::{Order, PendingWrite, Setback, Stage};
+use crate::backend::writes::RETRIES_MAX;
+use crate::backend::{Backend, Fetch, WriteKind, WriteOptions};
+use crate::fleet::Fleet;
+use crate::fleet::batch::{FanOut, ReplicaReply, newest};
+use crate::fleet::view::View;
+use crate::protocol::member::State;
+use crate::protocol::record::Header;
+use crate::protocol::request::{Request, Response};
+use crate::protocol::transport::Transport;
+use dcc_core::model::node_set::NodeSet;
+use dcc_core::model::write::Condition;
+use dcc_core::values::counter::may_be_sum;
+
+impl<'a> PendingWrite<'a> {
+    /// Whether the decider is to remove whatever it holds in this round.
+    pub(super) const fn is_removing_current(&self) -> bool {
+        matches!(self.order, Order::Removal | Order::RemovalIfHeld) && self.is_deciding()
+    }
+
+    /// Asks the other owners for their headers while one decides a delete. That one may have evicted the key.
+    pub(super) fn queue_inspection(&self, index: usize, view: &View, fan_out: &mut FanOut<'a>) {
+        if !self.is_removing_current() {
+            return;
+        }
+
+        let others = view
+            .owners(self.write.key.hash())
+            .filter(|&id| Some(id) != self.decider());
+        for server in others.filter(|&id| view.state(id) > State::Down) {
+            fan_out.add(server, index, Request::Head(self.write.key.bytes().into()));
+        }
+    }
+
+    pub(super) fn on_inspected(&mut self, reply: &ReplicaReply) {
+        if let Some(Response::Head(Some(held))) = reply.response
+            && !held.is_placeholder()
+        {
+            self.seen.inspected = newest(self.seen.inspected, held);
+        }
+    }
+
+    /// Gives the tombstone the timestamp of this record, where [`Header::removing`] says so. Returns whether it did.
+    pub(super) fn take_timestamp_of(&mut self, held: Option<Header>) -> bool {
+        let version = self.header().removing(held).version;
+        let is_changed = version != self.write.version;
+        self.write.version = version;
+        self.write.by_clock &= !is_changed;
+        is_changed
+    }
+
+    /// Goes on as a plain remove of the records that were seen.
+    pub(super) fn remove_by_version(&mut self) {
+        let is_uncovered = |inspected: &Header| self.accepted.is_empty() || inspected.version > self.write.version;
+        if self.take_timestamp_of(self.seen.inspected.filter(is_uncovered)) {
+            self.accepted = NodeSet::new();
+        }
+
+        self.order = Order::Version;
+        self.stage = Stage::Replicate;
+        self.setback = None;
+        self.mandate = None;
+    }
+
+    /// Whether this is a delete that has lost on the decider to an update of an earlier value.
+    pub(super) fn has_lost_to_update(&self, view: &View, options: &WriteOptions) -> bool {
+        let is_undated = options.kind == WriteKind::Delete || options.kind == WriteKind::Plain && self.write.by_clock;
+        let is_delete = is_undated && self.write.value.is_none() && self.write.only == Condition::Always;
+        let may_retry = self.order == Order::Version && self.stage == Stage::Replicate && self.tries < RETRIES_MAX;
+
+        // An update keeps the write time of the value before it.
+        let is_sum = |newer: Header| may_be_sum(newer.version) && newer.written_ms <= self.written_ms;
+        let is_update = |newer: Header| is_sum(newer) || !newer.is_remove() && newer.written_ms < self.written_ms;
+        if !is_delete || !may_retry || !self.seen.newer.is_some_and(is_update) {
+            return false;
+        }
+
+        let decider = view.decider(self.write.key.hash());
+        decider.is_some_and(|id| !self.accepted.contains(id) && !self.missed.contains(id))
+    }
+
+    /// Sends the delete again, first to the decider.
+    pub(super) fn remove_on_decider(&mut self) {
+        self.begin_again();
+        self.order = Order::Removal;
+        self.stage = Stage::Decide;
+        self.setback = None;
+        self.seen.newer = None;
+        self.seen.inspected = None;
+    }
+}
+
+impl<T: Transport> Fleet<T> {
+    /// Finds the records that stand-ins hold for the keys of these deletes.
+    pub(super) async fn inspect_stand_ins(&self, batch: &mut [PendingWrite<'_>], view: &View) {
+        let stand_ins_of = |pending: &PendingWrite<'_>| view.stand_ins_to_read(pending.write.key.hash());
+        if batch.iter().all(|pending| stand_ins_of(pending).is_empty()) {
+            return;
+        }
+
+        let asked: Vec<_> = batch
+            .iter()
+            .map(|pending| (pending.write.key, stand_ins_of(pending)))
+            .collect();
+        let reports = self.ask_stand_ins(&asked, Fetch::Header, asked.len() > 1, view).await;
+        for (pending, report) in batch.iter_mut().zip(reports) {
+            pending.seen.inspected = report.newest.map(|(_, record)| record.header);
+        }
+    }
+
+    /// After the round in which the decider was asked to remove its record: chooses the next stage.
+    pub(super) fn advance_removal(&self, delete: &mut PendingWrite<'_>, view: &View, options: &WriteOptions) {
+        if matches!(delete.setback, Some(Setback::MissedClear)) {
+            delete.write.version.timestamp = self.next_timestamp();
+            delete.write.by_clock = true;
+            return delete.advance(options);
+        }
+        if delete.has_missed_decider() {
+            return delete.decide_again();
+        }
+
+        // A newer record on another server is a put on its way, unless the decider can have missed or evicted it.
+        let is_live = delete.decider().is_some_and(|id| view.state(id) == State::Live);
+        let is_informed = is_live && delete.seen.empty.is_empty();
+        let was_missed =
+            |held: Header| held.version > delete.write.version && (!is_informed || held.written_ms < delete.now_ms);
+
+        if delete.accepted.is_empty() || delete.seen.inspected.is_some_and(was_missed) {
+            delete.remove_by_version();
+        } else {
+            delete.advance(options);
+        }
+    }
+}

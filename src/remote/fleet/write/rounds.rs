@@ -1,0 +1,260 @@
+//! Sends a batch of writes round by round, with one message per server, and cleans up after them.
+
+use std::borrow::Cow;
+
+use super::{Order, PendingWrite, Round, Setback, Silence, Stage, order};
+use crate::backend::{Allowance, Backend, PendingDependents, WriteOptions, WriteOutcome, writes};
+use crate::fleet::Fleet;
+use crate::fleet::batch::FanOut;
+use crate::fleet::generation_keys::GenerationKeySearch;
+use crate::fleet::stand_ins::may_stand_in;
+use crate::fleet::topology::Topology;
+use crate::fleet::view::View;
+use crate::protocol::dependency;
+use crate::protocol::request::{PutResult, Request, Response};
+use crate::protocol::transport::Transport;
+use dcc_core::model::config::Quorum;
+use dcc_core::model::error::Error;
+use dcc_core::model::node_set::NodeSet;
+use dcc_core::model::write::Write;
+
+impl<T: Transport> Fleet<T> {
+    /// Sends each write to all its owners, and leaves hints for those that miss it. With `dependents`, it also looks for
+    /// their generation keys, and a write may go to a stand-in.
+    pub(in crate::fleet) async fn write_replicas(
+        &self,
+        writes: &[Write<'_>],
+        options: &WriteOptions,
+        dependents: Option<&mut PendingDependents>,
+    ) -> Vec<Result<WriteOutcome, Error>> {
+        let now_ms = self.now_ms();
+        let view = self.view();
+        let quorum = options.quorum.unwrap_or(self.shared.settings.write_quorum);
+
+        let mut batch = Vec::with_capacity(writes.len());
+        for (index, &write) in writes.iter().enumerate() {
+            let order = self.order_of(&write, index, options);
+            let tombstone_ttl = self.shared.tombstones.ttl_of(&write, options, true);
+            let mut pending = PendingWrite::new(write, order, now_ms, tombstone_ttl);
+            let is_fill = matches!(pending.order, Order::Fence(_));
+            if is_fill {
+                // Its replicas may all lack a clear that came during the computation.
+                pending.written_ms = writes::origin_ms(&write, now_ms, self.time_us());
+            }
+            pending.deadline_us = dependency::deadline_us(&write, || self.shared.clock.uncertainty_us());
+            pending.coordinator = order::coordinator_of(&write, options, &view);
+            pending.failed_stand_ins =
+                (dependents.is_some() && may_stand_in(&write, options, quorum)).then(NodeSet::new);
+
+            // Such a timestamp came from a wrong clock that has since been corrected. The caller detects that and
+            // retries.
+            let is_ahead = write.by_clock && self.is_ahead(write.version.timestamp);
+            if is_ahead || is_fill && pending.fence().is_empty() {
+                pending.reject(false);
+            }
+            batch.push(pending);
+        }
+
+        if options.kind.rules().removes_current() {
+            Box::pin(self.inspect_stand_ins(&mut batch, &view)).await;
+        }
+        self.lead_contended(&mut batch, &view, options).await;
+        self.finish_writes(batch, writes, options, dependents, &view).await
+    }
+
+    fn order_of(&self, write: &Write<'_>, index: usize, options: &WriteOptions) -> Order {
+        if let Some(fence) = options.fences.get(index) {
+            Order::Fence(fence.clone())
+        } else if write.only.is_conditional() {
+            Order::Condition
+        } else if !options.rules_of(write).removes_current() || write.value.is_some() {
+            Order::Version
+        } else if self.contention.contains(write.key, self.now_us()) {
+            Order::Removal
+        } else {
+            Order::RemovalIfHeld
+        }
+    }
+
+    /// Takes these writes through their remaining stages, and returns their results. They began with `first_view`.
+    pub(super) async fn finish_writes(
+        &self,
+        mut batch: Vec<PendingWrite<'_>>,
+        writes: &[Write<'_>],
+        options: &WriteOptions,
+        dependents: Option<&mut PendingDependents>,
+        first_view: &View,
+    ) -> Vec<Result<WriteOutcome, Error>> {
+        let searched = if dependents.is_some() { writes } else { &[] };
+        let search = self.send_rounds(&mut batch, searched, options).await;
+
+        self.settle_overlaps(&mut batch, options).await;
+        if options.allowance != Allowance::Full {
+            Box::pin(self.keep_needed_tombstones(&mut batch, options)).await;
+        }
+        batch.iter().for_each(PendingWrite::assert_finished);
+
+        let retries =
+            |pending: &PendingWrite<'_>| u64::from(pending.tries) + u64::from(pending.silence != Silence::None);
+        self.shared.counts.add_retries(batch.iter().map(retries).sum());
+        if let Some(dependents) = dependents {
+            *dependents = search.finish(|index| batch[index].acceptance());
+            let refills = (0..batch.len()).filter(|&index| batch[index].may_hide_invalidation());
+            dependents.replaced_results.extend(refills);
+        }
+        self.undo_cancelled(&batch);
+        self.delete_from_stand_ins(&batch);
+        self.write_back(&batch).await;
+
+        let quorum = options.quorum.unwrap_or(self.shared.settings.write_quorum);
+        let outdated = self.outdated_membership(first_view).await;
+        self.check_quorum(batch, quorum, first_view, outdated)
+    }
+
+    /// Sends rounds until every write has a result. Looks for the generation keys of the `searched` writes in the round
+    /// that takes them to their last owners.
+    async fn send_rounds(
+        &self,
+        batch: &mut [PendingWrite<'_>],
+        searched: &[Write<'_>],
+        options: &WriteOptions,
+    ) -> GenerationKeySearch {
+        let mut search = None;
+        let mut was_deciding = false;
+
+        loop {
+            let is_deciding = batch.iter().any(PendingWrite::is_deciding);
+            let view = if is_deciding {
+                self.view_for_decisions().await
+            } else {
+                self.view()
+            };
+            let round = Round {
+                limit: if is_deciding { self.decision_limit() } else { None },
+                ..Round::new(&view, options)
+            };
+
+            let mut fan_out = FanOut::default();
+            for (index, pending) in batch.iter_mut().enumerate() {
+                pending.queue_requests(index, round, &mut fan_out);
+            }
+            // These follow all puts, which can then share one script call.
+            for (index, pending) in batch.iter().enumerate() {
+                pending.queue_inspection(index, &view, &mut fan_out);
+            }
+
+            let has_copies_to_come = |pending: &PendingWrite<'_>| {
+                pending.is_deciding() && view.owners(pending.write.key.hash()).nth(1).is_some()
+            };
+            let needs_search = if fan_out.is_empty() {
+                search.is_none() && batch.iter().any(|pending| !pending.accepted.is_empty())
+            } else {
+                (search.is_none() || was_deciding) && !batch.iter().any(has_copies_to_come)
+            };
+            if needs_search {
+                search = Some(self.search_generation_keys(searched, options, &view, &mut fan_out));
+            }
+            if fan_out.is_empty() {
+                return search.unwrap_or_default();
+            }
+            was_deciding = is_deciding;
+
+            for reply in self.execute(fan_out).await {
+                if let Some((search, index)) = search.as_mut().zip(reply.index.checked_sub(batch.len())) {
+                    search.on_reply(index, &reply);
+                    continue;
+                }
+                if let Some(Response::Put(PutResult::Cleared(cleared))) = reply.response {
+                    self.note_clear(cleared);
+                }
+                batch[reply.index].on_reply(reply, &view);
+            }
+            self.advance_writes(batch, &view, options).await;
+        }
+    }
+
+    /// After a round: chooses the next stage of each write.
+    async fn advance_writes(&self, batch: &mut [PendingWrite<'_>], view: &View, options: &WriteOptions) {
+        for pending in batch.iter_mut().filter(|pending| pending.result.is_none()) {
+            if let Some(Setback::Disputed(objectors)) = pending.setback {
+                Box::pin(self.after_dispute(pending, objectors, options)).await;
+            } else if pending.is_removing_current() {
+                self.advance_removal(pending, view, options);
+            } else if pending.may_fail_wrongly(view) {
+                Box::pin(self.confirm_failure(pending, view, options)).await;
+            } else if pending.has_missed_decider() {
+                pending.decide_again();
+            } else if pending.has_lost_to_update(view, options) {
+                pending.remove_on_decider();
+            } else {
+                pending.advance(options);
+            }
+
+            if pending.silence != Silence::None && pending.write.value.is_none() {
+                pending.written_ms = pending.written_ms.max(self.repeated_tombstone_ms());
+            }
+        }
+
+        // One heartbeat finds all servers that are down. Trying each as a stand-in would take a timeout each.
+        if batch.iter().any(PendingWrite::seeks_stand_in) {
+            self.shared.request_heartbeat();
+            let _ = Box::pin(self.refresh_if_stale()).await;
+        }
+    }
+
+    /// The results of finished writes. One is an error if too few owners have accepted it, or if a rebalance can lose it.
+    fn check_quorum(
+        &self,
+        batch: Vec<PendingWrite<'_>>,
+        quorum: Quorum,
+        first_view: &View,
+        outdated: Option<&Topology>,
+    ) -> Vec<Result<WriteOutcome, Error>> {
+        let view = self.view();
+        let required = quorum.required(view.topology.replicas).unwrap_or(1);
+        let may_be_lost = |pending: &PendingWrite<'_>| {
+            // A rebalance that has begun meanwhile waits for this write.
+            let is_awaited = || outdated.is_none() && pending.accepted.iter().any(|id| first_view.topology.keeps(id));
+            view.may_lose(pending.write.key.hash(), pending.accepted, pending.hinted, outdated) && !is_awaited()
+        };
+        let quorum_error = |reached: u8| Error::Quorum {
+            required: required.into(),
+            reached: reached.into(),
+        };
+
+        let results = batch.into_iter().map(|pending| match pending.result {
+            Some(Ok(outcome)) if outcome.newest && outcome.reached < required => Err(quorum_error(outcome.reached)),
+            Some(Ok(outcome)) if outcome.newest && may_be_lost(&pending) => Err(quorum_error(0)),
+            Some(result) => result,
+            None => Err(quorum_error(0)),
+        });
+        results.collect()
+    }
+
+    /// Deletes what these writes have replaced from the stand-ins that have not handed it back yet. They would serve it
+    /// again if the new holders failed.
+    fn delete_from_stand_ins(&self, batch: &[PendingWrite<'_>]) {
+        let view = self.view();
+        let mut fan_out = FanOut::default();
+        for pending in batch.iter().filter(|pending| pending.is_acknowledged()) {
+            let key = pending.write.key;
+            let stand_ins = view.stand_ins_for(key.hash(), view.present_owners(key.hash()).collect());
+            for server in stand_ins.difference(pending.accepted).difference(pending.hinted) {
+                fan_out.add(server, 0, Request::DeleteUpTo(key.bytes().into(), pending.header()));
+            }
+        }
+        self.send_no_reply(fan_out);
+    }
+
+    /// Deletes cancelled writes from the owners that accepted them because they had missed a clear or an invalidation.
+    fn undo_cancelled(&self, batch: &[PendingWrite<'_>]) {
+        let mut fan_out = FanOut::default();
+        for pending in batch.iter().filter(|pending| pending.stage == Stage::Undo) {
+            for server in pending.accepted.iter() {
+                let key = Cow::Owned(pending.write.key.bytes().to_vec());
+                fan_out.add(server, 0, Request::DeleteUpTo(key, pending.header()));
+            }
+        }
+        self.send_no_reply(fan_out);
+    }
+}

@@ -1,0 +1,28 @@
+-- The fencing token of a fleet: see `Mandate`. Its text is the number of the membership record, the deadline or 0, 1 if the source
+-- has missed no write or 0, and then the id and the time of the source and of each junior.
+
+-- Whether the server knows better than the client. If not, it stores the times of the juniors.
+local function is_outdated(metadata, mandate)
+  local ring, deadline_us, is_complete, source, since_ms, juniors = mandate:match('^(%d+) (%d+) (%d) (%S+) (%d+)(.*)')
+  if deadline_us ~= '0' then
+    local now = redis.call('TIME')
+    if now[1] * 1000000 + now[2] > tonumber(deadline_us) then return true end
+  end
+
+  local junior, junior_ms, others = juniors:match('^ (%S+) (%d+)(.*)')
+  local known = redis.call('HMGET', metadata, 'ring', 'caught up ' .. source, 'hints ' .. source, 'all ' .. source, 'caught up ' .. (junior or ''))
+  if ring ~= '0' and known[1] and known[1]:match('^%S+ %d+ (%d+)') ~= ring then return true end
+  if known[2] and known[2] ~= since_ms and tonumber(known[2]) > tonumber(since_ms) then return true end
+  if is_complete == '1' and (known[3] and known[3] ~= '0' or known[4]) then return true end
+
+  local stored_ms = known[5]
+  while junior do
+    -- In a metadata key that was evicted, such a field would hide the loss of hints.
+    if stored_ms ~= junior_ms and tonumber(stored_ms or 0) < tonumber(junior_ms) and redis.call('HEXISTS', metadata, 'filled') == 1 then
+      redis.pcall('HSET', metadata, 'caught up ' .. junior, junior_ms)
+    end
+    junior, junior_ms, others = others:match('^ (%S+) (%d+)(.*)')
+    stored_ms = junior and redis.call('HGET', metadata, 'caught up ' .. junior)
+  end
+  return false
+end

@@ -1,0 +1,54 @@
+//! The model of `lib/mandate.lua`, and of the metadata fields that it reads.
+
+use super::Server;
+use dcc_remote::protocol::mandate::Mandate;
+use dcc_remote::protocol::member::MemberId;
+use dcc_remote::protocol::request::{Lag, Request};
+
+/// The mandate under which a request is sent.
+pub(super) fn mandate_of<'r>(request: &'r Request<'_>) -> Option<&'r Mandate> {
+    match request {
+        Request::Put(put) => put.mandate.as_deref(),
+        Request::Edit(_, edit) => edit.mandate.as_deref(),
+        Request::Discard(_, _, mandate) => Some(mandate),
+        _ => None,
+    }
+}
+
+impl Server {
+    pub(super) fn lag_of(&self, member_id: MemberId) -> Lag {
+        let Some(metadata) = &self.memory.metadata else {
+            return Lag::default();
+        };
+        Lag {
+            has_missed: metadata
+                .missed
+                .get(&member_id)
+                .is_some_and(|&missed| missed != (0, None)),
+            caught_up_ms: metadata.caught_up.get(&member_id).copied().unwrap_or(0),
+        }
+    }
+
+    /// Whether it refuses a mandate. If not, it stores the times of the juniors.
+    pub(super) fn is_outdated(&mut self, mandate: &Mandate, now_us: u64) -> bool {
+        let is_late = mandate.deadline_us.is_some_and(|us| self.clock_us(now_us) > us);
+        let lag = self.lag_of(mandate.source.member_id);
+        let Some(metadata) = &mut self.memory.metadata else {
+            return is_late;
+        };
+
+        let ring = metadata.topology_copy.as_ref().map(|((number, _), _)| *number);
+        let has_other_ring = mandate.ring != 0 && ring.is_some_and(|ring| ring != mandate.ring);
+        let is_demoted = lag.caught_up_ms > mandate.source.since_ms;
+        if is_late || has_other_ring || is_demoted || mandate.is_complete && lag.has_missed {
+            return true;
+        }
+
+        if metadata.filled.is_some() && !self.is_full {
+            for junior in mandate.juniors.iter().filter(|junior| junior.since_ms > 0) {
+                metadata.note_caught_up(junior.member_id, junior.since_ms);
+            }
+        }
+        false
+    }
+}

@@ -1,0 +1,341 @@
+//! One replica decides each key, and no repair deletes a current value (rules 6, 13 and 22), on modelled servers.
+
+use std::rc::Rc;
+
+use distributed_consistent_cache::model::value::Value;
+use distributed_consistent_cache::model::write::{Condition, Write};
+use distributed_consistent_cache::remote::backend::{Backend, Lookup, WriteOptions};
+use distributed_consistent_cache::remote::client::Client;
+use distributed_consistent_cache::remote::client::edits::IncrementOutcome;
+use distributed_consistent_cache::remote::fleet::Fleet;
+use distributed_consistent_cache::remote::protocol::member::State;
+use distributed_consistent_cache::remote::protocol::record::Record;
+use distributed_consistent_cache::remote::protocol::request::{PutRequest, Request};
+use distributed_consistent_cache::remote::protocol::transport::Transport;
+use distributed_consistent_cache::simulation::servers::direct::Direct;
+use distributed_consistent_cache::simulation::servers::model::Memory;
+use distributed_consistent_cache::system::block_on::block_on;
+use distributed_consistent_cache::values::{ValueCodec, counter};
+use distributed_consistent_cache::{Config, Error};
+
+use crate::fleet::{at, connect, get, interrupt_after, key, put, remove, second};
+
+type FleetClient = Rc<Client<Fleet<Direct>>>;
+
+/// Of two replicas that came in sync together, the one with the higher id decides.
+const DECIDER: usize = 1;
+const FOLLOWER: usize = 0;
+
+/// A fleet and two clients.
+fn fleet(count: usize, replicas: u8) -> (Direct, FleetClient, FleetClient) {
+    let servers = Direct::new(count);
+    let [one, other] = [(); 2].map(|()| Rc::new(connect(&servers, replicas)));
+    (servers, one, other)
+}
+
+fn codec() -> ValueCodec {
+    ValueCodec::new(&Config::new(1, None).expect("valid"))
+}
+
+fn tick(client: &FleetClient) {
+    block_on(client.backend.transport().sleep(2));
+}
+
+/// Makes these servers, and no others, unreachable for a client, and lets it notice.
+fn cut_off(client: &FleetClient, servers: &[usize]) {
+    client.backend.transport().cut_off_from.replace(servers.to_vec());
+    block_on(client.backend.heartbeat());
+}
+
+/// Writes a counter with this number, and returns whether it was stored.
+fn write(client: &FleetClient, name: &str, number: i64, only: Condition) -> bool {
+    tick(client);
+    let (bytes, form) = codec().counter(key(name), number);
+    let put = Write::put(key(name), client.backend.next_timestamp(), Value::stored(&bytes, form));
+    let written = block_on(client.write(put.only(only).by_clock(true), &WriteOptions::default()));
+    written.expect("answered").newest
+}
+
+fn set(client: &FleetClient, name: &str, number: i64) {
+    assert!(write(client, name, number, Condition::Always));
+}
+
+fn add(client: &FleetClient, name: &str) -> bool {
+    write(client, name, 1, Condition::IfAbsent)
+}
+
+fn incr(client: &FleetClient, name: &str) -> Result<i64, Error> {
+    tick(client);
+    match block_on(client.increment(&codec(), key(name), 1, None, None))? {
+        IncrementOutcome::Sum(sum) => Ok(sum),
+        IncrementOutcome::Undecided => Ok((0..5).find_map(|_| swap_up(client, name)).expect("a swap succeeds")),
+        IncrementOutcome::Missing => panic!("{name} is missing"),
+    }
+}
+
+/// Adds 1 with a compare-and-swap, as the Python API does while a client recovers from a fault.
+fn swap_up(client: &FleetClient, name: &str) -> Option<i64> {
+    let seen = read(client, name).expect("a counter");
+    let sum = counter::number_of(&seen.value).expect("a number") + 1;
+    write(
+        client,
+        name,
+        sum,
+        Condition::IfNothingSince(seen.header.version.timestamp),
+    )
+    .then_some(sum)
+}
+
+fn read(client: &FleetClient, name: &str) -> Option<Record<'static>> {
+    match block_on(client.read(key(name))).expect("answered") {
+        Lookup::Hit(record) => Some(record),
+        Lookup::Miss(_) => None,
+    }
+}
+
+fn number(client: &FleetClient, name: &str) -> Option<i64> {
+    counter::number_of(&read(client, name)?.value)
+}
+
+fn held(servers: &Direct, server: usize, name: &str) -> Option<Record<'static>> {
+    let all = servers.servers.borrow();
+    all[server].held(name.as_bytes(), servers.now_us()).cloned()
+}
+
+fn numbers(servers: &Direct, name: &str) -> [Option<i64>; 2] {
+    [0, 1].map(|server| counter::number_of(&held(servers, server, name)?.value))
+}
+
+/// Has a client increment a counter on the server that it takes for the decider, and fail before it copies the sum.
+fn abandon_sum(servers: &Direct, client: &FleetClient, name: &str) {
+    let cut_off_from = Rc::clone(&client.backend.transport().cut_off_from);
+    servers.after_round_trip(move |_| drop(cut_off_from.replace(vec![0, 1])));
+    assert!(matches!(incr(client, name), Err(Error::Quorum { .. })));
+}
+
+#[test]
+fn stall_that_only_one_client_notices_loses_no_increment_and_gives_a_lock_one_holder() {
+    for is_lock in [false, true] {
+        let (servers, noticing, unaware) = fleet(2, 2);
+        set(&noticing, "visits", 0);
+        cut_off(&noticing, &[DECIDER]);
+
+        if is_lock {
+            assert!(add(&noticing, "lock"));
+            assert!(!add(&unaware, "lock"));
+            assert_eq!(held(&servers, DECIDER, "lock"), held(&servers, FOLLOWER, "lock"));
+        } else {
+            let sums = [&noticing, &noticing, &unaware, &noticing].map(|client| incr(client, "visits"));
+            assert_eq!(sums, [1, 2, 3, 4].map(Ok));
+        }
+    }
+}
+
+#[test]
+fn replica_that_has_decided_refuses_the_former_decider_before_it_has_stored_a_hint() {
+    let (servers, noticing, unaware) = fleet(2, 2);
+    set(&noticing, "visits", 0);
+    cut_off(&noticing, &[DECIDER]);
+    let seen = read(&noticing, "visits").expect("stored").header.version.timestamp;
+
+    servers.after_round_trip(move |_| assert_eq!(incr(&unaware, "visits"), Ok(2)));
+    assert!(write(&noticing, "visits", 1, Condition::IfNothingSince(seen)));
+    assert_eq!(number(&noticing, "visits"), Some(2));
+}
+
+#[test]
+fn add_wins_after_a_release_that_the_former_decider_has_missed() {
+    let (_, noticing, unaware) = fleet(2, 2);
+    assert!(add(&noticing, "lock"));
+    cut_off(&noticing, &[DECIDER]);
+    block_on(noticing.remove_by_clock(key("lock"), None)).expect("removed");
+
+    assert!(add(&unaware, "lock"));
+    assert!(!add(&noticing, "lock"));
+}
+
+#[test]
+fn client_with_the_previous_ring_counts_and_reads_on_the_next_one() {
+    for replicas in [1, 2] {
+        let (servers, operator, late) = fleet(2, replicas);
+        let names: Vec<_> = (0..20).map(|number| format!("visits:{number}")).collect();
+        names.iter().for_each(|name| set(&operator, name, 0));
+
+        servers.add();
+        block_on(operator.backend.add_server("sim:2", 1)).expect("a majority");
+        block_on(servers.sleep(3_000));
+        for client in [&late, &late, &operator] {
+            block_on(client.backend.heartbeat());
+        }
+        block_on(operator.backend.repair(false));
+        assert!(late.backend.view().topology.is_rebalancing() && !operator.backend.view().topology.is_rebalancing());
+
+        for name in &names {
+            assert_eq!(incr(&operator, name), Ok(1));
+            assert_eq!(number(&late, name), Some(1));
+        }
+        for name in &names {
+            assert_eq!([&late, &operator].map(|client| incr(client, name)), [Ok(2), Ok(3)]);
+        }
+    }
+}
+
+#[test]
+fn abandoned_decision_of_the_former_decider_does_not_replace_acknowledged_ones() {
+    let (servers, noticing, unaware) = fleet(2, 2);
+    set(&noticing, "visits", 0);
+    cut_off(&noticing, &[DECIDER]);
+    assert_eq!([(); 3].map(|()| incr(&noticing, "visits")), [1, 2, 3].map(Ok));
+    abandon_sum(&servers, &unaware, "visits");
+
+    // A swap must not build on it either.
+    let abandoned = held(&servers, DECIDER, "visits").expect("a sum").header.version;
+    assert!(!write(
+        &noticing,
+        "visits",
+        2,
+        Condition::IfNothingSince(abandoned.timestamp)
+    ));
+
+    cut_off(&noticing, &[]);
+    second(&noticing);
+    assert_eq!(numbers(&servers, "visits"), [Some(3); 2]);
+}
+
+#[test]
+fn refused_sum_stays_if_it_is_the_last_copy_of_its_counter() {
+    let (servers, noticing, unaware) = fleet(2, 2);
+    set(&noticing, "visits", 7);
+    let header = held(&servers, FOLLOWER, "visits").expect("stored").header;
+    servers.servers.borrow_mut()[FOLLOWER].answer(Request::DeleteUpTo(b"visits"[..].into(), header), servers.now_us());
+    cut_off(&noticing, &[DECIDER]);
+    set(&noticing, "other", 1);
+
+    assert!(matches!(incr(&unaware, "visits"), Err(Error::Quorum { .. })));
+    block_on(servers.sleep(2_000));
+    block_on(unaware.sync()).expect("open");
+    assert_eq!(number(&unaware, "visits"), Some(8));
+}
+
+#[test]
+fn holder_of_a_lock_reads_a_write_that_a_replica_has_missed() {
+    for stalled in [DECIDER, FOLLOWER] {
+        let (_, noticing, unaware) = fleet(2, 2);
+        set(&noticing, "stock", 1);
+        cut_off(&noticing, &[stalled]);
+        set(&noticing, "stock", 2);
+
+        unaware.backend.shared().freshness.note_lock();
+        assert_eq!(number(&unaware, "stock"), Some(2));
+    }
+}
+
+#[test]
+fn put_is_stored_although_an_increment_continues_it_before_its_hint() {
+    let (servers, writer, other) = fleet(2, 2);
+    set(&writer, "visits", 0);
+    cut_off(&other, &[DECIDER]);
+    writer.backend.transport().cut_off_from.replace(vec![DECIDER]);
+
+    servers.after_round_trip(move |_| assert_eq!(incr(&other, "visits"), Ok(101)));
+    set(&writer, "visits", 100);
+    assert_eq!(number(&writer, "visits"), Some(101));
+}
+
+#[test]
+fn put_that_only_the_former_decider_has_applied_is_not_acknowledged() {
+    let (servers, noticing, unaware) = fleet(2, 2);
+    set(&noticing, "visits", 0);
+    tick(&noticing);
+    let called = unaware.backend.next_timestamp();
+    cut_off(&noticing, &[DECIDER]);
+    assert_eq!(incr(&noticing, "visits"), Ok(1));
+
+    // The former decider has a newer record by the time that it is asked again.
+    servers.after_round_trip(|servers| {
+        let sum = held(servers, FOLLOWER, "visits").expect("a sum");
+        let copy = PutRequest::copy(b"visits"[..].into(), sum, None, None);
+        servers.servers.borrow_mut()[DECIDER].answer(Request::Put(copy), servers.now_us());
+    });
+    let put = Write::put(key("visits"), called, Value::new(b"100").expect("valid"));
+    let outcome = block_on(unaware.write(put.by_clock(true), &WriteOptions::default()));
+    assert!(!outcome.expect("answered").newest);
+}
+
+#[test]
+fn delete_never_loses_to_a_replace() {
+    for is_numbered in [false, true] {
+        let (servers, deleter, replacer) = fleet(2, 2);
+        let next = move |client: &FleetClient, version| {
+            if is_numbered {
+                version
+            } else {
+                client.backend.next_timestamp().get() + version * 10
+            }
+        };
+        put(&deleter, "session", "old", next(&deleter, 1)).expect("written");
+        let seen = read(&deleter, "session").expect("stored").header.version.timestamp;
+
+        // No time passes, so the write times do not tell the replace from a later put.
+        servers.after_round_trip(move |_| {
+            let timestamp = at(next(&replacer, 2));
+            let replace = Write::put(key("session"), timestamp, Value::new(b"new").expect("valid"));
+            block_on(replacer.write(replace.only(Condition::IfNothingSince(seen)), &WriteOptions::default()))
+                .expect("answered");
+        });
+        assert!(
+            block_on(deleter.remove_by_clock(key("session"), None))
+                .expect("answered")
+                .was_live
+        );
+        assert!(read(&deleter, "session").is_none());
+    }
+}
+
+#[test]
+fn copy_of_a_frozen_client_does_not_land_after_a_later_write_has_expired() {
+    for round_trips in 0..12 {
+        let (servers, frozen, other) = fleet(2, 2);
+        put(&other, "price", "old", 1).expect("written");
+        servers.restart(FOLLOWER, |server| server.memory = Memory::default());
+        block_on(frozen.backend.heartbeat());
+
+        let writer = Rc::clone(&other);
+        interrupt_after(&servers, round_trips, move |servers| {
+            block_on(writer.sync()).expect("open");
+            remove(&writer, "price", 2).expect("removed");
+            block_on(servers.sleep(3_601_000));
+        });
+        block_on(frozen.backend.repair(false));
+
+        block_on(other.sync()).expect("open");
+        assert!(get(&other, "price").is_err(), "after {round_trips} round trips");
+    }
+}
+
+#[test]
+fn server_keeps_its_values_if_the_hints_of_generation_keys_overflow() {
+    let (servers, client, _) = fleet(2, 1);
+    let names_on = |server, prefix: &str, count| {
+        let names = (0..).map(|number| format!("{prefix}:{number}"));
+        let owned = names.filter(|name| client.backend.first_owner(key(name)) == server);
+        owned.take(count).collect::<Vec<_>>()
+    };
+    let sessions = names_on(0, "session", 5);
+    sessions.iter().for_each(|name| set(&client, name, 1));
+    servers.servers.borrow_mut()[1].is_evicting = true;
+    block_on(servers.sleep(2_000));
+
+    cut_off(&client, &[0]);
+    set(&client, &sessions[0], 2);
+    names_on(1, "page", 300).iter().for_each(|name| set(&client, name, 1));
+
+    cut_off(&client, &[]);
+    assert_eq!(client.backend.view().missed(0).collect::<Vec<_>>(), [(1, None)]);
+    for expected in [State::Behind, State::Live] {
+        assert_eq!(client.backend.view().state(0), expected);
+        let found: Vec<_> = sessions.iter().map(|name| number(&client, name)).collect();
+        assert_eq!(found, [2, 1, 1, 1, 1].map(Some));
+        second(&client);
+    }
+}

@@ -1,0 +1,159 @@
+//! Mandates and the overflow of hints: the Lua scripts behave like the simulator's modelled servers.
+
+use std::sync::Arc;
+
+use distributed_consistent_cache::embedded::runtime::simulated::Rng;
+use distributed_consistent_cache::model::generation_key;
+use distributed_consistent_cache::model::value::Form;
+use distributed_consistent_cache::model::version::Version;
+use distributed_consistent_cache::model::write::Condition;
+use distributed_consistent_cache::remote::protocol::edit::Change;
+use distributed_consistent_cache::remote::protocol::mandate::{Mandate, Seniority};
+use distributed_consistent_cache::remote::protocol::member::MemberId;
+use distributed_consistent_cache::remote::protocol::record::{Header, Record};
+use distributed_consistent_cache::remote::protocol::request::{
+    HINTS_MAX, HintState, PutRequest, Request, Response, ResyncTarget,
+};
+
+use crate::fleet::{at, key};
+use crate::fleet_servers::{Compared, ask, edit};
+use crate::servers::with_each;
+
+const MEMBERS: [MemberId; 3] = [
+    MemberId { id: 1, since: 1 },
+    MemberId { id: 2, since: 1 },
+    MemberId { id: 3, since: 1 },
+];
+
+/// A mandate with times from `base_ms` on. That is later than the clock of any server.
+fn mandate(chance: &mut Rng, base_ms: u64) -> Arc<Mandate> {
+    let mut members = MEMBERS.map(|member_id| Seniority {
+        member_id,
+        since_ms: base_ms + chance.below(4),
+    });
+    members.rotate_left(chance.below(3) as usize);
+
+    Arc::new(Mandate {
+        ring: [0, 0, 19, 20, 20][chance.below(5) as usize],
+        source: members[0],
+        is_complete: chance.permille(300),
+        juniors: members[1..=chance.below(3) as usize].to_vec(),
+        deadline_us: [None, None, Some(1), Some(1 << 52), Some(1 << 52)][chance.below(5) as usize],
+    })
+}
+
+#[test]
+fn mandates_are_refused_and_stored_as_in_the_model() {
+    with_each(&[], |server| {
+        let both = Compared::new(server);
+        let mut chance = Rng::new(7);
+        let mut refused = 0;
+
+        for step in 0..3_000 {
+            let mandate = mandate(&mut chance, (1 << 45) + step / 10);
+            let mut request = if step % 4 == 0 {
+                edit(&mut chance)
+            } else {
+                ask(&mut chance)
+            };
+            match &mut request {
+                Request::Put(put) if put.uses_metadata => {
+                    put.mandate = Some(mandate);
+                    if put.record.header.is_remove() && put.only == Condition::Always {
+                        put.removes_current = true;
+                        put.needs_record = chance.permille(500);
+                    }
+                }
+                Request::Edit(_, edit) if matches!(edit.change, Change::Increment { .. }) => {
+                    edit.mandate = Some(mandate)
+                }
+                Request::DeleteUpTo(key, header) => request = Request::Discard(key.clone(), *header, mandate),
+                _ => {}
+            }
+
+            let responses = both.send(&[request, Request::Lags(MEMBERS.into())]);
+            refused += u32::from(matches!(responses[0], Response::Outdated));
+        }
+        assert!((300..1_200).contains(&refused), "{refused} requests were refused");
+    });
+}
+
+fn value_at(timestamp: u64) -> Record<'static> {
+    Record::without_value(Header::new(Version::put(at(timestamp), 1), 1, Form::Raw))
+}
+
+#[test]
+fn swap_and_discard_under_a_mandate_need_the_very_version() {
+    with_each(&[], |server| {
+        let both = Compared::new(server);
+        let mandate = Arc::new(Mandate {
+            deadline_us: None,
+            ..Mandate::clone(&mandate(&mut Rng::new(7), 1 << 45))
+        });
+        let put = |timestamp| PutRequest::copy(b"key"[..].into(), value_at(timestamp), None, None);
+        let swap = |seen| {
+            Request::Put(PutRequest {
+                only: Condition::IfNothingSince(at(seen)),
+                mandate: Some(Arc::clone(&mandate)),
+                ..put(9)
+            })
+        };
+        let discard = |timestamp| Request::Discard(b"key"[..].into(), value_at(timestamp).header, Arc::clone(&mandate));
+
+        let steps = [
+            (Request::Put(put(5)), Some(5)),
+            (swap(6), Some(5)),
+            (discard(6), Some(5)),
+            (swap(5), Some(9)),
+            (discard(9), None),
+        ];
+        for (request, expected) in steps {
+            let responses = both.send(&[request, Request::Head(b"key"[..].into())]);
+            assert!(matches!(responses[1], Response::Head(held) if held == expected.map(|at| value_at(at).header)));
+        }
+    });
+}
+
+#[test]
+fn hints_of_generation_keys_overflow_without_the_others_as_in_the_model() {
+    let member = MEMBERS[0];
+    let hint = |name: Vec<u8>| {
+        Request::Put(PutRequest {
+            missed: vec![member],
+            is_hint_only: true,
+            ..PutRequest::copy(name.into(), value_at(5), None, None)
+        })
+    };
+    let page = |number: u64| format!("page:{number}");
+    let generation = |number| generation_key::of_key(key(&page(number)), 0);
+
+    with_each(&[], |server| {
+        let both = Compared::new(server).with_all_hints();
+        // Whether a written session, an unwritten one and a generation key count as missed or lost.
+        let states = || {
+            let names = [b"written".to_vec(), b"unwritten".to_vec(), generation(0)];
+            let responses = both.send(&names.map(|name| Request::Hint(member, name.into())));
+            let state = |response: &Response| match response {
+                Response::Hint(HintState::Missed(_)) => "missed",
+                Response::Hint(HintState::Absent) => "absent",
+                _ => "lost",
+            };
+            responses.iter().map(state).collect::<Vec<_>>()
+        };
+
+        both.send(&[hint(b"written".to_vec())]);
+        both.send(&Vec::from_iter((0..HINTS_MAX + 5).map(generation).map(hint)));
+        assert_eq!(states(), ["missed", "absent", "lost"]);
+
+        both.send(&[Request::BeginResync(ResyncTarget::Other(member), 7)]);
+        assert_eq!(states(), ["missed", "absent", "lost"]);
+
+        both.send(&[Request::EndResync(ResyncTarget::Other(member), 7)]);
+        assert_eq!(states(), ["missed", "absent", "absent"]);
+
+        both.send(&Vec::from_iter(
+            (0..HINTS_MAX + 5).map(|number| hint(page(number).into_bytes())),
+        ));
+        assert_eq!(states(), ["lost", "lost", "lost"]);
+    });
+}
