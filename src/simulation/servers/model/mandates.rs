@@ -3,10 +3,11 @@
 use super::Server;
 use dcc_remote::protocol::mandate::Mandate;
 use dcc_remote::protocol::member::MemberId;
-use dcc_remote::protocol::request::{Lag, Request};
+use dcc_remote::protocol::record::Header;
+use dcc_remote::protocol::request::{Lag, Request, Response};
 
 /// The mandate under which a request is sent.
-pub(super) fn mandate_of<'r>(request: &'r Request<'_>) -> Option<&'r Mandate> {
+fn mandate_of<'r>(request: &'r Request<'_>) -> Option<&'r Mandate> {
     match request {
         Request::Put(put) => put.mandate.as_deref(),
         Request::Edit(_, edit) => edit.mandate.as_deref(),
@@ -29,8 +30,31 @@ impl Server {
         }
     }
 
+    /// Whether it refuses a request because of its mandate.
+    pub(super) fn refuses(&mut self, request: &Request<'_>, now_us: u64) -> bool {
+        let Some(mandate) = mandate_of(request) else {
+            return false;
+        };
+
+        // The script stores the client's clear record even if it then refuses the put.
+        if let Request::Put(put) = request
+            && let Some(cleared) = put.cleared
+        {
+            self.clear(0, cleared);
+        }
+        self.is_outdated(mandate, now_us)
+    }
+
+    /// Deletes a record if it has this very version.
+    pub(super) fn discard(&mut self, key: &[u8], header: Header, now_us: u64) -> Response {
+        match self.held(key, now_us) {
+            Some(held) if held.header.version == header.version => self.delete_up_to(key, header, now_us),
+            _ => Response::Done,
+        }
+    }
+
     /// Whether it refuses a mandate. If not, it stores the times of the juniors.
-    pub(super) fn is_outdated(&mut self, mandate: &Mandate, now_us: u64) -> bool {
+    fn is_outdated(&mut self, mandate: &Mandate, now_us: u64) -> bool {
         let is_late = mandate.deadline_us.is_some_and(|us| self.clock_us(now_us) > us);
         let lag = self.lag_of(mandate.source.member_id);
         let Some(metadata) = &mut self.memory.metadata else {
