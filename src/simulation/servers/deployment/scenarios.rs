@@ -1,15 +1,19 @@
 //! Runs with scripted calls and faults. Each is repeated under many message delays, so none depends on one seed.
 
+use std::cell::Cell;
 use std::ops::Range;
+use std::rc::Rc;
 
 use super::fault::{Fault, Outage};
 use super::nodes::{Kind, Nodes};
+use super::oracle::Oracle;
 use super::plan::Plan;
 use super::run_plan;
 use crate::servers::call::{Call, REQUEST_KEY_PREFIX};
-use crate::servers::network::Event;
-use crate::servers::world::ClientPlan;
+use crate::servers::network::{Event, Network};
+use crate::servers::world::{ClientPlan, World};
 use dcc_core::store::guarded_set::Deletion;
+use dcc_remote::backend::Backend;
 use dcc_remote::near;
 use dcc_remote::protocol::keyspace::Keyspace;
 use dcc_remote::protocol::slot::SLOTS;
@@ -375,6 +379,40 @@ fn fresh_requests_keep_to_their_limits_around_a_migration() {
         }
         plan
     });
+}
+
+/// A value may be live by the clock in the middle of a read, and expired by the clock at both its ends.
+#[test]
+fn oracle_follows_a_clock_that_steps_twice_during_a_read() {
+    let plan = Plan::cluster([0; 6]);
+    let oracle = Oracle::new(&plan);
+    let mut world = World::new(Network::new(0, plan.nodes, oracle), plan.clients);
+    world.run_until(500_000);
+    let process = world.process(0).expect("started");
+    let judged_behind_ms = Rc::new(Cell::new(0));
+    let result = Rc::clone(&judged_behind_ms);
+
+    world.spawn(usize::MAX, async move {
+        let began_ms = process.backend().now_ms();
+        let read = async {
+            for ahead_us in [-60_000_000, 0] {
+                for node in &mut process.network.borrow_mut().nodes.all {
+                    node.server.ahead_us = ahead_us;
+                }
+                process.backend().heartbeat().await;
+            }
+        };
+        let ((), client_ms) = process.watch_clock(read).await;
+
+        assert!(
+            process.backend().now_ms() + 1_000 > began_ms,
+            "the clock is right again"
+        );
+        result.set(began_ms - client_ms);
+    });
+    world.run_until(1_500_000);
+
+    assert!(judged_behind_ms.get() > 59_000, "{judged_behind_ms:?}");
 }
 
 #[test]
