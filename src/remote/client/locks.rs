@@ -14,13 +14,12 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 
-use super::{Client, single};
+use super::Client;
 use crate::backend::{Backend, Fetch, Replica, ReplicaContent, WriteKind, WriteOptions, WriteOutcome};
 use crate::protocol::record::Header;
 use crate::recovery::delivery::Delivery;
 use crate::recovery::invalidation::Invalidation;
 use crate::recovery::journal::{PendingInvalidation, Repeated};
-use dcc_core::model::config::Quorum;
 use dcc_core::model::error::Error;
 use dcc_core::model::key::Key;
 use dcc_core::model::lifetime::Ttl;
@@ -103,7 +102,7 @@ impl<B: Backend> Client<B> {
 
         // The replica that decides may have evicted a lock that others still have.
         if !self.backend.decides_on_server()
-            && let Some(held) = self.newest_header(key).await?
+            && let Some(held) = self.look_up(key, Fetch::Presence).await?.header()
         {
             self.invalidate(key);
             let attempt = Attempt {
@@ -118,13 +117,6 @@ impl<B: Backend> Client<B> {
         let find_reason =
             |tried: Attempt| async move { Ok(self.why_put_lost(&self.lock_put(holder, ttl), tried).await) };
         retry_after_skew(attempt().await?, Condition::IfAbsent, find_reason, attempt).await
-    }
-
-    /// The header of a key's value, from all replicas in one round trip.
-    async fn newest_header(&self, key: Key<'_>) -> Result<Option<Header>, Error> {
-        let keys = [key];
-        let read = self.backend.read_many(&keys, Fetch::Header, Some(Quorum::All));
-        Ok(single(self.read_validated(&keys, read).await)?.lookup.header())
     }
 
     async fn attempt_lock(&self, codec: &ValueCodec, holder: &Holder, ttl: Ttl) -> Result<Attempt, Error> {

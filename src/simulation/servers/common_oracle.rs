@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use super::call::{Change, PendingChange, Row, Span};
-use super::decisions::History;
+use super::decisions::{History, Turns};
 use super::fresh_oracle::{FreshLimits, FreshOracle};
 use crate::Violation;
 use dcc_core::model::version::{Timestamp, Version};
@@ -58,6 +58,7 @@ pub(super) struct CommonOracle {
     pub(super) over_budget_us: BTreeMap<usize, u64>,
     pub(super) fresh: FreshOracle,
     pub(super) decisions: History,
+    pub(super) turns: Turns,
     pub(super) deletes: Vec<Delete>,
     /// The key of each guarded set, and the time up to which it may have deleted another value because it was rejected.
     pub(super) deleting_sets: Vec<(Vec<u8>, Timestamp)>,

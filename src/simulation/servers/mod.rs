@@ -11,7 +11,7 @@
 //!   common_oracle.rs           the invariants S1 to S3, on TTLs and counters
 //!   guarded_sets.rs            get-then-set, and its invariants S4 and S5
 //!   fresh_requests.rs          fresh requests; fresh_oracle.rs has their invariant S6
-//!   decisions/                 counters, swaps and locks, and their invariants S8 to S10
+//!   decisions/                 counters, swaps and locks, and their invariants S8 to S12
 //!   idle.rs                    the periods in which a client makes no calls
 //!   direct.rs                  modelled servers without a network, for step-by-step tests
 //! ```
@@ -40,4 +40,4 @@ mod workload;
 mod world;
 
 pub use call::{Call, Workload};
-pub use decisions::{Decision, Release, Subject};
+pub use decisions::{Decision, Release, Subject, Usage};

@@ -1,4 +1,4 @@
-//! Runs conditional writes as `_operations/cas.py` and `_operations/locks.py` do, and records them in the history.
+//! Runs conditional writes as `_operations/cas.py` and an application do, and records them in the history.
 
 use std::pin::pin;
 
@@ -61,6 +61,7 @@ impl<S: CallObserver> Caller<'_, S> {
             Decision::BackendSet(_) => self.backend_set(key).await,
             Decision::Delete(_) | Decision::BreakLock => self.delete(key).await,
             Decision::Lock(release) => self.lock(key, release).await?,
+            Decision::TokenLock(usage) => self.process.use_lock(decision.key_name(), key, usage).await.ok()?,
         }
         Some(())
     }

@@ -11,6 +11,7 @@
 //!   plan.rs      the calls of a seed
 //!   calls.rs     how a client runs them
 //!   history.rs   records them, and describes a violation
+//!   locks.rs     `Cache.lock`, which has its own invariants, S11 and S12
 //!   order.rs     what each call means, and the search for an order
 //! ```
 //!
@@ -19,11 +20,14 @@
 
 mod calls;
 mod history;
+mod locks;
 mod order;
 mod plan;
 #[cfg(test)]
 mod tests;
 
 pub(super) use history::History;
+pub(super) use locks::Turns;
+pub use locks::Usage;
 pub(super) use plan::draw_decisions;
 pub use plan::{Decision, Release, Subject};

@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use super::locks::Usage;
 use crate::servers::call::{Call, pick, pick_weighted, random_index};
 use dcc_core::model::config::Quorum;
 use dcc_embedded::runtime::simulated::Rng;
@@ -29,7 +30,7 @@ impl Subject {
 /// How a holder releases its lock.
 #[derive(Clone, Copy, Debug)]
 pub enum Release {
-    /// By a delete on the condition that the lock has its token, as `Cache.lock` does.
+    /// By a delete on the condition that the lock has its token, as `compare_and_remove` does.
     ByToken,
     /// By a plain delete.
     Delete,
@@ -58,6 +59,8 @@ pub enum Decision {
     Lock(Release),
     /// Deletes the lock, whoever holds it.
     BreakLock,
+    /// Tries to take another lock, as `Cache.lock` does.
+    TokenLock(Usage),
 }
 
 impl Decision {
@@ -72,6 +75,7 @@ impl Decision {
             | Self::Delete(subject) => subject.name(),
             Self::PutMany => Subject::Counter.name(),
             Self::Lock(_) | Self::BreakLock => "lock",
+            Self::TokenLock(_) => "dcc:lock::job",
         }
     }
 
@@ -106,6 +110,13 @@ const LOCK_CALLS: &[(u64, Decision)] = &[
     (4, Decision::Lock(Release::Delete)),
     (4, Decision::Lock(Release::BackendDelete)),
     (1, Decision::BreakLock),
+];
+
+const TOKEN_LOCK_CALLS: &[(u64, Decision)] = &[
+    (4, Decision::TokenLock(Usage::Release)),
+    (4, Decision::TokenLock(Usage::Extend)),
+    (1, Decision::TokenLock(Usage::CancelAttempt)),
+    (1, Decision::TokenLock(Usage::Abandon)),
 ];
 
 /// Only increments, so that no write hides the loss of the counter.
@@ -146,6 +157,20 @@ pub(in crate::servers) fn draw_decisions(
             }
         }
         at_us += 1 + rng.below(pause_us);
+    }
+
+    if rng.permille(500) {
+        let mut at_us = during_us.start;
+        while at_us < during_us.end {
+            let decision = pick_weighted(rng, TOKEN_LOCK_CALLS);
+            calls.push((
+                at_us,
+                random_index(rng, clients),
+                Call::Decide { decision, quorum: None },
+            ));
+            let longest_us = pick(rng, &[4_000, 300_000]);
+            at_us += 1 + rng.below(longest_us);
+        }
     }
     calls
 }
