@@ -277,12 +277,14 @@ impl<B: Backend> Client<B> {
             return Need::Answer;
         }
 
-        let newest = Replica::newest(replicas);
-        if let Some(timestamp) = release.tombstone(newest, 0) {
+        // Any replica counts. A newer record on another one may be a decision that will be taken back.
+        let tombstone_for = |replica: &Replica| release.tombstone(replica.header(), 0);
+        if let Some(timestamp) = replicas.iter().find_map(tombstone_for) {
             return Need::Tombstone(timestamp);
         }
 
-        // A later record or clear outranks the token wherever it is, and rejects a late attempt.
+        // A later record or clear outranks the token on a silent replica, and rejects a late attempt.
+        let newest = Replica::newest(replicas);
         let called_at = release.timestamp();
         let is_later = |record: Header| record.version.timestamp > called_at;
         let is_cleared = backend

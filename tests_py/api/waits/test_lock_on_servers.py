@@ -16,6 +16,7 @@ from types import SimpleNamespace
 import pytest
 
 from distributed_consistent_cache import AsyncCache, Cache, CacheError, NoLiveNodeError, QuorumError
+from distributed_consistent_cache.testing import failing
 from faults.proxy import Proxy, calls_script
 from support.connecting import TIMEOUT_SECONDS, open_cache, wait_until_live
 from support.counting import CountingProxy
@@ -233,3 +234,25 @@ def test_retry_spares_the_lock_of_another_holder(site, step):
     deliver_late(site)
 
     other.release()
+
+
+@pytest.mark.parametrize("ahead", [0, 1])
+def test_retry_does_not_trust_a_newer_record_on_one_replica(start_server, ahead):
+    """That record may be an attempt on a replica that has just resumed, which its caller will take back."""
+    servers = [start_server() for _ in range(2)]
+    name = "dcc:dcc:lock::job"
+    with open_cache([server.url for server in servers], replicas=2) as cache:
+        wait_until_live(cache)
+        lock = cache.lock("job", 600)
+        assert lock.acquire()
+        held = servers[0].ask("GET", name)
+
+        with failing(cache):
+            with pytest.raises(CacheError):
+                lock.release()
+            # The header of another token, with a later timestamp.
+            stamp = (2 * cache.now()).to_bytes(8)
+            servers[ahead].ask("SET", name, held[:2] + stamp + held[10:18] + b"digest" + held[24:])
+
+        assert cache.wait_for_invalidations(60)
+        assert servers[1 - ahead].ask("GET", name) != held
