@@ -39,7 +39,7 @@ class Owners:
             self._by_caller[caller] = None
 
     def is_excluded(self) -> bool:
-        """Return whether the caller owns nothing, whoever holds the lock."""
+        """Return whether the caller owns nothing, even if another caller of this object holds the lock."""
         return self._by_caller.get(_caller(), self) is None
 
     def add(self, holder: Holder) -> None:

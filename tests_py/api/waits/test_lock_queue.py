@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import contextvars
+import gc
 import itertools
 import sys
 import threading
@@ -155,11 +156,14 @@ def interrupt_at(step, call):
             raise Interrupt
 
     with contextlib.suppress(Interrupt):
+        # The finalizers of a collection would add steps, so that another one is skipped.
+        gc.disable()
         sys.setprofile(profile)
         try:
             call()
         finally:
             sys.setprofile(None)
+            gc.enable()
     return found[0] if found else None
 
 
@@ -177,6 +181,10 @@ def test_interrupt_leaves_the_lock_free_unless_it_precedes_the_exit(api, place):
 
     left_held = []
     with backend.cache as cache:
+        # A first call has more steps than the later ones.
+        use(cache.lock("first", TTL))
+        use(backend.lock("first"))
+
         for step in itertools.count():
             lock = cache.lock(f"job{step}", TTL) if api == "cache" else backend.lock(f"job{step}")
             # An interrupt can leave a context variable set.
