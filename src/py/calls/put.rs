@@ -47,6 +47,29 @@ struct Put<'a, 'py> {
     is_swap: bool,
 }
 
+/// What follows the write of a [`Put`].
+#[derive(Clone, Copy)]
+struct Ending {
+    /// It is an `add` on servers.
+    may_take_lock: bool,
+    warns: bool,
+}
+
+impl Ending {
+    /// Converts the result of the write.
+    #[inline]
+    fn finish(self, py: Python<'_>, store: &dyn Store, key: Key<'_>, written: Written) -> Reply {
+        if self.may_take_lock && written.0.outcome.newest && !is_generation_key(key.bytes()) {
+            process::note_lock_taken();
+        }
+        if self.warns {
+            timestamps::warn_if_rejected(py, store, key, &written)?;
+            timestamps::warn_if_units_mixed(py, store, key, written.0)?;
+        }
+        written.0.outcome.newest.into_py_any(py)
+    }
+}
+
 impl<'a, 'py> Put<'a, 'py> {
     /// An unconditional put.
     #[inline]
@@ -137,16 +160,7 @@ impl<'a, 'py> Put<'a, 'py> {
         let stamp = self.stamp(handle.store());
 
         let may_take_lock = self.only == Condition::IfAbsent && handle.engine.servers().is_some();
-        let finish = move |py: Python<'_>, store: &dyn Store, key: Key<'_>, written: Written| {
-            if may_take_lock && written.0.outcome.newest && !is_generation_key(key.bytes()) {
-                process::note_lock_taken();
-            }
-            if warns {
-                timestamps::warn_if_rejected(py, store, key, &written)?;
-                timestamps::warn_if_units_mixed(py, store, key, written.0)?;
-            }
-            written.0.outcome.newest.into_py_any(py)
-        };
+        let ending = Ending { may_take_lock, warns };
 
         // A caller that waits lends its key and value. A task's put may outlive them, and so takes copies.
         let (Engine::Servers(servers), Some(_)) = (handle.engine, executor) else {
@@ -173,7 +187,7 @@ impl<'a, 'py> Put<'a, 'py> {
                     })?
                 }
             };
-            return finish(py, handle.store(), key, written.map_err(raise)?);
+            return ending.finish(py, handle.store(), key, written.map_err(raise)?);
         };
 
         let is_long = Work::pack(handle.codec, value.bytes().len()).is_long();
@@ -193,7 +207,7 @@ impl<'a, 'py> Put<'a, 'py> {
         caller.run(request, move |cache, (written, key)| {
             let store = cache.get().engine()?.store();
             let key = Key::new(&key).map_err(raise)?;
-            finish(cache.py(), store, key, written)
+            ending.finish(cache.py(), store, key, written)
         })
     }
 }
