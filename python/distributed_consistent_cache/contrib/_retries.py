@@ -11,10 +11,14 @@ Invariant: a backend sends no write again that the journal still retries or has 
 from __future__ import annotations
 
 import enum
+from numbers import Number
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from .._base.clock import happened_after
-from .._core import NoLiveNodeError, _Delivery, _StallOps
+from .._base.serialized import original
+from .._base.text import quoted
+from .._core import CacheError, NoLiveNodeError, _Delivery, _StallOps
+from .._operations.cas import read_or_skip
 from .._operations.entries import Entries
 from .._operations.generations import Purpose, namespace_key, prefixed
 from ._misses import UNREACHABLE
@@ -22,7 +26,6 @@ from ._misses import UNREACHABLE
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from .._core import CacheError
     from .._operations.generations import Path
 
 _Operation = TypeVar("_Operation")
@@ -35,7 +38,9 @@ class Kind(enum.Enum):
     ONCE = enum.auto()
     """A second try would take the effect of the first for another caller's."""
     CHANGE = enum.auto()
-    """It changes an existing value. Its arguments are a key and, last of any others, a TTL."""
+    """It changes the TTL of an existing value. Its arguments are a key, and perhaps that TTL."""
+    REPLACE = enum.auto()
+    """Like `SET`, for a key that has a value."""
     SET = enum.auto()
     """Its arguments are a key, a value and a TTL."""
     SET_MANY = enum.auto()
@@ -52,7 +57,7 @@ SETS: Final = (Kind.SET, Kind.SET_MANY)
 _KINDS: Final[dict[object, Kind]] = {
     Entries.add: Kind.ONCE,
     Entries.incr: Kind.ONCE,
-    Entries.replace: Kind.CHANGE,
+    Entries.replace: Kind.REPLACE,
     Entries.touch: Kind.CHANGE,
     Entries.set: Kind.SET,
     Entries.set_many: Kind.SET_MANY,
@@ -106,7 +111,7 @@ class FailedWrite:
         self._since_us = since_us
         self._kind = kind_of(operation)
         self._is_put = self._kind in SETS and not expires_at_once(args)
-        self._is_change = self._kind is Kind.CHANGE and not expires_at_once(args)
+        self._is_change = self._kind in (Kind.CHANGE, Kind.REPLACE) and not expires_at_once(args)
         self._may_have_arrived = not isinstance(error, NoLiveNodeError)
         self._deleted_count = 0
 
@@ -159,7 +164,35 @@ class FailedWrite:
 
     async def _is_changed(self, key: str) -> bool:
         """Return whether a change may have been made, and a second one would undo a later write."""
-        return self._may_have_arrived and not await self._unsettled(await self._entries.path(Purpose.READ), [key])
+        if not self._may_have_arrived:
+            return False
+
+        path = await self._entries.path(Purpose.READ)
+        if not await self._unsettled(path, [key]):
+            return True
+        return self._kind is Kind.REPLACE and await self._has_own_number(prefixed(path.prefix, key))
+
+    async def _has_own_number(self, full_key: str) -> bool:
+        """Return whether a replace has stored its number. Raises if an increment leaves that in doubt.
+
+        A replace keeps the write time of the value before it, so a sum does not show which of the two it continues.
+        """
+        number = original(self._args[1])
+        if not isinstance(number, Number):
+            return False
+
+        driver = self._entries.driver
+        entry = await read_or_skip(driver, full_key)
+        if not isinstance(entry.value, Number) or entry.timestamp < _StallOps.timestamp_at(
+            driver.cache, self._since_us
+        ):
+            return False
+        if entry.value != number:
+            raise CacheError(
+                f"the reply to a write of {quoted(full_key)} was lost, and another caller has changed its number "
+                "since; the write may have taken effect before that, and was not repeated"
+            ) from self._error
+        return True
 
     async def _unsettled(self, path: Path, keys: list[str]) -> list[str]:
         """Return the keys that have had no write, delete or clear since the call began."""

@@ -287,8 +287,19 @@ def test_set_whose_reply_is_lost_spares_a_later_write(start_server, backend, wri
     assert lose_reply(start_server(), backend, write, later, is_outage=is_outage) == (True, left)
 
 
+# After an increment, it is unknown whether the replace has come first.
+AFTER_A_REPLACE = {
+    "nothing": (lambda _: None, True, 0),
+    "set": (LATER_WRITES["set"][0], True, "done"),
+    "replace": (lambda cache: cache.set("job", 5, xx=True), False, 5),
+    "incr": (LATER_WRITES["incr"][0], False, 1),
+}
+
+
 @pytest.mark.fault
-def test_replace_whose_reply_is_lost_spares_a_later_set(start_server):
+@pytest.mark.parametrize("is_outage", [False, True], ids=["reset", "outage"])
+@pytest.mark.parametrize(("later", "result", "left"), AFTER_A_REPLACE.values(), ids=AFTER_A_REPLACE)
+def test_replace_whose_reply_is_lost_spares_a_later_write(start_server, later, result, left, is_outage):
     def replace(cache, arm):
         cache.set("job", 100)
         # The read before the write must be answered.
@@ -297,8 +308,7 @@ def test_replace_whose_reply_is_lost_spares_a_later_set(start_server):
             patch.setattr(Driver, "compare_and_put", lambda *args: arm() or swap(*args))
             return cache.set("job", 0, xx=True)
 
-    later, left = LATER_WRITES["set"]
-    assert lose_reply(start_server(), django_backend, replace, later, is_outage=True) == (True, left)
+    assert lose_reply(start_server(), django_backend, replace, later, is_outage=is_outage) == (result, left)
 
 
 @pytest.mark.parametrize("value", [0, random.Random(0).randbytes(40_000)], ids=["small", "large"])

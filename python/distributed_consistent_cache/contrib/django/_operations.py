@@ -126,7 +126,7 @@ class Operations(Entries):
             misses.note_misses(self.driver.cache, (), [key], misses.LostCounter(value, ttl))
         return False
 
-    @tried_as(Kind.CHANGE)
+    @tried_as(Kind.REPLACE)
     async def replace(self, key: str, value: Any, ttl: Any = None, write_quorum: Any = None) -> bool:
         try:
             return await (self.delete(key) if ttl <= 0 else super().replace(key, value, ttl))
