@@ -157,12 +157,24 @@ def test_calls_in_a_stall_have_their_usual_results(topology, fault, seconds):
             assert cache.add(f"{phase}-{name}", 7)
             expected[f"{phase}-{name}"] = (result, value)
 
+    # The threads start before the stall. On a busy machine that takes seconds, which would make the stall an outage.
+    starts = {phase: threading.Event() for phase in phases}
+
+    def call_in(phase, call, key):
+        assert starts[phase].wait(60)
+        return call(key)
+
     running = {}
-    with ThreadPoolExecutor(len(expected)) as pool, fault(servers):
+    with ThreadPoolExecutor(len(expected)) as pool:
         for phase in phases:
             for name, cache, call, _, _ in calls:
-                running[f"{phase}-{name}"] = (cache, pool.submit(call, f"{phase}-{name}"))
-            time.sleep(seconds / 2)
+                running[f"{phase}-{name}"] = (cache, pool.submit(call_in, phase, call, f"{phase}-{name}"))
+
+        with fault(servers):
+            began = time.monotonic()
+            for number, phase in enumerate(phases, 1):
+                starts[phase].set()
+                time.sleep(max(0, began + number * seconds / 2 - time.monotonic()))
 
     found = {key: (call.exception() or call.result(), cache.get(key)) for key, (cache, call) in running.items()}
     assert {key: outcome for key, outcome in found.items() if outcome != expected[key]} == {}
