@@ -7,8 +7,10 @@
 //! as it does at its output-buffer limit, the rest is read in smaller pipelines, so that entries do not turn into
 //! misses. `read_limits.rs` bounds the replies to concurrent reads.
 
+mod replies;
+mod turns;
+
 use std::cell::Cell;
-use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -16,23 +18,21 @@ use std::time::{Duration, Instant};
 use smallvec::SmallVec;
 
 use super::RespTransport;
-use super::decode::{Decoder, is_optional};
+use super::decode::Decoder;
 use super::denials::Denials;
 use super::encode::{CommandRanges, Encoder};
 use super::failure::{Failure, transport_error};
 use super::in_flight::InFlight;
 use super::peers::{BatchKind, Peer};
-use super::plan::{Encoding, Plan, PutReply};
-use super::read_limits::{BULK_READS_MIN, ReadLimits, Waited};
+use super::plan::{Encoding, Plan};
+use super::read_limits::{BULK_READS_MIN, ReadLimits};
 use super::read_load::REPLY_BUDGET_MIN;
-use super::read_queue::SharedReplies;
 use super::silence::STALL_MAX;
-use crate::protocol::record::HEADER_BYTES;
 use crate::protocol::request::{Request, Response};
 use crate::protocol::script::texts;
 use crate::protocol::transport::{BatchReply, ServerBatch, Transport, TransportError};
 use dcc_resp::codec::{Commands, Reply};
-use dcc_resp::wire::{EventLoop, Server, ServerError, ServerErrorKind, ServerInfo};
+use dcc_resp::wire::{EventLoop, Server, ServerErrorKind};
 
 thread_local! {
     /// This thread's encoding buffer, kept for its capacity. Calls from inside C's `exit` find it destroyed.
@@ -76,38 +76,6 @@ pub(super) struct Exchange {
     loads_scripts: bool,
     /// An earlier pipeline has answered a write.
     has_written: bool,
-}
-
-/// What the replies of one pipeline call for.
-#[derive(Default)]
-struct ReplySummary {
-    refused: Option<ServerError>,
-    lacks_script: bool,
-    /// A request has got another encoding.
-    is_replanned: bool,
-    largest_value: usize,
-    value_bytes: usize,
-}
-
-impl ReplySummary {
-    #[inline]
-    fn note(&mut self, response: Option<&Response>, peer: &Peer) {
-        match response {
-            Some(Response::Record(Some(record))) => {
-                self.largest_value = self.largest_value.max(HEADER_BYTES + record.value.len());
-                self.value_bytes += record.value.len();
-                peer.profile.note_value(record.value.len());
-            }
-            Some(Response::Time(time_us)) => peer.profile.note_time(*time_us),
-            Some(Response::Memory(Some(memory))) => peer.load.note_memory(memory),
-            Some(Response::Heartbeat(heartbeat)) => {
-                if let Some(memory) = &heartbeat.memory {
-                    peer.load.note_memory(memory);
-                }
-            }
-            _ => {}
-        }
-    }
 }
 
 impl Exchange {
@@ -221,57 +189,6 @@ impl Exchange {
         if !self.is_held_back() {
             self.pipeline = self.start_pipeline(transport, batch, peer);
         }
-    }
-
-    /// Whether its next pipeline must wait for a turn.
-    #[inline]
-    pub(super) const fn is_held_back(&self) -> bool {
-        self.read_limits.is_held_back()
-    }
-
-    /// Sends the pipeline that is held back when its turn has come. If another call has read the same keys, it takes
-    /// those responses, and returns their link.
-    async fn wait_for_turn(&mut self, transport: &RespTransport, batch: &ServerBatch<'_>) -> Option<u64> {
-        let mut link = None;
-        while self.is_held_back() {
-            let waited = self.read_limits.wait().await;
-            // The wait says nothing about the server's speed.
-            self.began = Instant::now();
-
-            match waited {
-                Waited::ForTurn => {
-                    self.pipeline = self.start_pipeline(transport, batch, transport.peers.get(batch.server));
-                }
-                Waited::ForReplies(replies) => {
-                    for (&index, response) in self.sent.iter().zip(&replies.responses) {
-                        self.responses[index] = Some(response.clone());
-                    }
-                    self.began = replies.began;
-                    link = Some(transport.peers.link_of(batch, self.kind, Arc::clone(&replies.info)));
-                    if self.missing() > 0 {
-                        self.send(transport, batch);
-                    }
-                }
-                Waited::InVain => self.send(transport, batch),
-            }
-        }
-        link
-    }
-
-    /// Ends the turn of the current pipeline, if it had one. `info` is from its connection, if it has got its replies.
-    #[inline]
-    fn end_turn(&mut self, info: Option<&Arc<ServerInfo>>) {
-        let Some(turn) = self.read_limits.take_turn() else {
-            return;
-        };
-        turn.share(|| {
-            let responses = self.sent.iter().map(|&index| self.responses[index].clone());
-            Some(SharedReplies {
-                info: Arc::clone(info?),
-                responses: responses.collect::<Option<_>>()?,
-                began: self.began,
-            })
-        });
     }
 
     fn start_pipeline(
@@ -448,130 +365,6 @@ impl Exchange {
             timeout.max(STALL_MAX)
         } else {
             timeout
-        }
-    }
-
-    /// Waits for the replies of the current pipeline and stores their responses.
-    async fn receive(
-        &mut self,
-        transport: &RespTransport,
-        batch: &ServerBatch<'_>,
-        progressed_at: Instant,
-    ) -> Result<(Arc<ServerInfo>, ReplySummary), Failure> {
-        let pipeline = std::mem::replace(&mut self.pipeline, Err(TransportError::Down));
-        let pipeline = pipeline.map_err(Failure::Final)?;
-        let peer = &*pipeline.peer;
-        let commands = &pipeline.commands;
-        let until = pipeline.in_flight.until(progressed_at + self.retry_time(transport));
-
-        let mut summary = ReplySummary::default();
-        let read = |index: usize, reply: Reply<'_>, info: &ServerInfo| {
-            if pipeline.checks_slots && index == 0 {
-                transport.note_slot_check(reply, peer, info);
-            }
-            let Some(carried) = commands.get(index).filter(|range| !range.is_empty()) else {
-                return;
-            };
-
-            let first = self.sent[carried.start];
-            if !self.plan.is_usual()
-                && let Request::Put(put) = &batch.requests[first]
-            {
-                let put_reply = PutReply {
-                    put,
-                    index: first,
-                    reply,
-                    is_last: commands.get(index + 1) != Some(carried),
-                };
-                if self.plan.read(&put_reply, &peer.profile, &mut self.responses) {
-                    return;
-                }
-            }
-
-            let decoder = Decoder {
-                transport,
-                from: &peer.main,
-                info,
-            };
-            self.decode_reply(&decoder, peer, &batch.requests, carried.clone(), reply, &mut summary);
-        };
-
-        let received = pipeline.in_flight.receive(&pipeline.server, read).await;
-        if let Err(error) = &received {
-            self.plan.note_failure(&error.why, &peer.profile);
-        }
-        let info = received.map_err(|error| Failure::new(error, until))?;
-        peer.follow_address(&info);
-        peer.silence.note_reply(self.kind.is_write());
-
-        summary.is_replanned = !self.plan.is_usual()
-            && self.plan.advance(
-                &batch.requests,
-                &peer.profile,
-                |key| transport.staging_ticket(key),
-                &mut self.responses,
-            );
-
-        match summary.refused.take().map(Arc::new) {
-            Some(error) => {
-                peer.main.refuse(Arc::clone(&error));
-                Err(Failure::Final(TransportError::Refused(error)))
-            }
-            None => Ok((info, summary)),
-        }
-    }
-
-    /// Decodes the reply to one command, which has carried this part of `sent`.
-    #[inline]
-    fn decode_reply(
-        &mut self,
-        decoder: &Decoder<'_>,
-        peer: &Peer,
-        requests: &[Request<'_>],
-        carried: Range<usize>,
-        reply: Reply<'_>,
-        summary: &mut ReplySummary,
-    ) {
-        let transport = decoder.transport;
-        let indexes = &self.sent[carried];
-        let request = &requests[indexes[0]];
-        if let Reply::Error(error) = reply {
-            peer.denials.record_if_denied(request, error, is_optional(request));
-        }
-
-        let reply = match (reply, self.read_limits.limit(indexes[0])) {
-            (Reply::Bytes(bytes), Some(limit)) if bytes.len() >= limit => {
-                return self.read_limits.note_truncated(indexes[0]);
-            }
-            // `GETRANGE` takes a missing key for an empty one.
-            (Reply::Bytes(b""), Some(_)) => Reply::Null,
-            _ => reply,
-        };
-
-        match decoder.decode(requests, indexes, reply, &mut self.responses) {
-            Err(error) if error.kind == ServerErrorKind::NoScript => summary.lacks_script = true,
-            Err(error) if error.said.contains("CROSSSLOT") && transport.peers.deployment.is_some() => {
-                transport.note_cross_slot(decoder.info);
-                self.omits_leases |= matches!(request, Request::Edit(..));
-            }
-            Err(error) => {
-                // A script may also report a missing permission in its result.
-                if error.kind == ServerErrorKind::NoPermission {
-                    peer.denials.record(request, error.said.as_bytes(), false);
-                }
-                summary.refused = Some(error);
-            }
-            Ok(()) => {
-                for &index in indexes {
-                    summary.note(self.responses[index].as_ref(), peer);
-                    if let Request::Read(key) = &requests[index]
-                        && let Some(Response::Record(record)) = &self.responses[index]
-                    {
-                        let value_bytes = record.as_ref().map_or(0, |record| record.value.len());
-                        transport.peers.large_keys.note(key, value_bytes);
-                    }
-                }
-            }
         }
     }
 
