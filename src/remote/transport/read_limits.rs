@@ -10,7 +10,7 @@
 //! ```
 //!
 //! Invariants: a value comes from one reply, never from parts. The requests after a truncated read are sent again with
-//! it, so they still follow it. A batch is left as it is if it has a write that a second read could see.
+//! it, so they still follow it. A batch is left as it is if its caller needs the value from before a write.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -23,15 +23,19 @@ use super::read_queue::{Admission, Demand, SharedReplies, Turn};
 use crate::protocol::edit::Change;
 use crate::protocol::request::{Request, Response};
 use crate::protocol::transport::ServerBatch;
+use dcc_core::model::write::Condition;
 
 /// A batch of this many requests reads with `MGET`, which takes a key of another type for a missing one.
 pub(super) const BULK_READS_MIN: usize = 32;
 
-/// So many concurrent reads of different keys have no limit, whatever their size.
+/// So many concurrent reads of different keys, or concurrent bulk reads, have no limit, whatever their size.
 const WHOLE_READS_MAX: usize = 4;
 
 /// A truncated read asks for this many times as much, unless the size is known by then.
 const GROWTH: usize = 8;
+
+/// A second read may miss a value that a touch has left less time than this.
+const TOUCHED_MS_MIN: u64 = 10_000;
 
 /// The limit of a read that has none.
 const WHOLE: usize = 0;
@@ -77,7 +81,7 @@ impl ReadLimits {
         let requests = &batch.requests[..];
         if self.counted.is_none() {
             let count = requests.iter().filter(|request| key_of(request).is_some()).count();
-            if count == 0 || !requests.iter().all(allows_second_read) {
+            if count == 0 || !requests.iter().all(|request| allows_second_read(request, count)) {
                 return;
             }
             self.counted = Some(load.begin(count));
@@ -112,14 +116,15 @@ impl ReadLimits {
         let share = (budget / 2 / (others + sent.len()).max(1)).clamp(SMALL_BYTES, LARGE_BYTES);
         let is_crowded = *others >= WHOLE_READS_MAX || self.has_lost_connection && *others > 0;
 
-        // `MGET` has no limit, but is much cheaper. So a bulk read goes by the sizes of the last one.
-        if requests.len() >= BULK_READS_MIN && self.exceeded.is_empty() {
+        // `MGET` has no limit, but is much cheaper. So the first few bulk reads go by the sizes of the last one.
+        let is_bulk = requests.len() >= BULK_READS_MIN;
+        let mean = if is_bulk { load.bulk_mean_bytes.load(Relaxed) } else { 0 };
+        if is_bulk && self.exceeded.is_empty() {
             if *others == 0 {
                 return estimate;
             }
 
-            let mean = load.bulk_mean_bytes.load(Relaxed);
-            if mean > 0 && !self.has_lost_connection {
+            if mean > 0 && !self.has_lost_connection && *others < WHOLE_READS_MAX * sent.len() {
                 let keys = sent.iter().filter_map(|&index| key_of(&requests[index]));
                 let known: usize = keys.map(|key| sizes.bytes_of(key)).sum();
                 estimate.bytes = known.max(mean * sent.len());
@@ -129,17 +134,20 @@ impl ReadLimits {
             }
         }
 
+        // An outdated mean must not cut the batch, or no bulk read would correct it.
+        let guess = (2 * mean).min(budget / sent.len().max(1));
+        let has_write = sent.iter().any(|&index| is_add_or_touch(&requests[index]));
         for position in 0..sent.len() {
             let index = sent[position];
             let Some(key) = key_of(&requests[index]) else { continue };
             let is_repeated = load.note_key(key) && *others > 0;
             let exceeded = self.exceeded.get(index).copied().unwrap_or(0);
 
-            // A value that has grown a little still takes one read.
-            let mut expected = match sizes.bytes_of(key) {
-                known if known > exceeded => known + known / 4,
-                _ => exceeded * GROWTH,
-            };
+            let mut expected = expected_bytes(sizes.bytes_of(key), exceeded, guess);
+            if has_write && exceeded == 0 && expected > share {
+                // The write need not wait for a turn. The read follows alone, and can then join others.
+                expected = 0;
+            }
             if self.has_lost_connection && is_crowded {
                 expected = expected.max(SMALL_BYTES);
                 estimate.needs_turn = true;
@@ -277,22 +285,51 @@ fn key_of<'a>(request: &'a Request<'_>) -> Option<&'a [u8]> {
     }
 }
 
-/// Whether a read that is sent again after this request still finds the same value. A claim leaves a value alone.
+/// How much a read asks for, by the key's known size, the limit that it has exceeded, or else a guess.
+/// Each is 0 if there is none. A value that has grown a little still takes one read.
+const fn expected_bytes(known: usize, exceeded: usize, guess: usize) -> usize {
+    if known > exceeded {
+        known + known / 4
+    } else if exceeded > 0 {
+        exceeded * GROWTH
+    } else {
+        guess
+    }
+}
+
+/// Whether a batch with so many reads may send them again after this request. A claim leaves a value alone.
 #[inline]
-fn allows_second_read(request: &Request<'_>) -> bool {
+fn allows_second_read(request: &Request<'_>, reads: usize) -> bool {
+    let is_claim = matches!(
+        request,
+        Request::Edit(_, edit) if matches!(&edit.change, Change::Claim(claim) if claim.is_only_for_miss)
+    );
+    !request.is_write() || is_claim || reads == 1 && is_add_or_touch(request)
+}
+
+/// Whether this is an add or a touch whose caller needs the key's value only if the write has kept it.
+#[inline]
+fn is_add_or_touch(request: &Request<'_>) -> bool {
     match request {
-        Request::Edit(_, edit) => matches!(&edit.change, Change::Claim(claim) if claim.is_only_for_miss),
-        other => !other.is_write(),
+        Request::Put(put) => matches!(put.only, Condition::IfAbsent) && !put.record.header.is_remove(),
+        Request::Edit(_, edit) => {
+            matches!(edit.change, Change::Touch { lifetime, .. } if !lifetime.is_expired(edit.now_ms + TOUCHED_MS_MIN))
+        }
+        _ => false,
     }
 }
 
 /// Bytes that are equal for pipelines with the same reads. `None` if it has other requests.
 fn identity(batch: &ServerBatch<'_>, sent: &[usize]) -> Option<Vec<u8>> {
-    let mut bytes = vec![u8::from(batch.is_asking), u8::from(batch.is_background)];
+    // A batch with a write has another connection.
+    let has_write = batch.requests.iter().any(Request::is_write);
+    let mut bytes = Vec::from([batch.is_asking, batch.is_background, has_write].map(u8::from));
+
     for &index in sent {
-        match &batch.requests[index] {
-            Request::Read(key) => {
-                bytes.push(b'r');
+        let request = &batch.requests[index];
+        match request {
+            Request::Read(key) | Request::Head(key) => {
+                bytes.push(if key_of(request).is_some() { b'r' } else { b'h' });
                 bytes.extend(key.len().to_le_bytes());
                 bytes.extend_from_slice(key);
             }

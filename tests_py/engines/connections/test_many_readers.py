@@ -98,6 +98,39 @@ def test_concurrent_bulk_reads_with_a_large_value_all_get_it(new_client, small_k
     assert all(gather(is_right, range(READERS // 2)))
 
 
+def test_concurrent_bulk_reads_get_a_large_value_after_reading_small_ones(new_client):
+    small = {f"small {number}": number for number in range(40)}
+    new_client(near=None).put_many(small | {"large": VALUE})
+    reader = AsyncCache(new_client(near=None))
+    reader.cache.get_many(small)
+
+    async def is_right(_):
+        found = await reader.get_many([*small, "large"])
+        return {key: value for key, (value, _) in found.items()} == small | {"large": VALUE}
+
+    assert all(gather(is_right, range(READERS // 2)))
+
+
+@pytest.mark.parametrize("knows_size", [False, True], ids=["new reader", "writer"])
+def test_concurrent_adds_leave_a_large_value_alone(new_client, knows_size):
+    writer = new_client(near=None)
+    # After some adds, the next ones are sent as `SET NX`.
+    reader = AsyncCache(writer if knows_size else new_client(near=None))
+    assert all(reader.cache.add(f"small {number}", number) for number in range(10))
+    writer.set("large", VALUE)
+
+    assert gather(lambda number: reader.add("large", number), range(READERS)) == [False] * READERS
+    assert writer.get_value("large") == VALUE
+
+
+def test_one_of_many_concurrent_adds_of_a_large_value_wins(new_client):
+    cache = AsyncCache(new_client(near=None))
+    added = gather(lambda number: cache.add("large", VALUE[number:100_000]), range(30))
+
+    assert sum(added) == 1
+    assert cache.cache.get_value("large") == VALUE[added.index(True) : 100_000]
+
+
 def test_tasks_that_read_one_large_result_do_not_compute_it(new_client):
     new_client().get_or_compute("report", lambda: VALUE, ttl=600, tags=["reports"])
     reader = AsyncCache(new_client())
