@@ -1234,6 +1234,9 @@ class _ScanOps:
     def matching(cache: Cache[Any], pattern: str) -> KeyIterator:
         """The keys that match a pattern of literals and stars, including deleted ones."""
     @staticmethod
+    def narrowed(cache: Cache[Any], prefix: str) -> KeyIterator:
+        """The live keys. Servers leave out most of those that lack the prefix."""
+    @staticmethod
     def live(cache: Cache[Any], keys: list[str]) -> list[str]:
         """Those of the keys that have a value. No value is read."""
     @staticmethod

@@ -43,7 +43,7 @@ from ._operations.entries import Entries
 from ._transactions import hooks, view
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Mapping
+    from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
     from contextlib import AbstractContextManager
     from datetime import timedelta
     from types import TracebackType
@@ -99,6 +99,14 @@ def _connecting(connect: Callable[_Params, Cache[Any]]) -> Callable[_Params, Cor
 
     connecting.__doc__ = f"See `Cache.{connect.__name__}`. Returns an AsyncCache."
     return connecting
+
+
+async def _batches_from_thread(keys: Iterator[str]) -> AsyncGenerator[list[str], None]:
+    # The first keys do not wait for a whole batch.
+    count = 1
+    while batch := await in_thread(list, islice(keys, count)):
+        count = min(4 * count, _KEY_BATCH_SIZE)
+        yield batch
 
 
 class AsyncCache(Generic[_Value]):
@@ -367,11 +375,7 @@ class AsyncCache(Generic[_Value]):
 
     async def __aiter__(self) -> AsyncGenerator[str, None]:
         """Iterate over the live keys, as a `Cache` does."""
-        keys = iter(self.cache)
-        # The first keys do not wait for a whole batch.
-        count = 1
-        while batch := await in_thread(list, islice(keys, count)):
-            count = min(4 * count, _KEY_BATCH_SIZE)
+        async for batch in _batches_from_thread(iter(self.cache)):
             for key in batch:
                 yield key
 

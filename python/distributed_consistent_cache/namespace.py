@@ -20,7 +20,7 @@ from ._base.text import type_name
 from ._compute.get_or_compute import resolve_many, resume
 from ._compute.policy import Policy, parse_tags, require_ttl
 from ._compute.tagged_set import set_tagged
-from ._core import Cache, CacheError, _check_room_for_miss, _NoHit, _Scope
+from ._core import Cache, CacheError, _check_room_for_miss, _NoHit, _ScanOps, _Scope
 from ._drivers.runner import run_async
 from ._drivers.sync_driver import SyncDriver, run_sync
 from ._locks import AsyncLock, Lock, LockState
@@ -28,7 +28,7 @@ from ._memoize.decorator import memoizer
 from ._operations import generation_keys, generations
 from ._operations.entries import Entries, without_none
 from ._operations.generations import Guess, Path, Purpose, SeenGenerations, find_path, prefixed
-from .aio import AsyncCache
+from .aio import AsyncCache, _batches_from_thread
 from .mapping import CacheMapping
 
 if TYPE_CHECKING:
@@ -353,7 +353,7 @@ class _SyncNamespace(_NamespaceBase):
 
     def __iter__(self) -> Iterator[str]:
         prefix = self._read_prefix()
-        return (key[len(prefix) :] for key in self._root if key.startswith(prefix))
+        return (key[len(prefix) :] for key in _ScanOps.narrowed(self._root, prefix) if key.startswith(prefix))
 
     def __len__(self) -> int:
         return sum(1 for _ in self)
@@ -517,9 +517,10 @@ class _AsyncNamespace(_NamespaceBase):
 
     async def __aiter__(self) -> AsyncIterator[str]:
         prefix = (await self._path(Purpose.READ)).prefix
-        async for key in self._root:
-            if key.startswith(prefix):
-                yield key[len(prefix) :]
+        async for batch in _batches_from_thread(_ScanOps.narrowed(self._root.cache, prefix)):
+            for key in batch:
+                if key.startswith(prefix):
+                    yield key[len(prefix) :]
 
 
 if TYPE_CHECKING:

@@ -93,9 +93,9 @@ impl IterState {
 }
 
 impl KeyIterator {
-    /// Iterates over the keys that have a value.
-    pub(crate) fn of(cache: Bound<'_, Cache>) -> PyResult<Self> {
-        Self::new(cache, KeyScan::live())
+    /// Iterates over the keys that have a value. It may leave out those that do not begin with `prefix`.
+    pub(crate) fn live(cache: Bound<'_, Cache>, prefix: &str) -> PyResult<Self> {
+        Self::new(cache, KeyScan::live(prefix.as_bytes()))
     }
 
     /// Iterates over the keys on servers that match a pattern, including deleted ones.

@@ -138,6 +138,6 @@ impl Cache {
     /// meanwhile may or may not appear. Raises ClosedError if the cache is
     /// closed meanwhile.
     fn __iter__(slf: Bound<'_, Self>) -> PyResult<KeyIterator> {
-        KeyIterator::of(slf)
+        KeyIterator::live(slf, "")
     }
 }

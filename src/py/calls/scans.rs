@@ -22,6 +22,12 @@ impl ScanOps {
         KeyIterator::matching(cache, pattern)
     }
 
+    /// The live keys. Servers leave out most of those that lack the prefix.
+    #[staticmethod]
+    fn narrowed(cache: Bound<'_, Cache>, prefix: &str) -> PyResult<KeyIterator> {
+        KeyIterator::live(cache, prefix)
+    }
+
     /// Those of the keys that have a value. No value is read.
     #[staticmethod]
     fn live(py: Python<'_>, cache: &Cache, keys: Vec<String>) -> PyResult<Vec<String>> {

@@ -32,13 +32,17 @@ const SEARCH_PAGES: usize = 3;
 const PROBES_PER_KEY: usize = 4;
 const PROBES_MAX: usize = 1000;
 
+/// The bytes that have a meaning in a pattern of `SCAN`.
+const PATTERN_BYTES: &[u8] = b"*?[]\\";
+
 /// Ends an iteration over servers that keep changing.
 const PASSES_MAX: u32 = 3;
 
 /// The position of an iteration: see [`Client::next_keys`].
 pub struct KeyScan {
-    /// With a pattern, no record is read.
-    pattern: Option<Box<[u8]>>,
+    pattern: Box<[u8]>,
+    /// Without it, no record is read.
+    is_only_live: bool,
     pass: Option<Pass>,
     passes: u32,
     step_keys: usize,
@@ -62,10 +66,12 @@ struct Pass {
 }
 
 impl KeyScan {
-    /// An iteration over the keys that have a value.
-    pub fn live() -> Self {
+    /// An iteration over the keys that have a value and begin with `prefix`. A few others may appear too.
+    pub fn live(prefix: &[u8]) -> Self {
+        let literal = prefix.iter().take_while(|byte| !PATTERN_BYTES.contains(byte));
         Self {
-            pattern: None,
+            pattern: literal.chain(b"*").copied().collect(),
+            is_only_live: true,
             pass: None,
             passes: 0,
             step_keys: FIRST_STEP_KEYS,
@@ -77,14 +83,15 @@ impl KeyScan {
     /// An iteration over the keys that match a pattern of literals and stars, including those with a tombstone.
     pub fn matching(pattern: &[u8]) -> Self {
         Self {
-            pattern: Some(pattern.into()),
-            ..Self::live()
+            pattern: pattern.into(),
+            is_only_live: false,
+            ..Self::live(b"")
         }
     }
 
     /// A pattern that begins with text names its keys, as on plain Redis.
     fn skips_nested_caches(&self) -> bool {
-        self.pattern.as_ref().is_none_or(|pattern| pattern.starts_with(b"*"))
+        self.is_only_live || self.pattern.starts_with(b"*")
     }
 
     /// Decides what follows a pass. After an error, the next step begins another.
@@ -113,9 +120,9 @@ fn has_changed(before: &Roster, now: &Roster) -> bool {
 }
 
 impl Pass {
-    fn new(roster: Roster, pattern: Option<&[u8]>) -> Self {
+    fn new(roster: Roster, pattern: &[u8]) -> Self {
         Self {
-            scan: Scan::new(&roster).matching(pattern.unwrap_or(b"*")),
+            scan: Scan::new(&roster).matching(pattern),
             roster,
             server: None,
             names: Vec::new(),
@@ -182,7 +189,7 @@ impl<B: Backend> Client<B> {
         backend.ready().await?;
 
         let skips_nested_caches = scan.skips_nested_caches();
-        let new_pass = || Pass::new(backend.roster(), scan.pattern.as_deref());
+        let new_pass = || Pass::new(backend.roster(), &scan.pattern);
         let pass = scan.pass.get_or_insert_with(new_pass);
         if pass.names.is_empty() && !pass.next_page(backend, &scan.seen).await {
             scan.end_pass(&backend.roster())?;
@@ -199,7 +206,7 @@ impl<B: Backend> Client<B> {
 
         let keys: Vec<_> = names.iter().filter_map(|name| Key::new(name).ok()).collect();
         let mut found = Keys::default();
-        if scan.pattern.is_some() || keys.is_empty() {
+        if !scan.is_only_live || keys.is_empty() {
             keys.iter().for_each(|key| found.push(key.bytes()));
             return Ok(Some(found));
         }

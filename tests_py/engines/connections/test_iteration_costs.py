@@ -4,6 +4,7 @@ import asyncio
 import itertools
 import re
 import signal
+import weakref
 
 import pytest
 
@@ -75,6 +76,32 @@ def test_popitem_does_not_scan_again_for_each_call(servers, cache, monkeypatch):
 
     assert len({mapping.popitem()[0] for _ in range(100)}) == 100
     assert calls(servers, b"scan") < 20
+
+
+def test_popitem_does_not_keep_its_mapping_alive():
+    with Cache(nodes=1) as cache:
+        cache.put_many({"first": 1, "second": 2})
+        mapping = cache.mapping()
+        mapping.popitem()
+
+        reference = weakref.ref(mapping)
+        del mapping
+        assert reference() is None
+
+
+@pytest.mark.parametrize("servers", [1], indirect=True)
+def test_iteration_over_a_namespace_reads_no_other_keys(servers, cache):
+    async def awaited_keys(name):
+        return [key async for key in AsyncCache(cache).namespace(name)]
+
+    for name in ("shop", "~shop", "shop[1]*\\?"):
+        namespace = cache.namespace(name)
+        namespace.put_many({"kept": 1, "deleted": 2})
+        namespace.delete("deleted")
+        reset(servers)
+
+        assert list(namespace) == asyncio.run(awaited_keys(name)) == ["kept"]
+        assert calls(servers, b"getrange") < 500
 
 
 @pytest.mark.parametrize("is_on_server", [False, True], ids=["in-process", "server"])
