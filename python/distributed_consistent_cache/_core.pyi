@@ -1349,6 +1349,7 @@ def _set_callbacks(
     resume: Callable[[Cache[Any], str, Callable[[], Any], _NoHit, dict[str, Any]], Coroutine[Any, Any, Any]],
     run: Callable[[Coroutine[Any, Any, Any]], Any],
     before_clear: Callable[[Cache[Any]], None],
+    after_restore: Callable[[Cache[Any]], None],
     note_read: Callable[[Cache[Any], str, bool], None],
     guarded_remove: Callable[[Cache[Any], str, Any, Any, Any], Any],
 ) -> None:

@@ -23,6 +23,7 @@ from ._drivers.driver import needs_guard
 from ._drivers.sync_driver import SyncDriver, run_sync
 from ._from_url import from_url
 from ._keys.key_function import check_keys
+from ._keys.owners import remove_plain_results
 from ._locks import Lock, LockState
 from ._memoize.decorator import OMITTED, memoizer
 from ._operations import generation_keys
@@ -476,6 +477,7 @@ _set_callbacks(
     resume=_resume,
     run=run_sync,
     before_clear=misses.forget_all,
+    after_restore=remove_plain_results,
     note_read=_note_read,
     guarded_remove=_guarded_remove,
 )

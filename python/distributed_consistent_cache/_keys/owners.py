@@ -7,6 +7,9 @@ definitions cannot tell owners apart on servers, because it differs between work
   a random name               for later ones, whose state may diverge, and for all that are not plain data
   empty                       for the first owners of a function in an in-process cache, or of a definition's decorators
 
+The order also differs between the process that saved a snapshot and the one that restores it. So after a restore, the
+closures of an in-process cache get their texts as on servers, and the results under an empty text are removed.
+
 A compiled closure is its own owner (see `opaque.py`), and always has a random name.
 
 Invariant: different objects have the same text only if they are plain data that was equal at their first calls.
@@ -15,6 +18,7 @@ Invariant: different objects have the same text only if they are plain data that
 from __future__ import annotations
 
 import logging
+import re
 import uuid
 import weakref
 from types import FunctionType
@@ -22,7 +26,7 @@ from typing import Any, Final, NamedTuple
 
 from .._core import _CacheInfo
 from .object_state import is_plain_data, state_of
-from .opaque import UNREADABLE_NAME, is_compiled_closure
+from .opaque import UNREADABLE_NAME, is_closure, is_compiled_closure
 from .text import digest
 
 _LOG: Final = logging.getLogger("distributed_consistent_cache")
@@ -63,6 +67,8 @@ class _Registry(NamedTuple):
     claims: dict[tuple[str, str], list[weakref.ref[_Owner]]]
     # By name: the text of the first owners. An entry is never dropped, because their results may still be cached.
     first_texts: dict[str, str]
+    # The names of the closures whose keys leave out the state of their owners.
+    plain_names: set[str]
     # The functions for which it was logged that they share no results, and that their common key holds none.
     warned: set[str]
     warned_of_key: set[str]
@@ -72,7 +78,14 @@ _registries: Final[weakref.WeakKeyDictionary[Any, _Registry]] = weakref.WeakKeyD
 
 
 def _registry_of(cache: Any) -> _Registry:
-    return _registries.setdefault(cache, _Registry({}, {}, set(), set()))
+    return _registries.setdefault(cache, _Registry({}, {}, set(), set(), set()))
+
+
+def remove_plain_results(cache: Any) -> None:
+    """Remove the results of the closures that were the first in this process. A restore may have brought another's."""
+    if names := list(_registry_of(cache).plain_names):
+        is_plain = re.compile(f"(?:{'|'.join(map(re.escape, names))})(?!&)").search
+        cache.remove_many(filter(is_plain, cache))
 
 
 def warn_of_common_key(cache: Any, function: Any) -> None:
@@ -117,11 +130,13 @@ class Owners:
         if unshared is not None:
             text = digest(repr([owner.random_name for owner in self._owners]), 12)
 
-        is_nested = "<" in self._function_name
-        if (is_nested or is_rewrapped) and _CacheInfo.is_on_servers(cache):
-            is_omitted = not text
+        is_nested = is_closure(function)
+        if _CacheInfo.is_on_servers(cache):
+            has_foreign_results = is_nested or is_rewrapped
         else:
-            is_omitted = self._is_first(text, is_nested=is_nested)
+            has_foreign_results = is_nested and cache.restored is not None
+
+        is_omitted = not text if has_foreign_results else self._is_first(text, is_nested=is_nested)
 
         if unshared is not None and not is_omitted:
             self._warn(unshared)
@@ -129,6 +144,8 @@ class Owners:
         # A snapshot may come from a process in which another closure was the first.
         if is_nested and any(is_compiled_closure(value) for _, value in objects):
             is_omitted = False
+        if is_nested and is_omitted and text:
+            self._registry.plain_names.add(name)
         self.text = "" if is_omitted else f"&{text}; "
 
     def _claim(self, state: str) -> str | None:

@@ -19,6 +19,7 @@ from typing import Any, Final
 
 from .libraries import has_fixed_key, is_django_proxy, reducer_of
 from .names import class_name, identities, identity_of, name_of
+from .opaque import is_closure
 from .text import CHARS_MAX, FROZEN_DICTS, UnkeyableError, bounded, signature_of
 
 # The repr of these types is the same in every process, and differs between different values.
@@ -226,7 +227,7 @@ class _Writer:
         bound = getattr(value, "__self__", None)
         if isinstance(value, type):
             return _text_of_class(value)
-        if "<" in name:
+        if is_closure(value):
             # The name of a closure does not identify the values that it captured.
             raise UnkeyableError(f"the lambda or nested function {name}")
         if bound is None or inspect.ismodule(bound):

@@ -19,6 +19,8 @@ pub(super) struct Callbacks {
     pub(super) run: Py<PyAny>,
     /// Keeps the caller's guarded sets from losing to its own `clear`.
     pub(super) before_clear: Py<PyAny>,
+    /// Keeps closures from getting the restored results of other closures.
+    pub(super) after_restore: Py<PyAny>,
     /// Tells the caller's guarded sets whether `get_value` has found a key.
     pub(super) note_read: Py<PyAny>,
     /// Runs a remove of a cache with `guard_sets`.
@@ -53,12 +55,13 @@ pub(super) fn guarded_remove(
 
 /// Registers the functions that the native methods of `Cache` call.
 #[pyfunction(name = "_set_callbacks")]
-#[pyo3(signature = (*, recipe_for, resume, run, before_clear, note_read, guarded_remove))]
+#[pyo3(signature = (*, recipe_for, resume, run, before_clear, after_restore, note_read, guarded_remove))]
 pub(super) fn set_callbacks(
     recipe_for: Py<PyAny>,
     resume: Py<PyAny>,
     run: Py<PyAny>,
     before_clear: Py<PyAny>,
+    after_restore: Py<PyAny>,
     note_read: Py<PyAny>,
     guarded_remove: Py<PyAny>,
 ) {
@@ -67,6 +70,7 @@ pub(super) fn set_callbacks(
         resume,
         run,
         before_clear,
+        after_restore,
         note_read,
         guarded_remove,
     });

@@ -1,5 +1,6 @@
 //! The methods of `Cache` that save and restore snapshots.
 
+use super::callbacks::callbacks;
 use crate::admin::snapshot;
 
 use pyo3::prelude::*;
@@ -7,6 +8,7 @@ use pyo3::types::{PyDict, PyType};
 
 use crate::admin::snapshot::{RestoreReport, SaveReport};
 use crate::handle::Cache;
+use crate::runtime::unwinding::Run;
 
 #[pymethods]
 impl Cache {
@@ -58,11 +60,20 @@ impl Cache {
     /// ClosedError, TypeError or ValueError; nothing was written. The whole
     /// file is verified before the first write. An error after that
     /// (Ctrl-C, close) says in its message or a note how much was restored.
-    fn restore(&self, py: Python<'_>, path: &Bound<'_, PyAny>) -> PyResult<RestoreReport> {
-        let (report, warned) = snapshot::restore(py, self.engine()?, &self.codec, path)?;
-        if let Some(background) = &self.background {
+    fn restore(slf: &Bound<'_, Self>, path: &Bound<'_, PyAny>) -> PyResult<RestoreReport> {
+        let py = slf.py();
+        let cache = slf.get();
+        let after_restore = callbacks()?.after_restore.bind(py);
+
+        let restored = snapshot::restore(py, cache.engine()?, &cache.codec, path);
+        // A restore that fails may have written some entries.
+        let separated = after_restore.run((slf,));
+
+        let (report, warned) = restored?;
+        if let Some(background) = &cache.background {
             *background.restored.lock() = Some(report.clone());
         }
+        separated?;
         warned.map(|()| report)
     }
 

@@ -10,6 +10,12 @@ def greeter(tenant):
     return report
 
 
+def renamed(tenant):
+    report = greeter(tenant)
+    report.__qualname__ = "report"
+    return report
+
+
 def async_greeter(tenant, pause):
     async def report(year):
         await pause(0)

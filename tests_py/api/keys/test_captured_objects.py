@@ -64,6 +64,31 @@ def test_clients_stay_apart_if_they_differ_only_after_their_first_call(caplog):
     assert "ignore=['self']" in message
 
 
+def price_in(cache, settings):
+    return cache.memoize(ttl=600)(lambda product: (settings["region"], PRICES[product]()))
+
+
+@pytest.mark.parametrize(
+    "closure",
+    [lambda cache, region: Client(cache, region).price, lambda cache, region: price_in(cache, {"region": region})],
+    ids=["object", "data"],
+)
+@pytest.mark.parametrize("is_used_before", [False, True])
+def test_closure_gets_no_result_of_another_from_a_snapshot(closure, is_used_before, tmp_path):
+    saved = Cache(nodes=1)
+    closure(saved, "eu")("tea")
+    saved.save(tmp_path / "snapshot")
+
+    restored = Cache(nodes=1)
+    price = closure(restored, "us")
+    if is_used_before:
+        price.key_for("tea")
+    restored.restore(tmp_path / "snapshot")
+
+    assert [price("tea"), price("tea"), closure(restored, "eu")("tea")] == [("us", 1), ("us", 1), ("eu", 1)]
+    assert price.cache_info().hits == 1
+
+
 def test_captured_object_is_not_kept_alive():
     cache = Cache(nodes=1)
     client = Client(cache, "eu")

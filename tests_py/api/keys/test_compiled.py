@@ -97,6 +97,7 @@ def year_itself(year):
 
 PAIRS = {
     "closure": lambda shop: map(shop.greeter, TENANTS),
+    "renamed closure": lambda shop: map(shop.renamed, TENANTS),
     "lambdas on one line": lambda shop: shop.lambdas(),
     "wrapper of a compiled function": lambda shop: (shop.labelled(tenant, shop.same) for tenant in TENANTS),
     "wrapper of a Python function": lambda shop: (shop.labelled(tenant, year_itself) for tenant in TENANTS),
@@ -158,6 +159,15 @@ def test_compiled_function_of_a_module_has_the_usual_key(shop, worker, caplog):
     assert first(2026) == second.peek(2026) == 2026
     assert second.key_for(2026) == "compiled_shop.same(2026)"
     assert caplog.messages == []
+
+
+def test_compiled_function_is_an_argument_unless_it_is_a_closure(shop):
+    apply = Cache(nodes=1).memoize(ttl=600)(lambda function: function(2026))
+    assert apply(shop.same) == 2026
+
+    for closure in (shop.greeter("north"), shop.renamed("north")):
+        with pytest.raises(TypeError, match="nested function"):
+            apply(closure)
 
 
 def test_compiled_class_method_is_cached(shop):
