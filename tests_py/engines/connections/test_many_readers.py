@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import random
 import threading
+import uuid
 
 import pytest
 
@@ -116,7 +117,7 @@ def test_concurrent_adds_leave_a_large_value_alone(new_client, knows_size):
     writer = new_client(near=None)
     # After some adds, the next ones are sent as `SET NX`.
     reader = AsyncCache(writer if knows_size else new_client(near=None))
-    assert all(reader.cache.add(f"small {number}", number) for number in range(10))
+    assert all(reader.cache.add(uuid.uuid4().hex, number) for number in range(10))
     writer.set("large", VALUE)
 
     assert gather(lambda number: reader.add("large", number), range(READERS)) == [False] * READERS
@@ -125,10 +126,12 @@ def test_concurrent_adds_leave_a_large_value_alone(new_client, knows_size):
 
 def test_one_of_many_concurrent_adds_of_a_large_value_wins(new_client):
     cache = AsyncCache(new_client(near=None))
-    added = gather(lambda number: cache.add("large", VALUE[number:100_000]), range(30))
+    # A local cache keeps the keys of earlier tests.
+    key = uuid.uuid4().hex
+    added = gather(lambda number: cache.add(key, VALUE[number:100_000]), range(30))
 
     assert sum(added) == 1
-    assert cache.cache.get_value("large") == VALUE[added.index(True) : 100_000]
+    assert cache.cache.get_value(key) == VALUE[added.index(True) : 100_000]
 
 
 def test_tasks_that_read_one_large_result_do_not_compute_it(new_client):
