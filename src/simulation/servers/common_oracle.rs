@@ -62,6 +62,8 @@ pub(super) struct CommonOracle {
     pub(super) deletes: Vec<Delete>,
     /// The key of each guarded set, and the time up to which it may have deleted another value because it was rejected.
     pub(super) deleting_sets: Vec<(Vec<u8>, Timestamp)>,
+    /// When a fleet's server last restarted. Clients then replay their writes, each with a delete record.
+    pub(super) restarted_us: Option<u64>,
     /// The row in each nested result, whose value is its index here.
     rows: Vec<Row>,
 }

@@ -86,9 +86,11 @@ impl<S: CallObserver> Process<S> {
                 && delete.began > missed_at
                 && delete.ended.is_some_and(|(_, us)| (read_us..began_us).contains(&us))
         };
+        let restarted_us = network.common_oracle.restarted_us;
+        let may_follow_replay = restarted_us.is_some_and(|us| read_us < us + RECOVERY_US);
         let invariant = match verdict {
             _ if read_us < network.common_oracle.after_clears_us(from_us, limits) => return Ok(()),
-            Verdict::Lost if !may_follow_rejected_set && !deletes.any(may_have_won) => "S5",
+            Verdict::Lost if !may_follow_rejected_set && !may_follow_replay && !deletes.any(may_have_won) => "S5",
             Verdict::Stored | Verdict::Unguarded if deletes.any(must_win) => "S4",
             _ => return Ok(()),
         };

@@ -96,6 +96,7 @@ impl Network<Nodes> {
                     oracle.record_snapshot(node, server);
                 }
                 server.start(self.events.rng.bits() | 1);
+                self.common_oracle.restarted_us = Some(now_us);
             }
             Fault::Save(_) => server.saved = server.memory.clone(),
             Fault::Evict(_, times) => (0..times).for_each(|_| self.evict(node)),
