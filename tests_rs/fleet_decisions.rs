@@ -1,7 +1,9 @@
 //! One replica decides each key, and no repair deletes a current value (rules 6, 13 and 22), on modelled servers.
 
 use std::rc::Rc;
+use std::time::Duration;
 
+use distributed_consistent_cache::model::lifetime::Ttl;
 use distributed_consistent_cache::model::value::Value;
 use distributed_consistent_cache::model::write::{Condition, Write};
 use distributed_consistent_cache::remote::backend::{Backend, Lookup, WriteOptions};
@@ -52,7 +54,11 @@ fn write(client: &FleetClient, name: &str, number: i64, only: Condition) -> bool
     tick(client);
     let (bytes, form) = codec().counter(key(name), number);
     let put = Write::put(key(name), client.backend.next_timestamp(), Value::stored(&bytes, form));
-    let written = block_on(client.write(put.only(only).by_clock(true), &WriteOptions::default()));
+    let options = WriteOptions {
+        needs_record: only.seen().is_some(),
+        ..WriteOptions::default()
+    };
+    let written = block_on(client.write(put.only(only).by_clock(true), &options));
     written.expect("answered").newest
 }
 
@@ -218,6 +224,68 @@ fn refused_sum_stays_if_it_is_the_last_copy_of_its_counter() {
 }
 
 #[test]
+fn add_is_not_refused_because_of_a_sum_that_continues_it() {
+    let (servers, noticing, unaware) = fleet(2, 2);
+    let counting = Rc::new(connect(&servers, 2));
+    cut_off(&noticing, &[DECIDER]);
+    set(&noticing, "other", 1);
+
+    servers.after_round_trip(move |servers| abandon_sum(servers, &counting, "visits"));
+    let (bytes, form) = codec().counter(key("visits"), 1);
+    let put = Write::put(
+        key("visits"),
+        unaware.backend.next_timestamp(),
+        Value::stored(&bytes, form),
+    );
+    let added = block_on(unaware.write(put.only(Condition::IfAbsent).by_clock(true), &WriteOptions::default()));
+    assert!(matches!(added, Err(Error::Quorum { .. })), "{added:?}");
+}
+
+#[test]
+fn sum_of_a_frozen_client_does_not_land_after_a_later_write_has_expired() {
+    let (servers, frozen, other) = fleet(2, 2);
+    set(&other, "visits", 0);
+
+    let writer = Rc::clone(&other);
+    servers.after_round_trip(move |servers| {
+        block_on(writer.remove_by_clock(key("visits"), None)).expect("removed");
+        block_on(servers.sleep(3_601_000));
+    });
+    let sum = incr(&frozen, "visits");
+    assert!(matches!(sum, Ok(1) | Err(Error::Quorum { .. })), "{sum:?}");
+    assert_eq!(numbers(&servers, "visits"), [None; 2]);
+}
+
+#[test]
+fn sum_of_a_slow_client_reaches_both_replicas() {
+    let (servers, slow, _) = fleet(2, 2);
+    set(&slow, "visits", 0);
+
+    servers.after_round_trip(|servers| block_on(servers.sleep(1_200)));
+    assert_eq!(incr(&slow, "visits"), Ok(1));
+    assert_eq!(numbers(&servers, "visits"), [Some(1); 2]);
+}
+
+#[test]
+fn touch_does_not_spread_an_abandoned_decision() {
+    for round in 0..4 {
+        let (servers, noticing, unaware) = fleet(2, 2);
+        let toucher = connect(&servers, 2);
+        let name = &format!("visits:{round}");
+        set(&noticing, name, 0);
+        cut_off(&noticing, &[DECIDER]);
+        assert_eq!([(); 2].map(|()| incr(&noticing, name)), [1, 2].map(Ok));
+        abandon_sum(&servers, &unaware, name);
+
+        assert_eq!(
+            block_on(toucher.touch(key(name), Ttl::For(Duration::from_secs(60)))),
+            Ok(true)
+        );
+        assert_eq!(number(&noticing, name), Some(2));
+    }
+}
+
+#[test]
 fn holder_of_a_lock_reads_a_write_that_a_replica_has_missed() {
     for stalled in [DECIDER, FOLLOWER] {
         let (_, noticing, unaware) = fleet(2, 2);
@@ -239,6 +307,29 @@ fn put_is_stored_although_an_increment_continues_it_before_its_hint() {
 
     servers.after_round_trip(move |_| assert_eq!(incr(&other, "visits"), Ok(101)));
     set(&writer, "visits", 100);
+    assert_eq!(number(&writer, "visits"), Some(101));
+}
+
+#[test]
+fn put_is_stored_although_a_later_write_overtakes_it_and_a_third_replica_is_silent() {
+    const COORDINATOR: usize = 2;
+    let (servers, writer, other) = fleet(3, 3);
+    let called = writer.backend.next_timestamp();
+    set(&other, "visits", 101);
+
+    // The later write reaches the coordinator after the put, and the other replicas before it.
+    let later = held(&servers, COORDINATOR, "visits").expect("stored");
+    let forget = Request::DeleteUpTo(b"visits"[..].into(), later.header);
+    servers.servers.borrow_mut()[COORDINATOR].answer(forget, servers.now_us());
+    servers.after_round_trip(|servers| {
+        let copy = PutRequest::copy(b"visits"[..].into(), later, None, None);
+        servers.servers.borrow_mut()[COORDINATOR].answer(Request::Put(copy), servers.now_us());
+    });
+    writer.backend.transport().cut_off_from.replace(vec![0]);
+
+    let put = Write::put(key("visits"), called, Value::new(b"100").expect("valid"));
+    let outcome = block_on(writer.write(put.by_clock(true), &WriteOptions::default()));
+    assert!(outcome.expect("answered").newest, "a retry would undo the later write");
     assert_eq!(number(&writer, "visits"), Some(101));
 }
 

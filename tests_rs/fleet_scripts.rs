@@ -59,6 +59,7 @@ fn mandates_are_refused_and_stored_as_in_the_model() {
             match &mut request {
                 Request::Put(put) if put.uses_metadata => {
                     put.mandate = Some(mandate);
+                    put.needs_record |= put.only.seen().is_some() && chance.permille(500);
                     if put.record.header.is_remove() && put.only == Condition::Always {
                         put.removes_current = true;
                         put.needs_record = chance.permille(500);
@@ -94,6 +95,7 @@ fn swap_and_discard_under_a_mandate_need_the_very_version() {
         let swap = |seen| {
             Request::Put(PutRequest {
                 only: Condition::IfNothingSince(at(seen)),
+                needs_record: true,
                 mandate: Some(Arc::clone(&mandate)),
                 ..put(9)
             })

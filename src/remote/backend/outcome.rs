@@ -179,6 +179,8 @@ pub struct WriteOptions {
     pub allowance: Allowance,
     /// A condition on a version fails if the key has no record, or a value with tags.
     pub needs_record: bool,
+    /// The write repeats a value that was just read. A fleet refuses it if its replica may have lost the right to decide.
+    pub needs_mandate: bool,
 }
 
 impl WriteOptions {

@@ -144,6 +144,7 @@ impl<B: Backend> Client<B> {
         // The original write time is kept, so that a clear since the read still removes the value.
         let options = WriteOptions {
             since_ms: vec![header.written_ms],
+            needs_mandate: true,
             ..WriteOptions::of(WriteKind::Rewrite)
         };
         let outcome = self.write(write, &options).await?;

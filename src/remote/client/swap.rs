@@ -70,6 +70,8 @@ impl<B: Backend> Client<B> {
             Ok(Lookup::Hit(record)) if record.header.version.timestamp == seen => {
                 !self.is_valid(write.key, record).await
             }
+            // If it is older, the value that was read may be a decision that a fleet has taken back.
+            Ok(Lookup::Hit(_)) if !self.backend.decides_on_server() => true,
             Ok(Lookup::Miss(Miss::ServerDown | Miss::Superseded | Miss::Behind | Miss::Cold)) | Err(_) => true,
             // A remove brings nothing back.
             _ => write.value.is_some() && self.may_have_been_removed(write.key, seen).await,

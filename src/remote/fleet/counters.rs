@@ -51,6 +51,7 @@ impl<T: Transport> Fleet<T> {
             let mut fan_out = FanOut::default();
             fan_out.add(decider, 0, increment);
             fan_out.add(decider, 0, Request::ReadClearRecord(0));
+            let sent_us = self.now_us();
             let mut replies = self.execute(fan_out).await.into_iter();
             let (Some(reply), Some(clear_reply)) = (replies.next(), replies.next()) else {
                 break;
@@ -66,7 +67,8 @@ impl<T: Transport> Fleet<T> {
             let edited = match reply.response {
                 Some(Response::Edited(edited)) => *edited,
                 Some(Response::Outdated) => {
-                    Box::pin(self.view_after(&mandate, hash, [decider].into_iter().collect())).await;
+                    let objectors = [decider].into_iter().collect();
+                    Box::pin(self.view_after(&mandate, hash, objectors, self.now_us())).await;
                     continue;
                 }
                 None if reply.is_undelivered => continue,
@@ -84,6 +86,7 @@ impl<T: Transport> Fleet<T> {
                 record,
                 is_unique: record.header.version.timestamp == counter.version.timestamp,
                 mandate: Arc::new(mandate),
+                sent_us,
                 decider_state: reply.state,
             };
             if self.replicate_sum(sum, quorum, dependents).await? {

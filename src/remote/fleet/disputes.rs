@@ -117,7 +117,7 @@ impl<T: Transport> Fleet<T> {
         let mut objectors = dispute.objectors;
 
         for tries in 0..RETRIES_MAX {
-            let view = self.view_after(&refused, hash, objectors).await;
+            let view = self.view_after(&refused, hash, objectors, self.now_us()).await;
             let Some(mandate) = view.mandate_for(hash) else { break };
 
             let decider = mandate.source_id();
@@ -260,13 +260,21 @@ impl<T: Transport> Fleet<T> {
                     ..PutRequest::copy(key(), record.clone(), ttl_ms.map(|ms| ms.max(1)), view.cleared)
                 };
                 fan_out.add(holder, 1, Request::Put(copy));
+            } else {
+                fan_out.add(holder, 0, Request::Head(key()));
             }
         }
+
+        // An update keeps the write time of its value. Where the decider has no record, it stays as the last copy.
+        let continues_it = |held: Header| {
+            held.version > dispute.header.version && !held.is_remove() && held.written_ms == dispute.header.written_ms
+        };
 
         let mut refusers = NodeSet::new();
         for reply in self.execute(fan_out).await.into_iter().filter(|reply| reply.index == 0) {
             match reply.response {
                 Some(Response::Done) => {}
+                Some(Response::Head(held)) => is_gone &= !held.is_some_and(continues_it),
                 Some(Response::Outdated) => _ = refusers.insert(reply.from),
                 _ => is_gone = false,
             }

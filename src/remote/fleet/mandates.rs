@@ -139,8 +139,15 @@ impl<T: Transport> Fleet<T> {
         self.view()
     }
 
-    /// The view after these servers have refused a mandate for a key, or have answered it on a new connection.
-    pub(super) async fn view_after(&self, refused: &Mandate, hash: KeyHash, objectors: NodeSet) -> Arc<View> {
+    /// The view after these servers have refused a mandate for a key, or have answered it on a new connection. All keys
+    /// whose answers have come by `answered_us` share one heartbeat and one wait.
+    pub(super) async fn view_after(
+        &self,
+        refused: &Mandate,
+        hash: KeyHash,
+        objectors: NodeSet,
+        answered_us: u64,
+    ) -> Arc<View> {
         let is_unheard = || {
             let view = self.view();
             let mut members = objectors.iter().filter_map(|id| view.member(id));
@@ -148,11 +155,12 @@ impl<T: Transport> Fleet<T> {
         };
 
         // Another thread may have been refused too, and have sent the heartbeat.
-        if is_unheard() || self.view().mandate_for(hash).is_none_or(|current| current == *refused) {
+        let is_unexplained = is_unheard() || self.view().mandate_for(hash).is_none_or(|current| current == *refused);
+        if is_unexplained && self.view().refreshed_us <= answered_us {
             self.heartbeat().await;
         }
 
-        let deadline_us = self.now_us() + RECONNECT_WAIT_US;
+        let deadline_us = answered_us + RECONNECT_WAIT_US;
         while is_unheard() && self.now_us() < deadline_us {
             self.shared.request_heartbeat();
             self.transport.sleep(RECONNECT_STEP_MS).await;

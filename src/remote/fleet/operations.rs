@@ -112,6 +112,7 @@ impl<T: Transport> Fleet<T> {
             let copy = Write::new(key, header.version, Some(Value::stored(&value, header.form)));
             let options = WriteOptions {
                 kind: WriteKind::Copy,
+                needs_mandate: true,
                 since_ms: vec![header.written_ms],
                 ..Default::default()
             };

@@ -179,6 +179,8 @@ struct PendingWrite<'a> {
 
     /// The mandate of the owner that decides, or has decided.
     mandate: Option<Arc<Mandate>>,
+    /// When it was sent to that owner, by this process's clock.
+    decided_us: u64,
     /// The replica whose order of overlapping writes counts.
     coordinator: Option<NodeId>,
     accepted: NodeSet,
@@ -215,6 +217,7 @@ impl<'a> PendingWrite<'a> {
             tombstone_ttl,
             deadline_us: None,
             mandate: None,
+            decided_us: 0,
             coordinator: None,
             accepted: NodeSet::new(),
             missed: NodeSet::new(),
@@ -390,7 +393,7 @@ impl<'a> PendingWrite<'a> {
                 missed: missed.clone(),
                 is_hint_only,
                 generation_key_slot: None,
-                mandate: self.mandate_in(round),
+                mandate: self.mandate_in(round, server),
             };
             fan_out.add(server, index, Request::Put(put));
         }
@@ -483,6 +486,8 @@ impl<'a> PendingWrite<'a> {
                 self.begin_again();
             } else if matches!(setback, Some(Setback::BeforeClear)) {
                 self.cancel(was_live);
+            } else if self.may_have_come_first() && !self.missed.difference(self.hinted).is_empty() {
+                self.stage = Stage::Hint;
             } else {
                 self.reject(was_live);
             }

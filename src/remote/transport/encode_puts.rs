@@ -208,7 +208,9 @@ impl Encoder<'_> {
         let held: &[u8] = if put.needs_record { b"held " } else { b"" };
         let mandate = put.mandate.as_ref().map(|mandate| format!("under {mandate};"));
         let under = mandate.as_deref().unwrap_or_default().as_bytes();
-        let same: &[u8] = if mandate.is_some() { b"same " } else { b"" };
+        // A caller's swap has read its timestamp. Other conditions may name a time at which nothing was written.
+        let is_exact = mandate.is_some() && put.needs_record;
+        let same: &[u8] = if is_exact { b"same " } else { b"" };
 
         match condition {
             Condition::Always if put.removes_current && put.needs_record => self.out.argument_of(&[under, b"existing"]),

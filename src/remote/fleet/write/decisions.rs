@@ -15,6 +15,7 @@ use crate::backend::writes::{self, RETRIES_MAX};
 use crate::backend::{Backend, PendingDependents, WriteKind, WriteOptions};
 use crate::fleet::Fleet;
 use crate::fleet::disputes::{Dispute, Verdict};
+use crate::fleet::mandates::copy_limit;
 use crate::fleet::reconcile::Admission;
 use crate::fleet::view::View;
 use crate::protocol::mandate::Mandate;
@@ -37,6 +38,8 @@ pub(in crate::fleet) struct Sum<'a> {
     /// See [`Order::Sum`].
     pub(in crate::fleet) is_unique: bool,
     pub(in crate::fleet) mandate: Arc<Mandate>,
+    /// When the increment was sent, by this process's clock.
+    pub(in crate::fleet) sent_us: u64,
     /// The state of that owner on the connection that brought the sum.
     pub(in crate::fleet) decider_state: State,
 }
@@ -47,17 +50,23 @@ impl PendingWrite<'_> {
         self.mandate.as_ref().map(|mandate| mandate.source_id())
     }
 
-    /// The mandate for a request of this round. A decision has a deadline, and its copies have none.
-    pub(super) fn mandate_in(&self, round: Round<'_>) -> Option<Arc<Mandate>> {
+    /// The mandate for a request of this round to a server. A decision has a deadline, and so has the copy of its value.
+    pub(super) fn mandate_in(&self, round: Round<'_>, server: NodeId) -> Option<Arc<Mandate>> {
         let mandate = self.mandate.as_ref()?;
-        if self.stage != Stage::Decide {
-            return Some(Arc::clone(mandate));
-        }
+        let limit = match self.stage {
+            Stage::Decide => round.limit,
+            Stage::Replicate if self.is_decided() && self.write.value.is_some() => Some(copy_limit(self.decided_us)),
+            _ => return Some(Arc::clone(mandate)),
+        };
 
-        let limit = round
-            .limit
-            .map(|limit| limit.after(self.tries).for_bytes(self.write.value_bytes()));
-        Some(round.view.limited(Mandate::clone(mandate), mandate.source_id(), limit))
+        let limit = limit.map(|limit| limit.after(self.tries).for_bytes(self.write.value_bytes()));
+        Some(round.view.limited(Mandate::clone(mandate), server, limit))
+    }
+
+    /// Whether its value was decided so long ago that a later write may have come and gone.
+    fn is_too_late_to_copy(&self, now_us: u64) -> bool {
+        let limit = copy_limit(self.decided_us).for_bytes(self.write.value_bytes());
+        self.write.value.is_some() && now_us > limit.from_us.saturating_add(limit.us)
     }
 
     /// Disputes a decision that was answered in this state, if the owner may have restarted with an old record.
@@ -162,10 +171,11 @@ impl<T: Transport> Fleet<T> {
         pending.coordinator = order::coordinator_of(&write, &options, &view);
         pending.accepted.insert(sum.mandate.source_id());
         pending.mandate = Some(sum.mandate);
+        pending.decided_us = sum.sent_us;
 
         pending.doubt_if_restarted(sum.decider_state, &view);
         if let Some(Setback::Disputed(objectors)) = pending.setback {
-            Box::pin(self.after_dispute(&mut pending, objectors, &options)).await;
+            Box::pin(self.after_dispute(&mut pending, objectors, self.now_us(), &options)).await;
         }
 
         let writes = [write];
@@ -186,6 +196,7 @@ impl<T: Transport> Fleet<T> {
         &self,
         pending: &mut PendingWrite<'_>,
         objectors: NodeSet,
+        answered_us: u64,
         options: &WriteOptions,
     ) {
         pending.setback = None;
@@ -195,10 +206,19 @@ impl<T: Transport> Fleet<T> {
         };
 
         let key = pending.write.key;
+        if pending.order == Order::Version {
+            // A touch then goes to the owner that decides, as if it had lost. The copy from there has no second try.
+            self.view_after(&mandate, key.hash(), objectors, answered_us).await;
+            return match options.kind {
+                WriteKind::Copy => pending.result = Some(Err(writes::unacknowledged())),
+                _ => pending.reject(true),
+            };
+        }
+
         let is_unsent = pending.stage == Stage::Decide && pending.accepted.is_empty();
         let is_removal = matches!(pending.order, Order::Removal | Order::RemovalIfHeld);
         if is_unsent || is_removal {
-            let view = self.view_after(&mandate, key.hash(), objectors).await;
+            let view = self.view_after(&mandate, key.hash(), objectors, answered_us).await;
             pending.coordinator = order::coordinator_of(&pending.write, options, &view);
             return match (is_unsent && pending.tries < RETRIES_MAX, is_removal) {
                 (true, _) => pending.decide_again(),
@@ -225,6 +245,9 @@ impl<T: Transport> Fleet<T> {
                 pending.tries += 1;
                 pending.mandate = Some(Arc::new(mandate));
                 pending.stage = Stage::Replicate;
+                if pending.is_too_late_to_copy(self.now_us()) {
+                    self.copy_present_record(pending).await;
+                }
             }
             Verdict::Void => {
                 pending.decide_again();
@@ -240,6 +263,21 @@ impl<T: Transport> Fleet<T> {
             }
             _ => pending.result = Some(Err(writes::unacknowledged())),
         }
+    }
+
+    /// Gives all owners the record that the key has now, in place of a late copy. The round for hints then confirms the
+    /// mandate on them.
+    async fn copy_present_record(&self, pending: &mut PendingWrite<'_>) {
+        let key = pending.write.key;
+        let candidate = (key.bytes().to_vec(), Some(pending.header()));
+        let outcomes = self.reconcile(vec![candidate], None, Admission::IfRoom).await;
+        let up_to_date = outcomes.first().map(|outcome| outcome.up_to_date).unwrap_or_default();
+
+        let owners: NodeSet = self.view().owners(key.hash()).collect();
+        let lacking = owners.difference(up_to_date).difference(pending.accepted);
+        pending.accepted = pending.accepted.union(owners.difference(lacking));
+        pending.missed = pending.missed.difference(pending.accepted).union(lacking);
+        pending.stage = Stage::Hint;
     }
 
     /// Repairs the key of a failed condition, so that the caller's next read agrees with the failure. Has the write decided

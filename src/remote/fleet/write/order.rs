@@ -45,6 +45,12 @@ impl PendingWrite<'_> {
         self.coordinator.filter(|_| self.order == Order::Version)
     }
 
+    /// Whether its coordinator has accepted it, so that the newer records on other owners may have come after it. If one
+    /// of them has bypassed it, another replica decides by now.
+    pub(super) fn may_have_come_first(&self) -> bool {
+        self.coordinator_if_plain().is_some_and(|id| self.accepted.contains(id)) && self.seen.bypassed_on.is_empty()
+    }
+
     /// Whether it has overlapped with another write, and the result of one of them depends on their order.
     fn is_contended(&self, options: &WriteOptions) -> bool {
         let is_undated = self.write.by_clock || options.kind == WriteKind::Delete;
@@ -189,9 +195,7 @@ impl<T: Transport> Fleet<T> {
                 pending.seen.newer.is_some() && pending.stage != Stage::Undo && matches!(pending.result, Some(Ok(_)));
             if let Some(coordinator) = pending.coordinator_if_plain()
                 && is_overtaken
-                && pending.accepted.contains(coordinator)
-                // Otherwise another replica decides by now.
-                && pending.seen.bypassed_on.is_empty()
+                && pending.may_have_come_first()
                 && pending.missed.difference(pending.hinted).is_empty()
             {
                 fan_out.add(coordinator, index, Request::Head(pending.write.key.bytes().into()));
@@ -217,10 +221,12 @@ impl<T: Transport> Fleet<T> {
     /// Brings all replicas to the newest version, where these writes have lost to one that only some may have.
     pub(super) async fn write_back(&self, batch: &[PendingWrite<'_>]) {
         let is_split = |pending: &PendingWrite<'_>| pending.seen.newer.is_some() && !pending.accepted.is_empty();
+        // A touch reports no lost write, so it must not vouch for a decision that its replica has abandoned.
+        let winner = |pending: &PendingWrite<'_>| pending.seen.newer.filter(|_| pending.mandate.is_none());
         let candidates: Vec<_> = batch
             .iter()
             .filter(|pending| pending.stage != Stage::Undo && is_split(pending))
-            .map(|pending| (pending.write.key.bytes().to_vec(), pending.seen.newer))
+            .map(|pending| (pending.write.key.bytes().to_vec(), winner(pending)))
             .collect();
 
         if !candidates.is_empty() {

@@ -1,6 +1,7 @@
 //! Sends a batch of writes round by round, with one message per server, and cleans up after them.
 
 use std::borrow::Cow;
+use std::sync::Arc;
 
 use super::{Order, PendingWrite, Round, Setback, Silence, Stage, order};
 use crate::backend::{Allowance, Backend, PendingDependents, WriteOptions, WriteOutcome, writes};
@@ -43,6 +44,9 @@ impl<T: Transport> Fleet<T> {
             }
             pending.deadline_us = dependency::deadline_us(&write, || self.shared.clock.uncertainty_us());
             pending.coordinator = order::coordinator_of(&write, options, &view);
+            if options.needs_mandate {
+                pending.mandate = view.mandate_for(write.key.hash()).map(Arc::new);
+            }
             pending.failed_stand_ins =
                 (dependents.is_some() && may_stand_in(&write, options, quorum)).then(NodeSet::new);
 
@@ -136,6 +140,9 @@ impl<T: Transport> Fleet<T> {
 
             let mut fan_out = FanOut::default();
             for (index, pending) in batch.iter_mut().enumerate() {
+                if pending.is_deciding() {
+                    pending.decided_us = self.now_us();
+                }
                 pending.queue_requests(index, round, &mut fan_out);
             }
             // These follow all puts, which can then share one script call.
@@ -175,9 +182,10 @@ impl<T: Transport> Fleet<T> {
 
     /// After a round: chooses the next stage of each write.
     async fn advance_writes(&self, batch: &mut [PendingWrite<'_>], view: &View, options: &WriteOptions) {
+        let answered_us = self.now_us();
         for pending in batch.iter_mut().filter(|pending| pending.result.is_none()) {
             if let Some(Setback::Disputed(objectors)) = pending.setback {
-                Box::pin(self.after_dispute(pending, objectors, options)).await;
+                Box::pin(self.after_dispute(pending, objectors, answered_us, options)).await;
             } else if pending.is_removing_current() {
                 self.advance_removal(pending, view, options);
             } else if pending.may_fail_wrongly(view) {

@@ -34,7 +34,7 @@ fn is_met(put: &PutRequest<'_>, held: Option<Header>, time_us: u64) -> bool {
 
     let is_other =
         |held: Header| !held.is_placeholder() && (held.is_remove() || Some(held.version.timestamp) != put.only.seen());
-    if put.mandate.is_some() && put.only.seen().is_some() {
+    if put.mandate.is_some() && put.needs_record && put.only.seen().is_some() {
         return is_own_retry || !held.is_some_and(is_other);
     }
 
