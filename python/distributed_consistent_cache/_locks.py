@@ -102,11 +102,13 @@ class LockState:
         if holder is None or holder.is_inherited():
             raise self._not_owned("released", holder)
 
-        self.owners.pin(holder)
+        is_own = self.owners.pin(holder)
         was_held = await holder.release(driver)
         holder.is_over |= not holder.has_block
         if not was_held:
-            self.owners.exclude()
+            # A thread that only releases would never acquire the lock, which ends an exclusion.
+            if is_own:
+                self.owners.exclude()
             raise self._not_owned("released", holder)
 
     async def exit(self, driver: Driver, holder: Holder | None, raised: type[BaseException] | None) -> None:

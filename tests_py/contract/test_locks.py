@@ -104,6 +104,61 @@ def test_held_lock_is_handed_to_another_thread_and_back(cache):
     assert not lock.locked()
 
 
+@pytest.mark.parametrize("helper", ["task", "thread"])
+def test_caller_that_has_failed_owns_the_lock_that_its_helper_acquires(cache, helper):
+    lock = AsyncCache(cache).lock("job", TTL)
+
+    async def main():
+        with cache.lock("job", TTL):
+            assert not await lock.acquire(blocking=False)
+
+        # Before Python 3.12, `asyncio.wait_for` starts such a task.
+        attempt = lock.acquire()
+        assert await (asyncio.create_task(attempt) if helper == "task" else asyncio.to_thread(asyncio.run, attempt))
+        await lock.release()
+        assert not await lock.locked()
+
+    asyncio.run(main())
+
+
+def test_failed_call_in_to_thread_does_not_bar_its_thread_from_a_handover(cache):
+    lock = cache.lock("job", TTL)
+
+    async def main():
+        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
+        for _ in range(2):
+            assert lock.acquire(blocking=False)
+            await asyncio.to_thread(lock.release)
+
+            assert lock.acquire(blocking=False)
+            assert not await asyncio.to_thread(lock.acquire, blocking=False)
+            assert not await asyncio.to_thread(lock.owned)
+            lock.release()
+
+    asyncio.run(main())
+
+
+def test_caller_that_has_failed_does_not_own_the_next_holders_lock(cache):
+    shared = cache.lock("job", TTL)
+    with ThreadPoolExecutor(1) as pool:
+        with shared:
+            assert not pool.submit(shared.acquire, blocking=False).result()
+        assert shared.acquire()
+        assert not pool.submit(shared.owned).result()
+
+
+def test_thread_that_was_handed_a_lost_lock_releases_the_next(cache):
+    lock = cache.lock("job", TTL)
+    with ThreadPoolExecutor(1) as pool:
+        assert lock.acquire()
+        cache.delete(ENTRY)
+        assert isinstance(pool.submit(lock.release).exception(), LockNotOwnedError)
+
+        assert lock.acquire()
+        pool.submit(lock.release).result()
+    assert not lock.locked()
+
+
 def test_block_whose_lock_was_released_early_spares_the_next_holder(cache):
     shared = cache.lock("job", TTL)
     with ThreadPoolExecutor(1) as pool:

@@ -5,6 +5,9 @@
 | has acquired the lock | its own acquisition, even if that has expired |
 | has failed to acquire it, or has found it lost | none, until it acquires the lock |
 | any other | the latest, which was handed to it |
+
+A failure does not rule out a later acquisition that the caller has delegated, as to `asyncio.wait_for`. Nor does it
+pass to the next call that `asyncio.to_thread` runs in the same thread. A context variable shows both.
 """
 
 from __future__ import annotations
@@ -12,14 +15,28 @@ from __future__ import annotations
 import sys
 import threading
 import weakref
-from typing import TYPE_CHECKING, Final
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from .._drivers.event_loop import running_loop_or_none
+from .._singleflight.queues import next_sequence
 
 if TYPE_CHECKING:
     from .locks import Holder
 
 _per_thread: Final = threading.local()
+
+
+class _Attempt(NamedTuple):
+    """The start of a call that acquires a lock."""
+
+    sequence: int
+    caller_id: int
+    inherited: int | None
+    """The sequence number of the last attempt of the caller that has started this one's task or thread."""
+
+
+_last_attempt: Final[ContextVar[_Attempt | None]] = ContextVar("dcc_last_lock_attempt", default=None)
 
 
 class Owners:
@@ -28,37 +45,65 @@ class Owners:
     __slots__ = ("_by_caller", "_latest")
 
     def __init__(self) -> None:
-        self._by_caller: weakref.WeakKeyDictionary[object, Holder | None] = weakref.WeakKeyDictionary()
-        self._latest: Holder | None = None
+        # An attempt stands for a caller that it has given nothing.
+        self._by_caller: weakref.WeakKeyDictionary[object, Holder | _Attempt] = weakref.WeakKeyDictionary()
+        self._latest: tuple[Holder | None, _Attempt | None] = (None, None)
 
     def exclude(self) -> None:
         """Record that the caller owns nothing, unless it holds the lock or is in its block. An attempt starts so."""
         caller = _caller()
-        own = self._by_caller.get(caller)
-        if own is None or own.is_over or not (own.may_hold() or own.has_block):
-            self._by_caller[caller] = None
+        inherited = None
+        if (last := _last_attempt.get()) is not None:
+            inherited = last.inherited if last.caller_id == id(caller) else last.sequence
+        attempt = _Attempt(next_sequence(), id(caller), inherited)
+        _last_attempt.set(attempt)
+
+        own = self._by_caller.get(caller, attempt)
+        if isinstance(own, _Attempt) or own.is_over or not (own.may_hold() or own.has_block):
+            self._by_caller[caller] = attempt
 
     def is_excluded(self) -> bool:
         """Return whether the caller owns nothing, even if another caller of this object holds the lock."""
-        return self._by_caller.get(_caller(), self) is None
+        own = self._by_caller.get(_caller())
+        return isinstance(own, _Attempt) and not _is_handed_over(own, *self._latest)
 
     def add(self, holder: Holder) -> None:
         """Record that the caller has acquired the lock."""
-        self._by_caller[_caller()] = self._latest = holder
-
-    def pin(self, holder: Holder) -> None:
-        """Make the caller mean this acquisition until it is over. A repeated release must not mean the next one."""
         self._by_caller[_caller()] = holder
+        self._latest = (holder, _last_attempt.get())
+
+    def pin(self, holder: Holder) -> bool:
+        """Make the caller mean this acquisition until it is over, and return whether it has done so before.
+
+        A repeated release must not mean the next acquisition.
+        """
+        caller = _caller()
+        was_pinned = self._by_caller.get(caller) is holder
+        self._by_caller[caller] = holder
+        return was_pinned
 
     def holder(self, *, has_entered: bool = False) -> Holder | None:
         """Return the caller's acquisition. has_entered: it leaves a block, which another thread may have entered."""
-        latest = self._latest
-        own = self._by_caller.get(_caller(), latest)
-        if own is None and not has_entered:
-            return None
-        if own is not None and not own.is_over:
+        latest, successful = self._latest
+        own = self._by_caller.get(_caller())
+        if isinstance(own, _Attempt):
+            if not has_entered and not _is_handed_over(own, latest, successful):
+                return None
+        elif own is not None and not own.is_over:
             return own
         return None if latest is None or latest.is_over else latest
+
+
+def _is_handed_over(failed: _Attempt, latest: Holder | None, successful: _Attempt | None) -> bool:
+    """Return whether the latest acquisition is meant for the caller, although the caller's own attempt has failed."""
+    if latest is None or latest.has_block or successful is None or successful.sequence < failed.sequence:
+        return False
+    if successful.inherited == failed.sequence:
+        return True
+
+    # `asyncio.to_thread` runs each call in a new context, which has no attempt of its thread.
+    last = _last_attempt.get()
+    return last is None or last.caller_id != failed.caller_id
 
 
 class _Thread:

@@ -77,6 +77,8 @@ class Holder:
 
     async def take(self, driver: Driver, ttl: float) -> bool:
         """Try once to take the lock."""
+        # A waiting greenlet lives on in a forked child, which must release what it takes there.
+        self._process = os.getpid()
         self._may_hold = True
         if self._on_servers is not None:
             self._may_hold = await driver.native(_LockOps.take, self._on_servers, ttl)

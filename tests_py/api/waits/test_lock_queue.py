@@ -5,6 +5,7 @@ import contextlib
 import contextvars
 import gc
 import itertools
+import os
 import sys
 import threading
 import time
@@ -116,6 +117,32 @@ def test_tasks_that_cannot_run_hold_up_no_other_waiter(monkeypatch, blocker):
         (tasks,) = loop.run_until_complete(begin())
         take_turn()
         loop.run_until_complete(tasks)
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_waiter_that_lives_on_in_a_forked_child_releases_what_it_takes():
+    cache = Cache(nodes=1)
+
+    async def take_turn():
+        async with cache.lock("job", TTL):
+            pass
+
+    with contextlib.closing(asyncio.new_event_loop()) as loop:
+        with cache.lock("job", TTL):
+            waiter = loop.create_task(take_turn())
+            loop.run_until_complete(asyncio.sleep(0))
+            assert waiting() == 1
+
+            if (child := os.fork()) == 0:
+                try:
+                    cache.delete("dcc:lock::job")
+                    loop.run_until_complete(waiter)
+                    os._exit(cache.lock("job", TTL).locked())
+                finally:
+                    os._exit(2)
+            status = os.waitpid(child, 0)[1]
+        loop.run_until_complete(waiter)
+    assert status == 0
 
 
 def test_waiters_time_out_while_the_clock_is_frozen(monkeypatch):
