@@ -369,7 +369,7 @@ impl<'a> PendingWrite<'a> {
         };
         // Once one owner has accepted the write, the others must not reject its timestamp.
         let is_checked = self.write.by_clock && self.accepted.is_empty();
-        let tombstone_ms = self.tombstone_ms(view, options);
+        let server_ttl_ms = self.server_ttl_ms(view, options);
 
         for &server in targets {
             let is_hint_only = holders.contains(server) && !header.is_remove();
@@ -380,7 +380,7 @@ impl<'a> PendingWrite<'a> {
                     header,
                     value: Cow::Borrowed(value.map_or(&[], |value| value.bytes())),
                 },
-                server_ttl_ms: writes::server_ttl_ms(header, self.now_ms, tombstone_ms),
+                server_ttl_ms,
                 only: if is_hint_only { Condition::Copy } else { only },
                 needs_record: options.needs_record || self.order == Order::RemovalIfHeld,
                 fence: self.fence_of(server).filter(|_| self.stage == Stage::Decide),

@@ -6,7 +6,7 @@
 //! Invariant: a tombstone outlasts the budget only in place of a record, or while no replica of its key is live.
 
 use super::{PendingWrite, Round};
-use crate::backend::{Allowance, Backend, HEARTBEAT_AGE_MAX_MS, WriteOptions};
+use crate::backend::{Allowance, Backend, HEARTBEAT_AGE_MAX_MS, WriteOptions, writes};
 use crate::fleet::Fleet;
 use crate::fleet::batch::FanOut;
 use crate::fleet::view::View;
@@ -15,8 +15,21 @@ use crate::protocol::transport::Transport;
 use dcc_core::model::ids::NodeId;
 
 impl PendingWrite<'_> {
+    /// How long a server keeps the write. A value that no replica gets stays as long as a tombstone, even after it has
+    /// expired. If its hint is lost, nothing else shows that their older value was replaced.
+    pub(super) fn server_ttl_ms(&self, view: &View, options: &WriteOptions) -> Option<u64> {
+        let ttl_ms = writes::server_ttl_ms(self.header(), self.now_ms, self.tombstone_ms(view, options))?;
+        let misses_it = |id| view.state(id) == State::Down || self.missed.contains(id);
+        let passes_all = self.write.value.is_some() && view.present_owners(self.write.key.hash()).all(misses_it);
+        Some(if passes_all {
+            ttl_ms.max(view.topology.tombstone_ms)
+        } else {
+            ttl_ms
+        })
+    }
+
     /// The TTL of the write's tombstone. `None` if it may only replace a record.
-    pub(super) fn tombstone_ms(&self, view: &View, options: &WriteOptions) -> Option<u64> {
+    fn tombstone_ms(&self, view: &View, options: &WriteOptions) -> Option<u64> {
         let is_witness = |id| view.state(id) == State::Live && !self.missed.contains(id);
         let is_limited =
             options.allowance != Allowance::Full && view.present_owners(self.write.key.hash()).any(is_witness);
