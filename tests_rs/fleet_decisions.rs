@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use distributed_consistent_cache::model::lifetime::Ttl;
+use distributed_consistent_cache::model::lifetime::{Lifetime, Ttl};
 use distributed_consistent_cache::model::value::Value;
 use distributed_consistent_cache::model::write::{Condition, Write};
 use distributed_consistent_cache::remote::backend::{Backend, Lookup, WriteOptions};
@@ -224,6 +224,17 @@ fn refused_sum_stays_if_it_is_the_last_copy_of_its_counter() {
 }
 
 #[test]
+fn refused_decision_is_not_repeated_after_a_repair_may_have_copied_it() {
+    let (servers, noticing, unaware) = fleet(2, 2);
+    set(&noticing, "visits", 0);
+    cut_off(&noticing, &[DECIDER]);
+    set(&noticing, "other", 1);
+
+    servers.after_round_trip(|servers| block_on(servers.sleep(1_100)));
+    assert!(matches!(incr(&unaware, "visits"), Err(Error::Quorum { .. })));
+}
+
+#[test]
 fn add_is_not_refused_because_of_a_sum_that_continues_it() {
     let (servers, noticing, unaware) = fleet(2, 2);
     let counting = Rc::new(connect(&servers, 2));
@@ -402,6 +413,32 @@ fn copy_of_a_frozen_client_does_not_land_after_a_later_write_has_expired() {
         block_on(other.sync()).expect("open");
         assert!(get(&other, "price").is_err(), "after {round_trips} round trips");
     }
+}
+
+#[test]
+fn older_value_stays_away_if_a_stand_in_has_lost_the_hint_of_an_expired_one() {
+    let (servers, client, _) = fleet(2, 1);
+    set(&client, "price", 1);
+    let owner = usize::from(held(&servers, 1, "price").is_some());
+    cut_off(&client, &[owner]);
+
+    for number in 0..400 {
+        set(&client, &format!("page:{number}"), 0);
+    }
+    let lifetime = Lifetime::new(client.backend.now_ms(), Some(Duration::from_millis(50)));
+    let value = Value::new(b"2").expect("valid");
+    let brief = Write::put_expiring(key("price"), client.backend.next_timestamp(), value, lifetime);
+    block_on(client.write(brief.by_clock(true), &WriteOptions::default())).expect("written");
+    (0..3).for_each(|_| second(&client));
+
+    cut_off(&client, &[]);
+    block_on(client.backend.repair(false));
+    (0..5).for_each(|_| second(&client));
+    assert_eq!(
+        held(&servers, owner, "price").and_then(|held| counter::number_of(&held.value)),
+        None
+    );
+    assert_eq!(read(&client, "price"), None);
 }
 
 #[test]

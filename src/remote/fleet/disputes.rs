@@ -168,11 +168,10 @@ impl<T: Transport> Fleet<T> {
 
         let is_gone = self.take_back(dispute, mandate, &testimony, view, tries).await?;
 
-        // A write that includes the decision has a higher version. It was made on the old decider, unless a repair has had
-        // time to copy the decision from there.
-        let is_last =
-            testimony.unchanged.contains(dispute.mandate.source_id()) && is_recent(dispute.header, self.now_ms());
-        let is_unused = held < Some(dispute.header.version) || is_last;
+        // A write that includes the decision has a higher version, and was made on the old decider. After a second that
+        // no longer holds: a repair may be copying the decision from there.
+        let is_last = testimony.unchanged.contains(dispute.mandate.source_id());
+        let is_unused = is_recent(dispute.header, self.now_ms()) && (held < Some(dispute.header.version) || is_last);
         Ok(if is_gone && is_unused {
             Verdict::Void
         } else {

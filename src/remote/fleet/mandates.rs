@@ -155,7 +155,9 @@ impl<T: Transport> Fleet<T> {
         };
 
         // Another thread may have been refused too, and have sent the heartbeat.
-        let is_unexplained = is_unheard() || self.view().mandate_for(hash).is_none_or(|current| current == *refused);
+        let claim = |mandate: &Mandate| (mandate.ring, mandate.source, mandate.is_complete);
+        let current = self.view().mandate_for(hash);
+        let is_unexplained = is_unheard() || current.is_none_or(|current| claim(&current) == claim(refused));
         if is_unexplained && self.view().refreshed_us <= answered_us {
             self.heartbeat().await;
         }

@@ -54,12 +54,12 @@ impl PendingWrite<'_> {
     pub(super) fn mandate_in(&self, round: Round<'_>, server: NodeId) -> Option<Arc<Mandate>> {
         let mandate = self.mandate.as_ref()?;
         let limit = match self.stage {
-            Stage::Decide => round.limit,
+            Stage::Decide => round.limit.map(|limit| limit.after(self.tries)),
             Stage::Replicate if self.is_decided() && self.write.value.is_some() => Some(copy_limit(self.decided_us)),
             _ => return Some(Arc::clone(mandate)),
         };
 
-        let limit = limit.map(|limit| limit.after(self.tries).for_bytes(self.write.value_bytes()));
+        let limit = limit.map(|limit| limit.for_bytes(self.write.value_bytes()));
         Some(round.view.limited(Mandate::clone(mandate), server, limit))
     }
 
@@ -269,7 +269,8 @@ impl<T: Transport> Fleet<T> {
     /// mandate on them.
     async fn copy_present_record(&self, pending: &mut PendingWrite<'_>) {
         let key = pending.write.key;
-        let candidate = (key.bytes().to_vec(), Some(pending.header()));
+        // The decision may have been taken back. As a known write, it would have all older records deleted.
+        let candidate = (key.bytes().to_vec(), None);
         let outcomes = self.reconcile(vec![candidate], None, Admission::IfRoom).await;
         let up_to_date = outcomes.first().map(|outcome| outcome.up_to_date).unwrap_or_default();
 
@@ -278,6 +279,8 @@ impl<T: Transport> Fleet<T> {
         pending.accepted = pending.accepted.union(owners.difference(lacking));
         pending.missed = pending.missed.difference(pending.accepted).union(lacking);
         pending.stage = Stage::Hint;
+        // These owners have not accepted the mandate yet. If one refuses it, the call raises.
+        pending.tries = RETRIES_MAX;
     }
 
     /// Repairs the key of a failed condition, so that the caller's next read agrees with the failure. Has the write decided
