@@ -202,6 +202,30 @@ fn fmt_cause(cause: &Error, f: &mut fmt::Formatter<'_>) -> fmt::Result {
     }
 }
 
+/// Writes the size of a refused entry, its limit, and the settings that raise the limit.
+fn fmt_too_large(key: Option<&str>, bytes: u64, bytes_max: u64, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    match key {
+        Some(key) if bytes_max == UNKNOWN_LIMIT => write!(
+            f,
+            "the entry of {key} takes {bytes} bytes with its key and overhead, and its server has refused \
+             it. The server's limit is unknown: store less, or raise proto-max-bulk-len and \
+             client-query-buffer-limit, or the request limit of a proxy"
+        )?,
+        Some(key) => write!(
+            f,
+            "the entry of {key} takes {bytes} bytes with its key and overhead, and the smallest of its \
+             nodes has room for {bytes_max}: raise node_capacity, or the capacity of added nodes (on \
+             servers, the limit is the smallest of a quarter of maxmemory, proto-max-bulk-len, \
+             client-query-buffer-limit and 512 MiB)"
+        )?,
+        None => write!(
+            f,
+            "the value takes {bytes} bytes, the maximum is {bytes_max} at any capacity"
+        )?,
+    }
+    f.write_str("; nothing was written and nothing was evicted")
+}
+
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -218,28 +242,7 @@ impl fmt::Display for Error {
                     "the key has {bytes} bytes in UTF-8, the maximum is {bytes_max}; nothing was written"
                 )
             }
-            Self::ValueTooLarge { key, bytes, bytes_max } => {
-                match key {
-                    Some(key) if *bytes_max == UNKNOWN_LIMIT => write!(
-                        f,
-                        "the entry of {key} takes {bytes} bytes with its key and overhead, and its server has refused \
-                         it. The server's limit is unknown: store less, or raise proto-max-bulk-len and \
-                         client-query-buffer-limit, or the request limit of a proxy"
-                    )?,
-                    Some(key) => write!(
-                        f,
-                        "the entry of {key} takes {bytes} bytes with its key and overhead, and the smallest of its \
-                         nodes has room for {bytes_max}: raise node_capacity, or the capacity of added nodes (on \
-                         servers, the limit is the smallest of a quarter of maxmemory, proto-max-bulk-len, \
-                         client-query-buffer-limit and 512 MiB)"
-                    )?,
-                    None => write!(
-                        f,
-                        "the value takes {bytes} bytes, the maximum is {bytes_max} at any capacity"
-                    )?,
-                }
-                f.write_str("; nothing was written and nothing was evicted")
-            }
+            Self::ValueTooLarge { key, bytes, bytes_max } => fmt_too_large(key.as_deref(), *bytes, *bytes_max, f),
             Self::OutOfMemory { what, bytes } => {
                 write!(f, "there is no memory for {what} ({bytes} bytes); nothing was changed")
             }
