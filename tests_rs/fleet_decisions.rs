@@ -416,6 +416,29 @@ fn copy_of_a_frozen_client_does_not_land_after_a_later_write_has_expired() {
 }
 
 #[test]
+fn touch_of_a_frozen_client_does_not_land_after_a_later_write_has_expired() {
+    for round_trips in 0..3 {
+        let (servers, frozen, other) = fleet(2, 2);
+        put(&other, "price", "old", 1).expect("written");
+        // A replica that is not live makes the touch write the whole value.
+        servers.restart(FOLLOWER, |server| server.memory = Memory::default());
+        block_on(frozen.backend.heartbeat());
+
+        let writer = Rc::clone(&other);
+        interrupt_after(&servers, round_trips, move |servers| {
+            block_on(writer.sync()).expect("open");
+            remove(&writer, "price", 2).expect("removed");
+            block_on(servers.sleep(3_601_000));
+        });
+        let touched = block_on(frozen.touch(key("price"), Ttl::For(Duration::from_secs(86_400))));
+        assert!(matches!(touched, Ok(_) | Err(Error::Quorum { .. })));
+
+        block_on(other.sync()).expect("open");
+        assert!(get(&other, "price").is_err(), "after {round_trips} round trips");
+    }
+}
+
+#[test]
 fn older_value_stays_away_if_a_stand_in_has_lost_the_hint_of_an_expired_one() {
     let (servers, client, _) = fleet(2, 1);
     set(&client, "price", 1);

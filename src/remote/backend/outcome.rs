@@ -179,8 +179,9 @@ pub struct WriteOptions {
     pub allowance: Allowance,
     /// A condition on a version fails if the key has no record, or a value with tags.
     pub needs_record: bool,
-    /// The write repeats a value that was just read. A fleet refuses it if its replica may have lost the right to decide.
-    pub needs_mandate: bool,
+    /// The write repeats a value that was read after this time of the process. A fleet refuses it if it is late, or if
+    /// its replica may have lost the right to decide.
+    pub read_us: Option<u64>,
 }
 
 impl WriteOptions {

@@ -132,6 +132,7 @@ impl<B: Backend> Client<B> {
         }
 
         // A replica is down or has another version: write the whole record instead.
+        let read_us = self.backend.now_us();
         let Lookup::Hit(Record { header, value }) = self.read(key).await? else {
             return Ok(false);
         };
@@ -144,7 +145,7 @@ impl<B: Backend> Client<B> {
         // The original write time is kept, so that a clear since the read still removes the value.
         let options = WriteOptions {
             since_ms: vec![header.written_ms],
-            needs_mandate: true,
+            read_us: Some(read_us),
             ..WriteOptions::of(WriteKind::Rewrite)
         };
         let outcome = self.write(write, &options).await?;

@@ -99,6 +99,7 @@ impl<T: Transport> Fleet<T> {
         fan_out.add(coordinator, 0, Request::Read(key.bytes().into()));
 
         // A replica that has restarted may hold an old value, which must not be copied.
+        let read_us = self.now_us();
         let replies = self.execute(fan_out).await.into_iter();
         let mut responses = replies.map(|reply| reply.response.filter(|_| reply.state == State::Live));
         if !matches!(responses.next().flatten(), Some(Response::Edited(edited)) if edited.is_done) {
@@ -112,7 +113,7 @@ impl<T: Transport> Fleet<T> {
             let copy = Write::new(key, header.version, Some(Value::stored(&value, header.form)));
             let options = WriteOptions {
                 kind: WriteKind::Copy,
-                needs_mandate: true,
+                read_us: Some(read_us),
                 since_ms: vec![header.written_ms],
                 ..Default::default()
             };

@@ -179,7 +179,7 @@ struct PendingWrite<'a> {
 
     /// The mandate of the owner that decides, or has decided.
     mandate: Option<Arc<Mandate>>,
-    /// When it was sent to that owner, by this process's clock.
+    /// When it was sent to that owner, or when the value of a touch was read, by this process's clock.
     decided_us: u64,
     /// The replica whose order of overlapping writes counts.
     coordinator: Option<NodeId>,

@@ -50,12 +50,12 @@ impl PendingWrite<'_> {
         self.mandate.as_ref().map(|mandate| mandate.source_id())
     }
 
-    /// The mandate for a request of this round to a server. A decision has a deadline, and so has the copy of its value.
+    /// The mandate for a request of this round to a server. A decision has a deadline, and so has each copy of a value.
     pub(super) fn mandate_in(&self, round: Round<'_>, server: NodeId) -> Option<Arc<Mandate>> {
         let mandate = self.mandate.as_ref()?;
         let limit = match self.stage {
             Stage::Decide => round.limit.map(|limit| limit.after(self.tries)),
-            Stage::Replicate if self.is_decided() && self.write.value.is_some() => Some(copy_limit(self.decided_us)),
+            Stage::Replicate if self.write.value.is_some() => Some(copy_limit(self.decided_us)),
             _ => return Some(Arc::clone(mandate)),
         };
 

@@ -44,7 +44,8 @@ impl<T: Transport> Fleet<T> {
             }
             pending.deadline_us = dependency::deadline_us(&write, || self.shared.clock.uncertainty_us());
             pending.coordinator = order::coordinator_of(&write, options, &view);
-            if options.needs_mandate {
+            if let Some(read_us) = options.read_us {
+                pending.decided_us = read_us;
                 pending.mandate = view.mandate_for(write.key.hash()).map(Arc::new);
             }
             pending.failed_stand_ins =
