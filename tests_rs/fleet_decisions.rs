@@ -14,6 +14,7 @@ use distributed_consistent_cache::remote::protocol::member::State;
 use distributed_consistent_cache::remote::protocol::record::Record;
 use distributed_consistent_cache::remote::protocol::request::{PutRequest, Request};
 use distributed_consistent_cache::remote::protocol::transport::Transport;
+use distributed_consistent_cache::remote::recovery::delivery::FailedCall;
 use distributed_consistent_cache::simulation::servers::direct::Direct;
 use distributed_consistent_cache::simulation::servers::model::Memory;
 use distributed_consistent_cache::system::block_on::block_on;
@@ -436,6 +437,33 @@ fn touch_of_a_frozen_client_does_not_land_after_a_later_write_has_expired() {
         block_on(other.sync()).expect("open");
         assert!(get(&other, "price").is_err(), "after {round_trips} round trips");
     }
+}
+
+#[test]
+fn unsent_set_is_settled_if_the_journal_has_stored_it_and_an_increment_continues_it() {
+    let (_, client, other) = fleet(1, 1);
+    set(&client, "visits", 1);
+    cut_off(&client, &[0]);
+    tick(&client);
+
+    let call = FailedCall {
+        since_us: client.backend.now_us(),
+        may_have_arrived: false,
+    };
+    let (bytes, form) = codec().counter(key("visits"), 7);
+    let put = Write::put(
+        key("visits"),
+        client.backend.next_timestamp(),
+        Value::stored(&bytes, form),
+    );
+    let written = block_on(client.write(put.by_clock(true), &WriteOptions::default()));
+    assert!(matches!(written, Err(Error::NoLiveNode)));
+
+    cut_off(&client, &[]);
+    second(&client);
+    block_on(client.recover());
+    assert_eq!(incr(&other, "visits"), Ok(8));
+    assert_eq!(block_on(client.are_settled(&[key("visits")], call)), Ok(vec![true]));
 }
 
 #[test]

@@ -29,7 +29,6 @@ const INSPECTED_KEYS_MAX: usize = 1_000;
 struct CallStart {
     timestamp_us: u64,
     written_ms: u64,
-    may_have_arrived: bool,
 }
 
 impl CallStart {
@@ -47,13 +46,9 @@ impl CallStart {
         !is_derived || held.written_ms >= self.earliest_base_ms(own)
     }
 
-    /// The earliest write time of a value that is no older than the call's put. Write times are whole milliseconds, so
-    /// that of the call itself counts only if the put may have arrived.
+    /// The earliest write time of a value that is no older than the call's put. That includes the call's own time,
+    /// even if the call has sent nothing: the journal stores the put with it.
     fn earliest_base_ms(self, own: OwnWrites) -> u64 {
-        if !self.may_have_arrived {
-            return self.written_ms + 1;
-        }
-
         // A guarded set is dated with its miss.
         let lead_us = own.put.map_or(0, |put| self.timestamp_us.saturating_sub(put.get()));
         self.written_ms.saturating_sub(lead_us.div_ceil(1000))
@@ -155,7 +150,6 @@ impl<B: Backend> Client<B> {
         let start = CallStart {
             timestamp_us: self.time_us_at(call.since_us),
             written_ms: backend.shared().clock.lifetime_ms(call.since_us),
-            may_have_arrived: call.may_have_arrived,
         };
         let cleared = backend.last_clear();
         let is_settled = |(record, own): (Option<Header>, OwnWrites)| {
