@@ -1,6 +1,7 @@
 """Writes overflow records, a stand-in's hints and the members of `local://`, for `record.py` and for their tests."""
 
 import json
+import uuid
 
 from distributed_consistent_cache import Cache, _local
 from support.helpers import wait_until
@@ -45,8 +46,10 @@ def write_on_a_stand_in():
 
 def write_local_members():
     """Return the files that describe a `local://` cache after a resize."""
-    with Cache.from_url("local://members?nodes=2&replicas=2", timeout=10) as cache:
+    # A local cache outlives its last client, so a second call under one name would resize the same cache again.
+    cache_name = f"members-{uuid.uuid4().hex[:8]}"
+    with Cache.from_url(f"local://{cache_name}?nodes=2&replicas=2", timeout=10) as cache:
         cache.add_node("32MiB")
         cache.remove_node(1)
-        folder = _local.folder_of("members")
+        folder = _local.folder_of(cache_name)
         return {name: json.loads((folder / name).read_bytes()) for name in ("layout", "members")}

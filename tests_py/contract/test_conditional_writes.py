@@ -44,15 +44,6 @@ def test_compare_and_put_fails_after_a_remove(cache: Cache[Any]) -> None:
     assert cache.get("key") == (None, -1)
 
 
-def test_compare_and_put_fails_if_the_value_is_gone_and_its_tag_was_cleared():
-    with Cache(1, 1, node_capacity=64 << 10) as cache:
-        cache.set("roles", "old", tags=["user"])
-        _, seen = cache.get("roles")
-        cache.put_many((str(number), bytes(1000)) for number in range(2000))
-        cache.clear_tag("user")
-        assert not cache.compare_and_put("roles", "new", seen)
-
-
 def test_conditional_write_increments_a_caller_supplied_timestamp(cache: Cache[Any]) -> None:
     cache.put("row", "seventh", timestamp=7)
     assert cache.compare_and_put("row", "eighth", 7)

@@ -256,3 +256,12 @@ def test_sync_does_not_restore_evicted_entries() -> None:
     assert [node.evictions for node in cache.nodes()] == evictions
     for node, keys in held.items():
         assert {key for key in map("key {}".format, range(2000)) if cache.node(node).get(key)[1] >= 0} == keys
+
+
+def test_compare_and_put_fails_if_the_value_is_gone_and_its_tag_was_cleared():
+    with Cache(1, 1, node_capacity=64 << 10) as cache:
+        cache.set("roles", "old", tags=["user"])
+        _, seen = cache.get("roles")
+        cache.put_many((str(number), bytes(1000)) for number in range(2000))
+        cache.clear_tag("user")
+        assert not cache.compare_and_put("roles", "new", seen)
