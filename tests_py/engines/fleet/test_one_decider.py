@@ -77,7 +77,9 @@ def test_client_that_has_not_noticed_a_stall_sees_the_locks_sums_and_writes_from
 
 @pytest.mark.fault
 def test_writes_to_a_healthy_server_do_not_cost_a_stalled_one_its_sessions(start_server, connect):
-    (stalled, healthy), urls = start_fleet(start_server, 2, "--maxmemory", "12mb", "--maxmemory-policy", "allkeys-lru")
+    # Under this policy the metadata key stays. Without it, nothing shows which writes the stalled server has missed.
+    options = ("--maxmemory", "12mb", "--maxmemory-policy", "volatile-lru")
+    (stalled, healthy), urls = start_fleet(start_server, 2, *options)
     cache = connect(urls, replicas=1, timeout=2, near=None)
     wait_until_live(cache)
     (stalled_id,) = (server.id for server in cache.servers() if server.url == stalled.url)
@@ -88,7 +90,8 @@ def test_writes_to_a_healthy_server_do_not_cost_a_stalled_one_its_sessions(start
 
     # A stand-in that has never evicted a key cannot have forgotten a delete.
     for number in range(200):
-        healthy.ask("SET", f"filler:{number}", bytes(100_000))
+        healthy.ask("SET", f"filler:{number}", bytes(100_000), "EX", "600")
+    assert int(healthy.ask("DBSIZE")) < 200
     sessions = dict.fromkeys(names("session", 50, True), "ada")
     cache.put_many(sessions)
     pages = names("page", 25_000, False)
