@@ -7,6 +7,7 @@ import json
 import signal
 import subprocess
 import sys
+import threading
 import time
 from pathlib import Path
 
@@ -82,9 +83,11 @@ def test_silent_server_is_noticed_after_one_timeout(connect, start_server, run_t
     server = start_server()
     cache = connect(server.url, near=None, timeout=DEFAULT_TIMEOUT_SECONDS)
     cache.put("key", 1)
-    server.stop()
+    # Starting the threads can take longer than a heartbeat needs to notice the stall.
+    all_started = threading.Barrier(threads, action=server.stop)
 
     def seconds_until_failure(_):
+        all_started.wait()
         began = time.monotonic()
         with pytest.raises(CacheError):
             cache.put("key", 2)
