@@ -151,10 +151,10 @@ def interrupt(cache, rival, count):
 
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 @pytest.mark.parametrize("count", [1, 5], ids=["server", "fleet"])
-def test_interrupts_leave_no_lock_behind_unless_they_precede_the_exit(start_server, connect, alarm, count):
+def test_interrupts_leave_no_lock_behind_unless_they_precede_the_exit(start_server, alarm, count):
     urls = [start_server().url for _ in range(count)]
-    cache = connect(urls)
-    wait_until_live(cache)
-    alarm(TimeLimit())
+    with open_cache(urls, **OPTIONS) as cache, open_cache(urls, **OPTIONS) as rival:
+        wait_until_live(cache)
+        alarm(TimeLimit())
 
-    assert set(interrupt(cache, connect(urls), 1_000)) <= {("__exit__", 0)}
+        assert set(interrupt(cache, rival, 1_000)) <= {("__exit__", 0)}
