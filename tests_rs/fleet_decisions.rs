@@ -467,6 +467,33 @@ fn unsent_set_is_settled_if_the_journal_has_stored_it_and_an_increment_continues
 }
 
 #[test]
+fn failed_set_is_settled_by_the_retry_of_a_later_delete_from_its_own_process() {
+    let (_, client, _) = fleet(1, 1);
+    set(&client, "visits", 1);
+    cut_off(&client, &[0]);
+    tick(&client);
+
+    let call = FailedCall {
+        since_us: client.backend.now_us(),
+        may_have_arrived: true,
+    };
+    let put = Write::put(
+        key("visits"),
+        client.backend.next_timestamp(),
+        Value::new(b"7").expect("valid"),
+    );
+    assert!(block_on(client.write(put.by_clock(true), &WriteOptions::default())).is_err());
+    tick(&client);
+    assert!(block_on(client.remove_by_clock(key("visits"), None)).is_err());
+
+    cut_off(&client, &[]);
+    second(&client);
+    block_on(client.recover());
+    assert_eq!(read(&client, "visits"), None);
+    assert_eq!(block_on(client.are_settled(&[key("visits")], call)), Ok(vec![true]));
+}
+
+#[test]
 fn older_value_stays_away_if_a_stand_in_has_lost_the_hint_of_an_expired_one() {
     let (servers, client, _) = fleet(2, 1);
     set(&client, "price", 1);

@@ -108,7 +108,7 @@ struct AcknowledgedWrite {
     /// When it was acknowledged, by this process's clock.
     at_us: u64,
     delivery: Delivery,
-    /// Its call had failed.
+    /// Its call had failed. False for a delete that has kept the timestamp of its call, which orders it among the others.
     is_retry: bool,
 }
 
@@ -488,9 +488,10 @@ impl Journal {
             // The next failover may lose it again.
             let invalidation = tombstone.map_or(pending.invalidation, Invalidation::Remove);
             let kept = pending.kept.clone().filter(|_| tombstone.is_none());
+            let is_unchanged_delete = pending.invalidation.deleted_at() == Some(invalidation.timestamp());
             entries.push_recent(AcknowledgedWrite {
                 delivery: repeated.delivery,
-                is_retry: pending.reason == RepeatReason::Failed,
+                is_retry: pending.reason == RepeatReason::Failed && !is_unchanged_delete,
                 ..AcknowledgedWrite::new(key, invalidation, kept, at_us)
             });
         });
