@@ -443,6 +443,7 @@ fn touch_of_a_frozen_client_does_not_land_after_a_later_write_has_expired() {
 fn unsent_set_is_settled_if_the_journal_has_stored_it_and_an_increment_continues_it() {
     let (_, client, other) = fleet(1, 1);
     set(&client, "visits", 1);
+    second(&client);
     cut_off(&client, &[0]);
     tick(&client);
 

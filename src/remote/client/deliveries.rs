@@ -29,6 +29,7 @@ const INSPECTED_KEYS_MAX: usize = 1_000;
 struct CallStart {
     timestamp_us: u64,
     written_ms: u64,
+    may_have_arrived: bool,
 }
 
 impl CallStart {
@@ -49,6 +50,14 @@ impl CallStart {
     /// The earliest write time of a value that is no older than the call's put. That includes the call's own time,
     /// even if the call has sent nothing: the journal stores the put with it.
     fn earliest_base_ms(self, own: OwnWrites) -> u64 {
+        // Write times are whole milliseconds, so this process's previous write can have that time too.
+        let follows_own_write = own
+            .preceding
+            .is_some_and(|preceding| preceding.get() / 1000 + clears::LEAD_MS >= self.written_ms);
+        if follows_own_write && !self.may_have_arrived {
+            return self.written_ms + 1;
+        }
+
         // A guarded set is dated with its miss.
         let lead_us = own.put.map_or(0, |put| self.timestamp_us.saturating_sub(put.get()));
         self.written_ms.saturating_sub(lead_us.div_ceil(1000))
@@ -150,6 +159,7 @@ impl<B: Backend> Client<B> {
         let start = CallStart {
             timestamp_us: self.time_us_at(call.since_us),
             written_ms: backend.shared().clock.lifetime_ms(call.since_us),
+            may_have_arrived: call.may_have_arrived,
         };
         let cleared = backend.last_clear();
         let is_settled = |(record, own): (Option<Header>, OwnWrites)| {
