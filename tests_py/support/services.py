@@ -4,6 +4,7 @@ import json
 import os
 import signal
 import subprocess
+import urllib.error
 import urllib.request
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -45,3 +46,15 @@ def ask(port: int, path: str) -> dict[str, Any] | None:
             return found
     except OSError:
         return None
+
+
+def get(port: int, path: str) -> tuple[int | None, str]:
+    """The status and the text of a response. The status is None while the port is not open."""
+    try:
+        with OPENER.open(f"http://127.0.0.1:{port}{path}", timeout=30) as answer:
+            return answer.status, answer.read().decode()
+    except urllib.error.HTTPError as error:
+        with error:
+            return error.code, error.read().decode()
+    except OSError:
+        return None, ""

@@ -64,10 +64,10 @@ def wrapped(line: str, width: int = WIDTH) -> str:
     return textwrap.fill(line, width, subsequent_indent="  ", break_on_hyphens=False)
 
 
-def print_error(error: Exception, *, as_json: bool) -> None:
-    """Print a command's error: as JSON on stdout, or as text on stderr."""
+def print_error(error: Exception, *, as_json: bool, **fields: Any) -> None:
+    """Print a command's error: as JSON with these further fields on stdout, or as text on stderr."""
     if as_json:
-        print(json.dumps({"error": str(error)}))
+        print(json.dumps({"error": str(error), **fields}))
     else:
         print(wrapped(f"error: {escape_text(str(error))}"), file=sys.stderr)
 

@@ -16,7 +16,8 @@ from typing import Any, Final, NamedTuple
 from .. import Cache, CacheError, NoLiveNodeError, SerializationError, _core
 from .._base.options import is_local_url
 from .._base.text import escape_text, pluralize, print_error, quoted, wrapped
-from .fleet import EXIT_FAILED, is_no_such_cache, server_urls, start_server_command
+from .absence import is_no_such_cache
+from .fleet import EXIT_FAILED, server_urls, start_server_command
 from .server_options import PREFIX_VARIABLE, add_prefix, add_server
 from .signing import KEY_VARIABLE, signing_conflict
 

@@ -15,6 +15,7 @@ _ARGUMENTS: Final[Mapping[str, tuple[str, ...]]] = {
     "fleet remove": (f"1 {_SERVER}",),
     "fleet repair": (f"--watch {_SERVER}",),
     "fleet check": (_SERVER,),
+    "fleet ready": (f"redis://cache-2:6379 {_SERVER}", f"--wait 600 {_SERVER}"),
     "explain": (f"user:1 {_SERVER} --prefix shop:", f"user:1 {_PROCESS}"),
     "top": (_PROCESS,),
     "metrics": (_PROCESS,),

@@ -4,6 +4,7 @@
     add, remove  change the membership, then rebalance
     check        compare the replicas of all keys
     repair       reconcile the replicas; with --watch, keep doing so
+    ready        whether a rolling restart may go on
 
 On a single server, Sentinel or a Cluster, the client writes each entry to one primary. There, `status` lists the
 primaries, and `check` and `repair` have no replicas to work on.
@@ -35,7 +36,8 @@ from .._base.text import (
     tables,
     wrapped,
 )
-from . import watch
+from . import readiness, watch
+from .absence import explain_absence, is_no_such_cache
 from .progress import Progress
 from .server_options import PREFIX_VARIABLE, SERVERS_VARIABLE, add_prefix, add_server
 
@@ -65,6 +67,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         ("remove", "remove a server from a fleet and move its keys; it can then be shut down"),
         ("repair", "copy missing and outdated entries to every replica in a fleet"),
         ("check", "compare the replicas of all keys in a fleet; changes nothing"),
+        ("ready", "exit with 0 if a server is live or the fleet is new, so that a rolling restart may go on"),
     ):
         subparser = actions.add_parser(action, help=description, description=description)
         if action == "add":
@@ -78,11 +81,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
                 help="the servers that are down are gone for good: need no majority, and give up a removed one's keys",
             )
         if action == "repair":
-            subparser.add_argument(
-                "--watch",
-                action="store_true",
-                help="keep running: repair each server as soon as it returns, and print a line when a state changes",
-            )
+            watch.add_arguments(subparser)
+        if action == "ready":
+            readiness.add_arguments(subparser)
 
         add_server(subparser)
         add_prefix(subparser)
@@ -139,11 +140,6 @@ def _urls_at(location: str) -> list[str]:
     return resize.member_urls(folder, running)
 
 
-def is_no_such_cache(error: CacheError) -> bool:
-    """Return whether `look_at_servers` has reached the servers, and found no cache with its prefix."""
-    return hasattr(error, "_no_such_cache")
-
-
 def start_server_command(arguments: argparse.Namespace) -> list[str]:
     """Silence the log, and return the URLs from the arguments or the environment. Exits if there are none."""
     # Server problems are part of the output, so do not log them too.
@@ -156,16 +152,23 @@ def start_server_command(arguments: argparse.Namespace) -> list[str]:
 
 def run(arguments: argparse.Namespace) -> int:
     """Run the action and print its result. Returns 3 if the cache is unhealthy, 1 if the action fails."""
+    if arguments.action == "ready" and arguments.url and not (arguments.servers or os.environ.get(SERVERS_VARIABLE)):
+        arguments.servers = [arguments.url]
     return run_on_servers(arguments, _run_action)
 
 
 def _run_action(arguments: argparse.Namespace, urls: list[str], prefix: str) -> int:
-    # For every action: this fails if a fleet does not exist, where `connect` would create it.
+    if arguments.action == "ready":
+        return 0 if readiness.run(arguments, urls, prefix) else EXIT_NOT_ALL_WELL
+    if arguments.action == "repair":
+        watch.check_arguments(arguments)
+        if arguments.watch:
+            return watch.run(arguments, urls, prefix)
+
+    # For every other action: this fails if a fleet does not exist, where `connect` would create it.
     with _core.look_at_servers(urls, prefix=prefix) as cache:
         if arguments.action in LOOKS:
             return _report(arguments, *LOOKS[arguments.action](arguments, cache))
-    if getattr(arguments, "watch", False):
-        watch.run(urls, prefix, as_json=arguments.json)
     with Cache.connect(urls, prefix=prefix, decode="plain") as cache:
         return _report(arguments, *CHANGES[arguments.action](arguments, cache))
 
@@ -178,13 +181,19 @@ def run_on_servers(arguments: argparse.Namespace, command: Callable[[argparse.Na
     prefix = "dcc:" if explicit_prefix is None else explicit_prefix
 
     try:
-        return command(arguments, server_urls(urls), prefix)
+        urls = server_urls(urls)
+        return command(arguments, urls, prefix)
     except ValueError as error:
         parser.error(str(error))
     except CacheError as error:
-        is_guess_wrong = explicit_prefix is None and is_no_such_cache(error)
-        hint = f". For another prefix, pass --prefix or set {PREFIX_VARIABLE}" if is_guess_wrong else ""
-        print_error(CacheError(f"{error}{hint}"), as_json=arguments.json)
+        if not is_no_such_cache(error):
+            print_error(error, as_json=arguments.json)
+            return EXIT_FAILED
+
+        absence = explain_absence(error, urls, prefix)
+        may_be_wrong_guess = explicit_prefix is None and not (absence.is_new_fleet or absence.silent)
+        hint = f". For another prefix, pass --prefix or set {PREFIX_VARIABLE}" if may_be_wrong_guess else ""
+        print_error(CacheError(f"{absence.message}{hint}"), as_json=arguments.json, **absence.fields())
         return EXIT_FAILED
 
 

@@ -1,32 +1,110 @@
 """`dccache fleet repair --watch`: a client that makes no calls, so that a fleet is repaired without an application.
 
-The client's background thread does the work, as in any other client. This module only prints what changes.
+The client's background thread does the work, as in any other client. This module prints what changes.
 
-Invariant: it outlasts any outage of the servers, and is safe to end at any time.
+Invariant: it outlasts any outage of the servers, also at its start, and is safe to end at any time.
 """
 
+import argparse
+import contextlib
 import json
+import signal
+import threading
 import time
-from typing import Any, Final, NoReturn
+from collections.abc import Generator, Iterator
+from typing import Any, Final
 
 from .._base.text import escape_text, server_fields
 from .._core import Cache, _label, _ServerOps
+from .._report.command import port_number
+from .readiness import Address
+from .watch_service import Service
 
 POLL_SECONDS: Final = 0.1
+DEFAULT_HOST: Final = "127.0.0.1"
 
 
-def run(urls: list[str], prefix: str, *, as_json: bool) -> NoReturn:
-    """Repair until interrupted. Prints one line at the start, and one for each change."""
-    with _ServerOps.connect_for_repair(urls, prefix) as cache:
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Declare `--watch` and its options."""
+    parser.add_argument(
+        "--watch",
+        action="store_true",
+        help="run as a service until SIGTERM: wait for the cache, repair each server as soon as it returns, and print "
+        "a line when a state changes",
+    )
+    parser.add_argument("--port", type=port_number, help="with --watch: serve /metrics and /readyz, and no keys")
+    parser.add_argument("--host", help=f"the address for --port (default: {DEFAULT_HOST})")
+    parser.add_argument(
+        "--ready-for", metavar="URL", help="the server that /readyz is about, as in `fleet ready` (default: all)"
+    )
+
+
+def check_arguments(arguments: argparse.Namespace) -> None:
+    """Raise ValueError for an option that would have no effect."""
+    if arguments.port is not None and not arguments.watch:
+        raise ValueError("--port needs --watch")
+    if arguments.port is None and (arguments.host, arguments.ready_for) != (None, None):
+        raise ValueError("--host and --ready-for need --watch and --port")
+
+
+def run(arguments: argparse.Namespace, urls: list[str], prefix: str) -> int:
+    """Repair until SIGTERM. Prints one line at the start, and one for each change."""
+    service = Service(urls, prefix, None if arguments.ready_for is None else Address.parse(arguments.ready_for))
+
+    with _until_sigterm(), contextlib.ExitStack() as stack:
+        if arguments.port is not None:
+            from .watch_server import serve
+
+            url = stack.enter_context(
+                serve(arguments.host or DEFAULT_HOST, arguments.port, service.metrics, service.readiness)
+            )
+            if not arguments.json:
+                print(f"Serving {url}metrics and {url}readyz", flush=True)
+
         printed = ""
-        while True:
-            status = fleet_status(cache)
-            summary = _summary(status)
+        for summary, status in stack.enter_context(contextlib.closing(_observations(service))):
             if summary != printed:
                 now = time.strftime("%Y-%m-%dT%H:%M:%S%z")
-                print(json.dumps({"time": now, **status}) if as_json else f"{now}  {summary}", flush=True)
+                print(json.dumps({"time": now, **status}) if arguments.json else f"{now}  {summary}", flush=True)
                 printed = summary
+    return 0
+
+
+def _observations(service: Service) -> Generator[tuple[str, dict[str, Any]], None, None]:
+    """Yield the present state again and again, as a line and as JSON fields."""
+    for absence in service.connect():
+        status = {"well": False, "waiting": absence.message, "servers": [], **absence.fields()}
+        yield f"waiting: {escape_text(absence.message)}", status
+
+    assert service.client is not None
+    with service.client as cache:
+        while True:
+            status = fleet_status(cache)
+            yield _summary(status), status
             time.sleep(POLL_SECONDS)
+
+
+class _Terminated(BaseException):
+    """The process has received SIGTERM."""
+
+
+@contextlib.contextmanager
+def _until_sigterm() -> Iterator[None]:
+    """End the block at SIGTERM. The first process of a container would otherwise ignore that signal."""
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
+
+    def terminate(*_: object) -> None:
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)
+        raise _Terminated
+
+    previous = signal.signal(signal.SIGTERM, terminate)
+    try:
+        with contextlib.suppress(_Terminated):
+            yield
+    finally:
+        signal.signal(signal.SIGTERM, previous)
 
 
 def fleet_status(cache: Cache[Any]) -> dict[str, Any]:

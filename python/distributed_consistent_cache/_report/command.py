@@ -18,7 +18,7 @@ def add_output_arguments(parser: argparse.ArgumentParser) -> None:
     output = parser.add_mutually_exclusive_group()
     output.add_argument("--json", action="store_true", help="print one JSON object and nothing else")
     output.add_argument("--serve", action="store_true", help="serve a dashboard, /metrics and /report.json")
-    parser.add_argument("--port", type=_port, default=0, help="the port for --serve (default: a free one)")
+    parser.add_argument("--port", type=port_number, default=0, help="the port for --serve (default: a free one)")
     parser.add_argument("--host", default="127.0.0.1", help="the address for --serve (default: 127.0.0.1)")
     parser.add_argument(
         "--allow-remote",
@@ -27,7 +27,8 @@ def add_output_arguments(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def _port(text: str) -> int:
+def port_number(text: str) -> int:
+    """Parse the value of `--port`."""
     if not (text.isascii() and text.isdigit() and int(text) <= _PORT_MAX):
         raise argparse.ArgumentTypeError(f"must be a number from 0 to {_PORT_MAX}")
     return int(text)

@@ -108,10 +108,10 @@ def test_a_cluster_shows_its_primaries_and_refuses_membership_changes(three: lis
 @pytest.mark.parametrize("given", [1, 2])
 def test_command_does_not_create_a_missing_cache(three: list[servers.Server], given: int) -> None:
     urls = " ".join(server.url for server in three[::2][:given])
-    for action in (["status"], ["check"], ["repair"], ["repair", "--watch"], ["add", three[1].url], ["remove", "0"]):
+    for action in (["status"], ["check"], ["repair"], ["add", three[1].url], ["remove", "0"]):
         done = run(*action, "--server", urls, "--prefix", "absent:")
         assert (done.returncode, done.stdout) == (1, "")
-        assert 'prefix "absent:"' in done.stderr
+        assert 'prefix "absent:"' in " ".join(done.stderr.split())
     assert three[0].ask("DBSIZE") == 0
 
 
