@@ -1069,6 +1069,30 @@ class _ComputeOps:
 class _Requests:
     """The fresh requests of a thread, task or greenlet: one for each cache."""
 
+@type_check_only
+class _Placement(TypedDict):
+    replicas: int
+    next_replicas: int
+    is_rebalancing: bool
+
+@type_check_only
+class _ServerLoad(TypedDict):
+    id: int
+    zone: str | None
+    share: float
+    load: float
+
+@type_check_only
+class _PlacementPreview(TypedDict):
+    changes: bool
+    replicas: int
+    servers: list[_ServerLoad]
+    copied: float
+    servers_may_fail: int
+    zones_may_fail: int | None
+    is_uneven: bool
+    old_releases: list[str]
+
 @final
 class _ServerOps:
     """The operations that deal with unreachable servers."""
@@ -1125,6 +1149,21 @@ class _ServerOps:
     @staticmethod
     def peek(cache: Cache[Any]) -> list[ServerStatus]:
         """Like `Cache.servers`, but an idle client stays idle."""
+    @staticmethod
+    def placement(cache: Cache[Any]) -> _Placement:
+        """Returns `replicas`, `next_replicas` and `is_rebalancing`. Sends no
+        request.
+        """
+    @staticmethod
+    def preview_placement(
+        cache: Cache[Any],
+        *,
+        zones: Mapping[int, str] | Literal["by-host", "none"] | None = None,
+        replicas: _Int | None = None,
+    ) -> _PlacementPreview:
+        """Returns what `Cache.change_placement` would do, and what would need
+        `force`. Changes nothing.
+        """
     @staticmethod
     def rebalancing(cache: Cache[Any]) -> tuple[list[int], list[int]]:
         """Returns the ids of the servers that are joining, and of those that are
@@ -2357,13 +2396,13 @@ class Cache(Generic[_Value]):
         in the background, or with `sync`. Until then, reads use the
         previous owners. Its own entries under this prefix are deleted first.
 
-        url: as for `connect`. All clients learn of the server within two
-        seconds. They log in with the credentials of the first server that
-        they were given.
+        url: as for `connect`, with `?zone=` if the fleet has zones. All clients
+        learn of the server within two seconds. They log in with the credentials
+        of the first server that they were given.
 
-        force: as for `remove_server`.
+        force: as for `remove_server` and `change_placement`.
 
-        Raises ValueError for an invalid URL or above 100 servers,
+        Raises ValueError for an invalid URL or zone, or above 100 servers,
         NoLiveNodeError if the server is unreachable or unusable,
         QuorumError if too few servers stored the change (it may still take
         effect), CacheError for an in-process cache, and ClosedError.
@@ -2384,6 +2423,31 @@ class Cache(Generic[_Value]):
 
         Raises ValueError if there is no such server or it is the last, and
         otherwise as `add_server` does.
+        """
+    def change_placement(
+        self,
+        *,
+        zones: Mapping[int, str] | Literal["by-host", "none"] | None = None,
+        replicas: _Int | None = None,
+        force: bool = False,
+    ) -> None:
+        """Changes a fleet's zones, its number of replicas, or both. Keys move in
+        the background, or with `sync`, while the cache stays in use. A key's
+        replicas are in different zones, as far as there are zones.
+
+        zones: a mapping of server ids to names, "by-host" to name each zone
+        after its host, or "none". A name has up to 63 letters, digits and
+        `._:-`. All servers have a zone, or none. Put the same names in the
+        URLs, as `?zone=NAME`.
+
+        replicas: from 1 to the number of servers.
+
+        force: makes the change even if a server would hold over 1.5 times the
+        mean, or a worker of release 0.5 is known to run, which it locks out.
+
+        Raises ValueError for such a change without `force`, for a bad argument,
+        under Sentinel and in a Cluster; CacheError for an in-process or local
+        cache; and otherwise as `add_server` does.
         """
     def node(self, node: _Int) -> Node[_Value]:
         """Returns a handle that acts like a client connected to one node. On
@@ -3256,12 +3320,12 @@ class Stats:
         epoch that another client began.
         """
     @property
-    def fleet(self) -> dict[str, float] | None:
+    def fleet(self) -> dict[str, Any] | None:
         """This process's retries and repairs on servers, or None for nodes:
         "retries" of reads and writes, keys "compared" for repair, replicas
         repaired (`"mended"`), and the "progress" of the running repair, 0 to 1.
-        `Cache.servers` has each server's state, round-trip time and missed
-        writes.
+        "servers_may_fail" and "zones_may_fail" are as in `Cache.servers`, which
+        also has each server's state, round-trip time and missed writes.
         """
     @property
     def latency(self) -> dict[str, Latency]:
@@ -3481,6 +3545,23 @@ class ServerStatus:
         missed), "cold" (needs resync: it lost data and is being refilled),
         "unheard" (no heartbeat reply yet, or just back from an outage)
         or "down".
+        """
+    @property
+    def zone(self) -> str | None:
+        """Its zone, or None."""
+    @property
+    def next_zone(self) -> str | None:
+        """Its zone after the rebalance. It equals `zone` unless that is changing."""
+    @property
+    def servers_may_fail(self) -> int | None:
+        """How many more servers may fail, whichever they are, while every key
+        keeps a replica that is in sync. It is the same for all servers, and
+        None unless they are a fleet.
+        """
+    @property
+    def zones_may_fail(self) -> int | None:
+        """How many more whole zones may fail, as for `servers_may_fail`. None
+        without zones.
         """
     @property
     def trouble(self) -> str:

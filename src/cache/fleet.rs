@@ -3,11 +3,13 @@
 /// Connecting to Valkey or Redis servers.
 pub mod servers {
     #[doc(inline)]
-    pub use dcc_remote::backend::OnDataLoss;
+    pub use dcc_remote::backend::{FailureMargins, OnDataLoss};
     #[doc(inline)]
     pub use dcc_remote::connect::Options;
     #[doc(inline)]
     pub use dcc_remote::engine::{ServerStatus, Servers};
+    #[doc(inline)]
+    pub use dcc_remote::placement::{Forecast, Preview, ServerLoad, Zones};
     #[doc(inline)]
     pub use dcc_remote::reports::publisher::Reporting;
 }

@@ -452,6 +452,16 @@ pub(crate) fn not_for_nodes() -> PyErr {
     Python::attach(|py| CACHE_ERROR.error(py, why.to_owned()))
 }
 
+/// The error for zones or another number of replicas on a cache that is no fleet. `what` says what it has instead.
+#[cold]
+pub(crate) fn placement_needs_fleet(what: &str) -> PyErr {
+    let why = format!(
+        "zones and a change of replicas need a fleet, from Cache.connect; this cache has {what}, which fail together; \
+         nothing was done"
+    );
+    Python::attach(|py| CACHE_ERROR.error(py, why))
+}
+
 /// A `ClosedError`.
 #[cold]
 pub(crate) fn closed(message: &str) -> PyErr {

@@ -390,7 +390,11 @@ impl Cache {
     #[inline(always)]
     pub(crate) fn quorum(&self, argument: &'static str, quorum: Option<&Bound<'_, PyAny>>) -> PyResult<Option<Quorum>> {
         let Some(given) = quorum else { return Ok(None) };
-        convert::quorum(argument, given, self.engine()?.store().replicas()).map(Some)
+        let replicas = match self.engine()? {
+            Engine::Servers(servers) => servers.quorum_max(),
+            engine => engine.store().replicas(),
+        };
+        convert::quorum(argument, given, replicas).map(Some)
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use super::backend::activity::IDLE_AFTER;
 use super::backend::{Backend, HEARTBEAT_MS, OnDataLoss, Settings, Shared};
 use super::deployment::{Config, Deployment, Seeds};
-use super::engine::Servers;
+use super::engine::{Expectations, Servers};
 use super::fleet::Fleet;
 use super::fleet::topology::Topology;
 use super::protocol::keyspace::Keyspace;
@@ -168,6 +168,33 @@ fn with_given_url(mut error: Error, given: &[Endpoint]) -> Error {
     error
 }
 
+/// The membership record with which this client would found a fleet.
+fn first_record(
+    given: &[Endpoint],
+    template: &Endpoint,
+    ids: Option<&[NodeId]>,
+    replicas: u8,
+    tombstone_ms: u64,
+) -> Result<Topology, Error> {
+    let addresses: Vec<String> = given
+        .iter()
+        .chain(given.is_empty().then_some(template))
+        .map(Endpoint::to_string)
+        .collect();
+    let topology = match ids {
+        Some(ids) => Topology::numbered(ids.iter().copied().zip(addresses), replicas, tombstone_ms),
+        None => Topology::first(&addresses, replicas, tombstone_ms),
+    };
+
+    // A single server gets its zone when a second one joins. Until then, every release can use it.
+    let zone_of = |address: &str| {
+        let endpoint = given.iter().find(|endpoint| endpoint.to_string() == address)?;
+        endpoint.zone().filter(|_| given.len() > 1).map(str::to_owned)
+    };
+    let topology = topology.and_then(|topology| topology.in_zones(zone_of));
+    topology.map_err(|error| with_given_url(error, given))
+}
+
 /// Both backends for these targets. Neither is connected yet.
 fn backends(
     targets: &[Target],
@@ -189,16 +216,7 @@ fn backends(
     } = entry_points(targets, &given)?;
 
     let tombstone_ms = u64::try_from(options.remember_removes.as_millis()).unwrap_or(u64::MAX);
-    let addresses: Vec<String> = given
-        .iter()
-        .chain(given.is_empty().then_some(template))
-        .map(Endpoint::to_string)
-        .collect();
-    let topology = match ids {
-        Some(ids) => Topology::numbered(ids.iter().copied().zip(addresses), replicas, tombstone_ms),
-        None => Topology::first(&addresses, replicas, tombstone_ms),
-    };
-    let topology = topology.map_err(|error| with_given_url(error, &given))?;
+    let topology = first_record(&given, template, ids, replicas, tombstone_ms)?;
 
     let attempt = ATTEMPT_MIN.max(options.timeout.saturating_mul(4));
     let connect_timeout = options.connect_timeout.map_or(attempt, |limit| limit.min(attempt));
@@ -352,7 +370,12 @@ impl Servers {
         if ids.is_some() {
             backend.choose_fleet();
         }
-        let servers = Arc::new(Self::new(backend, targets, options.default_ttl, reporting));
+        let mut servers = Self::new(backend, targets, options.default_ttl, reporting);
+        servers.expectations = Expectations {
+            is_application: purpose == Purpose::Application,
+            has_replicas: options.replicas.is_some(),
+        };
+        let servers = Arc::new(servers);
         let read_only = options.only_looks;
 
         let began = Instant::now();
@@ -360,6 +383,12 @@ impl Servers {
         block_on(servers.client.recover());
         if let Some(timeout) = options.connect_timeout {
             servers.wait_for_a_server(began, timeout, should_continue)?;
+        }
+
+        if servers.has_zones_in_urls() && servers.backend().fleet().is_none() {
+            let why =
+                "zones are for a fleet, and these servers are a Cluster, which has its own replicas: remove zone=";
+            return Err(Error::Url { why: why.to_owned() });
         }
 
         // No invalidations arrive yet, so near-cache entries expire quickly.
@@ -382,6 +411,8 @@ impl Servers {
         } else if !servers.backend().exists() && !servers.has_traces_of_cache() {
             let why = format!("{NO_SUCH_CACHE} \"{}\"", Escaped(&options.prefix));
             return Err(Error::Unreachable { why });
+        } else {
+            servers.warn_of_disagreements();
         }
         Ok(servers)
     }

@@ -49,6 +49,9 @@ pub struct Servers {
     /// How many values each server held at the last count of keys.
     pub(super) entries: ArcSwap<Vec<(NodeId, u64)>>,
     pub(super) publisher: Publisher,
+    pub(super) expectations: Expectations,
+    /// The current warnings about settings that differ from the fleet's.
+    pub(super) disagreements: ArcSwap<Vec<String>>,
     /// The compression dictionaries of a snapshot that is being restored.
     pub(super) snapshot_dictionaries: ArcSwap<Vec<Dictionary>>,
     /// The server states that were last reported as events. A forked child continues from them.
@@ -80,6 +83,8 @@ impl Servers {
             evictions: ArcSwap::default(),
             entries: ArcSwap::default(),
             publisher: Publisher::new(reporting),
+            expectations: Expectations::default(),
+            disagreements: ArcSwap::default(),
             snapshot_dictionaries: ArcSwap::default(),
             reported: Mutex::new(None),
             tick_turn: Mutex::new(()),
@@ -246,6 +251,15 @@ impl Servers {
         reset_dataless(&self.tick_turn, only_thread);
         *self.backend().shared().background.lock() = None;
     }
+}
+
+/// Which of a client's settings should match the fleet's.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Expectations {
+    /// It is no tool, which may be given any one URL.
+    pub(super) is_application: bool,
+    /// Its number of replicas is not the default.
+    pub(super) has_replicas: bool,
 }
 
 /// What the last check found out about a server.

@@ -3,7 +3,7 @@
 //! ```text
 //!   engine.rs, store.rs, nodes.rs   `Servers`, which runs the operations; connect.rs creates it
 //!     background.rs, tracking.rs    its threads: the heartbeat, and the invalidation listeners
-//!     members.rs                    adding and removing servers
+//!     members.rs                    adding and removing servers; placement.rs changes zones and replicas
 //!     reports/, snapshots/          status, statistics and events; save and restore
 //!     stalls.rs                     whether a framework backend should wait for a silent server
 //!   client/                         every operation, the same on every backend
@@ -34,6 +34,7 @@ pub mod fleet;
 mod members;
 pub mod near;
 mod nodes;
+pub mod placement;
 pub mod protocol;
 pub mod recovery;
 pub mod reports;

@@ -1,8 +1,8 @@
 //! Adding and removing servers, as an operator sees it: the checks before a change, its warnings and its errors.
 
-use super::backend::{Backend, ServerState};
+use super::backend::Backend;
 use super::engine::Servers;
-use super::protocol::member::{Consent, RebalanceRole, State};
+use super::protocol::member::{Consent, RebalanceRole};
 use super::protocol::transport::Transport;
 use super::reports::status::{same_as, warn_if_unused};
 use super::transport::{Availability, endpoint};
@@ -18,8 +18,8 @@ impl Servers {
     ///
     /// # Errors
     /// [`Error::Url`], [`Error::Unreachable`] if it does not answer or cannot be used, [`Error::Invalid`] under
-    /// Sentinel or in a cluster, and [`Error::Quorum`] if too few servers stored the change. The change may then still
-    /// take effect.
+    /// Sentinel or in a cluster or if the URL's zone does not fit the fleet, and [`Error::Quorum`] if too few servers
+    /// stored the change. The change may then still take effect.
     pub fn add(&self, url: &str) -> Result<NodeId, Error> {
         self.add_with(url, None, Consent::Majority)
     }
@@ -32,6 +32,7 @@ impl Servers {
         let endpoint = endpoint(url)?;
         let backend = self.backend();
         let shown = endpoint.url();
+        let zone = endpoint.zone().map(str::to_owned);
         block_on(backend.ready())?;
         let fleet = backend.fleet().ok_or_else(|| managed_by_servers(&shown))?;
 
@@ -55,18 +56,13 @@ impl Servers {
             _ => {}
         }
 
-        let is_unusable = |server: &&ServerState| server.state != State::Live || server.run == 0;
-        if !backend.is_fleet()
-            && let Some(single) = backend.roster().servers.iter().find(is_unusable)
-        {
-            let why = "a fleet can only start from a server that is up and reports its run_id in INFO";
-            return Err(Error::Unreachable {
-                why: format!("{}: {why}", fleet.transport().url_of(&single.member.address)),
-            });
+        let zone = zone.as_deref();
+        let first_zone = self.plan_zones_of_join(&address, zone, consent == Consent::Force)?;
+        self.become_fleet()?;
+        if let Some(first_zone) = first_zone {
+            block_on(fleet.change_placement(&first_zone))?;
         }
-
-        block_on(backend.convert_to_fleet());
-        block_on(fleet.add_server_with(&address, 1, wanted, consent))?;
+        block_on(fleet.add_server_with(&address, 1, zone, wanted, consent))?;
 
         let joined = self
             .status()
@@ -166,14 +162,15 @@ impl Servers {
         }
     }
 
-    /// Warns once if the fleet is smaller than this client's URL says.
+    /// Warns if the fleet differs from what this client's URLs and options say.
     pub(super) fn review_given_servers(&self) {
         if let Some(fleet) = self.backend().fleet().filter(|_| self.is_fleet())
             && let Some(unused) = block_on(fleet.review_given_servers())
         {
             let unused: Vec<_> = unused.iter().map(|address| fleet.transport().url_of(address)).collect();
-            warn_if_unused(&unused, fleet.replicas(), fleet.given_replicas());
+            warn_if_unused(&unused);
         }
+        self.warn_of_disagreements();
     }
 
     fn warn_if_below_replicas(&self) {
@@ -183,10 +180,10 @@ impl Servers {
             .iter()
             .filter(|server| server.member.role != RebalanceRole::Leaves)
             .count();
-        if staying < usize::from(roster.replicas) {
+        if staying < usize::from(roster.next_replicas) {
             log::warn!(target: LOG_TARGET,
                 "too few servers are left for replicas={}, so each entry has only {staying}: add a server",
-                roster.replicas
+                roster.next_replicas
             );
         }
     }

@@ -45,7 +45,8 @@ impl Servers {
         self.backend().roster().partitions
     }
 
-    /// The servers that are joining a fleet, and those that are leaving it. Both are empty once the keys have moved.
+    /// The servers that are joining a fleet, and those that are leaving it. [`Servers::is_rebalancing`] also covers zones
+    /// and replicas.
     pub fn rebalancing(&self) -> (Vec<NodeId>, Vec<NodeId>) {
         let roster = self.backend().roster();
         let with_role = |role| {

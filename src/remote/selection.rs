@@ -112,6 +112,8 @@ impl SelectedBackend {
             id: server.id(),
             address: server.member.address.clone(),
             url: self.transport().url_of(&server.member.address),
+            zone: server.member.zone.clone(),
+            next_zone: server.member.next_zone.clone(),
             same_as: same.map(|same| self.transport().url_of(&same.member.address)),
             state: if is_quarantined {
                 server.state.min(State::Unheard)

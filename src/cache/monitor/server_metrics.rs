@@ -23,6 +23,7 @@ pub(super) fn encode(report: &Statistics, encoder: &mut DescriptorEncoder<'_>) -
     let Some(fleet) = &report.fleet else { return Ok(()) };
 
     encode_servers(report, encoder)?;
+    encode_placement(report, fleet, encoder)?;
     encode_repair(fleet, encoder)?;
     encode_journal(&fleet.journal, encoder)?;
     encode_epochs(fleet.epochs, encoder)?;
@@ -95,6 +96,34 @@ fn encode_servers(report: &Statistics, encoder: &mut DescriptorEncoder<'_>) -> R
         connections
             .encode_family(&labels)?
             .encode_counter::<NoLabelSet, u64, u64>(&server.connections, None)?;
+    }
+    Ok(())
+}
+
+fn encode_placement(
+    report: &Statistics,
+    fleet: &FleetReport,
+    encoder: &mut DescriptorEncoder<'_>,
+) -> Result<(), Error> {
+    let Some(servers) = fleet.servers_may_fail else {
+        return Ok(());
+    };
+    let help = "Further servers that may fail while every key keeps a replica that is in sync";
+    gauge(encoder, "dcc_servers_may_fail", help, None, u64::from(servers))?;
+
+    let Some(zones) = fleet.zones_may_fail else {
+        return Ok(());
+    };
+    let help = "Further whole zones that may fail while every key keeps a replica that is in sync";
+    gauge(encoder, "dcc_zones_may_fail", help, None, u64::from(zones))?;
+
+    let help = "Always 1: the label gives the zone of the server";
+    let mut family = encoder.encode_descriptor("dcc_server_zone", help, None, MetricType::Gauge)?;
+    for server in report.nodes.iter().filter_map(|node| node.server.as_ref()) {
+        if let Some(zone) = server.zone.as_deref() {
+            let labels = [("node", &*server.address), ("zone", zone)];
+            family.encode_family(&labels)?.encode_gauge(&1_u64)?;
+        }
     }
     Ok(())
 }

@@ -23,6 +23,18 @@ pub fn parse_bool(text: &str) -> Option<bool> {
     }
 }
 
+/// The length limit of a zone's name, which is that of a Kubernetes label.
+pub const ZONE_NAME_BYTES_MAX: usize = 63;
+
+/// What [`is_zone_name`] accepts, for messages.
+pub const ZONE_NAME_RULE: &str = "a name of 1 to 63 letters, digits and the signs . _ : -";
+
+/// Whether a zone may have this name.
+pub fn is_zone_name(name: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._:-".contains(&byte);
+    (1..=ZONE_NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed)
+}
+
 /// Names what saving a secret in a file has probably added to it, for an error that must not show the secret.
 pub fn file_artifact(secret: &[u8]) -> Option<&'static str> {
     // In UTF-16, every second byte of ASCII text is zero.

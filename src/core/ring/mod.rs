@@ -126,6 +126,13 @@ impl Ring {
         ring
     }
 
+    /// This ring after `reorder` has changed the order within its preference lists, which it gets concatenated.
+    #[must_use]
+    pub fn reordered(mut self, reorder: impl FnOnce(&mut [NodeId])) -> Ring {
+        reorder(&mut self.lists);
+        self
+    }
+
     /// The number of partitions of the hash space.
     #[inline]
     pub fn partitions(&self) -> u16 {

@@ -8,6 +8,8 @@ pub struct ServerReport {
     pub address: String,
     /// Its address for display, with the scheme that the user wrote.
     pub url: String,
+    /// Its zone, if it has one.
+    pub zone: Option<String>,
     /// Why it is down and what to do about it; empty if it is not.
     pub trouble: String,
     /// Configuration problems, each with what to do about it.
@@ -34,6 +36,10 @@ pub struct FleetReport {
     pub mended: u64,
     /// The completed fraction of this process's repair, 0 to 1. It is 1 if none is running.
     pub progress: f64,
+    /// How many more servers of a fleet may fail, whichever they are, while every key keeps a replica that is in sync.
+    pub servers_may_fail: Option<u8>,
+    /// How many more whole zones may fail, if the fleet has zones.
+    pub zones_may_fail: Option<u8>,
     /// The invalidation journal.
     pub journal: JournalReport,
     /// The epochs that have begun.

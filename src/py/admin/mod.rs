@@ -3,5 +3,6 @@
 pub(crate) mod events;
 pub(crate) mod monitor;
 pub(crate) mod node;
+pub(crate) mod placement;
 pub(crate) mod servers;
 pub(crate) mod snapshot;

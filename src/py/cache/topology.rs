@@ -4,6 +4,7 @@ use pyo3::prelude::*;
 use pyo3::types::{PyList, PyString};
 
 use crate::admin::node::NodeHandle;
+use crate::admin::placement::parse_placement;
 use crate::admin::servers::change_members;
 use crate::arguments::connect::local_capacity;
 use crate::arguments::convert::{self, Given};
@@ -226,21 +227,20 @@ impl Cache {
             py.without_gil(|| servers.ensure_audited());
         }
 
-        let statuses = servers.watch_status();
-        Ok(statuses.into_iter().map(ServerStatus::from).collect())
+        Ok(ServerStatus::list(servers, servers.watch_status()))
     }
 
     /// Adds a server and returns its id. Its share of the keys moves to it
     /// in the background, or with `sync`. Until then, reads use the
     /// previous owners. Its own entries under this prefix are deleted first.
     ///
-    /// url: as for `connect`. All clients learn of the server within two
-    /// seconds. They log in with the credentials of the first server that
-    /// they were given.
+    /// url: as for `connect`, with `?zone=` if the fleet has zones. All clients
+    /// learn of the server within two seconds. They log in with the credentials
+    /// of the first server that they were given.
     ///
-    /// force: as for `remove_server`.
+    /// force: as for `remove_server` and `change_placement`.
     ///
-    /// Raises ValueError for an invalid URL or above 100 servers,
+    /// Raises ValueError for an invalid URL or zone, or above 100 servers,
     /// NoLiveNodeError if the server is unreachable or unusable,
     /// QuorumError if too few servers stored the change (it may still take
     /// effect), CacheError for an in-process cache, and ClosedError.
@@ -277,6 +277,37 @@ impl Cache {
             })
             .map(drop),
         }
+    }
+
+    /// Changes a fleet's zones, its number of replicas, or both. Keys move in
+    /// the background, or with `sync`, while the cache stays in use. A key's
+    /// replicas are in different zones, as far as there are zones.
+    ///
+    /// zones: a mapping of server ids to names, "by-host" to name each zone
+    /// after its host, or "none". A name has up to 63 letters, digits and
+    /// `._:-`. All servers have a zone, or none. Put the same names in the
+    /// URLs, as `?zone=NAME`.
+    ///
+    /// replicas: from 1 to the number of servers.
+    ///
+    /// force: makes the change even if a server would hold over 1.5 times the
+    /// mean, or a worker of release 0.5 is known to run, which it locks out.
+    ///
+    /// Raises ValueError for such a change without `force`, for a bad argument,
+    /// under Sentinel and in a Cluster; CacheError for an in-process or local
+    /// cache; and otherwise as `add_server` does.
+    #[pyo3(signature = (*, zones=None, replicas=None, force=false))]
+    fn change_placement(
+        &self,
+        py: Python<'_>,
+        zones: Option<&Bound<'_, PyAny>>,
+        replicas: Option<&Bound<'_, PyAny>>,
+        force: bool,
+    ) -> PyResult<()> {
+        let (zones, replicas) = parse_placement(self, zones, replicas)?;
+        change_members(py, self, false, |servers, _| {
+            servers.change_placement(&zones, replicas, force)
+        })
     }
 
     /// Returns a handle that acts like a client connected to one node. On

@@ -2,6 +2,7 @@
 
 use pyo3::prelude::*;
 
+use crate::admin::placement::{PlacementDict, PreviewDict, parse_placement};
 use crate::admin::servers::{change_members, connect_for_repair};
 use crate::arguments::convert;
 use crate::engine::Engine;
@@ -133,8 +134,37 @@ impl ServerOps {
     /// Like `Cache.servers`, but an idle client stays idle.
     #[staticmethod]
     fn peek(cache: &Cache) -> PyResult<Vec<ServerStatus>> {
-        let statuses = cache.on_servers()?.status();
-        Ok(statuses.into_iter().map(ServerStatus::from).collect())
+        let servers = cache.on_servers()?;
+        Ok(ServerStatus::list(servers, servers.status()))
+    }
+
+    /// Returns `replicas`, `next_replicas` and `is_rebalancing`. Sends no
+    /// request.
+    #[staticmethod]
+    fn placement(cache: &Cache) -> PyResult<PlacementDict> {
+        let servers = cache.on_servers()?;
+        Ok(PlacementDict {
+            replicas: cache.engine()?.store().replicas(),
+            next_replicas: servers.next_replicas(),
+            is_rebalancing: servers.is_rebalancing(),
+        })
+    }
+
+    /// Returns what `Cache.change_placement` would do, and what would need
+    /// `force`. Changes nothing.
+    #[staticmethod]
+    #[pyo3(signature = (cache, *, zones=None, replicas=None))]
+    fn preview_placement(
+        cache: &Cache,
+        py: Python<'_>,
+        zones: Option<&Bound<'_, PyAny>>,
+        replicas: Option<&Bound<'_, PyAny>>,
+    ) -> PyResult<PreviewDict> {
+        let (zones, replicas) = parse_placement(cache, zones, replicas)?;
+        change_members(py, cache, false, |servers, _| {
+            servers.preview_placement(&zones, replicas)
+        })
+        .map(PreviewDict::from)
     }
 
     /// Returns the ids of the servers that are joining, and of those that are

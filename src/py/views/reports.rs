@@ -7,6 +7,7 @@ use super::as_dict::to_dict;
 use dcc_core::model::escape::Escaped;
 use dcc_core::telemetry::stats::{self, NodeStats};
 use dcc_embedded::cluster::view::Member;
+use dcc_remote::backend::FailureMargins;
 use dcc_remote::engine;
 
 /// The current status of one node. Its counts are 0 while it is down.
@@ -96,6 +97,17 @@ pub(crate) struct ServerStatus {
     /// "unheard" (no heartbeat reply yet, or just back from an outage)
     /// or "down".
     state: &'static str,
+    /// Its zone, or None.
+    zone: Option<String>,
+    /// Its zone after the rebalance. It equals `zone` unless that is changing.
+    next_zone: Option<String>,
+    /// How many more servers may fail, whichever they are, while every key
+    /// keeps a replica that is in sync. It is the same for all servers, and
+    /// None unless they are a fleet.
+    servers_may_fail: Option<u8>,
+    /// How many more whole zones may fail, as for `servers_may_fail`. None
+    /// without zones.
+    zones_may_fail: Option<u8>,
     /// Why it is down and what to do about it, or "".
     trouble: String,
     /// The recent round-trip time in seconds, or None.
@@ -123,8 +135,14 @@ pub(crate) struct ServerStatus {
     placement_advice: Vec<String>,
 }
 
-impl From<engine::ServerStatus> for ServerStatus {
-    fn from(status: engine::ServerStatus) -> Self {
+impl ServerStatus {
+    /// One for each of the `statuses` of these servers.
+    pub(crate) fn list(servers: &engine::Servers, statuses: Vec<engine::ServerStatus>) -> Vec<Self> {
+        let margins = servers.failure_margins();
+        statuses.into_iter().map(|status| Self::new(status, margins)).collect()
+    }
+
+    fn new(status: engine::ServerStatus, margins: Option<FailureMargins>) -> Self {
         let trouble = status.trouble();
         let advice = status.advice();
         let placement_advice = status.placement_advice();
@@ -132,6 +150,8 @@ impl From<engine::ServerStatus> for ServerStatus {
             id,
             address,
             url,
+            zone,
+            next_zone,
             state,
             health,
             memory,
@@ -146,6 +166,10 @@ impl From<engine::ServerStatus> for ServerStatus {
             address,
             url,
             state: state.name(),
+            zone,
+            next_zone,
+            servers_may_fail: margins.map(|margins| margins.servers),
+            zones_may_fail: margins.and_then(|margins| margins.zones),
             trouble,
             round_trip: round_trip.map(|time| time.as_secs_f64()),
             version: facts.map(|facts| format!("{} {}", facts.software, facts.version)),
@@ -163,8 +187,13 @@ impl From<engine::ServerStatus> for ServerStatus {
 #[pymethods]
 impl ServerStatus {
     fn __repr__(&self) -> String {
+        let zone = self
+            .zone
+            .as_ref()
+            .map(|zone| format!(", zone='{zone}'"))
+            .unwrap_or_default();
         format!(
-            "ServerStatus(id={}, address='{}', state='{}')",
+            "ServerStatus(id={}, address='{}', state='{}'{zone})",
             self.id,
             Escaped(&self.address),
             self.state

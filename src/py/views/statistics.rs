@@ -393,8 +393,8 @@ each_counter! { methods! { Stats {
     /// This process's retries and repairs on servers, or None for nodes:
     /// "retries" of reads and writes, keys "compared" for repair, replicas
     /// repaired (`"mended"`), and the "progress" of the running repair, 0 to 1.
-    /// `Cache.servers` has each server's state, round-trip time and missed
-    /// writes.
+    /// "servers_may_fail" and "zones_may_fail" are as in `Cache.servers`, which
+    /// also has each server's state, round-trip time and missed writes.
     #[getter]
     fn fleet<'py>(&self, py: Python<'py>) -> PyResult<Option<Bound<'py, PyDict>>> {
         let Some(fleet) = &self.report.fleet else { return Ok(None) };
@@ -403,6 +403,8 @@ each_counter! { methods! { Stats {
             dict.set_item(name, count)?;
         }
         dict.set_item("progress", fleet.progress)?;
+        dict.set_item("servers_may_fail", fleet.servers_may_fail)?;
+        dict.set_item("zones_may_fail", fleet.zones_may_fail)?;
         Ok(Some(dict))
     }
 

@@ -64,6 +64,8 @@ impl Counts {
             compared: self.compared.load(Ordering::Relaxed),
             mended: self.repaired.load(Ordering::Relaxed),
             progress: self.progress(),
+            servers_may_fail: None,
+            zones_may_fail: None,
             journal,
             epochs: EpochCounts(self.epochs.each_ref().map(|count| count.load(Ordering::Relaxed))),
         }

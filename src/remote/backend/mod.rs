@@ -14,7 +14,9 @@ mod holds;
 pub mod leases;
 pub(crate) mod nested_caches;
 mod outcome;
+pub mod placement;
 mod problem;
+mod replica_sets;
 mod roster;
 pub(crate) mod scan;
 mod shared;
@@ -47,6 +49,8 @@ pub use outcome::{
     ReplicaContent, Retention, WriteOptions, WriteOutcome,
 };
 pub use problem::Problem;
+pub(crate) use replica_sets::replies_required;
+pub use replica_sets::{FailureMargins, ReplicaSets};
 pub use roster::{Roster, ServerState};
 pub(crate) use shared::EPOCH_LOG_TARGET;
 pub use shared::{OnDataLoss, Settings, Shared};

@@ -1,7 +1,10 @@
 //! A snapshot of a backend's servers, for status reports, scans and invalidation listeners. Not for the hot path.
 
+use std::sync::Arc;
+
 use super::Problem;
-use crate::protocol::member::{Member, RebalanceRole, State};
+use super::replica_sets::{FailureMargins, ReplicaSets};
+use crate::protocol::member::{Member, RebalanceRole, State, group_by_zone};
 use crate::protocol::request::{Memory, MetadataKey};
 use dcc_core::model::error::Error;
 use dcc_core::model::ids::NodeId;
@@ -14,6 +17,10 @@ pub struct Roster {
     pub revision: u32,
     /// How many servers the client writes each entry to.
     pub replicas: u8,
+    /// That number after the rebalance.
+    pub next_replicas: u8,
+    /// Which servers hold a key together. `None` if the servers replicate, so that the client knows one for each key.
+    pub replica_sets: Option<Arc<ReplicaSets>>,
     /// The number of partitions.
     pub partitions: u16,
     /// How long tombstones are kept.
@@ -48,6 +55,11 @@ impl ServerState {
     pub const fn id(&self) -> NodeId {
         self.member.member_id.id
     }
+
+    /// Whether it has answered its last heartbeat.
+    pub(crate) fn is_confirmed(&self) -> bool {
+        self.state > State::Unheard
+    }
 }
 
 impl Roster {
@@ -59,14 +71,36 @@ impl Roster {
     /// The servers that have answered their last heartbeat. Any other address may lead to another cluster, and gets no
     /// write.
     pub(crate) fn confirmed(&self) -> impl Iterator<Item = &ServerState> {
-        self.servers.iter().filter(|server| server.state > State::Unheard)
+        self.servers.iter().filter(|server| server.is_confirmed())
     }
 
     /// Whether keys are being moved between servers.
     pub fn is_rebalancing(&self) -> bool {
-        self.servers
-            .iter()
-            .any(|server| server.member.role != RebalanceRole::Stays)
+        self.next_replicas != self.replicas || self.servers.iter().any(|server| server.member.is_changing())
+    }
+
+    fn ids_of(&self, is_selected: impl Fn(&ServerState) -> bool) -> NodeSet {
+        let selected = self.servers.iter().filter(|server| is_selected(server));
+        selected.map(ServerState::id).collect()
+    }
+
+    /// Whether every key has a replica on a server that has not failed.
+    pub(crate) fn covers_every_key(&self, has_failed: impl Fn(&ServerState) -> bool) -> bool {
+        let failed = self.ids_of(has_failed);
+        failed.is_empty()
+            || self
+                .replica_sets
+                .as_ref()
+                .is_some_and(|sets| sets.covers_every_key(failed))
+    }
+
+    /// How many more servers and zones of a fleet may fail.
+    pub fn failure_margins(&self) -> Option<FailureMargins> {
+        let servers = self.servers.iter();
+        let present = servers.filter(|server| server.member.role != RebalanceRole::Joins);
+        let zones = group_by_zone(present.map(|server| (server.id(), server.member.zone.as_deref())));
+        let failed = self.ids_of(|server| server.state != State::Live);
+        Some(self.replica_sets.as_ref()?.margins(failed, &zones))
     }
 
     /// Checks that every key has a replica on one of the `scanned` servers.
@@ -74,15 +108,10 @@ impl Roster {
     /// # Errors
     /// [`Error::Server`] with the text `why`, for a server that was not scanned.
     pub(crate) fn check_covered(&self, scanned: NodeSet, why: &str) -> Result<(), Error> {
-        let mut missing = self
-            .servers
-            .iter()
-            .map(ServerState::id)
-            .filter(|id| !scanned.contains(*id));
-
-        match (missing.next(), missing.count()) {
-            (Some(server), more) if more + 1 >= usize::from(self.replicas) => Err(Error::Server {
-                server,
+        let is_missing = |server: &ServerState| !scanned.contains(server.id());
+        match self.servers.iter().find(|server| is_missing(server)) {
+            Some(server) if !self.covers_every_key(is_missing) => Err(Error::Server {
+                server: server.id(),
                 why: why.to_owned(),
             }),
             _ => Ok(()),

@@ -215,7 +215,7 @@ impl<B: Backend> Client<B> {
             return u64::MAX;
         };
 
-        let bytes = bytes / u64::from(roster.replicas.max(1));
+        let bytes = bytes / u64::from(roster.replicas.max(roster.next_replicas));
         budgets.bytes.store(bytes, Relaxed);
         budgets.bytes_until_us.store(now_us + RECHECK_US, Relaxed);
         bytes

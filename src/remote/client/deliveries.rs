@@ -8,7 +8,9 @@
 //! not arrived. Both keep the write time of that value, which tells the two apart.
 
 use super::Client;
-use crate::backend::{Backend, Replica, ReplicaContent, WriteKind, WriteOptions, WriteOutcome, clears};
+use crate::backend::{
+    Backend, Replica, ReplicaContent, WriteKind, WriteOptions, WriteOutcome, clears, replies_required,
+};
 use crate::protocol::member::State;
 use crate::protocol::record::Header;
 use crate::protocol::transport::Transport;
@@ -179,7 +181,7 @@ impl<B: Backend> Client<B> {
     fn has_write_quorum(&self, keys: &[Key<'_>]) -> bool {
         let backend = &self.backend;
         let quorum = backend.shared().settings.write_quorum;
-        let Some(required @ 2..) = quorum.required(backend.replicas()) else {
+        let Some(required @ 2..) = replies_required(quorum, backend.replicas()) else {
             return true;
         };
 

@@ -129,10 +129,8 @@ impl<B: Backend> Client<B> {
 
         let roster = self.backend.roster();
         // The target of an outdated redirect stays in a cluster's roster for a while, without slots.
-        let has_keys = |server: &&ServerState| server.metadata.is_some();
-        let confirmed = roster.confirmed().filter(has_keys).count();
-        let unconfirmed = roster.servers.iter().filter(has_keys).count() - confirmed;
-        confirmed > 0 && unconfirmed < usize::from(roster.replicas)
+        let has_keys = |server: &ServerState| server.metadata.is_some();
+        roster.confirmed().any(has_keys) && roster.covers_every_key(|server| has_keys(server) && !server.is_confirmed())
     }
 
     /// Stores a checkpoint after this client's latest writes, so that a restart which keeps them causes no replay.

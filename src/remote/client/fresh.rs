@@ -169,7 +169,7 @@ impl<B: Backend> Client<B> {
         }
 
         // While each key has an owner that is up, that one reports its writes.
-        if roster.servers.len() - roster.up().count() < usize::from(roster.replicas) {
+        if roster.covers_every_key(|server| server.state == State::Down) {
             for server in roster.servers.iter().filter(|server| server.state == State::Down) {
                 request.asked.insert(server.id());
                 request.passed.insert(server.id());

@@ -56,9 +56,7 @@ impl<B: Backend> Client<B> {
         self.renew_holds().await;
         self.send_touches().await;
 
-        let roster = backend.roster();
-        let down = roster.servers.len() - roster.up().count();
-        if down >= usize::from(roster.replicas) {
+        if !backend.roster().covers_every_key(|server| server.state == State::Down) {
             // Other clients wait only briefly for this one to replay its invalidations.
             shared.request_heartbeat();
         }

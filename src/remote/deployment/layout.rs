@@ -100,6 +100,8 @@ fn member(member_id: MemberId, address: &str) -> Member {
         role: RebalanceRole::Stays,
         weight: 1,
         address: address.to_owned(),
+        zone: None,
+        next_zone: None,
     }
 }
 

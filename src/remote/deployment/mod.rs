@@ -205,6 +205,8 @@ impl<T: Transport> Backend for Deployment<T> {
         Roster {
             revision: layout.revision,
             replicas: 1,
+            next_replicas: 1,
+            replica_sets: None,
             partitions: SLOTS,
             tombstone_ms: self.config.tombstone_ms,
             servers: layout.server_states(),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::backend::Problem;
 use crate::backend::skew::ClockOffset;
 use crate::protocol::durability::{EpochReport, Persistence, Replication};
-use crate::protocol::member::has_later_format;
+use crate::protocol::member::{PLACEMENT_FORMAT, format_of};
 use crate::protocol::request::{
     ClearState, ClusterInfo, Hello, Memory, MetadataKey, NodeName, Request, Response, SlotReport,
 };
@@ -69,8 +69,8 @@ impl HeartbeatReport {
                 Response::Persistence(persistence) => report.persistence = persistence,
                 Response::Epoch(epoch) => report.epoch = Some(epoch),
                 Response::ClearState(state) => report.clear_state = Some(state),
-                // The fleet's backend takes over, and refuses it.
-                Response::Topology(Some(text)) if has_later_format(text.as_bytes()) => {
+                // The fleet's backend takes over, even for one server. It knows zones, and refuses a later format.
+                Response::Topology(Some(text)) if format_of(text.as_bytes()) >= PLACEMENT_FORMAT => {
                     report.listed_members = usize::MAX
                 }
                 // Two lines of settings, then one line per member.

@@ -71,7 +71,8 @@ impl<T: Transport> Fleet<T> {
     /// Runs when this client has found its first record. So far it has placed keys by its URLs, perhaps on servers that
     /// have left the fleet.
     pub(super) fn replay_misplaced_writes(&self, found: &Topology) {
-        let is_as_given = found.members == self.given.members && found.replicas == self.given.replicas;
+        let is_as_given =
+            found.members == self.given.members && found.replicas == self.given.replicas && !found.is_rebalancing();
         // A single server keeps its writes when it becomes a fleet.
         if is_as_given || self.given.members.len() == 1 {
             return;

@@ -169,8 +169,8 @@ impl<T: Transport> Fleet<T> {
         let (up, down): (Vec<_>, Vec<_>) = view.members().iter().partition(|member| member.state > State::Down);
 
         // If a server missed writes, or all owners of a key are down, a write may cause no invalidation.
-        let is_healthy =
-            down.len() < usize::from(view.topology.replicas) && up.iter().all(|member| member.state == State::Live);
+        let failed = down.iter().map(|member| member.member_id.id).collect();
+        let is_healthy = view.covers_every_key(failed) && up.iter().all(|member| member.state == State::Live);
         let until_us = up.iter().try_fold(view.refreshed_us, |oldest, member| {
             Some(oldest.min(tracked_us(member.member_id)?))
         });

@@ -124,11 +124,10 @@ impl<T: Transport> Fleet<T> {
             .collect();
         // No read relies on a joining server, so its state must not cost the computed results.
         let is_joining = |index: usize| view.topology.members[index].role == RebalanceRole::Joins;
-        let out_of_sync = (0..in_sync.len())
+        let out_of_sync: NodeSet = (0..in_sync.len())
             .filter(|&index| !in_sync[index] && !is_joining(index))
-            .count();
-        let present = (0..in_sync.len()).filter(|&index| !is_joining(index)).count();
-        let replicas = present.min(view.topology.replicas.into());
+            .map(|index| view.topology.members[index].member_id.id)
+            .collect();
         let mut has_all_writes = !view.topology.is_rebalancing();
 
         for (index, (member, batch)) in view.topology.members.iter().zip(batches).enumerate() {
@@ -142,6 +141,8 @@ impl<T: Transport> Fleet<T> {
                 continue;
             };
 
+            let mut failed = out_of_sync;
+            failed.insert(member.member_id.id);
             let mut observation = Observation {
                 name: member.address.as_str().into(),
                 server: batch.server,
@@ -157,7 +158,7 @@ impl<T: Transport> Fleet<T> {
                 may_be_successor: false,
                 is_new_shard: false,
                 is_fleet_member: true,
-                is_covered: is_joining(index) || out_of_sync + usize::from(in_sync[index]) < replicas,
+                is_covered: is_joining(index) || view.covers_every_key(failed),
             };
             for response in &reply.responses {
                 match response {

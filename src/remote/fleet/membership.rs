@@ -40,14 +40,19 @@ impl<T: Transport> Fleet<T> {
     /// [`Error::Invalid`] for an invalid address. [`Error::Quorum`] if too few servers stored the change; it may still
     /// take effect.
     pub async fn add_server(&self, address: &str, weight: u32) -> Result<(), Error> {
-        self.add_server_with(address, weight, None, Consent::Majority).await
+        self.add_server_with(address, weight, None, None, Consent::Majority)
+            .await
     }
 
-    /// Like [`Fleet::add_server`]. The server gets the id `wanted` if that is free.
-    pub(crate) async fn add_server_with(
+    /// Like [`Fleet::add_server`], for a server in this zone. It gets the id `wanted` if that is free.
+    ///
+    /// # Errors
+    /// Those of [`Fleet::add_server`].
+    pub async fn add_server_with(
         &self,
         address: &str,
         weight: u32,
+        zone: Option<&str>,
         wanted: Option<NodeId>,
         consent: Consent,
     ) -> Result<(), Error> {
@@ -57,8 +62,10 @@ impl<T: Transport> Fleet<T> {
                 .iter()
                 .any(|member| member.address == address && member.role != RebalanceRole::Leaves)
         };
-        self.change_with(consent, &is_done, &|topology| topology.with_id(address, weight, wanted))
-            .await
+        self.change_with(consent, &is_done, &|topology| {
+            topology.with_id(address, weight, zone, wanted)
+        })
+        .await
     }
 
     /// Removes a server, even one that is down. Keys are rebalanced in the background, or by [`Backend::sync`].

@@ -9,6 +9,7 @@
 //!   lock_holders.rs  reads after a lock see the previous holder's writes
 //!   handoff.rs       delivers hints
 //!   founding.rs      the first membership record
+//!   placement.rs     changes of the zones and of the number of replicas; spread.rs places replicas in different zones
 //!   recency.rs       keeps keys in use on all replicas; eviction_order.rs keeps their order through a repair
 //!   stand_ins.rs     other servers take the place of unreachable owners; latency.rs finds the slow ones
 //!   batch.rs         one message per server; contention.rs finds the keys whose writes overlap
@@ -30,11 +31,13 @@ mod lock_holders;
 mod mandates;
 mod membership;
 mod operations;
+pub mod placement;
 mod read;
 mod rebalance;
 mod recency;
 mod reconcile;
 mod repair;
+mod spread;
 mod stand_ins;
 mod standing;
 mod sweep;
@@ -144,11 +147,16 @@ impl<T: Transport> Fleet<T> {
     }
 
     /// The owners of a key that reads leave out, because an in-sync one is much quicker. A receiver is never left out:
-    /// it may be the only owner by now.
+    /// it may be the only owner by now. Nor is an owner that stays while the number of replicas falls.
     fn slow_owners(&self, hash: KeyHash, view: &View) -> NodeSet {
         let in_sync = view.present_owners(hash).filter(|&id| view.state(id) == State::Live);
-        self.latencies
-            .slow_among(view.present_owners(hash).collect(), in_sync.collect())
+        let slow = self
+            .latencies
+            .slow_among(view.present_owners(hash).collect(), in_sync.collect());
+        if slow.is_empty() || !view.topology.drops_replicas() {
+            return slow;
+        }
+        slow.difference(view.next_owners(hash).collect())
     }
 
     fn ticket(&self) -> u64 {

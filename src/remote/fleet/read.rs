@@ -27,7 +27,7 @@ use super::mandates::copy_limit;
 use super::stand_ins::{StandInReport, is_sloppy};
 use super::standing::is_recent;
 use super::view::View;
-use crate::backend::{Backend, Fetch, Lookup, ReadOutcome, foreign_key};
+use crate::backend::{Backend, Fetch, Lookup, ReadOutcome, foreign_key, replies_required};
 use crate::protocol::member::State;
 use crate::protocol::record::Record;
 use crate::protocol::request::{PutRequest, Request, Response};
@@ -276,7 +276,7 @@ impl<T: Transport> Fleet<T> {
         let quorum = quorum.unwrap_or(self.shared.settings.read_quorum);
         let accepts_stand_in = is_sloppy(quorum);
         // `None` stands for all owners that can be reached.
-        let quorum = quorum.required(view.topology.replicas).map(usize::from);
+        let quorum = replies_required(quorum, view.topology.replicas).map(usize::from);
 
         // Only scans read the headers of many keys.
         let is_scan = is_head && keys.len() > 1;

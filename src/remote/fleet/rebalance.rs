@@ -78,7 +78,7 @@ impl View {
     pub(super) fn is_moving(&self, key: &[u8], found_on: NodeId) -> bool {
         let hash = KeyHash::of(key);
         let has_receiver = self.owners(hash).count() > self.present_owners(hash).count();
-        let has_leaver = !self.owners(hash).all(|owner| self.topology.keeps(owner));
+        let has_leaver = self.owners(hash).count() > self.next_owners(hash).count();
         self.topology.is_rebalancing() && (has_receiver || has_leaver || self.is_stray(key, found_on))
     }
 

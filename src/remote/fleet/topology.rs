@@ -1,43 +1,28 @@
 //! The membership record: the list of servers. Every server stores it and the newest one wins, so all clients place
-//! keys alike, whatever addresses they were started with.
-//!
-//! ```text
-//!   dcc-fleet 1 7 2718281828         format, change number, digest of the rest
-//!   copies 2 partitions 512 remember_ms 3600000
-//!   0.1 stays 1 valkey://10.0.0.1    id.change in which it joined, role, weight, address without a password
-//!   1.1 leaves 1 valkey://10.0.0.2
-//!   2.7 joins 1 valkey://10.0.0.3
-//! ```
+//! keys alike, whatever addresses they were started with. `topology/text.rs` has the stored form.
 //!
 //! During a rebalance there are two rings. The present ring (staying and leaving servers) has all data. The next ring
 //! (staying and joining servers) is receiving it.
 //!
 //! Invariants: a parsed record yields two valid rings, and all clients and servers order any two records the same way.
 
-use std::fmt::Write;
-use std::sync::Arc;
+mod text;
 
-use crate::protocol::member::{Member, MemberId, Rank, RebalanceRole};
+use super::spread::spread;
+use crate::protocol::member::{Member, MemberId, RebalanceRole, group_by_zone};
 use dcc_core::model::error::Error;
-use dcc_core::model::hash;
+use dcc_core::model::escape::Quoted;
 use dcc_core::model::ids::{NODES_MAX, NodeId};
 use dcc_core::model::node_set::NodeSet;
+use dcc_core::model::text::{ZONE_NAME_RULE, is_zone_name};
 use dcc_core::ring::Ring;
 
-/// The size limit of a record: enough for 100 servers with long addresses.
-const BYTES_MAX: usize = 64 * 1024;
 const ADDRESS_BYTES_MAX: usize = 512;
 /// Partitions cost only client time in scans. With this many, even 100 servers get equal shares.
 const PARTITIONS: u16 = 1600;
 
 /// The longest tombstone TTL: a hundred years, the same as for values.
 const TOMBSTONE_MS_MAX: u64 = 36_500 * 86_400_000;
-
-const ROLE_NAMES: [(&str, RebalanceRole); 3] = [
-    ("stays", RebalanceRole::Stays),
-    ("joins", RebalanceRole::Joins),
-    ("leaves", RebalanceRole::Leaves),
-];
 
 /// A fleet's membership record.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -46,6 +31,8 @@ pub struct Topology {
     pub number: u32,
     /// The number of replicas of each entry.
     pub replicas: u8,
+    /// That number on the next ring.
+    pub next_replicas: u8,
     /// The number of slices of the hash space.
     pub partitions: u16,
     /// The tombstone TTL.
@@ -54,7 +41,30 @@ pub struct Topology {
     pub members: Vec<Member>,
 }
 
-fn invalid(argument: &'static str, value: impl Into<String>, expected: &str) -> Error {
+/// One of a record's two rings.
+#[derive(Clone, Copy)]
+enum Side {
+    Present,
+    Next,
+}
+
+impl Side {
+    fn has(self, member: &Member) -> bool {
+        match self {
+            Self::Present => member.role != RebalanceRole::Joins,
+            Self::Next => member.role != RebalanceRole::Leaves,
+        }
+    }
+
+    fn zone_of(self, member: &Member) -> Option<&str> {
+        match self {
+            Self::Present => member.zone.as_deref(),
+            Self::Next => member.next_zone.as_deref(),
+        }
+    }
+}
+
+pub(super) fn invalid(argument: &'static str, value: impl Into<String>, expected: &str) -> Error {
     Error::Invalid {
         argument,
         value: value.into(),
@@ -79,16 +89,12 @@ impl Topology {
         replicas: u8,
         tombstone_ms: u64,
     ) -> Result<Self, Error> {
-        let members = servers.map(|(id, address)| Member {
-            member_id: MemberId { id, since: 1 },
-            role: RebalanceRole::Stays,
-            weight: 1,
-            address,
-        });
+        let members = servers.map(|(id, address)| Member::new(MemberId { id, since: 1 }, address));
 
         Self {
             number: 1,
             replicas,
+            next_replicas: replicas,
             partitions: PARTITIONS,
             tombstone_ms,
             members: members.collect(),
@@ -96,7 +102,7 @@ impl Topology {
         .validated()
     }
 
-    fn validated(self) -> Result<Self, Error> {
+    pub(super) fn validated(self) -> Result<Self, Error> {
         let is_address = |address: &str| {
             (1..=ADDRESS_BYTES_MAX).contains(&address.len()) && address.bytes().all(|byte| byte.is_ascii_graphic())
         };
@@ -132,7 +138,7 @@ impl Topology {
             ));
         }
 
-        if self.replicas == 0 || self.partitions == 0 {
+        if self.replicas == 0 || self.next_replicas == 0 || self.partitions == 0 {
             return Err(invalid("replicas", self.replicas.to_string(), "at least 1"));
         }
         // No fleet changes this often, so the record is not ours.
@@ -147,101 +153,61 @@ impl Topology {
                 "at most 36500 days",
             ));
         }
+        self.check_zones()?;
         Ok(self)
     }
 
-    /// The text that servers store.
-    pub fn to_text(&self) -> Arc<str> {
-        let body = self.body();
-        format!("dcc-fleet 1 {} {}\n{body}", self.number, digest(&body)).into()
-    }
-
-    fn body(&self) -> String {
-        let Self {
-            replicas,
-            partitions,
-            tombstone_ms,
-            members,
-            ..
-        } = self;
-
-        let mut body = format!("copies {replicas} partitions {partitions} remember_ms {tombstone_ms}\n");
-        for Member {
-            member_id,
-            role,
-            weight,
-            address,
-        } in members
-        {
-            let role = ROLE_NAMES
-                .iter()
-                .find(|(_, other)| other == role)
-                .map_or("", |(name, _)| name);
-            // Writing to a `String` cannot fail.
-            let _ = writeln!(body, "{member_id} {role} {weight} {address}");
-        }
-        body
-    }
-
-    /// Parses the output of [`Topology::to_text`]. Returns `None` for any other or damaged text.
-    pub fn parse(text: &str) -> Option<Self> {
-        let (first, body) = text.split_once('\n').filter(|_| text.len() <= BYTES_MAX)?;
-        let [number, stated_digest] = parse_numbers(first.strip_prefix("dcc-fleet 1 ")?)?;
-        if stated_digest != u64::from(digest(body)) {
-            return None;
+    /// On each ring, all servers have a valid zone, or none has one.
+    fn check_zones(&self) -> Result<(), Error> {
+        let zones = self.members.iter().flat_map(|member| [&member.zone, &member.next_zone]);
+        if let Some(name) = zones.flatten().find(|name| !is_zone_name(name)) {
+            return Err(invalid("zone", Quoted(name).to_string(), ZONE_NAME_RULE));
         }
 
-        let (sizes, servers) = body.split_once('\n')?;
-        let words: Vec<&str> = sizes.split(' ').collect();
-        let [
-            "copies",
-            replicas,
-            "partitions",
-            partitions,
-            "remember_ms",
-            tombstone_ms,
-        ] = words[..]
-        else {
-            return None;
-        };
-
-        let topology = Self {
-            number: number.try_into().ok()?,
-            replicas: replicas.parse().ok()?,
-            partitions: partitions.parse().ok()?,
-            tombstone_ms: tombstone_ms.parse().ok()?,
-            members: servers.lines().map(parse_member).collect::<Option<_>>()?,
-        };
-
-        // Each record has one canonical text. Any other text was not written by this library.
-        topology
-            .validated()
-            .ok()
-            .filter(|topology| *topology.to_text() == *text)
-    }
-
-    /// The sort key of records: the higher one wins. Of two concurrent changes, the same one wins everywhere.
-    pub fn rank(&self) -> Rank {
-        (self.number, digest(&self.body()))
+        for side in [Side::Present, Side::Next] {
+            let members = self.members.iter().filter(|member| side.has(member));
+            let (labeled, bare): (Vec<_>, Vec<_>) = members.partition(|member| side.zone_of(member).is_some());
+            if let Some(member) = bare.first().filter(|_| !labeled.is_empty()) {
+                let expected = "given for all servers of a fleet, or for none: with ?zone= in the URL of a new server, \
+                                and with `dccache fleet zones` for the members";
+                return Err(invalid("zone", format!("missing for {}", member.address), expected));
+            }
+        }
+        Ok(())
     }
 
     /// Whether a rebalance is in progress.
     pub fn is_rebalancing(&self) -> bool {
-        self.members.iter().any(|member| member.role != RebalanceRole::Stays)
+        self.next_replicas != self.replicas || self.members.iter().any(Member::is_changing)
+    }
+
+    /// Whether a rebalance changes a zone or the number of replicas.
+    pub(super) fn changes_placement(&self) -> bool {
+        self.next_replicas != self.replicas || self.members.iter().any(|member| member.zone != member.next_zone)
+    }
+
+    /// Whether a rebalance lowers the number of replicas. A key can then lose an owner without gaining one.
+    pub(super) const fn drops_replicas(&self) -> bool {
+        self.next_replicas < self.replicas
     }
 
     /// The present ring, and during a rebalance the next ring.
     pub fn rings(&self) -> (Ring, Option<Ring>) {
-        let ring = |without: RebalanceRole| {
-            let members = self.members.iter().filter(|member| member.role != without);
+        let ring = |side: Side, replicas: u8| {
+            let members = self.members.iter().filter(|member| side.has(member));
+            let zones = group_by_zone(
+                members
+                    .clone()
+                    .map(|member| (member.member_id.id, side.zone_of(member))),
+            );
             let weights: Vec<_> = members
                 .map(|member| (member.member_id.id, u64::from(member.weight)))
                 .collect();
-            Ring::new(self.partitions, self.replicas, &weights)
+            Ring::new(self.partitions, replicas, &weights).reordered(|lists| spread(lists, replicas, &weights, &zones))
         };
         (
-            ring(RebalanceRole::Joins),
-            self.is_rebalancing().then(|| ring(RebalanceRole::Leaves)),
+            ring(Side::Present, self.replicas),
+            self.is_rebalancing().then(|| ring(Side::Next, self.next_replicas)),
         )
     }
 
@@ -280,7 +246,7 @@ impl Topology {
             .find(|member_id| member_id.id == id)
     }
 
-    fn next(&self) -> Self {
+    pub(super) fn next(&self) -> Self {
         Self {
             number: self.number.saturating_add(1),
             ..self.clone()
@@ -292,16 +258,32 @@ impl Topology {
     /// # Errors
     /// [`Error::Invalid`] if there are already 100 servers, or the address is invalid.
     pub fn with(&self, address: &str, weight: u32) -> Result<Self, Error> {
-        self.with_id(address, weight, None)
+        self.with_id(address, weight, None, None)
     }
 
-    /// Like [`Topology::with`]. The server gets the id `wanted` if that is free.
-    pub(super) fn with_id(&self, address: &str, weight: u32, wanted: Option<NodeId>) -> Result<Self, Error> {
+    /// Like [`Topology::with`], for a server in this zone. It gets the id `wanted` if that is free.
+    pub(super) fn with_id(
+        &self,
+        address: &str,
+        weight: u32,
+        zone: Option<&str>,
+        wanted: Option<NodeId>,
+    ) -> Result<Self, Error> {
+        let zone = zone.map(str::to_owned);
+        let has_zones = self
+            .members
+            .iter()
+            .any(|member| Side::Next.has(member) && member.next_zone.is_some());
+
         let mut next = self.next();
         if let Some(known) = next.members.iter_mut().find(|member| member.address == address) {
             // A leaving server still has its data, so it can simply stay.
             if known.role == RebalanceRole::Leaves {
                 known.role = RebalanceRole::Stays;
+                known.next_zone = zone.or_else(|| known.zone.clone().filter(|_| has_zones));
+            } else if let Some(zone) = zone.filter(|zone| known.next_zone.as_ref() != Some(zone)) {
+                let expected = "the zone that this member has: `dccache fleet zones` changes that";
+                return Err(invalid("zone", Quoted(&zone).to_string(), expected));
             }
             return next.validated();
         }
@@ -320,6 +302,8 @@ impl Topology {
             role: RebalanceRole::Joins,
             weight,
             address: address.to_owned(),
+            zone: zone.clone(),
+            next_zone: zone,
         });
         next.members.sort_unstable_by_key(|member| member.member_id);
         next.validated()
@@ -345,33 +329,47 @@ impl Topology {
             return Err(invalid("server", id.to_string(), expected));
         }
 
-        match next.members[position].role {
+        let member = &mut next.members[position];
+        member.next_zone.clone_from(&member.zone);
+        match member.role {
             RebalanceRole::Joins => _ = next.members.remove(position),
-            _ => next.members[position].role = RebalanceRole::Leaves,
+            _ => member.role = RebalanceRole::Leaves,
         }
         next.validated()
     }
 
     /// A later record, in which the servers at `addresses` join, with the settings of `wanted`.
     pub(super) fn grown_to(&self, wanted: &Self, addresses: &[String]) -> Result<Self, Error> {
+        let zone_of = |address: &str| {
+            let member = wanted.members.iter().find(|member| member.address == address);
+            member?.zone.as_deref()
+        };
+
         let mut next = self.clone();
+        for member in &mut next.members {
+            member.next_zone = zone_of(&member.address).map(str::to_owned);
+        }
         for address in addresses {
-            next = next.with(address, 1)?;
+            next = next.with_id(address, 1, zone_of(address), None)?;
         }
 
         next.tombstone_ms = wanted.tombstone_ms;
         // More replicas change no present owner only if every member already holds every key.
         if self.members.len() <= usize::from(self.replicas) {
             next.replicas = self.replicas.max(wanted.replicas);
+            next.next_replicas = next.replicas;
         }
         Ok(next)
     }
 
-    /// If this is a first record and `rival` lists only some of its servers: a record that outranks `rival`. Those
-    /// servers have taken writes for another ring, so they get new member ids, which makes them resync.
+    /// If this is a first record and `rival` lists only some of its servers, or gives them other zones: a record that
+    /// outranks `rival`. Those servers have taken writes for another ring, so they get new member ids, which makes them
+    /// resync.
     pub(super) fn overruling(&self, rival: &Self) -> Option<Self> {
         let lists_all = rival.members.iter().all(|member| self.lists(&member.address));
-        if self.number != 1 || !lists_all || self.members.len() == rival.members.len() {
+        let zones = self.members.iter().map(|member| &member.zone);
+        let is_same = zones.eq(rival.members.iter().map(|member| &member.zone));
+        if self.number != 1 || !lists_all || is_same {
             return None;
         }
 
@@ -399,44 +397,22 @@ impl Topology {
         }
     }
 
-    /// The next record, after a rebalance: leaving servers are dropped and joining servers stay.
+    /// The next record, after a rebalance: the next ring is the only one.
     pub fn settled(&self) -> Self {
         let mut next = self.next();
         next.members.retain(|member| member.role != RebalanceRole::Leaves);
         for member in &mut next.members {
             member.role = RebalanceRole::Stays;
+            member.zone.clone_from(&member.next_zone);
         }
+        next.replicas = next.next_replicas;
         next
     }
 }
 
-/// The digest of a record's body. It has 32 bits so that a Lua script can compare it.
-fn digest(body: &str) -> u32 {
-    hash::digest(body.as_bytes()) as u32
-}
-
-fn parse_numbers(words: &str) -> Option<[u64; 2]> {
-    let (one, other) = words.split_once(' ')?;
-    Some([one.parse().ok()?, other.parse().ok()?])
-}
-
-fn parse_member(line: &str) -> Option<Member> {
-    let words: Vec<&str> = line.split(' ').collect();
-    let [member_id, role, weight, address] = words[..] else {
-        return None;
-    };
-    let (_, role) = ROLE_NAMES.iter().find(|(name, _)| *name == role)?;
-
-    Some(Member {
-        member_id: member_id.parse().ok()?,
-        role: *role,
-        weight: weight.parse().ok()?,
-        address: address.to_owned(),
-    })
-}
-
 #[cfg(test)]
 mod tests {
+    use super::text::digest;
     use super::*;
     use proptest::prelude::*;
 

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use super::topology::Topology;
 use crate::backend::skew::{self, ClockOffset};
-use crate::backend::{Roster, ServerState};
+use crate::backend::{ReplicaSets, Roster, ServerState};
 use crate::protocol::eviction::UsageMetric;
 use crate::protocol::member::{MemberId, State};
 use crate::protocol::record::Header;
@@ -62,13 +62,18 @@ pub struct View {
     distrusts_older: bool,
     present: Arc<Ring>,
     next: Option<Arc<Ring>>,
+    replica_sets: Arc<ReplicaSets>,
     members: Vec<MemberState>,
 }
 
 impl View {
     /// A view in which no server has responded yet.
     pub fn new(topology: Topology, now_us: u64) -> Self {
-        let (present, next) = topology.rings();
+        let (mut present, next) = topology.rings();
+        if let Some(next) = next.as_ref().filter(|_| topology.drops_replicas()) {
+            present = with_staying_owners_first(present, next);
+        }
+
         let unheard = |member_id| MemberState {
             member_id,
             state: State::Unheard,
@@ -92,6 +97,7 @@ impl View {
             refreshed_us: 0,
             cleared: None,
             distrusts_older: false,
+            replica_sets: Arc::new(ReplicaSets::new(&present, next.as_ref())),
             present: Arc::new(present),
             next: next.map(Arc::new),
         }
@@ -138,6 +144,26 @@ impl View {
         owners_on(&self.present, hash.partition(self.topology.partitions))
             .iter()
             .copied()
+    }
+
+    /// The owners of a key once the rebalance, if there is one, has ended.
+    pub(super) fn next_owners(&self, hash: KeyHash) -> impl Iterator<Item = NodeId> + '_ {
+        let ring = self.next.as_ref().unwrap_or(&self.present);
+        owners_on(ring, hash.partition(self.topology.partitions))
+            .iter()
+            .copied()
+    }
+
+    /// Whether every key has a replica outside `failed`.
+    pub(super) fn covers_every_key(&self, failed: NodeSet) -> bool {
+        self.replica_sets.covers_every_key(failed)
+    }
+
+    /// The majority of a key's present or next owners that these servers fall short of, and how many of them count for it.
+    pub(super) fn missing_majority(&self, hash: KeyHash, accepted: NodeSet) -> Option<(usize, usize)> {
+        let rings: [NodeSet; 2] = [self.present_owners(hash).collect(), self.next_owners(hash).collect()];
+        let counts = rings.map(|owners| (owners.len() / 2 + 1, owners.len() - owners.difference(accepted).len()));
+        counts.into_iter().find(|(required, reached)| reached < required)
     }
 
     /// The owners of a partition, in the order of [`View::owners`].
@@ -283,6 +309,8 @@ impl View {
         Roster {
             revision: self.topology.number,
             replicas: self.topology.replicas,
+            next_replicas: self.topology.next_replicas,
+            replica_sets: Some(Arc::clone(&self.replica_sets)),
             partitions: self.topology.partitions,
             tombstone_ms: self.topology.tombstone_ms,
             servers: servers.collect(),
@@ -445,6 +473,18 @@ impl View {
     pub(super) fn is_slow(&self, id: NodeId) -> bool {
         self.member(id).is_some_and(|member| skew::is_slow(member.skew_us))
     }
+}
+
+/// The present ring, on which reads ask those owners first that the next ring has too. A client that already has the next
+/// membership record writes only to them, and with fewer replicas there may be no receiver that reads would ask.
+fn with_staying_owners_first(present: Ring, next: &Ring) -> Ring {
+    let length = present.members().len();
+    let owner_count = length.min(present.replicas().into());
+    present.reordered(|lists| {
+        for (list, partition) in lists.chunks_exact_mut(length).zip(0..next.partitions()) {
+            list[..owner_count].sort_by_key(|owner| !owners_on(next, partition).contains(owner));
+        }
+    })
 }
 
 /// The owners of a partition on one ring.

@@ -1,10 +1,12 @@
 //! How a client identifies a server, and how far it trusts that server's data.
 //! Used by the backends, the transport and the status reports.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
 use dcc_core::model::ids::{NODES_MAX, NodeId};
+use dcc_core::model::node_set::NodeSet;
 
 /// Orders membership records: the record's number, then the digest of its text as a tie-breaker.
 pub type Rank = (u32, u32);
@@ -12,14 +14,21 @@ pub type Rank = (u32, u32);
 /// The rank of a record in the format of a later release. It outranks every record that this release writes.
 pub(crate) const LATER_FORMAT: Rank = (u32::MAX, u32::MAX);
 
+/// The format of a membership record that has zones, or a change of the number of replicas. Any other has format 1.
+pub(crate) const PLACEMENT_FORMAT: u8 = 2;
+
 /// Whether a membership record, or the start of one, has the format of a later release.
 pub(crate) fn has_later_format(text: &[u8]) -> bool {
+    format_of(text) > PLACEMENT_FORMAT
+}
+
+/// The format of a membership record, or of the start of one. 0 for any other text.
+pub(crate) fn format_of(text: &[u8]) -> u8 {
     let rest = text.strip_prefix(b"dcc-fleet ").unwrap_or_default();
     let digits = rest.iter().take_while(|byte| byte.is_ascii_digit());
-    let format = digits.fold(0_u8, |format, digit| {
+    digits.fold(0_u8, |format, digit| {
         format.saturating_mul(10).saturating_add(digit - b'0')
-    });
-    format > 1
+    })
 }
 
 /// Two addresses of one server.
@@ -96,6 +105,40 @@ pub struct Member {
     pub weight: u32,
     /// Its URL, without credentials.
     pub address: String,
+    /// The name that it shares with the servers that can fail with it.
+    pub zone: Option<String>,
+    /// Its zone on the next ring. It differs from `zone` only for a server that stays.
+    pub next_zone: Option<String>,
+}
+
+impl Member {
+    /// A member without a zone, which is on both rings.
+    pub(crate) const fn new(member_id: MemberId, address: String) -> Self {
+        Self {
+            member_id,
+            role: RebalanceRole::Stays,
+            weight: 1,
+            address,
+            zone: None,
+            next_zone: None,
+        }
+    }
+
+    /// Whether it joins, leaves or gets another zone.
+    pub(crate) fn is_changing(&self) -> bool {
+        self.role != RebalanceRole::Stays || self.zone != self.next_zone
+    }
+}
+
+/// Groups servers by the name of their zone. Leaves out those that have none.
+pub(crate) fn group_by_zone<'m>(servers: impl Iterator<Item = (NodeId, Option<&'m str>)>) -> Vec<NodeSet> {
+    let mut zones = BTreeMap::<_, NodeSet>::new();
+    for (id, name) in servers {
+        if let Some(name) = name {
+            zones.entry(name).or_default().insert(id);
+        }
+    }
+    zones.into_values().collect()
 }
 
 /// How far a server's data can be trusted. Ordered from least to most.

@@ -2,12 +2,13 @@
 //! that `dccache report` shows.
 
 mod audit;
+mod disagreements;
 pub(crate) mod events;
 mod explain;
 pub mod hidden_keys;
 mod observe;
 pub mod publisher;
-mod shared_hosts;
+pub(crate) mod shared_hosts;
 pub(crate) mod status;
 mod summaries;
 pub mod survey;

@@ -16,7 +16,7 @@ use dcc_core::observe::{Observe, RingMember, RingReport};
 use dcc_core::store::{ShouldContinue, Store, throttled};
 use dcc_core::system::block_on::block_on;
 use dcc_core::telemetry::counters::Call;
-use dcc_core::telemetry::servers::ServerReport;
+use dcc_core::telemetry::servers::{FleetReport, ServerReport};
 use dcc_core::telemetry::stats::{Gauges, NodeReport, NodeStats, Statistics};
 
 /// Scan steps per server for frequent callers such as `/metrics`. The cost does not depend on the number of keys, and
@@ -49,6 +49,7 @@ impl Servers {
             id: node,
             address,
             url,
+            zone,
             state,
             health,
             memory,
@@ -61,6 +62,7 @@ impl Servers {
         let server = ServerReport {
             address,
             url,
+            zone,
             trouble,
             advice,
             round_trip: health
@@ -108,10 +110,17 @@ impl Observe for Servers {
     fn statistics(&self) -> Statistics {
         let shared = self.backend().shared();
         let nodes: Vec<_> = self.status().into_iter().map(|status| self.report(status)).collect();
+        let roster = self.backend().roster();
+        let margins = roster.failure_margins();
+        let fleet = FleetReport {
+            servers_may_fail: margins.map(|margins| margins.servers),
+            zones_may_fail: margins.and_then(|margins| margins.zones),
+            ..shared.counts.report(shared.journal.report())
+        };
         let mut report = Statistics {
-            epoch: self.backend().roster().revision.into(),
+            epoch: roster.revision.into(),
             latency: Call::ALL.map(|call| self.client.counters.latency(call)),
-            fleet: Some(shared.counts.report(shared.journal.report())),
+            fleet: Some(fleet),
             ..Statistics::default()
         };
 

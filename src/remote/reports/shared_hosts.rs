@@ -1,4 +1,4 @@
-//! Finds the servers of a fleet that share a host with all other replicas of some keys. The ring does not know hosts.
+//! Finds the servers of a fleet that share a host with all other replicas of some keys. The ring knows only zones.
 
 use std::collections::BTreeMap;
 
@@ -41,7 +41,7 @@ pub(super) fn servers_at_risk(backend: &impl Backend, roster: &Roster) -> NodeSe
 }
 
 /// The host of an address. Names are not resolved, except the usual ones of this machine.
-fn host_of(address: &str) -> String {
+pub(crate) fn host_of(address: &str) -> String {
     let host = endpoint(address)
         .ok()
         .and_then(|endpoint| endpoint.host().map(str::to_ascii_lowercase));

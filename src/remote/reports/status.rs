@@ -17,7 +17,7 @@ pub(crate) const CLIENT_LIMIT_ADVICE: &str = "invalidations for a stopped proces
                                maxmemory-clients, for example to 60%, which still allows the largest value";
 
 pub(crate) const SHARED_HOST_ADVICE: &str = "some of its keys have all their replicas on its host, and are lost if that \
-                                             host fails: run fewer servers on each host than there are replicas";
+                                             host fails: run `dccache fleet zones --by-host`";
 
 const QUARANTINED: &str = "it has just come back: until all clients have replayed their writes, older \
                            results are misses and reads of older values wait";
@@ -31,6 +31,10 @@ pub struct ServerStatus {
     pub address: String,
     /// Its address for messages, with the scheme that the user wrote.
     pub url: String,
+    /// Its zone, if it has one.
+    pub zone: Option<String>,
+    /// Its zone once the rebalance, if there is one, has ended.
+    pub next_zone: Option<String>,
     /// Another address in the fleet that leads to the same server.
     pub same_as: Option<String>,
     /// How far its data can be trusted.
@@ -168,19 +172,13 @@ fn clock_advice(ahead_us: i64) -> Option<&'static str> {
     (ahead_us.unsigned_abs() > AHEAD_MAX_MS * 1000).then_some(if ahead_us < 0 { behind } else { ahead })
 }
 
-/// Warns about given servers that the existing fleet does not use, and about fewer replicas than this client asked for.
-pub(crate) fn warn_if_unused(unused: &[String], found_replicas: u8, replicas: u8) {
+/// Warns about given servers that the existing fleet does not use.
+pub(crate) fn warn_if_unused(unused: &[String]) {
     for address in unused {
         log::warn!(target: LOG_TARGET,
             "{}: not used, because the existing fleet with this prefix does not list it. Add it with add_server or \
              `dccache fleet add`",
             Escaped(address)
-        );
-    }
-    if found_replicas < replicas {
-        log::warn!(target: LOG_TARGET,
-            "the existing fleet with this prefix keeps its replicas={found_replicas} (asked for: {replicas}). For another \
-             number, use a new prefix"
         );
     }
 }

@@ -522,7 +522,8 @@ fn rank(text: &[u8]) -> Rank {
 
     let line = text.split(|&byte| byte == b'\n').next().unwrap_or_default();
     let parse = || {
-        let numbers = from_utf8(line).ok()?.strip_prefix("dcc-fleet 1 ")?;
+        let numbers = from_utf8(line).ok()?.strip_prefix("dcc-fleet ")?;
+        let numbers = numbers.strip_prefix(['1', '2'])?.strip_prefix(' ')?;
         let (number, digest) = numbers.split_once(' ')?;
         Some((number.parse().ok()?, digest.parse().ok()?))
     };

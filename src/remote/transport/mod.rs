@@ -194,6 +194,11 @@ impl RespTransport {
             .map(|(address, info)| (address, run_of(&info)))
     }
 
+    /// The address at which this client reaches a member. It differs from the stored one if that is an alias.
+    pub(super) fn given_address(&self, address: &str) -> Option<String> {
+        self.peers.endpoint(address).map(|(endpoint, _)| endpoint.to_string())
+    }
+
     pub(super) const fn keyspace(&self) -> &Keyspace {
         &self.keyspace
     }

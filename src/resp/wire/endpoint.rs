@@ -80,7 +80,20 @@ pub struct Endpoint {
     pub(super) timeout: Option<Duration>,
     pub(super) connect_timeout: Option<Duration>,
     pub(super) spelling: Spelling,
+    pub(super) zone: Zone,
 }
+
+/// The URL's `zone`. It does not affect connections, so all zones are equal.
+#[derive(Clone)]
+pub(super) struct Zone(pub(super) Option<String>);
+
+impl PartialEq for Zone {
+    fn eq(&self, _other: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for Zone {}
 
 /// How the user has written the scheme. It only affects messages, so all spellings are equal.
 #[derive(Clone, Copy)]
@@ -186,6 +199,11 @@ impl Endpoint {
         self.connect_timeout
     }
 
+    /// The URL's `zone`: the name that a server of a fleet shares with those that can fail with it.
+    pub fn zone(&self) -> Option<&str> {
+        self.zone.0.as_deref()
+    }
+
     /// Its TLS options, if it uses TLS.
     pub const fn tls(&self) -> Option<&TlsOptions> {
         self.tls.as_ref()
@@ -259,6 +277,7 @@ impl Endpoint {
         Self {
             address: self.address.clone(),
             database: self.database,
+            zone: self.zone.clone(),
             tls,
             ..other.clone()
         }

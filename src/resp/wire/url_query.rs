@@ -9,10 +9,10 @@ use percent_encoding::percent_decode_str;
 
 use super::endpoint::{Address, TlsOptions, Verification};
 use dcc_core::model::config::NO_ENTRY_LIMIT_ON_SERVERS;
-use dcc_core::model::text::{parse_bool, trim};
+use dcc_core::model::text::{ZONE_NAME_RULE, is_zone_name, parse_bool, trim};
 
 /// Options that have an effect.
-const SUPPORTED: [&str; 18] = [
+const SUPPORTED: [&str; 19] = [
     "db",
     "virtual_host",
     "username",
@@ -31,6 +31,7 @@ const SUPPORTED: [&str; 18] = [
     "cacert",
     "cert",
     "key",
+    "zone",
 ];
 
 /// Options of redis-py's connection pool, retries and decoding. A URL that is shared with redis-py may have them.
@@ -80,6 +81,7 @@ pub(super) struct Query {
     pub(super) sentinel_password: Option<String>,
     pub(super) timeout: Option<Duration>,
     pub(super) connect_timeout: Option<Duration>,
+    pub(super) zone: Option<String>,
     ssl: Option<bool>,
     verifies: Option<bool>,
     checks_hostname: Option<bool>,
@@ -137,6 +139,11 @@ impl Query {
             }
             "sentinel_username" => self.sentinel_username = Some(value),
             "sentinel_password" => self.sentinel_password = Some(value),
+            "zone" if is_sentinel => {
+                return Err("zones are for a fleet, and Sentinel has its own replicas: remove zone=".to_owned());
+            }
+            "zone" if !is_zone_name(&value) => return Err(format!("zone must be {ZONE_NAME_RULE}")),
+            "zone" => self.zone = Some(value),
             "socket_timeout" => self.timeout = parse_seconds(name, &value)?,
             "socket_connect_timeout" => self.connect_timeout = parse_seconds(name, &value)?,
             "ssl" if self.ssl == Some(true) && !parse_boolean(name, &value)? => {

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use super::{Order, PendingWrite, Round, Setback, Silence, Stage, order};
-use crate::backend::{Allowance, Backend, PendingDependents, WriteOptions, WriteOutcome, writes};
+use crate::backend::{Allowance, Backend, PendingDependents, WriteOptions, WriteOutcome, replies_required, writes};
 use crate::fleet::Fleet;
 use crate::fleet::batch::FanOut;
 use crate::fleet::generation_keys::GenerationKeySearch;
@@ -220,7 +220,7 @@ impl<T: Transport> Fleet<T> {
         outdated: Option<&Topology>,
     ) -> Vec<Result<WriteOutcome, Error>> {
         let view = self.view();
-        let required = quorum.required(view.topology.replicas).unwrap_or(1);
+        let required = replies_required(quorum, view.topology.replicas).unwrap_or(1);
         let may_be_lost = |pending: &PendingWrite<'_>| {
             // A rebalance that has begun meanwhile waits for this write.
             let is_awaited = || outdated.is_none() && pending.accepted.iter().any(|id| first_view.topology.keeps(id));
@@ -231,9 +231,23 @@ impl<T: Transport> Fleet<T> {
             reached: reached.into(),
         };
 
+        // Majorities of the present and the next owners need not overlap, so a write needs both. A fill goes only to the
+        // servers of its fence.
+        let is_joint = quorum == Quorum::Majority
+            && view.topology.changes_placement()
+            && view.topology.number == first_view.topology.number;
+        let check_both_rings = |pending: &PendingWrite<'_>| {
+            let missing = view.missing_majority(pending.write.key.hash(), pending.accepted);
+            match missing.filter(|_| pending.fence().is_empty()) {
+                Some((required, reached)) => Err(Error::Quorum { required, reached }),
+                None => Ok(()),
+            }
+        };
+
         let results = batch.into_iter().map(|pending| match pending.result {
             Some(Ok(outcome)) if outcome.newest && outcome.reached < required => Err(quorum_error(outcome.reached)),
             Some(Ok(outcome)) if outcome.newest && may_be_lost(&pending) => Err(quorum_error(0)),
+            Some(Ok(outcome)) if is_joint && outcome.newest => check_both_rings(&pending).map(|()| outcome),
             Some(result) => result,
             None => Err(quorum_error(0)),
         });

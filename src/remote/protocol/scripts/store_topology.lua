@@ -6,8 +6,8 @@
 
 local function rank(text)
   -- A record in the format of a later release is never replaced.
-  if tonumber(string.match(text, '^dcc%-fleet (%d+)') or 0) > 1 then return math.huge, 0 end
-  local number, digest = string.match(text, '^dcc%-fleet 1 (%d+) (%d+)\n')
+  if tonumber(string.match(text, '^dcc%-fleet (%d+)') or 0) > 2 then return math.huge, 0 end
+  local number, digest = string.match(text, '^dcc%-fleet [12] (%d+) (%d+)\n')
   return tonumber(number or 0), tonumber(digest or 0)
 end
 
