@@ -80,6 +80,7 @@ __all__ = [
     "_BoundMemo",
     "_CacheInfo",
     "_CacheOps",
+    "_CallKind",
     "_ComputeOps",
     "_ContextMethods",
     "_Counter",
@@ -1176,6 +1177,14 @@ class _ServerOps:
         """
 
 @final
+class _CallKind:
+    """What a failed call writes, which decides what may take its place."""
+
+    SET: ClassVar[_CallKind]
+    YIELDING_SET: ClassVar[_CallKind]
+    CHANGE: ClassVar[_CallKind]
+
+@final
 class _Delivery:
     """What the journal has done with a failed write."""
 
@@ -1209,7 +1218,12 @@ class _StallOps:
         """
     @staticmethod
     def are_settled(
-        cache: Cache[Any], keys: list[str], since_us: int, may_have_arrived: bool, executor: _LoopExecutor | None = None
+        cache: Cache[Any],
+        keys: list[str],
+        kind: _CallKind,
+        since_us: int,
+        may_have_arrived: bool,
+        executor: _LoopExecutor | None = None,
     ) -> list[bool]:
         """Whether each key has a write from after a time from `now_us`, so that
         a put that began then must not be sent again.

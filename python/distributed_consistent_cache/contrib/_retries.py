@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from .._base.clock import happened_after
 from .._base.serialized import original
 from .._base.text import quoted
-from .._core import CacheError, NoLiveNodeError, _Delivery, _StallOps
+from .._core import CacheError, NoLiveNodeError, _CallKind, _Delivery, _StallOps
 from .._operations.cas import read_or_skip
 from .._operations.entries import Entries
 from .._operations.generations import Purpose, namespace_key, prefixed
@@ -94,7 +94,11 @@ def expires_at_once(args: tuple[Any, ...]) -> bool:
 
 
 class FailedWrite:
-    """A write that has failed with `error`. since_us: `_StallOps.now_us` at its start."""
+    """A write that has failed with `error`.
+
+    since_us: `_StallOps.now_us` at its start. yields: a set is not sent over a later value, even if it has had no
+    effect. That is wrong for a key on which an `add` may win meanwhile.
+    """
 
     def __init__(
         self,
@@ -103,6 +107,8 @@ class FailedWrite:
         args: tuple[Any, ...],
         error: CacheError,
         since_us: int,
+        *,
+        yields: bool = False,
     ) -> None:
         self._operation = operation
         self._entries = entries
@@ -112,6 +118,7 @@ class FailedWrite:
         self._kind = kind_of(operation)
         self._is_put = self._kind in SETS and not expires_at_once(args)
         self._is_change = self._kind in (Kind.CHANGE, Kind.REPLACE) and not expires_at_once(args)
+        self._set_kind = _CallKind.YIELDING_SET if yields else _CallKind.SET
         self._may_have_arrived = not isinstance(error, NoLiveNodeError)
         self._deleted_count = 0
 
@@ -157,6 +164,8 @@ class FailedWrite:
             dropped = [key for key, delivery in delivered if delivery == _Delivery.DROPPED]
             return [] if self._is_cleared_since(path) else dropped
 
+        # The error of a bulk call is that of only one key.
+        self._may_have_arrived |= any(delivery != _Delivery.DROPPED for delivery in deliveries)
         left = await self._unsettled(path, [key for key, delivery in delivered if delivery != _Delivery.STORED])
         for key in set(keys).difference(left):
             self._entries.note_stored(path, key)
@@ -195,13 +204,14 @@ class FailedWrite:
         return True
 
     async def _unsettled(self, path: Path, keys: list[str]) -> list[str]:
-        """Return the keys that have had no write, delete or clear since the call began."""
+        """Return the keys on which no write, delete or clear since the call began takes its place."""
         if not keys or self._is_cleared_since(path):
             return []
 
         full_keys = [prefixed(path.prefix, key) for key in keys]
         driver = self._entries.driver
-        settled = await driver.native(_StallOps.are_settled, full_keys, self._since_us, self._may_have_arrived)
+        kind = _CallKind.CHANGE if self._is_change else self._set_kind
+        settled = await driver.native(_StallOps.are_settled, full_keys, kind, self._since_us, self._may_have_arrived)
         return [key for key, is_settled in zip(keys, settled, strict=True) if not is_settled]
 
     def _is_cleared_since(self, path: Path) -> bool:

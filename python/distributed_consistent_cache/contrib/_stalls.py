@@ -73,7 +73,8 @@ async def await_marked(function: Callable[..., Awaitable[_Result]], *args: Any) 
 class Failure(NamedTuple):
     """The first try of a call, which the backend has made by itself."""
 
-    started_at: float
+    since_us: int
+    """`_StallOps.now_us` at its start."""
     error: CacheError
 
 
@@ -149,7 +150,7 @@ class Wait:
         while True:
             try:
                 if first_failure is not None:
-                    self._started_at = first_failure.started_at
+                    self._count_from(first_failure.since_us)
                     raise first_failure.error
                 return await (await_marked(attempt) if self.stalls.marks_calls else attempt())
             except retry_on:
@@ -170,16 +171,14 @@ class Wait:
             key = args[0] if args and not self.names else None
             if self._is_held(key):
                 await self._hold(key, attempt)
+
+            since_us = _StallOps.now_us(self.driver.cache)
             try:
                 return await (await_marked(attempt) if self.stalls.marks_calls else attempt())
             except UNREACHABLE as error:
-                first_failure = Failure(self._started_at, error)
+                first_failure = Failure(since_us, error)
 
-        self._started_at = first_failure.started_at
-        # In this order, a thread switch cannot make the caller's previous write look like a part of this one.
-        elapsed_us = round(self._elapsed_seconds() * 1e6)
-        since_us = _StallOps.now_us(self.driver.cache) - elapsed_us
-        failed = FailedWrite(operation, entries, args, first_failure.error, max(since_us, 0))
+        failed = FailedWrite(operation, entries, args, first_failure.error, first_failure.since_us)
         return await self.run(failed.resume, first_failure=first_failure)
 
     async def _hold(self, key: object, attempt: Callable[[], Awaitable[Any]]) -> None:
@@ -248,6 +247,11 @@ class Wait:
         while self._is_held(None):
             await self._sleep()
         return True
+
+    def _count_from(self, since_us: int) -> None:
+        """Count the time of a try that began before this wait."""
+        elapsed_seconds = (_StallOps.now_us(self.driver.cache) - since_us) / 1e6
+        self._started_at = min(self._started_at, time.monotonic() - elapsed_seconds)
 
     def _is_held(self, key: object) -> bool:
         return _StallOps.is_stalled(self.driver.cache, key) and self._has_time()

@@ -195,7 +195,8 @@ class Backend(KeyValueStoreBackend):
         try:
             return run_sync(operation(entries, *args))
         except UNREACHABLE as error:
-            failed = FailedWrite(operation, entries, args, error, since_us)
+            # The pauses are long enough for the task's next state to be stored.
+            failed = FailedWrite(operation, entries, args, error, since_us, yields=True)
             return bool(self._retry(lambda: run_sync(failed.resume())))
 
     def _retry(self, call: Callable[[], Any], retry_on: Any = UNREACHABLE) -> Any:

@@ -13,7 +13,7 @@ use crate::handle::Cache;
 use crate::runners::asyncio::executor::LoopExecutor;
 use crate::runtime::once::intern;
 use dcc_remote::backend::Backend;
-use dcc_remote::recovery::delivery::{Delivery, FailedCall};
+use dcc_remote::recovery::delivery::{CallKind, Delivery, FailedCall};
 use dcc_remote::transport::Availability;
 
 /// What the journal has done with a failed write.
@@ -39,6 +39,31 @@ impl From<Delivery> for WriteDelivery {
             Delivery::Invalidated => Self::Invalidated,
             Delivery::Stored => Self::Stored,
             Delivery::Deleted => Self::Deleted,
+        }
+    }
+}
+
+/// What a failed call writes, which decides what may take its place.
+#[derive(Clone, Copy, PartialEq, Eq)]
+#[pyclass(
+    frozen,
+    eq,
+    name = "_CallKind",
+    rename_all = "SCREAMING_SNAKE_CASE",
+    module = "distributed_consistent_cache"
+)]
+pub(crate) enum FailedCallKind {
+    Set,
+    YieldingSet,
+    Change,
+}
+
+impl From<FailedCallKind> for CallKind {
+    fn from(kind: FailedCallKind) -> Self {
+        match kind {
+            FailedCallKind::Set => Self::Set,
+            FailedCallKind::YieldingSet => Self::YieldingSet,
+            FailedCallKind::Change => Self::Change,
         }
     }
 }
@@ -87,9 +112,9 @@ impl StallOps {
 
     /// The client's monotonic clock, in microseconds.
     #[staticmethod]
-    fn now_us(cache: &Cache) -> PyResult<u64> {
-        let servers = cache.engine()?.servers();
-        Ok(servers.map_or(0, |servers| servers.client.backend.now_us()))
+    fn now_us(cache: &Cache) -> u64 {
+        let servers = cache.engine.as_ref().and_then(|engine| engine.servers());
+        servers.map_or(0, |servers| servers.client.backend.now_us())
     }
 
     /// What has become of the writes to these keys since a time from `now_us`.
@@ -108,10 +133,11 @@ impl StallOps {
     /// Whether each key has a write from after a time from `now_us`, so that
     /// a put that began then must not be sent again.
     #[staticmethod]
-    #[pyo3(signature = (cache, keys, since_us, may_have_arrived, executor=None))]
+    #[pyo3(signature = (cache, keys, kind, since_us, may_have_arrived, executor=None))]
     fn are_settled(
         cache: &Bound<'_, Cache>,
         keys: Vec<Bound<'_, PyAny>>,
+        kind: &Bound<'_, FailedCallKind>,
         since_us: u64,
         may_have_arrived: bool,
         executor: Option<&LoopExecutor>,
@@ -122,6 +148,7 @@ impl StallOps {
 
         let keys = owned_keys(&keys)?;
         let call = FailedCall {
+            kind: (*kind.get()).into(),
             since_us,
             may_have_arrived,
         };

@@ -1,11 +1,20 @@
 //! Tells the caller of a failed write what has become of it.
 //!
-//! The journal knows what its own retry has done (`recovery/delivery.rs`). If that has not stored a put, the key's record
-//! decides. A put is *settled* if the key has a write from after the call began. That is the put itself, or one that
-//! it may as well have come just before. Only a put that is not settled is sent again.
+//! The journal knows what its own retry has done (`recovery/delivery.rs`), and whether a put may have had any effect
+//! (`recovery/failed_puts.rs`). If it has not stored the put, the key's record decides whether that is *settled*. Only
+//! a put that is not settled is sent again.
 //!
-//! An increment or a swap is such a write only if the value that it has changed is. Otherwise it shows that the put has
-//! not arrived. Both keep the write time of that value, which tells the two apart.
+//! ```text
+//!   the key has, since the call began     the put may have had an effect    it has had none
+//!   nothing, or its retry's tombstone     sent again                        sent again
+//!   a sum or swap of an earlier value     sent again                        sent again
+//!   any other value                       settled                           sent again
+//!   a delete or a clear                   settled                           settled
+//! ```
+//!
+//! A put without effect is sent again after another value, because that may be from an `add` or an increment that found
+//! no value, and so must come first. A sum or a swap keeps the write time of the value that it changes, which shows
+//! whether that is an earlier one.
 
 use super::Client;
 use crate::backend::{
@@ -14,12 +23,14 @@ use crate::backend::{
 use crate::protocol::member::State;
 use crate::protocol::record::Header;
 use crate::protocol::transport::Transport;
-use crate::recovery::delivery::{Delivery, FailedCall, OwnWrites};
+use crate::recovery::delivery::{CallKind, Delivery, FailedCall, OwnWrites};
+use crate::recovery::failed_puts::Finding;
 use crate::recovery::invalidation::Invalidation;
 use crate::recovery::journal::{PendingInvalidation, RepeatReason};
 use dcc_core::model::error::Error;
 use dcc_core::model::key::Key;
 use dcc_core::model::node_set::NodeSet;
+use dcc_core::model::version::Timestamp;
 use dcc_core::model::write::{Condition, Write};
 use dcc_core::values::counter::may_be_sum;
 
@@ -29,18 +40,20 @@ const INSPECTED_KEYS_MAX: usize = 1_000;
 /// The start of a failed call, by both clocks that date records.
 #[derive(Clone, Copy, Debug)]
 struct CallStart {
+    kind: CallKind,
     timestamp_us: u64,
     written_ms: u64,
-    may_have_arrived: bool,
 }
 
 impl CallStart {
     /// Whether a record is the call's put, or a write that may have followed it.
     fn is_settled_by(self, held: Header, own: OwnWrites) -> bool {
         let timestamp = held.version.timestamp;
-        // A retry removes an older value with a tombstone just below its put.
-        let is_below_put = own.put.is_some_and(|put| timestamp < put);
-        if timestamp.get() < self.timestamp_us || Some(timestamp) <= own.preceding || is_below_put {
+        let is_earlier = timestamp.get() < self.timestamp_us || Some(timestamp) < own.put;
+        if is_earlier || Some(timestamp) <= own.preceding || own.is_incomplete && held.is_remove() {
+            return false;
+        }
+        if self.kind == CallKind::Set && !own.may_have_effect && !held.is_remove() {
             return false;
         }
 
@@ -49,14 +62,10 @@ impl CallStart {
         !is_derived || held.written_ms >= self.earliest_base_ms(own)
     }
 
-    /// The earliest write time of a value that is no older than the call's put. That includes the call's own time,
-    /// even if the call has sent nothing: the journal stores the put with it.
+    /// The earliest write time of a value that is no older than the call. Write times are whole milliseconds, so that of
+    /// the call counts only if the call may have stored a value with it.
     fn earliest_base_ms(self, own: OwnWrites) -> u64 {
-        // Write times are whole milliseconds, so this process's previous write can have that time too.
-        let follows_own_write = own
-            .preceding
-            .is_some_and(|preceding| preceding.get() / 1000 + clears::LEAD_MS >= self.written_ms);
-        if follows_own_write && !self.may_have_arrived {
+        if self.kind == CallKind::Change || !own.may_have_effect {
             return self.written_ms + 1;
         }
 
@@ -85,7 +94,7 @@ impl<B: Backend> Client<B> {
         self.backend.ready().await?;
         self.backend.heartbeat().await;
 
-        let own_writes = self.backend.shared().journal.own_writes(keys, call.since_us);
+        let own_writes = self.backend.shared().journal.own_writes(keys, call);
         self.find_settled(keys, own_writes, call).await
     }
 
@@ -122,15 +131,17 @@ impl<B: Backend> Client<B> {
         }
 
         let keys: Vec<_> = rejected.iter().map(|(write, _)| write.key).collect();
-        let mut own_writes = self.backend.shared().journal.own_writes(&keys, since_us);
-        for (own, (write, _)) in own_writes.iter_mut().zip(&rejected) {
-            own.put = Some(write.version.timestamp);
-        }
-
         let call = FailedCall {
+            kind: CallKind::Set,
             since_us,
             may_have_arrived: true,
         };
+        let mut own_writes = self.backend.shared().journal.own_writes(&keys, call);
+        for (own, (write, _)) in own_writes.iter_mut().zip(&rejected) {
+            own.put = Some(write.version.timestamp);
+            own.may_have_effect = true;
+        }
+
         // If no replica answers, the caller's retry fails too, and enters the put in the journal.
         let settled = self.find_settled(&keys, own_writes, call).await.unwrap_or_default();
         for ((_, outcome), is_settled) in rejected.into_iter().zip(settled) {
@@ -151,7 +162,7 @@ impl<B: Backend> Client<B> {
         for part in keys.chunks(INSPECTED_KEYS_MAX) {
             for replicas in backend.inspect_with_stand_ins(part).await {
                 let is_silent = |replica: &Replica| replica.content == ReplicaContent::NoAnswer;
-                if call.may_have_arrived && replicas.iter().all(is_silent) {
+                if own_writes[records.len()].may_have_effect && replicas.iter().all(is_silent) {
                     return Err(Error::NoLiveNode);
                 }
                 records.push(Replica::newest(&replicas));
@@ -159,9 +170,9 @@ impl<B: Backend> Client<B> {
         }
 
         let start = CallStart {
+            kind: call.kind,
             timestamp_us: self.time_us_at(call.since_us),
             written_ms: backend.shared().clock.lifetime_ms(call.since_us),
-            may_have_arrived: call.may_have_arrived,
         };
         let cleared = backend.last_clear();
         let is_settled = |(record, own): (Option<Header>, OwnWrites)| {
@@ -170,6 +181,25 @@ impl<B: Backend> Client<B> {
             record.is_some_and(is_later) || cleared.is_some_and(is_later)
         };
         Ok(records.into_iter().zip(own_writes).map(is_settled).collect())
+    }
+
+    /// Tells the journal what a retry has found on these replicas, before it writes a value or this tombstone.
+    pub(super) fn note_retry(
+        &self,
+        key: Key<'_>,
+        pending: &PendingInvalidation,
+        replicas: &[Replica],
+        tombstone: Option<Timestamp>,
+    ) {
+        if pending.reason != RepeatReason::Failed {
+            return;
+        }
+
+        let finding = finding_of(pending.invalidation, replicas, tombstone);
+        // A delete that keeps the timestamp of its call is ordered among the others by that.
+        let tombstone = tombstone.filter(|_| tombstone != pending.invalidation.deleted_at());
+        let journal = &self.backend.shared().journal;
+        journal.note_retry(key.bytes(), finding, tombstone, self.backend.now_us());
     }
 
     /// The servers' time, in microseconds since 1970, at a time from [`Backend::now_us`].
@@ -208,6 +238,23 @@ impl<B: Backend> Client<B> {
 #[inline]
 pub(super) fn is_plain_put(write: &Write<'_>, options: &WriteOptions) -> bool {
     write.value.is_some() && write.only == Condition::Always && options.kind == WriteKind::default()
+}
+
+/// What these replicas show about a failed write, whose retry covers the records up to `tombstone`.
+fn finding_of(failed: Invalidation, replicas: &[Replica], tombstone: Option<Timestamp>) -> Finding {
+    if !matches!(failed, Invalidation::Put(_) | Invalidation::PutCurrent { .. }) {
+        return Finding::Inconclusive;
+    }
+
+    let put = failed.timestamp();
+    let have_answered = !replicas.is_empty() && !replicas.iter().any(Replica::is_unknown);
+    match Replica::newest(replicas) {
+        Some(held) if !held.is_remove() && Some(held.version.timestamp) <= tombstone => Finding::OlderValue,
+        // An earlier round has removed a value with a tombstone just below the put.
+        Some(held) if held.version.timestamp.get() + 1 >= put.get() => Finding::Inconclusive,
+        _ if have_answered => Finding::NotArrived(put),
+        _ => Finding::Inconclusive,
+    }
 }
 
 /// The delivery of an invalidation that needs no write, because its key holds `held`.

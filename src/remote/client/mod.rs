@@ -27,6 +27,7 @@ pub(super) mod put;
 mod recency;
 mod recovery;
 mod remove;
+mod requirement;
 mod swap;
 mod tick;
 mod validate_reads;

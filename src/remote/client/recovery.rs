@@ -25,6 +25,7 @@
 
 use std::sync::Arc;
 
+use super::requirement::{Requirement, may_hold_older, requirement_of};
 use super::{Client, deliveries};
 use crate::backend::write_kind::Journaled;
 use crate::backend::{Backend, Replica, ReplicaContent, WriteKind, WriteOptions, WriteOutcome, writes};
@@ -52,16 +53,6 @@ const BATCH_KEYS: usize = 1_000;
 
 /// One round of repeating stops after this time, so that heartbeats go on.
 const ROUND_US: u64 = 500_000;
-
-/// What the replicas of a key need for an invalidation to hold.
-enum Requirement {
-    /// No replica has answered.
-    Unknown,
-    /// None has a record that it covers.
-    AlreadyMet,
-    /// A tombstone with this timestamp.
-    Tombstone(Timestamp),
-}
 
 /// The results of repeating one batch of invalidations.
 #[derive(Default)]
@@ -132,6 +123,7 @@ impl<B: Backend> Client<B> {
                     Invalidation::RemoveResult | Invalidation::RemoveCurrent { .. } | Invalidation::RemoveOther { .. }
                 );
                 let kept = kept().filter(|_| !is_removed);
+                self.note_if_plain_put(write, options, result);
                 return self.retry_later(write.key, invalidation, kept);
             }
             Err(_) => false,
@@ -211,6 +203,18 @@ impl<B: Backend> Client<B> {
         backend.now_ms().saturating_sub(age_ms).max(after_clear_ms)
     }
 
+    fn note_if_plain_put(&self, failed: &Write<'_>, options: &WriteOptions, result: &Result<WriteOutcome, Error>) {
+        if deliveries::is_plain_put(failed, options) {
+            let may_have_arrived = !matches!(result, Err(Error::NoLiveNode));
+            self.note_failed_put(failed.key, failed.version.timestamp, may_have_arrived);
+        }
+    }
+
+    fn note_failed_put(&self, key: Key<'_>, timestamp: Timestamp, may_have_arrived: bool) {
+        let journal = &self.backend.shared().journal;
+        journal.note_failed_put(key.bytes(), timestamp, may_have_arrived, self.backend.now_us());
+    }
+
     pub(super) fn retry_later(&self, key: Key<'_>, invalidation: Invalidation, kept: KeptRecord) {
         let shared = self.backend.shared();
         if shared.journal.note_failed(key.bytes(), invalidation, kept) {
@@ -233,6 +237,7 @@ impl<B: Backend> Client<B> {
     /// Records a put or remove that a failed bulk call did not send.
     pub fn invalidate_later(&self, key: Key<'_>, timestamp: Timestamp, by_clock: bool, is_put: bool) {
         let invalidation = if is_put {
+            self.note_failed_put(key, timestamp, false);
             Invalidation::RemoveResult
         } else {
             self.invalidation_for(timestamp, by_clock, None)
@@ -335,6 +340,7 @@ impl<B: Backend> Client<B> {
                 used.push(key);
             }
 
+            self.note_retry(key, pending, &replicas, requirement.tombstone());
             match (requirement, newest.zip(overwrite)) {
                 (Requirement::Unknown, _) => _ = failing.insert(backend.first_owner(key)),
                 (Requirement::AlreadyMet, _) => progress.done.push(met(deliveries::without_write(pending, newest))),
@@ -518,65 +524,4 @@ impl<B: Backend> Client<B> {
 fn repeated_put_ms(put: Header, held: Header) -> u64 {
     let called_ms = put.version.timestamp.get() / 1000;
     called_ms.max(held.written_ms).min(put.written_ms)
-}
-
-/// Whether any replica may hold a record from before an invalidation, or the fence of a fill.
-fn may_hold_older(invalidation: Invalidation, replicas: &[Replica]) -> bool {
-    let is_current = |held: Header| match invalidation {
-        Invalidation::Remove(timestamp) => held.version >= Version::remove(timestamp),
-        Invalidation::Put(..) => invalidation.tombstone(Some(held), 0).is_none(),
-        _ => false,
-    };
-    let is_clean = |replica: &Replica| match replica.content {
-        ReplicaContent::Missing => true,
-        ReplicaContent::Record(_) => replica.header().is_some_and(is_current),
-        _ => false,
-    };
-    replicas.is_empty() || !replicas.iter().all(is_clean)
-}
-
-/// Finds the tombstone that applies an invalidation to these replicas, if one is needed.
-fn requirement_of(invalidation: Invalidation, replicas: &[Replica], spread_us: u64) -> Requirement {
-    if replicas
-        .iter()
-        .any(|replica| replica.content == ReplicaContent::Foreign)
-    {
-        return Requirement::AlreadyMet;
-    }
-    if replicas.iter().all(Replica::is_unknown) {
-        return Requirement::Unknown;
-    }
-
-    let newest = Replica::newest(replicas);
-    let for_newest = invalidation.tombstone(newest, spread_us);
-    if invalidation == Invalidation::RemoveResult {
-        return for_newest.map_or(Requirement::AlreadyMet, Requirement::Tombstone);
-    }
-
-    // Repeating the key's own tombstone cancels a fill. A later one could delete a value that is stored meanwhile.
-    let is_certain = |replica: &Replica| matches!(replica.content, ReplicaContent::Missing | ReplicaContent::Record(_));
-    if let Some(tombstone) = newest.filter(Header::is_remove)
-        && invalidation.is_above(tombstone.version.timestamp)
-        && replicas.iter().all(is_certain)
-    {
-        return Requirement::Tombstone(tombstone.version.timestamp);
-    }
-
-    // A replica that did not answer may hold anything older. Writing to the others leaves a hint for it.
-    let older = |replica: &Replica| {
-        if is_certain(replica) {
-            replica.header()
-        } else {
-            Some(Header::placeholder(0, 0))
-        }
-    };
-    let for_older = replicas
-        .iter()
-        .filter_map(|replica| invalidation.tombstone(Some(older(replica)?), spread_us))
-        .max();
-    let spares_newest =
-        |&timestamp: &Timestamp| newest.is_none_or(|newest| newest.is_remove() || timestamp < newest.version.timestamp);
-
-    let tombstone = for_newest.or(for_older.filter(spares_newest));
-    tombstone.map_or(Requirement::AlreadyMet, Requirement::Tombstone)
 }

@@ -4,22 +4,39 @@
 
 use dcc_core::model::version::Timestamp;
 
+/// What a failed call writes, which decides what may take its place.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CallKind {
+    /// A value, whatever the key holds.
+    Set,
+    /// A value that yields to any later one, even that of an `add`. A task's state does.
+    YieldingSet,
+    /// A new value or TTL for a key that has a value. It keeps that value's write time.
+    Change,
+}
+
 /// A call that has failed, and that a backend may send again.
 #[derive(Clone, Copy, Debug)]
 pub struct FailedCall {
+    /// What it writes.
+    pub kind: CallKind,
     /// When it began, by [`Backend::now_us`](crate::backend::Backend::now_us).
     pub since_us: u64,
-    /// False if every try has failed before it was sent.
+    /// False if every try has failed before it was sent. For a failed put, the journal knows better.
     pub may_have_arrived: bool,
 }
 
 /// What the journal knows of this client's writes to the key of a [`FailedCall`].
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug)]
 pub(crate) struct OwnWrites {
     /// The highest timestamp of an earlier write, or of a tombstone that a retry has written in place of a value.
     pub(crate) preceding: Option<Timestamp>,
     /// The timestamp of the call's put. That of a guarded set is the time of its miss.
     pub(crate) put: Option<Timestamp>,
+    /// The call's write may have arrived, or the journal may have replaced or removed a value for it.
+    pub(crate) may_have_effect: bool,
+    /// The journal may have dropped the call's put, and so does not know the tombstone of its retry.
+    pub(crate) is_incomplete: bool,
 }
 
 /// How far the writes of a key have come. Of several writes, the greatest decides.

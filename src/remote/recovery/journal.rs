@@ -12,12 +12,15 @@
 //! Invariant: the journal takes at most [`JOURNAL_BYTES_MAX`]. If an entry that is still needed has to go, an epoch
 //! begins.
 
+mod outcomes;
+
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use super::delivery::{Delivery, OwnWrites};
+use super::delivery::Delivery;
+use super::failed_puts::FailedPuts;
 use super::invalidation::Invalidation;
 use crate::protocol::record::{Header, Record};
 use dcc_core::model::key::Key;
@@ -108,8 +111,6 @@ struct AcknowledgedWrite {
     /// When it was acknowledged, by this process's clock.
     at_us: u64,
     delivery: Delivery,
-    /// Its call had failed. False for a delete that has kept the timestamp of its call, which orders it among the others.
-    is_retry: bool,
 }
 
 impl AcknowledgedWrite {
@@ -120,7 +121,6 @@ impl AcknowledgedWrite {
             kept,
             at_us,
             delivery: Delivery::Invalidated,
-            is_retry: false,
         }
     }
 }
@@ -148,6 +148,7 @@ struct Entries {
     pending: BTreeMap<Box<[u8]>, Vec<PendingInvalidation>>,
     /// Increments get no entries of their own, which would soon push out the removes.
     sums: BTreeMap<Box<[u8]>, Sum>,
+    failed_puts: FailedPuts,
     bytes: usize,
     /// The part of `bytes` that the pending ones take.
     pending_bytes: usize,
@@ -488,10 +489,8 @@ impl Journal {
             // The next failover may lose it again.
             let invalidation = tombstone.map_or(pending.invalidation, Invalidation::Remove);
             let kept = pending.kept.clone().filter(|_| tombstone.is_none());
-            let is_unchanged_delete = pending.invalidation.deleted_at() == Some(invalidation.timestamp());
             entries.push_recent(AcknowledgedWrite {
                 delivery: repeated.delivery,
-                is_retry: pending.reason == RepeatReason::Failed && !is_unchanged_delete,
                 ..AcknowledgedWrite::new(key, invalidation, kept, at_us)
             });
         });
@@ -549,52 +548,6 @@ impl Journal {
                 entries.dropped_until_us = 0;
             }
         });
-    }
-
-    /// What has become of the writes to these keys from `since_us` on. `None` while one is pending.
-    pub(crate) fn deliveries(&self, keys: &[Key<'_>], since_us: u64) -> Option<Vec<Delivery>> {
-        let mut entries = self.entries.lock();
-        let mut pending = keys.iter().filter_map(|key| entries.pending.get(key.bytes())).flatten();
-        if pending.any(|pending| pending.reason != RepeatReason::OnStandIn) {
-            return None;
-        }
-
-        let mut found = BTreeMap::new();
-        for key in keys {
-            let is_on_stand_in = entries.pending.contains_key(key.bytes());
-            found.insert(key.bytes(), is_on_stand_in.then_some(Delivery::Invalidated));
-        }
-        for write in entries.recent.iter_mut().filter(|write| write.at_us >= since_us) {
-            if let Some(delivery) = found.get_mut(&*write.key) {
-                *delivery = (*delivery).max(Some(write.delivery.take()));
-            }
-        }
-
-        let delivery_of = |key: &Key<'_>| found[key.bytes()].unwrap_or(Delivery::Dropped);
-        Some(keys.iter().map(delivery_of).collect())
-    }
-
-    /// This client's writes to these keys, for a call that began at `since_us`.
-    pub(crate) fn own_writes(&self, keys: &[Key<'_>], since_us: u64) -> Vec<OwnWrites> {
-        let mut found: BTreeMap<_, _> = keys.iter().map(|key| (key.bytes(), OwnWrites::default())).collect();
-
-        for write in &self.entries.lock().recent {
-            let Some(own) = found.get_mut(&*write.key) else {
-                continue;
-            };
-            let timestamp = Some(write.invalidation.timestamp());
-            let is_earlier = write.at_us < since_us;
-
-            if write.invalidation.is_undated() || !(is_earlier || write.is_retry) {
-                continue;
-            }
-            if is_earlier || write.invalidation.deleted_at().is_some() {
-                own.preceding = own.preceding.max(timestamp);
-            } else {
-                own.put = own.put.max(timestamp);
-            }
-        }
-        keys.iter().map(|key| found[key.bytes()]).collect()
     }
 
     /// Its size and counters.

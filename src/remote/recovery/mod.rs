@@ -5,6 +5,7 @@
 mod checkpoints;
 pub mod delivery;
 pub(crate) mod epoch;
+pub(crate) mod failed_puts;
 pub(crate) mod history;
 pub mod invalidation;
 pub mod journal;

@@ -8,7 +8,7 @@ use super::process::{CallObserver, Process, RECOVERY_US};
 use dcc_core::model::error::Error;
 use dcc_core::model::key::Key;
 use dcc_remote::backend::Backend;
-use dcc_remote::recovery::delivery::{Delivery, FailedCall};
+use dcc_remote::recovery::delivery::{CallKind, Delivery, FailedCall};
 
 /// How often a backend asks whether a failed write has arrived.
 const POLL_US: u64 = 50_000;
@@ -39,6 +39,7 @@ impl<S: CallObserver> Process<S> {
     ) -> bool {
         let sent_us = self.backend().now_us();
         let mut call = FailedCall {
+            kind: CallKind::Set,
             since_us: sent_us,
             may_have_arrived: false,
         };

@@ -7,15 +7,17 @@ import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from types import SimpleNamespace
 
 import django
 import pytest
 from celery import Celery
 from django.conf import settings
 
+from distributed_consistent_cache._core import _StallOps
 from distributed_consistent_cache._drivers.driver import Driver
 from distributed_consistent_cache.contrib import _stalls, cachelib, celery
-from distributed_consistent_cache.contrib.django import Cache
+from distributed_consistent_cache.contrib.django import Cache, _call_runner
 from distributed_consistent_cache.testing import failing
 from faults.proxy import Proxy
 from support import servers
@@ -29,6 +31,11 @@ def django_backend(url, **options):
         django.setup()
     return Cache(url, {"OPTIONS": options})
 
+
+# More than the journal keeps for a retry.
+LARGE = random.Random(0).randbytes(40_000)
+# Where the header of a record has its write time.
+WRITE_TIME_OFFSET = 24
 
 FLASK = partial(cachelib.Cache, key_prefix="site")
 # Each way to delete "key", and its result if the key had a value.
@@ -149,7 +156,7 @@ def test_failed_set_does_not_undo_the_increment_of_its_value(workers, method):
 @pytest.mark.parametrize("why", ["new key", "large value", "incremented"])
 def test_failed_set_that_the_journal_cannot_store_is_sent_again(workers, why):
     first, second = workers(django_backend)
-    value = random.Random(0).randbytes(40_000) if why == "large value" else 0
+    value = LARGE if why == "large value" else 0
     if why != "new key":
         first.set("key", 100)
 
@@ -157,6 +164,120 @@ def test_failed_set_that_the_journal_cannot_store_is_sent_again(workers, why):
         assert first.set("key", value)
 
     assert second.get("key") == value
+
+
+# Writes that succeed only on a missing key, or have another result there.
+CREATIONS = {
+    "add": lambda cache: cache.add("job", 5),
+    "incr": lambda cache: cache.incr("job", ignore_key_check=True) == 1,
+}
+
+
+@pytest.mark.parametrize("when", ["before_retry", "after_retry"])
+@pytest.mark.parametrize("create", CREATIONS.values(), ids=CREATIONS)
+def test_unsent_set_of_a_missing_key_follows_a_write_that_found_none(workers, create, when):
+    first, second = workers(django_backend)
+
+    with interrupted(first, **{when: lambda: wait_until(lambda: create(second))}):
+        assert first.set("job", 100)
+
+    assert second.get("job") == 100
+
+
+class LosingRequest(Proxy):
+    """Closes all connections instead of forwarding the first request for the key "job"."""
+
+    has_lost = False
+
+    def forward(self, piece):
+        if self.has_lost or b"job" not in piece:
+            return piece
+        self.has_lost = True
+        self.cut()
+        return b""
+
+
+@pytest.mark.fault
+def test_set_that_the_journal_finds_lost_follows_a_later_add(start_server, monkeypatch):
+    async def pause(_wait):
+        proxy.heal()
+        assert first.cache.wait_for_invalidations(60)
+        wait_until_live(first.cache)
+        added.append(second.add("job", 5))
+        return len(added) < 1000
+
+    added = []
+    server = start_server()
+    options = {"timeout": TIMEOUT_SECONDS, "unsigned": True, "near": None}
+    monkeypatch.setattr(_stalls.Wait, "pause", pause)
+    with LosingRequest(server.socket, f"{server.socket}-proxy") as proxy:
+        first = django_backend(f"{server.url}-proxy", **options)
+        second = django_backend(server.url, **options)
+        with first.cache, second.cache:
+            wait_until_live(first.cache)
+            assert first.set("job", 100)
+            assert (added[0], second.get("job")) == (True, 100)
+
+
+@pytest.mark.fault
+def test_large_value_is_sent_again_after_the_tombstone_of_its_retry_was_replayed(start_server):
+    server = start_server()
+    cache = django_backend(server.url, timeout=TIMEOUT_SECONDS, unsigned=True, near=None)
+
+    def restart():
+        server.kill()
+        server.start(saved=True)
+        wait_until(lambda: cache.cache.stats().journal["replays"] > 0)
+        assert cache.cache.wait_for_invalidations(60)
+
+    with cache.cache:
+        cache.set("job", 100)
+        server.ask("SAVE")
+        with interrupted(cache, after_retry=restart):
+            assert cache.set("job", LARGE)
+
+        assert cache.get("job") == LARGE
+
+
+def test_large_value_is_sent_again_after_its_retry_has_removed_an_overlapping_set(workers, monkeypatch):
+    first, second = workers(django_backend)
+    began_us = _StallOps.now_us(first.cache)
+    # As if another thread had made this set after the next one began.
+    assert first.set("job", "small")
+    monkeypatch.setattr(_call_runner, "_StallOps", SimpleNamespace(now_us=lambda _cache: began_us))
+
+    with interrupted(first):
+        assert first.set("job", LARGE)
+
+    assert second.get("job") == LARGE
+
+
+def share_millisecond(server, patch):
+    """Gives the value of "job" the write time of the backend's next failed call, before the backend looks at it."""
+    resume = _stalls.FailedWrite.resume
+
+    def redated(failed):
+        (name,) = server.ask("KEYS", "*:job")
+        server.ask("SETRANGE", name, WRITE_TIME_OFFSET, (failed._since_us // 1000).to_bytes(6, "big"))
+        return resume(failed)
+
+    patch.setattr(_stalls.FailedWrite, "resume", redated)
+
+
+def test_unsent_set_follows_the_increment_of_a_value_from_its_own_millisecond(start_server, monkeypatch):
+    server = start_server()
+    options = {"timeout": TIMEOUT_SECONDS, "unsigned": True}
+    first = django_backend(server.url, **options)
+    second = django_backend(server.url, near=None, **options)
+    share_millisecond(server, monkeypatch)
+
+    with first.cache, second.cache:
+        second.set("job", 100)
+        wait_until_live(first.cache)
+        with interrupted(first, before_retry=lambda: second.incr("job")):
+            assert first.set("job", 0)
+
+        assert second.get("job") == 0
 
 
 @pytest.mark.parametrize("backend", [django_backend, FLASK], ids=["django", "flask"])
@@ -181,7 +302,7 @@ def test_partly_failed_set_many_does_not_resend_its_acknowledged_keys(workers, b
 def test_failed_set_many_resends_what_the_journal_cannot_store(workers):
     first, second = workers(django_backend)
     first.set_many({"large": 100, "counter": 100})
-    items = {"large": random.Random(0).randbytes(40_000), "counter": 0, "new": 0}
+    items = {"large": LARGE, "counter": 0, "new": 0}
 
     with interrupted(first, before_retry=lambda: second.incr("counter")):
         assert first.set_many(items) == []
@@ -287,6 +408,15 @@ def test_set_whose_reply_is_lost_spares_a_later_write(start_server, backend, wri
     assert lose_reply(start_server(), backend, write, later, is_outage=is_outage) == (True, left)
 
 
+def replace_job(cache, arm):
+    cache.set("job", 100)
+    # The read before the write must be answered.
+    with pytest.MonkeyPatch.context() as patch:
+        swap = Driver.compare_and_put
+        patch.setattr(Driver, "compare_and_put", lambda *args: arm() or swap(*args))
+        return cache.set("job", 0, xx=True)
+
+
 # After an increment, it is unknown whether the replace has come first.
 AFTER_A_REPLACE = {
     "nothing": (lambda _: None, True, 0),
@@ -300,18 +430,20 @@ AFTER_A_REPLACE = {
 @pytest.mark.parametrize("is_outage", [False, True], ids=["reset", "outage"])
 @pytest.mark.parametrize(("later", "result", "left"), AFTER_A_REPLACE.values(), ids=AFTER_A_REPLACE)
 def test_replace_whose_reply_is_lost_spares_a_later_write(start_server, later, result, left, is_outage):
-    def replace(cache, arm):
-        cache.set("job", 100)
-        # The read before the write must be answered.
-        with pytest.MonkeyPatch.context() as patch:
-            swap = Driver.compare_and_put
-            patch.setattr(Driver, "compare_and_put", lambda *args: arm() or swap(*args))
-            return cache.set("job", 0, xx=True)
-
-    assert lose_reply(start_server(), django_backend, replace, later, is_outage=is_outage) == (result, left)
+    assert lose_reply(start_server(), django_backend, replace_job, later, is_outage=is_outage) == (result, left)
 
 
-@pytest.mark.parametrize("value", [0, random.Random(0).randbytes(40_000)], ids=["small", "large"])
+@pytest.mark.fault
+@pytest.mark.parametrize("case", ["replace", "incr"])
+def test_replace_is_in_doubt_even_if_the_value_before_it_is_from_its_own_millisecond(start_server, monkeypatch, case):
+    later, result, left = AFTER_A_REPLACE[case]
+    server = start_server()
+    share_millisecond(server, monkeypatch)
+
+    assert lose_reply(server, django_backend, replace_job, later, is_outage=False) == (result, left)
+
+
+@pytest.mark.parametrize("value", [0, LARGE], ids=["small", "large"])
 @pytest.mark.parametrize("later", ["set", "delete", "clear"])
 def test_failed_set_spares_a_write_after_the_journals_retry(workers, value, later):
     first, second = workers(django_backend)
@@ -373,7 +505,7 @@ def celery_backend(url, **options):
 @pytest.mark.parametrize("case", ["replaced later", "new key, set later", "new key", "deleted before", "large value"])
 def test_failed_put_of_celery_takes_effect_once(workers, monkeypatch, case):
     first, second = workers(celery_backend)
-    value = random.Random(0).randbytes(40_000) if case == "large value" else "retry"
+    value = LARGE if case == "large value" else "retry"
     if not case.startswith("new key"):
         first.set("key", "started")
     if case == "deleted before":

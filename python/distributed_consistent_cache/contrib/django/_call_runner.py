@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import functools
-import time
 from typing import TYPE_CHECKING, Any, Final
 
 from asgiref.sync import sync_to_async
@@ -13,7 +12,7 @@ from django.core.exceptions import SynchronousOnlyOperation
 
 from ... import _core
 from ..._base.options import parse_options
-from ..._core import CacheError, SerializationError, _ServerOps
+from ..._core import CacheError, SerializationError, _ServerOps, _StallOps
 from ..._drivers.async_driver import AsyncDriver
 from ..._drivers.sync_driver import SyncDriver, run_sync
 from .._full_server import did_not_fit
@@ -33,9 +32,9 @@ if TYPE_CHECKING:
 MISSED: Final = object()
 
 
-def _first_failure(write: direct.Write, started_at: float, error: CacheError) -> Failure | None:
+def _first_failure(write: direct.Write, since_us: int, error: CacheError) -> Failure | None:
     """Return None for a put that did not fit. Its operation starts over, and decides about the old value."""
-    return None if write is direct.PUT and did_not_fit(error) else Failure(started_at, error)
+    return None if write is direct.PUT and did_not_fit(error) else Failure(since_us, error)
 
 
 class _CallRunner(BaseCache):
@@ -120,7 +119,7 @@ class _CallRunner(BaseCache):
 
         # Tracking changes the class of a cache.
         if type(cache := self._shared.open_cache) is _core.Cache and not self._stalls.holds_write(cache, args[0]):
-            started_at = time.monotonic()
+            since_us = _StallOps.now_us(cache)
             try:
                 if self._stalls.marks_calls:
                     result = call_marked(write.blocking, cache, self._guards_sets, *args)
@@ -129,7 +128,7 @@ class _CallRunner(BaseCache):
                 if write is direct.ADD and result is True:
                     _ServerOps.note_lock_taken(cache)
             except CacheError as error:
-                first_failure = _first_failure(write, started_at, error)
+                first_failure = _first_failure(write, since_us, error)
 
         if result is direct.UNTRIED:
             result = Call(write.operation, args, write.fallback)
@@ -146,7 +145,7 @@ class _CallRunner(BaseCache):
             and type(async_cache.cache) is _core.Cache
             and not self._stalls.holds_write(async_cache.cache, args[0])
         ):
-            started_at = time.monotonic()
+            since_us = _StallOps.now_us(async_cache.cache)
             try:
                 request = async_cache._drivers.current().call
                 if self._stalls.marks_calls:
@@ -159,7 +158,7 @@ class _CallRunner(BaseCache):
                 # Pickling a queryset queries the database.
                 return await sync_to_async(self._write, thread_sensitive=True)(write, key, *args)
             except CacheError as error:
-                first_failure = _first_failure(write, started_at, error)
+                first_failure = _first_failure(write, since_us, error)
 
         if result is direct.UNTRIED:
             result = Call(write.operation, args, write.fallback)

@@ -1,0 +1,86 @@
+//! Decides what the replicas of a key need for an invalidation to hold. `recovery.rs` asks before it repeats one.
+
+use crate::backend::{Replica, ReplicaContent};
+use crate::protocol::record::Header;
+use crate::recovery::invalidation::Invalidation;
+use dcc_core::model::version::{Timestamp, Version};
+
+/// What the replicas of a key need for an invalidation to hold.
+pub(super) enum Requirement {
+    /// No replica has answered.
+    Unknown,
+    /// None has a record that it covers.
+    AlreadyMet,
+    /// A tombstone with this timestamp.
+    Tombstone(Timestamp),
+}
+
+impl Requirement {
+    pub(super) const fn tombstone(&self) -> Option<Timestamp> {
+        match *self {
+            Self::Tombstone(timestamp) => Some(timestamp),
+            Self::Unknown | Self::AlreadyMet => None,
+        }
+    }
+}
+
+/// Whether any replica may hold a record from before an invalidation, or the fence of a fill.
+pub(super) fn may_hold_older(invalidation: Invalidation, replicas: &[Replica]) -> bool {
+    let is_current = |held: Header| match invalidation {
+        Invalidation::Remove(timestamp) => held.version >= Version::remove(timestamp),
+        Invalidation::Put(..) => invalidation.tombstone(Some(held), 0).is_none(),
+        _ => false,
+    };
+    let is_clean = |replica: &Replica| match replica.content {
+        ReplicaContent::Missing => true,
+        ReplicaContent::Record(_) => replica.header().is_some_and(is_current),
+        _ => false,
+    };
+    replicas.is_empty() || !replicas.iter().all(is_clean)
+}
+
+/// Finds the tombstone that applies an invalidation to these replicas, if one is needed.
+pub(super) fn requirement_of(invalidation: Invalidation, replicas: &[Replica], spread_us: u64) -> Requirement {
+    if replicas
+        .iter()
+        .any(|replica| replica.content == ReplicaContent::Foreign)
+    {
+        return Requirement::AlreadyMet;
+    }
+    if replicas.iter().all(Replica::is_unknown) {
+        return Requirement::Unknown;
+    }
+
+    let newest = Replica::newest(replicas);
+    let for_newest = invalidation.tombstone(newest, spread_us);
+    if invalidation == Invalidation::RemoveResult {
+        return for_newest.map_or(Requirement::AlreadyMet, Requirement::Tombstone);
+    }
+
+    // Repeating the key's own tombstone cancels a fill. A later one could delete a value that is stored meanwhile.
+    let is_certain = |replica: &Replica| matches!(replica.content, ReplicaContent::Missing | ReplicaContent::Record(_));
+    if let Some(tombstone) = newest.filter(Header::is_remove)
+        && invalidation.is_above(tombstone.version.timestamp)
+        && replicas.iter().all(is_certain)
+    {
+        return Requirement::Tombstone(tombstone.version.timestamp);
+    }
+
+    // A replica that did not answer may hold anything older. Writing to the others leaves a hint for it.
+    let older = |replica: &Replica| {
+        if is_certain(replica) {
+            replica.header()
+        } else {
+            Some(Header::placeholder(0, 0))
+        }
+    };
+    let for_older = replicas
+        .iter()
+        .filter_map(|replica| invalidation.tombstone(Some(older(replica)?), spread_us))
+        .max();
+    let spares_newest =
+        |&timestamp: &Timestamp| newest.is_none_or(|newest| newest.is_remove() || timestamp < newest.version.timestamp);
+
+    let tombstone = for_newest.or(for_older.filter(spares_newest));
+    tombstone.map_or(Requirement::AlreadyMet, Requirement::Tombstone)
+}

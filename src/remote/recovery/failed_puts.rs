@@ -1,0 +1,120 @@
+//! The last failed put of each key, and whether it may have had an effect. `client/deliveries.rs` decides by this whether
+//! a backend sends it again.
+//!
+//! The journal's own entries cannot tell that: a replay, a retry or a later write replaces them.
+//!
+//! Invariant: a put counts as without effect only if it was never sent, or all replicas of its key lack it.
+
+use std::collections::BTreeMap;
+
+use super::delivery::{FailedCall, OwnWrites};
+use dcc_core::model::hash::KeyFingerprint;
+use dcc_core::model::version::Timestamp;
+
+/// At least so many keys are kept, and at most twice as many. That is two batches of a bulk call.
+const GENERATION_KEYS: usize = 4_096;
+
+/// What the retry of a failed write has found on the replicas of its key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Finding {
+    /// A value from before the put, which the retry replaces or removes.
+    OlderValue,
+    /// All have answered, and none has the put with this timestamp or anything that may have followed it.
+    NotArrived(Timestamp),
+    /// Nothing that shows what a put has done.
+    Inconclusive,
+}
+
+/// Times are by this process's clock.
+#[derive(Clone, Copy, Debug)]
+struct FailedPut {
+    timestamp: Timestamp,
+    failed_us: u64,
+    /// When a failed put of the key was last sent without an answer, or retried over a value.
+    effect_us: Option<u64>,
+    /// The highest tombstone that a retry has written in place of a record.
+    tombstone: Option<Timestamp>,
+}
+
+/// Two generations. When the newer one is full, the older one is dropped.
+#[derive(Default)]
+pub(super) struct FailedPuts {
+    newer: BTreeMap<KeyFingerprint, FailedPut>,
+    older: BTreeMap<KeyFingerprint, FailedPut>,
+    /// When the last put failed that was dropped.
+    dropped_until_us: Option<u64>,
+}
+
+impl FailedPuts {
+    pub(super) fn key_count(&self) -> usize {
+        self.newer.len() + self.older.len()
+    }
+
+    /// Records a failed put. Another thread may be waiting for an earlier one of the key, so what that has done stays.
+    pub(super) fn note_failure(&mut self, key: &[u8], timestamp: Timestamp, may_have_arrived: bool, now_us: u64) {
+        let key = KeyFingerprint::of(key);
+        let earlier = self.newer.remove(&key).or_else(|| self.older.remove(&key));
+
+        if self.newer.len() >= GENERATION_KEYS {
+            let dropped = std::mem::replace(&mut self.older, std::mem::take(&mut self.newer));
+            let last_us = dropped.values().map(|put| put.failed_us).max();
+            self.dropped_until_us = self.dropped_until_us.max(last_us);
+        }
+
+        let mut put = FailedPut {
+            timestamp,
+            failed_us: now_us,
+            effect_us: may_have_arrived.then_some(now_us),
+            tombstone: None,
+        };
+        if let Some(earlier) = earlier {
+            put.effect_us = put.effect_us.max(earlier.effect_us);
+            put.tombstone = earlier.tombstone;
+        }
+        self.newer.insert(key, put);
+    }
+
+    /// Records what a retry has found, and the tombstone that it is about to write.
+    pub(super) fn note_retry(&mut self, key: &[u8], finding: Finding, tombstone: Option<Timestamp>, now_us: u64) {
+        let key = KeyFingerprint::of(key);
+        let Some(put) = self.newer.get_mut(&key).or_else(|| self.older.get_mut(&key)) else {
+            return;
+        };
+
+        put.tombstone = put.tombstone.max(tombstone);
+        match finding {
+            Finding::OlderValue => put.effect_us = Some(now_us),
+            Finding::NotArrived(timestamp) if timestamp == put.timestamp => put.effect_us = None,
+            Finding::NotArrived(_) | Finding::Inconclusive => {}
+        }
+    }
+
+    fn since(&self, key: &[u8], since_us: u64) -> Option<&FailedPut> {
+        let key = KeyFingerprint::of(key);
+        let put = self.newer.get(&key).or_else(|| self.older.get(&key));
+        put.filter(|put| put.failed_us >= since_us)
+    }
+
+    /// The timestamp of a key's last put that has failed from `since_us` on.
+    pub(super) fn last(&self, key: &[u8], since_us: u64) -> Option<Timestamp> {
+        self.since(key, since_us).map(|put| put.timestamp)
+    }
+
+    /// What the puts of a key have done that have failed since a call began.
+    pub(super) fn own_writes(&self, key: &[u8], call: FailedCall) -> OwnWrites {
+        match self.since(key, call.since_us) {
+            Some(put) => OwnWrites {
+                preceding: put.tombstone,
+                put: Some(put.timestamp),
+                may_have_effect: put.effect_us >= Some(call.since_us),
+                is_incomplete: false,
+            },
+            None => OwnWrites {
+                preceding: None,
+                put: None,
+                may_have_effect: call.may_have_arrived,
+                is_incomplete: self.dropped_until_us >= Some(call.since_us),
+            },
+        }
+    }
+}
