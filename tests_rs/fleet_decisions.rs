@@ -14,7 +14,7 @@ use distributed_consistent_cache::remote::protocol::member::State;
 use distributed_consistent_cache::remote::protocol::record::Record;
 use distributed_consistent_cache::remote::protocol::request::{PutRequest, Request};
 use distributed_consistent_cache::remote::protocol::transport::Transport;
-use distributed_consistent_cache::remote::recovery::delivery::FailedCall;
+use distributed_consistent_cache::remote::recovery::delivery::{CallKind, FailedCall};
 use distributed_consistent_cache::simulation::servers::direct::Direct;
 use distributed_consistent_cache::simulation::servers::model::Memory;
 use distributed_consistent_cache::system::block_on::block_on;
@@ -440,14 +440,37 @@ fn touch_of_a_frozen_client_does_not_land_after_a_later_write_has_expired() {
 }
 
 #[test]
+fn decision_counts_once_if_the_role_moves_after_all_replicas_have_restarted() {
+    for is_lock in [false, true] {
+        let (servers, noticing, unaware) = fleet(2, 2);
+        set(&noticing, "visits", 7);
+        for (server, run) in servers.servers.borrow_mut().iter_mut().zip([101, 103]) {
+            server.start(run);
+        }
+        cut_off(&unaware, &[]);
+        cut_off(&noticing, &[DECIDER]);
+
+        // The role moves between the decision and its copy.
+        assert!(add(&noticing, "other"));
+        if is_lock {
+            assert!(add(&unaware, "lock"));
+            assert!(!add(&noticing, "lock"));
+        } else {
+            assert_eq!(incr(&unaware, "visits"), Ok(8));
+            assert_eq!(numbers(&servers, "visits"), [Some(8); 2]);
+        }
+    }
+}
+
+#[test]
 fn unsent_set_is_settled_if_the_journal_has_stored_it_and_an_increment_continues_it() {
     let (_, client, other) = fleet(1, 1);
     set(&client, "visits", 1);
-    second(&client);
     cut_off(&client, &[0]);
     tick(&client);
 
     let call = FailedCall {
+        kind: CallKind::Set,
         since_us: client.backend.now_us(),
         may_have_arrived: false,
     };
@@ -475,6 +498,7 @@ fn failed_set_is_settled_by_the_retry_of_a_later_delete_from_its_own_process() {
     tick(&client);
 
     let call = FailedCall {
+        kind: CallKind::Set,
         since_us: client.backend.now_us(),
         may_have_arrived: true,
     };

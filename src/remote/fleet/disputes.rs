@@ -34,6 +34,8 @@ pub(super) struct Dispute<'a> {
     pub(super) header: Header,
     /// It continues the value that it has replaced.
     pub(super) is_update: bool,
+    /// The record that it has replaced, if there was one and that is known.
+    pub(super) replaced: Option<Header>,
     /// A clock made its timestamp, so no other decision has the same version.
     pub(super) is_unique: bool,
     /// The mandate under which it was made.
@@ -88,6 +90,7 @@ impl Dispute<'_> {
             header: self.header,
             origin: Origin::Refused {
                 is_update: self.is_update,
+                replaced: self.replaced,
             },
             age: Age::Recent,
             outlasts_tombstones: false,
@@ -203,6 +206,8 @@ impl<T: Transport> Fleet<T> {
             fan_out.add(id, id.into(), Request::Head(key()));
         }
 
+        let replaced = dispute.replaced.map(|replaced| replaced.version);
+        let mut with_earlier_hint = NodeSet::new();
         let mut testimony = Testimony::default();
         for reply in self.execute(fan_out).await {
             match reply.response {
@@ -217,11 +222,19 @@ impl<T: Transport> Fleet<T> {
                 Some(Response::Hint(_)) if reply.from == decider => {
                     _ = testimony.behind_decider.insert(reply.index as NodeId)
                 }
+                Some(Response::Hint(HintState::Missed(missed))) if Some(missed.version) <= replaced => {
+                    with_earlier_hint.insert(reply.from);
+                }
                 // A server that has lost its metadata reports a loss, but the decider is known to have missed nothing.
                 Some(Response::Hint(HintState::Lost { .. })) if view.missed(decider).next().is_none() => {}
                 _ if reply.from == decider => return Err(Interrupted(NodeSet::new())),
                 _ => _ = testimony.ahead_of_decider.insert(reply.from),
             }
+        }
+
+        // A replay in the decider's outage leaves a hint for a write that it may well have.
+        if testimony.record.as_ref().map(|record| record.header.version) != replaced {
+            testimony.ahead_of_decider = testimony.ahead_of_decider.union(with_earlier_hint);
         }
         Ok(testimony)
     }

@@ -49,6 +49,8 @@ pub(super) enum Origin {
     Refused {
         /// It has replaced the value that it continues, as a sum or a swap does.
         is_update: bool,
+        /// The record that it has replaced, if there was one and that is known.
+        replaced: Option<Header>,
     },
 }
 
@@ -139,9 +141,19 @@ pub(super) fn standing(holding: &Holding, witnesses: &[Witness]) -> Standing {
     let is_known = match holding.origin {
         Origin::Unknown => false,
         Origin::Known(known) => known.version >= header.version,
-        Origin::Refused { is_update } => {
+        Origin::Refused { is_update, replaced } => {
             let is_replaceable = |other: &Witness| other.held.is_some() || !is_update || !is_intact;
-            let may_go = any(&|other| other.state > State::Cold && !other.is_hinted && is_replaceable(other));
+            // A decider that has restarted may lack writes, but the undo then loses nothing that this server had.
+            let has_replaced = |other: &Witness| match replaced {
+                Some(replaced) => other.held.is_some_and(|held| held.version == replaced.version),
+                None => !is_update,
+            };
+            let may_go = any(&|other| match other.state {
+                _ if other.is_hinted => false,
+                State::Down | State::Unheard => false,
+                State::Cold => has_replaced(other),
+                _ => is_replaceable(other),
+            });
             return if may_go {
                 Standing::Leftover
             } else {

@@ -31,8 +31,9 @@ fn each_record_counts_stays_or_goes() {
     let lagging = Holding { may_have_missed: true, ..intact };
     let cold = Holding { state: State::Cold, is_stale: true, ..lagging };
     let outsider = Holding { place: Place::Outsider, may_have_missed: true, ..live };
-    let sum = Holding { origin: Origin::Refused { is_update: true }, ..intact };
-    let add = Holding { origin: Origin::Refused { is_update: false }, ..intact };
+    let sum = Holding { origin: Origin::Refused { is_update: true, replaced: None }, ..intact };
+    let add = Holding { origin: Origin::Refused { is_update: false, replaced: None }, ..intact };
+    let swap = Holding { origin: Origin::Refused { is_update: true, replaced: Some(value(4)) }, ..cold };
     let aged = |holding, age| Holding { age, ..holding };
 
     // The other owner, which decides.
@@ -81,6 +82,9 @@ fn each_record_counts_stays_or_goes() {
         ("a refused sum whose counter the decider has missed", sum, hinted(older), Unconfirmed),
         ("a refused sum, and a decider that has restarted", sum, Witness { state: State::Cold, ..older }, Unconfirmed),
         ("a refused add", add, empty, Leftover),
+        ("a refused add, and a decider that has restarted", add, Witness { state: State::Cold, ..empty }, Leftover),
+        ("a refused swap of the value that a restarted decider has", swap, Witness { state: State::Cold, ..older }, Leftover),
+        ("a refused swap of a value that it has lost", swap, Witness { state: State::Cold, ..with(value(3)) }, Unconfirmed),
     ];
     for (case, holding, witness, expected) in table {
         assert_eq!(standing(&holding, &[witness]), expected, "{case}");
