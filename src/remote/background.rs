@@ -107,6 +107,7 @@ impl Servers {
         self.measure_server_load();
         if last_audit.elapsed() >= AUDIT_EVERY && !backend.shared().activity.skips_checks() {
             block_on(self.audit());
+            backend.transport().check_addresses();
             *last_audit = Instant::now();
         }
         block_on(self.publish_if_due());

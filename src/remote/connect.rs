@@ -23,6 +23,7 @@ use dcc_core::model::hybrid_clock::ManualClock;
 use dcc_core::model::ids::NodeId;
 use dcc_core::store::{ShouldContinue, throttled};
 use dcc_core::system::block_on::block_on;
+use dcc_core::system::signals::join;
 use dcc_resp::wire::{self, Accepts, Endpoint, Target, parse_urls};
 
 /// The options of a cache on servers. Released programs may name every field, so none is added.
@@ -413,6 +414,10 @@ impl Servers {
             return Err(Error::Unreachable { why });
         } else {
             servers.warn_of_disagreements();
+
+            // It has no background thread that would find a load balancer.
+            let checks = servers.backend().transport().check_addresses();
+            checks.into_iter().for_each(join);
         }
         Ok(servers)
     }

@@ -8,6 +8,7 @@ use crate::engine::{Audit, Servers};
 use crate::protocol::member::State;
 use crate::protocol::request::{Request, Response};
 use crate::protocol::transport::{ServerBatch, Transport};
+use crate::transport::balancers::BALANCER_ADVICE;
 use dcc_core::model::ids::NodeId;
 use dcc_core::system::block_on::block_on;
 
@@ -104,6 +105,7 @@ impl Servers {
             audit.keys_without_ttl > OWN_KEYS_MAX || self.backend().shared().has_written_without_ttl();
 
         let findings = [
+            (self.backend().transport().is_balanced(server.id()), BALANCER_ADVICE),
             (is_volatile(server) && has_keys_without_ttl, VOLATILE_POLICY_ADVICE),
             (audit.lacks_client_limit == Some(true), CLIENT_LIMIT_ADVICE),
             (audit.shares_host, SHARED_HOST_ADVICE),

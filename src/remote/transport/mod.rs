@@ -7,6 +7,7 @@
 //!   silence.rs    how long a server has been silent    stalls.rs              what that means for a batch
 //!   large_keys.rs the sizes of large values            read_limits.rs         bounds the replies in flight
 //!   read_load.rs  a server's budget for replies        read_queue.rs          where large reads wait, and merge
+//!   aliases.rs    two addresses of one server          balancers.rs           one address of several servers
 //! ```
 //!
 //! Invariant: missing connections open in parallel, and all batches are sent before any reply is awaited. Each server's
@@ -15,6 +16,7 @@
 //! for its turn.
 
 mod aliases;
+pub(crate) mod balancers;
 pub(crate) mod barriers;
 mod decode;
 mod denials;
@@ -41,6 +43,7 @@ use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::Poll;
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use super::protocol::keyspace::Keyspace;
@@ -137,6 +140,25 @@ impl RespTransport {
     /// The state of a server's connection.
     pub fn health(&self, id: NodeId) -> Option<Health> {
         self.peers.get(id).map(|peer| peer.main.health())
+    }
+
+    /// Starts the checks for load balancers that are due, and returns their threads.
+    pub(crate) fn check_addresses(&self) -> Vec<JoinHandle<()>> {
+        // The nodes of a Cluster are identified by their ids, and a sharding proxy has several servers on purpose.
+        if self.enforces_slots() {
+            return Vec::new();
+        }
+
+        let peers = self.peers.all();
+        peers
+            .values()
+            .filter_map(|peer| peer.balancer.review(&peer.main, &self.peers.settings))
+            .collect()
+    }
+
+    /// Whether a server's address is known to lead to several servers.
+    pub(crate) fn is_balanced(&self, id: NodeId) -> bool {
+        !self.enforces_slots() && self.peers.get(id).is_some_and(|peer| peer.balancer.is_balanced())
     }
 
     /// The size limit that a server has stated.

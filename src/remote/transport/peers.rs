@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption, Guard};
 
+use super::balancers::BalancerCheck;
 use super::denials::Denials;
 use super::large_keys::LargeKeys;
 use super::plan::PeerProfile;
@@ -58,6 +59,7 @@ pub(super) struct Peer {
     /// The era of `main` in which it was last asked whether it enforces hash slots.
     pub(super) slots_checked: AtomicU64,
     pub(super) silence: Silence,
+    pub(super) balancer: Arc<BalancerCheck>,
     /// Whether writes have a separate connection. With one, reads do not queue behind a paused or very long write.
     separates_writes: bool,
     write_settings: Settings,
@@ -100,6 +102,7 @@ impl Peer {
         let now_us = steady_now_us();
         if self.main.is_connected() && now_us >= self.follows_from_us.load(Ordering::Relaxed) {
             self.follows_from_us.store(now_us + FOLLOW_PAUSE_US, Ordering::Relaxed);
+            self.balancer.note_mismatch(&self.main, &self.write_settings);
             self.main.reconnect();
         }
     }
@@ -396,6 +399,7 @@ impl Peers {
             load: ProcessLoad::new(),
             slots_checked: AtomicU64::new(u64::MAX),
             silence: Silence::default(),
+            balancer: Arc::default(),
             separates_writes: self.deployment.is_some(),
             write_settings,
             writes: ArcSwapOption::empty(),
