@@ -2564,14 +2564,16 @@ class Cache(Generic[_Value]):
         >>> "dcc_hits_total" in cache.metrics()
         True
         """
-    def serve(self, host: str = "127.0.0.1", port: _Int | range = 0, *, allow_remote: bool = False) -> Server:
+    def serve(
+        self, host: str = "127.0.0.1", port: _Int | range = 0, *, allow_remote: bool = False, metrics_only: bool = False
+    ) -> Server:
         """Starts a read-only HTTP server with the dashboard at `/`, `/metrics`
         for Prometheus, `/healthz`, `/api/stats.json`, `/api/ring.json` and
         `/api/explain.json?key=..`. Its thread never needs the GIL. It stops
         with `Server.close`, or when the cache is closed or dropped.
 
         host: a name or an address of this machine. Only a loopback address
-        is accepted without allow_remote.
+        is accepted without allow_remote or metrics_only.
 
         port: 0 to 65535; 0 picks a free one, see `Server.port`. A range
         picks its first free port, so that each of several processes gets
@@ -2581,6 +2583,9 @@ class Cache(Generic[_Value]):
         allow_remote: lets other machines read everything, including keys,
         and accepts any Host header. With False, only this machine's own
         names are accepted.
+
+        metrics_only: serves only `/metrics` and `/healthz`, which show no
+        keys, and lets other machines read them.
 
         Returns the server. Raises ValueError for a host that other machines
         can reach, OSError if the port is in use or the host is unknown,

@@ -262,6 +262,10 @@ impl Backend for SelectedBackend {
         chosen!(self, backend => backend.first_owner(key))
     }
 
+    fn first_asked(&self, key: Key<'_>) -> NodeId {
+        chosen!(self, backend => backend.first_asked(key))
+    }
+
     fn fenced_revisions(&self) -> RangeInclusive<u32> {
         chosen!(self, backend => backend.fenced_revisions())
     }

@@ -178,7 +178,7 @@ impl Store for Servers {
     }
 
     fn first_owner(&self, key: Key<'_>) -> NodeId {
-        self.backend().first_owner(key)
+        self.backend().first_asked(key)
     }
 
     fn counters(&self) -> &Counters {

@@ -164,6 +164,7 @@ CALLS: dict[str, Callable[[Cache, Any], Any]] = {
     "serve host": lambda cache, given: cache.serve(given),
     "serve port": lambda cache, given: cache.serve(port=given),
     "allow_remote": lambda cache, given: cache.serve(allow_remote=given),
+    "metrics_only": lambda cache, given: cache.serve(metrics_only=given),
     "on_event": lambda cache, given: cache.on_event(given),
     "save": lambda cache, given: cache.save(given),
     "save below": lambda cache, given: cache.save(f"/nowhere/{given}" if isinstance(given, str) else given),

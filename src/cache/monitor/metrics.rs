@@ -14,7 +14,7 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::{Registry, Unit};
 
 use super::encode::{counter, gauge};
-use super::server_metrics;
+use super::{CacheInfo, server_metrics};
 use dcc_core::model::hybrid_clock::age;
 use dcc_core::observe::Observe;
 use dcc_core::telemetry::counters::Call;
@@ -29,7 +29,7 @@ pub const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; char
 pub const PROMETHEUS: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// Bounds of the histograms, in nanoseconds. A read takes hundreds, and a call that waits takes thousands or more.
-const LATENCY_BOUNDS_NS: [u64; 16] = [
+const LATENCY_BOUNDS_NS: [u64; 22] = [
     100,
     250,
     500,
@@ -43,8 +43,14 @@ const LATENCY_BOUNDS_NS: [u64; 16] = [
     250_000,
     500_000,
     1_000_000,
+    2_500_000,
+    5_000_000,
     10_000_000,
+    25_000_000,
+    50_000_000,
     100_000_000,
+    250_000_000,
+    500_000_000,
     1_000_000_000,
 ];
 
@@ -56,6 +62,7 @@ struct MetricsSnapshot {
     gauges: Option<(Gauges, Duration)>,
     values: ValueStats,
     latencies: Vec<CallLatency>,
+    info: Option<CacheInfo>,
 }
 
 /// The sampled latencies of one kind of call.
@@ -68,7 +75,12 @@ struct CallLatency {
 }
 
 impl MetricsSnapshot {
-    fn new(engine: &dyn Observe, gauges: Option<(Gauges, Duration)>, values: ValueStats) -> Self {
+    fn new(
+        engine: &dyn Observe,
+        gauges: Option<(Gauges, Duration)>,
+        values: ValueStats,
+        info: Option<CacheInfo>,
+    ) -> Self {
         let bounds: Vec<u64> = LATENCY_BOUNDS_NS.into_iter().chain([u64::MAX]).collect();
         let latency = |call| {
             let (cumulative_counts, sum_seconds) = engine.counters().latency_below(call, &bounds);
@@ -94,6 +106,7 @@ impl MetricsSnapshot {
             gauges,
             values,
             latencies: Call::ALL.map(latency).into(),
+            info,
         }
     }
 }
@@ -101,8 +114,18 @@ impl MetricsSnapshot {
 /// The metrics of a cache as OpenMetrics text. The caller passes the gauges, which are slow because they scan every
 /// key.
 pub fn openmetrics(engine: &dyn Observe, gauges: Option<(Gauges, Duration)>, values: ValueStats) -> String {
+    openmetrics_with_info(engine, gauges, values, None)
+}
+
+/// [`openmetrics`], with `dcc_cache_info` for a cache on servers.
+pub fn openmetrics_with_info(
+    engine: &dyn Observe,
+    gauges: Option<(Gauges, Duration)>,
+    values: ValueStats,
+    info: Option<CacheInfo>,
+) -> String {
     let mut registry = Registry::default();
-    registry.register_collector(Box::new(MetricsSnapshot::new(engine, gauges, values)));
+    registry.register_collector(Box::new(MetricsSnapshot::new(engine, gauges, values, info)));
 
     let mut text = String::new();
     // Writing to a string cannot fail.
@@ -145,6 +168,9 @@ impl Collector for MetricsSnapshot {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), Error> {
         let encoder = &mut encoder;
         encode_version(encoder)?;
+        if let Some(info) = &self.info {
+            encode_cache_info(info, encoder)?;
+        }
 
         self.encode_calls(encoder)?;
         self.encode_misses(encoder)?;
@@ -172,6 +198,16 @@ fn encode_version(encoder: &mut DescriptorEncoder<'_>) -> Result<(), Error> {
     info.encode_info(&[("version", env!("CARGO_PKG_VERSION"))])
 }
 
+fn encode_cache_info(info: &CacheInfo, encoder: &mut DescriptorEncoder<'_>) -> Result<(), Error> {
+    let help = "Identifies a cache on servers: processes with the same labels report the same servers and keys";
+    let mut metric = encoder.encode_descriptor("dcc_cache", help, None, MetricType::Info)?;
+    metric.encode_info(&[
+        ("cache", info.cache.as_str()),
+        ("prefix", info.prefix.as_str()),
+        ("kind", info.kind),
+    ])
+}
+
 /// Reads one figure of a node.
 type Getter<T> = fn(&T) -> u64;
 
@@ -185,6 +221,11 @@ fn node_label(node: &NodeReport) -> String {
 impl MetricsSnapshot {
     fn is_in_process(&self) -> bool {
         self.report.fleet.is_none()
+    }
+
+    /// A server's total is read with the gauges. After a 0 in its place, the total would look like a burst of evictions.
+    fn knows_evictions(&self, node: &NodeReport) -> bool {
+        self.is_in_process() || node.activity.evictions > 0 || node.is_live && self.gauges.is_some()
     }
 
     fn encode_calls(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), Error> {
@@ -269,7 +310,8 @@ impl MetricsSnapshot {
         let name = format!("dcc_{name}");
         let mut family = encoder.encode_descriptor(&name, help, unit, MetricType::Counter)?;
 
-        for node in &self.report.nodes {
+        let is_known = |node: &&NodeReport| name != "dcc_evictions" || self.knows_evictions(node);
+        for node in self.report.nodes.iter().filter(is_known) {
             let labels = [("node", node_label(node))];
             let count = read(&node.activity);
             family

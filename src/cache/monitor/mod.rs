@@ -30,3 +30,17 @@ use dcc_core::telemetry::stats::ValueStats;
 
 /// Reads the value statistics from the codec, because nodes do not have them. It must not keep the cluster alive.
 pub type Values = Arc<dyn Fn() -> ValueStats + Send + Sync>;
+
+/// The labels of `dcc_cache_info`. Processes with the same labels share one cache, and report the same servers and keys.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CacheInfo {
+    /// Names the servers.
+    pub cache: String,
+    /// The prefix of the cache's keys on them.
+    pub prefix: String,
+    /// `server`, `sentinel`, `cluster` or `fleet`.
+    pub kind: &'static str,
+}
+
+/// Reads the current [`CacheInfo`], which in-process nodes do not have. It must not keep the cache alive.
+pub type Info = Arc<dyn Fn() -> Option<CacheInfo> + Send + Sync>;

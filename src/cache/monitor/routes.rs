@@ -15,7 +15,7 @@ use serde::Serialize;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout;
 
-use super::{Values, hosts, metrics, report};
+use super::{Info, Values, hosts, metrics, report};
 use dcc_core::model::error::Error;
 use dcc_core::observe::Observe;
 use dcc_core::observe::labels::LABELS;
@@ -38,6 +38,9 @@ type HttpResponse = Response<Full<Bytes>>;
 pub(super) struct Router {
     engine: Weak<dyn Observe>,
     values: Values,
+    pub(super) info: Option<Info>,
+    /// Only the routes that show no keys are served.
+    pub(super) is_metrics_only: bool,
     /// Only this machine's names and this address are accepted as Host. `None` accepts any.
     listening_at: Option<IpAddr>,
     /// Held while the gauges are computed.
@@ -49,6 +52,8 @@ impl Router {
         Self {
             engine: Arc::downgrade(engine),
             values,
+            info: None,
+            is_metrics_only: false,
             listening_at,
             gauges_lock: Arc::new(Semaphore::new(1)),
         }
@@ -56,7 +61,7 @@ impl Router {
 
     pub(super) async fn respond(&self, request: &Request<Incoming>) -> HttpResponse {
         if !self.is_host_allowed(request) {
-            let why = "This server accepts only its own machine's names in the Host header. Use allow_remote to accept others.\n";
+            let why = "This server accepts only its own machine's names in the Host header. Use metrics_only or allow_remote to accept others.\n";
             return text(StatusCode::FORBIDDEN, why);
         }
 
@@ -76,12 +81,17 @@ impl Router {
         };
 
         match request.uri().path() {
+            path if self.is_metrics_only && !matches!(path, "/metrics" | "/healthz") => text(
+                StatusCode::NOT_FOUND,
+                "Not found. With metrics_only, the routes are /metrics and /healthz.\n",
+            ),
             "/" => page(),
             "/healthz" if !engine.is_up() => text(StatusCode::SERVICE_UNAVAILABLE, "Every node is down.\n"),
             "/healthz" => text(StatusCode::OK, "ok\n"),
             "/metrics" => {
                 let gauges = self.gauges(&engine, METRICS_GAUGES_TIMEOUT).await;
-                let body = metrics::openmetrics(&*engine, gauges, (self.values)());
+                let info = self.info.as_ref().and_then(|info| info());
+                let body = metrics::openmetrics_with_info(&*engine, gauges, (self.values)(), info);
                 if wants_openmetrics(request) {
                     build_response(StatusCode::OK, metrics::OPENMETRICS, body)
                 } else {

@@ -1,9 +1,9 @@
 //! The monitoring server: read-only HTTP/1.1 on one thread of its own, with one task per connection. When it or the
 //! cache is closed, it accepts no new connection, answers the requests in progress, and the thread ends.
 //!
-//! Invariant: it needs no GIL, logs nothing, and survives any request. Unless remote access is allowed, it accepts only
-//! its own machine's names, which prevents DNS rebinding. It holds the cache only during a response, so a served cache
-//! can be dropped.
+//! Invariant: it needs no GIL, logs nothing, and survives any request. With [`Access::Local`], it accepts only its own
+//! machine's names, which prevents DNS rebinding. It holds the cache only during a response, so a served cache can be
+//! dropped.
 
 use std::convert::Infallible;
 use std::io;
@@ -23,10 +23,10 @@ use tokio::sync::watch;
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{sleep, sleep_until, timeout};
 
-use super::Values;
 use super::connection_limit::{ConnectionLimiter, ConnectionSlot};
 use super::in_memory::MemoryStream;
 use super::routes::Router;
+use super::{Info, Values};
 use dcc_core::observe::Observe;
 use dcc_core::observe::services::Service;
 use dcc_core::system::close_on_fork::CloseOnFork;
@@ -47,6 +47,17 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The grace period for requests in progress when the server stops.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(1);
+
+/// Who may read what.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Access {
+    /// Every route, for this machine's own names in the Host header.
+    Local,
+    /// Every route, for any Host header.
+    Remote,
+    /// `/metrics` and `/healthz`, which show no keys, for any Host header.
+    MetricsOnly,
+}
 
 /// A server of one cache.
 pub struct Server {
@@ -88,10 +99,28 @@ pub fn serve(
     addresses: &[SocketAddr],
     allows_any_host: bool,
 ) -> io::Result<Arc<Server>> {
+    let access = if allows_any_host { Access::Remote } else { Access::Local };
+    serve_with(engine, values, None, addresses, access)
+}
+
+/// Serves like [`serve`], with `dcc_cache_info` and any kind of access.
+///
+/// # Errors
+/// Those of [`serve`].
+pub fn serve_with(
+    engine: &Arc<dyn Observe>,
+    values: Values,
+    info: Option<Info>,
+    addresses: &[SocketAddr],
+    access: Access,
+) -> io::Result<Arc<Server>> {
     let listener = CloseOnFork::new(TcpListener::bind(addresses)?);
     listener.set_nonblocking(true)?;
     let address = listener.local_addr()?;
-    let router = Router::new(engine, values, (!allows_any_host).then(|| address.ip()));
+
+    let mut router = Router::new(engine, values, (access == Access::Local).then(|| address.ip()));
+    router.info = info;
+    router.is_metrics_only = access == Access::MetricsOnly;
 
     let (stop_sender, stop_signal) = watch::channel(());
     let is_stopped = Arc::new(AtomicBool::new(false));

@@ -10,26 +10,57 @@ use pyo3::prelude::*;
 use pyo3::types::{PyRange, PyRangeMethods, PyString};
 
 use crate::arguments::convert;
+use crate::engine::Engine;
 use crate::errors::{closed, raise};
 use crate::runtime::interrupts::interruptible;
 use crate::runtime::native::WithoutGil;
 use crate::runtime::process;
+use crate::runtime::unwinding::Run;
 use dcc_core::model::escape::Quoted;
-use dcc_core::observe::Observe;
 use dcc_core::observe::services::Service;
 use dcc_core::values::ValueCodec;
-use distributed_consistent_cache::monitor::{Values, metrics, serve};
+use distributed_consistent_cache::monitor::serve::{self, Access};
+use distributed_consistent_cache::monitor::{CacheInfo, Info, Values, metrics};
 
 /// OpenMetrics text.
 pub(crate) fn metrics_text<'py>(
     py: Python<'py>,
-    engine: &dyn Observe,
+    engine: &Engine,
     codec: &ValueCodec,
 ) -> PyResult<Bound<'py, PyString>> {
+    let info = cache_info(py, engine)?;
+    let engine = &*engine.observed();
+
     let gauges = interruptible(py, |should_continue| engine.recent_gauges(should_continue))?.map_err(raise)?;
-    let text = py.without_gil(|| metrics::openmetrics(engine, gauges, codec.stats()));
+    let text = py.without_gil(|| {
+        let info = info.and_then(|info| info());
+        metrics::openmetrics_with_info(engine, gauges, codec.stats(), info)
+    });
     // Unlike `PyString::new`, this raises `MemoryError` instead of panicking.
     PyString::from_bytes(py, text.as_bytes())
+}
+
+/// The source of `dcc_cache_info`, if the cache is on servers.
+fn cache_info(py: Python<'_>, engine: &Engine) -> PyResult<Option<Info>> {
+    let Some(servers) = engine.servers().map(Arc::downgrade) else {
+        return Ok(None);
+    };
+    let host_name = py.import("_socket")?.into_any().run_method("gethostname", ())?;
+    let host_name = host_name.text()?.to_string_lossy().into_owned();
+
+    Ok(Some(Arc::new(move || {
+        let identity = servers.upgrade()?.identity();
+        let cache = if identity.is_on_this_host {
+            format!("{} on {host_name}", identity.address)
+        } else {
+            identity.address
+        };
+        Some(CacheInfo {
+            cache,
+            prefix: identity.prefix,
+            kind: identity.kind,
+        })
+    })))
 }
 
 /// The HTTP server for a cache's metrics and dashboard, from `Cache.serve`. It
@@ -45,11 +76,11 @@ pub(crate) struct ServerHandle {
 impl ServerHandle {
     pub(crate) fn start(
         py: Python<'_>,
-        engine: &Arc<dyn Observe>,
+        engine: &Engine,
         codec: &Arc<ValueCodec>,
         host: Option<&Bound<'_, PyAny>>,
         port: Option<&Bound<'_, PyAny>>,
-        allow_remote: bool,
+        access: Access,
     ) -> PyResult<Self> {
         let host = match host.map(|host| (host, host.cast::<PyString>())) {
             None => "127.0.0.1".to_owned(),
@@ -58,6 +89,8 @@ impl ServerHandle {
         };
 
         let ports = port.map_or(Ok(0..=0), parse_ports)?;
+        let info = cache_info(py, engine)?;
+        let engine = &engine.observed();
         engine.check_open().map_err(raise)?;
 
         // Resolving a name may block on the network.
@@ -66,11 +99,11 @@ impl ServerHandle {
             .map_err(|error| os_error(&error, &host, &ports))?;
 
         if let Some(remote) = addresses.iter().find(|address| !address.ip().is_loopback())
-            && !allow_remote
+            && access == Access::Local
         {
             return Err(PyValueError::new_err(format!(
                 "host {} is {}, which other machines can reach, so they could read cache keys; pass \
-                 allow_remote=True to allow that; nothing was started",
+                 metrics_only=True to serve no keys, or allow_remote=True to allow that; nothing was started",
                 Quoted(&host),
                 remote.ip()
             )));
@@ -85,7 +118,7 @@ impl ServerHandle {
                     .iter()
                     .map(|address| SocketAddr::new(address.ip(), port))
                     .collect();
-                match serve::serve(engine, Arc::clone(&values), &candidates, allow_remote) {
+                match serve::serve_with(engine, Arc::clone(&values), info.clone(), &candidates, access) {
                     Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => in_use_error = Some(error),
                     served => return served,
                 }

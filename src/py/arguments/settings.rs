@@ -36,8 +36,8 @@ enum Syntax {
 impl Syntax {
     fn of(name: &str) -> Option<Self> {
         Some(match name {
-            "allow_remote" | "copy" | "fresh_requests" | "guard_sets" | "inherit" | "near_adaptive" | "report_keys"
-            | "unsigned" => Self::Flag,
+            "allow_remote" | "copy" | "fresh_requests" | "guard_sets" | "inherit" | "metrics_only"
+            | "near_adaptive" | "report_keys" | "unsigned" => Self::Flag,
             "node_entries" | "nodes" | "port" | "replicas" => Self::Count,
             "jitter" | "refresh_ahead" | "verify" => Self::Fraction,
             "connect_timeout" | "negative_ttl" | "remember_removes" | "staleness" | "timeout" | "ttl" => Self::Seconds,

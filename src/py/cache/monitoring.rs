@@ -21,6 +21,7 @@ use dcc_core::store::ShouldContinue;
 use dcc_core::telemetry::stats::Gauges as EngineGauges;
 use dcc_embedded::cluster::Cluster;
 use dcc_embedded::runtime::embedded::Embedded;
+use distributed_consistent_cache::monitor::serve::Access;
 
 impl Cache {
     /// Runs a long operation in steps without the GIL, and checks for Ctrl-C in between. `run` returns `None` if it was
@@ -100,7 +101,7 @@ impl Cache {
     /// >>> "dcc_hits_total" in cache.metrics()
     /// True
     fn metrics<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyString>> {
-        monitor::metrics_text(py, &*self.engine()?.observed(), &self.codec)
+        monitor::metrics_text(py, self.engine()?, &self.codec)
     }
 
     /// Starts a read-only HTTP server with the dashboard at `/`, `/metrics`
@@ -109,7 +110,7 @@ impl Cache {
     /// with `Server.close`, or when the cache is closed or dropped.
     ///
     /// host: a name or an address of this machine. Only a loopback address
-    /// is accepted without allow_remote.
+    /// is accepted without allow_remote or metrics_only.
     ///
     /// port: 0 to 65535; 0 picks a free one, see `Server.port`. A range
     /// picks its first free port, so that each of several processes gets
@@ -120,6 +121,9 @@ impl Cache {
     /// and accepts any Host header. With False, only this machine's own
     /// names are accepted.
     ///
+    /// metrics_only: serves only `/metrics` and `/healthz`, which show no
+    /// keys, and lets other machines read them.
+    ///
     /// Returns the server. Raises ValueError for a host that other machines
     /// can reach, OSError if the port is in use or the host is unknown,
     /// ClosedError or TypeError; nothing was started.
@@ -127,22 +131,26 @@ impl Cache {
     /// >>> with cache.serve() as server:
     /// ...     server.url
     /// 'http://127.0.0.1:...'
-    #[pyo3(signature = (host=None, port=None, *, allow_remote=Given(None)))]
-    #[pyo3(text_signature = "($self, host=\"127.0.0.1\", port=0, *, allow_remote=False)")]
+    #[pyo3(signature = (host=None, port=None, *, allow_remote=Given(None), metrics_only=Given(None)))]
+    #[pyo3(text_signature = "($self, host=\"127.0.0.1\", port=0, *, allow_remote=False, metrics_only=False)")]
     fn serve(
         &self,
         py: Python<'_>,
         host: Option<&Bound<'_, PyAny>>,
         port: Option<&Bound<'_, PyAny>>,
         allow_remote: Given<'_>,
+        metrics_only: Given<'_>,
     ) -> PyResult<ServerHandle> {
         parse_settings!(optional: port);
-        parse_settings!(nullable: allow_remote);
+        parse_settings!(nullable: allow_remote, metrics_only);
 
-        let allow_remote = allow_remote
-            .0
-            .map_or(Ok(false), |given| convert::boolean("allow_remote", &given))?;
-        ServerHandle::start(py, &self.engine()?.observed(), &self.codec, host, port, allow_remote)
+        let flag = |name, given: Given<'_>| given.0.map_or(Ok(false), |given| convert::boolean(name, &given));
+        let access = match (flag("allow_remote", allow_remote)?, flag("metrics_only", metrics_only)?) {
+            (_, true) => Access::MetricsOnly,
+            (true, false) => Access::Remote,
+            (false, false) => Access::Local,
+        };
+        ServerHandle::start(py, self.engine()?, &self.codec, host, port, access)
     }
 
     /// Predicts the hit rate at 0.25, 0.5, 1, 2 and 4 times the current

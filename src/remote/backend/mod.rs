@@ -104,8 +104,13 @@ pub trait Backend {
         self.owners_of(self.partition_of(key)).into_iter().collect()
     }
 
-    /// The server that a read of this key tries first. Statistics count the call there.
+    /// The first of a key's owners, whether or not it answers.
     fn first_owner(&self, key: Key<'_>) -> NodeId;
+
+    /// The first server for a key that is not known to be down. Statistics count the key's calls there.
+    fn first_asked(&self, key: Key<'_>) -> NodeId {
+        self.first_owner(key)
+    }
 
     /// The numbers of the membership records under which a fence from now holds. The first is the current one.
     fn fenced_revisions(&self) -> RangeInclusive<u32> {

@@ -53,7 +53,7 @@ impl<B: Backend> Client<B> {
         match (lookup, usage) {
             (NearLookup::Hit(_), Usage::Counted) => self.profile.near_hit(key, self.near_hits()),
             (NearLookup::Miss(reason), Usage::Counted) => {
-                self.counters.miss(self.backend.first_owner(key), reason);
+                self.counters.miss(self.backend.first_asked(key), reason);
                 self.profile.read(key, Sampled::NearMiss(reason));
             }
             _ => {}
@@ -80,16 +80,16 @@ impl<B: Backend> Client<B> {
             return Ok(Some(timestamp));
         }
 
-        let first_owner = self.backend.first_owner(key);
+        let first_asked = self.backend.first_asked(key);
         let is_counted = usage == Usage::Counted;
         if read.is_err() {
-            self.counters.unanswered(first_owner);
+            self.counters.unanswered(first_asked);
         }
 
         match read? {
             Lookup::Hit(record) => {
                 if is_counted {
-                    self.counters.hit(first_owner);
+                    self.counters.hit(first_asked);
                     self.profile.read(key, Sampled::ServerHit(record.value.len()));
                 }
 
@@ -104,7 +104,7 @@ impl<B: Backend> Client<B> {
             }
             Lookup::Miss(reason) => {
                 if is_counted {
-                    self.counters.miss(first_owner, reason);
+                    self.counters.miss(first_asked, reason);
                     self.profile.miss(key, reason, || self.backend.time_us() / 1000);
                 }
                 Ok(None)
@@ -122,7 +122,7 @@ impl<B: Backend> Client<B> {
     }
 
     fn undo_hit_in_statistics(&self, key: Key<'_>, source: HitSource) -> HitSource {
-        if source == HitSource::Server && self.counters.undo_added_hit(self.backend.first_owner(key)) {
+        if source == HitSource::Server && self.counters.undo_added_hit(self.backend.first_asked(key)) {
             return HitSource::Server;
         }
         if let Some(near) = self.near() {
@@ -133,14 +133,14 @@ impl<B: Backend> Client<B> {
 
     /// Takes a miss out of the statistics and the summary.
     pub fn undo_miss(&self, key: Key<'_>) {
-        self.counters.undo_miss(self.backend.first_owner(key));
+        self.counters.undo_miss(self.backend.first_asked(key));
         self.profile.add(key, "repeated_misses", 1);
     }
 
     /// Turns a hit into a miss, because one of its value's dependencies has changed.
     pub(super) fn count_invalidated(&self, key: Key<'_>, source: HitSource, cause: Option<Dependency<'_>>) {
         self.undo_hit_in_statistics(key, source);
-        self.counters.miss(self.backend.first_owner(key), Miss::Removed);
+        self.counters.miss(self.backend.first_asked(key), Miss::Removed);
         // The report subtracts these from the hits.
         self.profile.invalidated(key, cause);
     }
@@ -151,18 +151,18 @@ impl<B: Backend> Client<B> {
         write: &Write<'_>,
         written: Result<WriteOutcome, Error>,
     ) -> Result<Outcome, Error> {
-        let first_owner = self.backend.first_owner(write.key);
+        let first_asked = self.backend.first_asked(write.key);
         let outcome = match written {
             Ok(outcome) => outcome,
             Err(error) => {
-                self.counters.unanswered(first_owner);
+                self.counters.unanswered(first_asked);
                 return Err(self.backend.with_cause(error));
             }
         };
 
         if is_callers_write(write) {
             self.counters
-                .count_write(first_owner, write.value.is_some(), outcome.newest);
+                .count_write(first_asked, write.value.is_some(), outcome.newest);
         }
         if outcome.newest {
             let backend = &self.backend;

@@ -211,6 +211,10 @@ impl<T: Transport> Backend for Fleet<T> {
         self.view.load().owners(key.hash()).next().unwrap_or_default()
     }
 
+    fn first_asked(&self, key: Key<'_>) -> NodeId {
+        self.view.load().first_asked(key.hash())
+    }
+
     /// A server loses keys when a rebalance ends, and the record after that can give them back.
     fn fenced_revisions(&self) -> RangeInclusive<u32> {
         let topology = &self.view.load().topology;

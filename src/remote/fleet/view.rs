@@ -186,6 +186,13 @@ impl View {
         self.present.preference_list(hash.partition(self.topology.partitions))
     }
 
+    /// A key's first owner that is not known to be down, or else its first stand-in. If all are down, its first owner.
+    pub(super) fn first_asked(&self, hash: KeyHash) -> NodeId {
+        let servers = || self.owners(hash).chain(self.preference_list(hash).iter().copied());
+        let first_up = servers().find(|&id| self.state(id) > State::Down);
+        first_up.or_else(|| servers().next()).unwrap_or_default()
+    }
+
     /// All servers.
     pub fn members(&self) -> &[MemberState] {
         &self.members

@@ -6,6 +6,7 @@ mod disagreements;
 pub(crate) mod events;
 mod explain;
 pub mod hidden_keys;
+pub mod identity;
 mod observe;
 pub mod publisher;
 pub(crate) mod shared_hosts;

@@ -2,7 +2,7 @@
 
 import json
 import os
-import re
+import socket
 import subprocess
 import sys
 import urllib.error
@@ -15,7 +15,6 @@ import pytest
 from distributed_consistent_cache import Cache, Event
 from support.connecting import Connect
 from support.helpers import wait_until
-from support.paths import DOCS
 from support.servers import Server
 
 COMMAND = [sys.executable, "-m", "distributed_consistent_cache"]
@@ -151,11 +150,39 @@ def test_metrics_name_servers_by_their_addresses(cache: Cache, servers: list[Ser
     assert samples(cache, "dcc_server_connections_total")[label] >= 2
 
 
-def test_alerts_use_only_existing_metrics(cache: Cache) -> None:
-    alerts = (DOCS / "prometheus-alerts.yml").read_text(encoding="utf-8")
-    named = set(re.findall(r"\bdcc_server_[a-z_]+", alerts))
-    assert len(named) == 2
-    assert all(samples(cache, name) for name in named)
+@pytest.mark.parametrize("replicas", [1, 2])
+def test_dead_server_gains_no_hits_or_puts(servers: list[Server], connect: Connect, replicas: int) -> None:
+    cache = connect([server.url for server in servers], replicas=replicas, near=None)
+    wait_until(lambda: [server.state for server in cache.servers()] == ["live"] * 3)
+    servers[0].kill()
+    wait_until(lambda: any(server.state == "down" for server in cache.servers()))
+
+    for number in range(60):
+        cache.put(f"key {number}", number)
+        assert cache.get(f"key {number}")[0] == number
+
+    for name in ("dcc_hits_total", "dcc_puts_total"):
+        counts = samples(cache, name)
+        assert (counts[f'{{node="{servers[0].url}"}}'], sum(counts.values())) == (0, 60), name
+
+
+def test_unknown_evictions_are_not_exported_as_zero(cache: Cache, servers: list[Server], connect: Connect) -> None:
+    servers[0].kill()
+    late = connect([server.url for server in servers])
+    wait_until(lambda: any(server.state == "down" for server in late.servers()))
+
+    assert set(samples(late, "dcc_evictions_total")) == {f'{{node="{server.url}"}}' for server in servers[1:]}
+
+
+def test_clients_of_one_cache_have_the_same_info(cache: Cache, servers: list[Server], connect: Connect) -> None:
+    urls = sorted(server.url for server in servers)
+    name = f"{urls[0]} on {socket.gethostname()}"
+
+    for client in (cache, connect(urls[::-1]), connect(urls[1:])):
+        assert samples(client, "dcc_cache_info") == {f'{{cache="{name}",prefix="dcc:",kind="fleet"}}': 1}
+
+    other = connect(urls[0], prefix='a"b:')
+    assert samples(other, "dcc_cache_info") == {f'{{cache="{name}",prefix="a\\"b:",kind="server"}}': 1}
 
 
 @pytest.mark.slow

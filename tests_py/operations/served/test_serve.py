@@ -184,6 +184,24 @@ def test_remote_access_must_be_enabled_explicitly(host: str, cache: Cache, serve
     assert threading.active_count() == before
 
 
+@pytest.mark.parametrize("allow_remote", [False, True])
+def test_metrics_only_server_shows_no_keys_to_any_host(cache: Cache, allow_remote: bool) -> None:
+    with cache.serve(metrics_only=True, allow_remote=allow_remote) as server:
+        answers = {path: ask(server, path, host="cache.example") for path in PATHS}
+
+    served = {path for path, (status, _, _) in answers.items() if status != 404}
+    assert served == {"/metrics", "/healthz"}
+    assert b"dcc_keys 1" in answers["/metrics"][2]
+    assert not any(b"user:1" in body for _, _, body in answers.values())
+
+
+def test_metrics_only_server_accepts_a_public_address(cache: Cache, server: Server) -> None:
+    # The port is taken, so nothing is bound.
+    with pytest.raises(OSError, match="nothing was started") as taken:
+        cache.serve("0.0.0.0", server.port, metrics_only=True)
+    assert taken.value.errno == errno.EADDRINUSE
+
+
 def test_serve_raises_for_an_unusable_address(cache: Cache, server: Server) -> None:
     with pytest.raises(OSError, match="nothing was started") as taken:
         cache.serve(port=server.port)
@@ -202,6 +220,7 @@ def test_serve_raises_for_an_unusable_address(cache: Cache, server: Server) -> N
         {"port": True},
         {"port": 1.0},
         {"allow_remote": 1},
+        {"metrics_only": 1},
     ):
         with pytest.raises(TypeError):
             cache.serve(**wrong)
