@@ -1,91 +1,209 @@
-# promtool tests for prometheus-alerts.yml: each alert fires for its condition, and not earlier.
+# promtool tests for prometheus-alerts.yml, at its real durations.
+# tests_py/operations/served/test_alerts.py runs the same rules on real caches.
 rule_files: [prometheus-alerts.yml]
 evaluation_interval: 1m
 tests:
-  - interval: 1m
+  - name: a dead server raises one alert for the workers of all jobs, with its zone
+    interval: 1m
     input_series:
-      - { series: 'dcc_node_live{instance="a", job="c", node="0"}', values: "1x40" }
-      - { series: 'dcc_node_live{instance="a", job="c", node="1"}', values: "1x9 0x20 1x9" }
-      - { series: 'dcc_live_nodes{instance="a", job="c"}', values: "2x9 1x20 2x9" }
-      - { series: 'dcc_replicas{instance="a", job="c"}', values: "2x40" }
-      - { series: 'dcc_keys{instance="a", job="c"}', values: "1000x40" }
-      - { series: 'dcc_copies{instance="a", job="c"}', values: "2000x9 1000x29" }
-      - { series: 'dcc_unanswered_total{instance="a", job="c", node="0"}', values: "0x40" }
-      - { series: 'dcc_oldest_unseen_write_age_seconds{instance="a", job="c"}', values: "0x9 100x20 0x9" }
-      - { series: 'dcc_unsynced_partitions{instance="a", job="c", node="1"}', values: "0x40" }
+      - { series: 'dcc_cache_info{job="web", instance="a", cache="shop", prefix="dcc:"}', values: "1x60" }
+      - { series: 'dcc_cache_info{job="tasks", instance="b", cache="shop", prefix="dcc:"}', values: "1x60" }
+      - { series: 'dcc_cache_info{job="web", instance="c", cache="blog", prefix="dcc:"}', values: "1x60" }
+      - { series: 'dcc_nodes{job="web", instance="a"}', values: "3x60" }
+      - { series: 'dcc_node_live{job="web", instance="a", node="s1"}', values: "1x4 0x10 1x10" }
+      - { series: 'dcc_node_live{job="tasks", instance="b", node="s1"}', values: "1x4 0x10 1x10" }
+      - { series: 'dcc_node_live{job="web", instance="c", node="s1"}', values: "1x60" }
+      - { series: 'dcc_server_zone{job="web", instance="a", node="s1", zone="east"}', values: "1x60" }
+      - { series: 'dcc_server_zone{job="tasks", instance="b", node="s1", zone="east"}', values: "1x60" }
+      - { series: 'dcc_server_state{job="web", instance="a", node="s1", state="live"}', values: "1x4 0x10 1x10" }
+      - { series: 'dcc_zones_may_fail{job="web", instance="a"}', values: "1x4 0x10 1x10" }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 15m
+        exp_samples:
+          - { labels: '{alertname="CacheNodeDown"}', value: 1 }
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 17m
+        exp_samples: []
     alert_rule_test:
-      - { eval_time: 8m, alertname: CacheNodeDown }
-      - eval_time: 15m
+      - eval_time: 10m
         alertname: CacheNodeDown
         exp_alerts:
-          - exp_labels: { severity: warning, instance: a, job: c, node: "1" }
+          - exp_labels: { severity: warning, cache: shop, node: s1, zone: east }
             exp_annotations:
-              summary: "Node 1 of the cache at a is down"
-              description: "Other replicas serve its keys. For a node, call recover_node or remove_node. For a server, restart it or call remove_server."
-      - { eval_time: 35m, alertname: CacheNodeDown }
-      - { eval_time: 15m, alertname: CacheHasNoLiveNode }
-      # With one live node there cannot be two copies; with two there should be.
-      - { eval_time: 28m, alertname: CacheLacksCopies }
-      - { eval_time: 38m, alertname: CacheCallsUnanswered }
-      - { eval_time: 12m, alertname: CacheDoesNotConverge }
-      - eval_time: 20m
-        alertname: CacheDoesNotConverge
-        exp_alerts:
-          - exp_labels: { severity: warning, instance: a, job: c }
-            exp_annotations:
-              summary: "A write to the cache at a has not reached every replica for 1m 40s"
-              description: "Gossip is off, or the network is partitioned."
-  - interval: 1m
+              summary: "Node s1 of the cache shop is down"
+              description: "Processes that cannot reach it: 2. Restart or remove the server. For an in-process node, call recover_node or remove_node."
+
+  - name: a long outage raises alerts, and a brief one does not
+    interval: 1m
     input_series:
-      - { series: 'dcc_live_nodes{instance="a", job="c"}', values: "3x60" }
-      - { series: 'dcc_replicas{instance="a", job="c"}', values: "2x60" }
-      - { series: 'dcc_keys{instance="a", job="c"}', values: "1000x60" }
-      - { series: 'dcc_copies{instance="a", job="c"}', values: "1500x60" }
-      - { series: 'dcc_unanswered_total{instance="a", job="c", node="0"}', values: "0+60x60" }
-      - { series: 'dcc_unsynced_partitions{instance="a", job="c", node="1"}', values: "4x60" }
-      - { series: 'dcc_misses_total{instance="a", job="c", node="0", reason="evicted"}', values: "0+1200x60" }
-      - { series: 'dcc_misses_total{instance="a", job="c", node="0", reason="never_seen"}', values: "0+600x60" }
-      - { series: 'dcc_hits_total{instance="a", job="c", node="0"}', values: "0+6000x60" }
-      - { series: 'dcc_call_duration_seconds_bucket{instance="a", job="c", call="get", le="0.001"}', values: "0+50x60" }
-      - { series: 'dcc_call_duration_seconds_bucket{instance="a", job="c", call="get", le="0.01"}', values: "0+100x60" }
-      - { series: 'dcc_call_duration_seconds_bucket{instance="a", job="c", call="get", le="+Inf"}', values: "0+100x60" }
+      - { series: 'dcc_cache_info{job="web", instance="a", cache="shop", prefix="dcc:"}', values: "1x60" }
+      - { series: 'dcc_nodes{job="web", instance="a"}', values: "1x60" }
+      - { series: 'dcc_live_nodes{job="web", instance="a"}', values: "1 1 0 1x16 0x20" }
+      - { series: 'dcc_unanswered_total{job="web", instance="a", node="s1"}', values: "0 0 50x17 50+50x20" }
+      - { series: 'dcc_journal_pending{job="web", instance="a"}', values: "0 0 9 0x16 9x20" }
     promql_expr_test:
-      - expr: count(ALERTS{alertstate="firing"})
-        eval_time: 55m
-        exp_samples: [{ value: 5 }]
-      - expr: count(ALERTS{alertstate="firing", alertname=~"CacheLacksCopies|CacheCallsUnanswered|CacheNodeDoesNotSync|CacheIsTooSmall|CacheGetsAreSlow"})
-        eval_time: 55m
-        exp_samples: [{ value: 5 }]
-  - interval: 1m
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 3m
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 7m
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples:
+          - { labels: '{alertname="CacheCallsUnanswered"}', value: 1 }
+          - { labels: '{alertname="CacheHasNoLiveNode"}', value: 1 }
+          - { labels: '{alertname="CacheInvalidationsArePending"}', value: 1 }
+
+  - name: a server is not live, and another is misconfigured
+    interval: 1m
     input_series:
-      - { series: 'dcc_live_nodes{instance="a", job="c"}', values: "0x5" }
-    alert_rule_test:
-      - eval_time: 2m
-        alertname: CacheHasNoLiveNode
-        exp_alerts:
-          - exp_labels: { severity: critical, instance: a, job: c }
-            exp_annotations:
-              summary: "Every node of the cache at a is down"
-              description: "Every get misses and every put fails."
-  - interval: 1m
+      - { series: 'dcc_cache_info{job="web", instance="a", cache="shop", prefix="dcc:"}', values: "1x60" }
+      - { series: 'dcc_cache_info{job="web", instance="b", cache="shop", prefix="dcc:"}', values: "1x60" }
+      - { series: 'dcc_nodes{job="web", instance="a"}', values: "3x60" }
+      - { series: 'dcc_node_live{job="web", instance="a", node="s1"}', values: "1x60" }
+      - { series: 'dcc_server_state{job="web", instance="a", node="s1", state="live"}', values: "0x60" }
+      - { series: 'dcc_server_advice{job="web", instance="a", node="s2"}', values: "1x60" }
+      - { series: 'dcc_node_live{job="web", instance="b", node="s1"}', values: "1x60" }
+      - { series: 'dcc_server_state{job="web", instance="b", node="s1", state="live"}', values: "0x60" }
+      - { series: 'dcc_server_advice{job="web", instance="b", node="s2"}', values: "1x60" }
+      - { series: 'dcc_zones_may_fail{job="web", instance="a"}', values: "0x60" }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 9m
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{alertname="CacheServerIsNotWhole"}', value: 1 }
+          - { labels: '{alertname="CacheServerNeedsSetup"}', value: 1 }
+
+  - name: of a full cache, one that is warming up and one that is too small, only the last raises an alert
+    interval: 1m
     input_series:
-      - { series: 'dcc_server_state{instance="a", job="c", node="valkey://b", state="behind"}', values: "0x5 1x20 0x9" }
-      - { series: 'dcc_server_state{instance="a", job="c", node="valkey://b", state="live"}', values: "1x5 0x20 1x9" }
-      - { series: 'dcc_server_advice{instance="a", job="c", node="valkey://b"}', values: "1x40" }
-    alert_rule_test:
-      - { eval_time: 10m, alertname: CacheServerIsNotWhole }
-      - eval_time: 20m
-        alertname: CacheServerIsNotWhole
-        exp_alerts:
-          - exp_labels: { severity: warning, instance: a, job: c, node: "valkey://b", state: behind }
-            exp_annotations:
-              summary: "Server valkey://b of the cache at a is behind"
-              description: "It lost its data or missed writes, and repair is blocked because a server is down or full."
-      - { eval_time: 30m, alertname: CacheServerIsNotWhole }
-      - eval_time: 20m
-        alertname: CacheServerNeedsSetup
-        exp_alerts:
-          - exp_labels: { severity: info, instance: a, job: c, node: "valkey://b" }
-            exp_annotations:
-              summary: "Server valkey://b of the cache at a is misconfigured"
-              description: "Cache.servers() and the dashboard say what to do."
+      - { series: 'dcc_cache_info{job="web", instance="a", cache="full", prefix="dcc:"}', values: "1x60" }
+      - { series: 'dcc_nodes{job="web", instance="a"}', values: "3x60" }
+      - { series: 'dcc_hits_total{job="web", instance="a", node="s1"}', values: "0+100x60" }
+      - { series: 'dcc_near_hits_total{job="web", instance="a"}', values: "0+900x60" }
+      - { series: 'dcc_misses_total{job="web", instance="a", node="s1", reason="never_seen"}', values: "0+200x60" }
+      - { series: 'dcc_evictions_total{job="web", instance="a", node="s1"}', values: "0+200x60" }
+      - { series: 'dcc_cache_info{job="web", instance="b", cache="warming", prefix="dcc:"}', values: "1x60" }
+      - { series: 'dcc_nodes{job="web", instance="b"}', values: "3x60" }
+      - { series: 'dcc_hits_total{job="web", instance="b", node="s1"}', values: "0+100x60" }
+      - { series: 'dcc_near_hits_total{job="web", instance="b"}', values: "0+900x60" }
+      - { series: 'dcc_misses_total{job="web", instance="b", node="s1", reason="never_seen"}', values: "0+2000x60" }
+      - { series: 'dcc_evictions_total{job="web", instance="b", node="s1"}', values: "0+0x60" }
+      - { series: 'dcc_cache_info{job="web", instance="c", cache="small", prefix="dcc:"}', values: "1x60" }
+      - { series: 'dcc_nodes{job="web", instance="c"}', values: "3x60" }
+      - { series: 'dcc_hits_total{job="web", instance="c", node="s1"}', values: "0+100x60" }
+      - { series: 'dcc_near_hits_total{job="web", instance="c"}', values: "0+900x60" }
+      - { series: 'dcc_misses_total{job="web", instance="c", node="s1", reason="never_seen"}', values: "0+2000x60" }
+      - { series: 'dcc_evictions_total{job="web", instance="c", node="s1"}', values: "0+2000x60" }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 25m
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 40m
+        exp_samples:
+          - { labels: '{alertname="CacheIsTooSmall"}', value: 1 }
+
+  - name: 10 ms is slow only for in-process nodes
+    interval: 1m
+    input_series:
+      - { series: 'dcc_cache_info{job="web", instance="a", cache="shop", prefix="dcc:"}', values: "1x60" }
+      - { series: 'dcc_nodes{job="web", instance="a"}', values: "1x60" }
+      - { series: 'dcc_call_duration_seconds_bucket{job="web", instance="a", call="get", le="0.001"}', values: "0+50x60" }
+      - { series: 'dcc_call_duration_seconds_bucket{job="web", instance="a", call="get", le="0.01"}', values: "0+100x60" }
+      - { series: 'dcc_call_duration_seconds_bucket{job="web", instance="a", call="get", le="+Inf"}', values: "0+100x60" }
+      - { series: 'dcc_gossip_rounds_total{job="web", instance="b"}', values: "0+60x60" }
+      - { series: 'dcc_call_duration_seconds_bucket{job="web", instance="b", call="get", le="0.001"}', values: "0+50x60" }
+      - { series: 'dcc_call_duration_seconds_bucket{job="web", instance="b", call="get", le="0.01"}', values: "0+100x60" }
+      - { series: 'dcc_call_duration_seconds_bucket{job="web", instance="b", call="get", le="+Inf"}', values: "0+100x60" }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{alertname="CacheGetsAreSlow"}', value: 1 }
+
+  - name: in-process nodes are too small and do not replicate
+    interval: 1m
+    input_series:
+      - { series: 'dcc_nodes{job="web", instance="a"}', values: "3x60" }
+      - { series: 'dcc_replicas{job="web", instance="a"}', values: "2x60" }
+      - { series: 'dcc_keys{job="web", instance="a"}', values: "1000x60" }
+      - { series: 'dcc_copies_in_use{job="web", instance="a"}', values: "1.2x60" }
+      - { series: 'dcc_oldest_unseen_write_age_seconds{job="web", instance="a"}', values: "100x60" }
+      - { series: 'dcc_unsynced_partitions{job="web", instance="a", node="1"}', values: "4x60" }
+      - { series: 'dcc_hits_total{job="web", instance="a", node="0"}', values: "0+6000x60" }
+      - { series: 'dcc_misses_total{job="web", instance="a", node="0", reason="evicted"}', values: "0+1200x60" }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 4m
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 40m
+        exp_samples:
+          - { labels: '{alertname="CacheDoesNotConverge"}', value: 1 }
+          - { labels: '{alertname="CacheIsTooSmall"}', value: 1 }
+          - { labels: '{alertname="CacheLacksCopies"}', value: 1 }
+          - { labels: '{alertname="CacheNodeDoesNotSync"}', value: 1 }
+
+  - name: one of a job's two caches vanishes
+    interval: 1m
+    input_series:
+      - { series: 'dcc_cache_info{job="web", instance="a", cache="shop", prefix="dcc:"}', values: "1x60" }
+      - { series: 'dcc_nodes{job="web", instance="a"}', values: "1x60" }
+      - { series: 'dcc_cache_info{job="web", instance="b", cache="blog", prefix="dcc:"}', values: "1x9 stale" }
+      - { series: 'up{job="web", instance="b"}', values: "1x9 0x50" }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 14m
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 16m
+        exp_samples:
+          - { labels: '{alertname="CacheMetricsAreMissing"}', value: 1 }
+
+  - name: a cache gets another name, and a host with a local cache is retired
+    interval: 1m
+    input_series:
+      - { series: 'dcc_cache_info{job="web", instance="a", cache="shop", prefix="dcc:"}', values: "1x9 stale" }
+      - { series: 'dcc_cache_info{job="web", instance="a", cache="renamed", prefix="dcc:"}', values: "_x10 1x50" }
+      - { series: 'dcc_nodes{job="web", instance="a"}', values: "1x60" }
+      - { series: 'up{job="web", instance="a"}', values: "1x60" }
+      - { series: 'dcc_cache_info{job="web", instance="b", cache="local", prefix="dcc:"}', values: "1x9 stale" }
+      - { series: 'up{job="web", instance="b"}', values: "1x9 stale" }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples: []
+
+  - name: nothing was ever scraped
+    interval: 1m
+    input_series:
+      - { series: 'up{job="web", instance="a"}', values: "0x60" }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 6m
+        exp_samples:
+          - { labels: '{alertname="CacheMetricsAreMissing"}', value: 1 }
+
+  - name: a fleet has one zone, and the repair services of another wait for their servers
+    interval: 1m
+    input_series:
+      - { series: 'dcc_cache_info{job="web", instance="a", cache="shop", prefix="dcc:"}', values: "1x60" }
+      - { series: 'dcc_nodes{job="web", instance="a"}', values: "3x60" }
+      - { series: 'dcc_zones_may_fail{job="web", instance="a"}', values: "0x60" }
+      - { series: 'dcc_repair_waiting{job="repair", instance="b", reason="servers"}', values: "1x60" }
+      - { series: 'dcc_repair_waiting{job="repair", instance="c", reason="servers"}', values: "1x60" }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{alertname="CacheCannotLoseAZone"}', value: 1 }
+          - { labels: '{alertname="CacheRepairIsWaiting"}', value: 1 }

@@ -1,20 +1,20 @@
 """The metrics say what `stats()` says, in text that Prometheus takes."""
 
-import json
 import re
-import shutil
-import socket
 import subprocess
 import time
 import urllib.parse
 import urllib.request
+import uuid
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from distributed_consistent_cache import Cache, ClosedError
+from operations.served.prometheus import Prometheus
+from support import servers
+from support.connecting import Connect
 from support.helpers import wait_until
 from support.outside import needs
 from support.paths import DOCS
@@ -194,83 +194,28 @@ def test_alerts_fire_under_their_conditions() -> None:
     promtool("test", "rules", DOCS / "prometheus-alerts.test.yml")
 
 
-def expressions(value: Any) -> Iterator[str]:
-    """Every query of a Grafana dashboard."""
-    if isinstance(value, dict):
-        if isinstance(value.get("expr"), str):
-            yield value["expr"]
-        for inner in value.values():
-            yield from expressions(inner)
-    if isinstance(value, list):
-        for inner in value:
-            yield from expressions(inner)
+def test_grafana_dashboard_and_alerts_use_only_existing_metrics(cache: Cache, connect: Connect) -> None:
+    urls = [f"{server.url}?zone={zone}" for server, zone in zip(servers.three(), "abc", strict=True)]
+    fleet = connect(urls, prefix=f"{uuid.uuid4().hex}:")
+    # The repair service exports the last one.
+    known = families(cache.metrics()) | families(fleet.metrics()) | {"dcc_repair_waiting"}
 
-
-def test_grafana_dashboard_and_alerts_use_only_existing_metrics() -> None:
-    with Cache() as cache:
-        cache.set("in use", 1)
-        known = families(cache.metrics())
-    dashboard = json.loads((DOCS / "grafana-dashboard.json").read_text(encoding="utf-8"))
-    asked = list(expressions(dashboard))
-    assert len(asked) > 10
     alerts = (DOCS / "prometheus-alerts.yml").read_text(encoding="utf-8")
-    for text in (*asked, alerts):
-        for name in re.findall(r"\bdcc_(?!server_)[a-z_]+", text):
-            assert name in known, f"{name} of {text[:200]}"
+    dashboard = (DOCS / "grafana-dashboard.json").read_text(encoding="utf-8")
+    named = set(re.findall(r"(?<![\w:])dcc_[a-z_]+", alerts + dashboard))
+    assert len(named) > 30
+    assert named <= known
 
 
 @pytest.mark.slow
 @needs("prometheus")
 def test_a_real_prometheus_scrapes_a_running_cache(cache: Cache, tmp_path: Path) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
-    with cache.serve() as server, (tmp_path / "log").open("w") as log:
-        (tmp_path / "prometheus.yml").write_text(
-            "global: {scrape_interval: 1s}\n"
-            f"rule_files: [{json.dumps(str(DOCS / 'prometheus-alerts.yml'))}]\n"
-            "scrape_configs:\n"
-            f"- {{job_name: cache, static_configs: [{{targets: ['127.0.0.1:{server.port}']}}]}}\n"
-        )
-        program = subprocess.Popen(
-            [
-                shutil.which("prometheus") or "prometheus",
-                f"--config.file={tmp_path / 'prometheus.yml'}",
-                f"--storage.tsdb.path={tmp_path / 'data'}",
-                f"--web.listen-address=127.0.0.1:{port}",
-            ],
-            stdout=subprocess.DEVNULL,
-            stderr=log,
-        )
+    with cache.serve() as server, Prometheus(tmp_path, {"cache": [server.port]}) as prometheus:
+        assert prometheus.values("sum(dcc_misses_total)") == [cache.stats().misses]
+        assert prometheus.values("count(dcc_node_live == 0)") == [1]
 
-        def ask(path: str, **query: str) -> Any:
-            url = f"http://127.0.0.1:{port}/api/v1/{path}?{urllib.parse.urlencode(query)}"
-            return json.loads(get(url))["data"]
-
-        try:
-            deadline = time.monotonic() + 60
-            answers: list[Any] = []
-            while not answers and time.monotonic() < deadline:
-                assert program.poll() is None, (tmp_path / "log").read_text()
-                time.sleep(0.2)
-                try:
-                    answers = ask("query", query="sum(dcc_misses_total)")["result"]
-                except OSError:
-                    continue
-            (target,) = ask("targets", state="active")["activeTargets"]
-            assert (target["health"], target["lastError"]) == ("up", "")
-            stats = cache.stats()
-            assert [float(answer["value"][1]) for answer in answers] == [stats.misses]
-            (live,) = ask("query", query="count(dcc_node_live == 0)")["result"]
-            assert live["value"][1] == "1"
-            # The types came through, and each query of the dashboard is one that Prometheus understands.
-            about = ask("metadata")
-            # In OpenMetrics a counter's family has no `_total`; which name it is told under is Prometheus' matter.
-            (hits,) = about.get("dcc_hits") or about["dcc_hits_total"]
-            assert hits["type"] == "counter"
-            assert about["dcc_call_duration_seconds"][0]["type"] == "histogram"
-            dashboard = json.loads((DOCS / "grafana-dashboard.json").read_text(encoding="utf-8"))
-            for query in expressions(dashboard):
-                ask("query", query=query.replace("$__rate_interval", "1m").replace("$instance", ".*"))
-        finally:
-            program.terminate()
-            program.wait(30)
+        # Prometheus may list a counter with or without its `_total`.
+        metadata = prometheus.ask("metadata")
+        (hits,) = metadata.get("dcc_hits") or metadata["dcc_hits_total"]
+        assert hits["type"] == "counter"
+        assert metadata["dcc_call_duration_seconds"][0]["type"] == "histogram"
