@@ -32,6 +32,8 @@ mod fleet_rules;
 mod fleet_scripts;
 #[cfg(all(feature = "fleet", unix))]
 mod fleet_servers;
+#[cfg(feature = "fleet")]
+mod fleet_zones;
 mod gauges;
 mod layers;
 #[cfg(feature = "monitor")]

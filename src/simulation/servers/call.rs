@@ -145,6 +145,7 @@ const GUARDED_SETS: u64 = 0b11 << 60;
 impl Workload {
     /// Whether a seed is calm: servers have room, clocks agree, and no fault loses the last replica of a write. The oracles
     /// then excuse only what follows from the stall of a key's only replica. Two of any five consecutive seeds are calm.
+    /// A fleet has further calm seeds, with zones.
     pub(super) const fn is_calm(self, seed: u64) -> bool {
         matches!((self, seed % 5), (Self::Full, 1 | 2))
     }

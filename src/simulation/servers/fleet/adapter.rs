@@ -72,7 +72,7 @@ impl ServerSet for Nodes {
             && !Self::is_undisturbed(network)
         {
             network.oracle.get_mut().disturbed_us = Some(network.events.now_us());
-            if !heartbeat.missed.is_empty() {
+            if !heartbeat.missed.is_empty() && network.oracle.get_mut().has_sole_replicas {
                 network.oracle.get_mut().hints_seen_us = network.events.now_us();
             }
         }
@@ -93,7 +93,7 @@ impl ServerSet for Nodes {
 impl Network<Nodes> {
     /// Tells the history of the writes that go to another server than their key's only replica.
     fn note_stand_in_writes(&mut self, message: &Message) {
-        if self.nodes.seed_list.replicas > 1 {
+        if !self.oracle.get_mut().has_sole_replicas {
             return;
         }
 

@@ -13,7 +13,7 @@ use crate::servers::network::MessageLoss;
 use crate::servers::process::Process;
 use crate::servers::world::World;
 use dcc_core::model::version::Version;
-use dcc_remote::protocol::member::{RebalanceRole, State};
+use dcc_remote::protocol::member::State;
 
 /// All servers are in sync this long after the last fault, without a manual repair. The repairing client may have died,
 /// so that the next waits for its lease; a rebalance may be in progress; and each message takes time.
@@ -70,12 +70,7 @@ impl World<Nodes> {
         }
         self.check_in_sync(&process, "in the end");
         let view = process.backend().view();
-        if view
-            .topology
-            .members
-            .iter()
-            .any(|member| member.role != RebalanceRole::Stays)
-        {
+        if view.topology.is_rebalancing() {
             self.fail("keys are still to be rebalanced".to_owned());
         }
 

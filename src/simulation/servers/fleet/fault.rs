@@ -33,12 +33,43 @@ pub enum Fault {
     Freeze(usize, u64),
     /// A client is suspended for this many microseconds when it next reads a value, which an idle one does to copy it.
     FreezeAtRead(usize, u64),
-    /// A client adds a new server.
+    /// A client adds a new server, in the zone that it was last given.
     Join(usize),
     /// A client removes the member with this index, whether it is up or down.
     Leave(usize, usize),
     /// A client removes this server, if it is a member.
     Dismiss(usize, usize),
+    /// A client sets the zones, and the number of replicas if there are that many servers.
+    Place(usize, Zones, u8),
+}
+
+/// A zone for each server, as a number from 1. 0 stands for none. From server 32 on, they repeat.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Zones([u8; 32]);
+
+impl Zones {
+    /// The zones that `zone_of` gives the servers.
+    pub fn from_fn(zone_of: impl FnMut(usize) -> u8) -> Self {
+        Self(std::array::from_fn(zone_of))
+    }
+
+    pub(super) const fn of(self, server: usize) -> u8 {
+        self.0[server % self.0.len()]
+    }
+
+    pub(super) const fn set(&mut self, server: usize, zone: u8) {
+        self.0[server % self.0.len()] = zone;
+    }
+
+    /// The name of a server's zone.
+    pub(super) fn name_of(self, server: usize) -> Option<String> {
+        (self.of(server) > 0).then(|| self.of(server).to_string())
+    }
+
+    /// The number of the zone with this name.
+    pub(super) fn number_of(name: Option<&str>) -> u8 {
+        name.and_then(|name| name.parse().ok()).unwrap_or(0)
+    }
 }
 
 /// The data with which a server restarts.
@@ -73,7 +104,8 @@ impl Fault {
             | Self::FreezeAtRead(..)
             | Self::Join(_)
             | Self::Leave(..)
-            | Self::Dismiss(..) => None,
+            | Self::Dismiss(..)
+            | Self::Place(..) => None,
         }
     }
 }

@@ -4,15 +4,17 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use super::fault::{Fault, RestartData};
+use super::fault::{Fault, RestartData, Zones};
 use super::nodes::{Nodes, address, members};
 use crate::servers::model::{Memory, Server};
 use crate::servers::network::{Network, SimulatedTransport};
 use crate::servers::world::{ClientPlan, Simulator, World};
 use dcc_core::model::ids::NodeId;
 use dcc_remote::backend::Shared;
+use dcc_remote::backend::placement::Placement;
 use dcc_remote::fleet::Fleet;
 use dcc_remote::fleet::topology::Topology;
+use dcc_remote::protocol::member::Consent;
 
 impl Simulator for Nodes {
     async fn connect(
@@ -32,6 +34,7 @@ impl Simulator for Nodes {
 
         match fault {
             Fault::Join(client) => return world.join(client),
+            Fault::Place(client, zones, replicas) => return world.place(client, zones, replicas),
             Fault::Leave(client, index) => {
                 return world.dismiss(client, move |members| members.get(index % members.len()));
             }
@@ -181,8 +184,28 @@ impl World<Nodes> {
             network.nodes.start(server, &mut network.events.rng);
         }
 
+        let zone = self.network.borrow().nodes.zones.name_of(joiner);
         self.spawn_change(client, async move {
-            let _ = process.backend().add_server(&address(joiner), 1).await;
+            let fleet = process.backend();
+            let _ = fleet
+                .add_server_with(&address(joiner), 1, zone.as_deref(), None, Consent::Majority)
+                .await;
+        });
+    }
+
+    /// Has a client set the zones and the number of replicas.
+    fn place(&mut self, client: usize, zones: Zones, replicas: u8) {
+        let Some(process) = self.process(client) else { return };
+        self.network.borrow_mut().nodes.zones = zones;
+
+        self.spawn_change(client, async move {
+            let members = members(&process.backend().view().topology);
+            let named = |&(_, server): &(NodeId, usize)| (address(server), zones.name_of(server));
+            let placement = Placement {
+                zones: members.iter().map(named).collect(),
+                replicas: Some(replicas).filter(|&replicas| usize::from(replicas) <= members.len()),
+            };
+            let _ = process.backend().change_placement(&placement).await;
         });
     }
 

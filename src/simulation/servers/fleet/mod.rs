@@ -4,6 +4,7 @@
 //!   plan.rs                     a seed chooses the servers, the clients, their calls and the faults
 //!   fault.rs, faults.rs         servers crash, lose data, evict, join and leave; clients die and freeze
 //!   stepwise.rs                 an operator who resizes the fleet, and waits for each repair
+//!   zones.rs                    one who also changes zones and replicas, and lets whole zones fail
 //!   oracle/, convergence.rs     the invariants F1 to F9
 //!   scenario.rs                 a run that is planned step by step
 //!   scenarios.rs                tests with scripted calls and faults
@@ -20,7 +21,8 @@ mod scenario;
 #[cfg(test)]
 mod scenarios;
 mod stepwise;
+mod zones;
 
-pub use fault::{Fault, RestartData};
+pub use fault::{Fault, RestartData, Zones};
 pub use plan::{run, run_with_log};
 pub use scenario::Scenario;

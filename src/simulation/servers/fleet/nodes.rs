@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use super::fault::Zones;
 use crate::servers::model::Server;
 use dcc_core::model::hash::KeyHash;
 use dcc_core::model::ids::NodeId;
@@ -15,15 +16,17 @@ pub(super) struct Nodes {
     pub(super) all: Vec<Server>,
     /// The servers that a new client is given.
     pub(super) seed_list: Topology,
+    /// The zones in which servers join.
+    pub(super) zones: Zones,
     /// A join takes a former member with its data, if there is one.
     pub(super) reuses_servers: bool,
-    /// How many calls that add or remove a server have not returned.
+    /// How many calls that change the membership record have not returned.
     pub(super) running_changes: usize,
     /// When the last stall of each server ends.
     pub(super) stalled_until_us: BTreeMap<usize, u64>,
     /// For how long each of these clients is suspended at its next read.
     pub(super) freezes_at_read_us: BTreeMap<usize, u64>,
-    /// The run is calm, and at most one server fails at a time. Conditional writes are then exact.
+    /// The run is calm, and at most one replica of a key fails at a time. Conditional writes are then exact.
     pub(super) has_one_decider: bool,
 }
 

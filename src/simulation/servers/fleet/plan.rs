@@ -7,6 +7,7 @@
 use super::fault::{Fault, RestartData};
 use super::scenario::Scenario;
 use super::stepwise::{ALL_FAILURES, LONG_FAILURES, ONLY_STALLS, Operator, SHORT_FAILURES};
+use super::zones::{Severity, Zoning, draw_zones};
 use crate::servers::call::{Call, Workload, pick, pick_weighted, random_index};
 use crate::servers::decisions::draw_decisions;
 use crate::servers::idle::IdlePeriods;
@@ -73,15 +74,41 @@ struct Plan {
     ends_us: u64,
     /// Causes the faults of a run that has no random ones.
     operator: Option<Operator>,
+    /// The operator also changes zones and replicas.
+    zoning: Option<Zoning>,
 }
+
+/// Which failures the operator of a seed causes, if its fleet has zones. A third of all seeds are calm ones in which
+/// conditional writes are checked.
+fn severity_of(seed: u64, workload: Workload) -> Option<Severity> {
+    match seed % 30 {
+        _ if workload != Workload::Full => None,
+        1 | 6..=9 | 16 | 21..=24 => Some(Severity::OneReplica),
+        2 => Some(Severity::AllButOne),
+        10 => Some(Severity::Unlimited),
+        _ => None,
+    }
+}
+
+/// The first numbers of servers and replicas of a fleet with zones.
+const ZONED_SIZES: &[(u64, (usize, u8))] = &[
+    (1, (1, 1)),
+    (1, (3, 1)),
+    (1, (3, 2)),
+    (5, (4, 2)),
+    (1, (5, 2)),
+    (1, (4, 3)),
+    (2, (6, 3)),
+];
 
 impl Plan {
     /// Draws the sizes and all events.
     fn new(seed: u64, workload: Workload) -> Result<Self, Violation> {
-        let plan = if workload.is_calm(seed) || workload == Workload::Full && seed.is_multiple_of(10) {
+        let has_operator = workload.is_calm(seed) || workload == Workload::Full && seed.is_multiple_of(10);
+        let plan = if has_operator || severity_of(seed, workload).is_some() {
             Self::stepwise(seed, workload)
         } else {
-            Self::random(seed)
+            Self::random(seed).and_then(|plan| plan.with_random_zones(&mut Rng::new(seed ^ 0x20E5)))
         };
         let plan = plan.map_err(|error| Violation {
             invariant: "F0",
@@ -100,10 +127,20 @@ impl Plan {
     /// A run with true clocks, in which an operator resizes the fleet. Unless it is calm, all replicas of a key can
     /// fail at once, and the budget of tombstones can be small.
     fn stepwise(seed: u64, workload: Workload) -> Result<Self, Error> {
-        let is_calm = workload.is_calm(seed);
+        let severity = severity_of(seed, workload);
+        let is_calm = severity.map_or(workload.is_calm(seed), |severity| severity != Severity::Unlimited);
         let mut rng = Rng::new(seed ^ 0x57E95);
-        let replicas = pick(&mut rng, if is_calm { &[1, 2, 2, 3] } else { &[1, 1, 1, 2] });
-        let servers = usize::from(replicas) + rng.below(3) as usize;
+        let (servers, replicas) = if severity.is_some() {
+            pick_weighted(&mut rng, ZONED_SIZES)
+        } else {
+            let replicas = pick(&mut rng, if is_calm { &[1, 2, 2, 3] } else { &[1, 1, 1, 2] });
+            (usize::from(replicas) + rng.below(3) as usize, replicas)
+        };
+        let zoning = severity.map(|severity| Zoning {
+            severity,
+            replicas_min: pick(&mut rng, &[1, 2]).min(replicas),
+        });
+
         let clients = 2 + rng.below(2) as usize;
         let idle_clients = usize::from(is_calm && rng.permille(250));
         let skews_us = vec![0; clients + idle_clients];
@@ -115,8 +152,11 @@ impl Plan {
             network.idle = IdlePeriods::new(seed, ends_us);
             network.nodes.seed_list.tombstone_ms = pick(&mut rng, &[2_000, LONG_TOMBSTONE_MS]);
             for server in &mut network.nodes.all {
-                server.full_bytes = workload.memory_bytes(seed);
+                server.full_bytes = workload.memory_bytes(seed).filter(|_| !is_calm);
             }
+        }
+        if zoning.is_some() {
+            scenario.set_zones(draw_zones(&mut rng))?;
         }
 
         let mut operator = Operator {
@@ -126,7 +166,7 @@ impl Plan {
             callers: clients,
         };
         if is_calm {
-            make_calm(&mut operator, &scenario, seed, ends_us);
+            make_calm(&mut operator, zoning, &scenario, seed, ends_us);
         }
 
         let plan = Self {
@@ -136,6 +176,7 @@ impl Plan {
             keys: 10 + rng.below(30),
             ends_us,
             operator: Some(operator),
+            zoning,
         };
         plan.add_calls(&mut rng, 4);
         plan.add_quiet_keys();
@@ -177,6 +218,7 @@ impl Plan {
             keys,
             ends_us,
             operator: None,
+            zoning: None,
         };
         plan.add_calls(&mut rng, slowdown);
         // These have their own random streams, so that they do not change the rest of a seed's run.
@@ -192,10 +234,30 @@ impl Plan {
         Ok(plan)
     }
 
+    /// In a third of the runs with random faults, the fleet has zones, and they and the replicas change at any time.
+    fn with_random_zones(self, rng: &mut Rng) -> Result<Self, Error> {
+        if rng.permille(333) {
+            self.scenario.set_zones(draw_zones(rng))?;
+            for _ in 0..rng.below(4) {
+                let place = Fault::Place(random_index(rng, self.clients), draw_zones(rng), 1 + rng.below(3) as u8);
+                self.scenario.fault(rng.below(self.ends_us), place);
+            }
+        }
+        Ok(self)
+    }
+
     fn run(&mut self) -> Result<Counts, Violation> {
+        let zoning = self.zoning;
         let result = Violation::or_panic(|| {
             if let Some(operator) = &mut self.operator {
-                operator.run(&mut self.scenario, self.ends_us);
+                operator.run(
+                    &mut self.scenario,
+                    self.ends_us,
+                    |operator, scenario, now_us, topology| match zoning {
+                        Some(zoning) => operator.plan_zoned_step(scenario, now_us, topology, zoning),
+                        None => operator.plan_step(scenario, now_us, topology),
+                    },
+                );
             }
             self.scenario.run_until(self.ends_us);
             self.scenario.settle()
@@ -352,21 +414,24 @@ impl Plan {
     }
 }
 
-/// Limits the operator's failures to those that lose no write. If one server fails at a time, adds conditional writes.
-fn make_calm(operator: &mut Operator, scenario: &Scenario, seed: u64, ends_us: u64) {
+/// Limits the operator's failures to those that lose no write. If one replica of a key fails at a time, adds conditional
+/// writes.
+fn make_calm(operator: &mut Operator, zoning: Option<Zoning>, scenario: &Scenario, seed: u64, ends_us: u64) {
     let mut network = scenario.0.network.borrow_mut();
     let rng = &mut operator.rng;
-    (operator.failures_max, operator.failures) = match network.nodes.seed_list.replicas {
-        1 => (usize::from(rng.permille(750)), SHORT_FAILURES),
-        2 => (1, ALL_FAILURES),
-        _ => (pick(rng, &[1, 2]), ALL_FAILURES),
+    let replicas_min = zoning.map_or(network.nodes.seed_list.replicas, |zoning| zoning.replicas_min);
+    (operator.failures_max, operator.failures) = match (zoning.map(|zoning| zoning.severity), replicas_min) {
+        (Some(Severity::OneReplica), _) | (None, 2) => (1, ALL_FAILURES),
+        (Some(_), _) => (2, ALL_FAILURES),
+        (None, 1) => (usize::from(rng.permille(750)), SHORT_FAILURES),
+        (None, _) => (pick(rng, &[1, 2]), ALL_FAILURES),
     };
     if rng.permille(250) {
         network.patient.insert(random_index(rng, operator.callers));
         operator.failures = ONLY_STALLS;
     }
     // A stand-in that has lost both its hints and its tombstones costs the replica's older values.
-    if network.nodes.seed_list.replicas == 1 && network.nodes.all[0].hints_max == FEW_HINTS {
+    if replicas_min == 1 && network.nodes.all[0].hints_max == FEW_HINTS {
         network.nodes.seed_list.tombstone_ms = LONG_TOMBSTONE_MS;
     }
     if operator.failures_max > 1 {

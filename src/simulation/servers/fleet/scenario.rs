@@ -4,8 +4,8 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use super::fault::Fault;
-use super::nodes::{Nodes, address};
+use super::fault::{Fault, Zones};
+use super::nodes::{Nodes, address, server_at};
 use crate::servers::call::Call;
 use crate::servers::model::Server;
 use crate::servers::network::{Event, MessageLoss, Network, TIMEOUT_US};
@@ -42,6 +42,7 @@ impl Scenario {
             Nodes {
                 all: Vec::new(),
                 seed_list,
+                zones: Zones::default(),
                 reuses_servers: false,
                 running_changes: 0,
                 stalled_until_us: BTreeMap::new(),
@@ -50,6 +51,7 @@ impl Scenario {
             },
             RefCell::default(),
         );
+        network.oracle.get_mut().has_sole_replicas = replicas == 1;
         for _ in 0..servers {
             let server = Server {
                 hints_max,
@@ -71,6 +73,22 @@ impl Scenario {
         };
         let plans = clients.iter().enumerate().map(plan).collect();
         Ok(Self(World::new(network, plans)))
+    }
+
+    /// Puts these zones in the clients' URLs. Call it before the run.
+    pub(super) fn set_zones(&self, zones: Zones) -> Result<(), dcc_core::model::error::Error> {
+        let nodes = &mut self.0.network.borrow_mut().nodes;
+        nodes.zones = zones;
+        nodes.seed_list = nodes
+            .seed_list
+            .clone()
+            .in_zones(|address| zones.name_of(server_at(address)?))?;
+        Ok(())
+    }
+
+    /// Tells the oracle whether keys have only one replica from now on, on the present or the next ring.
+    pub(super) fn set_has_sole_replicas(&self, has_sole_replicas: bool) {
+        self.0.network.borrow_mut().oracle.get_mut().has_sole_replicas = has_sole_replicas;
     }
 
     /// Loses `permille` of the messages. Of those, `late_permille` arrive after all, mostly after their timeout.

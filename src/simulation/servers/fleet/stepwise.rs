@@ -3,15 +3,18 @@
 //! A step adds or removes a server, lets servers fail, or does both at once. In a calm run, fewer servers fail than a key
 //! has replicas, or its only replica stalls briefly.
 
+use std::sync::Arc;
+
 use super::fault::{Fault, RestartData};
 use super::nodes::members;
 use super::scenario::Scenario;
 use crate::servers::call::{pick, pick_weighted, random_index};
 use crate::servers::network::{SHORT_STALL_US_MAX, TIMEOUT_US};
 use dcc_embedded::runtime::simulated::Rng;
+use dcc_remote::fleet::topology::Topology;
 use dcc_remote::protocol::member::State;
 
-const SERVERS_MAX: usize = 6;
+pub(super) const SERVERS_MAX: usize = 6;
 
 /// By this time after a step, every client has had a heartbeat, and so knows whether the fleet is in sync.
 const NOTICED_US: u64 = 1_600_000;
@@ -62,21 +65,28 @@ pub(super) struct Operator {
 }
 
 impl Operator {
-    /// Makes steps until this time, and finishes the last one.
-    pub(super) fn run(&mut self, scenario: &mut Scenario, until_us: u64) {
+    /// Makes steps until this time, and finishes the last one. `plan_step` gets the time and the membership record, and
+    /// returns when the step's last fault ends.
+    pub(super) fn run(
+        &mut self,
+        scenario: &mut Scenario,
+        until_us: u64,
+        plan_step: impl Fn(&mut Self, &Scenario, u64, &Topology) -> u64,
+    ) {
         let mut now_us = 1_000_000;
         while now_us < until_us {
             now_us += self.rng.below(1_000_000);
             scenario.run_until(now_us);
-            if let Some(servers) = members_in_sync(scenario) {
-                now_us = self.plan_step(scenario, now_us, servers) + NOTICED_US;
+            if let Some(topology) = record_if_in_sync(scenario) {
+                now_us = plan_step(self, scenario, now_us, &topology) + NOTICED_US;
             }
         }
         scenario.run_until(now_us);
     }
 
-    /// Plans a step on a fleet of these servers, and returns when its last fault ends.
-    fn plan_step(&mut self, scenario: &Scenario, now_us: u64, mut servers: Vec<usize>) -> u64 {
+    /// Plans a step on a fleet without zones, and returns when its last fault ends.
+    pub(super) fn plan_step(&mut self, scenario: &Scenario, now_us: u64, topology: &Topology) -> u64 {
+        let mut servers: Vec<_> = members(topology).into_iter().map(|(_, server)| server).collect();
         let client = random_index(&mut self.rng, self.callers);
         let replicas = usize::from(scenario.0.network.borrow().nodes.seed_list.replicas);
         let first = random_index(&mut self.rng, servers.len());
@@ -92,10 +102,7 @@ impl Operator {
             _ => {}
         }
 
-        if self.callers < scenario.0.plans.len() {
-            let freeze = Fault::FreezeAtRead(self.callers, 2_000_000 + self.rng.below(6_000_000));
-            scenario.fault(now_us + self.rng.below(REBALANCE_US), freeze);
-        }
+        self.plan_freeze(scenario, now_us);
 
         // Mostly, the first to fail is the server that joins or leaves.
         servers.rotate_left(usize::from(self.rng.permille(350)));
@@ -103,18 +110,32 @@ impl Operator {
         servers.truncate(pick(&mut self.rng, &[fewer, self.failures_max]));
         let ends_us = servers
             .iter()
-            .map(|&server| self.plan_failure(scenario, now_us, server));
+            .map(|&server| self.plan_failure(scenario, now_us, server, self.failures));
         ends_us.max().unwrap_or(now_us)
     }
 
-    /// Plans a crash or a stall of a server, and returns when it ends.
-    fn plan_failure(&mut self, scenario: &Scenario, now_us: u64, server: usize) -> u64 {
+    /// Plans a freeze of the idle client, if there is one.
+    pub(super) fn plan_freeze(&mut self, scenario: &Scenario, now_us: u64) {
+        if self.callers < scenario.0.plans.len() {
+            let freeze = Fault::FreezeAtRead(self.callers, 2_000_000 + self.rng.below(6_000_000));
+            scenario.fault(now_us + self.rng.below(REBALANCE_US), freeze);
+        }
+    }
+
+    /// Plans one of these failures for a server, and returns when it ends.
+    pub(super) fn plan_failure(
+        &mut self,
+        scenario: &Scenario,
+        now_us: u64,
+        server: usize,
+        failures: &[(u64, Failure)],
+    ) -> u64 {
         let rng = &mut self.rng;
         let from_us = now_us + 1 + pick(rng, &[0, REBALANCE_US - 500_000]) + rng.below(2_000_000);
         let longest_us = pick(rng, &[300_000, 5_000_000, 5_000_000]);
         let until_us = from_us + 1 + rng.below(longest_us);
 
-        match pick_weighted(rng, self.failures) {
+        match pick_weighted(rng, failures) {
             Failure::Slow => {
                 scenario.fault(from_us, Fault::Slow(server, rng.below(2 * TIMEOUT_US)));
                 scenario.fault(until_us, Fault::Slow(server, 0));
@@ -148,8 +169,8 @@ impl Operator {
     }
 }
 
-/// The fleet's servers, if no change is running and every client finds them all in sync.
-fn members_in_sync(scenario: &Scenario) -> Option<Vec<usize>> {
+/// The membership record, if no change is running and every client finds all servers in sync.
+fn record_if_in_sync(scenario: &Scenario) -> Option<Arc<Topology>> {
     let first = scenario.0.first_process()?.backend().view();
     let is_in_sync = scenario.0.processes.borrow().values().all(|process| {
         let view = process.backend().view();
@@ -157,6 +178,5 @@ fn members_in_sync(scenario: &Scenario) -> Option<Vec<usize>> {
     });
 
     let is_changing = first.topology.is_rebalancing() || scenario.0.network.borrow().nodes.running_changes > 0;
-    let servers = members(&first.topology).into_iter().map(|(_, server)| server);
-    (is_in_sync && !is_changing).then(|| servers.collect())
+    (is_in_sync && !is_changing).then(|| Arc::clone(&first.topology))
 }

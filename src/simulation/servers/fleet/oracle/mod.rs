@@ -160,7 +160,11 @@ pub(super) struct Oracle {
     pub(super) flushed_us: BTreeMap<usize, u64>,
     /// When a fault last began or ended, or a server last reported the need for a repair after one.
     pub(super) disturbed_us: Option<u64>,
-    /// When a server last reported hints.
+    /// Keys have only one replica at present.
+    pub(super) has_sole_replicas: bool,
+    /// When the last fault at such a time ended.
+    outage_us: Option<u64>,
+    /// When a server last reported hints at such a time.
     pub(super) hints_seen_us: u64,
     /// The first violated invariant.
     pub(super) violation: Option<Violation>,
@@ -174,8 +178,11 @@ impl Oracle {
 
     /// When the last fault ended that has left keys of a calm run without a reachable replica. `u64::MAX` during a partition.
     pub(super) fn outage_ended_us(&self, network: &Network) -> Option<u64> {
-        self.failure_ended_us(network)
-            .filter(|_| network.nodes.seed_list.replicas == 1)
+        if self.has_sole_replicas && !network.partitions.is_empty() {
+            Some(u64::MAX)
+        } else {
+            self.outage_us
+        }
     }
 
     /// When a client last failed to reach a server that was running. `u64::MAX` during a partition.
@@ -445,6 +452,9 @@ impl Oracle {
     pub(super) fn record_fault(&mut self, client: usize, server: usize, at_us: u64) {
         let last_us = self.last_fault_us.entry((client, server)).or_default();
         *last_us = at_us.max(*last_us);
+        if self.has_sole_replicas {
+            self.outage_us = self.outage_us.max(Some(at_us));
+        }
     }
 
     /// The acknowledged writes of a key, in order.
