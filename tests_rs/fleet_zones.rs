@@ -185,12 +185,20 @@ fn placement_without_zones_or_with_one_server_in_each_is_the_plain_ring() {
 fn placement_in_zones_never_changes() {
     let digest_of = |(zones, replicas)| digest(&lists_of(&record(zones, replicas).expect("valid").rings().0));
     let digests = [("aabbcc", 2), ("abcabcabc", 3), ("aaaabbc", 2), ("aaabb", 3)].map(digest_of);
-    assert_eq!(digests, [0, 0, 0, 0]);
+    assert_eq!(
+        digests,
+        [
+            0x3f3a_26d1_b665_204d,
+            0x7179_9787_1493_fd78,
+            0x8113_46a2_2344_7c18,
+            0xb350_44b8_a993_c6f7
+        ]
+    );
 }
 
 #[test]
 fn record_has_format_2_only_with_zones_or_a_change_of_replicas() {
-    const STORED: &str = "dcc-fleet 2 2 0\ncopies 1>2 partitions 1600 remember_ms 3600000\n\
+    const STORED: &str = "dcc-fleet 2 2 1331779022\ncopies 1>2 partitions 1600 remember_ms 3600000\n\
                           0.1 stays 1 sim:0 >a\n1.1 stays 1 sim:1 >a\n2.1 stays 1 sim:2 >b\n";
     let placed = |topology: &Topology, zones, replicas| topology.placed(&placement(zones, replicas)).expect("valid");
     let format_of = |topology: &Topology| topology.to_text().split(' ').nth(1).map(str::to_owned);
@@ -380,7 +388,7 @@ fn majority_write_needs_a_majority_of_the_next_replicas_too() {
 #[test]
 fn zone_that_is_cut_off_takes_no_lock_and_the_others_see_no_error() {
     let fleet = Zoned::new("aaabbbccc", 3);
-    let [inside, outside] = [0..3, 3..9].map(|reached| {
+    let [inside, outside] = [0..3_usize, 3..9].map(|reached| {
         let client = fleet.another_client(Quorum::Majority);
         let unreached = (0..9).filter(|server| !reached.contains(server));
         client.backend.transport().cut_off_from.borrow_mut().extend(unreached);
@@ -429,4 +437,41 @@ fn clients_that_found_one_fleet_with_different_zones_agree_on_the_newest_values(
             "{first}"
         );
     }
+}
+
+#[cfg(unix)]
+#[test]
+fn more_replicas_than_fit_on_servers_that_do_not_evict_need_force() {
+    use distributed_consistent_cache::fleet::servers::{Options, Servers, Zones};
+    use distributed_consistent_cache::{Cache, Compression, Config};
+
+    use crate::servers::{RealServer, programs};
+
+    let Some(program) = programs().into_iter().next() else {
+        return;
+    };
+    let limits = ["--maxmemory", "20mb", "--maxmemory-policy", "noeviction"];
+    let servers = [(); 3].map(|()| RealServer::start(&program, &limits));
+    let urls: Vec<_> = servers.iter().map(RealServer::url).collect();
+    let options = Options {
+        replicas: Some(1),
+        timeout: crate::wire::LONG,
+        ..Options::default()
+    };
+
+    let config = Config::new(1, None).expect("valid").compression(Compression::None);
+    let cache = Cache::connect(&urls, options.clone(), &config).expect("connected");
+    for number in 0..300 {
+        cache
+            .put(&format!("page:{number}"), &vec![7; 100_000], 1)
+            .expect("written");
+    }
+
+    let operator = Servers::connect(&urls, options).expect("connected");
+    let refused = operator.change_placement(&Zones::Unchanged, Some(3), false);
+    assert!(refused.is_err_and(|error| error.to_string().contains("would refuse writes")));
+    assert_eq!(operator.next_replicas(), 1);
+
+    assert_eq!(operator.change_placement(&Zones::Unchanged, Some(3), true), Ok(()));
+    assert_eq!(operator.next_replicas(), 3);
 }

@@ -1591,7 +1591,7 @@ class Cache(Generic[_Value]):
 
         write_quorum: see the class; None uses the cache's setting.
         "all" means every reachable replica, even if only one is left. An int
-        requires that many.
+        requires that many, or all if a fleet has fewer replicas.
 
         Returns True if this is now the newest known write, even if the
         identical write was already there. Returns False, and changes
@@ -2201,7 +2201,7 @@ class Cache(Generic[_Value]):
         read_quorum: how many owners to ask; the newest answer wins. None
         uses the cache's setting.
         "all" means every reachable replica, even if only one is left. An int
-        requires that many.
+        requires that many, or all if a fleet has fewer replicas.
 
         copy: with False, a mutable value may be the same object that other
         reads return, so do not modify it. None uses the cache's setting.
@@ -2457,7 +2457,8 @@ class Cache(Generic[_Value]):
         replicas: from 1 to the number of servers.
 
         force: makes the change even if a server would hold over 1.5 times the
-        mean, or a worker of release 0.5 is known to run, which it locks out.
+        mean, or would be full and does not evict, or if a worker of release 0.5
+        is known to run, which it locks out.
 
         Raises ValueError for such a change without `force`, for a bad argument,
         under Sentinel and in a Cluster; CacheError for an in-process or local
@@ -2737,7 +2738,7 @@ class Cache(Generic[_Value]):
 
         write_quorum, read_quorum: how many replicas of a fleet must answer.
         "all" means every reachable replica, even if only one is left. An int
-        requires that many.
+        requires that many, or all if a fleet has fewer replicas.
 
         default_ttl, serializer, decode, compression, signing_key, clock, copy,
         guard_sets: see the class; "zstd-dict" means "zstd" here.

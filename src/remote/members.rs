@@ -110,6 +110,7 @@ impl Servers {
 
         let loses_keys = block_on(fleet.remove_server_with(server, consent))?;
         self.warn_if_below_replicas();
+        self.warn_if_uneven();
         Ok(loses_keys)
     }
 
@@ -126,8 +127,7 @@ impl Servers {
 
     /// Why a change of the members has failed with this error, and how to go on.
     pub fn explain_failed_change(&self, error: &Error) -> String {
-        const FORCE: &str =
-            "If a majority is gone for good, pass force=True to remove_server or add_server (`dccache fleet`: --force)";
+        const FORCE: &str = "If a majority is gone for good, pass force=True to remove_server or add_server (`dccache fleet remove` or `add`: --force)";
         let servers = self.status();
         let causes = servers
             .iter()

@@ -6,6 +6,7 @@ use super::backend::placement::{LOAD_MAX, Placement, Plan};
 use super::backend::{Backend, FailureMargins, ServerState};
 use super::engine::Servers;
 use super::protocol::member::State;
+use super::protocol::request::Memory;
 use super::protocol::transport::Transport;
 use super::reports::shared_hosts::host_of;
 use dcc_core::model::error::Error;
@@ -13,6 +14,11 @@ use dcc_core::model::hash;
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::text::{ZONE_NAME_BYTES_MAX, is_zone_name};
 use dcc_core::system::block_on::block_on;
+
+const LOG_TARGET: &str = "distributed_consistent_cache::remote::members";
+
+/// What a server without keys uses, with a few clients.
+const EMPTY_SERVER_BYTES: u64 = 2 << 20;
 
 /// The first release that reads format 2 of the membership record.
 const FIRST_RELEASE_WITH_ZONES: [u32; 2] = [0, 6];
@@ -49,8 +55,8 @@ impl Servers {
     ///
     /// # Errors
     /// [`Error::NoSuchNode`], [`Error::Quorum`] as for [`Servers::add`], and [`Error::Invalid`] for a bad name or number,
-    /// under Sentinel and in a cluster. Without `force`, that also if a server would hold over 1.5 times the mean, or a
-    /// running worker cannot follow the change.
+    /// under Sentinel and in a cluster. Without `force`, that also if a server would hold over 1.5 times the mean, would
+    /// be full and does not evict, or if a running worker cannot follow the change.
     pub fn change_placement(&self, zones: &Zones, replicas: Option<u8>, force: bool) -> Result<(), Error> {
         let placement = self.resolve_placement(zones, replicas)?;
         let fleet = self.backend().fleet().ok_or_else(not_a_fleet)?;
@@ -59,9 +65,10 @@ impl Servers {
             return Ok(());
         }
         if !force {
-            check_loads(&plan.forecast, |_| true)?;
+            check_loads(&plan.forecast, |_| true, "")?;
             self.check_releases(&plan)?;
         }
+        self.check_memory(&plan.forecast, force)?;
 
         self.become_fleet()?;
         block_on(fleet.change_placement(&placement))
@@ -174,12 +181,87 @@ impl Servers {
         let fleet = self.backend().fleet().ok_or_else(not_a_fleet)?;
         let plan = fleet.plan(&first_zone.clone().unwrap_or_default(), Some((address, zone)))?;
         if !force {
-            check_loads(&plan.forecast, |id| {
-                roster.servers.iter().all(|server| server.id() != id)
-            })?;
+            let is_new = |id: NodeId| roster.servers.iter().all(|server| server.id() != id);
+            let caution = ". For a new server, force also waives the majority, so use it only while all servers are up";
+            check_loads(&plan.forecast, is_new, caution)?;
             self.check_releases(&plan)?;
         }
         Ok(first_zone)
+    }
+
+    /// Warns of each server whose next share will not fit in its memory. Without `force`, refuses the change if that server
+    /// does not evict.
+    fn check_memory(&self, forecast: &Forecast, force: bool) -> Result<(), Error> {
+        let roster = self.backend().roster();
+        let mut known: Vec<(&ServerLoad, &Memory)> = Vec::new();
+        for load in &forecast.servers {
+            let server = roster.servers.iter().find(|server| server.id() == load.id);
+            known.extend(
+                server
+                    .and_then(|server| server.memory.as_ref())
+                    .map(|memory| (load, memory)),
+            );
+        }
+
+        let stored_bytes: u64 = known
+            .iter()
+            .map(|(_, memory)| memory.bytes_used.saturating_sub(EMPTY_SERVER_BYTES))
+            .sum();
+        let stored_share: f64 = known.iter().map(|(load, _)| load.share_before).sum();
+        if stored_share <= 0.0 {
+            return Ok(());
+        }
+
+        let mut warnings = Vec::new();
+        for (load, memory) in known {
+            let added_bytes = stored_bytes as f64 / stored_share * (load.share - load.share_before);
+            let needed_bytes = memory.bytes_used + added_bytes as u64;
+            // A full server stays full, and shares differ by a partition or two.
+            let grows = load.share > 1.05 * load.share_before;
+            if !grows || memory.bytes_max == 0 || needed_bytes <= memory.bytes_max {
+                continue;
+            }
+
+            let shortage = format!(
+                "server {} needs about {} MiB for this change, and its maxmemory is {} MiB",
+                load.id,
+                needed_bytes.div_ceil(1 << 20),
+                memory.bytes_max >> 20
+            );
+            if memory.policy != "noeviction" {
+                warnings.push(format!("{shortage}, so it will evict keys: give it more memory"));
+            } else if force {
+                warnings.push(format!("{shortage}, so it will refuse writes: give it more memory"));
+            } else {
+                return Err(needs_force(&format!(
+                    "{shortage}. It does not evict, so it would refuse writes. Give it more memory"
+                )));
+            }
+        }
+
+        for warning in warnings {
+            log::warn!(target: LOG_TARGET, "{warning}");
+        }
+        Ok(())
+    }
+
+    /// Warns of each server that a small zone loads with far more than the others.
+    pub(super) fn warn_if_uneven(&self) {
+        let plan = self
+            .backend()
+            .fleet()
+            .and_then(|fleet| fleet.plan(&Placement::default(), None).ok());
+        let Some(plan) = plan else { return };
+
+        for server in &plan.forecast.servers {
+            if server.zone.is_some() && server.is_overloaded() {
+                log::warn!(target: LOG_TARGET,
+                    "server {} will hold {:.2} times the mean, because its zone has fewer servers than the others: add one",
+                    server.id,
+                    server.load
+                );
+            }
+        }
     }
 
     fn check_releases(&self, plan: &Plan) -> Result<(), Error> {
@@ -215,7 +297,8 @@ impl Servers {
 }
 
 /// Refuses a change after which one of the servers that `is_checked` accepts holds far more than the others.
-fn check_loads(forecast: &Forecast, is_checked: impl Fn(NodeId) -> bool) -> Result<(), Error> {
+/// The message ends with `caution`.
+fn check_loads(forecast: &Forecast, is_checked: impl Fn(NodeId) -> bool, caution: &str) -> Result<(), Error> {
     let mut servers = forecast.servers.iter();
     let Some(full) = servers.find(|server| server.is_overloaded() && is_checked(server.id)) else {
         return Ok(());
@@ -225,7 +308,7 @@ fn check_loads(forecast: &Forecast, is_checked: impl Fn(NodeId) -> bool) -> Resu
     let loads: Vec<_> = forecast.servers.iter().map(describe).collect();
     Err(needs_force(&format!(
         "server {} would hold over {LOAD_MAX} times the mean ({}). Give each zone the same number of servers. For a new \
-         zone, add its servers under an existing name, and then rename them together",
+         zone, add its servers under an existing name, and then rename them together{caution}",
         full.id,
         loads.join(", ")
     )))
@@ -248,7 +331,7 @@ fn needs_force(reason: &str) -> Error {
     }
 }
 
-/// The zone that is named after the host of an address. A name that is too long ends with a digest.
+/// The zone that is named after the host of an address. One that is no valid name is shortened, and ends with a digest.
 fn zone_of_host(address: &str) -> String {
     let host = host_of(address);
     if is_zone_name(&host) {
@@ -256,6 +339,10 @@ fn zone_of_host(address: &str) -> String {
     }
 
     let digest = format!("-{:08x}", hash::digest(host.as_bytes()) as u32);
-    let start: String = host.chars().take(ZONE_NAME_BYTES_MAX - digest.len()).collect();
+    let start: String = host
+        .chars()
+        .filter(|&sign| is_zone_name(&sign.to_string()))
+        .take(ZONE_NAME_BYTES_MAX - digest.len())
+        .collect();
     start + &digest
 }

@@ -79,7 +79,7 @@ impl Cache {
     /// read_quorum: how many owners to ask; the newest answer wins. None
     /// uses the cache's setting.
     /// "all" means every reachable replica, even if only one is left. An int
-    /// requires that many.
+    /// requires that many, or all if a fleet has fewer replicas.
     ///
     /// copy: with False, a mutable value may be the same object that other
     /// reads return, so do not modify it. None uses the cache's setting.

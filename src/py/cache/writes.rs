@@ -23,7 +23,7 @@ impl Cache {
     ///
     /// write_quorum: see the class; None uses the cache's setting.
     /// "all" means every reachable replica, even if only one is left. An int
-    /// requires that many.
+    /// requires that many, or all if a fleet has fewer replicas.
     ///
     /// Returns True if this is now the newest known write, even if the
     /// identical write was already there. Returns False, and changes

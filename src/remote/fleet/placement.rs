@@ -51,7 +51,7 @@ impl Topology {
             return Ok(None);
         }
         if let Some(replicas) = placement.replicas.filter(|replicas| !(1..=staying).contains(replicas)) {
-            let expected = format!("from 1 to {staying}, the number of servers");
+            let expected = format!("from 1 to {staying}, the number of servers: for more, add a server first");
             return Err(invalid("replicas", replicas.to_string(), &expected));
         }
 
@@ -73,9 +73,13 @@ impl Topology {
         let ring = next.as_ref().unwrap_or(&present);
 
         let mut held = [0_u32; NodeSet::IDS];
+        let mut held_before = [0_u32; NodeSet::IDS];
         let mut copied = 0_u32;
         for partition in 0..self.partitions {
             let before: NodeSet = present.owners(partition, present.members()).collect();
+            for owner in before {
+                held_before[usize::from(owner)] += 1;
+            }
             for owner in ring.owners(partition, ring.members()) {
                 held[usize::from(owner)] += 1;
                 copied += u32::from(!before.contains(owner));
@@ -91,6 +95,7 @@ impl Topology {
                 id: member.member_id.id,
                 zone: member.zone.clone(),
                 share: held / partitions,
+                share_before: f64::from(held_before[usize::from(member.member_id.id)]) / partitions,
                 load: held / mean,
             }
         });

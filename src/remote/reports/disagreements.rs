@@ -80,8 +80,8 @@ impl Servers {
 
         ((found < asked || is_too_many) && self.expectations.is_application).then(|| {
             format!(
-                "the existing fleet with this prefix keeps its replicas={found} (asked for: {asked}), and no quorum needs \
-                 more. Pass replicas={found}, or run `dccache fleet replicas {asked}`"
+                "the existing fleet with this prefix keeps its replicas={found} (asked for: {asked}). Pass \
+                 replicas={found}, or run `dccache fleet replicas {asked}`"
             )
         })
     }
