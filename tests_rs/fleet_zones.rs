@@ -302,8 +302,10 @@ fn one_server_grows_to_three_zones_and_two_replicas() {
     fleet.sync();
 
     assert_eq!(fleet.records(), 2 * KEYS);
+    block_on(worker.backend.join());
     for server in 0..3 {
         fleet.stop_only(&[server]);
+        block_on(worker.backend.heartbeat());
         assert_eq!(count(&worker, "old"), KEYS, "without server {server}");
     }
 }
