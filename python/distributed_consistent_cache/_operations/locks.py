@@ -6,19 +6,32 @@ write each (`src/remote/client/locks.rs`). In the process, `add` takes it, and c
 An exception can come between any two instructions, so only the outermost function of a call sees all of them. It calls
 `Holder.give_up`, which waits for nothing. That leaves the release to the invalidation journal.
 
+On a fleet, a write whose replica fails meanwhile is repeated if a majority is left. The token makes that safe.
+
 Invariant: no call changes an entry that has another token. A lock ignores transactions and the clears of namespaces.
 """
 
 from __future__ import annotations
 
 import contextlib
+import math
 import os
+import time
 import weakref
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
 
 from .._base.counting import uncounted
-from .._core import CacheError, NoLiveNodeError, SerializationError, _CacheInfo, _GuardOps, _LockOps
+from .._core import (
+    CacheError,
+    NoLiveNodeError,
+    QuorumError,
+    SerializationError,
+    _CacheInfo,
+    _GuardOps,
+    _LockOps,
+    _ServerOps,
+)
 from .._drivers.sync_driver import SyncDriver, run_sync
 from .._transactions.state import suspended
 from .._transactions.view import MISS
@@ -29,7 +42,7 @@ from .lock_queue import Turn
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from .._core import Cache
+    from .._core import Cache, _LockHolder
     from .._drivers.driver import Driver
     from .lock_queue import Polling
 
@@ -62,6 +75,8 @@ class Holder:
         self._may_hold = is_held
         self._is_ending = False
         self._is_given_up = False
+        # The lock's TTL lasts at least until then, by `time.monotonic`.
+        self._expires_at = math.inf
 
     def is_inherited(self) -> bool:
         """Return whether this is a forked child's copy, which holds nothing."""
@@ -81,7 +96,7 @@ class Holder:
         self._process = os.getpid()
         self._may_hold = True
         if self._on_servers is not None:
-            self._may_hold = await driver.native(_LockOps.take, self._on_servers, ttl)
+            self._may_hold = await self._hold_for(driver, _LockOps.take, ttl)
             return self._may_hold
 
         _release_leftovers(driver.cache, self.key)
@@ -101,7 +116,7 @@ class Holder:
         """Give the lock a new TTL, and return whether it still had this token."""
         if self.is_inherited():
             return False
-        if self._on_servers is not None and await driver.native(_LockOps.extend, self._on_servers, ttl):
+        if self._on_servers is not None and await self._hold_for(driver, _LockOps.extend, ttl):
             return True
         return not self._is_ending and await _swap(driver, self.key, self.token, ttl)
 
@@ -112,7 +127,7 @@ class Holder:
 
         self._is_ending = True
         try:
-            is_removed = self._on_servers is not None and await driver.native(_LockOps.release, self._on_servers)
+            is_removed = self._on_servers is not None and await self._remove(driver, self._on_servers)
             is_removed = is_removed or await _swap(driver, self.key, self.token, None)
         except CacheError:
             self.give_up()
@@ -122,6 +137,33 @@ class Holder:
         self._may_hold = False
         # The retry of an earlier call may be what has removed it.
         return is_removed or self._is_given_up
+
+    async def _hold_for(self, driver: Driver, operation: Callable[..., bool], ttl: float) -> bool:
+        """Take or extend the lock on servers."""
+        began_at = time.monotonic()
+        try:
+            is_held = await driver.native(operation, self._on_servers, ttl)
+        except QuorumError:
+            if not await _has_lost_a_minority(driver, self.key):
+                raise
+            is_held = await driver.native(operation, self._on_servers, ttl)
+
+        if is_held:
+            self._expires_at = began_at + ttl
+        return is_held
+
+    async def _remove(self, driver: Driver, on_servers: _LockHolder) -> bool:
+        """Remove the lock from servers, if the replica that decides has the token."""
+        has_expired = time.monotonic() >= self._expires_at
+        try:
+            return await driver.native(_LockOps.release, on_servers)
+        except QuorumError:
+            if not await _has_lost_a_minority(driver, self.key):
+                raise
+
+        # The journal retries the release too. If the token is gone although its TTL had not ended, that was faster.
+        self._is_given_up |= not has_expired
+        return await driver.native(_LockOps.release, on_servers)
 
     def give_up(self) -> None:
         """End a call whose result is unknown: leave the queue, and have the lock released if it may be held."""
@@ -138,6 +180,14 @@ class Holder:
             _release_leftovers(self._cache, self.key)
         self._turn.end()
         self._may_hold = False
+
+
+async def _has_lost_a_minority(driver: Driver, key: str) -> bool:
+    """Return whether a server is down, and most replicas of the key are not."""
+    replicas = driver.cache.replicas
+    if replicas < 3 or all(server.state != "down" for server in _ServerOps.peek(driver.cache)):
+        return False
+    return 2 * len(await driver.forward(driver.target.owners, key)) > replicas
 
 
 async def read(driver: Driver, key: str) -> Entry:
