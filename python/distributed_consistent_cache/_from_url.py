@@ -205,6 +205,11 @@ def _nearest(name: str, known: Iterable[str]) -> str:
 def _parse_query(query: str, allowed: tuple[str, ...]) -> dict[str, Any]:
     options = {}
     for name, text in parse_qsl(query, keep_blank_values=True):
+        if name.lower() == "zone":
+            raise ValueError(
+                "memory:// and local:// have no zones, because all their nodes are on one host; no cache was opened. "
+                "Remove zone=, or list the URLs of independent servers"
+            )
         if name.lower() not in allowed:
             advice = f"{_nearest(name, allowed)} Use {', '.join(allowed)}".lstrip()
             raise ValueError(f"the URL has no option {quoted(name)}; no cache was opened. {advice}")

@@ -533,6 +533,16 @@ class AsyncCache(Generic[_Value]):
         """See `Cache.recover_node`."""
         await in_thread(self.cache.recover_node, node)
 
+    async def change_placement(
+        self,
+        *,
+        zones: Mapping[int, str] | Literal["by-host", "none"] | None = None,
+        replicas: _Int | None = None,
+        force: bool = False,
+    ) -> None:
+        """See `Cache.change_placement`."""
+        await in_thread(lambda: self.cache.change_placement(zones=zones, replicas=replicas, force=force))
+
     async def sync(self) -> SyncReport:
         """See `Cache.sync`."""
         return await in_thread(self.cache.sync)

@@ -145,7 +145,7 @@ def pluralize(count: int, noun: str) -> str:
 def server_fields(server: ServerStatus) -> dict[str, Any]:
     """Return a server's status for JSON output, with times in seconds and sizes in bytes."""
     names = "id address url state trouble round_trip version bytes_used bytes_max policy evictions missed advice"
-    return {name: getattr(server, name) for name in names.split()}
+    return {name: getattr(server, name) for name in (*names.split(), "zone", "next_zone")}
 
 
 def about_server(name: str, problem: str) -> str:

@@ -2,6 +2,8 @@
 
     status       the state and the configuration problems of each server
     add, remove  change the membership, then rebalance
+    zones        change the servers' zones, then rebalance
+    replicas     change the number of replicas, then rebalance
     check        compare the replicas of all keys
     repair       reconcile the replicas; with --watch, keep doing so
     ready        whether a rolling restart may go on
@@ -23,6 +25,7 @@ from pathlib import Path
 from typing import Any, Final, TypeAlias
 
 from .. import Cache, CacheError, _core
+from .._base.errors import is_about_zones, needs_force
 from .._base.options import is_local_url, local_name, trim
 from .._base.text import (
     LOCAL_NODE_DOWN,
@@ -36,7 +39,8 @@ from .._base.text import (
     tables,
     wrapped,
 )
-from . import readiness, watch
+from .._base.zones import tolerance_lines, zone_rows
+from . import placement, readiness, watch
 from .absence import explain_absence, is_no_such_cache
 from .progress import Progress
 from .server_options import PREFIX_VARIABLE, SERVERS_VARIABLE, add_prefix, add_server
@@ -47,12 +51,20 @@ Said: TypeAlias = tuple[dict[str, Any], Callable[[dict[str, Any]], str]]
 HELP: Final = "administer the Valkey or Redis servers of a cache"
 
 EXIT_FAILED: Final = 1
+EXIT_WRONG_USAGE: Final = 2
 EXIT_NOT_ALL_WELL: Final = 3
 
 WAITS_FOR: Final = (
     "The rebalance waits for server {server}, which has the only replica of some keys. Bring it back, or give those "
     "keys up with `dccache fleet remove {server} --force`."
 )
+
+_NEW_SERVER_HELP: Final = "the new server, with ?zone=NAME if the fleet has zones; it uses the same login as the others"
+_FORCE_HELP: Final[Mapping[str, str]] = {
+    "add": "the servers that are down are gone for good: need no majority. As in `zones`, also accept an uneven load, "
+    "and lock out workers of 0.5.0",
+    "remove": "the servers that are down are gone for good: need no majority, and give up a removed one's keys",
+}
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -65,21 +77,20 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         ),
         ("add", "add a server to a fleet or to a single server, and rebalance the keys"),
         ("remove", "remove a server from a fleet and move its keys; it can then be shut down"),
+        *placement.ACTIONS.items(),
         ("repair", "copy missing and outdated entries to every replica in a fleet"),
         ("check", "compare the replicas of all keys in a fleet; changes nothing"),
         ("ready", "exit with 0 if a server is live or the fleet is new, so that a rolling restart may go on"),
     ):
         subparser = actions.add_parser(action, help=description, description=description)
         if action == "add":
-            subparser.add_argument("url", metavar="URL", help="the new server; it uses the same login as the others")
+            subparser.add_argument("url", metavar="URL", help=_NEW_SERVER_HELP)
         if action == "remove":
             subparser.add_argument("server", metavar="ID", type=_server_id, help="the server's id in `status`")
         if action in {"add", "remove"}:
-            subparser.add_argument(
-                "--force",
-                action="store_true",
-                help="the servers that are down are gone for good: need no majority, and give up a removed one's keys",
-            )
+            subparser.add_argument("--force", action="store_true", help=_FORCE_HELP[action])
+        if action in placement.ACTIONS:
+            placement.add_arguments(action, subparser)
         if action == "repair":
             watch.add_arguments(subparser)
         if action == "ready":
@@ -91,9 +102,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         subparser.set_defaults(parser=subparser)
 
     parser.epilog = (
-        "Sentinel and Cluster manage their own members and replicas: `add` and `remove` are refused there, and `check` "
+        "Sentinel and Cluster manage their own members and replicas: changes of either are refused there, and `check` "
         "and `repair` reach only the primaries. Exit code: 0 if healthy, 3 if a server is not live, keys are moving "
-        "or replicas differ, 1 if no server answers or there is no such cache, 2 for wrong usage, 130 if interrupted."
+        "or replicas differ, 1 if no server answers, there is no such cache or a change needs --force, 2 for wrong "
+        "usage, 130 if interrupted."
     )
 
 
@@ -169,6 +181,8 @@ def _run_action(arguments: argparse.Namespace, urls: list[str], prefix: str) -> 
     with _core.look_at_servers(urls, prefix=prefix) as cache:
         if arguments.action in LOOKS:
             return _report(arguments, *LOOKS[arguments.action](arguments, cache))
+        if arguments.action in placement.ACTIONS and (code := placement.review(arguments, cache)) is not None:
+            return code
     with Cache.connect(urls, prefix=prefix, decode="plain") as cache:
         return _report(arguments, *CHANGES[arguments.action](arguments, cache))
 
@@ -184,7 +198,11 @@ def run_on_servers(arguments: argparse.Namespace, command: Callable[[argparse.Na
         urls = server_urls(urls)
         return command(arguments, urls, prefix)
     except ValueError as error:
-        parser.error(str(error))
+        # These name servers without their logins. The parser would take the words after an address for a password.
+        if not (needs_force(error) or is_about_zones(error)):
+            parser.error(str(error))
+        print_error(error, as_json=arguments.json)
+        return EXIT_FAILED if needs_force(error) else EXIT_WRONG_USAGE
     except CacheError as error:
         if not is_no_such_cache(error):
             print_error(error, as_json=arguments.json)
@@ -214,8 +232,6 @@ as_json = server_fields
 def status_text(said: dict[str, Any]) -> str:
     """Format a table of the servers, followed by the version, the address and the problems of each."""
     servers = said["servers"]
-    not_live = sum(server["state"] != "live" for server in servers)
-
     rows = [
         [
             str(server["id"]),
@@ -231,11 +247,14 @@ def status_text(said: dict[str, Any]) -> str:
     ]
 
     lines = [
-        _headline(len(servers), said["replicas"], not_live) + ("; keys are moving" if said.get("rebalancing") else ""),
+        wrapped(_headline(said) + ("; keys are moving" if said.get("rebalancing") else "")),
+        *tolerance_lines(said),
         "",
         tables(["server", "state", "round trip", "used", "limit", "policy", "evictions", "missed"], rows, left=2),
         "",
     ]
+    if zones := zone_rows(servers):
+        lines += [tables(["zone", "servers", "live"], zones, left=2), ""]
 
     for server in servers:
         version = f" ({server['version']})" if server["version"] else ""
@@ -248,14 +267,21 @@ def status_text(said: dict[str, Any]) -> str:
     return "\n".join(lines)
 
 
-def _headline(servers: int, replicas: int, not_live: int) -> str:
-    if servers == 1:
+def _headline(status: dict[str, Any]) -> str:
+    servers = status["servers"]
+    not_live = sum(server["state"] != "live" for server in servers)
+    if len(servers) == 1:
         return f"1 server; {'not live' if not_live else 'live'}"
 
-    replicas = min(replicas, servers)
+    zones = {server.get("zone") for server in servers} - {None}
+    members = f"{len(servers):,} servers" + (f" in {pluralize(len(zones), 'zone')}" if zones else "")
+
+    replicas = min(status["replicas"], len(servers))
     # Not "1 replica": the primaries of a Cluster may have replicas that the client does not see.
-    placement = "each entry written to one of them" if replicas == 1 else f"{replicas} replicas of each entry"
-    return f"{servers:,} servers, {placement}; " + (f"{not_live} of them not live" if not_live else "all live")
+    copies = "each entry written to one of them" if replicas == 1 else f"{replicas} replicas of each entry"
+    if status.get("next_replicas", status["replicas"]) != status["replicas"]:
+        copies += f" (changing to {pluralize(status['next_replicas'], 'replica')})"
+    return f"{members}, {copies}; " + (f"{not_live} of them not live" if not_live else "all live")
 
 
 def _or_dash(value: float | None, format_value: Callable[[float], str]) -> str:
@@ -282,7 +308,7 @@ def _placement_warnings(cache: Cache[Any]) -> list[str]:
         warnings.append(
             f"the fleet has only {pluralize(len(servers), 'server')} for {cache.replicas} replicas: add one"
         )
-    return warnings
+    return warnings + placement.load_warnings(cache)
 
 
 def _with_warnings(text: str, result: dict[str, Any]) -> str:
@@ -385,6 +411,15 @@ def _remove(arguments: argparse.Namespace, cache: Cache[Any]) -> Said:
     return result, format_text
 
 
+def _change_placement(arguments: argparse.Namespace, cache: Cache[Any]) -> Said:
+    next_step = placement.change(arguments, cache)
+    result, format_text = _rebalance(arguments, cache)
+    if result["rebalancing"]:
+        next_step = f"Wait until `dccache fleet status` shows no moving keys. {next_step}"
+    result["next_step"] = next_step
+    return result, lambda result: f"{format_text(result)}\n\n{wrapped(next_step)}"
+
+
 def _rebalance(arguments: argparse.Namespace, cache: Cache[Any]) -> Said:
     try:
         return _repair(arguments, cache)
@@ -411,5 +446,7 @@ LOOKS: Final[Mapping[str, Callable[[argparse.Namespace, Cache[Any]], Said]]] = {
 CHANGES: Final[Mapping[str, Callable[[argparse.Namespace, Cache[Any]], Said]]] = {
     "add": _add,
     "remove": _remove,
+    "zones": _change_placement,
+    "replicas": _change_placement,
     "repair": _repair,
 }

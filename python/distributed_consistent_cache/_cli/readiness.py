@@ -76,12 +76,12 @@ def _resolve(host: str) -> set[object]:
 def judge_cache(cache: Cache[Any], server: Address | None) -> Readiness:
     """Judge one server by this client's last heartbeat. With None, all must be ready, and no keys may be moving."""
     members = _ServerOps.peek(cache)
-    joining, leaving = _ServerOps.rebalancing(cache)
+    joining, _ = _ServerOps.rebalancing(cache)
 
     if server is None:
         if problems := [_state_of(member) for member in members if member.state != "live"]:
             return Readiness(False, "; ".join(problems))
-        if joining or leaving:
+        if _ServerOps.placement(cache)["is_rebalancing"]:
             return Readiness(False, "keys are moving")
         return Readiness(True, f"{pluralize(len(members), 'server')}, all live")
 

@@ -7,6 +7,7 @@ import argparse
 from typing import Any, Final
 
 from .._base.text import about_server, duration, percent, size, tables, wrapped
+from .._base.zones import tolerance_lines, zone_label
 from .._core import _label
 from . import fleet, http_client
 
@@ -58,6 +59,7 @@ def summary(stats: dict[str, Any]) -> str:
 
     lines = [
         f"{len(stats['nodes'])} {noun}{plural}, {_health(stats['nodes'], down)}",
+        *tolerance_lines(stats.get("fleet") or {}),
         f"{gets:,} gets, {percent(stats['hits'], gets)} hits" + (f"; misses: {miss_reasons}" if miss_reasons else ""),
         f"{counted(stats, 'keys')} keys, {copies(stats)} replicas of each; {unseen}",
         f"{_memory(stats)}; {event_counts}",
@@ -165,4 +167,9 @@ def _servers_table(servers: list[dict[str, Any]]) -> str:
         ]
         for server in servers
     ]
+
+    if any(map(zone_label, servers)):
+        headers.insert(2, "zone")
+        for row, server in zip(rows, servers, strict=True):
+            row.insert(2, zone_label(server) or "-")
     return tables(headers, rows, left=2)

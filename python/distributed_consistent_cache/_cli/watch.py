@@ -15,6 +15,7 @@ from collections.abc import Generator, Iterator
 from typing import Any, Final
 
 from .._base.text import escape_text, server_fields
+from .._base.zones import tolerance_fields
 from .._core import Cache, _label, _ServerOps
 from .._report.command import port_number
 from .readiness import Address
@@ -109,12 +110,16 @@ def _until_sigterm() -> Iterator[None]:
 
 def fleet_status(cache: Cache[Any]) -> dict[str, Any]:
     """Return the status as plain types. It is `well` if every server is in sync and no keys are moving."""
-    servers = [server_fields(server) for server in _ServerOps.peek(cache)]
-    is_rebalancing = any(_ServerOps.rebalancing(cache))
+    statuses = _ServerOps.peek(cache)
+    servers = [server_fields(server) for server in statuses]
+    placement = _ServerOps.placement(cache)
+    is_rebalancing = placement["is_rebalancing"]
     is_healthy = all(server["state"] == "live" for server in servers) and not is_rebalancing
     return {
         "well": is_healthy,
-        "replicas": cache.replicas,
+        "replicas": placement["replicas"],
+        "next_replicas": placement["next_replicas"],
+        **tolerance_fields(statuses),
         "rebalancing": is_rebalancing,
         "waits_for": _ServerOps.awaited_leavers(cache),
         "servers": servers,

@@ -11,6 +11,7 @@ from typing import Any, Final, TypeAlias
 
 from .. import _core
 from .._base.text import server_fields
+from .._base.zones import tolerance_fields
 from .._core import Cache, ServerStatus
 from .causes import Causes, explain
 from .findings import findings, is_full
@@ -56,7 +57,8 @@ def read_report(cache: Cache[Any]) -> Report:
 
     survey = surveys[-1]
     info = survey["info"]
-    servers = [_server_row(server, info.get(server.id, "")) for server in cache.servers()]
+    statuses = cache.servers()
+    servers = [_server_row(server, info.get(server.id, "")) for server in statuses]
     summaries, malformed = _newest({stored for reading in surveys for stored in reading["summaries"]})
     has_evicted = any(server["evictions"] != 0 for server in servers)
 
@@ -71,6 +73,7 @@ def read_report(cache: Cache[Any]) -> Report:
         **_top_keys(summaries),
         "hidden_keys": _hidden_totals(cache, survey, servers),
         "client_replicas": cache.replicas,
+        **tolerance_fields(statuses),
         "servers": servers,
     }
     return {"findings": findings(report), **report}

@@ -21,6 +21,8 @@ _TOTALS: Final = {
     "processes": "Processes that have published a summary",
     "malformed_summaries": "Summaries that were skipped",
     "pending_invalidations": "Invalidations that have not reached a server",
+    "servers_may_fail": "Servers of a fleet that may fail now without a loss of keys",
+    "zones_may_fail": "Zones of a fleet that may fail now without a loss of keys",
 }
 _COUNTS: Final = {
     "calls": "Reads",
@@ -79,6 +81,11 @@ def _families(report: Mapping[str, Any]) -> Iterator[tuple[str, str, Iterable[_S
         "server_up",
         "1 if the server answers",
         [(labels, int(server["state"] != "down")) for labels, server in servers],
+    )
+    yield (
+        "server_zone",
+        "1 for the server's zone",
+        [({**labels, "zone": server["zone"]}, 1) for labels, server in servers if server["zone"]],
     )
     for name, description in _SERVER_GAUGES.items():
         yield f"server_{name}", description, [(labels, server[name]) for labels, server in servers]

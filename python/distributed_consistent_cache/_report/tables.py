@@ -4,7 +4,8 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
 from .._base import text as _text
-from .._base.text import percent, size
+from .._base.text import percent, pluralize, size
+from .._base.zones import zone_label, zone_rows
 from .._core import _label
 
 CAUSES: Final[Mapping[str, str]] = {
@@ -80,7 +81,18 @@ def facts(report: Mapping[str, Any]) -> list[tuple[str, str, str]]:
         ("Outdated values", f"{report['mismatches']:,}" if report["verified"] else "-", verified),
         ("Pending invalidations", f"{report['pending_invalidations']:,}", "not yet on a server"),
         ("Hidden keys", *_hidden_share(report["hidden_keys"])),
+        *_tolerance(report),
     ]
+
+
+def _tolerance(report: Mapping[str, Any]) -> list[tuple[str, str, str]]:
+    servers = report["servers_may_fail"]
+    zones = report["zones_may_fail"]
+    if servers is None:
+        return []
+
+    alternative = "" if zones is None else f"or {pluralize(zones, 'zone')}, "
+    return [("May fail", pluralize(servers, "server"), f"{alternative}without losing keys")]
 
 
 def _hidden_share(hidden: Mapping[str, Any] | None) -> tuple[str, str]:
@@ -122,6 +134,7 @@ def tables(report: Mapping[str, Any]) -> Iterator[Table]:
         Table("Hottest keys, estimated", ["key", "reads"], [[row["key"], f"{row['reads']:,}"] for row in hot]),
         Table("Largest keys", ["key", "size"], [[row["key"], size(row["bytes"])] for row in report["largest_keys"]]),
         _servers(report),
+        _zones(report),
         _workers(report),
     ]
     return (table for table in all_tables if table.rows)
@@ -162,7 +175,17 @@ def _servers(report: Mapping[str, Any]) -> Table:
 
     # The last column counts server-side replicas, so its zeros would contradict a fleet's title.
     columns = len(headers) - 1 if replicas > 1 else len(headers)
-    return Table(title, headers[:columns], [row[:columns] for row in rows])
+    table = Table(title, headers[:columns], [row[:columns] for row in rows])
+
+    if any(map(zone_label, report["servers"])):
+        table.headers.insert(1, "zone")
+        for row, server in zip(table.rows, report["servers"], strict=True):
+            row.insert(1, zone_label(server) or "-")
+    return table
+
+
+def _zones(report: Mapping[str, Any]) -> Table:
+    return Table("Zones", ["zone", "live servers"], [[zone, live] for zone, _, live in zone_rows(report["servers"])])
 
 
 def _workers(report: Mapping[str, Any]) -> Table:

@@ -11,6 +11,7 @@ import functools
 import inspect
 import logging
 import math
+import re
 import threading
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
@@ -216,6 +217,10 @@ def _check_urls(urls: list[str]) -> None:
     if not urls or not _core.urls_use_network(" ".join([*urls, "redis://localhost"])):
         # This raises the parser's error, before any connection is made.
         Cache.connect(urls, unsigned=True)
+
+    zoned = [url for url in urls if re.search(r"[?&]zone=", url, re.IGNORECASE)]
+    if zoned and len(zoned) < len(urls):
+        raise ValueError("only some URLs in LOCATION have a zone: add zone= to all of them, or to none")
 
 
 def _check_options(options: Mapping[str, Any], servers: int) -> None:
