@@ -4,7 +4,7 @@ import pytest
 
 from faults import oracle
 from faults.report import Settings
-from faults.scenarios import SCENARIOS, invalidation
+from faults.scenarios import SCENARIOS, invalidation, zones
 from support import outside
 
 
@@ -85,6 +85,24 @@ def test_a_fleet_keeps_its_invariants_under_random_faults(seed):
 @pytest.mark.parametrize(("fault", "seed"), [("kill", 1), ("restarts", 2), ("rebalance", 3)])
 def test_a_full_fleet_keeps_its_recently_used_keys(fault, seed):
     check(f"full-fleet-{fault}", seed)
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("name", zones.SCENARIOS)
+@outside.needs("/proc")
+def test_failures_and_changes_of_zones_lose_no_key_and_fail_no_plain_call(name):
+    check(name)
+
+
+@pytest.mark.timing
+@outside.needs("/proc")
+def test_without_majorities_both_sides_of_a_partition_get_a_lock():
+    assert zones.cut_off(Settings(), quorum="one").figures["double holders"]
+
+
+@pytest.mark.timing
+def test_without_zones_the_same_failure_loses_keys():
+    assert zones.zone_fails("aabb", 2, Settings(), is_labelled=False).figures["keys lost"]
 
 
 @pytest.mark.fault

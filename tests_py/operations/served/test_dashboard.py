@@ -19,6 +19,7 @@ from distributed_consistent_cache import Cache, Server
 from support import servers, topologies
 from support.browser import ARGUMENTS, LAPTOP, PHONE
 from support.outside import CHROMIUM, needs
+from support.zones import ZonedServers
 
 pytestmark = [needs("browser"), pytest.mark.slow]
 
@@ -391,6 +392,25 @@ def test_servers_are_shown_with_their_problems(open_page: Any) -> None:
         leave(page)
     for server in three:
         server.kill()
+
+
+def test_zones_are_shown_with_what_may_fail(open_page: Any, start_server: Any, connect: Any) -> None:
+    zones = ["a", "b", "c" * 63]
+    fleet = ZonedServers(start_server, zones)
+    cache = connect(fleet.urls)
+    with cache.serve() as served:
+        page = open_page(served, viewport=PHONE | {"width": 320})
+        wait_for_text(page, "#gossip", "Servers that may fail1Zones that may fail1Zone a1 of 1 live")
+        assert page.locator("#nodes td:nth-child(11)").all_text_contents() == zones
+        assert page.evaluate("document.documentElement.scrollWidth") <= 320
+
+        cache.change_placement(zones="none")
+        page.wait_for_function("() => !document.querySelector('#node-heads').textContent.includes('zone')")
+        assert page.locator("#nodes td:nth-child(11)").all_text_contents() == [server.url for server in fleet.servers]
+
+        fleet.kill("a")
+        wait_for_text(page, "#gossip", "Servers that may fail0Replicas per key")
+        leave(page)
 
 
 @pytest.mark.parametrize("width", [320, 390, 768])

@@ -124,7 +124,7 @@ def test_an_example_of_a_page_runs(block: Block, tmp_path: Path, monkeypatch: py
             urls[name] = f"{server.url}?socket_timeout={TIMEOUT_SECONDS}"
         if "REDIS_URL" in urls:
             monkeypatch.setenv("REDIS_URL", urls.pop("REDIS_URL"))
-        source = SERVER.sub(lambda name: urls.get(name[0], name[0]), source)
+        source = SERVER.sub(lambda name: urls.get(name[0], name[0]), source).replace("?zone=", "&zone=")
         namespace = {"__name__": "__main__"}
         stack.callback(close_caches, namespace)
         run(block._replace(source=source), namespace)

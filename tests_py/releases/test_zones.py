@@ -1,0 +1,96 @@
+"""Zones lock out workers of 0.5.0, so they are refused while one runs. The documented way back lets them in again."""
+
+import json
+
+import pytest
+
+from support.connecting import wait_until_live
+from support.helpers import wait_until
+from support.in_process import dccache
+from support.zones import ZonedServers
+
+from .builds import MARKS, OLD, Worker
+
+pytestmark = MARKS
+
+KEYS = [f"row:{number}" for number in range(100)]
+LABELS = ("0=a", "1=b", "2=c")
+READ = "len(cache.get_many(keys, read_quorum='one'))"
+
+
+def run(fleet, *arguments):
+    done = dccache("fleet", *arguments, "--json", "--server", fleet.plain_urls[0])
+    return done.returncode, json.loads(done.stdout)
+
+
+def formats(fleet):
+    return {server.ask("GET", "dcc:~ring").split()[1] for server in fleet.servers}
+
+
+def test_a_change_is_refused_while_an_old_worker_runs(start_server):
+    fleet = ZonedServers(start_server, "abc")
+
+    with Worker(OLD, fleet.servers) as old:
+        old.sees("cache.sync().converged", True)
+        old("cache.get('key')")
+        wait_until(lambda: any(server.ask("KEYS", "dcc:~report:*") for server in fleet.servers))
+
+        for change in (("zones", *LABELS), ("replicas", "3")):
+            code, fields = run(fleet, *change)
+            assert (code, fields["old_releases"]) == (1, ["0.5.0"])
+            assert "Workers of 0.5.0" in fields["error"]
+
+        assert formats(fleet) == {b"1"}
+        assert old("cache.set('key', 1)")
+
+
+@pytest.mark.slow
+def test_force_locks_an_old_worker_out_and_the_way_back_keeps_every_key(start_server, connect):
+    fleet = ZonedServers(start_server, "abc")
+
+    with Worker(OLD, fleet.servers) as old:
+        old.sees("cache.sync().converged", True)
+        old("cache.put_many(dict.fromkeys(keys, 1))", keys=KEYS)
+
+        assert run(fleet, "zones", *LABELS, "--force")[0] == 0
+        assert formats(fleet) == {b"2"}
+        old.sees("{server.state for server in cache.servers()}", {"down"})
+
+    assert run(fleet, "replicas", "3")[0] == 0
+    for server in fleet.servers:
+        server.ask("SAVE")
+
+    code, fields = run(fleet, "zones", "--none")
+    assert (code, formats(fleet), "RDB" in fields["next_step"]) == (0, {b"1"}, True)
+    for server in fleet.servers:
+        server.ask("SAVE")
+
+    with Worker(OLD, fleet.servers) as old:
+        fleet.servers[1].kill()
+        fleet.servers[1].start(saved=True)
+        old.sees("cache.sync().converged", True)
+        assert old(f"{READ}, cache.replicas", keys=KEYS) == (len(KEYS), 3)
+
+        new = connect(fleet.plain_urls)
+        wait_until_live(new)
+        old("cache.delete(keys[0])", keys=KEYS)
+        assert len(new.get_many(KEYS)) == len(KEYS) - 1
+
+
+@pytest.mark.slow
+def test_a_new_client_repairs_a_server_that_has_loaded_a_snapshot_with_zones(start_server, connect):
+    fleet = ZonedServers(start_server, "abc")
+    with connect(fleet.urls) as cache:
+        wait_until_live(cache)
+        cache.put_many(dict.fromkeys(KEYS, 1))
+    fleet.servers[1].ask("SAVE")
+    assert run(fleet, "zones", "--none")[0] == 0
+
+    fleet.servers[1].kill()
+    fleet.servers[1].start(saved=True)
+    assert formats(fleet) == {b"1", b"2"}
+
+    assert run(fleet, "repair")[0] == 0
+    assert formats(fleet) == {b"1"}
+    with Worker(OLD, fleet.servers) as old:
+        old.sees(READ, len(KEYS), keys=KEYS)
