@@ -48,6 +48,7 @@ nav:
       - servers.md
       - topologies.md
       - fleet.md
+      - zones.md
       - outages.md
       - sizing.md
       - security.md
