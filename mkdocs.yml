@@ -83,6 +83,7 @@ nav:
           - reference/server-failures.md
       - reference/options.md
       - reference/commands.md
+      - reference/equivalents.md
       - reference/limits.md
 theme:
   name: material

@@ -1,4 +1,4 @@
-"""The tables of docs/migrate.md are true: a call of another cache and the one that takes its place do the same.
+"""In docs/reference/equivalents.md, a call of another cache and the one that takes its place do the same.
 
 | `cache.pop("a")` | `cache.pop("a")[0]` |    each is run on its own cache: both return the same, and leave the same
 | `@cached(..)`    | `@cache.memoize(..)` |    each is put on a function `square`, which then is called twice
@@ -25,7 +25,7 @@ from support.connecting import TIMEOUT_SECONDS
 from support.manual import block
 from support.paths import DOCS
 
-PAGE = DOCS / "migrate.md"
+PAGE = DOCS / "reference/equivalents.md"
 ROW = re.compile(r"^\| `(.+)` \| `(.+)` \|$", re.MULTILINE)
 
 
