@@ -106,7 +106,7 @@ class LockState:
         was_held = await holder.release(driver)
         holder.is_over |= not holder.has_block
         if not was_held:
-            # A thread that only releases would never acquire the lock, which ends an exclusion.
+            # Only acquiring ends an exclusion, so a thread that releases for others must not be excluded.
             if is_own:
                 self.owners.exclude()
             raise self._not_owned("released", holder)

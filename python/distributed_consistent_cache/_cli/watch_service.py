@@ -12,7 +12,7 @@ from .absence import Absence, each_url, explain_absence, is_no_such_cache
 from .readiness import Address, Readiness, judge_absence, judge_cache
 
 RETRY_SECONDS: Final = 1.0
-# Explaining an absence scans the servers' keys, so it takes at most this share of the time.
+# Finding out why there is no cache scans the servers' keys, so the service spends at most this share of its time on it.
 SCAN_SHARE: Final = 0.1
 
 _WAITING: Final = """\

@@ -60,7 +60,7 @@ def describe_resource(factory: Callable[..., Any]) -> str | None:
 
 
 def _may_belong_to_caller(held: object) -> bool:
-    # The variables of a compiled closure can neither be searched, nor kept from changing when the caller moves on.
+    # A compiled closure's variables cannot be searched for resources, or copied before the caller changes them.
     return is_compiled_closure(held) or is_callers_resource(held)
 
 

@@ -20,7 +20,7 @@ from .._core import _BoundMemo, _Memo
 UNREADABLE_NAME: Final = "__closure__"
 
 _READABLE: Final = (FunctionType, BuiltinFunctionType, functools.partial)
-# A class has a name. The others depend only on the function that they wrap, and on `self`.
+# Callables without hidden state. Its name identifies a class. The others depend only on their function and on `self`.
 _TRANSPARENT: Final = (type, MethodType, type(functools.cache(len)), _Memo, _BoundMemo)
 
 

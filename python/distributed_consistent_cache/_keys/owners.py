@@ -82,7 +82,7 @@ def _registry_of(cache: Any) -> _Registry:
 
 
 def remove_plain_results(cache: Any) -> None:
-    """Remove the results of the closures that were the first in this process. A restore may have brought another's."""
+    """Remove the results of each definition's first closure. After a restore, they may be another closure's."""
     if names := list(_registry_of(cache).plain_names):
         is_plain = re.compile(f"(?:{'|'.join(map(re.escape, names))})(?!&)").search
         cache.remove_many(filter(is_plain, cache))

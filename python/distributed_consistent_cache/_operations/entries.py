@@ -205,7 +205,7 @@ class Entries:
         return False
 
     def note_stored(self, path: Path, key: str) -> None:
-        """End a `set` that has failed, and has taken effect all the same."""
+        """Do the bookkeeping of a successful `set`, for one that raised but has taken effect."""
         note_applied(self.driver.cache, path.prefix + key)
         self._end_miss(key)
 

@@ -1,13 +1,15 @@
-"""Which acquisition a thread, task or greenlet means when it uses a lock object that it shares with others.
+"""Decides which acquisition `release` and `extend` act on, when threads, tasks or greenlets share a lock object.
 
-| the caller | means |
+| the caller | acts on |
 |---|---|
 | has acquired the lock | its own acquisition, even if that has expired |
-| has failed to acquire it, or has found it lost | none, until it acquires the lock |
-| any other | the latest, which was handed to it |
+| has failed to acquire it, or has found it lost | none: it is *excluded* until it acquires the lock |
+| any other | the latest acquisition, because another caller may have handed it over |
 
-A failure does not rule out a later acquisition that the caller has delegated, as to `asyncio.wait_for`. Nor does it
-pass to the next call that `asyncio.to_thread` runs in the same thread. A context variable shows both.
+An exclusion has two exceptions, which a context variable detects:
+
+- The caller starts a task that acquires the lock for it, as `asyncio.wait_for` does.
+- `asyncio.to_thread` runs another call in the thread whose attempt has failed.
 """
 
 from __future__ import annotations
@@ -45,12 +47,12 @@ class Owners:
     __slots__ = ("_by_caller", "_latest")
 
     def __init__(self) -> None:
-        # An attempt stands for a caller that it has given nothing.
+        # Each caller's acquisition or, if the caller is excluded, its last attempt.
         self._by_caller: weakref.WeakKeyDictionary[object, Holder | _Attempt] = weakref.WeakKeyDictionary()
         self._latest: tuple[Holder | None, _Attempt | None] = (None, None)
 
     def exclude(self) -> None:
-        """Record that the caller owns nothing, unless it holds the lock or is in its block. An attempt starts so."""
+        """Exclude the caller, unless it holds the lock or is in its `with` block. Each attempt calls this first."""
         caller = _caller()
         inherited = None
         if (last := _last_attempt.get()) is not None:
@@ -73,9 +75,9 @@ class Owners:
         self._latest = (holder, _last_attempt.get())
 
     def pin(self, holder: Holder) -> bool:
-        """Make the caller mean this acquisition until it is over, and return whether it has done so before.
+        """Bind the caller to this acquisition until it is over, and return whether it was bound already.
 
-        A repeated release must not mean the next acquisition.
+        Otherwise a repeated release could release the next acquisition.
         """
         caller = _caller()
         was_pinned = self._by_caller.get(caller) is holder
@@ -83,7 +85,10 @@ class Owners:
         return was_pinned
 
     def holder(self, *, has_entered: bool = False) -> Holder | None:
-        """Return the caller's acquisition. has_entered: it leaves a block, which another thread may have entered."""
+        """Return the acquisition that the caller acts on.
+
+        has_entered: the caller is leaving a `with` block, which another thread may have entered.
+        """
         latest, successful = self._latest
         own = self._by_caller.get(_caller())
         if isinstance(own, _Attempt):

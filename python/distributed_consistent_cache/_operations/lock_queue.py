@@ -3,8 +3,8 @@
   first waiter    asks the cache  ->  sleeps until the next attempt is due, or a release in this process wakes it
   the others      sleep until they are first
 
-A waiter of another process only polls, so it would starve while this one passes the lock on without a gap. After a few
-polling intervals of that, the queue leaves the lock free for one.
+A waiter in another process only polls, so it would starve while this process passes the lock on without a gap. So after
+a few polling intervals without a gap, the queue leaves the lock free for one interval.
 
 Invariant: the queue only orders attempts. The cache decides who holds the lock, so a caller may always skip the queue.
 """
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 _STREAK_INTERVALS: Final = 5
 # A first waiter whose attempt is this much overdue loses its place: its event loop is blocked, or its thread is.
 _OVERDUE_SECONDS: Final = 2.0
-# How often another waiter looks for that. It grows with the queue, so that all of them look at most 50 times a second.
+# How often the other waiters check whether the first is overdue. Together, they check at most 50 times a second.
 _CHECK_SECONDS: Final = 0.5
 _CHECK_SECONDS_PER_WAITER: Final = 0.02
 
@@ -45,7 +45,7 @@ class Polling(NamedTuple):
     pauses: Callable[[], Iterator[float]]
     """Yields the seconds between its attempts."""
     interval: float
-    """The longest of them."""
+    """The longest pause, in seconds."""
 
 
 class _Queue:
@@ -120,7 +120,7 @@ class Turn:
             elif not await timer.sleep(queue.due_at - time.monotonic()):
                 is_taken = await self._ask(queue, attempt, next(pauses))
 
-        # No caller gives up unless the lock was found taken during its wait.
+        # Before a caller gives up, at least one attempt during its wait must have found the lock taken.
         if not is_taken and queue.attempts == earlier_attempts:
             is_taken = await attempt()
         self.leave()
@@ -212,7 +212,7 @@ class _Timer:
             return False
 
         if not isbuiltin(time.monotonic):
-            # The timers of an event loop may never fire then.
+            # A test has replaced the clock, so the event loop's timers may never fire.
             seconds = min(seconds, _CHECK_SECONDS_PER_WAITER)
             await self._driver.pause(seconds)
         elif await self._driver.sleep(self._waiter, seconds):

@@ -64,7 +64,7 @@ class Holder:
     def __init__(self, cache: Cache[Any], key: str, token: str, polling: Polling, *, is_held: bool = False) -> None:
         self.key = key
         self.token = token
-        # A `with` statement has acquired it, and means it until the end of its block.
+        # A `with` statement has acquired it, and acts on it until the end of its block.
         self.has_block = False
         # That block has ended or, without one, the release has returned.
         self.is_over = False
@@ -161,7 +161,7 @@ class Holder:
             if not await _has_lost_a_minority(driver, self.key):
                 raise
 
-        # The journal retries the release too. If the token is gone although its TTL had not ended, that was faster.
+        # The journal retries the release too. If the token is gone before its TTL has ended, that retry removed it.
         self._is_given_up |= not has_expired
         return await driver.native(_LockOps.release, on_servers)
 

@@ -96,8 +96,9 @@ def expires_at_once(args: tuple[Any, ...]) -> bool:
 class FailedWrite:
     """A write that has failed with `error`.
 
-    since_us: `_StallOps.now_us` at its start. yields: a set is not sent over a later value, even if it has had no
-    effect. That is wrong for a key on which an `add` may win meanwhile.
+    since_us: when the write began, by `_StallOps.now_us`.
+    yields: a set is not sent again if the key has a later value, even if the set has had no effect. Do not use this for
+    a key that callers `add`: that `add` would win, although the set came first.
     """
 
     def __init__(
@@ -204,7 +205,7 @@ class FailedWrite:
         return True
 
     async def _unsettled(self, path: Path, keys: list[str]) -> list[str]:
-        """Return the keys on which no write, delete or clear since the call began takes its place."""
+        """Return the keys to send again: no write, delete or clear has superseded this write there."""
         if not keys or self._is_cleared_since(path):
             return []
 

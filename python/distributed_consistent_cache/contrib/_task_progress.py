@@ -42,7 +42,7 @@ class _Cursor:
     # The timestamps of the count, and of the state with that number, when they were read.
     count_timestamp: int | None = None
     state_timestamp: int | None = None
-    # Of the final state's payload, once that has been reported.
+    # The hash of the final state's payload, once that state has been reported.
     final_hash: int | None = None
 
 

@@ -347,7 +347,7 @@ class Backend(KeyValueStoreBackend):
         raise exceptions.TimeoutError(f"Operation timed out ({timeout})")
 
     def _reopen(self, task_ids: Sequence[str]) -> None:
-        """Have these tasks reported again, if their final states are no longer those that an earlier wait reported."""
+        """Report these tasks again if their final states have changed since an earlier wait reported them."""
         self._progress.reopen([self.get_key_for_task(task_id) for task_id in task_ids], self.mget)
 
     def _report_progress(
