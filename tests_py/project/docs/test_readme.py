@@ -162,6 +162,7 @@ OTHER_BLOCK_TESTS = {
     "docs/reference/commands.md": "project/docs/test_how_to.py",
     "docs/servers.md": "project/docs/test_fleet_page.py",
     "docs/troubleshooting.md": "project/docs/test_how_to.py",
+    "docs/zones.md": "operations/commands/test_zone_commands.py",
     "tests_py/README.md": "project/docs/test_how_to.py",
 }
 
