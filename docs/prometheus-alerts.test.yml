@@ -193,6 +193,20 @@ tests:
         exp_samples:
           - { labels: '{alertname="CacheMetricsAreMissing"}', value: 1 }
 
+  - name: a repair service finds no cache, at first because no application has connected
+    interval: 1m
+    input_series:
+      - { series: 'dcc_repair_waiting{job="repair", instance="b", reason="cache"}', values: "1x60" }
+      - { series: 'dcc_cache_info{job="web", instance="a", cache="shop", prefix="dcc:", kind="fleet"}', values: "_x20 1x40" }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="CacheRepairIsWaiting", alertstate="firing"})
+        eval_time: 19m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="CacheRepairIsWaiting", alertstate="firing"})
+        eval_time: 30m
+        exp_samples:
+          - { labels: "{}", value: 1 }
+
   - name: a fleet has one zone, and the repair services of another wait for their servers
     interval: 1m
     input_series:

@@ -92,7 +92,7 @@ groups:
         labels: { severity: info }
         annotations:
           summary: "Many gets from the cache {{ or $labels.cache $labels.job }} miss because the entry was evicted"
-          description: "More memory would turn these into hits. `dccache report` or cache.advise() says how much."
+          description: "`dccache report` or cache.advise() says whether more memory helps. On servers, keys that are read only once look the same."
 
       # Slow is 1 ms for in-process nodes, which alone gossip, and 25 ms for servers.
       - alert: CacheGetsAreSlow
@@ -182,10 +182,15 @@ groups:
           summary: "The cache {{ $labels.cache }} loses keys if one zone fails"
           description: "All servers are live, but some keys have replicas in only one zone. Add a zone, or raise the number of replicas."
 
+      # A new fleet has no cache until an application connects. If one has connected, the service's prefix is wrong.
       - alert: CacheRepairIsWaiting
-        expr: count by (job, cache) (dcc_repair_waiting{reason="servers"} == 1)
+        expr: |
+          count by (job, cache) (
+            dcc_repair_waiting{reason="servers"} == 1
+              or dcc_repair_waiting{reason="cache"} == 1 and on () dcc_cache_info{kind="fleet"}
+          )
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "The repair service of {{ or $labels.cache $labels.job }} cannot use its servers"
-          description: "Some are silent or refuse the login. The service's log names them."
+          summary: "The repair service of {{ or $labels.cache $labels.job }} repairs nothing"
+          description: "Servers are silent or refuse the login, or they have no cache with its prefix. The service's log says which."

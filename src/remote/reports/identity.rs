@@ -38,7 +38,7 @@ impl Servers {
                 let first = sentinels.iter().map(ToString::to_string).min();
                 ("sentinel", first, format!("/{service}/{}", primary.database()))
             }
-            // The lowest member id, which stays when the fleet grows.
+            // The member with the lowest id, which all clients agree on.
             _ if self.is_fleet() => ("fleet", addresses.next(), String::new()),
             // Each client numbers a Cluster's primaries by itself.
             _ if self.may_be_cluster() => ("cluster", addresses.min(), String::new()),

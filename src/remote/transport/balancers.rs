@@ -21,7 +21,8 @@ pub(crate) const BALANCER_ADVICE: &str = "this address reaches several servers, 
                                           miss or return old values: give each server its own address, and list them \
                                           all in the URL";
 
-/// A check ends after this many connections if all of them reach the expected server.
+/// A check ends after this many connections if all of them reach the expected server. A random choice between two
+/// servers does that in one check of eight, and then another process or a mismatch has to find it.
 const CONNECTIONS_MIN: usize = 3;
 
 /// Otherwise it opens up to this many. A random choice between two servers then passes for a failover in 0.6 % of the
