@@ -71,8 +71,8 @@ def test_near_caches_serve_hits_and_fresh_requests_see_every_write(fleet, cache,
 
     def is_served_from_the_near_cache():
         with reader.fresh():
-            # A request's first read asks the servers.
-            reader.get(KEYS[0])
+            # A request's first read asks the replicas of its keys, which here are all servers.
+            reader.get_many(KEYS[20:])
             before = reader.stats().near.hits
             assert len(reader.get_many(KEYS[:20])) == 20
             return reader.stats().near.hits - before == 20
@@ -102,7 +102,7 @@ def test_results_stay_hits_and_are_still_invalidated(fleet, cache):
     assert results("recomputed") == {"second"}
 
 
-@pytest.mark.fault
+@pytest.mark.slow
 def test_a_zone_that_restarts_from_snapshots_brings_back_nothing_and_keeps_results(fleet, cache):
     def results(row):
         return {cache.get_or_compute(f"result:{key}", lambda: row, ttl=600) for key in KEYS[:40]}

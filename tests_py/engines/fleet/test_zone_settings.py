@@ -139,7 +139,7 @@ def test_zones_in_urls_do_not_label_an_existing_fleet(urls, prefix, connect, cap
     assert zones_of(cache) == [None, None, None]
 
 
-@pytest.mark.fault
+@pytest.mark.slow
 def test_a_running_client_warns_of_new_zones_and_restores_them_after_an_empty_restart(start_server, connect, caplog):
     fleet = ZonedServers(start_server, "abc")
     cache = connect(fleet.plain_urls)

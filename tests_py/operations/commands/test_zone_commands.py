@@ -215,7 +215,7 @@ def test_zones_and_replicas_move_the_keys(start_server, fill):
     assert {tuple(fleet.zones_holding(key)) for key in KEYS} == {("a", "b")}
 
 
-@pytest.mark.fault
+@pytest.mark.slow
 def test_the_first_server_of_a_new_zone_needs_force_if_it_gets_every_key(start_server, fill):
     fleet = ZonedServers(start_server, "aaab")
     fill(fleet.urls[:3])
