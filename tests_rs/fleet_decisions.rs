@@ -23,35 +23,35 @@ use distributed_consistent_cache::{Config, Error};
 
 use crate::fleet::{at, connect, get, interrupt_after, key, put, remove, second};
 
-type FleetClient = Rc<Client<Fleet<Direct>>>;
+pub(crate) type FleetClient = Rc<Client<Fleet<Direct>>>;
 
 /// Of two replicas that came in sync together, the one with the higher id decides.
-const DECIDER: usize = 1;
+pub(crate) const DECIDER: usize = 1;
 const FOLLOWER: usize = 0;
 
 /// A fleet and two clients.
-fn fleet(count: usize, replicas: u8) -> (Direct, FleetClient, FleetClient) {
+pub(crate) fn fleet(count: usize, replicas: u8) -> (Direct, FleetClient, FleetClient) {
     let servers = Direct::new(count);
     let [one, other] = [(); 2].map(|()| Rc::new(connect(&servers, replicas)));
     (servers, one, other)
 }
 
-fn codec() -> ValueCodec {
+pub(crate) fn codec() -> ValueCodec {
     ValueCodec::new(&Config::new(1, None).expect("valid"))
 }
 
-fn tick(client: &FleetClient) {
+pub(crate) fn tick(client: &FleetClient) {
     block_on(client.backend.transport().sleep(2));
 }
 
 /// Makes these servers, and no others, unreachable for a client, and lets it notice.
-fn cut_off(client: &FleetClient, servers: &[usize]) {
+pub(crate) fn cut_off(client: &FleetClient, servers: &[usize]) {
     client.backend.transport().cut_off_from.replace(servers.to_vec());
     block_on(client.backend.heartbeat());
 }
 
 /// Writes a counter with this number, and returns whether it was stored.
-fn write(client: &FleetClient, name: &str, number: i64, only: Condition) -> bool {
+pub(crate) fn write(client: &FleetClient, name: &str, number: i64, only: Condition) -> bool {
     tick(client);
     let (bytes, form) = codec().counter(key(name), number);
     let put = Write::put(key(name), client.backend.next_timestamp(), Value::stored(&bytes, form));
@@ -63,15 +63,15 @@ fn write(client: &FleetClient, name: &str, number: i64, only: Condition) -> bool
     written.expect("answered").newest
 }
 
-fn set(client: &FleetClient, name: &str, number: i64) {
+pub(crate) fn set(client: &FleetClient, name: &str, number: i64) {
     assert!(write(client, name, number, Condition::Always));
 }
 
-fn add(client: &FleetClient, name: &str) -> bool {
+pub(crate) fn add(client: &FleetClient, name: &str) -> bool {
     write(client, name, 1, Condition::IfAbsent)
 }
 
-fn incr(client: &FleetClient, name: &str) -> Result<i64, Error> {
+pub(crate) fn incr(client: &FleetClient, name: &str) -> Result<i64, Error> {
     tick(client);
     match block_on(client.increment(&codec(), key(name), 1, None, None))? {
         IncrementOutcome::Sum(sum) => Ok(sum),
@@ -93,23 +93,23 @@ fn swap_up(client: &FleetClient, name: &str) -> Option<i64> {
     .then_some(sum)
 }
 
-fn read(client: &FleetClient, name: &str) -> Option<Record<'static>> {
+pub(crate) fn read(client: &FleetClient, name: &str) -> Option<Record<'static>> {
     match block_on(client.read(key(name))).expect("answered") {
         Lookup::Hit(record) => Some(record),
         Lookup::Miss(_) => None,
     }
 }
 
-fn number(client: &FleetClient, name: &str) -> Option<i64> {
+pub(crate) fn number(client: &FleetClient, name: &str) -> Option<i64> {
     counter::number_of(&read(client, name)?.value)
 }
 
-fn held(servers: &Direct, server: usize, name: &str) -> Option<Record<'static>> {
+pub(crate) fn held(servers: &Direct, server: usize, name: &str) -> Option<Record<'static>> {
     let all = servers.servers.borrow();
     all[server].held(name.as_bytes(), servers.now_us()).cloned()
 }
 
-fn numbers(servers: &Direct, name: &str) -> [Option<i64>; 2] {
+pub(crate) fn numbers(servers: &Direct, name: &str) -> [Option<i64>; 2] {
     [0, 1].map(|server| counter::number_of(&held(servers, server, name)?.value))
 }
 

@@ -79,6 +79,29 @@ fn mandates_are_refused_and_stored_as_in_the_model() {
     });
 }
 
+#[test]
+fn announcements_keep_the_latest_timestamp_as_in_the_model() {
+    with_each(&[], |server| {
+        let both = Compared::new(server);
+        let mut chance = Rng::new(7);
+        let mut latest = [None; 3];
+
+        for step in 0..100 {
+            let group = chance.below(3) as u16;
+            let timestamp = (1 << 50) + step + chance.below(20);
+            let announce = Request::Announce(group, at(timestamp), mandate(&mut chance, (1 << 45) + step));
+            let responses = both.send(&[announce, Request::Announced(group)]);
+
+            let expected = &mut latest[usize::from(group)];
+            if matches!(responses[0], Response::Done) {
+                *expected = Some(timestamp).max(*expected);
+            }
+            assert!(matches!(responses[1], Response::Number(announced) if announced == *expected));
+        }
+        assert!(latest.iter().all(Option::is_some));
+    });
+}
+
 fn value_at(timestamp: u64) -> Record<'static> {
     Record::without_value(Header::new(Version::put(at(timestamp), 1), 1, Form::Raw))
 }

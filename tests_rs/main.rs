@@ -24,6 +24,8 @@ mod fleet;
 #[cfg(feature = "fleet")]
 mod fleet_decisions;
 #[cfg(feature = "fleet")]
+mod fleet_increments;
+#[cfg(feature = "fleet")]
 mod fleet_membership;
 #[cfg(feature = "fleet")]
 mod fleet_resizing;
@@ -32,6 +34,8 @@ mod fleet_rules;
 mod fleet_scripts;
 #[cfg(all(feature = "fleet", unix))]
 mod fleet_servers;
+#[cfg(feature = "fleet")]
+mod fleet_stand_ins;
 #[cfg(feature = "fleet")]
 mod fleet_zones;
 mod gauges;

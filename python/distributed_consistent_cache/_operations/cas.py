@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeAlias, Ty
 from .._base.counting import uncounted
 from .._base.serialized import serialized_once
 from .._base.text import quoted, type_name
-from .._core import CacheError, SerializationError
+from .._core import CacheError, SerializationError, _CacheInfo
 from .._singleflight.queues import singleflight_of
 from .._transactions import view, writes
 from .._transactions.state import is_tracking
@@ -113,16 +113,20 @@ async def _retry_on_conflict(driver: Driver, key: str, attempt: Callable[[], Awa
     )
 
 
-def _is_any_quorum(quorum: Any) -> bool:
-    """Return whether one replica can meet a write quorum. The general path reports an invalid one."""
-    return quorum is None or (type(quorum) in (str, int) and quorum in ("one", "majority", "all", 1))
+def _is_usual_quorum(driver: Driver, quorum: Any) -> bool:
+    """Return whether a write quorum changes nothing. The general path reports an invalid one."""
+    if quorum is None:
+        return True
+    is_met_by_one = type(quorum) in (str, int) and quorum in ("one", "majority", "all", 1)
+    return is_met_by_one and not _CacheInfo.is_fleet(driver.cache)
 
 
 async def add(driver: Driver, key: str, value: Any, ttl: Any, quorum: Any, *, skips_unreadable: bool) -> bool:
     """See `Cache.add`. skips_unreadable: such a value counts as absent, and is replaced."""
-    result = (
-        await single_trip.add(driver, key, value, ttl, decodes=skips_unreadable) if _is_any_quorum(quorum) else None
-    )
+    result = None
+    if _is_usual_quorum(driver, quorum):
+        result = await single_trip.add(driver, key, value, ttl, decodes=skips_unreadable)
+
     if result is not None and (result.is_applied or single_trip.had_value(result)):
         is_added = result.is_applied
     elif (result is None or result.timestamp == MISS) and await driver.compare_and_put(key, value, MISS, ttl, quorum):

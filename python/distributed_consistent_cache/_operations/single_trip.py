@@ -1,8 +1,9 @@
 """Calls that a single server, Sentinel or a Cluster decides in one round trip.
 
-Each returns None if it does not apply: in the process, in a fleet (except for an existing counter), just after a
-failover, or for a key that the caller's transaction has changed. Nothing has happened then, and the caller reads first
-and writes on a condition.
+A fleet has `incr`, `add` and the remove of one key, which take more round trips there.
+
+Each returns None if it does not apply: in the process, just after a failover, or for a key that the caller's
+transaction has changed. Nothing has happened then, and the caller reads first and writes on a condition.
 """
 
 from __future__ import annotations

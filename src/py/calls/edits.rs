@@ -72,6 +72,12 @@ fn deployment(cache: &Bound<'_, Cache>) -> PyResult<Option<Arc<Servers>>> {
     Ok(servers.filter(|servers| !servers.is_fleet()).cloned())
 }
 
+/// The cache's servers, if they can add or remove this many keys and return the previous values. A fleet does so for one.
+fn servers_for(cache: &Bound<'_, Cache>, keys: usize) -> PyResult<Option<Arc<Servers>>> {
+    let servers = cache.get().engine()?.servers();
+    Ok(servers.filter(|servers| keys == 1 || !servers.is_fleet()).cloned())
+}
+
 fn not_applicable(caller: Caller<'_, '_>) -> Reply {
     caller.answer_none()
 }
@@ -201,7 +207,7 @@ impl EditOps {
         executor: Option<&LoopExecutor>,
     ) -> Reply {
         let caller = Caller::writing(cache, executor);
-        let Some(servers) = deployment(cache)? else {
+        let Some(servers) = servers_for(cache, keys.len())? else {
             return not_applicable(caller);
         };
         let keys = owned_keys(&keys)?;
@@ -250,7 +256,7 @@ impl EditOps {
         executor: Option<&LoopExecutor>,
     ) -> Reply {
         let caller = Caller::writing(cache, executor);
-        let Some(servers) = deployment(cache)? else {
+        let Some(servers) = servers_for(cache, keys.len())? else {
             return not_applicable(caller);
         };
 

@@ -29,6 +29,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use super::protocol::edit::Edited;
+use super::protocol::mandate::Mandate;
 use super::protocol::member::MemberId;
 use super::protocol::record::{Header, Record};
 use super::protocol::request::{AHEAD_MAX_MS, Request};
@@ -91,6 +92,11 @@ pub trait Backend {
     /// Whether one server decides each write alone. The replicas of a fleet may differ, so its client reads them first.
     fn decides_on_server(&self) -> bool {
         false
+    }
+
+    /// The mandate of the replica that decides for a key, in a fleet.
+    fn mandate_for(&self, _key: Key<'_>) -> Option<Arc<Mandate>> {
+        None
     }
 
     /// The partition that a key belongs to.

@@ -1,7 +1,10 @@
 //! The arguments and results of a backend's operations.
 
+use std::sync::Arc;
+
 use super::leases::{Fence, TtlExtension};
 use super::write_kind::{WriteKind, WriteRules};
+use crate::protocol::mandate::Mandate;
 use crate::protocol::member::State;
 use crate::protocol::record::{ForeignData, Header, Record};
 use crate::protocol::request::{Request, Response};
@@ -24,15 +27,22 @@ pub enum Fetch {
     Header,
     /// The header, for an `add`. It is a hit only if the `add` must fail, whichever replica decides.
     Presence,
+    /// [`Fetch::Presence`], with the value if the first replica that is asked has it.
+    PresentValue,
 }
 
 impl Fetch {
     /// The request that fetches this much of a key's record.
     pub(crate) fn request(self, key: Key<'_>) -> Request<'_> {
         match self {
-            Self::Value => Request::Read(key.bytes().into()),
+            Self::Value | Self::PresentValue => Request::Read(key.bytes().into()),
             Self::Header | Self::Presence => Request::Head(key.bytes().into()),
         }
+    }
+
+    /// Whether a hit makes an `add` fail.
+    pub(crate) const fn is_for_add(self) -> bool {
+        matches!(self, Self::Presence | Self::PresentValue)
     }
 }
 
@@ -182,6 +192,10 @@ pub struct WriteOptions {
     /// The write repeats a value that was read after this time of the process. A fleet refuses it if it is late, or if
     /// its replica may have lost the right to decide.
     pub read_us: Option<u64>,
+    /// With `read_us`: the key's mandate from before that read.
+    pub mandate: Option<Arc<Mandate>>,
+    /// For a fleet's delete of one key: the caller needs [`PendingDependents::removed`].
+    pub reads_removed: bool,
 }
 
 impl WriteOptions {
@@ -229,6 +243,8 @@ pub struct NativeDelete<'a> {
 /// What a fleet's writes leave to do for the results that depend on their keys.
 #[derive(Debug, Default)]
 pub struct PendingDependents {
+    /// With [`WriteOptions::reads_removed`]: the record that the replica which decides had, if it answered.
+    pub removed: Option<Record<'static>>,
     /// The generation keys to remove.
     pub generation_keys: Vec<Vec<u8>>,
     /// The indexes of the writes that replaced a computed result and found no generation key. One may have been created

@@ -1,8 +1,8 @@
 //! Calls that depend on a key's value and still take one round trip to a deployment: `touch`, `incr`, and writes that
 //! also return the previous value.
 //!
-//! The last two may not apply: in a fleet (except for an existing counter), while records may be stale, or for
-//! an unusual value. Nothing has changed then, and the caller, which can decode values, reads the key and writes on a
+//! The last two may not apply: while records may be stale, for an unusual value, or where `fleet_edits.rs` has no form of
+//! them for a fleet. Nothing has changed then, and the caller, which can decode values, reads the key and writes on a
 //! condition.
 
 use std::pin::pin;
@@ -133,6 +133,7 @@ impl<B: Backend> Client<B> {
 
         // A replica is down or has another version: write the whole record instead.
         let read_us = self.backend.now_us();
+        let mandate = self.backend.mandate_for(key);
         let Lookup::Hit(Record { header, value }) = self.read(key).await? else {
             return Ok(false);
         };
@@ -146,6 +147,7 @@ impl<B: Backend> Client<B> {
         let options = WriteOptions {
             since_ms: vec![header.written_ms],
             read_us: Some(read_us),
+            mandate,
             ..WriteOptions::of(WriteKind::Rewrite)
         };
         let outcome = self.write(write, &options).await?;
@@ -169,6 +171,9 @@ impl<B: Backend> Client<B> {
         keys: &[Key<'_>],
         operation: &EditOp,
     ) -> Result<Option<Vec<EditResult>>, Error> {
+        if !self.backend.decides_on_server() {
+            return Box::pin(self.apply_on_fleet(codec, keys, operation)).await;
+        }
         if !self.trusts_scripts(keys).await? {
             return Ok(None);
         }

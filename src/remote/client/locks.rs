@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 
 use super::Client;
 use crate::backend::{Backend, Fetch, Replica, ReplicaContent, WriteKind, WriteOptions, WriteOutcome};
-use crate::protocol::record::Header;
+use crate::protocol::record::{Header, Record};
 use crate::recovery::delivery::Delivery;
 use crate::recovery::invalidation::Invalidation;
 use crate::recovery::journal::{PendingInvalidation, Repeated};
@@ -100,11 +100,8 @@ impl<B: Backend> Client<B> {
         let key = holder.key();
         self.backend.ready().await?;
 
-        // The replica that decides may have evicted a lock that others still have.
-        if !self.backend.decides_on_server()
-            && let Some(held) = self.look_up(key, Fetch::Presence).await?.header()
-        {
-            self.invalidate(key);
+        // This comes before the attempt is dated, so that a release meanwhile does not outrank it.
+        if let Some(Record { header: held, .. }) = self.find_present(key, Fetch::Presence).await? {
             let attempt = Attempt {
                 timestamp: held.version.timestamp,
                 by_clock: true,
@@ -161,8 +158,7 @@ impl<B: Backend> Client<B> {
         let packed = codec.pack(put)?;
         let write = packed.write();
         self.check_size(write.key, write.value_bytes())?;
-        let written = Box::pin(self.write(write, &WriteOptions::default())).await;
-        self.count_write(&write, written)
+        Box::pin(self.send_one(write, None)).await
     }
 
     /// Removes a lock. Returns false unless the server that decides has the holder's token.

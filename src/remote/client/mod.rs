@@ -16,6 +16,7 @@ pub mod edits;
 mod epoch;
 mod exit;
 pub mod fill;
+mod fleet_edits;
 mod fresh;
 pub mod generation_ttls;
 mod get;
@@ -231,6 +232,17 @@ impl<B: Backend> Client<B> {
         writes: &[Write<'_>],
         options: &WriteOptions,
     ) -> Result<Vec<Result<WriteOutcome, Error>>, Error> {
+        self.write_and_report(writes, options, &mut PendingDependents::default())
+            .await
+    }
+
+    /// [`Client::write_many`], which leaves the backend's report in `dependents`.
+    async fn write_and_report(
+        &self,
+        writes: &[Write<'_>],
+        options: &WriteOptions,
+        dependents: &mut PendingDependents,
+    ) -> Result<Vec<Result<WriteOutcome, Error>>, Error> {
         self.backend.ready().await?;
 
         let mut limited = None;
@@ -239,9 +251,8 @@ impl<B: Backend> Client<B> {
         }
         let options = limited.as_ref().unwrap_or(options);
 
-        let mut dependents = PendingDependents::default();
         let outcomes = {
-            let send = pin!(self.backend.write_and_find_dependents(writes, options, &mut dependents));
+            let send = pin!(self.backend.write_and_find_dependents(writes, options, dependents));
             self.write_through(writes, options, send).await
         };
 

@@ -250,7 +250,11 @@ impl<B: Backend> Client<B> {
         if let Some(rejected) = self.check_write(&write).await? {
             return Ok(rejected);
         }
+        self.send_one(write, quorum).await
+    }
 
+    /// Applies and counts a write that has passed its checks.
+    pub(super) async fn send_one(&self, write: Write<'_>, quorum: Option<Quorum>) -> Result<Outcome, Error> {
         let written = self.write_once(&[write], &WriteOptions::with_quorum(quorum)).await;
         self.count_write(&write, written.and_then(single))
     }
@@ -261,13 +265,7 @@ impl<B: Backend> Client<B> {
         self.backend.ready().await?;
         self.check_size(write.key, write.value_bytes())?;
 
-        // The replica that decides may have evicted a value that others still have.
-        if write.only == Condition::IfAbsent
-            && !self.backend.decides_on_server()
-            && self.look_up(write.key, Fetch::Presence).await?.header().is_some()
-        {
-            // The caller's next read must find that value, not a cached miss.
-            self.invalidate(write.key);
+        if write.only == Condition::IfAbsent && self.find_present(write.key, Fetch::Presence).await?.is_some() {
             return Ok(Some(WriteOutcome::rejected(write.version, true).into()));
         }
 

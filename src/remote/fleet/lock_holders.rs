@@ -2,6 +2,7 @@
 //!
 //! That write may have passed by a replica which stalled too briefly for this client to notice. Its hints were stored
 //! before the lock was released. So the first read after a lock also asks every server for hints that the view lacks.
+//! The read before an `add` asks the stand-ins in the same way, if its key has one replica. One of them may have its delete.
 //!
 //! Invariant: between a lock and that check, no value is returned from the servers or from the near cache.
 
@@ -9,41 +10,59 @@ use std::sync::Arc;
 
 use super::Fleet;
 use super::batch::{FanOut, ReplicaReply};
+use super::topology::Topology;
 use super::view::View;
 use crate::backend::Backend;
 use crate::protocol::member::MemberId;
 use crate::protocol::request::{Lag, Request, Response};
 use crate::protocol::transport::Transport;
+use dcc_core::model::key::Key;
+use dcc_core::model::node_set::NodeSet;
 
 /// The index of a check's requests in the round trip of a read.
 pub(super) const CHECK_INDEX: usize = usize::MAX;
 
 /// Asks whether a view is outdated.
 pub(super) struct ViewCheck {
-    /// The number of the latest lock that this check follows.
-    lock: u64,
+    /// The number of the latest lock that this check follows. `None` for an `add`.
+    lock: Option<u64>,
+    asked: NodeSet,
+    /// The members that may have missed writes.
     member_ids: Arc<[MemberId]>,
     is_answered: bool,
     is_outdated: bool,
 }
 
 impl ViewCheck {
-    pub(super) fn new(lock: u64, view: &View) -> Self {
+    fn new(lock: Option<u64>, asked: NodeSet, subjects: NodeSet, view: &View) -> Self {
         Self {
             lock,
-            member_ids: view.up().filter_map(|id| view.topology.member_id(id)).collect(),
+            asked,
+            member_ids: subjects.iter().filter_map(|id| view.topology.member_id(id)).collect(),
             is_answered: false,
             is_outdated: false,
         }
     }
 
+    pub(super) fn after_lock(lock: u64, view: &View) -> Self {
+        let up = view.up().collect();
+        Self::new(Some(lock), up, up, view)
+    }
+
     pub(super) fn queue_requests(&self, fan_out: &mut FanOut<'_>) {
-        for member_id in self.member_ids.iter() {
-            fan_out.add(member_id.id, CHECK_INDEX, Request::Lags(Arc::clone(&self.member_ids)));
+        for server in self.asked {
+            fan_out.add(server, CHECK_INDEX, Request::Lags(Arc::clone(&self.member_ids)));
+            // Under a later membership record, another server may have stood in.
+            if self.lock.is_none() {
+                fan_out.add(server, CHECK_INDEX, Request::Topology);
+            }
         }
     }
 
     pub(super) fn on_reply(&mut self, reply: &ReplicaReply, view: &View) {
+        if let Some(Response::Topology(Some(text))) = &reply.response {
+            self.is_outdated |= Topology::parse(text).is_some_and(|held| held.number > view.topology.number);
+        }
         let Some(Response::Lags(lags)) = &reply.response else {
             return;
         };
@@ -59,6 +78,13 @@ impl ViewCheck {
 }
 
 impl<T: Transport> Fleet<T> {
+    /// The check for the read before an `add` of these keys, if they need one.
+    pub(super) fn check_before_add(&self, keys: &[Key<'_>], view: &View) -> Option<ViewCheck> {
+        let asked: NodeSet = keys.iter().flat_map(|&key| self.unseen_stand_ins(key, view)).collect();
+        let owners = keys.iter().filter_map(|key| view.sole_owner(key.hash())).collect();
+        (!asked.is_empty()).then(|| ViewCheck::new(None, asked, owners, view))
+    }
+
     /// Ends a check. Returns whether the read that it went along with must be repeated.
     pub(super) async fn finish_check(&self, check: ViewCheck) -> bool {
         if check.is_outdated {
@@ -67,8 +93,8 @@ impl<T: Transport> Fleet<T> {
             self.shared.flush_near();
         }
 
-        if check.is_answered {
-            self.shared.freshness.note_checked(check.lock);
+        if let Some(lock) = check.lock.filter(|_| check.is_answered) {
+            self.shared.freshness.note_checked(lock);
             self.confirm_last_clear();
         }
         check.is_outdated

@@ -5,6 +5,7 @@
 //!   read.rs, write.rs, operations.rs     calls        heartbeat.rs, repair.rs, reconcile.rs     every second
 //!   view.rs          the membership record (topology.rs, membership.rs, discovery.rs) and each member's last heartbeat
 //!   mandates.rs      one replica decides a key; disputes.rs settles a refused decision; counters.rs increments
+//!   announcements.rs with one replica, a decision and a write to its stand-in do not pass each other by
 //!   standing.rs      whether a replica's record counts, and whether it may be deleted
 //!   lock_holders.rs  reads after a lock see the previous holder's writes
 //!   handoff.rs       delivers hints
@@ -15,6 +16,7 @@
 //!   batch.rs         one message per server; contention.rs finds the keys whose writes overlap
 //! ```
 
+mod announcements;
 mod batch;
 mod contention;
 mod counters;
@@ -56,6 +58,7 @@ use super::backend::{
     Backend, Fetch, PendingDependents, ReadOutcome, RepairReport, Replica, Roster, Shared, WriteOptions, WriteOutcome,
 };
 use super::protocol::edit::Edited;
+use super::protocol::mandate::Mandate;
 use super::protocol::member::{MemberId, State};
 use super::protocol::record::{Header, Record};
 use super::protocol::request::{Request, Response};
@@ -193,6 +196,10 @@ impl<T: Transport> Backend for Fleet<T> {
         self.view.load().topology.replicas
     }
 
+    fn mandate_for(&self, key: Key<'_>) -> Option<Arc<Mandate>> {
+        self.view().mandate_for(key.hash()).map(Arc::new)
+    }
+
     fn partition_of(&self, key: Key<'_>) -> PartitionId {
         key.hash().partition(self.view().topology.partitions)
     }
@@ -277,12 +284,13 @@ impl<T: Transport> Backend for Fleet<T> {
     async fn increment(
         &self,
         counter: &Write<'_>,
-        _: bool,
+        creates: bool,
         verified: Option<(Header, i64)>,
         quorum: Option<Quorum>,
         dependents: &mut PendingDependents,
     ) -> Result<Option<Edited>, Error> {
-        self.add_to_counter(counter, verified, quorum, dependents).await
+        self.add_to_counter(counter, creates, verified, quorum, dependents)
+            .await
     }
 
     fn touch_on_coordinator(&self, key: Key<'_>, lifetime: Lifetime) -> impl Future<Output = Result<bool, Error>> {

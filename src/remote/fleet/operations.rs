@@ -1,6 +1,7 @@
 //! The fleet's operations besides read and write: inspect, touch, lease and clear.
 
 use std::borrow::Cow;
+use std::sync::Arc;
 
 use super::Fleet;
 use super::batch::{FanOut, newest};
@@ -114,6 +115,7 @@ impl<T: Transport> Fleet<T> {
             let options = WriteOptions {
                 kind: WriteKind::Copy,
                 read_us: Some(read_us),
+                mandate: view.mandate_for(key.hash()).map(Arc::new),
                 since_ms: vec![header.written_ms],
                 ..Default::default()
             };

@@ -137,8 +137,12 @@ impl<'k> PendingRead<'k> {
         };
 
         for server in targets {
+            let fetch = match self.fetch {
+                Fetch::PresentValue if !self.asked.is_empty() => Fetch::Presence,
+                fetch => fetch,
+            };
             self.asked.insert(server);
-            fan_out.add(server, index, self.fetch.request(self.key));
+            fan_out.add(server, index, fetch.request(self.key));
         }
     }
 
@@ -242,7 +246,7 @@ impl<'k> PendingRead<'k> {
     fn finish(self, now_ms: u64, view: &View) -> Lookup {
         let is_trusted = self.is_trusted();
         // The newest record may be a decision that will be taken back, so the replica that decides must judge the `add`.
-        let is_disputed = self.fetch == Fetch::Presence && !self.live_with_record.difference(self.holders).is_empty();
+        let is_disputed = self.fetch.is_for_add() && !self.live_with_record.difference(self.holders).is_empty();
         match self.newest {
             Some(newest) if newest.header.is_remove() => Lookup::Miss(Miss::Removed),
             Some(_) if !is_trusted || is_disputed => Lookup::Miss(Miss::Superseded),
@@ -280,11 +284,15 @@ impl<T: Transport> Fleet<T> {
 
         // Only scans read the headers of many keys.
         let is_scan = is_head && keys.len() > 1;
-        let is_for_add = fetch == Fetch::Presence;
+        let is_for_add = fetch.is_for_add();
         let required = quorum.filter(|_| !is_for_add).unwrap_or(usize::MAX);
 
         let read_us = self.now_us();
-        let mut check = lock.filter(|_| !is_for_add).map(|lock| ViewCheck::new(lock, &view));
+        let mut check = if is_for_add {
+            self.check_before_add(keys, &view)
+        } else {
+            lock.map(|lock| ViewCheck::after_lock(lock, &view))
+        };
         let mut reads = self
             .query_owners(keys, fetch, is_scan, required, check.as_mut(), &view)
             .await;

@@ -18,6 +18,7 @@
 //! restore the first header, which can be a fill's fence. So a value is not stored again. A tombstone is, with a new
 //! write time, because a full server takes a hint only after a deletion.
 
+mod announced;
 mod budget;
 mod decisions;
 mod deletes;
@@ -46,6 +47,7 @@ use dcc_core::model::error::Error;
 use dcc_core::model::generation_key::is_generation_key;
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::node_set::NodeSet;
+use dcc_core::model::version::Timestamp;
 use dcc_core::model::write::{Condition, Write};
 pub(super) use decisions::Sum;
 
@@ -129,6 +131,8 @@ struct Sightings {
     newer: Option<Header>,
     /// For a delete: the newest header on the servers that do not decide, from before it was sent there.
     inspected: Option<Header>,
+    /// For a delete: the decider's record from just before it, if the caller needs that.
+    removed: Option<Record<'static>>,
     /// The header that the write has replaced on the coordinator.
     before_on_coordinator: Option<Header>,
     /// The owners that had a newer version.
@@ -170,6 +174,8 @@ struct PendingWrite<'a> {
     result: Option<Result<WriteOutcome, Error>>,
     tries: u32,
 
+    /// Its first timestamp. A delete may take another one from the record that it removes.
+    called_at: Timestamp,
     now_ms: u64,
     /// The time that the write is dated with, which is after the latest clear.
     written_ms: u64,
@@ -208,6 +214,7 @@ impl<'a> PendingWrite<'a> {
             setback: None,
             result: None,
             tries: 0,
+            called_at: write.version.timestamp,
             now_ms,
             written_ms: if dependency::is_created_by(&write) {
                 dependency::EARLIEST_MS
@@ -324,6 +331,7 @@ impl<'a> PendingWrite<'a> {
 
         // If this thread is preempted between two sends, no reader may be ahead of the coordinator.
         targets.sort_by_key(|&id| Some(id) != self.coordinator);
+        self.queue_read_of_removed(index, round.options, fan_out);
         self.queue_round(&targets, index, round, fan_out);
     }
 
@@ -406,6 +414,7 @@ impl<'a> PendingWrite<'a> {
         }
 
         match reply.response {
+            Some(Response::Record(record)) => self.seen.removed = record,
             Some(Response::Put(PutResult::Before(before))) => {
                 self.on_compared(reply.from, before);
                 if self.is_deciding() && reply.state < view.state(reply.from) {

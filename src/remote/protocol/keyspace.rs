@@ -14,7 +14,7 @@ use std::borrow::Cow;
 
 use super::member::MemberId;
 use super::monitoring::Period;
-use super::request::{LeaseKind, MetadataKey, Request};
+use super::request::{KeyGroup, LeaseKind, MetadataKey, Request};
 use super::slot::{Slot, plain_tag_for, slot_of, tag_for};
 use dcc_core::model::hash::KeyFingerprint;
 
@@ -145,6 +145,11 @@ impl Keyspace {
     /// The hash of the hints for a member.
     pub fn hints(&self, member_id: MemberId) -> Vec<u8> {
         self.internal_name(&format!("hints:{member_id}"))
+    }
+
+    /// The timestamp of the latest decision that was announced to a stand-in for a group of keys.
+    pub(crate) fn announcement(&self, group: KeyGroup) -> Vec<u8> {
+        self.internal_name(&format!("announced:{group}"))
     }
 
     /// The slot of a user's key.

@@ -50,6 +50,8 @@ pub(crate) enum Script {
     SetUsage,
     /// Reads the hint of one key for one member.
     Hint,
+    /// Tells a stand-in of a decision.
+    Announce,
 }
 
 /// The text of each script, as it is sent to a server.
@@ -58,7 +60,7 @@ pub(crate) fn texts() -> impl Iterator<Item = String> {
     SOURCES.into_iter().map(move |source| assembler.assemble(source))
 }
 
-const SOURCES: [&str; 18] = [
+const SOURCES: [&str; 19] = [
     include_str!("scripts/put.lua"),
     include_str!("scripts/forget.lua"),
     include_str!("scripts/heartbeat.lua"),
@@ -77,6 +79,7 @@ const SOURCES: [&str; 18] = [
     include_str!("scripts/reserve.lua"),
     include_str!("scripts/set_usage.lua"),
     include_str!("scripts/hint.lua"),
+    include_str!("scripts/announce.lua"),
 ];
 
 const LIBRARY: [&str; 9] = [

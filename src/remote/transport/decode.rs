@@ -152,7 +152,11 @@ impl Decoder<'_> {
             (Request::DeleteUpTo(..) | Request::Discard(..) | Request::Edit(..), Reply::Bytes(b"foreign")) => {
                 Response::ForeignData
             }
-            (Request::Discard(..) | Request::Edit(..), Reply::Bytes(b"outdated")) => Response::Outdated,
+            (Request::Discard(..) | Request::Edit(..) | Request::Announce(..), Reply::Bytes(b"outdated")) => {
+                Response::Outdated
+            }
+            (Request::Announce(..), _) => Response::Done,
+            (Request::Announced(_), reply) => Response::Number(number(&reply)),
             (Request::Edit(..), Reply::Bytes([flag, record @ ..])) => edit_result(*flag == b'1', record),
             (Request::Clear(..), Reply::Bytes(bytes)) => Response::Cleared(Header::parse(bytes).ok()?),
             (

@@ -6,8 +6,9 @@ use crate::protocol::eviction::{KeyUsage, UsageMetric};
 use crate::protocol::mandate::Mandate;
 use crate::protocol::member::MemberId;
 use crate::protocol::record::Header;
-use crate::protocol::request::{Request, ResyncTarget};
+use crate::protocol::request::{KeyGroup, Request, ResyncTarget};
 use crate::protocol::script::Script;
+use dcc_core::model::version::Timestamp;
 
 /// How many hints one request reads.
 const HINTS_PER_PAGE: i64 = 500;
@@ -138,6 +139,8 @@ impl Encoder<'_> {
             }
             Request::Discard(key, header, mandate) => self.discard(key, *header, mandate),
             Request::Lags(member_ids) => self.lags(member_ids),
+            Request::Announce(group, timestamp, mandate) => self.announce(*group, *timestamp, mandate),
+            Request::Announced(group) => _ = self.out.command(b"GET", 1).argument(&keyspace.announcement(*group)),
             Request::Sweep(keys) => {
                 self.begin_script(Script::Sweep, 1 + keys.len(), 0);
                 self.out.argument(&keyspace.metadata(0));
@@ -199,6 +202,13 @@ impl Encoder<'_> {
         self.call_script(Script::Forget, &keys, 2)
             .argument(&header.to_bytes())
             .argument(mandate.to_string().as_bytes());
+    }
+
+    fn announce(&mut self, group: KeyGroup, timestamp: Timestamp, mandate: &Mandate) {
+        let keys = [&self.keyspace.metadata(0)[..], &self.keyspace.announcement(group)];
+        self.call_script(Script::Announce, &keys, 2)
+            .argument(mandate.to_string().as_bytes())
+            .number(timestamp.get().cast_signed());
     }
 
     fn lags(&mut self, member_ids: &[MemberId]) {

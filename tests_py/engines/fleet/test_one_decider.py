@@ -75,6 +75,34 @@ def test_client_that_has_not_noticed_a_stall_sees_the_locks_sums_and_writes_from
         wait_until(lambda: all(server.state == "live" for server in noticing.servers()))
 
 
+@pytest.mark.timing
+def test_decisions_on_the_only_replica_continue_the_writes_that_its_stand_in_took(start_server, connect):
+    (stalled, _, _), urls = start_fleet(start_server, 3)
+    noticing = connect(urls, replicas=1, timeout=0.3)
+    unaware = connect(urls, replicas=1, timeout=10)
+    wait_until_live(noticing)
+    wait_until_live(unaware)
+    (stalled_id,) = (server.id for server in noticing.servers() if server.url == stalled.url)
+
+    keys = (f"key:{number}" for number in itertools.count())
+    counter, swapped, deleted = itertools.islice((key for key in keys if stalled_id in noticing.owners(key)), 3)
+    noticing.put_many(dict.fromkeys([counter, swapped, deleted], 7))
+    _, seen = unaware.get(swapped)
+
+    stalled.stop()
+    wait_until(lambda: any(server.state == "down" for server in noticing.servers()))
+    assert noticing.set(counter, 100)
+    assert noticing.set(swapped, 100)
+    noticing.delete(deleted)
+    stalled.resume()
+
+    assert unaware.incr(counter) == 101
+    assert not unaware.compare_and_put(swapped, 8, seen)
+    assert unaware.add(deleted, 1)
+    wait_until_live(noticing)
+    assert [noticing.get_value(key) for key in (counter, swapped, deleted)] == [101, 100, 1]
+
+
 @pytest.mark.fault
 def test_writes_to_a_healthy_server_do_not_cost_a_stalled_one_its_sessions(start_server, connect):
     # Under this policy the metadata key stays. Without it, nothing shows which writes the stalled server has missed.

@@ -147,11 +147,12 @@ impl PendingWrite<'_> {
 
 impl<T: Transport> Fleet<T> {
     /// Copies a sum to the other owners. Returns false if it was taken back or cleared, and so has had no effect.
+    /// With `dependents`, it also looks for the key's generation key.
     pub(in crate::fleet) async fn replicate_sum(
         &self,
         sum: Sum<'_>,
         quorum: Option<Quorum>,
-        dependents: &mut PendingDependents,
+        dependents: Option<&mut PendingDependents>,
     ) -> Result<bool, Error> {
         let Record { header, value } = sum.record;
         let write = Write::new(sum.key, header.version, Some(Value::stored(value, header.form)));
@@ -180,7 +181,7 @@ impl<T: Transport> Fleet<T> {
 
         let writes = [write];
         match self
-            .finish_writes(vec![pending], &writes, &options, Some(dependents), &view)
+            .finish_writes(vec![pending], &writes, &options, dependents, &view)
             .await
             .pop()
         {

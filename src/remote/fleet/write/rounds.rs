@@ -1,7 +1,6 @@
 //! Sends a batch of writes round by round, with one message per server, and cleans up after them.
 
 use std::borrow::Cow;
-use std::sync::Arc;
 
 use super::{Order, PendingWrite, Round, Setback, Silence, Stage, order};
 use crate::backend::{Allowance, Backend, PendingDependents, WriteOptions, WriteOutcome, replies_required, writes};
@@ -46,7 +45,7 @@ impl<T: Transport> Fleet<T> {
             pending.coordinator = order::coordinator_of(&write, options, &view);
             if let Some(read_us) = options.read_us {
                 pending.decided_us = read_us;
-                pending.mandate = view.mandate_for(write.key.hash()).map(Arc::new);
+                pending.mandate.clone_from(&options.mandate);
             }
             pending.failed_stand_ins =
                 (dependents.is_some() && may_stand_in(&write, options, quorum)).then(NodeSet::new);
@@ -94,6 +93,7 @@ impl<T: Transport> Fleet<T> {
         let search = self.send_rounds(&mut batch, searched, options).await;
 
         self.settle_overlaps(&mut batch, options).await;
+        self.doubt_overtaken(&mut batch, first_view, options).await;
         if options.allowance != Allowance::Full {
             Box::pin(self.keep_needed_tombstones(&mut batch, options)).await;
         }
@@ -106,6 +106,7 @@ impl<T: Transport> Fleet<T> {
             *dependents = search.finish(|index| batch[index].acceptance());
             let refills = (0..batch.len()).filter(|&index| batch[index].may_hide_invalidation());
             dependents.replaced_results.extend(refills);
+            dependents.removed = batch.first_mut().and_then(|pending| pending.seen.removed.take());
         }
         self.undo_cancelled(&batch);
         self.delete_from_stand_ins(&batch);
@@ -130,7 +131,7 @@ impl<T: Transport> Fleet<T> {
         loop {
             let is_deciding = batch.iter().any(PendingWrite::is_deciding);
             let view = if is_deciding {
-                self.view_for_decisions().await
+                self.prepare_decisions(batch).await
             } else {
                 self.view()
             };

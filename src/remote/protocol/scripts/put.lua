@@ -35,8 +35,21 @@ if is_batch then
   answers = put_batch(count, records_before, by_clock, known_clear, kind == 'short batch')
 end
 
-if is_batch or short_records and kind == '' then
-  time_us = put_usual(answers, count, records_before, by_clock, known_clear, options_step)
+-- In a fleet: the server's clear record, and the mandate that it has accepted. The records of a call often share one.
+local cleared, first_mandate, first_condition, accepted_mandate
+if has_metadata then
+  first_mandate, first_condition = ARGV[options_at + 1]:match('^under ([^;]*);(.*)')
+  if not first_mandate then cleared, first_condition = redis.call('HGET', KEYS[1], 'cleared'), ARGV[options_at + 1] end
+end
+if first_mandate then
+  local is_refused
+  is_refused, cleared, time_us = is_outdated(KEYS[1], first_mandate)
+  if not is_refused then accepted_mandate = first_mandate end
+end
+
+local is_usual_in_fleet = kind == '0' and options_step == 0 and accepted_mandate == first_mandate and (cleared or '') == known_clear
+if is_batch or short_records and (kind == '' or is_usual_in_fleet) then
+  time_us = put_usual(answers, count, records_before, by_clock, known_clear, options_step, first_condition, time_us)
   if answers[count] then
     if KEYS[deleted_at] then redis.pcall('DEL', unpack(KEYS, deleted_at)) end
     return answers
@@ -47,7 +60,6 @@ local staging = ARGV[2] == 'staged' and KEYS[#KEYS]
 if staging and read_header(staging) ~= ARGV[records_before + 1] then return 'unstaged' end
 
 -- The later of the server's clear record and the client's.
-local cleared = has_metadata and redis.call('HGET', KEYS[1], 'cleared')
 if known_clear ~= '' and not is_cleared(known_clear, cleared) then
   cleared = known_clear
   -- If there is no room for the clear record, there is none for the records either.
@@ -163,9 +175,6 @@ local function put(key, record, keep_ms, condition)
   if failure then return failure end
   return held or '', new
 end
-
--- The records of a call often share a mandate, which is then checked once.
-local accepted_mandate
 
 for place = #answers + 1, count do
   local key, at = KEYS[keys_before + place], options_at + options_step * (place - 1)

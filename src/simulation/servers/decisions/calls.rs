@@ -23,8 +23,8 @@ use dcc_remote::backend::fresh::Requests;
 use dcc_remote::client::edits::{EditOp, IncrementOutcome};
 use dcc_remote::recovery::delivery::Delivery;
 
-/// The value that the lock guards.
-const LEDGER: &str = "ledger";
+/// The key whose value the lock guards.
+const GUARDED_KEY: &str = "balance";
 
 /// How often `incr` reads and swaps before it raises.
 const INCREMENT_TRIES: u32 = 20;
@@ -110,7 +110,10 @@ impl<S: CallObserver> Caller<'_, S> {
     async fn try_add(&self, key: Key<'_>, number: i64) -> Result<bool, Error> {
         let Process { client, codec, .. } = self.process;
         let add = EditOp::Add(pickle(number), Form::Raw, Ttl::Forever);
-        let results = client.read_and_apply(codec, &[key], &add).await?;
+        let results = match self.quorum {
+            Some(_) if !client.backend.decides_on_server() => None,
+            _ => client.read_and_apply(codec, &[key], &add).await?,
+        };
         if let Some([result]) = results.as_deref()
             && (result.is_done || result.before.is_some())
         {
@@ -194,7 +197,7 @@ impl<S: CallObserver> Caller<'_, S> {
     }
 
     async fn lock(&self, key: Key<'_>, release: Release) -> Option<()> {
-        let ledger = self.key(LEDGER)?;
+        let guarded = self.key(GUARDED_KEY)?;
         let token = self.next_number();
         let has_won = self.add(key, token).await;
         if has_won == Some(false) {
@@ -202,8 +205,8 @@ impl<S: CallObserver> Caller<'_, S> {
         }
 
         if has_won == Some(true) {
-            self.read_as_holder(Key::stored(&ledger)).await;
-            self.put(Key::stored(&ledger)).await;
+            self.read_as_holder(Key::stored(&guarded)).await;
+            self.put(Key::stored(&guarded)).await;
         }
         let hold_us = self.process.network.borrow_mut().events.rng.below(HOLD_US_MAX);
         self.process.compute_for(hold_us).await;

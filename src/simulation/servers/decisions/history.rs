@@ -22,7 +22,6 @@ struct Entry {
     operation: Operation,
     /// When it raised or returned.
     ended_us: Option<u64>,
-    is_on_stand_in: bool,
 }
 
 impl Entry {
@@ -35,7 +34,6 @@ impl Entry {
         let (ended, note) = match (self.ended_us, due_us) {
             (None, _) => ("the end".to_owned(), ", or not: no result"),
             (Some(us), Some(_)) => (seconds(us), ""),
-            (Some(us), None) if self.is_on_stand_in => (seconds(us), ", on a stand-in"),
             (Some(us), None) => (seconds(us), ", or not: no result"),
         };
         let Self { client, name, .. } = self;
@@ -86,7 +84,6 @@ impl History {
                 due_us: None,
             },
             ended_us: None,
-            is_on_stand_in: false,
         });
         CallId(self.entries.len() - 1)
     }
@@ -97,7 +94,7 @@ impl History {
         let suffix = format!(" {}", self.begun_clears);
         if entry.key.ends_with(suffix.as_bytes()) {
             entry.ended_us = Some(now_us);
-            if let Some(effect) = effect.filter(|_| !entry.is_on_stand_in) {
+            if let Some(effect) = effect {
                 entry.operation.effect = effect;
                 entry.operation.due_us = Some(now_us);
             }
@@ -108,14 +105,6 @@ impl History {
     pub(super) fn describe(&self, call: CallId) -> String {
         let entry = &self.entries[call.0];
         format!("{}: {}", entry.key.escape_ascii(), entry.describe())
-    }
-
-    /// A stand-in has taken a client's set or delete. The key's replica cannot know of that before the handoff.
-    pub(in crate::servers) fn note_stand_in(&mut self, key: &[u8], client: usize) {
-        for entry in &mut self.entries {
-            let is_running = entry.ended_us.is_none() && entry.client == client && entry.key == key;
-            entry.is_on_stand_in |= is_running && matches!(entry.operation.effect, Effect::Set(_) | Effect::Delete);
-        }
     }
 
     pub(in crate::servers) const fn begin_clear(&mut self) {

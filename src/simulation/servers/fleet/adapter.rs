@@ -45,7 +45,6 @@ impl ServerSet for Nodes {
 
     fn execute(network: &mut Network<Self>, message: Message) -> Result<Vec<Response>, TransportError> {
         network.oracle.borrow_mut().record_arrival(network, &message);
-        network.note_stand_in_writes(&message);
         network.freeze_at_read(&message);
 
         let clock_us = network.clock_us();
@@ -91,22 +90,6 @@ impl ServerSet for Nodes {
 }
 
 impl Network<Nodes> {
-    /// Tells the history of the writes that go to another server than their key's only replica.
-    fn note_stand_in_writes(&mut self, message: &Message) {
-        if !self.oracle.get_mut().has_sole_replicas {
-            return;
-        }
-
-        for request in &message.requests {
-            if let Request::Put(put) = request
-                && !put.missed.is_empty()
-                && self.oracle.get_mut().owners_of(&put.key) != [message.connection.node]
-            {
-                self.common_oracle.decisions.note_stand_in(&put.key, message.client);
-            }
-        }
-    }
-
     /// Carries out [`Fault::FreezeAtRead`]. The freeze ends with the run's calls at the latest.
     fn freeze_at_read(&mut self, message: &Message) {
         let is_read = |request: &Request<'_>| matches!(request, Request::Read(_));

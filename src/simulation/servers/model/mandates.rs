@@ -1,17 +1,18 @@
-//! The model of `lib/mandate.lua`, and of the metadata fields that it reads.
+//! The model of `lib/mandate.lua` and `announce.lua`, and of the metadata fields that they read.
 
 use super::Server;
+use dcc_core::model::version::Timestamp;
 use dcc_remote::protocol::mandate::Mandate;
 use dcc_remote::protocol::member::MemberId;
 use dcc_remote::protocol::record::Header;
-use dcc_remote::protocol::request::{Lag, Request, Response};
+use dcc_remote::protocol::request::{KeyGroup, Lag, PLACEHOLDER_MS, Request, Response};
 
 /// The mandate under which a request is sent.
 fn mandate_of<'r>(request: &'r Request<'_>) -> Option<&'r Mandate> {
     match request {
         Request::Put(put) => put.mandate.as_deref(),
         Request::Edit(_, edit) => edit.mandate.as_deref(),
-        Request::Discard(_, _, mandate) => Some(mandate),
+        Request::Discard(_, _, mandate) | Request::Announce(_, _, mandate) => Some(mandate),
         _ => None,
     }
 }
@@ -43,6 +44,19 @@ impl Server {
             self.clear(0, cleared);
         }
         self.is_outdated(mandate, now_us)
+    }
+
+    pub(super) fn announce(&mut self, group: KeyGroup, timestamp: Timestamp, now_us: u64) -> Response {
+        if self.announced(group, now_us) < Some(timestamp) && !self.is_full {
+            let until_us = now_us + PLACEHOLDER_MS * 1000;
+            self.memory.announcements.insert(group, (timestamp, until_us));
+        }
+        Response::Done
+    }
+
+    pub(super) fn announced(&self, group: KeyGroup, now_us: u64) -> Option<Timestamp> {
+        let &(timestamp, until_us) = self.memory.announcements.get(&group)?;
+        (now_us < until_us).then_some(timestamp)
     }
 
     /// Deletes a record if it has this very version.

@@ -25,7 +25,7 @@ use dcc_remote::protocol::durability::{EpochReport, Persistence, Promotion, Repl
 use dcc_remote::protocol::member::{MemberId, Rank};
 use dcc_remote::protocol::record::{Header, Record};
 use dcc_remote::protocol::request::{
-    ClearState, Heartbeat, LeaseKind, MetadataKey, MissedWrites, Request, Response, Sweep,
+    ClearState, Heartbeat, KeyGroup, LeaseKind, MetadataKey, MissedWrites, Request, Response, Sweep,
 };
 
 /// The limit on keys or hints in one response. It is small, so that many events fall between two responses.
@@ -78,6 +78,8 @@ pub struct Memory {
     hints: BTreeMap<MemberId, BTreeMap<Vec<u8>, Header>>,
     topology: Option<(Rank, Arc<str>)>,
     leases: BTreeMap<LeaseKind, (u64, u64)>,
+    /// The latest announced timestamp of each group, and its expiry time.
+    announcements: BTreeMap<KeyGroup, (Timestamp, u64)>,
     /// No record expires before this time, so that most requests need not look for one.
     next_expiry_us: u64,
 }
@@ -270,6 +272,8 @@ impl Server {
             Request::DeleteUpTo(key, upto) => self.delete_up_to(&key, upto, now_us),
             Request::Discard(key, header, _) => self.discard(&key, header, now_us),
             Request::Lags(member_ids) => Response::Lags(member_ids.iter().map(|&id| self.lag_of(id)).collect()),
+            Request::Announce(group, timestamp, _) => self.announce(group, timestamp, now_us),
+            Request::Announced(group) => Response::Number(self.announced(group, now_us).map(Timestamp::get)),
             Request::Clear(number, clear) => Response::Cleared(self.clear(number, clear)),
             Request::Sweep(keys) => {
                 if let Some(cleared) = self.clear_record() {

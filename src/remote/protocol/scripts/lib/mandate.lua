@@ -2,18 +2,22 @@
 -- has missed no write or 0, and then the id and the time of the source and of each junior.
 
 -- Whether the server knows better than the client. If not, it stores the times of the juniors.
+-- Also returns the server's clear record, and its time if there is a deadline. That saves the caller two commands.
 local function is_outdated(metadata, mandate)
   local ring, deadline_us, is_complete, source, since_ms, juniors = mandate:match('^(%d+) (%d+) (%d) (%S+) (%d+)(.*)')
+  local junior, junior_ms, others = juniors:match('^ (%S+) (%d+)(.*)')
+  local known = redis.call(
+    'HMGET', metadata, 'ring', 'caught up ' .. source, 'hints ' .. source, 'all ' .. source, 'caught up ' .. (junior or ''), 'cleared')
+
+  local cleared, time_us = known[6], nil
   if deadline_us ~= '0' then
     local now = redis.call('TIME')
-    if now[1] * 1000000 + now[2] > tonumber(deadline_us) then return true end
+    time_us = now[1] * 1000000 + now[2]
+    if time_us > tonumber(deadline_us) then return true, cleared end
   end
-
-  local junior, junior_ms, others = juniors:match('^ (%S+) (%d+)(.*)')
-  local known = redis.call('HMGET', metadata, 'ring', 'caught up ' .. source, 'hints ' .. source, 'all ' .. source, 'caught up ' .. (junior or ''))
-  if ring ~= '0' and known[1] and known[1]:match('^%S+ %d+ (%d+)') ~= ring then return true end
-  if known[2] and known[2] ~= since_ms and tonumber(known[2]) > tonumber(since_ms) then return true end
-  if is_complete == '1' and (known[3] and known[3] ~= '0' or known[4]) then return true end
+  if ring ~= '0' and known[1] and known[1]:match('^%S+ %d+ (%d+)') ~= ring then return true, cleared end
+  if known[2] and known[2] ~= since_ms and tonumber(known[2]) > tonumber(since_ms) then return true, cleared end
+  if is_complete == '1' and (known[3] and known[3] ~= '0' or known[4]) then return true, cleared end
 
   local stored_ms = known[5]
   while junior do
@@ -24,5 +28,5 @@ local function is_outdated(metadata, mandate)
     junior, junior_ms, others = others:match('^ (%S+) (%d+)(.*)')
     stored_ms = junior and redis.call('HGET', metadata, 'caught up ' .. junior)
   end
-  return false
+  return false, cleared, time_us
 end

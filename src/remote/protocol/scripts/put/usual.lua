@@ -1,22 +1,32 @@
--- The fast path of `put.lua`: the usual writes to a deployment, in the fewest steps and before any other function is defined.
--- A usual write is later than the clear, and replaces nothing or, without a condition, an earlier record.
+-- The fast path of `put.lua`: the usual writes, in the fewest steps and before any other function is defined.
+-- A usual write needs no hint, and is later than the clear. It replaces nothing or an earlier record, and has no condition on a
+-- version or a fence.
 
 -- Stores the record `ARGV[before + n]` under `KEYS[n]`, from the first without an answer up to the first that is not usual.
--- Returns the server's time, false if the server refused to tell it, or nil if it was not asked.
-local function put_usual(answers, count, before, by_clock, cleared, options_step)
+-- In a fleet, the keys follow the metadata key, and all records have `fleet_condition`.
+-- Returns `time_us`: the server's time, false if the server refused to tell it, or nil if it was not asked.
+local function put_usual(answers, count, before, by_clock, cleared, options_step, fleet_condition, time_us)
   -- Locals are faster than globals.
   local struct, redis, arguments = struct, redis, ARGV
-  local cleared_us, cleared_ms, time_us = -1, -1, nil
+  local cleared_us, cleared_ms = -1, -1
   if cleared ~= '' then
     local _, high, low, _, _, _, _, ms_high, ms_low = split_header(cleared)
     cleared_us, cleared_ms = high * 2^31 + low / 2, ms_high * 2^32 + ms_low
   end
 
   for place = #answers + 1, count do
-    local key, record, only = KEYS[place], arguments[before + place], 'NX'
+    local key, record, only = KEYS[fleet_condition and place + 1 or place], arguments[before + place], 'NX'
     local at = before + count + 1 + options_step * (place - 1)
-    local keep_ms, condition = arguments[at], arguments[at + 1]
-    if condition ~= '' and condition ~= 'current' and condition ~= 'absent' and condition ~= 'copy' then break end
+    local keep_ms, condition = arguments[at], fleet_condition or arguments[at + 1]
+    if fleet_condition and keep_ms == '0' then break end
+
+    local needs_record, holder = condition == 'existing', nil
+    if needs_record then condition = 'current' end
+    if condition ~= '' and condition ~= 'current' and condition ~= 'absent' and condition ~= 'copy' then
+      holder = condition:match('^holder (.*)')
+      if not holder then break end
+      needs_record = true
+    end
 
     if by_clock and time_us == nil then
       local now = redis.pcall('TIME')
@@ -28,16 +38,22 @@ local function put_usual(answers, count, before, by_clock, cleared, options_step
 
     local held = read_header(key)
     if held ~= '' then
-      if #held < $HEADER_BYTES or condition == 'absent' then break end
+      if #held < $HEADER_BYTES then break end
       local mark, held_high, held_low, _, _, _, _, held_ms_high, held_ms_low = split_header(held)
       local held_ms = held_ms_high * 2^32 + held_ms_low
       if mark ~= $MARK_NUMBER or held_ms > ms then break end
+      if condition == 'absent' and held_low % 2 == 0 then break end
+      if holder then
+        local writer_ms = tonumber(arguments[5])
+        if digest_bytes(held) ~= holder or is_over(held, writer_ms) then break end
+      end
       -- With 'current', replacing a user's version number is not usual.
       if condition == 'current' and held_high < $CLOCK_HIGH then break end
       if held_high > high or held_high == high and held_low >= low then break end
       held, only = held_ms <= cleared_ms and '' or held, 'XX'
     end
 
+    if needs_record and held == '' then break end
     if keep_ms ~= '0' or held ~= '' then
       if keep_ms == '0' then keep_ms = '$BRIEF_TOMBSTONE_MS' end
       local done

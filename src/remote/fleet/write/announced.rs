@@ -1,0 +1,84 @@
+//! The steps of a write whose key has one replica, by which a decision and a write to a stand-in meet: see
+//! `announcements.rs`.
+
+use std::sync::Arc;
+
+use super::{Order, PendingWrite};
+use crate::backend::{Backend, WriteKind, WriteOptions, writes};
+use crate::fleet::Fleet;
+use crate::fleet::announcements::group_of;
+use crate::fleet::batch::FanOut;
+use crate::fleet::view::View;
+use crate::protocol::request::{Request, Response};
+use crate::protocol::transport::Transport;
+use dcc_core::model::error::Error;
+use dcc_core::model::generation_key::is_generation_key;
+use dcc_core::model::version::Timestamp;
+use dcc_core::model::write::Condition;
+
+impl PendingWrite<'_> {
+    /// Whether its condition is about to be decided on a key's only replica. A lock's release may come after any write.
+    fn needs_announcement(&self, view: &View) -> bool {
+        let is_release = self.write.value.is_none() && matches!(self.write.only, Condition::IfHolder(_));
+        let is_decision = self.is_deciding() && self.order == Order::Condition && !is_release;
+        is_decision && view.sole_owner(self.write.key.hash()).is_some()
+    }
+
+    /// Whether it is a caller's put or delete that was acknowledged without its key's only replica.
+    fn has_passed_sole_owner(&self, view: &View, options: &WriteOptions) -> bool {
+        let key = self.write.key;
+        let is_undated = self.write.by_clock || options.kind == WriteKind::Delete;
+        !self.hinted.is_empty()
+            && is_undated
+            && self.may_stand_in()
+            && self.is_acknowledged()
+            && !is_generation_key(key.bytes())
+            && view.sole_owner(key.hash()).is_some_and(|id| self.hinted.contains(id))
+    }
+}
+
+impl<T: Transport> Fleet<T> {
+    /// The view for a round that decides some of these writes. Those that cannot be announced fail.
+    pub(super) async fn prepare_decisions(&self, batch: &mut [PendingWrite<'_>]) -> Arc<View> {
+        let view = self.view_for_decisions().await;
+        let announced = batch.iter().filter(|pending| pending.needs_announcement(&view));
+        let keys: Vec<_> = announced.map(|pending| pending.write.key).collect();
+        if keys.is_empty() {
+            return view;
+        }
+
+        if let Some(view) = Box::pin(self.announce(&keys, Arc::clone(&view))).await {
+            return view;
+        }
+        for pending in batch.iter_mut().filter(|pending| pending.needs_announcement(&view)) {
+            pending.result = Some(Err(Error::NoLiveNode));
+        }
+        view
+    }
+
+    /// After the last round: withdraws the acknowledgement of the writes that an announced decision may replace.
+    pub(super) async fn doubt_overtaken(&self, batch: &mut [PendingWrite<'_>], view: &View, options: &WriteOptions) {
+        let mut fan_out = FanOut::default();
+        for (index, pending) in batch.iter().enumerate() {
+            if pending.has_passed_sole_owner(view, options) {
+                for server in pending.accepted {
+                    fan_out.add(server, index, Request::Announced(group_of(pending.write.key)));
+                }
+            }
+        }
+        if fan_out.is_empty() {
+            return;
+        }
+
+        for reply in Box::pin(self.execute(fan_out)).await {
+            let pending = &mut batch[reply.index];
+            // An announcement that is far ahead is from before the clock stepped back.
+            if let Some(Response::Number(Some(announced_us))) = reply.response
+                && let Some(announced) = Timestamp::new(announced_us).filter(|&announced| !self.is_ahead(announced))
+                && announced > pending.called_at
+            {
+                pending.result = Some(Err(writes::unacknowledged()));
+            }
+        }
+    }
+}

@@ -1,0 +1,85 @@
+//! With one replica, no decision undoes a write that a stand-in has acknowledged (rule 22), on modelled servers.
+
+use std::rc::Rc;
+
+use distributed_consistent_cache::Error;
+use distributed_consistent_cache::model::value::Value;
+use distributed_consistent_cache::model::write::{Condition, Write};
+use distributed_consistent_cache::remote::backend::{Backend, WriteOptions};
+use distributed_consistent_cache::simulation::servers::direct::Direct;
+use distributed_consistent_cache::system::block_on::block_on;
+
+use crate::fleet::{key, second};
+use crate::fleet_decisions::{FleetClient, add, codec, cut_off, fleet, incr, number, read, set, tick, write};
+
+/// A fleet in which "visits" is 7, a client that takes its only replica for down, and one that does not.
+fn after_stall() -> (Direct, FleetClient, FleetClient) {
+    let (servers, noticing, unaware) = fleet(3, 1);
+    set(&noticing, "visits", 7);
+    cut_off(&noticing, &[noticing.backend.first_owner(key("visits")).into()]);
+    (servers, noticing, unaware)
+}
+
+fn number_after_handoff(client: &FleetClient) -> Option<i64> {
+    cut_off(client, &[]);
+    (0..5).for_each(|_| second(client));
+    number(client, "visits")
+}
+
+#[test]
+fn increment_continues_a_set_that_a_stand_in_took() {
+    let (_, noticing, unaware) = after_stall();
+    set(&noticing, "visits", 100);
+
+    assert_eq!(incr(&unaware, "visits"), Ok(101));
+    assert_eq!(number_after_handoff(&noticing), Some(101));
+}
+
+#[test]
+fn swap_fails_after_a_set_that_a_stand_in_took() {
+    let (_, noticing, unaware) = after_stall();
+    let seen = read(&unaware, "visits").expect("stored").header.version.timestamp;
+    set(&noticing, "visits", 100);
+
+    assert!(!write(&unaware, "visits", 8, Condition::IfNothingSince(seen)));
+    assert_eq!(number_after_handoff(&noticing), Some(100));
+}
+
+#[test]
+fn add_wins_after_a_delete_that_a_stand_in_took() {
+    let (_, noticing, unaware) = after_stall();
+    tick(&noticing);
+    block_on(noticing.remove_by_clock(key("visits"), None)).expect("removed");
+
+    tick(&unaware);
+    let put = Write::put(
+        key("visits"),
+        unaware.backend.next_timestamp(),
+        Value::new(b"1").expect("valid"),
+    );
+    let codec = codec();
+    let added = unaware.put(&codec, put.only(Condition::IfAbsent).by_clock(true), &[], None);
+    assert!(block_on(added).expect("answered").0.outcome.newest);
+    assert!(!add(&unaware, "visits"));
+}
+
+#[test]
+fn set_on_a_stand_in_raises_if_a_later_increment_has_passed_it_by() {
+    let (_, noticing, unaware) = after_stall();
+    let called = noticing.backend.next_timestamp();
+    assert_eq!(incr(&unaware, "visits"), Ok(8));
+
+    let put = Write::put(key("visits"), called, Value::new(b"100").expect("valid"));
+    let written = block_on(noticing.write(put.by_clock(true), &WriteOptions::default()));
+    assert!(matches!(written, Err(Error::Quorum { .. })), "{written:?}");
+}
+
+#[test]
+fn set_on_a_stand_in_replaces_an_increment_that_was_announced_before_it() {
+    let (servers, noticing, unaware) = after_stall();
+
+    let writer = Rc::clone(&noticing);
+    servers.after_round_trip(move |_| set(&writer, "visits", 100));
+    assert_eq!(incr(&unaware, "visits"), Ok(8));
+    assert_eq!(number_after_handoff(&noticing), Some(100));
+}
