@@ -15,6 +15,13 @@ use crate::fleet_decisions::{FleetClient, add, codec, cut_off, fleet, incr, numb
 /// A fleet in which "visits" is 7, a client that takes its only replica for down, and one that does not.
 fn after_stall() -> (Direct, FleetClient, FleetClient) {
     let (servers, noticing, unaware) = fleet(3, 1);
+    // Until a new client has recovered, its increments are swaps.
+    for client in [&noticing, &unaware].repeat(2) {
+        block_on(client.recover());
+        second(client);
+    }
+    block_on(noticing.backend.heartbeat());
+
     set(&noticing, "visits", 7);
     cut_off(&noticing, &[noticing.backend.first_owner(key("visits")).into()]);
     (servers, noticing, unaware)
