@@ -8,7 +8,7 @@ use distributed_consistent_cache::model::value::Form;
 use distributed_consistent_cache::model::version::Version;
 use distributed_consistent_cache::model::write::Condition;
 use distributed_consistent_cache::remote::protocol::edit::Change;
-use distributed_consistent_cache::remote::protocol::mandate::{Mandate, Seniority};
+use distributed_consistent_cache::remote::protocol::mandate::{Mandate, Seniority, StandInRequest};
 use distributed_consistent_cache::remote::protocol::member::MemberId;
 use distributed_consistent_cache::remote::protocol::record::{Header, Record};
 use distributed_consistent_cache::remote::protocol::request::{
@@ -89,8 +89,12 @@ fn announcements_keep_the_latest_timestamp_as_in_the_model() {
         for step in 0..100 {
             let group = chance.below(3) as u16;
             let timestamp = (1 << 50) + step + chance.below(20);
-            let announce = Request::Announce(group, at(timestamp), mandate(&mut chance, (1 << 45) + step));
-            let responses = both.send(&[announce, Request::Announced(group)]);
+            let announce = Request::StandIn(StandInRequest::Announce(
+                group,
+                at(timestamp),
+                mandate(&mut chance, (1 << 45) + step),
+            ));
+            let responses = both.send(&[announce, Request::StandIn(StandInRequest::Announced(group))]);
 
             let expected = &mut latest[usize::from(group)];
             if matches!(responses[0], Response::Done) {

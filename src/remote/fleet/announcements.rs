@@ -19,8 +19,8 @@ use super::reconcile::Admission;
 use super::view::View;
 use crate::backend::writes::RETRIES_MAX;
 use crate::backend::{Backend, Fetch};
-use crate::protocol::mandate::Mandate;
-use crate::protocol::request::{KeyGroup, Request, Response};
+use crate::protocol::mandate::{KeyGroup, Mandate, StandInRequest};
+use crate::protocol::request::{Request, Response};
 use crate::protocol::transport::Transport;
 use dcc_core::model::generation_key::is_generation_key;
 use dcc_core::model::hash::KeyHash;
@@ -109,7 +109,7 @@ impl<T: Transport> Fleet<T> {
                 fan_out.add(
                     server,
                     index,
-                    Request::Announce(group_of(announcement.key), timestamp, mandate),
+                    Request::StandIn(StandInRequest::Announce(group_of(announcement.key), timestamp, mandate)),
                 );
             }
         }

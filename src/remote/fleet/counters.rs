@@ -17,6 +17,7 @@ use super::write::Sum;
 use crate::backend::writes::{self, RETRIES_MAX};
 use crate::backend::{Backend, PendingDependents, Replica, WriteKind, WriteOptions};
 use crate::protocol::edit::Edited;
+use crate::protocol::mandate::Mandate;
 use crate::protocol::member::State;
 use crate::protocol::record::Header;
 use crate::protocol::request::{Request, Response};
@@ -55,10 +56,7 @@ impl<T: Transport> Fleet<T> {
             if tries > 0 {
                 counter.version.timestamp = self.next_timestamp();
             }
-            let Some(view) = self.view_for_sum(key).await else {
-                break;
-            };
-            let Some(mandate) = view.mandate_for(key.hash()) else {
+            let Some((view, mandate)) = self.mandate_for_sum(key).await else {
                 break;
             };
             let decider = mandate.source_id();
@@ -120,14 +118,14 @@ impl<T: Transport> Fleet<T> {
         Ok(None)
     }
 
-    /// The view under which to send an increment. `None` unless the replica that decides is in sync.
-    async fn view_for_sum(&self, key: Key<'_>) -> Option<Arc<View>> {
+    /// The mandate for an increment, and its view. `None` unless the replica that decides is in sync.
+    async fn mandate_for_sum(&self, key: Key<'_>) -> Option<(Arc<View>, Mandate)> {
         let mut view = self.view_for_decisions().await;
         if view.sole_owner(key.hash()).is_some() {
             view = Box::pin(self.announce(&[key], view)).await?;
         }
-        let decider = view.decider(key.hash())?;
-        (view.state(decider) == State::Live).then_some(view)
+        let mandate = view.mandate_for(key.hash())?;
+        (view.state(mandate.source_id()) == State::Live).then_some((view, mandate))
     }
 
     /// Sends an increment, and reads its server's clear record. Also looks for the generation key of `searched`.

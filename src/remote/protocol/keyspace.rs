@@ -12,9 +12,10 @@
 
 use std::borrow::Cow;
 
+use super::mandate::KeyGroup;
 use super::member::MemberId;
 use super::monitoring::Period;
-use super::request::{KeyGroup, LeaseKind, MetadataKey, Request};
+use super::request::{LeaseKind, MetadataKey, Request};
 use super::slot::{Slot, plain_tag_for, slot_of, tag_for};
 use dcc_core::model::hash::KeyFingerprint;
 

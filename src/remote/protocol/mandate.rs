@@ -2,9 +2,11 @@
 //! `scripts/lib/mandate.lua` checks it.
 
 use std::fmt;
+use std::sync::Arc;
 
 use super::member::MemberId;
 use dcc_core::model::ids::NodeId;
+use dcc_core::model::version::Timestamp;
 
 /// Sent with a decision, with its copies, and with each step of a repair. A server that knows better refuses the request.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,6 +31,19 @@ pub struct Seniority {
     pub member_id: MemberId,
     /// Since when it has been in sync and has not been passed over.
     pub since_ms: u64,
+}
+
+/// The number of a group of keys that share their announcements.
+pub type KeyGroup = u16;
+
+/// How a decision on a key's only replica and a write to its stand-in find out about each other.
+#[derive(Clone, Debug)]
+pub enum StandInRequest {
+    /// A decision under this mandate follows. The server keeps the latest timestamp of each group for a minute, and
+    /// answers `Done`.
+    Announce(KeyGroup, Timestamp, Arc<Mandate>),
+    /// Reads that timestamp, as a `Number`.
+    Announced(KeyGroup),
 }
 
 impl Mandate {

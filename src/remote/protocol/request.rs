@@ -10,7 +10,7 @@ use super::budget::Reservation;
 use super::durability::{Checkpoint, EpochReport, Persistence, Replication, StoredEpoch};
 use super::edit::{Change, Edit, Edited};
 use super::eviction::{KeyUsage, UsageMetric};
-use super::mandate::Mandate;
+use super::mandate::{Mandate, StandInRequest};
 use super::member::MemberId;
 use super::monitoring::Monitoring;
 use super::put::Overwrite;
@@ -22,7 +22,6 @@ pub use super::reports::{
 };
 use super::slot::Slot;
 use dcc_core::model::hash::KeyFingerprint;
-use dcc_core::model::version::Timestamp;
 use dcc_resp::wire::ServerError;
 
 /// A key or a value, borrowed from the caller or taken from a response.
@@ -40,9 +39,6 @@ pub const PLACEHOLDER_MS: u64 = 60_000;
 
 /// The number of a metadata key. Number 0 is the usual one. In a cluster, each primary has one in a slot that it owns.
 pub type MetadataKey = u16;
-
-/// The number of a group of keys that share their announcements: see [`Request::Announce`].
-pub type KeyGroup = u16;
 
 /// A key and the header of the write that a server missed.
 pub type Hint = (Vec<u8>, Header);
@@ -145,11 +141,8 @@ pub enum Request<'a> {
     Heartbeat(Arc<[MemberId]>),
     /// Fleet: whether each of these members has missed writes. [`Response::Lags`].
     Lags(Arc<[MemberId]>),
-    /// Fleet: tells a stand-in that a decision under this mandate follows. It keeps the latest timestamp of each group
-    /// for [`PLACEHOLDER_MS`]. [`Response::Done`].
-    Announce(KeyGroup, Timestamp, Arc<Mandate>),
-    /// Fleet: the latest timestamp that was announced for a group. [`Response::Number`].
-    Announced(KeyGroup),
+    /// Fleet: a request to a stand-in about the decisions on a key's only replica.
+    StandIn(StandInRequest),
     /// Fleet: some of the hints for a member. [`Response::Hints`].
     Hints(MemberId),
     /// Fleet: the hint of one key for a member. [`Response::Hint`].
@@ -331,7 +324,7 @@ impl Request<'_> {
             Self::Put(put) => !put.only.is_conditional() && put.fence.is_none() && !put.record.header.is_remove(),
             Self::Clear(..) | Self::Sweep(_) | Self::Purge(..) | Self::SetSweep(..) | Self::ProbeWrite(_) => true,
             Self::Fence(..) | Self::SetHistory(..) | Self::SetEpoch(..) | Self::Delete(_) | Self::SetUsage(..) => true,
-            Self::Announce(..) => true,
+            Self::StandIn(_) => true,
             Self::Edit(_, edit) => !matches!(edit.change, Change::Increment { .. }),
             other => !other.is_write(),
         }
@@ -372,7 +365,7 @@ impl Request<'_> {
                 | Self::TopologyCopy
                 | Self::Heartbeat(_)
                 | Self::Lags(_)
-                | Self::Announced(_)
+                | Self::StandIn(StandInRequest::Announced(_))
                 | Self::Hints(_)
                 | Self::Hint(..)
                 | Self::Hello
@@ -400,7 +393,6 @@ impl Request<'_> {
 
     /// A request that owns its bytes.
     pub fn into_owned(self) -> Request<'static> {
-        let own = |bytes: Bytes<'_>| Cow::Owned(bytes.into_owned());
         match self {
             Self::Read(key) => Request::Read(own(key)),
             Self::Head(key) => Request::Head(own(key)),
@@ -437,8 +429,7 @@ impl Request<'_> {
             Self::DeleteUpTo(key, newest) => Request::DeleteUpTo(own(key), newest),
             Self::Discard(key, header, mandate) => Request::Discard(own(key), header, mandate),
             Self::Lags(member_ids) => Request::Lags(member_ids),
-            Self::Announce(group, timestamp, mandate) => Request::Announce(group, timestamp, mandate),
-            Self::Announced(group) => Request::Announced(group),
+            Self::StandIn(request) => Request::StandIn(request),
             Self::Sweep(keys) => Request::Sweep(keys),
             Self::Heartbeat(member_ids) => Request::Heartbeat(member_ids),
             Self::Hints(member_id) => Request::Hints(member_id),
@@ -471,4 +462,8 @@ impl Request<'_> {
             Self::PrimaryAddress(service) => Request::PrimaryAddress(service),
         }
     }
+}
+
+fn own(bytes: Bytes<'_>) -> Bytes<'static> {
+    Cow::Owned(bytes.into_owned())
 }

@@ -2,6 +2,8 @@
 //!
 //! Invariant: a reply of an unexpected shape is an error, never a response and never a panic.
 
+mod fleet;
+
 use std::str::{FromStr, from_utf8};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -12,16 +14,15 @@ use super::{RespTransport, run_of};
 use crate::protocol::durability::{EpochReport, StoredEpoch};
 use crate::protocol::edit::Edited;
 use crate::protocol::keyspace::Keyspace;
-use crate::protocol::member::{LATER_FORMAT, MemberId, Rank, has_later_format};
 use crate::protocol::record::{HEADER_BYTES, Header, Record};
 use crate::protocol::request::{
-    ClearState, ClusterNode, Heartbeat, Hello, HintState, Lag, Memory, MissedWrites, PutResult, Request, Response,
-    SlotReport, Sweep,
+    ClearState, ClusterNode, Hello, HintState, Memory, PutResult, Request, Response, SlotReport, Sweep,
 };
 use crate::protocol::slot::SLOTS;
 use dcc_core::model::hash::digest;
 use dcc_resp::codec::Reply;
 use dcc_resp::wire::{ErrorEffect, Server, ServerError, ServerErrorKind, ServerInfo};
+use fleet::{heartbeat, hint_pairs, lags, stand_in_response};
 
 /// Reads the replies of one server.
 pub(super) struct Decoder<'a> {
@@ -152,11 +153,8 @@ impl Decoder<'_> {
             (Request::DeleteUpTo(..) | Request::Discard(..) | Request::Edit(..), Reply::Bytes(b"foreign")) => {
                 Response::ForeignData
             }
-            (Request::Discard(..) | Request::Edit(..) | Request::Announce(..), Reply::Bytes(b"outdated")) => {
-                Response::Outdated
-            }
-            (Request::Announce(..), _) => Response::Done,
-            (Request::Announced(_), reply) => Response::Number(number(&reply)),
+            (Request::Discard(..) | Request::Edit(..), Reply::Bytes(b"outdated")) => Response::Outdated,
+            (Request::StandIn(request), reply) => stand_in_response(request, &reply),
             (Request::Edit(..), Reply::Bytes([flag, record @ ..])) => edit_result(*flag == b'1', record),
             (Request::Clear(..), Reply::Bytes(bytes)) => Response::Cleared(Header::parse(bytes).ok()?),
             (
@@ -427,109 +425,4 @@ fn keys<'a>(keyspace: &Keyspace, mut page: impl Iterator<Item = Reply<'a>>) -> O
     let Reply::List(keys) = page.next()? else { return None };
     let keys = keys.filter_map(|key| Some(keyspace.key(key.bytes()?)?.to_vec()));
     Some(Response::Keys(keys.collect(), number(&next)?))
-}
-
-/// Keys and headers, as nested pairs or as a flat list.
-fn hint_pairs<'a>(keyspace: &Keyspace, hints: impl Iterator<Item = Reply<'a>>) -> Vec<(Vec<u8>, Header)> {
-    let flat = hints.flat_map(|hint| match hint {
-        Reply::List(pair) => pair.collect::<Vec<_>>(),
-        other => vec![other],
-    });
-    let flat: Vec<_> = flat.collect();
-
-    let pair = |pair: &[Reply<'_>]| {
-        let key = keyspace.key(pair.first()?.bytes()?)?;
-        let header = Header::parse(pair.get(1)?.bytes()?).ok()?;
-        Some((key.to_vec(), header))
-    };
-    flat.chunks(2).filter_map(pair).collect()
-}
-
-/// The fields `hints`, `all` and `caught up` of each member.
-fn lags<'a>(mut fields: impl Iterator<Item = Reply<'a>>) -> Option<Vec<Lag>> {
-    let mut lags = Vec::new();
-    while let Some(hints) = fields.next() {
-        let needs_resync = fields.next()?.bytes().is_some();
-        lags.push(Lag {
-            has_missed: needs_resync || number::<u64>(&hints) > Some(0),
-            caught_up_ms: number(&fields.next()?).unwrap_or(0),
-        });
-    }
-    Some(lags)
-}
-
-/// The result of the heartbeat script: see `heartbeat.lua`.
-fn heartbeat<'a>(mut fields: impl Iterator<Item = Reply<'a>>, info: &ServerInfo) -> Option<Heartbeat> {
-    let time_us = time_us(&mut fields)?;
-    let topology = fields.next()?;
-    let topology_copy = fields.next()?;
-
-    let sync_state = fields.next()?;
-    let mut sync_state = from_utf8(sync_state.bytes()?).ok()?.split(' ');
-    let synced = sync_state
-        .next()
-        .zip(sync_state.next())
-        .and_then(|(run, member_id)| Some((run.parse().ok()?, member_id.parse().ok()?)));
-    let synced_since_s = sync_state
-        .next()
-        .and_then(|since| since.parse().ok())
-        .unwrap_or_default();
-    let cleared = Header::parse(fields.next()?.bytes()?).ok();
-
-    let bytes_used = fields.next()?;
-    let bytes_max = fields.next()?;
-    let policy = fields.next()?;
-    let memory = number(&bytes_used)
-        .zip(number(&bytes_max))
-        .map(|(bytes_used, bytes_max)| {
-            let policy = String::from_utf8_lossy(policy.bytes().unwrap_or_default()).into_owned();
-            Memory {
-                bytes_used,
-                bytes_max,
-                policy,
-            }
-        });
-
-    let mut missed = Vec::new();
-    let mut caught_up = Vec::new();
-    while let Some(member) = fields.next() {
-        let member_id: MemberId = from_utf8(member.bytes()?).ok()?.parse().ok()?;
-        let keys = number(&fields.next()?);
-        if keys != Some(0) {
-            missed.push(MissedWrites { member_id, keys });
-        }
-        caught_up.extend(number(&fields.next()?).map(|at_ms: u64| (member_id, at_ms)));
-    }
-
-    Some(Heartbeat {
-        time_us,
-        run: run_of(info),
-        caught_up,
-        has_no_touch: info.has_no_touch,
-        synced_as: synced,
-        synced_since_s,
-        missed,
-        cleared,
-        topology: rank(topology.bytes()?),
-        topology_copy: rank(topology_copy.bytes()?),
-        // Without INFO, assume that there is room.
-        has_room: memory.as_ref().is_none_or(Memory::has_room),
-        memory,
-    })
-}
-
-/// The rank of a membership record, from its first line.
-fn rank(text: &[u8]) -> Rank {
-    if has_later_format(text) {
-        return LATER_FORMAT;
-    }
-
-    let line = text.split(|&byte| byte == b'\n').next().unwrap_or_default();
-    let parse = || {
-        let numbers = from_utf8(line).ok()?.strip_prefix("dcc-fleet ")?;
-        let numbers = numbers.strip_prefix(['1', '2'])?.strip_prefix(' ')?;
-        let (number, digest) = numbers.split_once(' ')?;
-        Some((number.parse().ok()?, digest.parse().ok()?))
-    };
-    parse().unwrap_or_default()
 }

@@ -43,7 +43,7 @@ impl Command {
             | Request::Overwrite(..)
             | Request::Delete(_) => None,
             Request::Put(_) | Request::Edit(..) | Request::Fence(..) | Request::Renew { .. } => None,
-            Request::Discard(..) | Request::Lags(_) | Request::Announce(..) | Request::Announced(_) => None,
+            Request::Discard(..) | Request::Lags(_) | Request::StandIn(_) => None,
             Request::Clear(..) | Request::Lease { .. } | Request::DeleteUpTo(..) | Request::StoreTopology(_) => None,
             Memory
             | Replication

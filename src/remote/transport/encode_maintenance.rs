@@ -3,12 +3,11 @@
 use super::encode::Encoder;
 use crate::protocol::durability::CHECKPOINT_FIELDS;
 use crate::protocol::eviction::{KeyUsage, UsageMetric};
-use crate::protocol::mandate::Mandate;
+use crate::protocol::mandate::{Mandate, StandInRequest};
 use crate::protocol::member::MemberId;
 use crate::protocol::record::Header;
-use crate::protocol::request::{KeyGroup, Request, ResyncTarget};
+use crate::protocol::request::{Request, ResyncTarget};
 use crate::protocol::script::Script;
-use dcc_core::model::version::Timestamp;
 
 /// How many hints one request reads.
 const HINTS_PER_PAGE: i64 = 500;
@@ -139,8 +138,7 @@ impl Encoder<'_> {
             }
             Request::Discard(key, header, mandate) => self.discard(key, *header, mandate),
             Request::Lags(member_ids) => self.lags(member_ids),
-            Request::Announce(group, timestamp, mandate) => self.announce(*group, *timestamp, mandate),
-            Request::Announced(group) => _ = self.out.command(b"GET", 1).argument(&keyspace.announcement(*group)),
+            Request::StandIn(request) => self.for_stand_in(request),
             Request::Sweep(keys) => {
                 self.begin_script(Script::Sweep, 1 + keys.len(), 0);
                 self.out.argument(&keyspace.metadata(0));
@@ -204,11 +202,19 @@ impl Encoder<'_> {
             .argument(mandate.to_string().as_bytes());
     }
 
-    fn announce(&mut self, group: KeyGroup, timestamp: Timestamp, mandate: &Mandate) {
-        let keys = [&self.keyspace.metadata(0)[..], &self.keyspace.announcement(group)];
-        self.call_script(Script::Announce, &keys, 2)
-            .argument(mandate.to_string().as_bytes())
-            .number(timestamp.get().cast_signed());
+    fn for_stand_in(&mut self, request: &StandInRequest) {
+        let keyspace = self.keyspace;
+        match request {
+            StandInRequest::Announce(group, timestamp, mandate) => {
+                let keys = [&keyspace.metadata(0)[..], &keyspace.announcement(*group)];
+                self.call_script(Script::Announce, &keys, 2)
+                    .argument(mandate.to_string().as_bytes())
+                    .number(timestamp.get().cast_signed());
+            }
+            StandInRequest::Announced(group) => {
+                self.out.command(b"GET", 1).argument(&keyspace.announcement(*group));
+            }
+        }
     }
 
     fn lags(&mut self, member_ids: &[MemberId]) {

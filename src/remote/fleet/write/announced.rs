@@ -9,6 +9,7 @@ use crate::fleet::Fleet;
 use crate::fleet::announcements::group_of;
 use crate::fleet::batch::FanOut;
 use crate::fleet::view::View;
+use crate::protocol::mandate::StandInRequest;
 use crate::protocol::request::{Request, Response};
 use crate::protocol::transport::Transport;
 use dcc_core::model::error::Error;
@@ -62,7 +63,11 @@ impl<T: Transport> Fleet<T> {
         for (index, pending) in batch.iter().enumerate() {
             if pending.has_passed_sole_owner(view, options) {
                 for server in pending.accepted {
-                    fan_out.add(server, index, Request::Announced(group_of(pending.write.key)));
+                    fan_out.add(
+                        server,
+                        index,
+                        Request::StandIn(StandInRequest::Announced(group_of(pending.write.key))),
+                    );
                 }
             }
         }

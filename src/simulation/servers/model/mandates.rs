@@ -2,17 +2,17 @@
 
 use super::Server;
 use dcc_core::model::version::Timestamp;
-use dcc_remote::protocol::mandate::Mandate;
+use dcc_remote::protocol::mandate::{KeyGroup, Mandate, StandInRequest};
 use dcc_remote::protocol::member::MemberId;
 use dcc_remote::protocol::record::Header;
-use dcc_remote::protocol::request::{KeyGroup, Lag, PLACEHOLDER_MS, Request, Response};
+use dcc_remote::protocol::request::{Lag, PLACEHOLDER_MS, Request, Response};
 
 /// The mandate under which a request is sent.
 fn mandate_of<'r>(request: &'r Request<'_>) -> Option<&'r Mandate> {
     match request {
         Request::Put(put) => put.mandate.as_deref(),
         Request::Edit(_, edit) => edit.mandate.as_deref(),
-        Request::Discard(_, _, mandate) | Request::Announce(_, _, mandate) => Some(mandate),
+        Request::Discard(_, _, mandate) | Request::StandIn(StandInRequest::Announce(_, _, mandate)) => Some(mandate),
         _ => None,
     }
 }
@@ -46,15 +46,20 @@ impl Server {
         self.is_outdated(mandate, now_us)
     }
 
-    pub(super) fn announce(&mut self, group: KeyGroup, timestamp: Timestamp, now_us: u64) -> Response {
-        if self.announced(group, now_us) < Some(timestamp) && !self.is_full {
-            let until_us = now_us + PLACEHOLDER_MS * 1000;
-            self.memory.announcements.insert(group, (timestamp, until_us));
+    pub(super) fn answer_as_stand_in(&mut self, request: &StandInRequest, now_us: u64) -> Response {
+        match *request {
+            StandInRequest::Announced(group) => Response::Number(self.announced(group, now_us).map(Timestamp::get)),
+            StandInRequest::Announce(group, timestamp, _) => {
+                if self.announced(group, now_us) < Some(timestamp) && !self.is_full {
+                    let until_us = now_us + PLACEHOLDER_MS * 1000;
+                    self.memory.announcements.insert(group, (timestamp, until_us));
+                }
+                Response::Done
+            }
         }
-        Response::Done
     }
 
-    pub(super) fn announced(&self, group: KeyGroup, now_us: u64) -> Option<Timestamp> {
+    fn announced(&self, group: KeyGroup, now_us: u64) -> Option<Timestamp> {
         let &(timestamp, until_us) = self.memory.announcements.get(&group)?;
         (now_us < until_us).then_some(timestamp)
     }

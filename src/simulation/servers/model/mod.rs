@@ -22,10 +22,11 @@ use dcc_core::model::version::Version;
 use dcc_embedded::runtime::simulated::Rng;
 use dcc_remote::protocol::budget::Term;
 use dcc_remote::protocol::durability::{EpochReport, Persistence, Promotion, Replication};
+use dcc_remote::protocol::mandate::KeyGroup;
 use dcc_remote::protocol::member::{MemberId, Rank};
 use dcc_remote::protocol::record::{Header, Record};
 use dcc_remote::protocol::request::{
-    ClearState, Heartbeat, KeyGroup, LeaseKind, MetadataKey, MissedWrites, Request, Response, Sweep,
+    ClearState, Heartbeat, LeaseKind, MetadataKey, MissedWrites, Request, Response, Sweep,
 };
 
 /// The limit on keys or hints in one response. It is small, so that many events fall between two responses.
@@ -272,8 +273,7 @@ impl Server {
             Request::DeleteUpTo(key, upto) => self.delete_up_to(&key, upto, now_us),
             Request::Discard(key, header, _) => self.discard(&key, header, now_us),
             Request::Lags(member_ids) => Response::Lags(member_ids.iter().map(|&id| self.lag_of(id)).collect()),
-            Request::Announce(group, timestamp, _) => self.announce(group, timestamp, now_us),
-            Request::Announced(group) => Response::Number(self.announced(group, now_us).map(Timestamp::get)),
+            Request::StandIn(request) => self.answer_as_stand_in(&request, now_us),
             Request::Clear(number, clear) => Response::Cleared(self.clear(number, clear)),
             Request::Sweep(keys) => {
                 if let Some(cleared) = self.clear_record() {
