@@ -82,6 +82,26 @@ fn set_on_a_stand_in_raises_if_a_later_increment_has_passed_it_by() {
 }
 
 #[test]
+fn decisions_on_other_replicas_do_not_make_a_set_on_a_stand_in_raise() {
+    let (_, noticing, unaware) = after_stall();
+    let called = noticing.backend.next_timestamp();
+    let stalled = noticing.backend.first_owner(key("visits"));
+
+    let names = (0..).map(|number| format!("other:{number}"));
+    let is_neighbour = |name: &String| {
+        let has_similar_hash = key(name).hash().0 % 256 == key("visits").hash().0 % 256;
+        has_similar_hash && unaware.backend.first_owner(key(name)) != stalled
+    };
+    for name in names.filter(is_neighbour).take(20) {
+        assert!(add(&unaware, &name));
+    }
+
+    let put = Write::put(key("visits"), called, Value::new(b"100").expect("valid"));
+    let written = block_on(noticing.write(put.by_clock(true), &WriteOptions::default()));
+    assert!(written.expect("acknowledged").newest);
+}
+
+#[test]
 fn set_on_a_stand_in_replaces_an_increment_that_was_announced_before_it() {
     let (servers, noticing, unaware) = after_stall();
 

@@ -28,11 +28,10 @@ use dcc_core::model::ids::NodeId;
 use dcc_core::model::key::Key;
 use dcc_core::model::node_set::NodeSet;
 
-/// Keys share this many announcements, which take about 100 kB on a server. A collision can only make a write raise.
-const KEY_GROUPS: u64 = 1024;
-
-pub(super) const fn group_of(key: Key<'_>) -> KeyGroup {
-    (key.hash().0 % KEY_GROUPS) as KeyGroup
+/// The keys of one replica share 256 announcements, which take about 25 kB on its stand-ins. A collision can only make a
+/// write raise, and the decisions on other replicas cause none.
+pub(super) const fn group_of(key: Key<'_>, owner: NodeId) -> KeyGroup {
+    KeyGroup::from_be_bytes([owner, key.hash().0 as u8])
 }
 
 /// A decision that stand-ins must know of.
@@ -104,12 +103,13 @@ impl<T: Transport> Fleet<T> {
         let timestamp = self.next_timestamp();
         let mut fan_out = FanOut::default();
         for (index, announcement) in announcements.iter().enumerate() {
+            let group = group_of(announcement.key, announcement.mandate.source_id());
             for server in announcement.stand_ins {
                 let mandate = Arc::clone(&announcement.mandate);
                 fan_out.add(
                     server,
                     index,
-                    Request::StandIn(StandInRequest::Announce(group_of(announcement.key), timestamp, mandate)),
+                    Request::StandIn(StandInRequest::Announce(group, timestamp, mandate)),
                 );
             }
         }

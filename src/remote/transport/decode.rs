@@ -16,7 +16,7 @@ use crate::protocol::edit::Edited;
 use crate::protocol::keyspace::Keyspace;
 use crate::protocol::record::{HEADER_BYTES, Header, Record};
 use crate::protocol::request::{
-    ClearState, ClusterNode, Hello, HintState, Memory, PutResult, Request, Response, SlotReport, Sweep,
+    ClearState, ClusterNode, Hello, HintState, PutResult, Request, Response, SlotReport, Sweep,
 };
 use crate::protocol::slot::SLOTS;
 use dcc_core::model::hash::digest;

@@ -14,6 +14,7 @@ use crate::protocol::request::{Request, Response};
 use crate::protocol::transport::Transport;
 use dcc_core::model::error::Error;
 use dcc_core::model::generation_key::is_generation_key;
+use dcc_core::model::ids::NodeId;
 use dcc_core::model::version::Timestamp;
 use dcc_core::model::write::Condition;
 
@@ -25,16 +26,15 @@ impl PendingWrite<'_> {
         is_decision && view.sole_owner(self.write.key.hash()).is_some()
     }
 
-    /// Whether it is a caller's put or delete that was acknowledged without its key's only replica.
-    fn has_passed_sole_owner(&self, view: &View, options: &WriteOptions) -> bool {
+    /// The key's only replica, if this is a caller's put or delete that was acknowledged without it.
+    fn passed_owner(&self, view: &View, options: &WriteOptions) -> Option<NodeId> {
         let key = self.write.key;
         let is_undated = self.write.by_clock || options.kind == WriteKind::Delete;
-        !self.hinted.is_empty()
-            && is_undated
-            && self.may_stand_in()
-            && self.is_acknowledged()
-            && !is_generation_key(key.bytes())
-            && view.sole_owner(key.hash()).is_some_and(|id| self.hinted.contains(id))
+        let is_call = is_undated && self.may_stand_in() && !is_generation_key(key.bytes());
+        if self.hinted.is_empty() || !is_call || !self.is_acknowledged() {
+            return None;
+        }
+        view.sole_owner(key.hash()).filter(|&id| self.hinted.contains(id))
     }
 }
 
@@ -61,13 +61,10 @@ impl<T: Transport> Fleet<T> {
     pub(super) async fn doubt_overtaken(&self, batch: &mut [PendingWrite<'_>], view: &View, options: &WriteOptions) {
         let mut fan_out = FanOut::default();
         for (index, pending) in batch.iter().enumerate() {
-            if pending.has_passed_sole_owner(view, options) {
+            if let Some(owner) = pending.passed_owner(view, options) {
+                let group = group_of(pending.write.key, owner);
                 for server in pending.accepted {
-                    fan_out.add(
-                        server,
-                        index,
-                        Request::StandIn(StandInRequest::Announced(group_of(pending.write.key))),
-                    );
+                    fan_out.add(server, index, Request::StandIn(StandInRequest::Announced(group)));
                 }
             }
         }
