@@ -9,7 +9,7 @@ use distributed_consistent_cache::remote::backend::{Backend, WriteOptions};
 use distributed_consistent_cache::simulation::servers::direct::Direct;
 use distributed_consistent_cache::system::block_on::block_on;
 
-use crate::fleet::{key, second};
+use crate::fleet::{interrupt_after, key, second};
 use crate::fleet_decisions::{FleetClient, add, codec, cut_off, fleet, incr, number, read, set, tick, write};
 
 /// A fleet in which "visits" is 7, a client that takes its only replica for down, and one that does not.
@@ -102,11 +102,21 @@ fn decisions_on_other_replicas_do_not_make_a_set_on_a_stand_in_raise() {
 }
 
 #[test]
-fn set_on_a_stand_in_replaces_an_increment_that_was_announced_before_it() {
-    let (servers, noticing, unaware) = after_stall();
+fn set_on_a_stand_in_counts_before_or_after_an_increment_that_it_overlaps() {
+    const SET_FIRST: (i64, Option<i64>) = (101, Some(101));
+    const SET_LAST: (i64, Option<i64>) = (8, Some(100));
 
-    let writer = Rc::clone(&noticing);
-    servers.after_round_trip(move |_| set(&writer, "visits", 100));
-    assert_eq!(incr(&unaware, "visits"), Ok(8));
-    assert_eq!(number_after_handoff(&noticing), Some(100));
+    let orders = [0, 1].map(|round_trips| {
+        let (servers, noticing, unaware) = after_stall();
+        let writer = Rc::clone(&noticing);
+        interrupt_after(&servers, round_trips, move |_| set(&writer, "visits", 100));
+
+        let sum = incr(&unaware, "visits").expect("answered");
+        (sum, number_after_handoff(&noticing))
+    });
+    assert!(
+        orders.iter().all(|order| [SET_FIRST, SET_LAST].contains(order)),
+        "{orders:?}"
+    );
+    assert!(orders.contains(&SET_LAST), "the set has come after the announcement");
 }
