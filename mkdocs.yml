@@ -49,6 +49,7 @@ nav:
       - topologies.md
       - fleet.md
       - zones.md
+      - production.md
       - outages.md
       - sizing.md
       - security.md

@@ -28,6 +28,10 @@ REDIS_6_2 = os.environ.get("DCC_REDIS_6_2")
 # A Redis that has `SET IFEQ`. `.ci/run` installs it.
 REDIS_8 = os.environ.get("DCC_REDIS_8")
 
+# The folder of etcd, kubectl and Kubernetes' servers, and the Compose program. `.ci/install --full` installs them.
+KUBERNETES = os.environ.get("DCC_KUBERNETES")
+DOCKER_COMPOSE = os.environ.get("DCC_DOCKER_COMPOSE")
+
 # The package of the previous release. `make test-faults` builds it from the git history.
 PREVIOUS_RELEASE = ROOT / "target/released/a7c98dd/site"
 
@@ -74,6 +78,16 @@ def why_missing(what: str) -> str | None:
         case "prometheus" | "promtool":
             if not _works(shutil.which(what)):
                 return f"{what} is not installed (apt-get install prometheus)"
+        case "systemd-analyze" | "sha256sum":
+            if not shutil.which(what):
+                return f"{what} is not installed (apt-get install systemd coreutils)"
+        case "docker-compose":
+            if not _works(DOCKER_COMPOSE):
+                return "DCC_DOCKER_COMPOSE does not name Docker Compose (conda-forge: docker-compose)"
+        case "kubernetes":
+            if not (KUBERNETES and _works(f"{KUBERNETES}/etcd") and shutil.which("openssl")):
+                packages = "kubernetes-server kubernetes-client etcd"
+                return f"openssl is missing, or DCC_KUBERNETES does not name a bin folder (conda-forge: {packages})"
         case "server":
             if not _works(_local.program()):
                 return f"there is no Valkey or Redis server ({install_command()})"

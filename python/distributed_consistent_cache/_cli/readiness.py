@@ -128,6 +128,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--wait", metavar="SECONDS", type=_seconds, default=0, help="keep asking for this long")
     parser.epilog = (
         "A fleet is new if all its servers answer and hold no cache, so list them all with --server. Changes nothing. "
+        "It judges one prefix: check each cache on the servers. "
         "Exit code: 0 if ready, 3 if not, 2 for wrong usage, 130 if interrupted."
     )
 

@@ -136,12 +136,36 @@ def test_joining_server_is_unready_and_the_others_are_ready_while_keys_move(thre
     fill(urls_of(three))
     joining = start_server()
     with open_cache(urls_of(three)) as cache:
-        cache.add_server(joining.url)
         # The keys cannot move while a member is down.
         three[2].kill()
+        cache.add_server(joining.url)
 
     assert becomes_ready(urls_of(three), three[0].url)
     assert_not_ready(joining.url, urls_of(three), joining.url)
+
+
+def test_servers_with_zones_are_judged_alike(three):
+    zoned = [f"{server.url}?zone={zone}" for server, zone in zip(three, "abc", strict=True)]
+    urls = ",".join(zoned)
+    assert becomes_ready(urls, zoned[0])
+
+    fill(urls)
+    three[0].kill()
+    three[0].start()
+    assert_not_ready("resync", urls, zoned[0])
+    assert becomes_ready(urls, three[1].url)
+
+
+@pytest.mark.timing
+def test_change_of_replicas_holds_up_a_restart_but_leaves_each_server_ready(three):
+    fill(urls_of(three))
+    with open_cache(urls_of(three)) as cache:
+        cache.change_placement(replicas=3)
+
+    assert_not_ready("keys are moving", urls_of(three))
+    assert becomes_ready(urls_of(three), three[0].url)
+    with open_cache(urls_of(three)):
+        assert becomes_ready(urls_of(three))
 
 
 @pytest.mark.parametrize(

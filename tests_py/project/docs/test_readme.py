@@ -158,6 +158,7 @@ def test_a_page_for_users_has_examples(page: Path) -> None:
 OTHER_BLOCK_TESTS = {
     "docs/installation.md": "project/docs/test_how_to.py",
     "docs/outages.md": "project/docs/test_outages_page.py",
+    "docs/production.md": "operations/deploy/test_production_page.py",
     "docs/quickstart.md": "project/docs/test_quickstart.py",
     "docs/reference/commands.md": "project/docs/test_how_to.py",
     "docs/servers.md": "project/docs/test_fleet_page.py",
