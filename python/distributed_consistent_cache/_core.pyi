@@ -759,6 +759,11 @@ class _CacheOps:
     def ttl(cache: Cache[Any], key: str, executor: _LoopExecutor | None = None) -> float | None:
         """See `Cache.ttl`."""
     @staticmethod
+    def ttls(cache: Cache[Any], keys: list[str], executor: _LoopExecutor | None = None) -> list[float | None]:
+        """Returns what `Cache.ttl` would for keys that were just read. It checks
+        no tags. For servers only.
+        """
+    @staticmethod
     def touch(cache: Cache[Any], key: str, ttl: _Seconds | None, executor: _LoopExecutor | None = None) -> bool:
         """See `Cache.touch`."""
     @staticmethod
@@ -794,6 +799,17 @@ class _CacheOps:
         executor: _LoopExecutor | None = None,
     ) -> bool:
         """Stores a value unless its key has a record from after `since`."""
+    @staticmethod
+    def put_many_unless_newer(
+        cache: Cache[Any],
+        items: Sequence[tuple[str, Any, int, _Seconds | None]],
+        write_quorum: _Quorum | None,
+        executor: _LoopExecutor | None = None,
+    ) -> list[bool | Exception | None]:
+        """`put_unless_newer` for each key, value, `since` and TTL, in one batch.
+        Returns whether each was stored, its error, or None if it was not tried.
+        For servers only.
+        """
     @staticmethod
     def put_many(
         cache: Cache[Any],
@@ -874,8 +890,8 @@ class _EditOps:
     def get_or_begin_fill(
         cache: Cache[Any], key: str, generation_keys: list[str], executor: _LoopExecutor | None = None
     ) -> _LeasedRead | None:
-        """Reads a key from its server, and takes its lease if it misses.
-        `generation_keys` are read into the near cache.
+        """Reads a key from its server, and takes its lease if it misses, except
+        on a fleet. `generation_keys` are read into the near cache.
         """
 
 @final
@@ -922,8 +938,10 @@ class _GuardOps:
         the key's miss. Returns a verdict for each.
         """
     @staticmethod
-    def remove_other_value(cache: Cache[Any], key: str, value: Any, executor: _LoopExecutor | None = None) -> bool:
-        """Deletes the key's value unless it equals this one, whose set was
+    def remove_other_values(
+        cache: Cache[Any], items: list[tuple[str, Any]], executor: _LoopExecutor | None = None
+    ) -> bool:
+        """Deletes each key's value unless it equals the given one, whose set was
         rejected. Returns True.
         """
     @staticmethod
@@ -1027,6 +1045,13 @@ class _DependencyOps:
     ) -> list[int | None]:
         """Returns the timestamps that generation keys have on the servers now.
         One that is missing gives None, and is created with this TTL.
+        """
+    @staticmethod
+    def create(
+        cache: Cache[Any], keys: list[str], ttl: float, executor: _LoopExecutor | None = None
+    ) -> list[int | None]:
+        """Creates generation keys that a read of the servers has just missed.
+        Returns the timestamp of each, or None if this call has not created it.
         """
     @staticmethod
     def extend(

@@ -132,7 +132,8 @@ class Refresh:
     async def _after_wait(self, stale_timestamp: int) -> Any:
         result = self._result
         self._result = _NO_RESULT
-        found = await read_again(self._driver, self._wanted.key, self._policy)
+        key = self._wanted.key
+        found = (await read_again(self._driver, [key], self._policy)).get(key)
         if found is not None and found[1] != stale_timestamp:
             return found[0]
 

@@ -17,7 +17,6 @@ import math
 import time
 from typing import TYPE_CHECKING, Any, Final
 
-from .._base.counting import uncounted
 from .._base.text import quoted
 from .._core import Cache, CacheError, QuorumError, SerializationError, _Counter, _StatsOps
 from .._drivers.runner import Raised
@@ -27,7 +26,7 @@ from .._singleflight.queues import Outcome, next_sequence, singleflight_of
 from .._transactions.state import has_written, suspended
 from .dependencies import inheriting
 from .fills import Fills, log_unstorable
-from .pending_key import PendingKey, failing_key, takeover_key
+from .pending_key import PendingKey, failing_key, read_uncounted, revalidate, takeover_key
 from .sharing import UNSHAREABLE, share, take
 from .wait_limits import WaitLimits
 
@@ -92,12 +91,7 @@ class Computation:
     async def _get(self, keys: list[str]) -> dict[str, tuple[Any, int]]:
         """Return the hits among these keys. An unreadable entry is a miss: it is recomputed and overwritten."""
         try:
-            if len(keys) != 1:
-                with uncounted():
-                    hits = await self._driver.get_many(keys) if keys else {}
-            else:
-                found = await self._driver.get_uncounted(keys[0])
-                hits = {keys[0]: found} if found[1] >= 0 else {}
+            hits = await read_uncounted(self._driver, keys)
         except (SerializationError, QuorumError):
             return {}
 
@@ -222,8 +216,8 @@ class Computation:
 
     async def _take_outcomes(self, pending: list[PendingKey]) -> list[PendingKey]:
         """Take what the leaders have passed on, and return the keys that still need a value."""
+        await revalidate(self._driver, pending, self._policy)
         for item in pending:
-            await item.revalidate(self._driver, self._policy)
             if item.fallback is None and item.queue_key != item.key:
                 self._singleflight.leave(item.queue_key, item.waiter)
                 item.queue_key = item.key
@@ -333,12 +327,10 @@ class Computation:
                 await fills.end()
                 await self._begin(fills, [item for item in active if item.key not in self._results])
 
-            computing = [
-                item
-                for item in active
-                if item.key not in self._results
-                and (item.is_alone or item.key in taken_over or await self._may_lead(item, fills, has_waited_long))
-            ]
+            unresolved = [item for item in active if item.key not in self._results]
+            queued = [item for item in unresolved if not (item.is_alone or item.key in taken_over)]
+            waiting = await self._must_not_lead(queued, fills, has_waited_long)
+            computing = [item for item in unresolved if item not in waiting]
             if len(computing) < len(active):
                 await fills.end(keep={item.key for item in computing})
 
@@ -357,18 +349,21 @@ class Computation:
         if refreshes:
             await fills.begin_refreshes(refreshes)
 
-    async def _may_lead(self, item: PendingKey, fills: Fills, has_waited_long: bool) -> bool:
-        """Return whether this call leads the key in its process, and need not wait for another process."""
-        if not item.is_leader:
-            return False
-        if has_waited_long and fills.is_granted(item.key) and self._singleflight.step_down(item.waiter):
-            # Another process has given up, and this caller has spent its time waiting for that.
-            item.is_leader = False
-            return False
-        if fills.is_granted(item.key) or (has_waited_long and await self._driver.contains(failing_key(item.key))):
-            return True
-        item.waiter.has_polled = True
-        return False
+    async def _must_not_lead(self, items: list[PendingKey], fills: Fills, has_waited_long: bool) -> set[PendingKey]:
+        """Return the keys that another caller leads, in this process or in another."""
+        leased = [item for item in items if item.is_leader and not fills.is_granted(item.key)]
+        if leased and has_waited_long:
+            with contextlib.suppress(SerializationError):
+                failing = await read_uncounted(self._driver, [failing_key(item.key) for item in leased])
+                leased = [item for item in leased if failing_key(item.key) not in failing]
+        for item in leased:
+            item.waiter.has_polled = True
+
+        for item in items if has_waited_long else ():
+            if item.is_leader and fills.is_granted(item.key) and self._singleflight.step_down(item.waiter):
+                # Another process has given up, and this caller has spent its time waiting for that.
+                item.is_leader = False
+        return {*leased, *(item for item in items if not item.is_leader)}
 
     async def _take_stored(self, present: list[PendingKey], fills: Fills) -> bool:
         """Take the values that others have stored since the miss.
@@ -428,7 +423,7 @@ class Computation:
         timestamps = {item.key: fills.timestamp(item.key) for item in computing}
         # Followers get a value from a snapshot only through the cache, which rejects it if it is outdated.
         started = _BEFORE_ALL if any(fills.is_from_snapshot(item.key) for item in computing) else started
-        stamps = {item.key: await self._stamps_to_pass_on(item, fills) for item in computing}
+        stamps = await self._stamps_to_pass_on(computing, fills)
 
         self._pass_on_unstored(values, fills.dependencies)
         stored, lost = await fills.store()
@@ -489,30 +484,37 @@ class Computation:
             await self._take_newer([key], {key: leader.fill.timestamp})
         return self._results[key]
 
-    async def _stamps_to_pass_on(self, item: PendingKey, fills: Fills) -> Stamps | None:
+    async def _stamps_to_pass_on(self, items: list[PendingKey], fills: Fills) -> dict[str, Stamps | None]:
         # For a value from a snapshot this may take a round trip, and followers get no such value.
-        is_unused = self._outer is None and fills.is_from_snapshot(item.key)
-        return None if is_unused else await fills.stamps_to_pass_on(item.key)
+        keys = [item.key for item in items]
+        used = [key for key in keys if self._outer is not None or not fills.is_from_snapshot(key)]
+        found = await fills.stamps_to_pass_on(used) if used else {}
+        return {key: found.get(key) for key in keys}
 
     async def _fail(self, computing: list[PendingKey], error: Exception, fills: Fills) -> None:
         """Handle the factory's exception.
 
         Serve older values where that is allowed, and otherwise keep it to be raised.
         """
+        await revalidate(self._driver, computing, self._policy)
+        failed = []
         for item in computing:
-            await item.revalidate(self._driver, self._policy)
             if (item.is_refresh or self._policy.stale_on_error) and self._fall_back(item):
                 self._singleflight.back_off(item.queue_key)
-                continue
+            else:
+                self._raised = Raised(error)
+                failed.append(item)
 
-            self._raised = Raised(error)
-            # A caller that catches the exception depends on what has caused it.
-            stamps = await self._stamps_to_pass_on(item, fills)
-            self._pass_on(stamps)
-            self._singleflight.fail(item.waiter, type(error), Outcome(self._raised, 0, is_stored=False, stamps=stamps))
-            if item.waiter.has_polled and not item.is_alone:
-                with contextlib.suppress(CacheError), suspended():
-                    await self._driver.put(failing_key(item.key), "", None, _FAILING_SECONDS)
+        # A caller that catches the exception depends on what has caused it.
+        stamps = await self._stamps_to_pass_on(failed, fills)
+        for item in failed:
+            self._pass_on(stamps[item.key])
+            outcome = Outcome(self._raised, 0, is_stored=False, stamps=stamps[item.key])
+            self._singleflight.fail(item.waiter, type(error), outcome)
+
+        if polled := [failing_key(item.key) for item in failed if item.waiter.has_polled and not item.is_alone]:
+            with contextlib.suppress(CacheError), suspended():
+                await self._driver.put_many(dict.fromkeys(polled, ""), _FAILING_SECONDS)
 
         if self._raised is None and computing[0].is_refresh:
             log_raised(f"{quoted(computing[0].key)} could not be refreshed; it is recomputed when it expires")

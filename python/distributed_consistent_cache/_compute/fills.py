@@ -217,10 +217,19 @@ class Fills:
             cleared.append(singleflight_of(self._driver.cache).last_scan(policy.function))
         return as_of <= max(began - horizon_us(self._driver.cache), *cleared)
 
-    async def remove_older(self, key: str, timestamp: int) -> None:
-        """Remove a value from before a fill. That is not an invalidation for a transaction to repeat."""
-        with contextlib.suppress(CacheError), suspended():
-            await self._driver.remove(key, timestamp - 1)
+    async def remove_older(self, timestamps: Mapping[str, int]) -> None:
+        """Remove the values from before the fills of these keys. A transaction does not repeat that."""
+        # The fills of a batch usually share their timestamp.
+        keys_by_timestamp: dict[int, list[str]] = {}
+        for key, timestamp in timestamps.items():
+            keys_by_timestamp.setdefault(timestamp, []).append(key)
+
+        for timestamp, keys in keys_by_timestamp.items():
+            with contextlib.suppress(CacheError), suspended():
+                if len(keys) == 1:
+                    await self._driver.remove(keys[0], timestamp - 1)
+                else:
+                    await self._driver.remove_many(keys, timestamp - 1)
 
     async def read_generation_keys(self) -> None:
         """Read the generation keys of tags and closures. Call this before the factory reads its source."""
@@ -290,7 +299,7 @@ class Fills:
 
         for key in list(self._stamps) if self._policy.owner_text else ():
             as_of = self._as_of(self.timestamp(key))
-            if self.is_from_snapshot(key) and await self._may_have_changed(self._policy.common_key(key), as_of):
+            if self.is_from_snapshot(key) and await self._changed_keys({self._policy.common_key(key): as_of}):
                 del self._stamps[key]
 
     async def _late_stamps(self, response_tags: list[str]) -> Stamps | None:
@@ -331,25 +340,36 @@ class Fills:
         seconds = (generation_keys.seconds_of(self._driver.cache, ttl) for ttl in self._ttls.values())
         return min(max(seconds, default=0.0), generation_keys.UNKNOWN_TTL_SECONDS)
 
-    async def stamps_to_pass_on(self, key: str) -> Stamps | None:
-        """Return what a user of the key's outcome depends on, or None if it may be invalid. Call before `store`."""
+    async def stamps_to_pass_on(self, keys: list[str]) -> dict[str, Stamps]:
+        """Return what a user of each key's outcome depends on, unless it may be invalid. Call before `store`."""
         await self.settle()
-        stamps = self._stamps.get(key)
-        if stamps is None or key in self._staged or not self.is_from_snapshot(key):
-            return stamps
+        known = [key for key in keys if key in self._stamps]
 
-        # No write will compare the snapshot with the key's last invalidation.
-        as_of = self._as_of(self.timestamp(key))
-        return None if await self._may_have_changed(key, as_of) or self._is_outdated(key, as_of) else stamps
+        # No write will compare the snapshot with the last invalidation of these keys.
+        unchecked = [key for key in known if key not in self._staged and self.is_from_snapshot(key)]
+        snapshots = {key: self._as_of(self.timestamp(key)) for key in unchecked}
+        invalid = await self._changed_keys(snapshots)
+        invalid.update(key for key, as_of in snapshots.items() if self._is_outdated(key, as_of))
+        return {key: self._stamps[key] for key in known if key not in invalid}
 
-    async def _may_have_changed(self, key: str, as_of: int) -> bool:
-        try:
-            history = await self._driver.native(_GuardOps.last_writes, [key, *_GuardOps.overflow_records(key)])
-            (is_deleted,) = await self._driver.native(_GuardOps.deleted_since, [key], [as_of], is_add=False)
-        except CacheError:
-            return True
+    async def _changed_keys(self, snapshots: Mapping[str, int]) -> set[str]:
+        """Return the keys that may have changed since their timestamps."""
+        changed = set()
+        for keys in single_trip.in_parts(list(snapshots)):
+            records = {key: [key, *_GuardOps.overflow_records(key)] for key in keys}
+            names = list({name for own in records.values() for name in own})
+            as_ofs = [snapshots[key] for key in keys]
+            try:
+                history = await self._driver.native(_GuardOps.last_writes, names)
+                are_deleted = await self._driver.native(_GuardOps.deleted_since, keys, as_ofs, is_add=False)
+            except CacheError:
+                return set(snapshots)
 
-        return is_deleted or max(history.cleared, *(write.timestamp for write in history.writes)) > as_of
+            written = {name: write.timestamp for name, write in zip(names, history.writes, strict=True)}
+            for key, is_deleted in zip(keys, are_deleted, strict=True):
+                if is_deleted or max(history.cleared, *(written[name] for name in records[key])) > snapshots[key]:
+                    changed.add(key)
+        return changed
 
     def is_unstorable(self, key: str) -> bool:
         """Return whether the key's value was rejected with an error, and not by an invalidation."""
@@ -413,9 +433,7 @@ class Fills:
         policy = self._policy
         ttls = self._ttls
         self._withheld -= self._staged
-        outdated = [
-            (key, fill.timestamp) for key, fill in self._open.items() if key not in ttls and self.has_value(key)
-        ]
+        outdated = {key: fill.timestamp for key, fill in self._open.items() if key not in ttls and self.has_value(key)}
         new = {key for key in ttls if not self.has_value(key)}
 
         await self._extend_generation_keys()
@@ -428,9 +446,9 @@ class Fills:
                 if policy.on_new is not None and key in new:
                     policy.on_new()
 
-        for key, timestamp in () if policy.is_page else outdated:
+        if outdated and not policy.is_page:
             # The new result is not to be stored, and the old one must not be served in its place.
-            await self.remove_older(key, timestamp)
+            await self.remove_older(outdated)
         return StoreResult(stored, lost=[key for key in ttls if key not in stored])
 
     async def _extend_generation_keys(self) -> None:

@@ -129,18 +129,25 @@ def _single_key_computation(driver: Driver, factory: Callable[[], Any], policy: 
     return Computation(driver, compute, policy)
 
 
-async def _pending_key(driver: Driver, key: str, policy: Policy, found: tuple[Any, int] | None) -> PendingKey | None:
-    """Return what to compute for a key, or None if the value that was found is good."""
+def _needs_ttl(cache: Cache[Any], policy: Policy) -> bool:
+    """Return whether a hit is judged by its TTL."""
+    return not (policy.serves_any_hit or has_written(cache))
+
+
+def _pending_key(
+    cache: Cache[Any], key: str, policy: Policy, found: tuple[Any, int] | None, ttls: Mapping[str, float | None]
+) -> PendingKey | None:
+    """Return what to compute for a key, or None if the value that was found is good. ttls: see `_needs_ttl`."""
     if found is None or found[1] == _MISS:
         return PendingKey(key)
-    if has_written(driver.cache):
-        _StatsOps.reject_hit(driver.cache, key)
+    if has_written(cache):
+        _StatsOps.reject_hit(cache, key)
         return PendingKey(key)
     if policy.serves_any_hit:
         return None
 
     value, _ = found
-    remaining = await driver.ttl(key)
+    remaining = ttls.get(key, _MISS)
     if not policy.is_fresh(value, remaining):
         # An entry that has disappeared since the get must not be served as a stale value.
         return PendingKey(key, None if remaining == _MISS else Fallback(value))
@@ -160,7 +167,9 @@ async def resolve(
     found: the result of the caller's `get`, or None if that failed. fill: one that began with that `get`. The
     caller abandons it afterwards, in case it was not used.
     """
-    wanted = await _pending_key(driver, key, policy, found)
+    is_hit = found is not None and found[1] != _MISS
+    ttls = {key: await driver.ttl(key)} if is_hit and _needs_ttl(driver.cache, policy) else {}
+    wanted = _pending_key(driver.cache, key, policy, found, ttls)
     if wanted is None:
         assert found is not None
         if policy.verify and system_random.random() < policy.verify:
@@ -221,7 +230,11 @@ async def resolve_many(
     found = {} if is_uncached else await _read_many(driver, list(names))
     if found and (outer := inheriting(driver.cache)) is not None:
         await outer.add_hits(driver, found, policy.path, None, may_change=not policy.serves_any_hit)
-    wanted = [item for key in names if (item := await _pending_key(driver, key, policy, found.get(key))) is not None]
+
+    hits = list(found) if _needs_ttl(driver.cache, policy) else []
+    ttls = dict(zip(hits, await single_trip.ttls(driver, hits), strict=True))
+    pending = (_pending_key(driver.cache, key, policy, found.get(key), ttls) for key in names)
+    wanted = [item for item in pending if item is not None]
 
     async def compute(missing: list[str]) -> Mapping[str, Any]:
         values = await driver.call(Call(factory, [names[key] for key in missing]))

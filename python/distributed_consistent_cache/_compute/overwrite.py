@@ -63,7 +63,7 @@ async def recompute(driver: Driver, key: str, factory: Callable[[], Any], policy
             with contextlib.suppress(CacheError):
                 _StatsOps.count(cache, key, _Counter.FILLS_LOST)
             # The caller counts on the older value being gone, even one that another fill has just stored.
-            await fills.remove_older(key, timestamp)
+            await fills.remove_older({key: timestamp})
 
     # The application refreshes after a change, so another value is an invalidation.
     if before is None or before != await _encoded(driver, key):

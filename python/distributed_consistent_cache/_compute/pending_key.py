@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextlib
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from .._base.counting import uncounted
 from .._core import CacheError
 from .._operations import generation_keys
 from .dependencies import inheriting
@@ -47,12 +48,6 @@ class PendingKey:
         # A fill that began with the read that missed.
         self.fill: _Fill | None = None
 
-    async def revalidate(self, driver: Driver, policy: Policy) -> None:
-        """Drop the fallback if it was invalidated since it was read."""
-        if self.fallback is not None:
-            found = await read_again(driver, self.key, policy)
-            self.fallback = None if found is None else Fallback(found[0])
-
 
 def refresh_key(key: str) -> str:
     """Return the key whose lease lets one process refresh a value. It never gets a value."""
@@ -69,19 +64,36 @@ def failing_key(key: str) -> str:
     return f"dcc:failing:{generation_keys.digest(key)}"
 
 
-async def read_again(driver: Driver, key: str, policy: Policy) -> tuple[Any, int] | None:
-    """Return the value and timestamp of a key that the call has read before, or None if it has no valid value now."""
+async def revalidate(driver: Driver, items: list[PendingKey], policy: Policy) -> None:
+    """Drop the fallbacks that were invalidated since they were read."""
+    if with_fallback := [item for item in items if item.fallback is not None]:
+        found = await read_again(driver, [item.key for item in with_fallback], policy)
+        for item in with_fallback:
+            item.fallback = Fallback(found[item.key][0]) if item.key in found else None
+
+
+async def read_again(driver: Driver, keys: list[str], policy: Policy) -> dict[str, tuple[Any, int]]:
+    """Return the value and timestamp of those keys that still have a valid value. The call has read them before."""
     path = policy.path
     with contextlib.suppress(CacheError):
         # A cleared namespace leaves its old keys in place.
-        for generation_key in path.generation_keys:
-            generation, _ = await driver.get_uncounted(generation_key)
-            if f":{generation}:" not in path.prefix:
-                return None
+        generations = await read_uncounted(driver, list(path.generation_keys))
+        is_current = all(f":{generation}:" in path.prefix for generation, _ in generations.values())
+        if not is_current or len(generations) < len(path.generation_keys):
+            return {}
 
-        found = await driver.get_uncounted(key)
-        if found[1] >= 0:
-            if (outer := inheriting(driver.cache)) is not None:
-                await outer.add_hits(driver, {key: found}, path, policy.function, may_change=True)
-            return found
-    return None
+        found = await read_uncounted(driver, keys)
+        if (outer := inheriting(driver.cache)) is not None:
+            await outer.add_hits(driver, found, path, policy.function, may_change=True)
+        return found
+    return {}
+
+
+async def read_uncounted(driver: Driver, keys: list[str]) -> dict[str, tuple[Any, int]]:
+    """Return the hits among these keys. A single key is read by `get`, and so raises if it is unreadable."""
+    if len(keys) == 1:
+        found = await driver.get_uncounted(keys[0])
+        return {keys[0]: found} if found[1] >= 0 else {}
+
+    with uncounted():
+        return await driver.get_many(keys) if keys else {}

@@ -95,9 +95,11 @@ class Driver(Protocol):
         """See `Cache.remove`."""
         return self._remove(self.target.remove, key, timestamp)
 
-    def remove_many(self, keys: list[str]) -> Coroutine[Any, Any, int]:
+    def remove_many(self, keys: list[str], timestamp: int | None = None) -> Coroutine[Any, Any, int]:
         """See `Cache.remove_many`."""
-        return self._remove(self.target.remove_many, keys)
+        if timestamp is None:
+            return self._remove(self.target.remove_many, keys)
+        return self._remove(self.target.remove_many, keys, timestamp)
 
     def touch(self, key: str, ttl: float) -> Coroutine[Any, Any, bool]:
         """See `Cache.touch`."""

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 
     from .._core import Cache, _Fill
     from .._drivers.driver import Driver
+    from .._transactions.changes import Step
 
 # The value that `clear_tag` writes to a generation key. It is a str, which almost every serializer accepts.
 CLEARED: Final = "cleared"
@@ -46,6 +47,9 @@ UNKNOWN_TTL_SECONDS: Final = 3600.0
 # value.
 _MARGIN_SECONDS: Final = 10.0
 _TTL_SECONDS_MAX: Final = 100 * 365 * 86_400.0
+
+# With their group keys, so many clears are one batch of `put_many`, which stops after a batch with a failure.
+_CLEARS_PER_STEP: Final = 240
 
 # The stored form of a tag has at most this many bytes.
 _TAG_BYTES_MAX: Final = 255
@@ -120,24 +124,20 @@ async def outlast(
     if fill is not None:
         keys = fill.extend_generation_keys(keys, min_ttl, extended)
 
-    for key in keys:
-        if await _has_ttl(driver, key, min_ttl):
-            continue
+    expiring = await _with_less_ttl(driver, list(keys), min_ttl) if keys else []
+    if expiring and _CacheInfo.is_on_servers(driver.cache):
+        # A touch could shorten the TTL that another process has just set.
+        await driver.native(_DependencyOps.extend, expiring, min_ttl, extended)
+        # That call reports no failure. A result may miss early, but a stored value must not.
+        expiring = await _with_less_ttl(driver, expiring, min_ttl) if fill is None else []
 
-        if _CacheInfo.is_on_servers(driver.cache):
-            # A touch could shorten the TTL that another process has just set.
-            await driver.native(_DependencyOps.extend, list(keys), min_ttl, extended)
-            # That call reports no failure. A result may miss early, but a stored value must not.
-            if fill is not None:
-                return
-            if await _has_ttl(driver, key, min_ttl):
-                continue
+    for key in expiring:
         await driver.touch(key, extended)
 
 
-async def _has_ttl(driver: Driver, key: str, min_ttl: float) -> bool:
-    remaining = await driver.ttl(key)
-    return remaining is None or remaining >= min_ttl
+async def _with_less_ttl(driver: Driver, keys: list[str], min_ttl: float) -> list[str]:
+    ttls = await single_trip.ttls(driver, keys)
+    return [key for key, ttl in zip(keys, ttls, strict=True) if ttl is not None and ttl < min_ttl]
 
 
 async def overwrite(driver: Driver, key: str, value: str, min_ttl: float = 0.0) -> None:
@@ -163,9 +163,15 @@ async def invalidate_tags(driver: Driver, tags: Iterable[str]) -> None:
         raise TypeError("tags must be an iterable of str, not one string; nothing was done. For one, use clear_tag")
 
     keys = list(dict.fromkeys(map(tag_key, tags)))
-    for key in keys if open_for(driver.cache) else ():
-        repeat_at_end(driver.cache, key, functools.partial(_clear_tags, keys=[key]))
+    for transaction in open_for(driver.cache) if keys else ():
+        transaction.changes_of(driver.cache).cleared_tags.update(dict.fromkeys(keys))
     await _clear_tags(driver, keys)
+
+
+def steps_to_clear(keys: list[str]) -> list[Step]:
+    """Return the steps that overwrite the generation keys of tags. If one fails, the journal has all its keys."""
+    parts = (keys[start : start + _CLEARS_PER_STEP] for start in range(0, len(keys), _CLEARS_PER_STEP))
+    return [functools.partial(_clear_tags, keys=part) for part in parts]
 
 
 async def _clear_tags(driver: Driver, keys: list[str]) -> None:
@@ -188,47 +194,57 @@ async def _clear_tags(driver: Driver, keys: list[str]) -> None:
             await overwrite(driver, key, CLEARED)
 
 
-async def _read_stamp(driver: Driver, tag: str) -> _TagStamp | None:
-    """Read a tag's generation key, and create it if needed. Returns None if it cannot be stored."""
-    key = tag_key(tag)
-    try:
-        value, timestamp = await driver.get_uncounted(key)
-    except SerializationError:
-        # The generation key was signed with a key that has since been dropped.
-        await overwrite(driver, key, CLEARED)
-        value, timestamp = await driver.get_uncounted(key)
-
-    if timestamp < 0:
-        await driver.compare_and_put(key, "", -1, new_seconds(driver.cache), None)
-        value, timestamp = await driver.get_uncounted(key)
-    return _TagStamp(key, bool(value), timestamp) if timestamp >= 0 else None
-
-
 async def tag_stamps(driver: Driver, tags: Iterable[str]) -> dict[str, _TagStamp]:
     """Return each tag's stamp, in few round trips. A tag whose generation key cannot be stored is left out."""
+    keys = {tag: tag_key(tag) for tag in tags}
     stamps: dict[str, _TagStamp] = {}
-    unknown = []
-    for tag in tags:
-        key = tag_key(tag)
-        with contextlib.suppress(CacheError):
-            with uncounted():
-                value, timestamp = driver.cache._get_here(key, None, None) or (None, -1)
+    for key in keys.values():
+        with contextlib.suppress(CacheError), uncounted():
+            value, timestamp = driver.cache._get_here(key, None, None) or (None, -1)
             if timestamp >= 0:
-                stamps[tag] = _TagStamp(key, bool(value), timestamp)
-                continue
-        unknown.append(tag)
+                stamps[key] = _TagStamp(key, bool(value), timestamp)
 
-    # These adds are outside any transaction.
-    with contextlib.suppress(CacheError):
-        for part in single_trip.in_parts(unknown):
-            keys = list(map(tag_key, part))
-            results = await driver.on_server(_EditOps.add, keys, "", new_seconds(driver.cache), decodes=True)
-            for tag, key, result in zip(part, keys, results or (), strict=False):
-                if result.timestamp >= 0 and not isinstance(result.previous, SerializationError):
-                    stamps[tag] = _TagStamp(key, bool(result.previous), result.timestamp)
+    for part in single_trip.in_parts([key for key in keys.values() if key not in stamps]):
+        # The read at the end finds the keys that another caller has just created.
+        for step in _add_on_server, _read, _create, _read:
+            if unknown := [key for key in part if key not in stamps]:
+                # These calls are outside any transaction.
+                with contextlib.suppress(CacheError), suspended(), uncounted():
+                    stamps.update((stamp.key, stamp) for stamp in await step(driver, unknown))
 
-    for tag in unknown:
-        with contextlib.suppress(CacheError):
-            if tag not in stamps and (stamp := await _read_stamp(driver, tag)) is not None:
-                stamps[tag] = stamp
-    return stamps
+    return {tag: stamps[key] for tag, key in keys.items() if key in stamps}
+
+
+async def _add_on_server(driver: Driver, keys: list[str]) -> list[_TagStamp]:
+    """Read generation keys and create the missing ones, if one server decides that."""
+    if _CacheInfo.is_fleet(driver.cache):
+        return []
+
+    results = await driver.on_server(_EditOps.add, keys, "", new_seconds(driver.cache), decodes=True)
+    return [
+        _TagStamp(key, bool(result.previous), result.timestamp)
+        for key, result in zip(keys, results or (), strict=False)
+        if single_trip.had_value(result)
+    ]
+
+
+async def _read(driver: Driver, keys: list[str]) -> list[_TagStamp]:
+    """Read generation keys. Those that were signed with a key that has since been dropped are cleared."""
+    found = await driver.get_many(keys, "return")
+    if unreadable := [key for key, (value, _) in found.items() if isinstance(value, SerializationError)]:
+        await driver.put_many(dict.fromkeys(unreadable, CLEARED), cleared_seconds(driver.cache))
+        found = await driver.get_many(keys)
+    return [_TagStamp(key, bool(value), timestamp) for key, (value, timestamp) in found.items()]
+
+
+async def _create(driver: Driver, keys: list[str]) -> list[_TagStamp]:
+    """Create missing generation keys. On servers, returns the stamps of those that this call has created."""
+    ttl = new_seconds(driver.cache)
+    if not _CacheInfo.is_on_servers(driver.cache):
+        for key in keys:
+            with contextlib.suppress(CacheError):
+                await driver.compare_and_put(key, "", -1, ttl, None)
+        return []
+
+    created = zip(keys, await driver.native(_DependencyOps.create, keys, ttl), strict=True)
+    return [_TagStamp(key, False, timestamp) for key, timestamp in created if timestamp is not None]

@@ -14,10 +14,13 @@ import contextlib
 import enum
 import functools
 import math
+from itertools import takewhile
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 from uuid import uuid4
 
 from .._base import misses
+from .._base.counting import uncounted
+from .._base.subclasses import overrides
 from .._core import (
     CacheError,
     ClosedError,
@@ -111,6 +114,8 @@ async def find_path(driver: Driver, names: tuple[str, ...], purpose: Purpose, se
     remembered = singleflight_of(driver.cache).generations
     cleared = -1
     is_tracked = purpose is Purpose.INVALIDATE and bool(open_for(driver.cache))
+    if len(names) > 1 and not seen:
+        seen = await _still_current(driver, names)
 
     for depth, name in enumerate(names):
         key = namespace_key(prefix, name)
@@ -152,6 +157,22 @@ async def find_path(driver: Driver, names: tuple[str, ...], purpose: Purpose, se
     return Path(prefix, tuple(keys), cleared=cleared, timestamps=tuple(timestamps))
 
 
+async def _still_current(driver: Driver, names: tuple[str, ...]) -> SeenGenerations:
+    """Read the generation keys that this process saw last, all at once. Returns those up to the first that changed."""
+    cache = driver.cache
+    if not _CacheInfo.is_on_servers(cache) or overrides(driver.target, "get") or overrides(cache, "get"):
+        return ()
+    if (guess := Guess.remembered(cache, names[:_GUESSED_LEVELS_MAX], ())) is None:
+        return ()
+
+    found: dict[str, tuple[Any, int]] = {}
+    with contextlib.suppress(CacheError), uncounted():
+        near = {key: entry for key in guess.generation_keys if (entry := cache._get_here(key, None, None))}
+        found = near if len(near) == len(guess.generation_keys) else await driver.get_many(guess.keys())
+    current = takewhile(lambda item: found.get(item[0]) == item[1], guess.generation_keys.items())
+    return tuple(known for _, known in current)
+
+
 class Guess(NamedTuple):
     """A read of keys under the generations that this process saw last, together with their generation keys.
 
@@ -171,7 +192,11 @@ class Guess(NamedTuple):
             return None
         if not all(isinstance(key, str) for key in keys):
             return None
+        return cls.remembered(cache, names, keys)
 
+    @classmethod
+    def remembered(cls, cache: Cache[Any], names: tuple[str, ...], keys: Sequence[str]) -> Guess | None:
+        """Return a guess, or None if a generation is unknown."""
         prefix = ""
         expected = {}
         remembered = singleflight_of(cache).generations

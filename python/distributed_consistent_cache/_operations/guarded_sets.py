@@ -154,8 +154,8 @@ async def _decide(
             found += await driver.native(_GuardOps.put_after_misses, part, ttl, is_add)
     verdicts.update(zip([key for key in missed if key not in verdicts], found, strict=True))
 
-    for key in () if is_add else rejected_here:
-        await driver.native(_GuardOps.remove_other_value, path.prefix + key, items[key])
+    for keys in single_trip.in_parts([] if is_add else rejected_here):
+        await driver.native(_GuardOps.remove_other_values, [(path.prefix + key, items[key]) for key in keys])
 
     for key, verdict in verdicts.items():
         if verdict == _Verdict.LOST:

@@ -18,6 +18,7 @@ from .._core import (
     CacheError,
     SerializationError,
     _CacheInfo,
+    _CacheOps,
     _EditOps,
     _EditResult,
     _GuardOps,
@@ -89,6 +90,15 @@ async def touch(driver: Driver, key: str, ttl: Any) -> _EditResult | None:
 
     results = await driver.on_server(_EditOps.touch, [key], ttl)
     return None if results is None else results[0]
+
+
+async def ttls(driver: Driver, keys: list[str]) -> list[float | None]:
+    """Return the TTLs of keys that were just read, on any engine."""
+    cache = driver.cache
+    is_batch = len(keys) > 1 and _CacheInfo.is_on_servers(cache)
+    if not is_batch or overrides(driver.target, "ttl") or any(is_hidden(cache, key) for key in keys):
+        return [await driver.ttl(key) for key in keys]
+    return [ttl for part in in_parts(keys) for ttl in await driver.native(_CacheOps.ttls, part)]
 
 
 async def record_deletes(driver: Driver, keys: list[str], releases: list[bool]) -> None:

@@ -14,13 +14,22 @@ from typing import TYPE_CHECKING, Any, Final
 
 from .._base import misses
 from .._base.counting import uncounted
-from .._core import CacheError, ClosedError, SerializationError, ValueTooLargeError, _CacheInfo, _CacheOps
+from .._core import (
+    CacheError,
+    ClosedError,
+    SerializationError,
+    ValueTooLargeError,
+    _CacheInfo,
+    _CacheOps,
+    _FillOps,
+    _SerializedOnce,
+)
 from .._drivers.sync_driver import SyncDriver, run_sync
-from .._operations import single_trip
+from .._operations import generation_keys, single_trip
 from .._runtime.threads import log_raised
 from .._transactions import history, view
 from .._transactions.changes import Applied, Changes, Clear, Put, Step
-from .._transactions.history import Cutoffs, Event
+from .._transactions.history import Cutoffs, Event, GuardedPut
 from .._transactions.state import Outcome, Transaction, suspended
 
 if TYPE_CHECKING:
@@ -42,6 +51,7 @@ class Ending:
         self._commit_timestamp = transaction.committing.get(cache)
         has_changed = transaction.has_written and outcome is not Outcome.ROLLED_BACK
         self._repeats = [step for step, if_changed in changes.repeats.values() if has_changed or not if_changed]
+        self._repeats += generation_keys.steps_to_clear(list(changes.cleared_tags))
         self._clears = changes.clears if has_changed else {}
 
         for put in changes.puts:
@@ -68,12 +78,16 @@ class Ending:
         # A timestamp after the last repeated clear, and the prefixes of all of them.
         self._cleared_at = -1
         self._cleared: list[str] = []
+        # The puts that a batch has stored, or that have lost in it.
+        self._published: set[Put] = set()
 
     def steps(self) -> list[Step]:
         """Return what is to be done, in order."""
         steps: list[Step] = [self._remove_again] if self._removed else []
         steps += self._repeats
         steps += (functools.partial(self._clear_again, prefix, clear) for prefix, clear in self._clears.items())
+        if len(self._puts) > 1:
+            steps += (functools.partial(self._publish_many, part) for part in single_trip.in_parts(list(self._puts)))
         steps += (functools.partial(self._publish, put, was_deleted) for put, was_deleted in self._puts.items())
         return steps
 
@@ -137,13 +151,47 @@ class Ending:
 
         if prefix:
             kept = await _read_entries(driver, keys)
-        for key, (value, ttl) in kept.items():
-            await driver.compare_and_put(new_prefix + key.removeprefix(prefix), value, view.MISS, ttl, None)
+        items = [(new_prefix + key.removeprefix(prefix), value, view.MISS, ttl) for key, (value, ttl) in kept.items()]
+        for part in single_trip.in_parts(items):
+            results: list[bool | Exception | None] = [None] * len(part)
+            if history.may_put_together(driver):
+                results = await driver.native(_CacheOps.put_many_unless_newer, part, None)
+            for item, result in zip(part, results, strict=True):
+                if not isinstance(result, bool):
+                    await driver.compare_and_put(*item, None)
+
+    def _remaining_seconds(self, put: Put) -> float:
+        return (put.expires_ms - _CacheInfo.ttl_clock_ms(self.cache)) / 1000
+
+    async def _publish_many(self, puts: list[Put], driver: Driver) -> None:
+        """Store the usual deferred values together. `_publish` follows for the others, and handles all errors."""
+        if not history.may_put_together(driver):
+            return
+
+        commit_timestamp = self._commit_timestamp or self.cache.now()
+        cutoffs = self._cutoffs(commit_timestamp)
+        batch: dict[Put, GuardedPut] = {}
+        for put in puts:
+            seconds = self._remaining_seconds(put)
+            if seconds > 0 and not put.has_own_timestamp and put.timestamp <= commit_timestamp:
+                with contextlib.suppress(Exception):
+                    value = _SerializedOnce(put.load())
+                    _FillOps.serialize(self.cache, value)
+                    batch[put] = GuardedPut(put.key, value, max(seconds, _TTL_MIN_SECONDS), cutoffs)
+        if not batch:
+            return
+
+        await _record_commit(driver, {put.key: self._puts[put] for put in batch}, commit_timestamp)
+        verdicts = await history.put_many_unless_lost(driver, list(batch.values()), None)
+        self._published.update(put for put, guarded in batch.items() if isinstance(verdicts.get(guarded.key), bool))
 
     async def _publish(self, put: Put, was_deleted: bool, driver: Driver) -> None:
         """Store a deferred value."""
+        if put in self._published:
+            return
+
         key = put.key
-        remaining_seconds = (put.expires_ms - _CacheInfo.ttl_clock_ms(self.cache)) / 1000
+        remaining_seconds = self._remaining_seconds(put)
         ttl = max(remaining_seconds, _TTL_MIN_SECONDS)
 
         try:
@@ -169,19 +217,28 @@ class Ending:
         # A hook of the commit may have made the put after the transaction got its timestamp.
         commit_timestamp = max(self._commit_timestamp or self.cache.now(), put.timestamp)
 
-        if was_deleted:
-            await single_trip.record_deletes(driver, [key], [False])
-        with contextlib.suppress(CacheError):
-            for event in (Event.COMMITTED, Event.DELETED) if was_deleted else (Event.COMMITTED,):
-                await driver.remove(history.record_key(event, key), commit_timestamp)
-
+        await _record_commit(driver, {key: was_deleted}, commit_timestamp)
         await history.put_unless_lost(
             driver,
             key,
-            Cutoffs(deletes_after=max(commit_timestamp, self._cleared_at), commits_after=commit_timestamp),
+            self._cutoffs(commit_timestamp),
             lambda expected: driver.native(_CacheOps.put_unless_newer, key, value, expected, ttl, None),
             lambda: driver.put(key, value, None, ttl),
         )
+
+    def _cutoffs(self, commit_timestamp: int) -> Cutoffs:
+        return Cutoffs(deletes_after=max(commit_timestamp, self._cleared_at), commits_after=commit_timestamp)
+
+
+async def _record_commit(driver: Driver, keys: dict[str, bool], timestamp: int) -> None:
+    """Record that a commit stores these keys. Each comes with whether the transaction had deleted it before."""
+    deleted = [key for key, was_deleted in keys.items() if was_deleted]
+    await single_trip.record_deletes(driver, deleted, [False] * len(deleted))
+
+    records = [history.record_key(Event.COMMITTED, key) for key in keys]
+    records += (history.record_key(Event.DELETED, key) for key in deleted)
+    with contextlib.suppress(CacheError):
+        await driver.remove_many(records, timestamp)
 
 
 async def _read_entries(driver: Driver, keys: list[str]) -> dict[str, tuple[Any, float]]:
@@ -190,8 +247,9 @@ async def _read_entries(driver: Driver, keys: list[str]) -> dict[str, tuple[Any,
     with contextlib.suppress(CacheError):
         with uncounted():
             found = await driver.get_many(keys) if keys else {}
-        for key, (value, _) in found.items():
-            if (ttl := await driver.ttl(key)) != view.MISS:
+        ttls = await single_trip.ttls(driver, list(found))
+        for (key, (value, _)), ttl in zip(found.items(), ttls, strict=True):
+            if ttl != view.MISS:
                 entries[key] = value, math.inf if ttl is None else max(ttl, _TTL_MIN_SECONDS)
     return entries
 

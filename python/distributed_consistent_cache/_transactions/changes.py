@@ -73,6 +73,8 @@ class Changes:
         self.possible_locks: dict[str, bool] = {}
         self.deletes = DeleteLog()
         self.clears: dict[str, Clear] = {}
+        # The generation keys of the tags that it has cleared.
+        self.cleared_tags: dict[str, None] = {}
         # Other invalidations by name, each with whether it is needed only if the database has changed.
         self.repeats: dict[object, tuple[Step, bool]] = {}
 

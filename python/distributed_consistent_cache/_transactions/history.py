@@ -16,17 +16,19 @@ import math
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from .._base.clock import happened_after, is_far_ahead
-from .._base.subclasses import overrides
-from .._core import CacheError, NoLiveNodeError, _GuardOps
+from .._base.subclasses import overrides, overrides_writes
+from .._core import CacheError, NoLiveNodeError, QuorumError, _CacheInfo, _CacheOps, _GuardOps
 from .state import tracked
 from .view import MISS
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable
+    from collections.abc import Awaitable, Callable, Iterable, Mapping
 
     from .._core import Cache, _LastWrite
     from .._drivers.driver import Driver
 
+# A batch of puts has at most this many, as one of `put_many` has.
+BATCH_KEYS: Final = 256
 # After this many conflicts with other puts, a write is made without a condition.
 _TRIES_MAX: Final = 8
 # How far back tombstones reach: by default, and the short-lived ones of `src/remote/backend/tombstones.rs`.
@@ -134,18 +136,67 @@ class Cutoffs(NamedTuple):
     commits_after: float = math.inf
 
 
+class GuardedPut(NamedTuple):
+    """One put of a batch."""
+
+    key: str
+    value: Any
+    ttl: Any
+    cutoffs: Cutoffs
+
+
 async def expected_timestamp(driver: Driver, key: str, cutoffs: Cutoffs) -> int | None:
     """Return what a compare-and-swap must expect to replace the key's entry, or None if the put has lost."""
-    records = [record_key(event, key) for event in (Event.DELETED, Event.COMMITTED)]
-    history = await driver.native(_GuardOps.last_writes, [key, *records])
-    last, deleted, committed = history.writes
+    return (await _expected_timestamps(driver, {key: cutoffs}))[key]
 
-    # A cache that is not tracked leaves only the key's own tombstone.
-    deletes = (history.cleared, deleted.timestamp, last.timestamp if last.is_remove else -1)
-    is_deleted = any(happened_after(driver.cache, delete, cutoffs.deletes_after) for delete in deletes)
-    if is_deleted or happened_after(driver.cache, committed.timestamp, cutoffs.commits_after):
-        return None
-    return max(cutoffs.deletes_after, last.timestamp + last.is_remove)
+
+async def _expected_timestamps(driver: Driver, cutoffs_by_key: Mapping[str, Cutoffs]) -> dict[str, int | None]:
+    events = Event.DELETED, Event.COMMITTED
+    names = [name for key in cutoffs_by_key for name in (key, *(record_key(event, key) for event in events))]
+    history = await driver.native(_GuardOps.last_writes, names)
+    writes = history.writes
+
+    expected: dict[str, int | None] = {}
+    for index, (key, cutoffs) in enumerate(cutoffs_by_key.items()):
+        last, deleted, committed = writes[3 * index : 3 * index + 3]
+        # A cache that is not tracked leaves only the key's own tombstone.
+        deletes = (history.cleared, deleted.timestamp, last.timestamp if last.is_remove else -1)
+        is_deleted = any(happened_after(driver.cache, delete, cutoffs.deletes_after) for delete in deletes)
+        has_lost = is_deleted or happened_after(driver.cache, committed.timestamp, cutoffs.commits_after)
+        expected[key] = None if has_lost else max(cutoffs.deletes_after, last.timestamp + last.is_remove)
+    return expected
+
+
+def may_put_together(driver: Driver) -> bool:
+    """Return whether `put_many_unless_lost` saves round trips, and bypasses no method of a subclass."""
+    classes: list[type] = [type(driver.cache), type(driver.target)]
+    return _CacheInfo.is_on_servers(driver.cache) and not overrides_writes(*classes)
+
+
+async def put_many_unless_lost(driver: Driver, puts: list[GuardedPut], quorum: Any) -> dict[str, bool | QuorumError]:
+    """`put_unless_lost` for different keys at once. Returns whether each was stored, or the error if that is unknown.
+
+    A key is left out if it needs that function, as after any other error.
+    """
+    verdicts: dict[str, bool | QuorumError] = {}
+    expected = {put.key: put.cutoffs.deletes_after for put in puts}
+
+    with contextlib.suppress(CacheError):
+        for _ in range(_TRIES_MAX):
+            puts = [put for put in puts if put.key in expected and not is_far_ahead(driver.cache, expected[put.key])]
+            items = [(put.key, put.value, expected[put.key], put.ttl) for put in puts]
+            results = await driver.native(_CacheOps.put_many_unless_newer, items, quorum) if items else []
+            for put, result in zip(puts, results, strict=True):
+                if result is True or isinstance(result, QuorumError):
+                    verdicts[put.key] = result
+
+            rejected = {put.key: put.cutoffs for put, result in zip(puts, results, strict=True) if result is False}
+            if not rejected:
+                break
+            found = await _expected_timestamps(driver, rejected)
+            verdicts.update((key, False) for key, timestamp in found.items() if timestamp is None)
+            expected = {key: timestamp for key, timestamp in found.items() if timestamp is not None}
+    return verdicts
 
 
 async def put_unless_lost(

@@ -20,10 +20,10 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 from .._base import misses
 from .._base.serialized import original
-from .._core import CacheError, _CacheOps, _FillOps, _GuardOps, _seconds
+from .._core import CacheError, _CacheOps, _FillOps, _GuardOps, _seconds, _SerializedOnce
 from . import history, own_calls, view
 from .changes import Applied
-from .history import Cutoffs, Event
+from .history import Cutoffs, Event, GuardedPut
 from .state import has_written, is_tracking, open_for, suspended
 
 if TYPE_CHECKING:
@@ -88,7 +88,7 @@ async def put(
 
         if not is_stored and timestamp is None:
             # The value that has won may be older than this one.
-            await driver.native(_GuardOps.remove_other_value, key, value)
+            await driver.native(_GuardOps.remove_other_values, [(key, value)])
 
     if is_stored:
         view.note_applied(cache, key)
@@ -122,18 +122,76 @@ async def put_many(driver: Driver, native: Native, items: Any, timestamp: Any = 
     if isinstance(items, (str, bytes)):
         return await native(items, timestamp, **options)
 
+    cache = driver.cache
+    is_usual = timestamp is None and options.keys() <= {"ttl", "write_quorum"}
+    may_batch = is_usual and history.may_put_together(driver)
     rejected = []
-    for item in items.items() if hasattr(items, "items") else items:
-        if not (isinstance(item, (tuple, list)) and len(item) in (2, 3)):
-            with suspended():
-                await native([item], timestamp, **options)
-            continue
+    batch: dict[str, _SerializedOnce] = {}
 
-        key, value = item[:2]
-        item_timestamp = item[2] if len(item) == 3 else timestamp
-        if not await driver.forward(driver.target.put, key, value, item_timestamp, **options):
-            rejected.append(key)
+    async def send_batch() -> None:
+        if values := batch.copy():
+            batch.clear()
+            rejected.extend(await _put_together(driver, values, options))
+
+    try:
+        for item in items.items() if hasattr(items, "items") else items:
+            is_sequence = isinstance(item, (tuple, list))
+            is_pair = is_sequence and len(item) == 2 and view.is_key(item[0])
+            is_batched = may_batch and is_pair and not has_written(cache)
+            if not is_batched or item[0] in batch or len(batch) == history.BATCH_KEYS:
+                await send_batch()
+
+            if is_batched:
+                batch[item[0]] = _serialized(cache, item[1])
+            elif is_sequence and len(item) in (2, 3):
+                item_timestamp = item[2] if len(item) == 3 else timestamp
+                if not await driver.forward(driver.target.put, item[0], item[1], item_timestamp, **options):
+                    rejected.append(item[0])
+            else:
+                with suspended():
+                    await native([item], timestamp, **options)
+    except Exception:
+        # The items before an invalid one are stored.
+        await send_batch()
+        raise
+
+    await send_batch()
     return rejected
+
+
+def _serialized(cache: Cache[Any], value: Any) -> _SerializedOnce:
+    """Serialize a value now. Raises as `put` does."""
+    serialized = value if type(value) is _SerializedOnce else _SerializedOnce(value)
+    with suspended():
+        _FillOps.serialize(cache, serialized)
+    return serialized
+
+
+async def _put_together(driver: Driver, values: dict[str, _SerializedOnce], options: dict[str, Any]) -> list[str]:
+    """`put` for several keys, before a database write. Returns those that were rejected."""
+    cache = driver.cache
+    puts = [
+        GuardedPut(key, value, options.get("ttl"), Cutoffs(since))
+        for key, value in values.items()
+        if (since := view.deletes_after(cache, key)) is not None
+    ]
+    with suspended():
+        verdicts = await history.put_many_unless_lost(driver, puts, options.get("write_quorum"))
+    verdicts.update(dict.fromkeys(values.keys() - {put.key for put in puts}, False))
+
+    for key in values:
+        if verdicts.get(key) is True:
+            view.note_applied(cache, key)
+    if lost := [(key, value) for key, value in values.items() if verdicts.get(key) is False]:
+        # The values that have won may be older than these.
+        await driver.native(_GuardOps.remove_other_values, lost)
+
+    for key, value in values.items():
+        if isinstance(verdict := verdicts.get(key), Exception):
+            raise verdict
+        if verdict is None:
+            verdicts[key] = await driver.forward(driver.target.put, key, value, None, **options)
+    return [key for key in values if not verdicts[key]]
 
 
 async def remove(

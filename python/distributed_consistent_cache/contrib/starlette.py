@@ -298,8 +298,8 @@ class CacheMiddleware:
         async def withdraw_and_send(message: Message) -> None:
             if message["type"] == "http.response.start" and (stored or message["status"] in REFUSAL_STATUSES):
                 message["headers"] = list(message.get("headers", ()))
-                for key in _withdrawn_keys(request, stored or await self._lookup(request), message):
-                    await Fills(self._driver, _STORE).remove_older(key, as_of)
+                keys = _withdrawn_keys(request, stored or await self._lookup(request), message)
+                await Fills(self._driver, _STORE).remove_older(dict.fromkeys(keys, as_of))
             await send(message)
 
         await self.app(scope, receive, withdraw_and_send)

@@ -274,8 +274,8 @@ impl EditOps {
         apply(caller, servers, &cache.get().codec, keys, operation, decodes)
     }
 
-    /// Reads a key from its server, and takes its lease if it misses.
-    /// `generation_keys` are read into the near cache.
+    /// Reads a key from its server, and takes its lease if it misses, except
+    /// on a fleet. `generation_keys` are read into the near cache.
     #[staticmethod]
     #[pyo3(signature = (cache, key, generation_keys, executor=None))]
     pub(crate) fn get_or_begin_fill(
@@ -285,11 +285,16 @@ impl EditOps {
         executor: Option<&LoopExecutor>,
     ) -> Reply {
         let caller = Caller::writing(cache, executor);
-        let Some(servers) = deployment(cache)? else {
+        let Some(servers) = cache.get().engine()?.servers().cloned() else {
             return not_applicable(caller);
         };
         let key = convert::key(key)?.bytes().to_vec();
         let generation_keys = owned_keys(&generation_keys)?;
+
+        let is_lacking = |name: &Vec<u8>| servers.client.lacks_generation_key(Key::stored(name));
+        if servers.is_fleet() && !generation_keys.iter().any(is_lacking) {
+            return not_applicable(caller);
+        }
 
         let caller = caller.with_timer(LatencyTimer::begin(&servers, Call::Get));
         let request = move || async move {

@@ -6,7 +6,7 @@ use pyo3::IntoPyObjectExt;
 use pyo3::prelude::*;
 
 use super::batches;
-use super::caller::{CacheOps, Caller, Reply, on_nodes};
+use super::caller::{CacheOps, Caller, Reply, hashed_keys, on_nodes, owned_keys};
 use crate::arguments::convert;
 use crate::arguments::timestamps::seconds_left;
 use crate::bulk::get_many::{OnError, Reads, get_many};
@@ -100,5 +100,19 @@ impl CacheOps {
         };
         Caller::reading(cache, executor)
             .run_plain(move || async move { servers.client.ttl(Key::new(&key)?).await.map(seconds_left) })
+    }
+
+    /// Returns what `Cache.ttl` would for keys that were just read. It checks
+    /// no tags. For servers only.
+    #[staticmethod]
+    #[pyo3(signature = (cache, keys, executor=None))]
+    fn ttls(cache: &Bound<'_, Cache>, keys: Vec<Bound<'_, PyAny>>, executor: Option<&LoopExecutor>) -> Reply {
+        let servers = Arc::clone(cache.get().on_servers()?);
+        let keys = owned_keys(&keys)?;
+
+        Caller::reading(cache, executor).run_plain(move || async move {
+            let ttls = servers.client.ttls(&hashed_keys(&keys)?).await?;
+            Ok(Vec::from_iter(ttls.into_iter().map(seconds_left)))
+        })
     }
 }

@@ -198,25 +198,27 @@ impl GuardOps {
         caller.run_plain(move || async move { put(&servers.client, &codec, &puts).await })
     }
 
-    /// Deletes the key's value unless it equals this one, whose set was
+    /// Deletes each key's value unless it equals the given one, whose set was
     /// rejected. Returns True.
     #[staticmethod]
-    #[pyo3(signature = (cache, key, value, executor=None))]
-    fn remove_other_value(
-        cache: &Bound<'_, Cache>,
-        key: &Bound<'_, PyAny>,
-        value: &Bound<'_, PyAny>,
+    #[pyo3(signature = (cache, items, executor=None))]
+    fn remove_other_values<'py>(
+        cache: &Bound<'py, Cache>,
+        items: Vec<(Bound<'py, PyAny>, Bound<'py, PyAny>)>,
         executor: Option<&LoopExecutor>,
     ) -> Reply {
         let handle = cache.get().handle()?;
-        let encoded = handle.format.encode(value)?;
         let stamp = Stamp {
             timestamp: Timestamp::default(),
             by_clock: false,
             only: Condition::Always,
             lifetime: Lifetime::NONE,
         };
-        let puts = [OwnedPut::new(convert::key(key)?, encoded.value()?, stamp)];
+        let mut puts = Vec::with_capacity(items.len());
+        for (key, value) in &items {
+            let encoded = handle.format.encode(value)?;
+            puts.push(OwnedPut::new(convert::key(key)?, encoded.value()?, stamp));
+        }
 
         let servers = match handle.engine {
             Engine::Nodes(cluster) => {

@@ -1,4 +1,4 @@
-//! The bindings of the puts. On servers, all but `put_many` end in `Client::put` or `Client::swap`.
+//! The bindings of the puts. On servers, all but the batches end in `Client::put` or `Client::swap`.
 
 use std::sync::Arc;
 
@@ -46,6 +46,15 @@ struct Put<'a, 'py> {
     /// Its condition is on a value that the caller has read.
     is_swap: bool,
 }
+
+/// A key, its value, the timestamp after which the key must have no record, and the TTL.
+#[derive(FromPyObject)]
+struct ConditionalItem<'py>(
+    Bound<'py, PyAny>,
+    Bound<'py, PyAny>,
+    Bound<'py, PyAny>,
+    Option<Bound<'py, PyAny>>,
+);
 
 /// What follows the write of a [`Put`].
 #[derive(Clone, Copy)]
@@ -299,6 +308,56 @@ impl CacheOps {
         executor: Option<&LoopExecutor>,
     ) -> Reply {
         Put::conditional(cache.get(), key, value, since, ttl, write_quorum)?.run(cache, executor)
+    }
+
+    /// `put_unless_newer` for each key, value, `since` and TTL, in one batch.
+    /// Returns whether each was stored, its error, or None if it was not tried.
+    /// For servers only.
+    #[staticmethod]
+    #[pyo3(signature = (cache, items, write_quorum, executor=None))]
+    fn put_many_unless_newer(
+        cache: &Bound<'_, Cache>,
+        items: Vec<ConditionalItem<'_>>,
+        write_quorum: Option<&Bound<'_, PyAny>>,
+        executor: Option<&LoopExecutor>,
+    ) -> Reply {
+        let handle = cache.get().handle()?;
+        let servers = Arc::clone(cache.get().on_servers()?);
+        let codec = Arc::clone(&cache.get().codec);
+        let quorum = cache.get().quorum("write_quorum", write_quorum)?;
+
+        let mut puts = Vec::with_capacity(items.len());
+        for ConditionalItem(key, value, since, ttl) in &items {
+            let put = Put::conditional(cache.get(), key, value, since, ttl.as_ref(), None)?;
+            let encoded = handle.format.encode(value)?;
+            puts.push(OwnedPut::new(put.key, encoded.value()?, put.stamp(handle.store())));
+        }
+
+        let request = move || async move {
+            let writes = puts.iter().map(OwnedPut::write).collect::<Result<Vec<_>, _>>()?;
+            let results = servers.client.put_many(&codec, &writes, quorum).await;
+            Ok((results, puts))
+        };
+        let caller = Caller::writing(cache, executor).long(true);
+        caller.run(request, |cache, (results, puts)| {
+            let py = cache.py();
+            let store = cache.get().engine()?.store();
+            let mut results = results.into_iter();
+
+            let finish = |put: &OwnedPut| {
+                let written = match results.next() {
+                    Some(Ok(written)) => written,
+                    Some(Err(error)) => return Ok(raise(error).into_value(py).into_any()),
+                    None => return Ok(py.None()),
+                };
+                let ending = Ending {
+                    may_take_lock: false,
+                    warns: written.0.by_clock,
+                };
+                ending.finish(py, store, Key::stored(&put.key), written)
+            };
+            puts.iter().map(finish).collect::<PyResult<Vec<_>>>()?.into_py_any(py)
+        })
     }
 
     /// See `Cache.put_many`.

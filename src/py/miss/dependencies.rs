@@ -228,6 +228,35 @@ impl DependencyOps {
         })
     }
 
+    /// Creates generation keys that a read of the servers has just missed.
+    /// Returns the timestamp of each, or None if this call has not created it.
+    #[staticmethod]
+    #[pyo3(signature = (cache, keys, ttl, executor=None))]
+    fn create(
+        cache: &Bound<'_, Cache>,
+        keys: Vec<Bound<'_, PyAny>>,
+        ttl: &Bound<'_, PyAny>,
+        executor: Option<&LoopExecutor>,
+    ) -> Reply {
+        let servers = Arc::clone(cache.get().on_servers()?);
+        let keys = owned_keys(&keys)?;
+        let codec = Arc::clone(&cache.get().codec);
+        let new = new_generation_key(cache, ttl)?;
+
+        Caller::writing(cache, executor).run_plain(move || async move {
+            let client = &servers.client;
+            client.backend.ready().await?;
+            let adds = client.adds_of(&hashed_keys(&keys)?, &new);
+
+            let results = client.create_generation_keys(&codec, &adds).await?;
+            let timestamps = results.into_iter().map(|result| {
+                let (attempt, _) = result.ok()?;
+                attempt.outcome.newest.then(|| attempt.timestamp.get())
+            });
+            Ok(Vec::from_iter(timestamps))
+        })
+    }
+
     /// Gives each generation key on the servers the TTL `ttl` if it has less
     /// than `min_ttl`.
     #[staticmethod]

@@ -35,6 +35,8 @@ pub struct TtlExtension {
     pub before_ms: u64,
     /// Its new expiry time.
     pub lifetime: Lifetime,
+    /// The key is known to expire too soon.
+    pub is_due: bool,
 }
 
 /// A new expiry time for a value, if it still has the header that was read.

@@ -180,10 +180,9 @@ pub struct WriteOptions {
     pub earliest_ms: u64,
     /// For fills, the fence of each write. Otherwise empty.
     pub fences: Vec<Fence>,
-    /// For fills, the holder of each write's lease. Needs
-    /// [`Backend::decides_on_server`](super::Backend::decides_on_server).
+    /// For fills, the holder of each write's lease.
     pub releases: Vec<u64>,
-    /// For fills, the generation keys that must outlive their values. Needs `decides_on_server`.
+    /// For fills, the generation keys that must outlive their values.
     pub extensions: Vec<TtlExtension>,
     /// What the budgets allow the tombstones of removes.
     pub allowance: Allowance,
@@ -250,6 +249,8 @@ pub struct PendingDependents {
     /// The indexes of the writes that replaced a computed result and found no generation key. One may have been created
     /// meanwhile. Also those of the fills that replaced a value without reaching every replica.
     pub replaced_results: Vec<usize>,
+    /// Those of [`WriteOptions::extensions`] that need a read of their generation key.
+    pub extensions: Vec<TtlExtension>,
 }
 
 /// The result of a write.

@@ -29,6 +29,7 @@ use dcc_core::model::lifetime::{Lifetime, Ttl};
 use dcc_core::model::value::{Form, Value};
 use dcc_core::model::version::{Timestamp, Version};
 use dcc_core::model::write::{Condition, Write};
+use dcc_core::store::retry::Written;
 use dcc_core::store::tags::stale_value_removal;
 use dcc_core::telemetry::counters::Usage;
 use dcc_core::values::layout::tags_of;
@@ -156,8 +157,7 @@ impl<B: Backend> Client<B> {
         stamps_by_value: &[Option<Stamps>],
         mut on_match: impl FnMut(usize, Key<'_>, Lifetime),
     ) -> Vec<Option<usize>> {
-        // With `near_ttl`, the near cache holds a shorter TTL than the servers.
-        let has_true_ttls = self.near().is_some_and(|near| near.settings().ttl.is_none());
+        let has_true_ttls = self.near_has_true_ttls();
         let mut first_changed = vec![None; stamps_by_value.len()];
         let mut unchecked = Vec::new();
 
@@ -370,15 +370,40 @@ impl<B: Backend> Client<B> {
                 break;
             }
 
-            let stamp = self.stamp_for_add(&keys);
-            let lifetime = self.lifetime_from_now(new.ttl);
-            let add = |key| Write::put_expiring(key, stamp, Value::stored(bytes, *form), lifetime);
-            let pack = |&key| codec.pack(add(key).only(Condition::IfAbsent).by_clock(true));
-            let packed = keys.iter().map(pack).collect::<Result<Vec<_>, Error>>()?;
-            let writes: Vec<_> = packed.iter().map(Packed::write).collect();
-            self.write_many(&writes, &WriteOptions::default()).await?;
+            self.create_generation_keys(codec, &self.adds_of(&keys, new)).await?;
         }
         Ok(generations)
+    }
+
+    /// The writes that create these generation keys.
+    pub fn adds_of<'a>(&self, generation_keys: &[Key<'a>], new: &'a NewGenerationKey) -> Vec<Write<'a>> {
+        let stamp = self.stamp_for_add(generation_keys);
+        let lifetime = self.lifetime_from_now(new.ttl);
+        let value = Value::stored(&new.value.0, new.value.1);
+
+        let puts = generation_keys
+            .iter()
+            .map(|&key| Write::put_expiring(key, stamp, value, lifetime));
+        puts.map(|put| put.only(Condition::IfAbsent).by_clock(true)).collect()
+    }
+
+    /// Creates generation keys that a read has just missed, all at once. Unlike an `add`, it does not ask the replicas
+    /// again: replacing a key that only some of them have costs misses.
+    ///
+    /// # Errors
+    /// Those of [`ValueCodec::pack`], and [`Error::Closed`]. Per key, those of a put.
+    pub async fn create_generation_keys(
+        &self,
+        codec: &ValueCodec,
+        adds: &[Write<'_>],
+    ) -> Result<Vec<Result<Written, Error>>, Error> {
+        let packed = adds.iter().map(|&add| codec.pack(add));
+        let packed = packed.collect::<Result<Vec<_>, Error>>()?;
+        let writes: Vec<_> = packed.iter().map(Packed::write).collect();
+
+        let written = self.write_many(&writes, &WriteOptions::default()).await?;
+        let outcomes = written.into_iter().map(|result| result.map(Into::into)).collect();
+        Ok(self.retry_puts(codec, adds, outcomes, None).await)
     }
 
     /// The timestamp for adding these keys. That of a generation key must differ from the one before, which a

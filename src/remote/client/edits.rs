@@ -210,12 +210,12 @@ impl<B: Backend> Client<B> {
 
         let mut results = Vec::with_capacity(keys.len());
         let mut reads = reads.into_iter();
-        for (index, (&key, is_done)) in keys.iter().zip(applied).enumerate() {
+        for (index, is_done) in applied.into_iter().enumerate() {
             let before = match reads.next() {
                 Some(Ok(ReadOutcome {
                     lookup: Lookup::Hit(record),
                     ..
-                })) => self.unless_invalidated(key, record, None).await,
+                })) => Some(record),
                 _ => None,
             };
             let is_unread = matches!(operation, EditOp::Add(..)) || has_missed.get(index) == Some(&true);
@@ -224,6 +224,12 @@ impl<B: Backend> Client<B> {
                 written: (is_done && is_unread).then_some(stamp),
                 before,
             });
+        }
+
+        let has_tags = |result: &EditResult| result.before.as_ref().is_some_and(|record| record.header.has_tags);
+        if results.iter().any(has_tags) {
+            let records = results.iter_mut().map(|result| &mut result.before).collect();
+            Box::pin(self.drop_invalidated(keys, records)).await;
         }
         Ok(Some(results))
     }

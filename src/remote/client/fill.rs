@@ -9,23 +9,25 @@
 //! Invariant: a put, a remove, a clear or an eviction in between makes the fill fail. No clock decides, and no
 //! tombstone has to survive.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::Client;
 use crate::backend::leases::{DueLease, EXCLUSIVE_US_MAX, Fence, LeaseOutcome, LeaseRequest, TtlExtension};
 use crate::backend::tombstones::RECORDED_TOMBSTONE_MS;
-use crate::backend::{Backend, Replica, Shared, WriteKind, WriteOptions, WriteOutcome};
+use crate::backend::{Backend, Replica, Shared, WriteKind, WriteOptions};
+use crate::near::{NearLookup, Usage};
 use crate::protocol::record::Record;
 use crate::protocol::transport::Transport;
+use dcc_core::model::config::Quorum;
 use dcc_core::model::error::Error;
 use dcc_core::model::generation_key;
 use dcc_core::model::key::Key;
 use dcc_core::model::lifetime::{RemainingTtl, Ttl};
 use dcc_core::model::version::Timestamp;
-use dcc_core::model::write::Write;
 use dcc_core::store::fill::{Computed, FillStart};
 use dcc_core::store::guarded_set::histories_for_snapshots;
-use dcc_core::values::{Packed, ValueCodec};
+use dcc_core::values::{Packed, ValueCodec, tags};
 
 /// Each renewal is a script call, and a round trip must end well within the timeout.
 const RENEWALS_PER_TRIP: usize = 500;
@@ -54,6 +56,23 @@ impl Fill {
             return Fence::new();
         }
         self.fence.clone()
+    }
+
+    /// Its extensions. That of a generation key which is newer than the fill is due: no value has extended it yet.
+    fn extensions_for(&self, computed: Option<&Computed>) -> Vec<TtlExtension> {
+        let mut extensions = self.extensions.clone();
+        let Some(computed) = computed.filter(|_| !extensions.is_empty()) else {
+            return extensions;
+        };
+
+        let stamps = tags::read(&computed.tags).unwrap_or_default().into_iter();
+        let new: BTreeSet<_> = stamps
+            .filter_map(|(key, timestamp)| (timestamp > self.start.timestamp).then_some(key))
+            .collect();
+        for extension in &mut extensions {
+            extension.is_due |= new.contains(&extension.key);
+        }
+        extensions
     }
 }
 
@@ -94,7 +113,8 @@ impl<B: Backend> Client<B> {
     }
 
     /// Reads a key, and begins to fill it in the same round trip if it has no value and no other process is computing
-    /// it. `generation_keys` are read along into the near cache. `None` if the caller must read the key by itself.
+    /// it. A fleet only reads it. `generation_keys` are read along into the near cache. `None` if the caller must read
+    /// the key by itself.
     ///
     /// # Errors
     /// Those of [`Client::get`].
@@ -104,7 +124,13 @@ impl<B: Backend> Client<B> {
         generation_keys: &[Key<'_>],
     ) -> Result<Option<ValueOrFill>, Error> {
         // A likely hit is not worth a script call.
-        if self.is_hit_behind_barrier(key) || !self.trusts_scripts(&[key]).await? {
+        if self.is_hit_behind_barrier(key) {
+            return Ok(None);
+        }
+        if !self.backend.decides_on_server() {
+            return Box::pin(self.get_with_generation_keys(key, generation_keys)).await;
+        }
+        if !self.trusts_scripts(&[key]).await? {
             return Ok(None);
         }
 
@@ -159,6 +185,29 @@ impl<B: Backend> Client<B> {
         }
         let fill = self.new_fill(key, ticket, leased, time_us, revision_max);
         Ok(Some((None, Some(fill))))
+    }
+
+    /// Whether the near cache lacks a generation key that it could serve.
+    pub fn lacks_generation_key(&self, key: Key<'_>) -> bool {
+        self.backend.shared().settings.read_quorum == Quorum::One
+            && self.near().is_some_and(|near| near.keeps(key))
+            && self.read_near(key, Usage::Peek, false, &mut |_, _| {}) == NearLookup::Unknown
+    }
+
+    /// [`Client::get_or_begin_fill`] on a fleet. A hit needs its generation keys, and so does a miss.
+    async fn get_with_generation_keys(
+        &self,
+        key: Key<'_>,
+        generation_keys: &[Key<'_>],
+    ) -> Result<Option<ValueOrFill>, Error> {
+        let mut keys = vec![key];
+        keys.extend(generation_keys.iter().filter(|&&key| self.lacks_generation_key(key)));
+        if keys.len() == 1 {
+            return Ok(None);
+        }
+
+        let read = self.read_many(&keys, None).await?.swap_remove(0);
+        Ok(Some((self.current_record(key, read).await?, None)))
     }
 
     /// Begins to fill keys, with one message per server.
@@ -303,15 +352,22 @@ impl<B: Backend> Client<B> {
             self.backend.ready().await?;
             let revision = *self.backend.fenced_revisions().start();
             let writes: Vec<_> = ready.iter().map(|write| write.packed.write()).collect();
-            let extensions = fills.iter().flat_map(|(fill, _)| &fill.extensions);
+            let extensions = fills
+                .iter()
+                .flat_map(|(fill, computed)| fill.extensions_for(computed.as_ref()));
             let options = WriteOptions {
                 fences: ready.iter().map(|write| write.fill.fence_under(revision)).collect(),
                 releases: ready.iter().map(|write| write.fill.ticket.holder).collect(),
-                extensions: extensions.cloned().collect(),
+                extensions: extensions.collect(),
                 ..WriteOptions::of(WriteKind::Fill)
             };
 
-            let stored = self.store_and_release(&writes, options).await?;
+            // No renewal may follow the release.
+            for &holder in &options.releases {
+                self.backend.shared().leases.remove(holder);
+            }
+
+            let stored = self.write_many(&writes, &options).await?;
             for ((sent, write), result) in ready.iter().zip(&writes).zip(stored) {
                 results[sent.index] = self.count_write(write, result).map(|outcome| outcome.newest);
             }
@@ -393,31 +449,6 @@ impl<B: Backend> Client<B> {
         let packed = computed.pack(key, codec)?;
         self.check_size(key, packed.write().value_bytes())?;
         Ok(packed)
-    }
-
-    /// Stores values whose fences hold, and releases their leases: in one round trip where the backend can do that.
-    async fn store_and_release(
-        &self,
-        writes: &[Write<'_>],
-        options: WriteOptions,
-    ) -> Result<Vec<Result<WriteOutcome, Error>>, Error> {
-        if self.backend.decides_on_server() {
-            for &holder in &options.releases {
-                self.backend.shared().leases.remove(holder);
-            }
-            return self.write_many(writes, &options).await;
-        }
-
-        self.extend_ttls(options.extensions).await;
-        let only_fences = WriteOptions {
-            fences: options.fences,
-            ..WriteOptions::of(WriteKind::Fill)
-        };
-        let stored = self.write_many(writes, &only_fences).await;
-
-        let leases: Vec<_> = writes.iter().map(|write| write.key).zip(options.releases).collect();
-        self.release_leases(&leases).await;
-        stored
     }
 
     /// Releases leases. One that cannot be released expires.

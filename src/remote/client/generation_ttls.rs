@@ -116,6 +116,7 @@ impl<B: Backend> Client<B> {
             key: key.bytes().to_vec(),
             before_ms,
             lifetime: self.lifetime_from_now(ttl),
+            is_due: expires_at_ms.is_some() && self.near_has_true_ttls(),
         })
     }
 

@@ -1,5 +1,7 @@
 //! The reads that callers make: the near cache first, then the servers, then the check of the value's tags.
 
+use std::collections::BTreeMap;
+
 use super::counting::HitSource;
 use super::dependencies::TaggedValue;
 use super::{Client, single};
@@ -181,13 +183,11 @@ impl<B: Backend> Client<B> {
         let mut known = Known::Nothing;
         let mut has_tags = false;
 
-        // With `near_ttl`, the near cache holds a shorter TTL than the servers.
-        let has_true_ttl = self.near().is_some_and(|near| near.settings().ttl.is_none());
         let mut visit = |read: Read, lent: BorrowedValue<'_>| {
             known = read.known;
             has_tags = lent.tagged().is_some();
         };
-        let found = if has_true_ttl {
+        let found = if self.near_has_true_ttls() {
             self.catch_up(&[key]).await;
             self.get_near(key, false, true, &mut visit)
         } else {
@@ -203,6 +203,39 @@ impl<B: Backend> Client<B> {
             Some(version) => RemainingTtl::of_value(version.lifetime, self.backend.now_ms()),
             None => RemainingTtl::Missing,
         })
+    }
+
+    /// The remaining TTLs of values that the caller has just read, with one message per server. Does not check tags.
+    ///
+    /// # Errors
+    /// [`Error::Closed`].
+    pub async fn ttls(&self, keys: &[Key<'_>]) -> Result<Vec<RemainingTtl>, Error> {
+        let mut lifetimes = BTreeMap::new();
+        let mut unknown = Vec::new();
+        for &key in keys {
+            let mut version = None;
+            let mut visit = |read: Read, _: BorrowedValue<'_>| version = read.known.version();
+            let found = self
+                .near_has_true_ttls()
+                .then(|| self.get_near(key, false, true, &mut visit));
+
+            match version.filter(|_| matches!(found, Some(Some(Ok(Some(_)))))) {
+                Some(version) => _ = lifetimes.insert(key.bytes(), version.lifetime),
+                None => unknown.push(key),
+            }
+        }
+
+        if !unknown.is_empty() {
+            let headers = self.live_headers(&unknown).await?.into_iter();
+            lifetimes.extend(headers.map(|(key, header)| (key.bytes(), header.version.lifetime)));
+        }
+
+        let now_ms = self.backend.now_ms();
+        let ttl_of = |key: &Key<'_>| match lifetimes.get(key.bytes()) {
+            Some(&lifetime) => RemainingTtl::of_value(lifetime, now_ms),
+            None => RemainingTtl::Missing,
+        };
+        Ok(keys.iter().map(ttl_of).collect())
     }
 
     /// Counts a read, and returns its record unless a tag has invalidated it.
@@ -231,6 +264,21 @@ impl<B: Backend> Client<B> {
         let tagged = TaggedValue::new(key, record.header.version, value).found_in(source);
         let is_current = !record.header.has_tags || self.keep_if_current(&[tagged]).await == [true];
         is_current.then_some(record)
+    }
+
+    /// [`Client::unless_invalidated`] for the record of each key, with one message per server.
+    pub(super) async fn drop_invalidated(&self, keys: &[Key<'_>], mut records: Vec<&mut Option<Record<'static>>>) {
+        let tagged_at = |index: usize| {
+            let Record { header, value } = records[index].as_ref().filter(|record| record.header.has_tags)?;
+            let value = Value::stored(value, header.form);
+            Some((index, TaggedValue::new(keys[index], header.version, value)))
+        };
+        let (indexes, tagged): (Vec<_>, Vec<_>) = (0..records.len()).filter_map(tagged_at).unzip();
+
+        let are_current = self.keep_if_current(&tagged).await;
+        for (index, is_current) in indexes.into_iter().zip(are_current) {
+            records[index].take_if(|_| !is_current);
+        }
     }
 
     /// The header of a key's valid value. The value itself is read only if it has tags to check.

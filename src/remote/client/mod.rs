@@ -27,6 +27,7 @@ mod operations;
 pub(super) mod put;
 mod recency;
 mod recovery;
+mod rejections;
 mod remove;
 mod requirement;
 mod swap;
@@ -91,6 +92,11 @@ impl<B: Backend> Client<B> {
     #[inline]
     pub fn near(&self) -> Option<&Arc<Near>> {
         self.backend.shared().near.as_ref()
+    }
+
+    /// Whether the near cache has the servers' TTLs. With `near_ttl`, it holds shorter ones.
+    fn near_has_true_ttls(&self) -> bool {
+        self.near().is_some_and(|near| near.settings().ttl.is_none())
     }
 
     /// Looks a key up in the near cache and lends a hit to `visit`. Without
@@ -265,6 +271,9 @@ impl<B: Backend> Client<B> {
                 .collect();
             Box::pin(self.invalidate_dependents(&keys)).await;
         }
+        if !dependents.extensions.is_empty() {
+            Box::pin(self.extend_ttls(std::mem::take(&mut dependents.extensions))).await;
+        }
         Ok(outcomes)
     }
 
@@ -332,8 +341,9 @@ impl<B: Backend> Client<B> {
             near.invalidate(Key::stored(&self.backend.generation_key(write.key)));
         }
         for extension in &options.extensions {
-            if let Ok(generation_key) = Key::new(&extension.key) {
-                near.invalidate(generation_key);
+            // A fleet has only read the others.
+            if extension.is_due || self.backend.decides_on_server() {
+                near.invalidate(Key::stored(&extension.key));
             }
         }
     }

@@ -1,7 +1,6 @@
 //! Operations that are built from a backend's reads and writes: inspection of replicas, iteration, clear, sync.
 
 use std::collections::HashSet;
-use std::time::Duration;
 
 use super::Client;
 use super::key_scan::NOT_SCANNED;
@@ -17,8 +16,7 @@ use dcc_core::model::generation_key;
 use dcc_core::model::hash::KeyFingerprint;
 use dcc_core::model::hybrid_clock;
 use dcc_core::model::key::Key;
-use dcc_core::model::version::{Kind, Timestamp, Version};
-use dcc_core::store::RejectReason;
+use dcc_core::model::version::{Timestamp, Version};
 
 impl<B: Backend> Client<B> {
     /// What every replica of a key holds, and a stand-in for them.
@@ -58,52 +56,6 @@ impl<B: Backend> Client<B> {
             .map(|replicas| newest_version(replicas))
             .collect();
         Ok((versions, cleared))
-    }
-
-    /// Why a write with the timestamp `tried` was rejected. `by_clock` says that the cache's clock made the timestamp.
-    pub async fn why_refused(&self, key: Key<'_>, tried: Timestamp, by_clock: bool) -> RejectReason {
-        let backend = &self.backend;
-        let cleared = backend.last_clear().map(|cleared| cleared.version.timestamp);
-        if by_clock && let Some(cleared) = cleared.filter(|&cleared| cleared >= tried && !backend.is_ahead(cleared)) {
-            // The clock advanced past the clear when the client learned of it.
-            return RejectReason::ByClockAhead(Duration::from_micros(cleared.get() - tried.get()));
-        }
-        if by_clock && backend.is_ahead(tried) {
-            // This process's own clock was ahead, and a heartbeat has corrected it since.
-            return RejectReason::ByClockAhead(Duration::ZERO);
-        }
-
-        let replicas = self.inspect(key).await.unwrap_or_default();
-        if by_clock && !replicas.is_empty() && replicas.iter().all(Replica::is_unknown) {
-            // No server answers any more. The retry fails, and so the journal invalidates the value that won.
-            return RejectReason::ByClockAhead(Duration::ZERO);
-        }
-        let Some(known) = newest_version(&replicas) else {
-            return RejectReason::Older;
-        };
-        if !by_clock && known.timestamp == tried && known.kind() == Kind::Put {
-            return RejectReason::Tied;
-        }
-
-        let tried_is_time = hybrid_clock::is_clock_timestamp(tried) || by_clock;
-        let known_is_time = hybrid_clock::is_clock_timestamp(known.timestamp);
-        match (tried_is_time, known_is_time) {
-            (true, true) if by_clock && known.timestamp >= tried => {
-                let ahead = Duration::from_micros(known.timestamp.get().saturating_sub(backend.time_us()));
-                let is_followed = backend.observe_timestamp(known.timestamp);
-                // Near the limit, the server may have judged the record by a slightly different time.
-                let is_replaceable = backend.decides_on_server()
-                    && Replica::newest(&replicas).is_some_and(|held| held.is_before_clock_step(backend.time_us()));
-                if is_followed || is_replaceable {
-                    RejectReason::ByClockAhead(ahead)
-                } else {
-                    RejectReason::ByLater(known, ahead)
-                }
-            }
-            (true, false) if known.timestamp > tried => RejectReason::ByOtherUnit(known),
-            (false, true) if known.timestamp > tried => RejectReason::ByClock(known),
-            _ => RejectReason::Older,
-        }
     }
 
     /// Calls `visit_page` with pages of the keys that have a value. A key written or removed meanwhile may or may not

@@ -1,9 +1,7 @@
 //! The puts that callers make: `put`, with or without a condition or tags, and `put_many`. The third way to store a
 //! value is a fill.
 
-use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
-use std::time::Duration;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Client, single};
 use crate::backend::writes::REQUEST_OVERHEAD_BYTES;
@@ -11,10 +9,10 @@ use crate::backend::{Backend, Fetch, WriteOptions, WriteOutcome};
 use dcc_core::model::config::Quorum;
 use dcc_core::model::error::{Error, quote_key};
 use dcc_core::model::key::Key;
-use dcc_core::model::version::{Timestamp, Version};
+use dcc_core::model::version::Version;
 use dcc_core::model::write::{Condition, Write};
-use dcc_core::store::retry::{Attempt, Written, retry_after_skew};
-use dcc_core::store::{Outcome, RejectReason};
+use dcc_core::store::Outcome;
+use dcc_core::store::retry::{Attempt, Written};
 use dcc_core::values::{Packed, ValueCodec};
 
 /// The largest stored value. Valkey and Redis allow 512 MiB, including our header.
@@ -27,31 +25,7 @@ const MEMORY_DIVISOR: u64 = 4;
 /// Values up to this size skip the check against the servers' memory.
 const ALWAYS_FITS_BYTES: u64 = 64 << 10;
 
-/// So many retries of a put take the clock's timestamp, which is enough against other puts and a faster clock.
-const UNLED_RETRIES: u32 = 2;
-
-/// A later retry is dated at most this far ahead.
-const LEAD_MAX_US: u64 = 1_000_000;
-
-/// No server runs the increment script faster.
-const INCREMENT_US_MIN: u64 = 8;
-
-/// Counts a rejected put as stored if a later put of the batch has stored its key. On a fleet, a repair can bring the
-/// later one to a replica first. A retry would get a new timestamp, and so overwrite it.
-fn accept_overtaken(puts: &[Write<'_>], outcomes: &mut [Result<Outcome, Error>]) {
-    if outcomes.iter().flatten().all(|outcome| outcome.newest) {
-        return;
-    }
-
-    let mut stored_later = BTreeSet::new();
-    for (put, outcome) in puts.iter().zip(outcomes).rev().filter(|(put, _)| put.by_clock) {
-        match outcome {
-            Ok(outcome) if outcome.newest => _ = stored_later.insert(put.key.bytes()),
-            Ok(outcome) => outcome.newest = stored_later.contains(put.key.bytes()),
-            Err(_) => {}
-        }
-    }
-}
+type ResultsByKey<'a> = BTreeMap<&'a [u8], Result<Outcome, Error>>;
 
 impl<B: Backend> Client<B> {
     /// Compresses, signs and writes a value with its encoded tags. A put that lost only to clock skew is repeated.
@@ -106,15 +80,8 @@ impl<B: Backend> Client<B> {
         }
 
         let writes: Vec<_> = packed.iter().map(Packed::write).collect();
-        let mut results = Vec::with_capacity(puts.len());
-        let mut outcomes = self.write_all(&writes, quorum).await;
-        accept_overtaken(puts, &mut outcomes);
-        for (&put, result) in puts.iter().zip(outcomes) {
-            results.push(match result {
-                Ok(outcome) if !outcome.newest => Box::pin(self.retry_put(codec, put, &[], outcome, quorum)).await,
-                result => result.map(|outcome| (Attempt::of(&put, outcome), None)),
-            });
-        }
+        let outcomes = self.write_all(&writes, quorum).await;
+        let mut results = self.retry_puts(codec, puts, outcomes, quorum).await;
         results.extend(pack_error.map(Err));
         results
     }
@@ -135,7 +102,7 @@ impl<B: Backend> Client<B> {
             .collect()
     }
 
-    fn dated_now<'a>(&self, put: Write<'a>) -> Write<'a> {
+    pub(super) fn dated_now<'a>(&self, put: Write<'a>) -> Write<'a> {
         Write {
             version: Version {
                 timestamp: self.backend.next_timestamp(),
@@ -143,55 +110,6 @@ impl<B: Backend> Client<B> {
             },
             ..put
         }
-    }
-
-    /// Finds out why a put was rejected, and repeats it if that was clock skew: see [`retry_after_skew`].
-    async fn retry_put(
-        &self,
-        codec: &ValueCodec,
-        put: Write<'_>,
-        tags: &[u8],
-        rejected: Outcome,
-        quorum: Option<Quorum>,
-    ) -> Result<Written, Error> {
-        let find_reason = |tried: Attempt| async move { Ok(self.why_put_lost(&put, tried).await) };
-        let rejected_us = self.backend.now_us();
-        let retries = &AtomicU32::new(0);
-        let retry = || async move {
-            let mut put = self.dated_now(put);
-            if retries.fetch_add(1, Relaxed) >= UNLED_RETRIES {
-                let elapsed_us = self.backend.now_us().saturating_sub(rejected_us);
-                put.version.timestamp = self.ahead_of_busy_writers(put.version.timestamp, elapsed_us);
-            }
-            let outcome = self.write_one(codec.pack_with(put, tags)?.write(), quorum).await?;
-            Ok(Attempt::of(&put, outcome))
-        };
-
-        retry_after_skew(Attempt::of(&put, rejected), put.only, find_reason, retry).await
-    }
-
-    /// [`Client::why_refused`] for a put that is repeated if it has lost to a concurrent write.
-    pub(super) async fn why_put_lost(&self, put: &Write<'_>, tried: Attempt) -> RejectReason {
-        let reason = self.why_refused(put.key, tried.timestamp, tried.by_clock).await;
-
-        // The record that has won may be gone: a native delete overwrites it with an earlier timestamp, or the server
-        // evicts it. A swap must still fail then, but any other put has no reason to.
-        let may_retry = tried.by_clock && put.only.seen().is_none() && self.backend.decides_on_server();
-        if may_retry && matches!(reason, RejectReason::Older) {
-            return RejectReason::ByClockAhead(Duration::ZERO);
-        }
-        reason
-    }
-
-    /// A timestamp for a put that has kept losing for this long. A busy counter gets a newer one during every round
-    /// trip, so the put is dated for its arrival. The lead counts from the time, so contending puts do not add up theirs.
-    fn ahead_of_busy_writers(&self, next: Timestamp, elapsed_us: u64) -> Timestamp {
-        let lead_us = elapsed_us.min(LEAD_MAX_US);
-        let arrival_us = self.backend.time_us() + lead_us;
-
-        // While a counter is dated ahead, each increment adds one microsecond, and takes the server several.
-        let counted_up_us = next.get() + lead_us / INCREMENT_US_MIN;
-        Timestamp::new(arrival_us.max(counted_up_us)).unwrap_or(next)
     }
 
     /// The size of an entry, or [`Error::ValueTooLarge`] if one of its servers could not hold it.
@@ -242,11 +160,7 @@ impl<B: Backend> Client<B> {
 
     /// Applies one put or remove, with or without a condition.
     pub(crate) async fn write_one(&self, write: Write<'_>, quorum: Option<Quorum>) -> Result<Outcome, Error> {
-        let write = if write.only == Condition::IfAbsent {
-            self.tombstones().marked_if_lock(write)
-        } else {
-            write
-        };
+        let write = self.marked_if_add(write);
         if let Some(rejected) = self.check_write(&write).await? {
             return Ok(rejected);
         }
@@ -269,7 +183,11 @@ impl<B: Backend> Client<B> {
             return Ok(Some(WriteOutcome::rejected(write.version, true).into()));
         }
 
-        // The value that was read is gone, and a clear may have removed it.
+        self.check_clear(write).await
+    }
+
+    /// Rejects a write if the value that was read is gone, and a clear may have removed it.
+    async fn check_clear(&self, write: &Write<'_>) -> Result<Option<Outcome>, Error> {
         let cleared_at = self.backend.last_clear().map(|cleared| cleared.version.timestamp);
         if write.only.may_be_cleared(cleared_at)
             && self.header(write.key).await?.map(|header| header.version.timestamp) != write.only.seen()
@@ -280,52 +198,91 @@ impl<B: Backend> Client<B> {
         Ok(None)
     }
 
-    /// Applies many writes: with one message per server, unless one has a condition or is too large.
+    /// Applies many writes, with one message per server.
     pub(crate) async fn write_all(&self, writes: &[Write<'_>], quorum: Option<Quorum>) -> Vec<Result<Outcome, Error>> {
         self.learn_size_limits(writes).await;
         let is_simple =
             |write: &Write<'_>| !write.only.is_conditional() && self.check_size(write.key, write.value_bytes()).is_ok();
         if !writes.iter().all(is_simple) {
-            let mut results = Vec::with_capacity(writes.len());
+            return Box::pin(self.write_checked(writes, quorum)).await;
+        }
+
+        let written = self.write_once(writes, &WriteOptions::with_quorum(quorum)).await;
+        self.count_writes(writes, written)
+    }
+
+    /// [`Client::write_all`] if a write has a condition or is too large.
+    async fn write_checked(&self, writes: &[Write<'_>], quorum: Option<Quorum>) -> Vec<Result<Outcome, Error>> {
+        let mut results = Vec::with_capacity(writes.len());
+
+        // A condition must see an earlier write of its key.
+        let keys: BTreeSet<_> = writes.iter().map(|write| write.key.bytes()).collect();
+        let has_condition = writes.iter().any(|write| write.only.is_conditional());
+        if writes.len() == 1 || has_condition && keys.len() < writes.len() {
             for write in writes {
                 results.push(self.write_one(*write, quorum).await);
             }
             return results;
         }
 
-        let written = self.write_once(writes, &WriteOptions::with_quorum(quorum)).await;
-        self.count_writes(writes, written)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn put_that_a_later_one_of_its_batch_has_overtaken_is_not_retried() {
-        let write = |key: &'static str| Write {
-            by_clock: true,
-            ..Write::remove(
-                Key::new(key.as_bytes()).expect("short"),
-                Timestamp::new(1).expect("small"),
-            )
+        let mut present = match self.find_present_among(writes).await {
+            Ok(present) => present,
+            Err(error) => return vec![Err(error); writes.len()],
         };
-        let outcome = |newest| {
-            Ok(Outcome {
-                newest,
-                was_live: true,
-                was_numbered: false,
-                reached: 1,
-            })
-        };
-        let mut outcomes = [false, false, true, false].map(outcome);
+        let mut passed = Vec::with_capacity(writes.len());
+        let mut early_results = Vec::with_capacity(writes.len());
+        for &write in writes {
+            let write = self.marked_if_add(write);
+            let result = match self.check_size(write.key, write.value_bytes()) {
+                Err(error) => Some(Err(error)),
+                Ok(_) if write.only == Condition::IfAbsent => present.remove(write.key.bytes()),
+                Ok(_) => self.check_clear(&write).await.transpose(),
+            };
+            passed.extend(result.is_none().then_some(write));
+            early_results.push(result);
+        }
 
-        accept_overtaken(&["key", "other", "key", "key"].map(write), &mut outcomes);
-
-        assert_eq!(
-            outcomes.map(|outcome| outcome.is_ok_and(|outcome| outcome.newest)),
-            [true, false, true, false]
+        let written = self.write_once(&passed, &WriteOptions::with_quorum(quorum)).await;
+        let mut sent = self.count_writes(&passed, written).into_iter();
+        results.extend(
+            early_results
+                .into_iter()
+                .filter_map(|result| result.or_else(|| sent.next())),
         );
+        results
+    }
+
+    /// [`Client::find_present`] for the adds among these writes. Returns the result of each that must not be sent.
+    async fn find_present_among<'a>(&self, writes: &[Write<'a>]) -> Result<ResultsByKey<'a>, Error> {
+        self.backend.ready().await?;
+        let adds: Vec<_> = writes
+            .iter()
+            .filter(|write| write.only == Condition::IfAbsent)
+            .collect();
+        let mut results = BTreeMap::new();
+        if adds.is_empty() || self.backend.decides_on_server() {
+            return Ok(results);
+        }
+
+        let keys: Vec<_> = adds.iter().map(|add| add.key).collect();
+        let read = self.backend.read_many(&keys, Fetch::Presence, None);
+        for (add, outcome) in adds.into_iter().zip(self.read_validated(&keys, read).await) {
+            if !outcome.as_ref().is_ok_and(|read| read.lookup.header().is_none()) {
+                self.invalidate(add.key);
+                results.insert(
+                    add.key.bytes(),
+                    outcome.map(|_| WriteOutcome::rejected(add.version, true).into()),
+                );
+            }
+        }
+        Ok(results)
+    }
+
+    fn marked_if_add<'a>(&self, write: Write<'a>) -> Write<'a> {
+        if write.only == Condition::IfAbsent {
+            self.tombstones().marked_if_lock(write)
+        } else {
+            write
+        }
     }
 }

@@ -50,12 +50,14 @@ impl<B: Backend> Client<B> {
             self.count_writes(&removes, self.write_many(&removes, &options).await)
         };
 
+        let is_rejected = |result: &Result<Outcome, Error>| matches!(result, Ok(Outcome { newest: false, .. }));
+        let rejected = removes.iter().zip(&results).filter(|(_, result)| is_rejected(result));
+        let rejected: Vec<_> = rejected.map(|(remove, _)| remove.by_clock(by_clock)).collect();
+        let mut reasons = self.why_each_refused(&rejected).await.into_iter();
+
         let mut written = Vec::with_capacity(keys.len());
-        for (&key, result) in keys.iter().zip(results) {
-            let reason = match result {
-                Ok(Outcome { newest: false, .. }) => Some(self.why_refused(key, timestamp, by_clock).await),
-                _ => None,
-            };
+        for result in results {
+            let reason = is_rejected(&result).then(|| reasons.next()).flatten();
             let attempt = result.map(|outcome| Attempt {
                 timestamp,
                 by_clock,

@@ -8,6 +8,7 @@
 //!   announcements.rs with one replica, a decision and a write to its stand-in do not pass each other by
 //!   standing.rs      whether a replica's record counts, and whether it may be deleted
 //!   lock_holders.rs  reads after a lock see the previous holder's writes
+//!   fills.rs         what goes along with a computed result
 //!   handoff.rs       delivers hints
 //!   founding.rs      the first membership record
 //!   placement.rs     changes of the zones and of the number of replicas; spread.rs places replicas in different zones
@@ -23,6 +24,7 @@ mod counters;
 mod discovery;
 mod disputes;
 mod eviction_order;
+mod fills;
 mod founding;
 mod generation_keys;
 mod handoff;

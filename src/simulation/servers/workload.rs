@@ -14,10 +14,12 @@ use dcc_core::model::value::{Form, Value};
 use dcc_core::model::version::{Timestamp, Version};
 use dcc_core::model::write::{Condition, Write};
 use dcc_core::store::fill::Computed;
+use dcc_core::store::retry::Written;
 use dcc_core::telemetry::counters::Miss;
 use dcc_core::values::borrowed::OwnedValue;
 use dcc_core::values::tags;
 use dcc_remote::backend::Backend;
+use dcc_remote::client::dependencies::NewGenerationKey;
 use dcc_remote::client::edits::{EditOp, IncrementOutcome};
 use dcc_remote::client::fill::Fill;
 
@@ -186,22 +188,8 @@ impl<S: CallObserver> Process<S> {
             .only(condition)
             .by_clock(timestamp.is_none());
 
-        let written = self
-            .client
-            .put(&self.codec, put, &[], None)
-            .await
-            .map(|(written, _)| written);
-        let (timestamp, reached) = written
-            .as_ref()
-            .map_or((stamp, 0), |written| (written.timestamp, written.outcome.reached));
-        Ok(ChangeResult {
-            result: written.map(|written| written.outcome.newest),
-            version: Some(Version {
-                timestamp,
-                ..put.version
-            }),
-            reached,
-        })
+        let written = self.client.put(&self.codec, put, &[], None).await;
+        Ok(result_of_put(&put, written))
     }
 
     pub(super) async fn remove(&self, key: Key<'_>, timestamp: Option<Timestamp>) -> ChangeResult {
@@ -309,11 +297,25 @@ impl<S: CallObserver> Process<S> {
         let add = EditOp::Add(started.value.clone(), Form::Raw, ttl(started.ttl_ms));
         let ended = match self.client.read_and_apply(&self.codec, &[key], &add).await.transpose() {
             Some(results) => results.map(|results| results.iter().all(|edit| edit.is_done)).into(),
-            None => self.put(key, &started, None).await?,
+            None => self.create_generation(key, &started).await?,
         };
+        let created = ended.version.filter(|_| matches!(ended.result, Ok(true)));
         self.report_end(&started, ended);
 
-        Ok(self.get(key).await)
+        Ok(match created {
+            Some(version) => Some((version, started.value)),
+            None => self.get(key).await,
+        })
+    }
+
+    async fn create_generation(&self, key: Key<'_>, started: &PendingChange) -> Result<ChangeResult, Error> {
+        let new = NewGenerationKey {
+            value: (started.value.clone(), Form::Raw),
+            ttl: ttl(started.ttl_ms),
+        };
+        let adds = self.client.adds_of(&[key], &new);
+        let mut results = self.client.create_generation_keys(&self.codec, &adds).await?;
+        Ok(result_of_put(&adds[0], results.remove(0)))
     }
 
     /// Computes the value of a fill, and ends the fill. With the tag's `generation`, the value has that tag. Returns
@@ -372,6 +374,22 @@ impl<S: CallObserver> Process<S> {
         };
         self.report_end(&started, ended);
         Ok(stored)
+    }
+}
+
+fn result_of_put(put: &Write<'_>, written: Result<Written, Error>) -> ChangeResult {
+    let written = written.map(|(attempt, _)| attempt);
+    let (timestamp, reached) = written.as_ref().map_or((put.version.timestamp, 0), |written| {
+        (written.timestamp, written.outcome.reached)
+    });
+
+    ChangeResult {
+        result: written.map(|written| written.outcome.newest),
+        version: Some(Version {
+            timestamp,
+            ..put.version
+        }),
+        reached,
     }
 }
 

@@ -8,6 +8,7 @@
 //!
 //! Invariant: a write that is rejected, or fails with `NoLiveNode`, is on no reachable server.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::{Order, PendingWrite, Round, Setback, Sightings, Silence, Stage, order};
@@ -131,6 +132,21 @@ impl PendingWrite<'_> {
             self.cancel(held.is_some());
         } else {
             self.reject(held.is_some());
+        }
+    }
+
+    /// Ends a write whose condition has failed, or has it decided again if that owner had an outdated record.
+    fn after_repair(&mut self, newest: Option<Header>, options: &WriteOptions) {
+        let Some(Setback::Unmet(held)) = self.setback else {
+            return;
+        };
+
+        let is_outdated = newest.map(|newest| newest.version) != held.map(|held| held.version);
+        if is_outdated && self.is_met_by(newest) && self.tries < RETRIES_MAX {
+            self.seen.has_overlapped = true;
+            self.decide_again();
+        } else {
+            self.advance(options);
         }
     }
 
@@ -285,25 +301,29 @@ impl<T: Transport> Fleet<T> {
         pending.tries = RETRIES_MAX;
     }
 
-    /// Repairs the key of a failed condition, so that the caller's next read agrees with the failure. Has the write decided
-    /// again if the owner that failed it had an outdated record.
-    pub(super) async fn confirm_failure(&self, pending: &mut PendingWrite<'_>, view: &View, options: &WriteOptions) {
-        let Some(Setback::Unmet(held)) = pending.setback else {
-            return;
-        };
-        let key = pending.write.key;
-        let stand_in = view.stand_ins_to_read(key.hash()).iter().next();
-        let outcomes = self
-            .reconcile(vec![(key.bytes().to_vec(), None)], stand_in, Admission::IfRoom)
-            .await;
+    /// Repairs the keys of the failed conditions with these indexes, so that the caller's next read agrees with each
+    /// failure.
+    pub(super) async fn confirm_failures(
+        &self,
+        batch: &mut [PendingWrite<'_>],
+        doubted: Vec<usize>,
+        view: &View,
+        options: &WriteOptions,
+    ) {
+        let mut by_stand_in: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for index in doubted {
+            let stand_in = view.stand_ins_to_read(batch[index].write.key.hash()).iter().next();
+            by_stand_in.entry(stand_in).or_default().push(index);
+        }
 
-        let newest = outcomes.first().and_then(|outcome| outcome.newest);
-        let is_outdated = newest.map(|newest| newest.version) != held.map(|held| held.version);
-        if is_outdated && pending.is_met_by(newest) && pending.tries < RETRIES_MAX {
-            pending.seen.has_overlapped = true;
-            pending.decide_again();
-        } else {
-            pending.advance(options);
+        for (stand_in, indexes) in by_stand_in {
+            let candidates = indexes
+                .iter()
+                .map(|&index| (batch[index].write.key.bytes().to_vec(), None));
+            let outcomes = self.reconcile(candidates.collect(), stand_in, Admission::IfRoom).await;
+            for (index, outcome) in indexes.into_iter().zip(outcomes) {
+                batch[index].after_repair(outcome.newest, options);
+            }
         }
     }
 }

@@ -6,6 +6,7 @@ use super::{Order, PendingWrite, Round, Setback, Silence, Stage, order};
 use crate::backend::{Allowance, Backend, PendingDependents, WriteOptions, WriteOutcome, replies_required, writes};
 use crate::fleet::Fleet;
 use crate::fleet::batch::FanOut;
+use crate::fleet::fills::FillEnding;
 use crate::fleet::generation_keys::GenerationKeySearch;
 use crate::fleet::stand_ins::may_stand_in;
 use crate::fleet::topology::Topology;
@@ -90,7 +91,8 @@ impl<T: Transport> Fleet<T> {
         first_view: &View,
     ) -> Vec<Result<WriteOutcome, Error>> {
         let searched = if dependents.is_some() { writes } else { &[] };
-        let search = self.send_rounds(&mut batch, searched, options).await;
+        let mut ending = FillEnding::new(writes, options);
+        let search = self.send_rounds(&mut batch, searched, &mut ending, options).await;
 
         self.settle_overlaps(&mut batch, options).await;
         self.doubt_overtaken(&mut batch, first_view, options).await;
@@ -107,6 +109,7 @@ impl<T: Transport> Fleet<T> {
             let refills = (0..batch.len()).filter(|&index| batch[index].may_hide_invalidation());
             dependents.replaced_results.extend(refills);
             dependents.removed = batch.first_mut().and_then(|pending| pending.seen.removed.take());
+            dependents.extensions = ending.unfinished();
         }
         self.undo_cancelled(&batch);
         self.delete_from_stand_ins(&batch);
@@ -123,6 +126,7 @@ impl<T: Transport> Fleet<T> {
         &self,
         batch: &mut [PendingWrite<'_>],
         searched: &[Write<'_>],
+        ending: &mut FillEnding<'_>,
         options: &WriteOptions,
     ) -> GenerationKeySearch {
         let mut search = None;
@@ -163,12 +167,16 @@ impl<T: Transport> Fleet<T> {
             if needs_search {
                 search = Some(self.search_generation_keys(searched, options, &view, &mut fan_out));
             }
+            self.queue_fill_ending(ending, &view, &mut fan_out);
             if fan_out.is_empty() {
                 return search.unwrap_or_default();
             }
             was_deciding = is_deciding;
 
             for reply in self.execute(fan_out).await {
+                if ending.takes(&reply) {
+                    continue;
+                }
                 if let Some((search, index)) = search.as_mut().zip(reply.index.checked_sub(batch.len())) {
                     search.on_reply(index, &reply);
                     continue;
@@ -185,13 +193,18 @@ impl<T: Transport> Fleet<T> {
     /// After a round: chooses the next stage of each write.
     async fn advance_writes(&self, batch: &mut [PendingWrite<'_>], view: &View, options: &WriteOptions) {
         let answered_us = self.now_us();
-        for pending in batch.iter_mut().filter(|pending| pending.result.is_none()) {
+        let mut doubted = Vec::new();
+        let unfinished = batch
+            .iter_mut()
+            .enumerate()
+            .filter(|(_, pending)| pending.result.is_none());
+        for (index, pending) in unfinished {
             if let Some(Setback::Disputed(objectors)) = pending.setback {
                 Box::pin(self.after_dispute(pending, objectors, answered_us, options)).await;
             } else if pending.is_removing_current() {
                 self.advance_removal(pending, view, options);
             } else if pending.may_fail_wrongly(view) {
-                Box::pin(self.confirm_failure(pending, view, options)).await;
+                doubted.push(index);
             } else if pending.has_missed_decider() {
                 pending.decide_again();
             } else if pending.has_lost_to_update(view, options) {
@@ -203,6 +216,10 @@ impl<T: Transport> Fleet<T> {
             if pending.silence != Silence::None && pending.write.value.is_none() {
                 pending.written_ms = pending.written_ms.max(self.repeated_tombstone_ms());
             }
+        }
+
+        if !doubted.is_empty() {
+            Box::pin(self.confirm_failures(batch, doubted, view, options)).await;
         }
 
         // One heartbeat finds all servers that are down. Trying each as a stand-in would take a timeout each.

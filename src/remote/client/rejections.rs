@@ -1,0 +1,301 @@
+//! Finds out why writes were rejected, and repeats the puts that have lost only to clock skew.
+//!
+//! Invariant: only a put that the cache's clock has dated gets a new timestamp.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::time::Duration;
+
+use super::Client;
+use crate::backend::{Backend, Replica};
+use dcc_core::model::config::Quorum;
+use dcc_core::model::error::Error;
+use dcc_core::model::hybrid_clock;
+use dcc_core::model::key::Key;
+use dcc_core::model::version::{Kind, Timestamp};
+use dcc_core::model::write::Write;
+use dcc_core::store::retry::{Attempt, Written, retry_after_skew};
+use dcc_core::store::{Outcome, RejectReason};
+use dcc_core::values::{Packed, ValueCodec};
+
+/// So many retries of a put take the clock's timestamp, which is enough against other puts and a faster clock.
+const UNLED_RETRIES: u32 = 2;
+
+/// A later retry is dated at most this far ahead.
+const LEAD_MAX_US: u64 = 1_000_000;
+
+/// No server runs the increment script faster.
+const INCREMENT_US_MIN: u64 = 8;
+
+/// Counts a rejected put as stored if a later put of the batch has stored its key. On a fleet, a repair can bring the
+/// later one to a replica first. A retry would get a new timestamp, and so overwrite it.
+fn accept_overtaken(puts: &[Write<'_>], outcomes: &mut [Result<Outcome, Error>]) {
+    if outcomes.iter().flatten().all(|outcome| outcome.newest) {
+        return;
+    }
+
+    let mut stored_later = BTreeSet::new();
+    for (put, outcome) in puts.iter().zip(outcomes).rev().filter(|(put, _)| put.by_clock) {
+        match outcome {
+            Ok(outcome) if outcome.newest => _ = stored_later.insert(put.key.bytes()),
+            Ok(outcome) => outcome.newest = stored_later.contains(put.key.bytes()),
+            Err(_) => {}
+        }
+    }
+}
+
+/// Whether a put was rejected, and not by its condition.
+const fn has_lost(put: &Write<'_>, outcome: Outcome) -> bool {
+    !(outcome.newest || put.only.is_conditional() && outcome.was_live)
+}
+
+impl<B: Backend> Client<B> {
+    /// Why a write with the timestamp `tried` was rejected. `by_clock` says that the cache's clock made the timestamp.
+    pub async fn why_refused(&self, key: Key<'_>, tried: Timestamp, by_clock: bool) -> RejectReason {
+        let write = Write::remove(key, tried).by_clock(by_clock);
+        self.why_each_refused(&[write]).await.swap_remove(0)
+    }
+
+    /// Why each of these writes was rejected, with one message per server.
+    pub(super) async fn why_each_refused(&self, writes: &[Write<'_>]) -> Vec<RejectReason> {
+        let known: Vec<_> = writes.iter().map(|write| self.reason_by_clocks(write)).collect();
+        let unknown = writes.iter().zip(&known).filter(|(_, reason)| reason.is_none());
+        let keys: Vec<_> = unknown.map(|(write, _)| write.key).collect();
+
+        let mut inspected = Vec::new().into_iter();
+        if !keys.is_empty() && self.backend.ready().await.is_ok() {
+            inspected = self.backend.inspect_with_stand_ins(&keys).await.into_iter();
+        }
+
+        let reasons = writes.iter().zip(known).map(|(write, reason)| {
+            reason.unwrap_or_else(|| self.reason_by_replicas(write, &inspected.next().unwrap_or_default()))
+        });
+        reasons.collect()
+    }
+
+    /// The reason for a rejection, if this process knows it without asking a server.
+    fn reason_by_clocks(&self, write: &Write<'_>) -> Option<RejectReason> {
+        if !write.by_clock {
+            return None;
+        }
+
+        let backend = &self.backend;
+        let tried = write.version.timestamp;
+        let cleared = backend.last_clear().map(|cleared| cleared.version.timestamp);
+        if let Some(cleared) = cleared.filter(|&cleared| cleared >= tried && !backend.is_ahead(cleared)) {
+            // The clock advanced past the clear when the client learned of it.
+            return Some(RejectReason::ByClockAhead(Duration::from_micros(
+                cleared.get() - tried.get(),
+            )));
+        }
+
+        // This process's own clock was ahead, and a heartbeat has corrected it since.
+        backend
+            .is_ahead(tried)
+            .then_some(RejectReason::ByClockAhead(Duration::ZERO))
+    }
+
+    fn reason_by_replicas(&self, write: &Write<'_>, replicas: &[Replica]) -> RejectReason {
+        let backend = &self.backend;
+        let tried = write.version.timestamp;
+        let by_clock = write.by_clock;
+        if by_clock && !replicas.is_empty() && replicas.iter().all(Replica::is_unknown) {
+            // No server answers any more. The retry fails, and so the journal invalidates the value that won.
+            return RejectReason::ByClockAhead(Duration::ZERO);
+        }
+        let Some(known) = Replica::newest(replicas).map(|held| held.version) else {
+            return RejectReason::Older;
+        };
+        if !by_clock && known.timestamp == tried && known.kind() == Kind::Put {
+            return RejectReason::Tied;
+        }
+
+        let tried_is_time = hybrid_clock::is_clock_timestamp(tried) || by_clock;
+        let known_is_time = hybrid_clock::is_clock_timestamp(known.timestamp);
+        match (tried_is_time, known_is_time) {
+            (true, true) if by_clock && known.timestamp >= tried => {
+                let ahead = Duration::from_micros(known.timestamp.get().saturating_sub(backend.time_us()));
+                let is_followed = backend.observe_timestamp(known.timestamp);
+                // Near the limit, the server may have judged the record by a slightly different time.
+                let is_replaceable = backend.decides_on_server()
+                    && Replica::newest(replicas).is_some_and(|held| held.is_before_clock_step(backend.time_us()));
+                if is_followed || is_replaceable {
+                    RejectReason::ByClockAhead(ahead)
+                } else {
+                    RejectReason::ByLater(known, ahead)
+                }
+            }
+            (true, false) if known.timestamp > tried => RejectReason::ByOtherUnit(known),
+            (false, true) if known.timestamp > tried => RejectReason::ByClock(known),
+            _ => RejectReason::Older,
+        }
+    }
+
+    /// [`Client::why_refused`] for a put that is repeated if it has lost to a concurrent write.
+    pub(super) async fn why_put_lost(&self, put: &Write<'_>, tried: Attempt) -> RejectReason {
+        let reason = self.why_refused(put.key, tried.timestamp, tried.by_clock).await;
+        self.reason_for_put(&put.by_clock(tried.by_clock), reason)
+    }
+
+    /// The record that has won may be gone: a native delete overwrites it with an earlier timestamp, or the server
+    /// evicts it. A swap must still fail then, but any other put has no reason to.
+    fn reason_for_put(&self, put: &Write<'_>, reason: RejectReason) -> RejectReason {
+        let may_retry = put.by_clock && put.only.seen().is_none() && self.backend.decides_on_server();
+        if may_retry && matches!(reason, RejectReason::Older) {
+            return RejectReason::ByClockAhead(Duration::ZERO);
+        }
+        reason
+    }
+
+    /// Finds out why a put was rejected, and repeats it if that was clock skew: see [`retry_after_skew`].
+    pub(super) async fn retry_put(
+        &self,
+        codec: &ValueCodec,
+        put: Write<'_>,
+        tags: &[u8],
+        rejected: Outcome,
+        quorum: Option<Quorum>,
+    ) -> Result<Written, Error> {
+        let find_reason = |tried: Attempt| async move { Ok(self.why_put_lost(&put, tried).await) };
+        let rejected_us = self.backend.now_us();
+        let retries = &AtomicU32::new(0);
+        let retry = || async move {
+            let mut put = self.dated_now(put);
+            if retries.fetch_add(1, Relaxed) >= UNLED_RETRIES {
+                let elapsed_us = self.backend.now_us().saturating_sub(rejected_us);
+                put.version.timestamp = self.ahead_of_busy_writers(put.version.timestamp, elapsed_us);
+            }
+            let outcome = self.write_one(codec.pack_with(put, tags)?.write(), quorum).await?;
+            Ok(Attempt::of(&put, outcome))
+        };
+
+        retry_after_skew(Attempt::of(&put, rejected), put.only, find_reason, retry).await
+    }
+
+    /// [`Client::retry_put`] for each put of a batch that has lost. Returns one result for each outcome.
+    pub(super) async fn retry_puts(
+        &self,
+        codec: &ValueCodec,
+        puts: &[Write<'_>],
+        mut outcomes: Vec<Result<Outcome, Error>>,
+        quorum: Option<Quorum>,
+    ) -> Vec<Result<Written, Error>> {
+        accept_overtaken(puts, &mut outcomes);
+
+        let mut results = Vec::with_capacity(puts.len());
+        let mut lost = Vec::new();
+        for (index, (&put, result)) in puts.iter().zip(outcomes).enumerate() {
+            if result.as_ref().is_ok_and(|&outcome| has_lost(&put, outcome)) {
+                lost.push((index, put));
+            }
+            results.push(result.map(|outcome| (Attempt::of(&put, outcome), None)));
+        }
+
+        for _ in 0..UNLED_RETRIES {
+            if lost.len() > 1 {
+                lost = Box::pin(self.retry_together(codec, &lost, &mut results, quorum)).await;
+            }
+        }
+        for (index, put) in lost {
+            if let Ok((Attempt { outcome, .. }, _)) = results[index] {
+                results[index] = Box::pin(self.retry_put(codec, put, &[], outcome, quorum)).await;
+            }
+        }
+        results
+    }
+
+    /// Repeats those of these puts that have lost to clock skew, and updates the result at each put's index. Returns
+    /// those that have lost again.
+    async fn retry_together<'a>(
+        &self,
+        codec: &ValueCodec,
+        lost: &[(usize, Write<'a>)],
+        results: &mut [Result<Written, Error>],
+        quorum: Option<Quorum>,
+    ) -> Vec<(usize, Write<'a>)> {
+        let puts: Vec<_> = lost.iter().map(|&(_, put)| put).collect();
+        let reasons = self.why_each_refused(&puts).await;
+
+        let mut indexes = Vec::new();
+        let mut repeated = Vec::new();
+        let mut packed = Vec::new();
+        for (&(index, put), reason) in lost.iter().zip(reasons) {
+            let reason = self.reason_for_put(&put, reason);
+            if !(put.by_clock && matches!(reason, RejectReason::ByClockAhead(_))) {
+                if let Ok((_, explanation)) = &mut results[index] {
+                    *explanation = Some(reason);
+                }
+                continue;
+            }
+
+            let put = self.dated_now(put);
+            match codec.pack(put) {
+                Ok(value) => {
+                    indexes.push(index);
+                    repeated.push(put);
+                    packed.push(value);
+                }
+                Err(error) => results[index] = Err(error),
+            }
+        }
+        if packed.is_empty() {
+            return Vec::new();
+        }
+
+        let writes: Vec<_> = packed.iter().map(Packed::write).collect();
+        let mut outcomes = self.write_all(&writes, quorum).await;
+        accept_overtaken(&repeated, &mut outcomes);
+
+        let mut lost_again = Vec::new();
+        for ((index, put), result) in indexes.into_iter().zip(repeated).zip(outcomes) {
+            if result.as_ref().is_ok_and(|&outcome| has_lost(&put, outcome)) {
+                lost_again.push((index, put));
+            }
+            results[index] = result.map(|outcome| (Attempt::of(&put, outcome), None));
+        }
+        lost_again
+    }
+
+    /// A timestamp for a put that has kept losing for this long. A busy counter gets a newer one during every round
+    /// trip, so the put is dated for its arrival. The lead counts from the time, so contending puts do not add up theirs.
+    fn ahead_of_busy_writers(&self, next: Timestamp, elapsed_us: u64) -> Timestamp {
+        let lead_us = elapsed_us.min(LEAD_MAX_US);
+        let arrival_us = self.backend.time_us() + lead_us;
+
+        // While a counter is dated ahead, each increment adds one microsecond, and takes the server several.
+        let counted_up_us = next.get() + lead_us / INCREMENT_US_MIN;
+        Timestamp::new(arrival_us.max(counted_up_us)).unwrap_or(next)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn put_that_a_later_one_of_its_batch_has_overtaken_is_not_retried() {
+        let write = |key: &'static str| Write {
+            by_clock: true,
+            ..Write::remove(
+                Key::new(key.as_bytes()).expect("short"),
+                Timestamp::new(1).expect("small"),
+            )
+        };
+        let outcome = |newest| {
+            Ok(Outcome {
+                newest,
+                was_live: true,
+                was_numbered: false,
+                reached: 1,
+            })
+        };
+        let mut outcomes = [false, false, true, false].map(outcome);
+
+        accept_overtaken(&["key", "other", "key", "key"].map(write), &mut outcomes);
+
+        assert_eq!(
+            outcomes.map(|outcome| outcome.is_ok_and(|outcome| outcome.newest)),
+            [true, false, true, false]
+        );
+    }
+}

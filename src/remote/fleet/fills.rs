@@ -1,0 +1,150 @@
+//! What goes along with the values of fills: the release of their leases, and longer TTLs for their generation keys.
+//! `write/rounds.rs` adds these requests to its first round.
+//!
+//! Invariant: on each server, a release follows the values. An extension that any replica may lack is handed back to the
+//! client, which reads the key and leaves hints.
+
+use super::Fleet;
+use super::batch::{FanOut, ReplicaReply};
+use super::view::View;
+use crate::backend::leases::TtlExtension;
+use crate::backend::{Backend, WriteOptions};
+use crate::protocol::edit::{Change, Edit};
+use crate::protocol::member::State;
+use crate::protocol::record::Header;
+use crate::protocol::request::{LeaseKind, Request, Response};
+use crate::protocol::transport::Transport;
+use dcc_core::model::hash::KeyFingerprint;
+use dcc_core::model::key::Key;
+use dcc_core::model::version::Version;
+use dcc_core::model::write::Write;
+
+/// The index of the first extension's requests. It is above those of all writes.
+const EXTENSIONS_INDEX: usize = usize::MAX / 2;
+
+const RELEASE_INDEX: usize = usize::MAX;
+
+/// What the owners have answered for one extension.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Answers {
+    None,
+    /// Each had this version, which now lives long enough.
+    Agree(Version),
+    /// One has failed, differs from the others, or has a key that still expires too soon.
+    Unfinished,
+}
+
+/// The releases and extensions of a batch of writes.
+pub(super) struct FillEnding<'a> {
+    writes: &'a [Write<'a>],
+    options: &'a WriteOptions,
+    /// One for each extension, once they are queued.
+    answers: Option<Vec<Answers>>,
+}
+
+impl<'a> FillEnding<'a> {
+    pub(super) const fn new(writes: &'a [Write<'a>], options: &'a WriteOptions) -> Self {
+        Self {
+            writes,
+            options,
+            answers: None,
+        }
+    }
+
+    /// Records a reply, and returns whether it was to one of these requests.
+    pub(super) fn takes(&mut self, reply: &ReplicaReply) -> bool {
+        let Some(index) = reply.index.checked_sub(EXTENSIONS_INDEX) else {
+            return false;
+        };
+        let Some(answers) = self.answers.as_mut().and_then(|answers| answers.get_mut(index)) else {
+            // A lease that was not released expires.
+            return true;
+        };
+
+        let (is_extended, held) = match &reply.response {
+            Some(Response::Edited(edited)) => (edited.is_done, edited.record.as_ref().map(|record| record.header)),
+            Some(Response::Head(held)) => (false, *held),
+            _ => (false, None),
+        };
+        let before_ms = self.options.extensions[index].before_ms;
+        let lasts = |held: &Header| is_extended || held.version.lifetime.expires_at_ms() >= before_ms;
+
+        let lasting = held.filter(|held| reply.state == State::Live && lasts(held));
+        *answers = match lasting.map(|held| Answers::Agree(held.version)) {
+            Some(answer) if *answers == Answers::None || *answers == answer => answer,
+            _ => Answers::Unfinished,
+        };
+        true
+    }
+
+    /// The extensions that are left to the client.
+    pub(super) fn unfinished(self) -> Vec<TtlExtension> {
+        let mut unfinished = Vec::new();
+        for (extension, answers) in self.options.extensions.iter().zip(self.answers.unwrap_or_default()) {
+            let before_ms = match answers {
+                Answers::Agree(_) => continue,
+                // The replica that the client reads may be one that has the new TTL.
+                Answers::Unfinished if extension.is_due => extension.lifetime.expires_at_ms() + 1,
+                _ => extension.before_ms,
+            };
+            unfinished.push(TtlExtension {
+                before_ms,
+                ..extension.clone()
+            });
+        }
+        unfinished
+    }
+}
+
+impl<T: Transport> Fleet<T> {
+    /// Queues the requests of `ending`, unless an earlier round has had them.
+    pub(super) fn queue_fill_ending(&self, ending: &mut FillEnding<'_>, view: &View, fan_out: &mut FanOut<'_>) {
+        if ending.answers.is_some() {
+            return;
+        }
+        let options = ending.options;
+        ending.answers = Some(vec![Answers::None; options.extensions.len()]);
+
+        for (index, extension) in options.extensions.iter().enumerate() {
+            self.queue_extension(extension, EXTENSIONS_INDEX + index, view, fan_out);
+        }
+
+        for (write, &holder) in ending.writes.iter().zip(&options.releases) {
+            if let Some(server) = view.owners(write.key.hash()).find(|&id| view.state(id) > State::Down) {
+                let kind = LeaseKind::Fill(KeyFingerprint::of(write.key.bytes()));
+                fan_out.add(server, RELEASE_INDEX, Request::Lease { kind, holder, ms: 0 });
+            }
+        }
+    }
+
+    /// Extends a generation key on all its owners if that is due. Otherwise it costs them less to read one header.
+    fn queue_extension(&self, extension: &TtlExtension, index: usize, view: &View, fan_out: &mut FanOut<'_>) {
+        let hash = Key::stored(&extension.key).hash();
+        if view.owners(hash).any(|id| view.state(id) != State::Live) {
+            return;
+        }
+
+        let key = || extension.key.clone().into();
+        if !extension.is_due {
+            let slow = self.slow_owners(hash, view);
+            if let Some(server) = view.owners(hash).find(|&id| !slow.contains(id)) {
+                fan_out.add(server, index, Request::Head(key()));
+            }
+            return;
+        }
+
+        let touch = Edit {
+            change: Change::Touch {
+                lifetime: extension.lifetime,
+                tombstone_ms: view.topology.tombstone_ms,
+                before_ms: extension.before_ms,
+            },
+            cleared: view.cleared,
+            now_ms: self.now_ms(),
+            mandate: None,
+        };
+        for server in view.owners(hash) {
+            fan_out.add(server, index, Request::Edit(key(), Box::new(touch.clone())));
+        }
+    }
+}
