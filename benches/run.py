@@ -23,6 +23,7 @@ from comparison import (
     django_backends,
     extremes,
     failures,
+    fleet_requests,
     framework_hits,
     in_process,
     instructions,
@@ -46,6 +47,7 @@ from distributed_consistent_cache._local import HOW_TO_INSTALL
 SUITES: Final = {
     "peers": (
         whole_requests.rows,
+        fleet_requests.rows,
         mixed.rows,
         crowd.rows,
         django_backends.rows,

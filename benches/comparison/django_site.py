@@ -5,6 +5,7 @@ Every view checks what the cache returns, and a failed check ends the benchmark.
 
 import importlib
 import time
+import warnings
 from collections.abc import Callable
 from typing import Any, Final
 from wsgiref.util import setup_testing_defaults
@@ -15,6 +16,8 @@ RECORDS: Final = [(f"product:{number}", record(number)) for number in range(800)
 IMAGES: Final = {f"image:{number}": record(number) for number in range(20)}
 FRAGMENTS: Final = {f"fragment:{number}": record(number) for number in range(50)}
 TTL_SECONDS: Final = 3600
+# An odd number, so that a visitor's next request reaches the other worker.
+VISITORS: Final = 5
 
 # These peers would otherwise import their client in the first request, which this cache does not pay for.
 LAZY_IMPORTS: Final = {
@@ -65,8 +68,21 @@ def refill(cache: Any, _request: Any, _number: int) -> None:
     assert not cache.set_many(FRAGMENTS, TTL_SECONDS)
 
 
-VIEWS: Final[dict[str, Callable[[Any, Any, int], None]]] = {
-    view.__name__: view for view in (store, read, visit, rewrite, edit, refill)
+def shop(cache: Any, request: Any, number: int, reads: int) -> None:
+    """Count the visit as django-ratelimit does, and use memoized results. One of those is new in each request."""
+    earlier_visits, visitor = divmod(number, VISITORS)
+    assert request.session.get("visits", 0) == earlier_visits, "the session is stale or lost"
+    request.session["visits"] = earlier_visits + 1
+
+    visits = 1 if cache.add(f"rate:{visitor}", 1, TTL_SECONDS) else cache.incr(f"rate:{visitor}")
+    assert visits == earlier_visits + 1, "the rate limit has lost a visit"
+
+    for key, value in [*RECORDS[:reads], (f"search:{number}", record(number))]:
+        assert cache.get_or_set(key, value.copy, TTL_SECONDS) == value, f"{key} is wrong"
+
+
+VIEWS: Final[dict[str, Callable[..., None]]] = {
+    view.__name__: view for view in (store, read, visit, rewrite, edit, refill, shop)
 }
 
 
@@ -80,8 +96,8 @@ class Worker:
         from django.http import HttpResponse
         from django.urls import path
 
-        def dispatch(request: Any, view: str, number: int) -> Any:
-            VIEWS[view](cache, request, number)
+        def dispatch(request: Any, view: str, number: int, **options: int) -> Any:
+            VIEWS[view](cache, request, number, **options)
             return HttpResponse("ok")
 
         settings.configure(
@@ -93,10 +109,14 @@ class Worker:
             DEBUG_PROPAGATE_EXCEPTIONS=True,
         )
         urlpatterns.append(path("<view>/<int:number>", dispatch))
+        urlpatterns.append(path("<view>/<int:number>/<int:reads>", dispatch))
 
         backend = cache_settings["BACKEND"].rpartition(".")[0]
         for module in (backend, *LAZY_IMPORTS.get(backend, ())):
             importlib.import_module(module)
+
+        # django-redis warns of its own calls.
+        warnings.filterwarnings("ignore", ".* on sharded client should not specify client")
 
         self.application = get_wsgi_application()
         self.cache = cache

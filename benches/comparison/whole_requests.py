@@ -17,7 +17,7 @@ from typing import Final
 from distributed_consistent_cache._cli import loopback
 
 from .django_backends import CACHEX, CLASSES, PEERS, REDIS, TRACKING, VCACHE
-from .django_site import Worker
+from .django_site import VISITORS, Worker
 from .network import network_to
 from .rows import ROUNDS_MIN, THIS, Experiment, Result, Rows, Target, compared, figure, ratio_max
 from .setup import Setup, cpu_seconds, new_server
@@ -27,8 +27,6 @@ ROUND_TRIP_SECONDS: Final = 0.0005
 SHAPE_SECONDS: Final = 8
 FIRST_SECONDS: Final = 2
 WORKERS: Final = 2
-# An odd number, so that a visitor's next request reaches the other worker.
-VISITORS: Final = 5
 PINGS_PER_ROUND: Final = 20
 LAST_PUSHES_SECONDS: Final = 0.002
 
@@ -69,11 +67,11 @@ def rows(setup: Setup) -> Rows:
         yield Experiment(f"whole request, {shape.name}", partial(_measure, shape, names, SHAPE_SECONDS * setup.scale))
 
 
-class _Site:
+class Site:
     """One side, and its samples in seconds per request."""
 
-    def __init__(self, server: loopback.Server, workers: Workers) -> None:
-        self.server = server
+    def __init__(self, servers: list[loopback.Server], workers: Workers) -> None:
+        self.servers = servers
         self.workers = workers
         self.cookies = [""] * VISITORS
         self.latencies: list[float] = []
@@ -81,41 +79,43 @@ class _Site:
         self.server_cpu: list[float] = []
 
     def serve(self, number: int, path: str) -> float:
+        """Serve the request with this number, and return its seconds."""
         visitor = number % VISITORS
         worker = Workers([self.workers.pipes[number % WORKERS]])
         [(seconds, self.cookies[visitor])] = worker.ask("serve", path, self.cookies[visitor])
         return float(seconds)
 
     def turn(self, shape: Shape) -> None:
+        """Serve the requests of one turn, and keep their samples."""
         numbers = range(len(self.latencies), len(self.latencies) + shape.requests_per_turn)
         client_before = sum(self.workers.ask("cpu_seconds"))
-        server_before = cpu_seconds(self.server)
+        server_before = sum(map(cpu_seconds, self.servers))
 
         self.latencies += [self.serve(number, shape.path(number)) for number in numbers]
         time.sleep(LAST_PUSHES_SECONDS)
 
-        self.server_cpu.append((cpu_seconds(self.server) - server_before) / len(numbers))
+        self.server_cpu.append((sum(map(cpu_seconds, self.servers)) - server_before) / len(numbers))
         self.client_cpu.append((sum(self.workers.ask("cpu_seconds")) - client_before) / len(numbers))
         if shape.reset_path:
             self.serve(numbers[-1], shape.reset_path)
 
 
 @contextlib.contextmanager
-def _site(name: str, server: loopback.Server, url: str) -> Iterator[_Site]:
+def _site(name: str, server: loopback.Server, url: str) -> Iterator[Site]:
     settings = {
         "BACKEND": CLASSES[name],
         "LOCATION": url,
         "OPTIONS": {"tracking": True} if name == TRACKING else {},
     }
     with started(partial(Worker, settings), WORKERS) as workers:
-        site = _Site(server, workers)
+        site = Site([server], workers)
         # The last worker stores the entries, so the first request meets a worker that has never connected.
         site.serve(WORKERS - 1, "/store/0")
         yield site
         assert name != THIS or not any(workers.ask("failures")), "calls failed"
 
 
-def _warm_median(samples: list[float]) -> float:
+def warm_median(samples: list[float]) -> float:
     """Return the median without the first sample of each worker. The start has its own figures."""
     return statistics.median(samples[WORKERS:])
 
@@ -140,18 +140,18 @@ def _measure(shape: Shape, names: list[str], seconds: float) -> Iterator[Result]
                 sites[name].turn(shape)
             round_trips.append(network.round_trip_seconds(PINGS_PER_ROUND))
 
-    def result(label: str, summary: Callable[[_Site], float], target: Target | None = None) -> Result:
+    def result(label: str, summary: Callable[[Site], float], target: Target | None = None) -> Result:
         figures = {name: summary(site) * 1e3 for name, site in sites.items()}
         return compared(f"{label}, ms", figures, target)
 
-    def latency(site: _Site) -> float:
-        return _warm_median(site.latencies)
+    def latency(site: Site) -> float:
+        return warm_median(site.latencies)
 
     yield result("latency", latency, ratio_max(1.0, REDIS))
     if shape.vcache_ratio_max:
         yield result("latency", latency, ratio_max(shape.vcache_ratio_max, VCACHE))
-    yield result("client CPU", lambda site: _warm_median(site.client_cpu))
-    yield result("server CPU", lambda site: _warm_median(site.server_cpu))
+    yield result("client CPU", lambda site: warm_median(site.client_cpu))
+    yield result("server CPU", lambda site: warm_median(site.server_cpu))
     yield result("first request", lambda site: site.latencies[0])
     yield result(f"mean of the first {FIRST_SECONDS} s", lambda site: statistics.mean(site.latencies[:early_requests]))
     yield figure("measured round trip, ms", statistics.median(round_trips) * 1e3)

@@ -64,6 +64,17 @@ def test_a_whole_request_has_latency_and_cpu_for_each_side():
 
 @pytest.mark.slow
 @outside.needs("server")
+@outside.needs("django_redis")
+def test_a_request_on_a_fleet_is_compared_with_shards_and_a_cluster():
+    *rows, round_trip = table("peers", "rate-limited")
+
+    assert len(rows) == 6
+    assert all("sharded django-redis" in row[1] and "redis-py on a Cluster" in row[1] for row in rows)
+    assert "measured round trip" in round_trip[0]
+
+
+@pytest.mark.slow
+@outside.needs("server")
 def test_the_framework_rows_compare_with_their_peers():
     rows = table("peers", "track_transactions", "Flask-Caching")
     assert [row[1].split()[0] for row in rows] == ["without", "without", "SimpleCache"]
