@@ -256,9 +256,9 @@ impl Servers {
 /// Which of a client's settings should match the fleet's.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Expectations {
-    /// It is no tool, which may be given any one URL.
+    /// False for a command-line tool, which may be given the URL of any one member.
     pub(super) is_application: bool,
-    /// Its number of replicas is not the default.
+    /// The client has asked for a number of replicas other than the default.
     pub(super) has_replicas: bool,
 }
 

@@ -17,7 +17,7 @@ use dcc_core::system::block_on::block_on;
 
 const LOG_TARGET: &str = "distributed_consistent_cache::remote::members";
 
-/// What a server without keys uses, with a few clients.
+/// The memory that a server uses with a few clients and no keys.
 const EMPTY_SERVER_BYTES: u64 = 2 << 20;
 
 /// The first release that reads format 2 of the membership record.
@@ -27,7 +27,7 @@ const FIRST_RELEASE_WITH_ZONES: [u32; 2] = [0, 6];
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Zones {
-    /// Those that it has.
+    /// The present zones.
     #[default]
     Unchanged,
     /// These names for the servers with these numbers. Other servers keep theirs.
@@ -55,8 +55,8 @@ impl Servers {
     ///
     /// # Errors
     /// [`Error::NoSuchNode`], [`Error::Quorum`] as for [`Servers::add`], and [`Error::Invalid`] for a bad name or number,
-    /// under Sentinel and in a cluster. Without `force`, that also if a server would hold over 1.5 times the mean, would
-    /// be full and does not evict, or if a running worker cannot follow the change.
+    /// under Sentinel and in a cluster. Without `force`, also [`Error::Invalid`] if a server would hold over 1.5 times
+    /// the mean, would be full and does not evict, or if a running worker cannot follow the change.
     pub fn change_placement(&self, zones: &Zones, replicas: Option<u8>, force: bool) -> Result<(), Error> {
         let placement = self.resolve_placement(zones, replicas)?;
         let fleet = self.backend().fleet().ok_or_else(not_a_fleet)?;

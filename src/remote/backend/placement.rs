@@ -25,7 +25,7 @@ pub struct ServerLoad {
     pub zone: Option<String>,
     /// The fraction of all keys that it holds.
     pub share: f64,
-    /// That fraction before the rebalance.
+    /// The fraction of all keys that it holds before the rebalance.
     pub share_before: f64,
     /// Its share as a multiple of the mean.
     pub load: f64,

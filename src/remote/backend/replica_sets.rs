@@ -12,7 +12,7 @@ pub struct ReplicaSets {
     present: Vec<NodeSet>,
     /// Empty unless a rebalance is in progress.
     next: Vec<NodeSet>,
-    /// Fewer failures than this need no look at the sets.
+    /// With fewer failed servers than this, every key has a replica, so the sets need not be searched.
     replicas_min: usize,
 }
 

@@ -17,7 +17,7 @@ pub struct Roster {
     pub revision: u32,
     /// How many servers the client writes each entry to.
     pub replicas: u8,
-    /// That number after the rebalance.
+    /// The number of replicas after the rebalance.
     pub next_replicas: u8,
     /// Which servers hold a key together. `None` if the servers replicate, so that the client knows one for each key.
     pub replica_sets: Option<Arc<ReplicaSets>>,

@@ -10,7 +10,7 @@ pub enum WriteKind {
     Plain,
     /// A remove with the user's timestamp.
     DatedRemove,
-    /// A remove of whatever its key holds. In a fleet, that is what the replica holds that decides.
+    /// A remove of the key's current value. In a fleet, that is the value on the decider.
     Delete,
     /// A `Delete` that no put with a user's timestamp has to lose to, such as that of a memoized result.
     ShortDelete,

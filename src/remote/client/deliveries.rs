@@ -34,7 +34,7 @@ use dcc_core::model::version::Timestamp;
 use dcc_core::model::write::{Condition, Write};
 use dcc_core::values::counter::may_be_sum;
 
-/// One round trip inspects so many keys, which ends well within the timeout.
+/// The most keys that one round trip inspects, so that it ends well within the timeout.
 const INSPECTED_KEYS_MAX: usize = 1_000;
 
 /// The start of a failed call, by both clocks that date records.

@@ -1,5 +1,7 @@
-//! Keeps a decision on a key's only replica from undoing a write that a stand-in took (rule 22). No second replica is there
-//! to refuse its copy, so the two meet on the stand-in, where each writes first and reads second.
+//! Keeps a conditional write on a key's only replica from undoing a write that a stand-in took (rule 22).
+//!
+//! No second replica is there to refuse that *decision*. So both calls go to the stand-in. Each stores its own record
+//! there, and then looks for the other's, so at least one of them sees the other.
 //!
 //! ```text
 //!   a decision          announces its timestamp  ->  finds a hint: delivers that write first  ->  goes to the replica

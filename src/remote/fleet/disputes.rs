@@ -1,4 +1,7 @@
-//! Settles a decision whose copy a server has refused, or whose decider may have restarted (rule 22).
+//! Finds out whether a conditional write has taken effect, and otherwise undoes it (rule 22).
+//!
+//! Such a write is a *decision*: one replica, the *decider*, evaluates it, and the others get a copy of the result. It
+//! is in dispute if a server has refused that copy, or if the decider may have restarted.
 //!
 //! ```text
 //!   refresh the view  ->  the decider has kept its role, or the new one has accepted the copy:  it stands
@@ -32,7 +35,7 @@ use dcc_core::model::node_set::NodeSet;
 pub(super) struct Dispute<'a> {
     pub(super) key: Key<'a>,
     pub(super) header: Header,
-    /// It continues the value that it has replaced.
+    /// Its value was derived from the one that it has replaced, as by an increment or a swap.
     pub(super) is_update: bool,
     /// The record that it has replaced, if there was one and that is known.
     pub(super) replaced: Option<Header>,
@@ -42,7 +45,7 @@ pub(super) struct Dispute<'a> {
     pub(super) mandate: &'a Mandate,
     /// Its decider, and the servers that have accepted its copy.
     pub(super) holders: NodeSet,
-    /// The servers that have put it in doubt.
+    /// The servers whose replies have caused the dispute.
     pub(super) objectors: NodeSet,
 }
 
@@ -79,7 +82,7 @@ impl Dispute<'_> {
         let is_unchallenged = (current.source, current.is_complete) == (old.source, old.is_complete)
             || current.source.member_id == old.source.member_id && current.juniors.is_empty() && old.juniors.is_empty();
 
-        // It takes two membership records to give a key away and back.
+        // To move a key to another server and back takes two changes of the membership record.
         is_unchallenged && current.ring <= old.ring.saturating_add(1)
     }
 

@@ -32,7 +32,7 @@ use dcc_core::model::node_set::NodeSet;
 const RECONNECT_WAIT_US: u64 = 1_000_000;
 const RECONNECT_STEP_MS: u64 = 20;
 
-/// A value gets its time limit once more for each this many bytes.
+/// A value of `n` times this size gets `n + 1` times the time limit.
 const BYTES_PER_LIMIT: u64 = 4 << 20;
 
 /// How long a request may take to reach its server.
@@ -44,7 +44,7 @@ pub(super) struct TimeLimit {
 }
 
 impl TimeLimit {
-    /// The limit after this many refusals. It doubles, so that a request gets through even the slowest link.
+    /// The limit after this many refusals. Each doubles it, so that a request gets through even the slowest link.
     pub(super) const fn after(self, refusals: u32) -> Self {
         Self {
             us: self.us.saturating_mul(2_u64.saturating_pow(refusals)),
@@ -61,7 +61,8 @@ impl TimeLimit {
     }
 }
 
-/// The limit for the copy of a record that was read after this time. Later, a newer write may have come and gone.
+/// The time limit for copying a record whose read began at `read_us`. After it, a newer write may have been stored and
+/// have expired, and the copy would bring the older value back.
 pub(super) const fn copy_limit(read_us: u64) -> TimeLimit {
     TimeLimit {
         from_us: read_us,
@@ -90,7 +91,7 @@ impl View {
         self.coordinator(self.present_owners(hash))
     }
 
-    /// The mandate of the replica that decides for a key. A replica that is passed over becomes its junior.
+    /// The mandate of a key's decider. The other replicas are its *juniors*, with in-sync times that rank them lower.
     pub(super) fn mandate_for(&self, hash: KeyHash) -> Option<Mandate> {
         let decider = self.decider(hash)?;
         let mut mandate = self.mandate_of(decider)?;

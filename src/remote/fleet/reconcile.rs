@@ -10,7 +10,7 @@
 //! ```
 //!
 //! Invariant: safe with concurrent writes, because each write and delete is conditional on the version. A copy is also sent
-//! under a mandate, so it never lands after its source has lost its role, or after a later write may have come and gone.
+//! under a mandate, so it is refused once its source has lost its role, or once a later write may have expired.
 
 mod dependents;
 mod sources;

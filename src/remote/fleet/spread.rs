@@ -3,11 +3,11 @@
 //! ```text
 //!   zones                 0 1 | 2 3 | 4 5
 //!   a preference list     1  0  4  5  2  3
-//!   in turns              1  4  2  0  5  3      the first server of each zone, then the second of each
+//!   interleaved           1  4  2  0  5  3      the first server of each zone, then the second of each
 //! ```
 //!
-//! The turns leave some servers with a third more than the mean. So fuller servers then hand partitions to emptier ones,
-//! wherever that does not narrow the spread.
+//! Interleaving leaves some servers with a third more than the mean. So a fuller server (the *donor*) then hands
+//! partitions to an emptier one (the *taker*), unless a partition's owners would be spread less evenly over the zones.
 //!
 //! Invariants: a partition's owners are in as many zones as possible. A fleet's keys are stored by this placement, so it
 //! must never change.

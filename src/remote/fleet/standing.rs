@@ -2,11 +2,11 @@
 //! decision both ask here.
 //!
 //! The highest version that is left need not be the key's last write. Tombstones and expired values vanish, so a former
-//! owner or a server with a snapshot can hold a value that later writes have passed by. And a replica that has lost its
-//! role can hold a decision that the others have refused.
+//! owner or a server with a snapshot can hold a value that was overwritten elsewhere. And a former decider can hold a
+//! conditional write that the other replicas have refused.
 //!
-//! Invariant: a record may go only if there is evidence that a later write has replaced it, or that no caller was told of
-//! it. Without that evidence it stays, even if it does not count.
+//! Invariant: a record may be deleted only on evidence that a later write has replaced it, or that it was never
+//! acknowledged. Without that evidence it stays, even if it does not count.
 
 use crate::protocol::member::State;
 use crate::protocol::record::{EXPIRED_GRACE_MIN_MS, Header};
@@ -23,11 +23,12 @@ pub(super) enum Standing {
     Unconfirmed,
     /// It does not count, and may be deleted.
     Leftover,
-    /// A later write may have come and gone. If that holds for all its copies, it may be deleted with all older versions.
+    /// A later write may have been stored, and have expired or been evicted since. If that holds for all copies of this
+    /// record, it may be deleted with all older versions.
     Superseded,
 }
 
-/// Which part a server has in a key.
+/// A server's role for a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Place {
     /// An owner on the present ring, which stays in the fleet.
@@ -47,7 +48,7 @@ pub(super) enum Origin {
     Known(Header),
     /// It is the caller's own decision, which the present decider has not got.
     Refused {
-        /// It has replaced the value that it continues, as a sum or a swap does.
+        /// Its value was derived from the one that it has replaced, as by an increment or a swap.
         is_update: bool,
         /// The record that it has replaced, if there was one and that is known.
         replaced: Option<Header>,
@@ -59,7 +60,7 @@ pub(super) enum Origin {
 pub(super) enum Age {
     /// See [`is_recent`].
     Recent,
-    /// Older, by its own date.
+    /// Not recent, by the times in its header.
     Settled,
     /// The caller has waited, and found it unchanged.
     Watched,
@@ -134,7 +135,7 @@ pub(super) fn standing(holding: &Holding, witnesses: &[Witness]) -> Standing {
     let any = |test: &dyn Fn(&Witness) -> bool| witnesses.iter().any(test);
     let is_value = !header.is_remove();
 
-    // No later write can have passed such a server by, so its value is current even if the others have evicted it.
+    // Such a server has missed no write, so its value is current even if the others have evicted it.
     let is_intact =
         holding.state > State::Cold && !holding.may_have_missed && !any(&|other| other.state <= State::Cold);
 

@@ -31,7 +31,7 @@ pub struct Topology {
     pub number: u32,
     /// The number of replicas of each entry.
     pub replicas: u8,
-    /// That number on the next ring.
+    /// The number of replicas on the next ring.
     pub next_replicas: u8,
     /// The number of slices of the hash space.
     pub partitions: u16,

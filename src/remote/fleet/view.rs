@@ -159,7 +159,8 @@ impl View {
         self.replica_sets.covers_every_key(failed)
     }
 
-    /// The majority of a key's present or next owners that these servers fall short of, and how many of them count for it.
+    /// Checks that `accepted` has a majority of a key's owners on the present ring, and on the next. If not, returns
+    /// how many owners are required, and how many have accepted.
     pub(super) fn missing_majority(&self, hash: KeyHash, accepted: NodeSet) -> Option<(usize, usize)> {
         let rings: [NodeSet; 2] = [self.present_owners(hash).collect(), self.next_owners(hash).collect()];
         let counts = rings.map(|owners| (owners.len() / 2 + 1, owners.len() - owners.difference(accepted).len()));
@@ -482,8 +483,10 @@ impl View {
     }
 }
 
-/// The present ring, on which reads ask those owners first that the next ring has too. A client that already has the next
-/// membership record writes only to them, and with fewer replicas there may be no receiver that reads would ask.
+/// Reorders the present ring, so that reads first ask the owners that are also owners on the next ring.
+///
+/// A client that already has the next membership record writes only to the next ring's owners. If the number of
+/// replicas falls, a key may gain no new owner, so only those that stay have that write.
 fn with_staying_owners_first(present: Ring, next: &Ring) -> Ring {
     let length = present.members().len();
     let owner_count = length.min(present.replicas().into());

@@ -4,12 +4,12 @@
 
 use dcc_core::model::version::Timestamp;
 
-/// What a failed call writes, which decides what may take its place.
+/// The kind of a failed write. It decides which later writes prevent a second try.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CallKind {
     /// A value, whatever the key holds.
     Set,
-    /// A value that yields to any later one, even that of an `add`. A task's state does.
+    /// A value that is not sent again after any later one, even that of an `add`. Celery writes a task's state so.
     YieldingSet,
     /// A new value or TTL for a key that has a value. It keeps that value's write time.
     Change,

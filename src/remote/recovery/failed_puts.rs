@@ -11,7 +11,7 @@ use super::delivery::{FailedCall, OwnWrites};
 use dcc_core::model::hash::KeyFingerprint;
 use dcc_core::model::version::Timestamp;
 
-/// At least so many keys are kept, and at most twice as many. That is two batches of a bulk call.
+/// At least this many keys are kept, and at most twice as many. That is two batches of a bulk call.
 const GENERATION_KEYS: usize = 4_096;
 
 /// What the retry of a failed write has found on the replicas of its key.
@@ -100,7 +100,7 @@ impl FailedPuts {
         self.since(key, since_us).map(|put| put.timestamp)
     }
 
-    /// What the puts of a key have done that have failed since a call began.
+    /// The known effects of a key's puts that have failed since `call` began.
     pub(super) fn own_writes(&self, key: &[u8], call: FailedCall) -> OwnWrites {
         match self.since(key, call.since_us) {
             Some(put) => OwnWrites {

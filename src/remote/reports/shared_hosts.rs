@@ -1,4 +1,5 @@
-//! Finds the servers of a fleet that share a host with all other replicas of some keys. The ring knows only zones.
+//! Finds the servers of a fleet that share a host with all other replicas of some keys. Placement considers only zones,
+//! not hosts.
 
 use std::collections::BTreeMap;
 

@@ -22,7 +22,7 @@ pub(crate) const BALANCER_ADVICE: &str = "this address reaches several servers, 
                                           all in the URL";
 
 /// A check ends after this many connections if all of them reach the expected server. A random choice between two
-/// servers does that in one check of eight, and then another process or a mismatch has to find it.
+/// servers does that in one check of eight. Only another process, or a later mismatch, then detects the balancer.
 const CONNECTIONS_MIN: usize = 3;
 
 /// Otherwise it opens up to this many. A random choice between two servers then passes for a failover in 0.6 % of the

@@ -28,16 +28,16 @@ use dcc_core::model::write::Condition;
 /// A batch of this many requests reads with `MGET`, which takes a key of another type for a missing one.
 pub(super) const BULK_READS_MIN: usize = 32;
 
-/// So many concurrent reads of different keys, or concurrent bulk reads, have no limit, whatever their size.
+/// Up to this many concurrent reads of different keys, or concurrent bulk reads, fetch whole values of any size.
 const WHOLE_READS_MAX: usize = 4;
 
 /// A truncated read asks for this many times as much, unless the size is known by then.
 const GROWTH: usize = 8;
 
-/// A second read may miss a value that a touch has left less time than this.
+/// If a touch sets a TTL below this, the value may expire before a truncated read is repeated.
 const TOUCHED_MS_MIN: u64 = 10_000;
 
-/// The limit of a read that has none.
+/// In place of a limit: the read fetches the whole value.
 const WHOLE: usize = 0;
 
 /// The bounds of one batch's reads.

@@ -42,7 +42,7 @@ struct Evidence {
 }
 
 impl Evidence {
-    /// What speaks most against a record. No hint can make its standing worse.
+    /// The least favourable evidence about a record. No hint can make its standing worse.
     const fn worst(index: usize, server: NodeId, header: Header) -> Self {
         Self {
             index,
@@ -93,7 +93,7 @@ impl Reconciliation {
         let Situation { view, current, .. } = *situation;
         let held = self.records().find(|&(id, _)| id == owner).map(|(_, held)| held);
 
-        // An owner speaks against a record only if it is still in sync.
+        // That an owner lacks the record is evidence only if that owner is still in sync.
         let lacks_it = held.is_none_or(|held| held.version < evidence.header.version);
         let state = match self.state_of(owner) {
             State::Live if lacks_it => current.state(owner).max(State::Cold),

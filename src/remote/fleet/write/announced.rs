@@ -1,5 +1,5 @@
-//! The steps of a write whose key has one replica, by which a decision and a write to a stand-in meet: see
-//! `announcements.rs`.
+//! The extra steps of a write whose key has one replica. They detect that a conditional write and a write to a stand-in
+//! overlap: see `announcements.rs`.
 
 use std::sync::Arc;
 

@@ -40,13 +40,13 @@ pub(super) fn coordinator_of(write: &Write<'_>, options: &WriteOptions, view: &V
 }
 
 impl PendingWrite<'_> {
-    /// The coordinator, if only the write's version gives it its place.
+    /// The coordinator, if this write is ordered by its version alone.
     fn coordinator_if_plain(&self) -> Option<NodeId> {
         self.coordinator.filter(|_| self.order == Order::Version)
     }
 
-    /// Whether its coordinator has accepted it, so that the newer records on other owners may have come after it. If one
-    /// of them has bypassed it, another replica decides by now.
+    /// Whether the coordinator has accepted this write, so that the newer records on other owners may have followed it.
+    /// False if one of those was decided without this write, because another replica is then the coordinator.
     pub(super) fn may_have_come_first(&self) -> bool {
         self.coordinator_if_plain().is_some_and(|id| self.accepted.contains(id)) && self.seen.bypassed_on.is_empty()
     }
