@@ -12,7 +12,7 @@ from support.paths import DOCS
 
 # In the order of the table's columns.
 DEPLOYMENTS = ["in-process", "local", "fleet", "one server"]
-REFUSAL = re.compile(r"only nodes in this process|needs a cache on servers|has not started its servers")
+REFUSAL = re.compile(r"only nodes in this process|needs a cache on servers|has not started its servers|need a fleet")
 
 ARGUMENTS = {
     "owners": ["key"],
