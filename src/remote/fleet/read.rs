@@ -226,6 +226,13 @@ impl<'k> PendingRead<'k> {
         true
     }
 
+    /// Whether no owner responded, and no hint confirms the value that a stand-in has. It must not make an `add` fail.
+    fn has_only_presumed_value(&self, now_ms: u64) -> bool {
+        let report = self.stand_ins.as_ref().filter(|report| report.is_presumed);
+        let newest = report.and_then(|report| report.newest.as_ref());
+        newest.is_some_and(|(_, record)| !record.header.is_miss_at(now_ms)) && self.is_unanswered()
+    }
+
     /// Whether `newest` is trusted. If not, it counts only if it is a tombstone.
     fn is_trusted(&self) -> bool {
         let is_superseded = match (&self.stand_ins, &self.newest) {
@@ -323,6 +330,9 @@ impl<T: Transport> Fleet<T> {
             }
             if let Some(required) = quorum.filter(|&required| required > 1 && reached < required) {
                 return Err(Error::Quorum { required, reached });
+            }
+            if is_for_add && read.has_only_presumed_value(now_ms) {
+                return Err(Error::NoLiveNode);
             }
 
             // This is no failed read, which a framework's backend would wait for.

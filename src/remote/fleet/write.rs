@@ -498,7 +498,7 @@ impl<'a> PendingWrite<'a> {
             } else if self.may_have_come_first() && !self.missed.difference(self.hinted).is_empty() {
                 self.stage = Stage::Hint;
             } else {
-                self.reject(was_live);
+                self.lose(was_live);
             }
         } else if self.accepted.is_empty() && ahead.is_none() && self.needs_stand_in() {
             self.failed_stand_ins = self.failed_stand_ins.map(|failed| failed.union(self.missed));
