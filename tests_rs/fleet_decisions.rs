@@ -298,6 +298,32 @@ fn touch_does_not_spread_an_abandoned_decision() {
 }
 
 #[test]
+fn put_that_loses_to_a_sum_which_is_taken_back_does_not_delete_the_counter() {
+    let (servers, writer, counting) = fleet(2, 2);
+    set(&writer, "visits", 0);
+    tick(&writer);
+    let called = writer.backend.next_timestamp();
+    abandon_sum(&servers, &counting, "visits");
+
+    // The sum is replaced with the other replica's record before the put repairs the key.
+    servers.after_round_trip(|servers| {
+        let sum = held(servers, DECIDER, "visits").expect("a sum");
+        let record = held(servers, FOLLOWER, "visits").expect("the put");
+        let discard = Request::DeleteUpTo(b"visits"[..].into(), sum.header);
+        let copy = Request::Put(PutRequest::copy(b"visits"[..].into(), record, None, None));
+        for request in [discard, copy] {
+            servers.servers.borrow_mut()[DECIDER].answer(request, servers.now_us());
+        }
+    });
+    let (bytes, form) = codec().counter(key("visits"), 100);
+    let put = Write::put(key("visits"), called, Value::stored(&bytes, form));
+    let outcome = block_on(writer.write(put, &WriteOptions::default()));
+
+    assert!(!outcome.expect("answered").newest);
+    assert_eq!(numbers(&servers, "visits"), [Some(100); 2]);
+}
+
+#[test]
 fn holder_of_a_lock_reads_a_write_that_a_replica_has_missed() {
     for stalled in [DECIDER, FOLLOWER] {
         let (_, noticing, unaware) = fleet(2, 2);

@@ -231,6 +231,8 @@ impl Reconciliation {
         let is_settled = self.is_settled();
         let record = self.record.take().filter(|_| server_ttl_ms != Some(0) && !is_deleted);
         let source = self.read_from.or_else(|| self.holders().next());
+        // No hint names a write that a caller has only seen. If it is gone, it may be a decision that was taken back.
+        let may_be_undone = self.missed.is_some() && self.found_on.is_none() && server_ttl_ms != Some(0);
 
         for &(id, held) in &self.headers {
             let is_older = held.is_some_and(|held| held.version < newest.version);
@@ -249,6 +251,7 @@ impl Reconciliation {
                     fan_out.add(id, index, Request::Put(copy));
                 }
                 _ if !is_settled && !is_newest => _ = self.result.lacking.insert(id),
+                _ if is_older && may_be_undone => _ = self.result.lacking.insert(id),
                 // A concurrent handoff may have moved the newest record here since the headers were read.
                 _ if is_older => fan_out.add(id, index, Request::DeleteUpTo(key, just_before(newest))),
                 _ if is_newest || held.is_none() => _ = self.result.up_to_date.insert(id),

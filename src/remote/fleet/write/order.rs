@@ -219,18 +219,56 @@ impl<T: Transport> Fleet<T> {
     }
 
     /// Brings all replicas to the newest version, where these writes have lost to one that only some may have.
-    pub(super) async fn write_back(&self, batch: &[PendingWrite<'_>]) {
+    pub(super) async fn write_back(&self, batch: &mut [PendingWrite<'_>]) {
         let is_split = |pending: &PendingWrite<'_>| pending.seen.newer.is_some() && !pending.accepted.is_empty();
         // A touch reports no lost write, so it must not vouch for a decision that its replica has abandoned.
         let winner = |pending: &PendingWrite<'_>| pending.seen.newer.filter(|_| pending.mandate.is_none());
-        let candidates: Vec<_> = batch
-            .iter()
+        let split: Vec<_> = batch
+            .iter_mut()
             .filter(|pending| pending.stage != Stage::Undo && is_split(pending))
+            .collect();
+        let candidates: Vec<_> = split
+            .iter()
             .map(|pending| (pending.write.key.bytes().to_vec(), winner(pending)))
             .collect();
+        if candidates.is_empty() {
+            return;
+        }
 
-        if !candidates.is_empty() {
-            Box::pin(self.reconcile(candidates, None, Admission::IfRoom)).await;
+        let outcomes = Box::pin(self.reconcile(candidates, None, Admission::IfRoom)).await;
+        for (pending, outcome) in split.into_iter().zip(outcomes) {
+            if pending.seen.overtaken_on.difference(outcome.lacking).is_empty() {
+                Box::pin(self.confirm_restored(pending)).await;
+            }
+        }
+    }
+
+    /// Acknowledges a put that has lost to a decision, if that was taken back and replaced with this put. An increment may
+    /// have continued the put, and a retry with a new timestamp would undo that.
+    async fn confirm_restored(&self, pending: &mut PendingWrite<'_>) {
+        let is_retried =
+            pending.write.by_clock && pending.write.value.is_some() && matches!(pending.result, Some(Ok(_)));
+        let overtaken_on = pending.seen.overtaken_on;
+        if !is_retried
+            || pending.coordinator_if_plain().is_none()
+            || overtaken_on.is_empty()
+            || !pending.missed.is_empty()
+        {
+            return;
+        }
+
+        let mut fan_out = FanOut::default();
+        for server in overtaken_on.iter() {
+            fan_out.add(server, 0, Request::Head(pending.write.key.bytes().into()));
+        }
+        let replies = self.execute(fan_out).await;
+
+        let version = pending.write.version;
+        let has_put = |reply: &ReplicaReply| matches!(reply.response, Some(Response::Head(Some(held))) if held.version == version);
+        if replies.iter().filter(|reply| has_put(reply)).count() == overtaken_on.len() {
+            pending.seen.newer = None;
+            pending.accepted = pending.accepted.union(overtaken_on);
+            pending.result = Some(Ok(pending.acknowledged()));
         }
     }
 }

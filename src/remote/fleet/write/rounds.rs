@@ -113,7 +113,7 @@ impl<T: Transport> Fleet<T> {
         }
         self.undo_cancelled(&batch);
         self.delete_from_stand_ins(&batch);
-        self.write_back(&batch).await;
+        self.write_back(&mut batch).await;
 
         let quorum = options.quorum.unwrap_or(self.shared.settings.write_quorum);
         let outdated = self.outdated_membership(first_view).await;
