@@ -21,6 +21,7 @@ use distributed_consistent_cache::telemetry::counters::Miss;
 
 use crate::fills::store;
 use crate::fleet::{at, connect, get, interrupt_after, key, put, remove, second};
+use crate::fleet_decisions::codec;
 
 type FleetClient = Client<Fleet<Direct>>;
 
@@ -189,6 +190,24 @@ fn stand_in_serves_and_hands_back_after_its_hints_overflow() {
     setup.repair();
     assert_eq!(get(&setup.reader, "key").as_deref(), Ok("new"));
     assert_eq!(setup.holders(), setup.owners);
+}
+
+#[test]
+fn add_raises_if_no_hint_confirms_the_value_on_a_stand_in() {
+    let setup = Setup::new(1);
+    let codec = codec();
+    let add = || {
+        let added = setup
+            .reader
+            .put(&codec, new_put("key").only(Condition::IfAbsent), &[], None);
+        block_on(added).map(|(attempt, _)| attempt.outcome.newest)
+    };
+    setup.set_up(&setup.owners, false);
+    put(&setup.writer, "key", "new", 6).expect("written");
+    assert_eq!(add(), Ok(false));
+
+    setup.overflow_hints();
+    assert_eq!(add(), Err(Error::NoLiveNode));
 }
 
 #[test]
