@@ -62,6 +62,9 @@ def test_puts_and_removes_during_an_outage_are_served_and_handed_back(fleet, cou
     assert not any(writer.put(key, "late", 1) for key in KEYS)
     # With the writer gone, only the servers know of its writes.
     writer.close()
+    if down > replicas:
+        # A read that asks a stand-in which has just failed too is a miss. It does not try the next one.
+        assert reader.get_many(KEYS).items() <= expected.items()
     assert reader.get_many(KEYS) == expected
 
     for proxy in proxies:
