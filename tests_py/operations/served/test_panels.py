@@ -99,6 +99,11 @@ def true_counts(before, after, kind):
     return counts
 
 
+def mended(site):
+    """The keys that the workers of a fleet have repaired. Each counts its own, and a full fleet can need some."""
+    return sum(worker.stats().fleet["mended"] for worker in site.workers)
+
+
 def true_ratios(stats):
     def total(read):
         return sum(map(read, stats))
@@ -153,6 +158,7 @@ def test_panels_show_the_true_figures_of_each_cache_and_of_all(tmp_path):
         with Prometheus(tmp_path, {"all": [port for site in sites.values() for port in site.ports]}) as prometheus:
             timed_before = {kind: timed_calls(site) for kind, site in sites.items()}
             before = {kind: own_stats(site, kind) for kind, site in sites.items()}
+            mended_before = mended(sites["fleet"])
             end = time.time() + WINDOW_SECONDS
             time.sleep(2 * SCRAPE_SECONDS)
 
@@ -161,6 +167,7 @@ def test_panels_show_the_true_figures_of_each_cache_and_of_all(tmp_path):
                     make_calls(worker, f"worker {number}")
             assert time.time() < end - 2 * SCRAPE_SECONDS, "the calls took longer than the window"
             time.sleep(end - time.time())
+            repairs = (mended(sites["fleet"]) - mended_before) / WINDOW_SECONDS
             after = {kind: own_stats(site, kind) for kind, site in sites.items()}
 
             timed = {kind: timed_calls(site) - timed_before[kind] for kind, site in sites.items()}
@@ -168,6 +175,8 @@ def test_panels_show_the_true_figures_of_each_cache_and_of_all(tmp_path):
             totals = Counter()
             for kind, site in sites.items():
                 counts = true_counts(before[kind], after[kind], kind)
+                if kind == "fleet":
+                    counts["Entries transferred and repaired per second", "repairs"] = repairs
                 assert_true(shown(prometheus, site.instances, end), counts, after[kind], timed[kind])
                 totals.update(counts)
 
