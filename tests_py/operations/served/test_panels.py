@@ -99,7 +99,7 @@ def true_counts(before, after, kind):
     return counts
 
 
-def mended(site):
+def repaired_keys(site):
     """The keys that the workers of a fleet have repaired. Each counts its own, and a full fleet can need some."""
     return sum(worker.stats().fleet["mended"] for worker in site.workers)
 
@@ -158,7 +158,7 @@ def test_panels_show_the_true_figures_of_each_cache_and_of_all(tmp_path):
         with Prometheus(tmp_path, {"all": [port for site in sites.values() for port in site.ports]}) as prometheus:
             timed_before = {kind: timed_calls(site) for kind, site in sites.items()}
             before = {kind: own_stats(site, kind) for kind, site in sites.items()}
-            mended_before = mended(sites["fleet"])
+            repaired_before = repaired_keys(sites["fleet"])
             end = time.time() + WINDOW_SECONDS
             time.sleep(2 * SCRAPE_SECONDS)
 
@@ -167,7 +167,7 @@ def test_panels_show_the_true_figures_of_each_cache_and_of_all(tmp_path):
                     make_calls(worker, f"worker {number}")
             assert time.time() < end - 2 * SCRAPE_SECONDS, "the calls took longer than the window"
             time.sleep(end - time.time())
-            repairs = (mended(sites["fleet"]) - mended_before) / WINDOW_SECONDS
+            repairs = (repaired_keys(sites["fleet"]) - repaired_before) / WINDOW_SECONDS
             after = {kind: own_stats(site, kind) for kind, site in sites.items()}
 
             timed = {kind: timed_calls(site) - timed_before[kind] for kind, site in sites.items()}
