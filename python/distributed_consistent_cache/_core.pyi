@@ -1734,12 +1734,13 @@ class Cache(Generic[_Value]):
         soft_timeout: _Seconds | None = None,
         background: bool | None = None,
     ) -> Memoized[_Given, Any]:
-        """Cache the results of a function: `@cache.memoize(ttl=60)`, or a bare
+        """Cache a function's results: `@cache.memoize(ttl=60)`, or a bare
         `@cache.memoize` for the cache's default_ttl.
 
         It works on functions, coroutine functions, methods, class methods and
         static methods. It calls `get_or_compute`, so it has stampede
-        protection. The arguments that are not described here are its own.
+        protection. See `get_or_compute` for `ttl`, `stale` and the other
+        arguments that both take.
 
         The cache key consists of the function's name and its arguments,
         positional or keyword alike, and is the same in every process. An
@@ -2735,6 +2736,8 @@ class Cache(Generic[_Value]):
         replicas: replicas of each entry in a fleet, from 1 to the number of
         servers; None for 2, or 1 with one server. remember_removes: seconds for
         which a tombstone rejects older puts. An existing fleet keeps its own.
+        Passing remember_removes, even as 3600, also turns off the memory budget
+        that shortens some tombstones.
 
         prefix: the prefix of all keys on the servers. If it starts with the
         prefix of another cache there, a `clear` before 0.4.0 deletes them too.

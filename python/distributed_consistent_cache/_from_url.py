@@ -1,4 +1,7 @@
-"""`Cache.from_url`: chooses between `Cache`, `Cache.local` and `Cache.connect` by the scheme of a URL."""
+"""`Cache.from_url`: chooses between `Cache`, `Cache.local` and `Cache.connect` by the scheme of a URL.
+
+It knows the options of all three, so it also words their errors for an unknown option.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ from ._compute.bypass import bypass_always
 from ._core import Cache
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Collection, Iterable
 
     from ._base.option_types import CacheOptions
 
@@ -28,12 +31,22 @@ _LOCAL_QUERY: Final = ("memory", "near", "prefix", "timeout", *_MEMORY_QUERY)
 
 # What other caches call our options and schemes.
 _SYNONYMS: Final = {
-    **dict.fromkeys(("ttl", "expire", "default_timeout"), "default_ttl"),
+    **dict.fromkeys(("ttl", "expire", "expiration_time", "default_timeout", "time_to_live"), "default_ttl"),
     **dict.fromkeys(("maxsize", "max_entries"), "node_entries"),
     **dict.fromkeys(("size", "size_limit"), "node_capacity"),
     **dict.fromkeys(("mem", "locmem"), "memory"),
+    **dict.fromkeys(("key_prefix", "namespace"), "prefix"),
+    **dict.fromkeys(("secret", "secret_key"), "signing_key"),
+    "replication_factor": "replicas",
+    "shards": "nodes",
     "socket_timeout": "timeout",
 }
+# Other caches disagree on whether these count entries or bytes.
+_SIZE_OPTIONS: Final = (
+    *("capacity", "max_capacity", "size", "maxsize", "max_size", "size_limit"),
+    *("max_entries", "max_bytes", "maxmemory", "max_memory", "threshold"),
+)
+_ADDRESS_OPTIONS: Final = ("url", "location", "endpoint", "host", "port", "db", "username", "password")
 _SCHEMES: Final = (
     *("memory", "local", "unix", "redis", "rediss", "valkey", "valkeys"),
     *(f"{server}+{kind}" for server in ("redis", "valkey") for kind in ("socket", "unix")),
@@ -90,12 +103,57 @@ def from_url(url: str, **options: Unpack[CacheOptions]) -> Cache[Any]:
     return cache
 
 
+def unknown_option_error(call: str, unknown: Iterable[str]) -> TypeError:
+    """Return the error for keyword arguments that "Cache" or "Cache.connect" does not take. Native code raises it."""
+    name = next(iter(unknown))
+    known = _in_process_options() if call == "Cache" else _server_options()
+    advice = _option_advice(name, known) or f"help({call}) lists its arguments"
+    return TypeError(f"{call}() got an unexpected keyword argument {quoted(name)}; no cache was opened. {advice}")
+
+
+def _in_process_options() -> set[str]:
+    return set(inspect.signature(Cache).parameters)
+
+
+def _server_options() -> set[str]:
+    return set(inspect.signature(Cache.connect).parameters) - {"urls"}
+
+
+def _option_advice(name: str, known: Collection[str]) -> str:
+    """Return what to pass in place of an option that is not among the `known` ones, or "" if that is unclear."""
+    name = name.lower()
+    meant = _SYNONYMS.get(name, name)
+
+    if name in _ADDRESS_OPTIONS:
+        return 'Put the address and the login in a URL, as in Cache.from_url("redis://user:password@host:6379/0")'
+    if name in {*_SIZE_OPTIONS, "memory", "node_capacity"} - {*known}:
+        return _size_advice(known)
+    if meant in known:
+        return suggestion(meant, known)
+    if name == "timeout":
+        return "For an expiry time, pass default_ttl= in seconds"
+    if meant in _server_options():
+        return f"The option {meant!r} needs servers: use Cache.from_url(url)"
+    if meant in _in_process_options():
+        return f"The option {meant!r} does not apply to running servers: remove it"
+    return suggestion(name, known)
+
+
+def _size_advice(known: Collection[str]) -> str:
+    ways = []
+    if "node_capacity" in known:
+        ways.append("To limit an in-process node, pass node_entries= in entries or node_capacity= in bytes")
+    if "near" in known:
+        ways.append("To limit a server, pass memory= for local://, or else set its maxmemory")
+    return ". ".join(ways)
+
+
 def _open(url: str, options: dict[str, Any]) -> Cache[Any]:
-    in_process_options = inspect.signature(Cache).parameters.keys()
-    server_options = inspect.signature(Cache.connect).parameters.keys() - {"urls"}
+    in_process_options = _in_process_options()
+    server_options = _server_options()
     known = {*in_process_options, *server_options, "memory", "bypass"}
     if unknown := options.keys() - known:
-        advice = _nearest(min(unknown), known) or "Use the arguments of Cache, Cache.local or Cache.connect"
+        advice = _option_advice(min(unknown), known) or "Use the arguments of Cache, Cache.local or Cache.connect"
         raise TypeError(f"from_url() has no option {min(unknown)!r}; no cache was opened. {advice}")
 
     url = _normalized(url)

@@ -237,12 +237,13 @@ def memoize(
     background: bool | None = None,
     **unknown: Never,
 ) -> Any:
-    """Cache the results of a function: `@cache.memoize(ttl=60)`, or a bare
+    """Cache a function's results: `@cache.memoize(ttl=60)`, or a bare
     `@cache.memoize` for the cache's default_ttl.
 
     It works on functions, coroutine functions, methods, class methods and
     static methods. It calls `get_or_compute`, so it has stampede
-    protection. The arguments that are not described here are its own.
+    protection. See `get_or_compute` for `ttl`, `stale` and the other
+    arguments that both take.
 
     The cache key consists of the function's name and its arguments,
     positional or keyword alike, and is the same in every process. An

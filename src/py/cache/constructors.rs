@@ -15,6 +15,8 @@ use crate::engine::Engine;
 use crate::errors::raise;
 use crate::handle::Cache;
 use crate::pickle::format::Format;
+use crate::runtime::package::PackageModule;
+use crate::runtime::unwinding::Run;
 use dcc_core::model::config::{Config, NO_ENTRY_LIMIT_ON_SERVERS};
 use dcc_core::model::error::Need;
 use dcc_core::model::lifetime::Ttl;
@@ -24,6 +26,15 @@ use dcc_core::values::ValueCodec;
 use dcc_embedded::cluster::Cluster;
 use dcc_embedded::runtime::embedded::Embedded;
 use dcc_remote::connect::Purpose;
+
+/// Raises `TypeError` if `call` got keyword arguments that it does not take. The message says what to pass instead.
+fn reject_unknown(call: &str, unknown: Option<&Bound<'_, PyDict>>) -> PyResult<()> {
+    let Some(unknown) = unknown else { return Ok(()) };
+
+    let module = PackageModule::FromUrl.import(unknown.py())?;
+    let error = module.run_method("unknown_option_error", (call, unknown))?;
+    Err(PyErr::from_value(error))
+}
 
 /// Whether an argument is a URL or a list of them. Its text stays out of the error, because it may hold a password.
 fn may_be_urls(argument: &Bound<'_, PyAny>) -> bool {
@@ -63,7 +74,7 @@ fn sized_config(
 #[pymethods]
 impl Cache {
     #[new]
-    #[pyo3(signature = (nodes=None, replicas=None, node_capacity=None, *, node_entries=None, write_quorum=None, read_quorum=None, gossip_interval=Given(None), serializer=None, decode=None, compression=Given(None), signing_key=Given(None), default_ttl=None, clock=None, copy=None, guard_sets=None))]
+    #[pyo3(signature = (nodes=None, replicas=None, node_capacity=None, *, node_entries=None, write_quorum=None, read_quorum=None, gossip_interval=Given(None), serializer=None, decode=None, compression=Given(None), signing_key=Given(None), default_ttl=None, clock=None, copy=None, guard_sets=None, **unknown))]
     #[pyo3(
         text_signature = "(nodes=3, replicas=None, node_capacity=\"1MiB\", *, node_entries=None, write_quorum=\"all\", read_quorum=\"one\", gossip_interval=0.1, serializer=\"pickle\", decode=\"pickle\", compression=\"lz4\", signing_key=None, default_ttl=None, clock=None, copy=True, guard_sets=False)"
     )]
@@ -88,6 +99,7 @@ impl Cache {
         clock: Option<&Bound<'_, PyAny>>,
         copy: Option<&Bound<'_, PyAny>>,
         guard_sets: Option<&Bound<'_, PyAny>>,
+        unknown: Option<&Bound<'_, PyDict>>,
     ) -> PyResult<Self> {
         if nodes.is_some_and(may_be_urls) {
             return Err(PyTypeError::new_err(
@@ -95,6 +107,7 @@ impl Cache {
                  Cache.from_url(url), and for a list of URLs Cache.connect(urls)",
             ));
         }
+        reject_unknown("Cache", unknown)?;
 
         parse_settings!(optional: nodes, replicas, node_capacity, node_entries, write_quorum, read_quorum);
         parse_settings!(optional: serializer, decode, default_ttl, copy, guard_sets);
@@ -168,6 +181,8 @@ impl Cache {
     /// replicas: replicas of each entry in a fleet, from 1 to the number of
     /// servers; None for 2, or 1 with one server. remember_removes: seconds for
     /// which a tombstone rejects older puts. An existing fleet keeps its own.
+    /// Passing remember_removes, even as 3600, also turns off the memory budget
+    /// that shortens some tombstones.
     ///
     /// prefix: the prefix of all keys on the servers. If it starts with the
     /// prefix of another cache there, a `clear` before 0.4.0 deletes them too.
@@ -212,7 +227,7 @@ impl Cache {
     /// Unless connect_timeout is None, it also raises what `credentials`
     /// raises. In all these cases nothing was written.
     #[staticmethod]
-    #[pyo3(signature = (urls, *, replicas=None, prefix=None, near=Given(None), staleness=None, near_ttl=None, near_adaptive=None, timeout=None, connect_timeout=Given(None), write_quorum=None, read_quorum=None, remember_removes=None, default_ttl=None, serializer=None, decode=None, compression=Given(None), signing_key=Given(None), unsigned=None, clock=None, credentials=None, on_data_loss=None, copy=None, report_interval=Given(None), report_keys=None, guard_sets=None, node_entries=None))]
+    #[pyo3(signature = (urls, *, replicas=None, prefix=None, near=Given(None), staleness=None, near_ttl=None, near_adaptive=None, timeout=None, connect_timeout=Given(None), write_quorum=None, read_quorum=None, remember_removes=None, default_ttl=None, serializer=None, decode=None, compression=Given(None), signing_key=Given(None), unsigned=None, clock=None, credentials=None, on_data_loss=None, copy=None, report_interval=Given(None), report_keys=None, guard_sets=None, node_entries=None, **unknown))]
     #[pyo3(
         text_signature = "(urls, *, replicas=None, prefix=\"dcc:\", near=\"64MiB\", staleness=2.0, near_ttl=None, near_adaptive=True, timeout=0.25, connect_timeout=5.0, write_quorum=\"one\", read_quorum=\"one\", remember_removes=3600.0, default_ttl=None, serializer=\"pickle\", decode=\"pickle\", compression=\"lz4\", signing_key=None, unsigned=False, clock=None, credentials=None, on_data_loss=\"replay\", copy=True, report_interval=10.0, report_keys=True, guard_sets=False, node_entries=None)"
     )]
@@ -248,7 +263,10 @@ impl Cache {
         report_keys: Option<&Bound<'_, PyAny>>,
         guard_sets: Option<&Bound<'_, PyAny>>,
         node_entries: Option<&Bound<'_, PyAny>>,
+        unknown: Option<&Bound<'_, PyDict>>,
     ) -> PyResult<Self> {
+        reject_unknown("Cache.connect", unknown)?;
+
         parse_settings!(optional: replicas, staleness, near_ttl, near_adaptive, timeout, write_quorum, read_quorum);
         parse_settings!(optional: remember_removes, default_ttl, serializer, decode, unsigned, on_data_loss);
         parse_settings!(optional: copy, report_keys, guard_sets, node_entries);

@@ -12,6 +12,7 @@ use super::once::intern;
 pub(crate) enum PackageModule {
     Credentials,
     Exit,
+    FromUrl,
     Green,
     Local,
     Threads,
@@ -22,6 +23,7 @@ impl PackageModule {
         match self {
             Self::Credentials => intern!(py, "distributed_consistent_cache._runtime.credentials"),
             Self::Exit => intern!(py, "distributed_consistent_cache._runtime.exit"),
+            Self::FromUrl => intern!(py, "distributed_consistent_cache._from_url"),
             Self::Green => intern!(py, "distributed_consistent_cache._runtime.green"),
             Self::Local => intern!(py, "distributed_consistent_cache._local"),
             Self::Threads => intern!(py, "distributed_consistent_cache._runtime.threads"),

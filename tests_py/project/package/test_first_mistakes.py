@@ -128,6 +128,48 @@ def test_unknown_option_or_scheme_suggests_the_nearest(url, options, nearest):
     assert "secret" not in str(raised.value)
 
 
+@pytest.mark.parametrize(
+    ("name", "advice"),
+    [
+        ("capacity", "node_entries= in entries or node_capacity= in bytes$"),
+        ("maxsize", "node_entries="),
+        ("memory", "node_capacity="),
+        ("ttl", "Did you mean 'default_ttl'"),
+        ("timeout", "pass default_ttl="),
+        ("replication_factor", "Did you mean 'replicas'"),
+        ("num_nodes", "Did you mean 'nodes'"),
+        ("NODE_CAPACITY", "Did you mean 'node_capacity'"),
+        ("password", r"Cache\.from_url"),
+        ("key_prefix", "'prefix' needs servers"),
+        ("xyz", r"help\(Cache\)"),
+    ],
+)
+def test_unknown_option_of_an_in_process_cache_says_what_to_pass(name, advice):
+    with pytest.raises(TypeError, match=f"argument '{name}'; no cache was opened.*{advice}") as raised:
+        Cache(**{name: "sesame"})
+    assert "sesame" not in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    ("name", "advice"),
+    [
+        ("capacity", "To limit a server"),
+        ("node_capacity", "To limit a server"),
+        ("socket_timeout", "Did you mean 'timeout'"),
+        ("db", "Put the address and the login in a URL"),
+        ("nodes", "The option 'nodes' does not apply"),
+    ],
+)
+def test_unknown_option_of_servers_says_what_to_pass(name, advice):
+    with pytest.raises(TypeError, match=f"argument '{name}'; no cache was opened. {advice}"):
+        Cache.connect("unix://", **{name: 1})
+
+
+def test_unknown_size_option_of_from_url_names_the_limits_of_nodes_and_servers():
+    with pytest.raises(TypeError, match=r"node_entries=.*node_capacity=.*memory=.*maxmemory"):
+        Cache.from_url("memory://", capacity=100)
+
+
 def test_unknown_argument_suggests_the_nearest(cache):
     with pytest.raises(TypeError, match="Did you mean 'version'"):
         cache.memoize(verison=2)
