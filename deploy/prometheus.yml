@@ -1,6 +1,7 @@
 # Each process is a target of its own. Never scrape through a load balancer.
 global:
   scrape_interval: 15s
+# Relative to this file. Outside the repository, copy the alerts too, and change this path.
 rule_files: [../docs/prometheus-alerts.yml]
 scrape_configs:
   # On Kubernetes, the names are cache-0.cache.dccache.svc.cluster.local and so on.
