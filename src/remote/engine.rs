@@ -268,6 +268,8 @@ pub(super) struct Audit {
     pub(super) server: NodeId,
     /// `maxmemory-clients` is 0. `Some(false)` also if it cannot be read, so that it is not asked for again.
     pub(super) lacks_client_limit: Option<bool>,
+    /// Its ACL rule denies `RESTORE`. `Some(false)` also if the check is refused, so that it is not repeated.
+    pub(super) lacks_restore: Option<bool>,
     pub(super) keys_without_ttl: u64,
     /// Some of its keys have all their replicas on its host.
     pub(super) shares_host: bool,

@@ -2,7 +2,7 @@
 //! and tools also run it when they connect.
 
 use super::shared_hosts::servers_at_risk;
-use super::status::{CLIENT_LIMIT_ADVICE, SHARED_HOST_ADVICE, VOLATILE_POLICY_ADVICE};
+use super::status::{CLIENT_LIMIT_ADVICE, RESTORE_ADVICE, SHARED_HOST_ADVICE, VOLATILE_POLICY_ADVICE};
 use crate::backend::{Backend, ServerState};
 use crate::engine::{Audit, Servers};
 use crate::protocol::member::State;
@@ -44,6 +44,20 @@ impl Servers {
         }
     }
 
+    /// A request that changes no key, and whose reply says whether repair may use `RESTORE`. `None` if that is known to
+    /// be allowed, or would not help.
+    fn restore_probe<'a>(&self, server: &ServerState) -> Option<Request<'a>> {
+        if !self.is_fleet() || self.last_audit(server.id()).lacks_restore == Some(false) {
+            return None;
+        }
+
+        let metric = server.memory.as_ref()?.usage_metric()?;
+        let facts = self.backend().transport().health(server.id())?.facts?;
+
+        // Without `CLIENT NO-TOUCH`, repair loses the eviction order whatever the ACL rule is.
+        facts.has_no_touch.then(|| Request::SetUsage(metric, Vec::new()))
+    }
+
     /// Asks each server with a memory limit for the settings that may need advice.
     pub(crate) async fn audit(&self) {
         let roster = self.backend().roster();
@@ -60,6 +74,7 @@ impl Servers {
             if is_volatile(server) {
                 requests.push(Request::KeysWithoutTtl);
             }
+            requests.extend(self.restore_probe(server));
             (!requests.is_empty()).then(|| ServerBatch::new(server.id(), requests))
         };
 
@@ -80,6 +95,9 @@ impl Servers {
                 match answered {
                     (Request::ClientLimit, limit) => {
                         audit.lacks_client_limit = Some(matches!(limit, Response::Number(Some(0))))
+                    }
+                    (Request::SetUsage(..), allowed) => {
+                        audit.lacks_restore = Some(matches!(allowed, Response::Number(Some(0))))
                     }
                     (_, Response::Number(keys)) => audit.keys_without_ttl = keys.unwrap_or(0),
                     _ => {}
@@ -108,6 +126,7 @@ impl Servers {
             (self.backend().transport().is_balanced(server.id()), BALANCER_ADVICE),
             (is_volatile(server) && has_keys_without_ttl, VOLATILE_POLICY_ADVICE),
             (audit.lacks_client_limit == Some(true), CLIENT_LIMIT_ADVICE),
+            (audit.lacks_restore == Some(true), RESTORE_ADVICE),
             (audit.shares_host, SHARED_HOST_ADVICE),
         ];
         findings

@@ -19,6 +19,9 @@ pub(crate) const CLIENT_LIMIT_ADVICE: &str = "invalidations for a stopped proces
 pub(crate) const SHARED_HOST_ADVICE: &str = "some of its keys have all their replicas on its host, and are lost if that \
                                              host fails: run `dccache fleet zones --by-host`";
 
+pub(crate) const RESTORE_ADVICE: &str = "repair cannot keep its eviction order, so it may evict hot keys early: add \
+                                         +restore to the user's ACL rule, and allow DUMP, PTTL and OBJECT";
+
 const QUARANTINED: &str = "it has just come back: until all clients have replayed their writes, older \
                            results are misses and reads of older values wait";
 
