@@ -15,8 +15,7 @@
 //! Invariant: a clear covers every write that began before it, and none that began after it returned.
 
 use super::Backend;
-use super::clock::OFFSET_JITTER_US;
-use crate::protocol::record::Header;
+use crate::protocol::record::{Header, OFFSET_JITTER_US};
 use crate::protocol::transport::Transport;
 use dcc_core::model::version::Timestamp;
 

@@ -8,14 +8,11 @@
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 use super::skew::{ClockOffset, ClockSpread, common_offset_us};
+use crate::protocol::record::OFFSET_JITTER_US;
 use crate::protocol::request::AHEAD_MAX_MS;
 use dcc_core::model::atomic::UpdateIf;
 use dcc_core::model::hybrid_clock::{CLOCK_TIMESTAMP_MIN_US, ManualClock};
 use dcc_core::model::version::Timestamp;
-
-/// The measured offset jitters by a few milliseconds with each heartbeat. The TTL clock ignores changes up to this
-/// size, or a remaining TTL could exceed the original one. It also dates writes, so a clear must lead by more.
-pub(super) const OFFSET_JITTER_US: u64 = 10_000;
 
 /// This process's estimate of server time.
 #[derive(Debug, Default)]

@@ -33,6 +33,7 @@ use crate::protocol::record::{Header, Record};
 use crate::protocol::request::{Request, Response};
 use crate::protocol::transport::send_request;
 use crate::recovery::delivery::Delivery;
+use crate::recovery::failed_puts::Finding;
 use crate::recovery::history::UnverifiedServer;
 use crate::recovery::invalidation::Invalidation;
 use crate::recovery::journal::{KEPT_BYTES_MAX, KeptRecord, PendingInvalidation, RepeatReason, Repeated};
@@ -106,17 +107,18 @@ impl<B: Backend> Client<B> {
             Err(Error::NoLiveNode | Error::Quorum { .. } | Error::Server { .. } | Error::ServerFull { .. })
                 if !is_fill && (write.value.is_none() || !write.only.is_conditional()) =>
             {
+                let may_have_arrived = matches!(result, Err(Error::Quorum { .. }));
                 let invalidation = match write.only.seen() {
                     Some(seen) => Invalidation::Remove(seen),
                     // A generation key must change even if the put cannot overwrite it.
                     None if write.by_clock && generation_key::is_generation_key(write.key.bytes()) => {
-                        self.invalidation_for(timestamp, true, None)
+                        self.invalidation_for(timestamp, true, None, false)
                     }
                     // A full server has kept a stored value. A pending put would hide it until there is room.
                     None if put.is_some() && matches!(result, Err(Error::ServerFull { .. })) => {
                         Invalidation::RemoveResult
                     }
-                    None => self.invalidation_for(timestamp, write.by_clock, put),
+                    None => self.invalidation_for(timestamp, write.by_clock, put, may_have_arrived),
                 };
                 let is_removed = matches!(
                     invalidation,
@@ -165,7 +167,13 @@ impl<B: Backend> Client<B> {
     }
 
     /// The invalidation that stands for a failed remove, or for a failed put of this version.
-    fn invalidation_for(&self, timestamp: Timestamp, by_clock: bool, put: Option<Version>) -> Invalidation {
+    fn invalidation_for(
+        &self,
+        timestamp: Timestamp,
+        by_clock: bool,
+        put: Option<Version>,
+        may_have_arrived: bool,
+    ) -> Invalidation {
         let clock = &self.backend.shared().clock;
         match (by_clock, put) {
             // This process's own clock may be wrong by hours. Its timestamp would remove nothing, or block later puts.
@@ -182,6 +190,7 @@ impl<B: Backend> Client<B> {
             (true, None) => Invalidation::RemoveCurrent {
                 timestamp,
                 written_ms: self.written_ms_of_call(timestamp),
+                may_have_arrived,
             },
             (false, None) => Invalidation::Remove(timestamp),
         }
@@ -240,7 +249,7 @@ impl<B: Backend> Client<B> {
             self.note_failed_put(key, timestamp, false);
             Invalidation::RemoveResult
         } else {
-            self.invalidation_for(timestamp, by_clock, None)
+            self.invalidation_for(timestamp, by_clock, None, false)
         };
         self.retry_later(key, invalidation, None);
         self.invalidate(key);
@@ -419,6 +428,10 @@ impl<B: Backend> Client<B> {
                 tombstone: tombstone.filter(|_| !only_cancels),
                 delivery: deliveries::after_write(pending, write, &result),
             };
+            if repeated.delivery == Delivery::Stored && matches!(result, Ok(WriteOutcome { newest: true, .. })) {
+                let journal = &backend.shared().journal;
+                journal.note_retry(write.key.bytes(), Finding::Stored, None, backend.now_us());
+            }
 
             match result {
                 Ok(WriteOutcome { newest: false, .. }) if tombstone.is_none() => rejected.push((write.key, pending)),

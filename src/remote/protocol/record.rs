@@ -72,6 +72,10 @@ pub(crate) const EXPIRED_GRACE_MIN_MS: u64 = 1_000;
 /// A server rejects a clock timestamp further ahead than this, so that one wrong clock cannot block other writers.
 pub const AHEAD_MAX_MS: u64 = 5_000;
 
+/// The measured offset of a server's clock jitters with each heartbeat. The TTL clock ignores changes up to this
+/// size, or a remaining TTL could exceed the original one. It also dates writes, so a clear must lead by more.
+pub(crate) const OFFSET_JITTER_US: u64 = 10_000;
+
 /// A clock's timestamp is at most this much later than its write time: the clock may have followed a faster one.
 pub(super) const CLOCK_LEAD_MAX_MS: u64 = AHEAD_MAX_MS + 1_000;
 

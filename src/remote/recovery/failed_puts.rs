@@ -19,6 +19,8 @@ const GENERATION_KEYS: usize = 4_096;
 pub(crate) enum Finding {
     /// A value from before the put, which the retry replaces or removes.
     OlderValue,
+    /// The retry has stored the put. That holds even if an overlapping retry has not found it.
+    Stored,
     /// All have answered, and none has the put with this timestamp or anything that may have followed it.
     NotArrived(Timestamp),
     /// Nothing that shows what a put has done.
@@ -32,6 +34,8 @@ struct FailedPut {
     failed_us: u64,
     /// When a failed put of the key was last sent without an answer, or retried over a value.
     effect_us: Option<u64>,
+    /// When a retry last stored such a put.
+    stored_us: Option<u64>,
     /// The highest tombstone that a retry has written in place of a record.
     tombstone: Option<Timestamp>,
 }
@@ -65,10 +69,12 @@ impl FailedPuts {
             timestamp,
             failed_us: now_us,
             effect_us: may_have_arrived.then_some(now_us),
+            stored_us: None,
             tombstone: None,
         };
         if let Some(earlier) = earlier {
             put.effect_us = put.effect_us.max(earlier.effect_us);
+            put.stored_us = earlier.stored_us;
             put.tombstone = earlier.tombstone;
         }
         self.newer.insert(key, put);
@@ -84,6 +90,7 @@ impl FailedPuts {
         put.tombstone = put.tombstone.max(tombstone);
         match finding {
             Finding::OlderValue => put.effect_us = Some(now_us),
+            Finding::Stored => put.stored_us = Some(now_us),
             Finding::NotArrived(timestamp) if timestamp == put.timestamp => put.effect_us = None,
             Finding::NotArrived(_) | Finding::Inconclusive => {}
         }
@@ -106,7 +113,7 @@ impl FailedPuts {
             Some(put) => OwnWrites {
                 preceding: put.tombstone,
                 put: Some(put.timestamp),
-                may_have_effect: put.effect_us >= Some(call.since_us),
+                may_have_effect: put.effect_us.max(put.stored_us) >= Some(call.since_us),
                 is_incomplete: false,
             },
             None => OwnWrites {
@@ -116,5 +123,35 @@ impl FailedPuts {
                 is_incomplete: self.dropped_until_us >= Some(call.since_us),
             },
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::recovery::delivery::CallKind;
+
+    #[test]
+    fn stored_put_has_had_an_effect_although_an_overlapping_retry_has_not_found_it() {
+        let timestamp = Timestamp::new(7).expect("small");
+        let may_have_effect = |findings: &[Finding]| {
+            let mut puts = FailedPuts::default();
+            puts.note_failure(b"key", timestamp, false, 1);
+            for &finding in findings {
+                puts.note_retry(b"key", finding, None, 2);
+            }
+
+            let call = FailedCall {
+                kind: CallKind::Set,
+                since_us: 0,
+                may_have_arrived: false,
+            };
+            puts.own_writes(b"key", call).may_have_effect
+        };
+
+        let not_arrived = Finding::NotArrived(timestamp);
+        assert!(!may_have_effect(&[Finding::OlderValue, not_arrived]));
+        assert!(may_have_effect(&[Finding::OlderValue, not_arrived, Finding::Stored]));
+        assert!(may_have_effect(&[Finding::OlderValue, Finding::Stored, not_arrived]));
     }
 }

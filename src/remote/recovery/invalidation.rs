@@ -3,7 +3,7 @@
 
 use std::mem::discriminant;
 
-use crate::protocol::record::{AHEAD_MAX_MS, Header};
+use crate::protocol::record::{AHEAD_MAX_MS, Header, OFFSET_JITTER_US};
 use dcc_core::model::hybrid_clock::is_past_clock_timestamp;
 use dcc_core::model::lifetime::Lifetime;
 use dcc_core::model::version::{Timestamp, Version};
@@ -33,6 +33,8 @@ pub enum Invalidation {
         timestamp: Timestamp,
         /// The write time at the call.
         written_ms: u64,
+        /// A server may have applied it. Its retry must then spare the stored values that may have followed it.
+        may_have_arrived: bool,
     },
     /// Those written so far, except the one with the `known` timestamp.
     RemoveOther {
@@ -105,7 +107,14 @@ impl Invalidation {
             },
             Self::RemoveResult => held.filter(|_| !is_stored_value).map(|held| held.version.timestamp),
             Self::Remove(timestamp) => up_to(timestamp),
-            Self::RemoveCurrent { timestamp, written_ms } => match record.map(|held| held.version.timestamp) {
+            Self::RemoveCurrent { .. }
+                if is_stored_value && record.is_some_and(|held| self.may_precede(held, spread_us)) =>
+            {
+                None
+            }
+            Self::RemoveCurrent {
+                timestamp, written_ms, ..
+            } => match record.map(|held| held.version.timestamp) {
                 Some(stored) if is_ahead(stored, timestamp) => up_to(stored),
                 // The tombstone takes the record's own timestamp, so that the user's next version is not rejected.
                 Some(stored) if stored > timestamp || !is_past_clock_timestamp(stored) => written_by(written_ms),
@@ -121,6 +130,24 @@ impl Invalidation {
                 .is_some_and(|held| (held.version.timestamp, held.version.digest) == (timestamp, digest))
                 .then_some(timestamp),
         }
+    }
+
+    /// Whether this is a remove that may have taken effect just before `held` was created. A second time, it would delete
+    /// the next holder's lock or a new counter. Only clocks that differ by no more than their jitter can tell.
+    fn may_precede(self, held: Header, spread_us: u64) -> bool {
+        let Self::RemoveCurrent {
+            timestamp,
+            written_ms,
+            may_have_arrived,
+        } = self
+        else {
+            return false;
+        };
+
+        // An increment or a swap keeps the write time of the value that it changes. Write times are rounded down.
+        let is_from_before = held.written_ms + spread_us.div_ceil(1000) + 1 < written_ms;
+        let is_dated_later = held.version.timestamp > timestamp && !is_from_before;
+        may_have_arrived && is_dated_later && spread_us <= OFFSET_JITTER_US
     }
 
     /// The digest of a lock's token, if this is a release or an undo.
@@ -244,6 +271,7 @@ mod tests {
         let remove = Invalidation::RemoveCurrent {
             timestamp: at(CLOCK),
             written_ms: 100,
+            may_have_arrived: false,
         };
         assert_eq!(remove.tombstone(value(7, 100), 0), Some(at(7)));
         assert_eq!(remove.tombstone(value(8, 101), 0), None, "written after the remove");
@@ -262,6 +290,7 @@ mod tests {
         let remove = Invalidation::RemoveCurrent {
             timestamp: at(CLOCK),
             written_ms: 100,
+            may_have_arrived: false,
         };
         for failed in [put, remove] {
             assert_eq!(
@@ -301,6 +330,7 @@ mod tests {
             Invalidation::RemoveCurrent {
                 timestamp: at(CLOCK),
                 written_ms: 100,
+                may_have_arrived: false,
             },
             Invalidation::Remove(at(CLOCK + 1_000)),
         ] {
@@ -314,6 +344,7 @@ mod tests {
         let remove = Invalidation::RemoveCurrent {
             timestamp: at(CLOCK),
             written_ms: 100,
+            may_have_arrived: false,
         };
         assert_eq!(remove.tombstone(Some(held), 0), Some(at(7)));
     }

@@ -588,6 +588,7 @@ mod tests {
             Invalidation::RemoveCurrent {
                 timestamp: at(CLOCK),
                 written_ms: 100,
+                may_have_arrived: false,
             },
             None,
         );

@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::calls::{add, get, neighbour, new_put, put, try_put};
 use super::connections::{TestClient, connect, fail, retry, step};
 use super::dependencies::{generation, stamp, timestamp_of};
-use super::recovery::{begin_fill, connect_to_fleet, key, settle, store_result};
+use super::recovery::{begin_fill, codec, connect_to_fleet, key, settle, store_result};
 use dcc_core::model::lifetime::Ttl;
 use dcc_core::model::value::Value;
 use dcc_core::model::version::Timestamp;
@@ -16,7 +16,8 @@ use dcc_core::model::write::Write;
 use dcc_core::system::block_on::block_on;
 use dcc_remote::backend::{Backend, Lookup, WriteOptions};
 use dcc_remote::client::Client;
-use dcc_remote::protocol::request::Request;
+use dcc_remote::client::edits::IncrementOutcome;
+use dcc_remote::protocol::request::{Request, Response};
 use dcc_remote::protocol::transport::Transport;
 use dcc_simulation::servers::direct::Direct;
 
@@ -44,6 +45,56 @@ fn interrupt_retried_put(client: &TestClient, interruption: impl FnOnce()) {
     assert!(step(recovery.as_mut()));
     interruption();
     block_on(recovery);
+}
+
+/// Deletes [`key`] on the only server, whose reply is lost.
+fn delete_without_reply(servers: &Direct, client: &TestClient) {
+    let servers = servers.clone();
+    client.backend.transport().intercept(move |server, request| {
+        let Request::Put(_) = request else { return None };
+        servers.servers.borrow_mut()[server].answer(request.clone(), servers.now_us());
+        Some(Response::Done)
+    });
+    assert!(block_on(client.remove_by_clock(key(), None)).is_err());
+    client.backend.transport().stop_intercepting();
+}
+
+fn increment(client: &TestClient) -> i64 {
+    match block_on(client.increment(&codec(), key(), 1, Some(Ttl::Forever), None)) {
+        Ok(IncrementOutcome::Sum(sum)) => sum,
+        _ => panic!("the server adds to the counter"),
+    }
+}
+
+#[test]
+fn retried_delete_spares_a_counter_that_has_followed_its_first_try() {
+    // After a stall, a server can run an earlier call after a later one.
+    for earlier_us in [0, 100_000] {
+        let (servers, client, other) = two_clients(1);
+        block_on(servers.sleep(200));
+        delete_without_reply(&servers, &client);
+
+        servers.now_us.set(servers.now_us.get() - earlier_us);
+        assert_eq!(increment(&other), 1);
+        block_on(servers.sleep(200));
+        assert_eq!(increment(&other), 2);
+
+        settle(&client);
+        settle(&other);
+        assert_eq!(increment(&other), 3, "called {earlier_us} us earlier");
+    }
+}
+
+#[test]
+fn retried_delete_that_was_never_sent_removes_a_counter_from_just_before() {
+    let (servers, client, other) = two_clients(1);
+    assert_eq!(increment(&other), 1);
+    fail(&client, client.remove_by_clock(key(), None));
+    block_on(servers.sleep(10));
+    assert_eq!(increment(&other), 2);
+
+    settle(&client);
+    assert_eq!(get(&other, key()), None);
 }
 
 #[test]

@@ -58,6 +58,11 @@ if has_value then
   -- A clear that is unknown or has yet to arrive must cover the sum if it covers the counter.
   written = written_bytes(held)
 end
+if held and is_tombstone(held) then
+  -- The increment may have been called before the delete. A retry of that delete must not take the counter for an earlier one.
+  local deleted_ms = math.min(written_ms(held), math.floor(timestamp_us(held) / 1000))
+  if deleted_ms > written_ms(new) then written = written_bytes_of(deleted_ms) end
+end
 
 local stamp, sum = struct.pack('>I4I4', high, low), struct.pack('<I4i4', sum_low, sum_high)
 local digest = counter_digest(sum)

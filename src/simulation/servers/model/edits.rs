@@ -173,6 +173,8 @@ fn incremented(
             number = number.checked_add(base).ok_or_else(conflict)?;
             header.version.lifetime = old.version.lifetime.without_result_mark();
             header.written_ms = old.written_ms;
+        } else if old.is_remove() {
+            header.written_ms = header.written_ms.max(old.written_ms.min(old_us / 1000));
         }
     }
 

@@ -102,8 +102,10 @@ local function written_ms(header)
   return high * 2^32 + low
 end
 
+local function written_bytes_of(ms) return struct.pack('>I2I4', math.floor(ms / 2^32), ms % 2^32) end
+
 local function with_written_ms(record, ms)
-  local written = struct.pack('>I2I4', math.floor(ms / 2^32), ms % 2^32)
+  local written = written_bytes_of(ms)
   return record:sub(1, $WRITTEN_FIRST - 1) .. written .. record:sub($WRITTEN_LAST + 1)
 end
 
