@@ -42,7 +42,7 @@ impl<B: Backend> Client<B> {
     }
 
     /// The part of a tick that cannot wait for a long repair: the heartbeat, retries and renewals.
-    pub(crate) async fn upkeep(&self, listen: impl FnOnce()) {
+    pub async fn upkeep(&self, listen: impl FnOnce()) {
         let backend = &self.backend;
         let shared = self.backend.shared();
 

@@ -1,9 +1,10 @@
 //! One simulated client process: its background loop, and how it reports its calls to the oracles.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::pin::pin;
 use std::rc::Rc;
+use std::task::Poll;
 
 use super::call::{Change, GENERATION_KEY, PendingChange, Span};
 use super::fresh_oracle::FreshLimits;
@@ -159,19 +160,43 @@ impl<S: CallObserver> Process<S> {
         };
 
         loop {
-            self.client.tick(&mut last_repair_us, listen, || {}).await;
+            self.tick(&mut last_repair_us, &listen).await;
             if backend.shared().activity.is_idle() {
                 self.network
                     .borrow_mut()
                     .log(|| format!("client {} is idle", self.number));
             }
-
-            let pause_us = heartbeat_pause(backend).as_micros() as u64;
-            let early_us = pause_us.min(EARLY_HEARTBEAT.as_micros() as u64);
-            backend.transport().wait(early_us, || false).await;
-            let is_requested = || backend.shared().take_heartbeat_request();
-            backend.transport().wait(pause_us - early_us, is_requested).await;
+            self.pause().await;
         }
+    }
+
+    /// One round of background work. As on the real thread, heartbeats and retries go on during a long repair.
+    async fn tick(&self, last_repair_us: &mut Option<u64>, listen: &impl Fn()) {
+        let is_repairing = Cell::new(false);
+        let mut tick = pin!(self.client.tick(last_repair_us, listen, || is_repairing.set(true)));
+
+        loop {
+            let mut pause = pin!(self.pause());
+            let has_ended = poll_fn(|context| match tick.as_mut().poll(context) {
+                Poll::Ready(()) => Poll::Ready(true),
+                Poll::Pending if is_repairing.get() => pause.as_mut().poll(context).map(|()| false),
+                Poll::Pending => Poll::Pending,
+            });
+            if has_ended.await {
+                return;
+            }
+            Box::pin(self.client.upkeep(listen)).await;
+        }
+    }
+
+    /// Waits until the next heartbeat is due.
+    async fn pause(&self) {
+        let backend = self.backend();
+        let pause_us = heartbeat_pause(backend).as_micros() as u64;
+        let early_us = pause_us.min(EARLY_HEARTBEAT.as_micros() as u64);
+        backend.transport().wait(early_us, || false).await;
+        let is_requested = || backend.shared().take_heartbeat_request();
+        backend.transport().wait(pause_us - early_us, is_requested).await;
     }
 
     /// The next change, whose value is its number.

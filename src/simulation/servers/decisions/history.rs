@@ -90,15 +90,35 @@ impl History {
 
     /// A call has had this effect, or has raised. After a clear of its key has begun, its result says nothing.
     pub(super) fn end(&mut self, call: CallId, effect: Option<Effect>, now_us: u64) {
-        let entry = &mut self.entries[call.0];
-        let suffix = format!(" {}", self.begun_clears);
-        if entry.key.ends_with(suffix.as_bytes()) {
+        if self.is_current(&self.entries[call.0].key) {
+            let entry = &mut self.entries[call.0];
             entry.ended_us = Some(now_us);
             if let Some(effect) = effect {
                 entry.operation.effect = effect;
                 entry.operation.due_us = Some(now_us);
             }
         }
+    }
+
+    /// Whether no clear has begun since a key got this name.
+    fn is_current(&self, key: &[u8]) -> bool {
+        key.ends_with(format!(" {}", self.begun_clears).as_bytes())
+    }
+
+    /// Whether an acknowledged write has stored a value under this key, and no delete can have followed it.
+    pub(in crate::servers) fn must_have_value(&self, key: &[u8]) -> bool {
+        let operations = self
+            .entries
+            .iter()
+            .filter(|entry| entry.key == key)
+            .map(|entry| entry.operation);
+        let (deletes, stores): (Vec<_>, Vec<_>) = operations
+            .filter(|operation| operation.effect.is_write())
+            .partition(|write| matches!(write.effect, Effect::Delete | Effect::Swap { to: None, .. }));
+
+        let deleted_us = deletes.iter().map(|delete| delete.due_us.unwrap_or(u64::MAX)).max();
+        let is_last = |store: &Operation| store.due_us.is_some() && Some(store.began_us) > deleted_us;
+        self.is_current(key) && stores.iter().any(is_last)
     }
 
     /// A line for the log.

@@ -168,3 +168,14 @@ fn violation_lists_the_calls_and_marks_the_one_without_an_explanation() {
         ]
     );
 }
+
+#[test]
+fn key_must_have_a_value_if_no_delete_can_have_followed_an_acknowledged_write() {
+    let must_have_value = |calls: &[_]| history_of(calls).must_have_value(KEY);
+
+    assert!(must_have_value(&[(0, 1, sum(1))]));
+    assert!(must_have_value(&[(0, 1, Delete), (2, 3, Add(A))]));
+    assert!(!must_have_value(&[(0, RAISED, Set(A))]));
+    assert!(!must_have_value(&[(0, 3, Delete), (2, 4, Set(A))]));
+    assert!(!must_have_value(&[(0, RAISED, Delete), (2, 3, Set(A))]));
+}

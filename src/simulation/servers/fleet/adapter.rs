@@ -49,6 +49,7 @@ impl ServerSet for Nodes {
 
         let clock_us = network.clock_us();
         let node = message.connection.node;
+        let deletions = Oracle::deletions_in(network, &message);
         let mut responses = Vec::with_capacity(message.requests.len());
         for request in message.requests {
             let hinted_key = if let Request::Hint(_, key) = &request {
@@ -64,6 +65,9 @@ impl ServerSet for Nodes {
                     .record_lost_hints(network, node, &key, *since_ms);
             }
             responses.push(response);
+        }
+        for deletion in deletions {
+            network.oracle.borrow_mut().check_deletion(network, node, deletion);
         }
 
         if let Some(Response::Heartbeat(heartbeat)) = responses.first()

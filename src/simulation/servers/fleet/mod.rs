@@ -5,7 +5,7 @@
 //!   fault.rs, faults.rs         servers crash, lose data, evict, join and leave; clients die and freeze
 //!   stepwise.rs                 an operator who resizes the fleet, and waits for each repair
 //!   zones.rs                    one who also changes zones and replicas, and lets whole zones fail
-//!   oracle/, convergence.rs     the invariants F1 to F9
+//!   oracle/, convergence.rs     the invariants F1 to F10
 //!   scenario.rs                 a run that is planned step by step
 //!   scenarios.rs                tests with scripted calls and faults
 //! ```

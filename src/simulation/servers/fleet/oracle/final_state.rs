@@ -138,10 +138,18 @@ impl Oracle {
             .is_some_and(|(stamp, _)| self.writes_of(GENERATION_KEY).any(|clear| clear.version > *stamp))
     }
 
-    /// Whether a TTL has ended a write: that of a touch, or of a newer write that has failed after it reached a server.
+    /// Whether a TTL has ended a write: that of a touch, or of a newer write. If that call has failed, it must have reached
+    /// a server.
     fn has_ended_by_ttl(&self, key: &[u8], write: &AcknowledgedWrite, now_us: u64) -> bool {
         let follows = |attempt: &&Attempt| match (attempt.started.change, attempt.is_applied, attempt.version) {
             (Change::Touch, Some(true), _) => attempt.ended_us > write.began_us,
+            (Change::Touch, None, _)
+                if self
+                    .deleted_after_expiry
+                    .contains(&(key.to_vec(), write.version.timestamp)) =>
+            {
+                true
+            }
             (_, None, Some(version)) => version > write.version && self.arrivals_of(key, version).next().is_some(),
             _ => false,
         };

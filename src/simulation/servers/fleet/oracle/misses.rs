@@ -1,7 +1,7 @@
 //! F8: a read finds a value that nothing has removed.
 
 use super::custody::latest_ms;
-use super::{AcknowledgedWrite, Oracle, Read, name, record};
+use super::{AcknowledgedWrite, Network, Oracle, Read, name, record};
 use crate::servers::call::{Change, PendingChange};
 use crate::servers::fleet::nodes::members;
 use dcc_core::model::version::{Kind, Version};
@@ -53,7 +53,7 @@ impl Oracle {
         let Some(last) = self.due_writes(read).max_by_key(|write| write.version) else {
             return;
         };
-        if last.version.kind() == Kind::Remove || self.may_be_removed(read, last) {
+        if last.version.kind() == Kind::Remove || self.may_be_removed(read.network, read.key, last, read.is_calm) {
             return;
         }
 
@@ -70,9 +70,14 @@ impl Oracle {
         }
     }
 
-    /// Whether a call of the application, or a TTL, explains a miss after this write.
-    fn may_be_removed(&self, read: &Read<'_>, write: &AcknowledgedWrite) -> bool {
-        let network = read.network;
+    /// Whether a call of the application, or a TTL, explains that this write has left no value by now.
+    pub(super) fn may_be_removed(
+        &self,
+        network: &Network,
+        key: &[u8],
+        write: &AcknowledgedWrite,
+        is_calm: bool,
+    ) -> bool {
         let clocks_us = network
             .nodes
             .all
@@ -80,10 +85,10 @@ impl Oracle {
             .map(|server| server.clock_us(network.clock_us()));
         let skew_us = (latest_ms(network) * 1000 + CLOCK_ERROR_US) - clocks_us.min().unwrap_or(0);
 
-        let keys = [Some(read.key.to_vec()), None];
+        let keys = [Some(key.to_vec()), None];
         let mut attempts = keys.iter().filter_map(|key| self.attempts.get(key)).flatten();
         attempts.any(|attempt| {
-            attempt.may_follow(write, skew_us) && attempt.may_leave_no_value(read.span.ended_us + skew_us, read.is_calm)
+            attempt.may_follow(write, skew_us) && attempt.may_leave_no_value(network.events.now_us() + skew_us, is_calm)
         })
     }
 

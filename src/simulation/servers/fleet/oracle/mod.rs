@@ -12,6 +12,7 @@
 mod custody;
 mod final_state;
 mod hits;
+mod last_copies;
 mod misses;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -144,6 +145,8 @@ pub(super) struct Oracle {
     arrivals: BTreeMap<(Vec<u8>, Timestamp), Vec<Arrival>>,
     /// The newest version of each key that a server has evicted, or has deleted as a rejected fill.
     dropped: BTreeMap<Vec<u8>, Version>,
+    /// The values that a repair has deleted after their TTL had ended, by key and timestamp.
+    deleted_after_expiry: BTreeSet<(Vec<u8>, Timestamp)>,
     /// The leaving servers whose keys an operator has given up.
     given_up: BTreeSet<usize>,
     /// The newest membership record on any server, and its present ring.
