@@ -14,6 +14,9 @@ use dcc_core::model::generation_key;
 use dcc_core::model::key::Key;
 use dcc_core::model::write::Write;
 
+/// How the keys of `Cache.lock` begin. No result depends on one.
+const LOCK_PREFIX: &[u8] = b"dcc:lock:";
+
 /// The search for one write's generation key.
 struct GenerationKeyLookup {
     write_index: usize,
@@ -94,7 +97,7 @@ impl<T: Transport> Fleet<T> {
     ) -> GenerationKeySearch {
         let mut lookups = Vec::new();
         for (index, write) in writes.iter().enumerate() {
-            if !writes::invalidates(write, options) {
+            if !writes::invalidates(write, options) || write.key.bytes().starts_with(LOCK_PREFIX) {
                 continue;
             }
 

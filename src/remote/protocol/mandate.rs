@@ -55,15 +55,19 @@ impl Mandate {
 
 impl fmt::Display for Seniority {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {}", self.member_id, self.since_ms)
+        write!(f, "{}\0{}\0", self.member_id, self.since_ms)
     }
 }
 
+/// The text that the scripts parse.
 impl fmt::Display for Mandate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let deadline_us = self.deadline_us.unwrap_or(0);
         let is_complete = u8::from(self.is_complete);
-        write!(f, "{} {deadline_us} {is_complete} {}", self.ring, self.source)?;
-        self.juniors.iter().try_for_each(|junior| write!(f, " {junior}"))
+        write!(f, "{}\0{deadline_us}\0{is_complete}\0{}", self.ring, self.source)?;
+        if self.juniors.is_empty() {
+            return f.write_str("\0\0");
+        }
+        self.juniors.iter().try_for_each(|junior| junior.fmt(f))
     }
 }

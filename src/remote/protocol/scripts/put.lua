@@ -38,8 +38,8 @@ end
 -- In a fleet: the server's clear record, and the mandate that it has accepted. The records of a call often share one.
 local cleared, first_mandate, first_condition, accepted_mandate
 if has_metadata then
-  first_mandate, first_condition = ARGV[options_at + 1]:match('^under ([^;]*);(.*)')
-  if not first_mandate then cleared, first_condition = redis.call('HGET', KEYS[1], 'cleared'), ARGV[options_at + 1] end
+  first_mandate, first_condition = split_mandate(ARGV[options_at + 1])
+  if not first_mandate then cleared = redis.call('HGET', KEYS[1], 'cleared') end
 end
 if first_mandate then
   local is_refused
@@ -178,11 +178,11 @@ end
 
 for place = #answers + 1, count do
   local key, at = KEYS[keys_before + place], options_at + options_step * (place - 1)
-  local mandate, condition = ARGV[at + 1]:match('^under ([^;]*);(.*)')
+  local mandate, condition = split_mandate(ARGV[at + 1])
   local answer, newest = 'outdated', nil
   if not mandate or mandate == accepted_mandate or not is_outdated(KEYS[1], mandate) then
     accepted_mandate = mandate
-    answer, newest = put(key, ARGV[records_before + place], ARGV[at], condition or ARGV[at + 1])
+    answer, newest = put(key, ARGV[records_before + place], ARGV[at], condition)
   end
   answers[place] = answer
   for member = 1, newest and members or 0 do
