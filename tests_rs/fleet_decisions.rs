@@ -27,7 +27,7 @@ pub(crate) type FleetClient = Rc<Client<Fleet<Direct>>>;
 
 /// Of two replicas that came in sync together, the one with the higher id decides.
 pub(crate) const DECIDER: usize = 1;
-const FOLLOWER: usize = 0;
+pub(crate) const FOLLOWER: usize = 0;
 
 /// A fleet and two clients.
 pub(crate) fn fleet(count: usize, replicas: u8) -> (Direct, FleetClient, FleetClient) {
@@ -114,7 +114,7 @@ pub(crate) fn numbers(servers: &Direct, name: &str) -> [Option<i64>; 2] {
 }
 
 /// Has a client increment a counter on the server that it takes for the decider, and fail before it copies the sum.
-fn abandon_sum(servers: &Direct, client: &FleetClient, name: &str) {
+pub(crate) fn abandon_sum(servers: &Direct, client: &FleetClient, name: &str) {
     let cut_off_from = Rc::clone(&client.backend.transport().cut_off_from);
     servers.after_round_trip(move |_| drop(cut_off_from.replace(vec![0, 1])));
     assert!(matches!(incr(client, name), Err(Error::Quorum { .. })));

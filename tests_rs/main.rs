@@ -28,6 +28,8 @@ mod fleet_increments;
 #[cfg(feature = "fleet")]
 mod fleet_membership;
 #[cfg(feature = "fleet")]
+mod fleet_overlaps;
+#[cfg(feature = "fleet")]
 mod fleet_resizing;
 mod fleet_rules;
 #[cfg(all(feature = "fleet", unix))]

@@ -3,6 +3,7 @@
 //! That write may have passed by a replica which stalled too briefly for this client to notice. Its hints were stored
 //! before the lock was released. So the first read after a lock also asks every server for hints that the view lacks.
 //! The read before an `add` asks the stand-ins in the same way, if its key has one replica. One of them may have its delete.
+//! A put that was overtaken asks its replicas too (`write/overtaken.rs`).
 //!
 //! Invariant: between a lock and that check, no value is returned from the servers or from the near cache.
 
@@ -24,7 +25,7 @@ pub(super) const CHECK_INDEX: usize = usize::MAX;
 
 /// Asks whether a view is outdated.
 pub(super) struct ViewCheck {
-    /// The number of the latest lock that this check follows. `None` for an `add`.
+    /// The number of the latest lock that this check follows. `None` if it is for a write.
     lock: Option<u64>,
     asked: NodeSet,
     /// The members that may have missed writes.
@@ -34,9 +35,10 @@ pub(super) struct ViewCheck {
 }
 
 impl ViewCheck {
-    fn new(lock: Option<u64>, asked: NodeSet, subjects: NodeSet, view: &View) -> Self {
+    /// Asks these servers whether one of the `subjects` has missed writes, or the membership has changed.
+    pub(super) fn of(subjects: NodeSet, asked: NodeSet, view: &View) -> Self {
         Self {
-            lock,
+            lock: None,
             asked,
             member_ids: subjects.iter().filter_map(|id| view.topology.member_id(id)).collect(),
             is_answered: false,
@@ -46,7 +48,10 @@ impl ViewCheck {
 
     pub(super) fn after_lock(lock: u64, view: &View) -> Self {
         let up = view.up().collect();
-        Self::new(Some(lock), up, up, view)
+        Self {
+            lock: Some(lock),
+            ..Self::of(up, up, view)
+        }
     }
 
     pub(super) fn queue_requests(&self, fan_out: &mut FanOut<'_>) {
@@ -82,7 +87,7 @@ impl<T: Transport> Fleet<T> {
     pub(super) fn check_before_add(&self, keys: &[Key<'_>], view: &View) -> Option<ViewCheck> {
         let asked: NodeSet = keys.iter().flat_map(|&key| self.unseen_stand_ins(key, view)).collect();
         let owners = keys.iter().filter_map(|key| view.sole_owner(key.hash())).collect();
-        (!asked.is_empty()).then(|| ViewCheck::new(None, asked, owners, view))
+        (!asked.is_empty()).then(|| ViewCheck::of(owners, asked, view))
     }
 
     /// Ends a check. Returns whether the read that it went along with must be repeated.

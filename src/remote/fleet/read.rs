@@ -185,10 +185,11 @@ impl<'k> PendingRead<'k> {
         self.holders.insert(reply.from);
     }
 
-    /// A receiver of the key that has the newest record, if no owner on the present ring has that.
+    /// A receiver of the key that has the newest record, if no in-sync owner on the present ring has that.
     fn only_source(&self) -> Option<NodeId> {
         let receivers = self.holders.difference(self.present);
-        receivers.iter().next().filter(|_| receivers == self.holders)
+        let is_on_live_owner = self.holders.iter().any(|id| self.live.contains(id));
+        receivers.iter().next().filter(|_| !is_on_live_owner)
     }
 
     /// Counts the receivers that have the newest record as in-sync owners.

@@ -215,7 +215,9 @@ impl Reconciliation {
             && newest.server_ttl_ms(now_ms, view.topology.tombstone_ms) != Some(0)
             && !self.is_superseded;
 
-        self.holders().next().filter(|_| is_wanted)
+        // By the time of the read, a lagging server may hold a decision that the others refuse.
+        let in_sync = self.holders().find(|&id| self.live.contains(id));
+        in_sync.or_else(|| self.holders().next()).filter(|_| is_wanted)
     }
 
     /// Queues a put or a delete for each server that needs one, and marks the others as done.
@@ -231,7 +233,8 @@ impl Reconciliation {
         let is_settled = self.is_settled();
         let record = self.record.take().filter(|_| server_ttl_ms != Some(0) && !is_deleted);
         let source = self.read_from.or_else(|| self.holders().next());
-        // No hint names a write that a caller has only seen. If it is gone, it may be a decision that was taken back.
+        // The caller has seen this write on a server, but no hint confirms it. If it is gone now, it may have been a
+        // decision that was taken back, so older records must stay.
         let may_be_undone = self.missed.is_some() && self.found_on.is_none() && server_ttl_ms != Some(0);
 
         for &(id, held) in &self.headers {

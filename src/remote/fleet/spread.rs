@@ -122,7 +122,7 @@ pub(super) fn spread(lists: &mut [NodeId], replicas: u8, members: &[(NodeId, u64
     }
     loads.even_out(&mut lists, owner_count);
 
-    // Reads go to the first owner, so that place is shared out in the same way, among the owners.
+    // Reads go to the first owner, so balance that position too. This only reorders each partition's owners.
     let mut owners: Vec<_> = lists.into_iter().map(|list| &mut list[..owner_count]).collect();
     loads.even_out(&mut owners, 1);
 }

@@ -117,6 +117,18 @@ impl Witness {
         self.held.is_some_and(|held| held.version >= header.version)
     }
 
+    /// Whether it holds a lower version than this record.
+    fn is_below(&self, header: Header) -> bool {
+        self.held.is_some_and(|held| held.version < header.version)
+    }
+
+    /// Whether its lower version shows that it has never had this record. Overlapping calls can be written in either
+    /// order. A lower version that was written later is in doubt only if it may have followed an eviction.
+    fn has_never_had(&self, header: Header) -> bool {
+        let is_dated_by_clock = self.held.is_some_and(|held| !held.has_version_number());
+        self.precedes(header) || self.is_below(header) && is_dated_by_clock && !self.is_evicting
+    }
+
     /// Whether it holds a record from before this one.
     fn precedes(&self, header: Header) -> bool {
         self.held
@@ -188,8 +200,8 @@ pub(super) fn standing(holding: &Holding, witnesses: &[Witness]) -> Standing {
     let is_rival = !is_known
         && !is_on_live_owner
         && (place != Place::Outsider && holding.state == State::Behind && holding.may_have_missed)
-        && any(&|other| other.is_informed() && other.precedes(header));
-    let is_undecided = !is_known && any(&|other| other.is_decider && other.is_informed() && other.precedes(header));
+        && any(&|other| other.is_informed() && other.has_never_had(header));
+    let is_undecided = !is_known && any(&|other| other.is_decider && other.is_informed() && other.is_below(header));
 
     match age {
         Age::Watched if is_rival => return Standing::Leftover,

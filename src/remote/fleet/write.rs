@@ -24,6 +24,7 @@ mod decisions;
 mod deletes;
 mod order;
 mod outcome;
+mod overtaken;
 mod rounds;
 
 use std::borrow::Cow;
@@ -76,8 +77,10 @@ enum Order {
 enum Stage {
     /// To the owner that decides. A fill goes to all owners that it has a fence for.
     Decide,
-    /// To all owners that do not have it.
+    /// To all owners that do not have it, or its hints.
     Replicate,
+    /// Nowhere yet. Only some owners have accepted it, and `write/overtaken.rs` finds out whether it counts.
+    Confirm,
     /// To the owners that accepted it, to store hints for those that missed it.
     Hint,
     /// To a stand-in, because no owner is reachable.
@@ -137,9 +140,7 @@ struct Sightings {
     before_on_coordinator: Option<Header>,
     /// The owners that had a newer version.
     overtaken_on: NodeSet,
-    /// Those of them whose version continues a value from before the write.
-    bypassed_on: NodeSet,
-    /// The owners that had no record.
+    /// The owners that had no record, or only the placeholder of a fill.
     empty: NodeSet,
     /// There was another write of the key at the same time.
     has_overlapped: bool,
@@ -252,6 +253,11 @@ impl<'a> PendingWrite<'a> {
         writes::header_of(&self.write, self.written_ms)
     }
 
+    /// Whether it is a put without a timestamp. Its caller repeats it with a new one if it is rejected.
+    const fn is_undated_put(&self) -> bool {
+        self.write.by_clock && self.write.value.is_some()
+    }
+
     /// Whether the next round asks one owner to decide.
     const fn is_deciding(&self) -> bool {
         matches!(self.stage, Stage::Decide) && self.result.is_none() && !matches!(self.order, Order::Fence(_))
@@ -267,6 +273,8 @@ impl<'a> PendingWrite<'a> {
         if self.result.is_some() {
             return;
         }
+
+        debug_assert_ne!(self.stage, Stage::Confirm, "a write is confirmed before its next round");
 
         let view = round.view;
         let hash = self.write.key.hash();
@@ -290,20 +298,7 @@ impl<'a> PendingWrite<'a> {
             self.stage = Stage::StandIn;
         }
 
-        let up = owners.iter().copied().filter(is_up);
-        let mut targets: SmallVec<[NodeId; 8]> = match self.stage {
-            Stage::Decide if self.is_deciding() => view.decider(hash).into_iter().collect(),
-            Stage::Decide => up.filter(|&id| self.fence_of(id).is_some()).collect(),
-            Stage::Replicate => up.filter(|&id| !self.accepted.contains(id)).collect(),
-            Stage::Hint | Stage::Undo => self.accepted.iter().collect(),
-            Stage::StandIn => {
-                let tried = self
-                    .failed_stand_ins
-                    .unwrap_or_default()
-                    .union(owners.iter().copied().collect());
-                view.next_stand_in(hash, tried).into_iter().collect()
-            }
-        };
+        let hinted_before = self.hinted;
         if self.stage == Stage::StandIn {
             self.missed = owners.iter().copied().collect();
             self.hinted = self.missed;
@@ -315,6 +310,23 @@ impl<'a> PendingWrite<'a> {
             self.missed = down.chain(self.missed).collect();
             self.hinted = self.missed;
         }
+
+        // Each owner that has the write needs its hints. Without them, it would accept the decisions of one that lacks it.
+        let has_new_hints = !self.hinted.difference(hinted_before).is_empty();
+        let up = owners.iter().copied().filter(is_up);
+        let mut targets: SmallVec<[NodeId; 8]> = match self.stage {
+            Stage::Decide if self.is_deciding() => view.decider(hash).into_iter().collect(),
+            Stage::Decide => up.filter(|&id| self.fence_of(id).is_some()).collect(),
+            Stage::Replicate => up.filter(|&id| has_new_hints || !self.accepted.contains(id)).collect(),
+            Stage::Confirm | Stage::Hint | Stage::Undo => self.accepted.iter().collect(),
+            Stage::StandIn => {
+                let tried = self
+                    .failed_stand_ins
+                    .unwrap_or_default()
+                    .union(owners.iter().copied().collect());
+                view.next_stand_in(hash, tried).into_iter().collect()
+            }
+        };
 
         // With no owner left to write to, only hints may remain.
         if targets.is_empty() {
@@ -495,8 +507,8 @@ impl<'a> PendingWrite<'a> {
                 self.begin_again();
             } else if matches!(setback, Some(Setback::BeforeClear)) {
                 self.cancel(was_live);
-            } else if self.may_have_come_first() && !self.missed.difference(self.hinted).is_empty() {
-                self.stage = Stage::Hint;
+            } else if self.coordinator_if_plain().is_some() && !self.accepted.is_empty() {
+                self.stage = Stage::Confirm;
             } else {
                 self.lose(was_live);
             }
@@ -559,7 +571,7 @@ impl<'a> PendingWrite<'a> {
                 "each owner that has missed it is in a hint"
             );
             debug_assert!(
-                !matches!(self.stage, Stage::Decide | Stage::Undo),
+                !matches!(self.stage, Stage::Decide | Stage::Confirm | Stage::Undo),
                 "it was sent to all owners"
             );
         }

@@ -2,6 +2,8 @@ use super::*;
 use dcc_core::model::value::Form;
 use dcc_core::model::version::{Timestamp, Version};
 
+const CLOCK_MS: u64 = 1_800_000_000_000;
+
 fn value(at: u64) -> Header {
     Header::new(Version::put(Timestamp::new(at).expect("small"), 1), at, Form::Raw)
 }
@@ -51,6 +53,12 @@ fn each_record_counts_stays_or_goes() {
     let silent = Witness { state: State::Down, ..empty };
     let evicting = Witness { state: State::Behind, is_evicting: true, ..empty };
 
+    // Two tokens of a lock. The holder's has the lower timestamp, and was written later.
+    let token = |us, written_ms| Header { written_ms, ..value(CLOCK_MS * 1000 + us) };
+    let refused = Holding { header: token(2, CLOCK_MS), ..lagging };
+    let granting = with(token(1, CLOCK_MS + 1));
+    let full = Witness { is_evicting: true, ..granting };
+
     let table = [
         ("both have it", lagging, with(value(5)), Current),
         ("the other has evicted it", live, empty, Current),
@@ -73,6 +81,10 @@ fn each_record_counts_stays_or_goes() {
         ("the same, which its client has not taken back", aged(lagging, Age::Watched), older, Leftover),
         ("the same, but a hint names it", aged(Holding { origin: Origin::Known(value(5)), ..lagging }, Age::Watched), older, Current),
         ("the other has evicted it, and taken an older version", aged(lagging, Age::Watched), with(Header { written_ms: 6, ..value(4) }), Current),
+        ("a refused token", aged(refused, Age::Recent), granting, InFlight),
+        ("a refused token, and a full decider", aged(refused, Age::Recent), full, InFlight),
+        ("a refused token that its client has not taken back", aged(refused, Age::Watched), granting, Leftover),
+        ("the same, but the decider may have evicted it", aged(refused, Age::Watched), full, Current),
         ("its tombstone may have been evicted", cold, evicting, Superseded),
         ("only generation keys were missed", Holding { is_stale: true, ..intact }, evicting, Current),
         ("a stand-in may have dropped a later write", Holding { may_be_forgotten: true, ..lagging }, silent, Superseded),

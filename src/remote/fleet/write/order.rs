@@ -4,7 +4,7 @@
 //! A plain write goes to all replicas at once, so a reader can see one that the coordinator rejects. Only a second round
 //! trip prevents that. A client spends it on contended keys, whose writes go to the coordinator first.
 //!
-//! Invariant: a write that the coordinator has accepted and then replaced is not repeated.
+//! Invariant: a write that the coordinator has accepted and then replaced is not repeated: see `overtaken.rs`.
 
 use super::{Order, PendingWrite, Round, Stage};
 use crate::backend::writes::RETRIES_MAX;
@@ -15,14 +15,14 @@ use crate::fleet::reconcile::Admission;
 use crate::fleet::view::View;
 use crate::protocol::member::State;
 use crate::protocol::record::Header;
-use crate::protocol::request::{PutResult, Request, Response};
+use crate::protocol::request::{PutResult, Response};
 use crate::protocol::transport::Transport;
 use dcc_core::model::generation_key::is_generation_key;
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::write::{Condition, Write};
 use dcc_core::values::counter::may_be_sum;
 
-/// The replica whose order counts for a write. `None` unless a caller has made it, and several replicas are in sync.
+/// The replica whose order counts for a write. `None` unless a caller has made it, and several replicas are up.
 pub(super) fn coordinator_of(write: &Write<'_>, options: &WriteOptions, view: &View) -> Option<NodeId> {
     let is_call = matches!(
         options.kind,
@@ -32,23 +32,15 @@ pub(super) fn coordinator_of(write: &Write<'_>, options: &WriteOptions, view: &V
         return None;
     }
 
-    let live = || {
-        view.present_owners(write.key.hash())
-            .filter(|&id| view.state(id) == State::Live)
-    };
-    live().nth(1).and_then(|_| view.coordinator(live()))
+    let hash = write.key.hash();
+    let mut up = view.owners(hash).filter(|&id| view.state(id) > State::Down);
+    up.nth(1).and_then(|_| view.decider(hash))
 }
 
 impl PendingWrite<'_> {
     /// The coordinator, if this write is ordered by its version alone.
-    fn coordinator_if_plain(&self) -> Option<NodeId> {
+    pub(super) fn coordinator_if_plain(&self) -> Option<NodeId> {
         self.coordinator.filter(|_| self.order == Order::Version)
-    }
-
-    /// Whether the coordinator has accepted this write, so that the newer records on other owners may have followed it.
-    /// False if one of those was decided without this write, because another replica is then the coordinator.
-    pub(super) fn may_have_come_first(&self) -> bool {
-        self.coordinator_if_plain().is_some_and(|id| self.accepted.contains(id)) && self.seen.bypassed_on.is_empty()
     }
 
     /// Whether it has overlapped with another write, and the result of one of them depends on their order.
@@ -62,9 +54,17 @@ impl PendingWrite<'_> {
 
     /// Whether a newer record is an update of a value from before this write. An update keeps the write time of its
     /// value, so the replica that has decided it had not applied this write.
-    fn is_bypassed_by(&self, newer: Header) -> bool {
+    pub(super) fn is_bypassed_by(&self, newer: Header) -> bool {
         let called_ms = self.now_ms.min(self.write.version.timestamp.get() / 1000);
         self.write.by_clock && newer.written_ms < called_ms
+    }
+
+    /// Whether a newer record is from before this conditional put, whose decider had evicted or lost it. A put with the
+    /// caller's own timestamp loses to it, as it would have on that replica.
+    fn was_decided_without(&self, newer: Header) -> bool {
+        let is_dated_put = self.order == Order::Condition && !self.write.by_clock && self.write.value.is_some();
+        let had_no_record = self.decider().is_some_and(|id| self.seen.empty.contains(id));
+        is_dated_put && had_no_record && newer.written_ms < self.written_ms
     }
 
     /// Records the header with which an owner has compared the write.
@@ -79,19 +79,16 @@ impl PendingWrite<'_> {
         let version = self.write.version;
         let newer = held.filter(|held| held.version > version);
         self.seen.has_overlapped |= newer.is_some();
-        if held.is_none() {
+        if held.is_none_or(|held| held.is_placeholder()) {
             self.seen.empty.insert(owner);
         }
-        if let Some(newer) = newer.filter(|_| !self.is_decided()) {
+        if let Some(newer) = newer.filter(|&newer| !self.is_decided() || self.was_decided_without(newer)) {
             let is_bypassed = self.is_bypassed_by(newer);
             // An owner that has accepted the write in an earlier round has applied it, whatever has come since.
             let has_applied = self.order == Order::Version && self.accepted.contains(owner) && !is_bypassed;
             if !has_applied {
                 self.seen.newer = newest(self.seen.newer, newer);
                 self.seen.overtaken_on.insert(owner);
-                if is_bypassed {
-                    self.seen.bypassed_on.insert(owner);
-                }
                 return;
             }
         }
@@ -175,100 +172,25 @@ impl<T: Transport> Fleet<T> {
         pending.result.is_none() && pending.stage == Stage::Replicate
     }
 
-    /// After the last round: records the contended keys, and confirms the writes that were overtaken.
-    pub(super) async fn settle_overlaps(&self, batch: &mut [PendingWrite<'_>], options: &WriteOptions) {
+    /// Records the keys of these writes that are contended.
+    pub(super) fn note_contention(&self, batch: &[PendingWrite<'_>], options: &WriteOptions) {
         for pending in batch.iter().filter(|pending| pending.is_contended(options)) {
             self.contention.note(pending.write.key, self.now_us());
-        }
-
-        // A server can answer the first question before a write that is already waiting on another connection.
-        for _ in 0..2 {
-            self.confirm_overtaken(batch).await;
-        }
-    }
-
-    /// Acknowledges the writes that were overtaken only after their coordinator had accepted them.
-    async fn confirm_overtaken(&self, batch: &mut [PendingWrite<'_>]) {
-        let mut fan_out = FanOut::default();
-        for (index, pending) in batch.iter().enumerate() {
-            let is_overtaken =
-                pending.seen.newer.is_some() && pending.stage != Stage::Undo && matches!(pending.result, Some(Ok(_)));
-            if let Some(coordinator) = pending.coordinator_if_plain()
-                && is_overtaken
-                && pending.may_have_come_first()
-                && pending.missed.difference(pending.hinted).is_empty()
-            {
-                fan_out.add(coordinator, index, Request::Head(pending.write.key.bytes().into()));
-            }
-        }
-        if fan_out.is_empty() {
-            return;
-        }
-
-        // If the coordinator still has the write, it may have evicted the newer one, which then came first.
-        for reply in Box::pin(self.execute(fan_out)).await {
-            let pending = &mut batch[reply.index];
-            if let Some(Response::Head(Some(held))) = reply.response
-                && held.version > pending.write.version
-            {
-                pending.seen.newer = None;
-                pending.accepted = pending.accepted.union(pending.seen.overtaken_on);
-                pending.result = Some(Ok(pending.acknowledged()));
-            }
         }
     }
 
     /// Brings all replicas to the newest version, where these writes have lost to one that only some may have.
-    pub(super) async fn write_back(&self, batch: &mut [PendingWrite<'_>]) {
+    pub(super) async fn write_back(&self, batch: &[PendingWrite<'_>]) {
         let is_split = |pending: &PendingWrite<'_>| pending.seen.newer.is_some() && !pending.accepted.is_empty();
         // A touch reports no lost write, so it must not vouch for a decision that its replica has abandoned.
         let winner = |pending: &PendingWrite<'_>| pending.seen.newer.filter(|_| pending.mandate.is_none());
-        let split: Vec<_> = batch
-            .iter_mut()
-            .filter(|pending| pending.stage != Stage::Undo && is_split(pending))
-            .collect();
-        let candidates: Vec<_> = split
+        let candidates: Vec<_> = batch
             .iter()
+            .filter(|pending| pending.stage != Stage::Undo && is_split(pending))
             .map(|pending| (pending.write.key.bytes().to_vec(), winner(pending)))
             .collect();
-        if candidates.is_empty() {
-            return;
-        }
-
-        let outcomes = Box::pin(self.reconcile(candidates, None, Admission::IfRoom)).await;
-        for (pending, outcome) in split.into_iter().zip(outcomes) {
-            if pending.seen.overtaken_on.difference(outcome.lacking).is_empty() {
-                Box::pin(self.confirm_restored(pending)).await;
-            }
-        }
-    }
-
-    /// Acknowledges a put that has lost to a decision, if that was taken back and replaced with this put. An increment may
-    /// have continued the put, and a retry with a new timestamp would undo that.
-    async fn confirm_restored(&self, pending: &mut PendingWrite<'_>) {
-        let is_retried =
-            pending.write.by_clock && pending.write.value.is_some() && matches!(pending.result, Some(Ok(_)));
-        let overtaken_on = pending.seen.overtaken_on;
-        if !is_retried
-            || pending.coordinator_if_plain().is_none()
-            || overtaken_on.is_empty()
-            || !pending.missed.is_empty()
-        {
-            return;
-        }
-
-        let mut fan_out = FanOut::default();
-        for server in overtaken_on.iter() {
-            fan_out.add(server, 0, Request::Head(pending.write.key.bytes().into()));
-        }
-        let replies = self.execute(fan_out).await;
-
-        let version = pending.write.version;
-        let has_put = |reply: &ReplicaReply| matches!(reply.response, Some(Response::Head(Some(held))) if held.version == version);
-        if replies.iter().filter(|reply| has_put(reply)).count() == overtaken_on.len() {
-            pending.seen.newer = None;
-            pending.accepted = pending.accepted.union(overtaken_on);
-            pending.result = Some(Ok(pending.acknowledged()));
+        if !candidates.is_empty() {
+            Box::pin(self.reconcile(candidates, None, Admission::IfRoom)).await;
         }
     }
 }

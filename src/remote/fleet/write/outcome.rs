@@ -14,8 +14,7 @@ impl PendingWrite<'_> {
     /// Ends a write that has met a newer one. The caller repeats a rejected put with a new timestamp. So one that has lost
     /// on a stand-in raises if a silent server may have it: it would take effect twice.
     pub(super) fn lose(&mut self, was_live: bool) {
-        let is_undated_put = self.write.by_clock && self.write.value.is_some();
-        if is_undated_put && self.stage == Stage::StandIn && self.silence == Silence::Unanswered {
+        if self.is_undated_put() && self.stage == Stage::StandIn && self.silence == Silence::Unanswered {
             self.result = Some(Err(writes::unacknowledged()));
         } else {
             self.reject(was_live);

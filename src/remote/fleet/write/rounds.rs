@@ -94,7 +94,7 @@ impl<T: Transport> Fleet<T> {
         let mut ending = FillEnding::new(writes, options);
         let search = self.send_rounds(&mut batch, searched, &mut ending, options).await;
 
-        self.settle_overlaps(&mut batch, options).await;
+        self.note_contention(&batch, options);
         self.doubt_overtaken(&mut batch, first_view, options).await;
         if options.allowance != Allowance::Full {
             Box::pin(self.keep_needed_tombstones(&mut batch, options)).await;
@@ -113,7 +113,7 @@ impl<T: Transport> Fleet<T> {
         }
         self.undo_cancelled(&batch);
         self.delete_from_stand_ins(&batch);
-        self.write_back(&mut batch).await;
+        self.write_back(&batch).await;
 
         let quorum = options.quorum.unwrap_or(self.shared.settings.write_quorum);
         let outdated = self.outdated_membership(first_view).await;
@@ -220,6 +220,9 @@ impl<T: Transport> Fleet<T> {
 
         if !doubted.is_empty() {
             Box::pin(self.confirm_failures(batch, doubted, view, options)).await;
+        }
+        if batch.iter().any(|pending| pending.stage == Stage::Confirm) {
+            Box::pin(self.confirm_overtaken(batch, options)).await;
         }
 
         // One heartbeat finds all servers that are down. Trying each as a stand-in would take a timeout each.

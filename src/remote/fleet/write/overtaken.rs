@@ -1,0 +1,161 @@
+//! A plain write that some replicas have accepted, while others had a newer record (rule 6). It was *overtaken* there.
+//!
+//! The caller repeats a rejected put with a new timestamp. That is right only if the coordinator has not applied it.
+//! Otherwise an increment or a swap may have built on the put, and the repeat would undo that. The role may have moved
+//! since this client's last heartbeat, so one more round trip asks who has it, and what each replica holds now.
+//!
+//! Invariant: the write is acknowledged only if it can be ordered before the coordinator's record, or is that record.
+
+use smallvec::SmallVec;
+
+use super::{PendingWrite, Stage, order};
+use crate::backend::WriteOptions;
+use crate::fleet::Fleet;
+use crate::fleet::batch::FanOut;
+use crate::fleet::lock_holders::{CHECK_INDEX, ViewCheck};
+use crate::fleet::view::View;
+use crate::protocol::member::State;
+use crate::protocol::record::Header;
+use crate::protocol::request::{Request, Response};
+use crate::protocol::transport::Transport;
+use dcc_core::model::ids::NodeId;
+use dcc_core::model::node_set::NodeSet;
+
+/// The records that the replicas of one key hold now.
+#[derive(Clone, Default)]
+struct Headers(SmallVec<[(NodeId, Header); 4]>);
+
+impl Headers {
+    fn on(&self, server: NodeId) -> Option<Header> {
+        self.0.iter().find(|&&(id, _)| id == server).map(|&(_, held)| held)
+    }
+}
+
+impl PendingWrite<'_> {
+    /// The replicas that have compared the write with their record.
+    fn compared_on(&self) -> NodeSet {
+        self.accepted.union(self.seen.overtaken_on)
+    }
+
+    /// Whether a record may have followed this write.
+    fn is_followed_by(&self, held: Header) -> bool {
+        held.version > self.write.version && !self.is_bypassed_by(held)
+    }
+
+    /// The record with which `coordinator`, which has the role now, confirms that the write has taken effect.
+    fn confirmation(&self, coordinator: NodeId, headers: &Headers, view: &View) -> Option<Header> {
+        if !self.accepted.contains(coordinator) {
+            return self.confirmation_by_former(coordinator, headers);
+        }
+
+        // A coordinator that had no record may have evicted the newer one, which then came first.
+        let is_informed = view.state(coordinator) == State::Live && !self.seen.empty.contains(coordinator);
+        let is_latest = |held: Header| held.version == self.write.version && is_informed && self.is_undated_put();
+        headers
+            .on(coordinator)
+            .filter(|&held| self.is_followed_by(held) || is_latest(held))
+    }
+
+    /// The record of a former coordinator that has applied the write, unless its successor may have decided without that.
+    fn confirmation_by_former(&self, successor: NodeId, headers: &Headers) -> Option<Header> {
+        let former = self.coordinator.filter(|&id| self.accepted.contains(id))?;
+        let newer = self.seen.newer.filter(|&newer| self.is_followed_by(newer))?;
+        let latest = headers.on(successor)?;
+
+        // An update of this write keeps its write time. Any other value may be from an `add` that has not seen it.
+        let may_be_add = self.is_undated_put() && !newer.is_remove() && newer.written_ms != self.written_ms;
+        headers
+            .on(former)
+            .filter(|&held| self.is_followed_by(held) && held.version <= latest.version && !may_be_add)
+    }
+
+    /// Goes on with a write that this record has confirmed. A replica that may hold a refused decision counts as having
+    /// missed the write. Its hint then keeps repair from spreading that decision (rule 13).
+    fn resume_after(&mut self, confirmation: Header, headers: &Headers, view: &View) {
+        for server in std::mem::take(&mut self.seen.overtaken_on) {
+            let agrees = |held: Header| {
+                let is_on_its_way = view.state(server) == State::Live && self.is_followed_by(held);
+                (self.write.version..=confirmation.version).contains(&held.version) || is_on_its_way
+            };
+            if headers.on(server).is_some_and(agrees) {
+                self.accepted.insert(server);
+            } else {
+                self.note_missed(server);
+            }
+        }
+
+        self.seen.newer = None;
+        self.stage = Stage::Replicate;
+    }
+}
+
+impl<T: Transport> Fleet<T> {
+    /// Lets each write in [`Stage::Confirm`] go on, or rejects it.
+    pub(super) async fn confirm_overtaken(&self, batch: &mut [PendingWrite<'_>], options: &WriteOptions) {
+        self.note_contention(batch, options);
+
+        // A server can answer the first question before a write that is already waiting on another connection.
+        for is_last_try in [false, true] {
+            let all_headers = self.read_overtaken(batch, options).await;
+            let view = self.view();
+
+            for (pending, headers) in batch.iter_mut().zip(all_headers) {
+                if pending.stage != Stage::Confirm {
+                    continue;
+                }
+
+                let coordinator = view.decider(pending.write.key.hash());
+                let has_accepted = coordinator.is_some_and(|id| pending.accepted.contains(id));
+                if let Some(confirmation) = coordinator.and_then(|id| pending.confirmation(id, &headers, &view)) {
+                    pending.resume_after(confirmation, &headers, &view);
+                    pending.advance(options);
+                } else if is_last_try || !has_accepted {
+                    pending.stage = Stage::Replicate;
+                    pending.reject(
+                        pending
+                            .seen
+                            .newer
+                            .is_some_and(|newer| !newer.is_miss_at(pending.now_ms)),
+                    );
+                }
+            }
+        }
+    }
+
+    /// Reads the headers for each write in [`Stage::Confirm`]. Refreshes the view if a coordinator has lost its role.
+    async fn read_overtaken(&self, batch: &[PendingWrite<'_>], options: &WriteOptions) -> Vec<Headers> {
+        let view = self.view();
+        let mut headers = vec![Headers::default(); batch.len()];
+        let mut fan_out = FanOut::default();
+        let mut asked = NodeSet::new();
+        let mut coordinators = NodeSet::new();
+
+        for (index, pending) in batch.iter().enumerate() {
+            if pending.stage != Stage::Confirm {
+                continue;
+            }
+            for server in pending.compared_on() {
+                fan_out.add(server, index, Request::Head(pending.write.key.bytes().into()));
+                asked.insert(server);
+            }
+            if let Some(coordinator) = order::coordinator_of(&pending.write, options, &view) {
+                coordinators.insert(coordinator);
+            }
+        }
+        if fan_out.is_empty() {
+            return headers;
+        }
+
+        let mut check = ViewCheck::of(coordinators, asked, &view);
+        check.queue_requests(&mut fan_out);
+        for reply in self.execute(fan_out).await {
+            if reply.index == CHECK_INDEX {
+                check.on_reply(&reply, &view);
+            } else if let Some(Response::Head(Some(held))) = reply.response {
+                headers[reply.index].0.push((reply.from, held));
+            }
+        }
+        self.finish_check(check).await;
+        headers
+    }
+}

@@ -1,0 +1,171 @@
+//! Writes of one key that its replicas get in different orders, or that only some get (rules 6, 13 and 22).
+
+use std::rc::Rc;
+
+use distributed_consistent_cache::Error;
+use distributed_consistent_cache::model::value::Value;
+use distributed_consistent_cache::model::version::Timestamp;
+use distributed_consistent_cache::model::write::{Condition, Write};
+use distributed_consistent_cache::remote::backend::{Backend, WriteOptions};
+use distributed_consistent_cache::remote::protocol::record::Record;
+use distributed_consistent_cache::remote::protocol::request::{PutRequest, Request};
+use distributed_consistent_cache::remote::protocol::transport::Transport;
+use distributed_consistent_cache::simulation::servers::direct::Direct;
+use distributed_consistent_cache::system::block_on::block_on;
+
+use crate::fleet::{at, key, remove, second};
+use crate::fleet_decisions::{
+    DECIDER, FOLLOWER, FleetClient, abandon_sum, add, codec, cut_off, fleet, held, incr, number, numbers, set, tick,
+};
+
+const KEY: &str = "visits";
+
+/// Makes a server hold this record of [`KEY`], whatever it has.
+fn plant(servers: &Direct, server: usize, record: Option<Record<'static>>) {
+    let name = || KEY.as_bytes().into();
+    let delete = held(servers, server, KEY).map(|held| Request::DeleteUpTo(name(), held.header));
+    let put = record.map(|record| Request::Put(PutRequest::copy(name(), record, None, None)));
+    for request in delete.into_iter().chain(put) {
+        servers.servers.borrow_mut()[server].answer(request, servers.now_us());
+    }
+}
+
+/// The timestamp of a call that begins now, and is sent later.
+fn begin_call(client: &FleetClient) -> Timestamp {
+    tick(client);
+    client.backend.next_timestamp()
+}
+
+/// Sends the write of such a call once, and returns whether it was stored.
+fn send(client: &FleetClient, called: Timestamp, number: i64, only: Condition) -> Result<bool, Error> {
+    let (bytes, form) = codec().counter(key(KEY), number);
+    let put = Write::put(key(KEY), called, Value::stored(&bytes, form));
+    block_on(client.write(put.only(only).by_clock(true), &WriteOptions::default())).map(|outcome| outcome.newest)
+}
+
+/// Lets [`DECIDER`] miss a write of another key, so that [`FOLLOWER`] decides. Only this client notices.
+fn move_role(client: &FleetClient) {
+    cut_off(client, &[DECIDER]);
+    set(client, "other", 1);
+    cut_off(client, &[]);
+}
+
+#[test]
+fn put_that_the_decider_has_applied_is_not_repeated() {
+    for (knows_decider, is_later_put_done) in [(true, true), (true, false), (false, true), (false, false)] {
+        let (servers, writer, other) = fleet(2, 2);
+        set(&other, KEY, 0);
+        let first = held(&servers, FOLLOWER, KEY);
+        move_role(&other);
+        if knows_decider {
+            cut_off(&writer, &[]);
+        }
+
+        // A later put has reached only the replica that no longer decides.
+        let called = begin_call(&writer);
+        set(&other, KEY, 200);
+        let later = held(&servers, FOLLOWER, KEY);
+        plant(&servers, FOLLOWER, first);
+        if is_later_put_done {
+            servers.after_round_trip(|servers| plant(servers, FOLLOWER, later));
+        }
+
+        let is_stored = send(&writer, called, 100, Condition::Always);
+        assert_eq!(is_stored, Ok(true), "{knows_decider} {is_later_put_done}");
+    }
+}
+
+#[test]
+fn put_that_the_new_decider_has_rejected_after_an_add_is_not_acknowledged() {
+    let (servers, unaware, noticing) = fleet(2, 2);
+    set(&noticing, KEY, 0);
+    cut_off(&noticing, &[DECIDER]);
+    block_on(noticing.remove_by_clock(key(KEY), None)).expect("removed");
+    let called = begin_call(&unaware);
+    assert!(add(&noticing, KEY));
+    tick(&noticing);
+
+    servers.after_round_trip(|servers| plant(servers, DECIDER, held(servers, FOLLOWER, KEY)));
+    assert_eq!(send(&unaware, called, 100, Condition::Always), Ok(false));
+}
+
+#[test]
+fn put_outlasts_a_refused_sum_that_has_overtaken_it() {
+    let (servers, writer, unaware) = fleet(2, 2);
+    set(&writer, KEY, 0);
+    move_role(&writer);
+    let called = begin_call(&writer);
+    abandon_sum(&servers, &unaware, KEY);
+
+    assert_eq!(send(&writer, called, 100, Condition::Always), Ok(true));
+    assert_eq!(number(&writer, KEY), Some(100));
+    second(&writer);
+    block_on(writer.sync()).expect("open");
+    assert_eq!(numbers(&servers, KEY), [Some(100); 2]);
+}
+
+#[test]
+fn every_replica_that_has_a_write_stores_its_hint() {
+    let (servers, noticing, unaware) = fleet(3, 3);
+    set(&noticing, KEY, 0);
+    cut_off(&noticing, &[2]);
+    assert_eq!(incr(&noticing, KEY), Ok(1));
+
+    let hints = [0, 1].map(|server| servers.servers.borrow()[server].hints_of(KEY.as_bytes()).count());
+    assert_eq!(hints, [1, 1]);
+    assert_eq!(incr(&unaware, KEY), Ok(2));
+}
+
+#[test]
+fn refused_token_does_not_replace_one_that_was_dated_earlier_and_written_later() {
+    let (servers, holder, unaware) = fleet(2, 2);
+    cut_off(&holder, &[DECIDER]);
+    let called = begin_call(&holder);
+
+    // The former decider grants the lock, and its client fails before the copy.
+    let cut_off_from = Rc::clone(&unaware.backend.transport().cut_off_from);
+    servers.after_round_trip(move |_| drop(cut_off_from.replace(vec![0, 1])));
+    assert!(send(&unaware, begin_call(&unaware), 2, Condition::IfAbsent).is_err());
+    tick(&holder);
+    assert_eq!(send(&holder, called, 1, Condition::IfAbsent), Ok(true));
+
+    cut_off(&holder, &[]);
+    assert!(!add(&holder, KEY));
+    second(&holder);
+    assert_eq!(numbers(&servers, KEY), [Some(1); 2]);
+}
+
+#[test]
+fn add_below_a_tombstone_fails_although_the_decider_has_evicted_that() {
+    let (servers, client, _) = fleet(2, 2);
+    remove(&client, KEY, 20).expect("removed");
+    plant(&servers, DECIDER, None);
+    tick(&client);
+
+    let add = Write::put(key(KEY), at(16), Value::new(b"old").expect("valid")).only(Condition::IfAbsent);
+    let outcome = block_on(client.write(add, &WriteOptions::default()));
+    assert!(!outcome.expect("answered").newest);
+
+    let tombstone = held(&servers, FOLLOWER, KEY);
+    assert_eq!(held(&servers, DECIDER, KEY), tombstone);
+}
+
+#[test]
+fn client_with_the_previous_ring_finds_a_new_key_beside_a_cold_replica() {
+    let (servers, operator, late) = fleet(2, 2);
+    servers.add();
+    block_on(operator.backend.add_server("sim:2", 1)).expect("a majority");
+    servers.restart(DECIDER, |_| {});
+    block_on(servers.sleep(3_000));
+    for client in [&late, &late, &operator] {
+        block_on(client.backend.heartbeat());
+    }
+    block_on(operator.backend.repair(false));
+    assert!(!operator.backend.view().topology.is_rebalancing());
+
+    for name in (0..20).map(|number| format!("page:{number}")) {
+        set(&operator, &name, 1);
+        assert_eq!(number(&late, &name), Some(1));
+    }
+    assert!(late.backend.view().topology.is_rebalancing());
+}
