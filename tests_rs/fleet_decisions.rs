@@ -518,30 +518,36 @@ fn unsent_set_is_settled_if_the_journal_has_stored_it_and_an_increment_continues
 
 #[test]
 fn failed_set_is_settled_by_the_retry_of_a_later_delete_from_its_own_process() {
-    let (_, client, _) = fleet(1, 1);
-    set(&client, "visits", 1);
-    cut_off(&client, &[0]);
-    tick(&client);
+    for increments in 0..2 {
+        let (_, client, other) = fleet(1, 1);
+        set(&client, "visits", 1);
+        cut_off(&client, &[0]);
+        tick(&client);
 
-    let call = FailedCall {
-        kind: CallKind::Set,
-        since_us: client.backend.now_us(),
-        may_have_arrived: true,
-    };
-    let put = Write::put(
-        key("visits"),
-        client.backend.next_timestamp(),
-        Value::new(b"7").expect("valid"),
-    );
-    assert!(block_on(client.write(put.by_clock(true), &WriteOptions::default())).is_err());
-    tick(&client);
-    assert!(block_on(client.remove_by_clock(key("visits"), None)).is_err());
+        let call = FailedCall {
+            kind: CallKind::Set,
+            since_us: client.backend.now_us(),
+            may_have_arrived: true,
+        };
+        let put = Write::put(
+            key("visits"),
+            client.backend.next_timestamp(),
+            Value::new(b"7").expect("valid"),
+        );
+        assert!(block_on(client.write(put.by_clock(true), &WriteOptions::default())).is_err());
+        tick(&client);
+        assert!(block_on(client.remove_by_clock(key("visits"), None)).is_err());
+        // The delete's tombstone then takes the timestamp of the sum.
+        for _ in 0..increments {
+            assert_eq!(incr(&other, "visits"), Ok(2));
+        }
 
-    cut_off(&client, &[]);
-    second(&client);
-    block_on(client.recover());
-    assert_eq!(read(&client, "visits"), None);
-    assert_eq!(block_on(client.are_settled(&[key("visits")], call)), Ok(vec![true]));
+        cut_off(&client, &[]);
+        second(&client);
+        block_on(client.recover());
+        assert_eq!(read(&client, "visits"), None);
+        assert_eq!(block_on(client.are_settled(&[key("visits")], call)), Ok(vec![true]));
+    }
 }
 
 #[test]

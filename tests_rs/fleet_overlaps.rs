@@ -90,6 +90,51 @@ fn put_that_the_new_decider_has_rejected_after_an_add_is_not_acknowledged() {
 }
 
 #[test]
+fn put_raises_if_its_decider_dies_after_an_increment_has_continued_it() {
+    let (servers, writer, other) = fleet(2, 2);
+    let called = begin_call(&writer);
+    let called_us = servers.now_us.get();
+    assert_eq!(send(&other, called, 100, Condition::Always), Ok(true));
+    assert_eq!(incr(&other, KEY), Ok(101));
+
+    // The same put again, as its own client sees it: the decider accepts it, and the other replica has the sum first.
+    plant(&servers, DECIDER, None);
+    servers.now_us.set(called_us);
+    servers.fail_after(DECIDER, 1);
+    assert!(matches!(
+        send(&writer, called, 100, Condition::Always),
+        Err(Error::Quorum { .. })
+    ));
+    assert_eq!(number(&writer, KEY), Some(101));
+}
+
+#[test]
+fn put_loses_to_a_delete_that_the_former_decider_has_missed() {
+    let (servers, unaware, noticing) = fleet(2, 2);
+    set(&noticing, KEY, 0);
+    let missed_at = begin_call(&unaware);
+    cut_off(&noticing, &[DECIDER]);
+    tick(&noticing);
+    block_on(noticing.remove_by_clock(key(KEY), None)).expect("removed");
+
+    servers.after_round_trip(|servers| plant(servers, DECIDER, held(servers, FOLLOWER, KEY)));
+    assert_eq!(send(&unaware, missed_at, 100, Condition::Always), Ok(false));
+}
+
+#[test]
+fn add_after_a_miss_loses_to_a_delete_that_the_decider_has_evicted() {
+    let (servers, client, other) = fleet(2, 2);
+    let missed_at = begin_call(&client);
+    tick(&other);
+    block_on(other.remove_by_clock(key(KEY), None)).expect("removed");
+    block_on(servers.sleep(50));
+    plant(&servers, DECIDER, None);
+
+    assert_eq!(send(&client, missed_at, 1, Condition::IfAbsent), Ok(false));
+    assert_eq!(numbers(&servers, KEY), [None; 2]);
+}
+
+#[test]
 fn put_outlasts_a_refused_sum_that_has_overtaken_it() {
     let (servers, writer, unaware) = fleet(2, 2);
     set(&writer, KEY, 0);

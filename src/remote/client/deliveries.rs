@@ -243,7 +243,7 @@ pub(super) fn is_plain_put(write: &Write<'_>, options: &WriteOptions) -> bool {
 /// What these replicas show about a failed write, whose retry covers the records up to `tombstone`.
 fn finding_of(failed: Invalidation, replicas: &[Replica], tombstone: Option<Timestamp>) -> Finding {
     if !matches!(failed, Invalidation::Put(_) | Invalidation::PutCurrent { .. }) {
-        return Finding::Inconclusive;
+        return failed.deleted_at().map_or(Finding::Inconclusive, Finding::Delete);
     }
 
     let put = failed.timestamp();

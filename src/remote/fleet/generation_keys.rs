@@ -14,7 +14,7 @@ use dcc_core::model::generation_key;
 use dcc_core::model::key::Key;
 use dcc_core::model::write::Write;
 
-/// How the keys of `Cache.lock` begin. No result depends on one.
+/// How the keys of `Cache.lock` begin (`_operations/locks.py`). No result depends on one.
 const LOCK_PREFIX: &[u8] = b"dcc:lock:";
 
 /// The search for one write's generation key.

@@ -253,7 +253,7 @@ impl<'a> PendingWrite<'a> {
         writes::header_of(&self.write, self.written_ms)
     }
 
-    /// Whether it is a put without a timestamp. Its caller repeats it with a new one if it is rejected.
+    /// Whether it is a put without a timestamp. Its caller may repeat it with a new one if it is rejected.
     const fn is_undated_put(&self) -> bool {
         self.write.by_clock && self.write.value.is_some()
     }
@@ -508,6 +508,7 @@ impl<'a> PendingWrite<'a> {
             } else if matches!(setback, Some(Setback::BeforeClear)) {
                 self.cancel(was_live);
             } else if self.coordinator_if_plain().is_some() && !self.accepted.is_empty() {
+                self.missed = self.missed.iter().chain(ahead).collect();
                 self.stage = Stage::Confirm;
             } else {
                 self.lose(was_live);

@@ -23,6 +23,8 @@ pub(crate) enum Finding {
     Stored,
     /// All have answered, and none has the put with this timestamp or anything that may have followed it.
     NotArrived(Timestamp),
+    /// The retry is that of a delete with this timestamp.
+    Delete(Timestamp),
     /// Nothing that shows what a put has done.
     Inconclusive,
 }
@@ -87,13 +89,15 @@ impl FailedPuts {
             return;
         };
 
-        put.tombstone = put.tombstone.max(tombstone);
         match finding {
+            // Its tombstone follows the put, even if it takes the timestamp of a sum.
+            Finding::Delete(called_at) if called_at > put.timestamp => return,
             Finding::OlderValue => put.effect_us = Some(now_us),
             Finding::Stored => put.stored_us = Some(now_us),
             Finding::NotArrived(timestamp) if timestamp == put.timestamp => put.effect_us = None,
-            Finding::NotArrived(_) | Finding::Inconclusive => {}
+            Finding::NotArrived(_) | Finding::Delete(_) | Finding::Inconclusive => {}
         }
+        put.tombstone = put.tombstone.max(tombstone);
     }
 
     fn since(&self, key: &[u8], since_us: u64) -> Option<&FailedPut> {

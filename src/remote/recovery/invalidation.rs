@@ -4,9 +4,10 @@
 use std::mem::discriminant;
 
 use crate::protocol::record::{AHEAD_MAX_MS, Header, OFFSET_JITTER_US};
-use dcc_core::model::hybrid_clock::is_past_clock_timestamp;
+use dcc_core::model::hybrid_clock::{is_clock_timestamp, is_past_clock_timestamp};
 use dcc_core::model::lifetime::Lifetime;
 use dcc_core::model::version::{Timestamp, Version};
+use dcc_core::values::counter::may_be_sum;
 
 /// Which records of a key a call has made stale.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -146,7 +147,10 @@ impl Invalidation {
 
         // An increment or a swap keeps the write time of the value that it changes. Write times are rounded down.
         let is_from_before = held.written_ms + spread_us.div_ceil(1000) + 1 < written_ms;
-        let is_dated_later = held.version.timestamp > timestamp && !is_from_before;
+        // A user's timestamp in another unit, or in the future, says nothing about the order.
+        let is_by_clock =
+            !held.is_postdated() || may_be_sum(held.version) && is_clock_timestamp(held.version.timestamp);
+        let is_dated_later = is_by_clock && held.version.timestamp > timestamp && !is_from_before;
         may_have_arrived && is_dated_later && spread_us <= OFFSET_JITTER_US
     }
 
@@ -278,6 +282,30 @@ mod tests {
         assert_eq!(remove.tombstone(value(CLOCK - 1, 999), 0), Some(at(CLOCK)));
         assert_eq!(remove.tombstone(value(CLOCK + 1, 101), 0), None);
         assert_eq!(remove.tombstone(Some(Header::placeholder(5, 0)), 0), Some(at(CLOCK)));
+    }
+
+    #[test]
+    fn remove_that_may_have_arrived_spares_only_a_stored_value_that_may_have_followed_it() {
+        let written_ms = CLOCK / 1000;
+        let remove = Invalidation::RemoveCurrent {
+            timestamp: at(CLOCK),
+            written_ms,
+            may_have_arrived: true,
+        };
+        let covers = |held| remove.tombstone(held, 2_000).is_some();
+
+        assert!(!covers(value(CLOCK + 500, written_ms)));
+        assert!(covers(value(CLOCK - 1, written_ms)));
+        assert!(covers(result(CLOCK + 500, written_ms)));
+        assert!(
+            covers(value(CLOCK + 500, written_ms - 50)),
+            "an update of an earlier value"
+        );
+        assert!(covers(value(CLOCK * 1000, written_ms)), "in nanoseconds");
+
+        let a_minute_later = |digest| Header::new(Version::put(at(CLOCK + 60_000_000), digest), written_ms, Form::Raw);
+        assert!(!covers(Some(a_minute_later(1))), "a sum");
+        assert!(covers(Some(a_minute_later(1 << 44))), "in the future");
     }
 
     #[test]

@@ -321,8 +321,15 @@ impl<T: Transport> Fleet<T> {
                 .iter()
                 .map(|&index| (batch[index].write.key.bytes().to_vec(), None));
             let outcomes = self.reconcile(candidates.collect(), stand_in, Admission::IfRoom).await;
-            for (index, outcome) in indexes.into_iter().zip(outcomes) {
+            for (&index, outcome) in indexes.iter().zip(outcomes) {
                 batch[index].after_repair(outcome.newest, options);
+            }
+
+            // A decider that lacked the value which a swap has read may have lost its role.
+            let is_repeated_swap =
+                |pending: &PendingWrite<'_>| pending.is_deciding() && pending.write.only.seen().is_some();
+            if indexes.iter().any(|&index| is_repeated_swap(&batch[index])) {
+                Box::pin(self.heartbeat()).await;
             }
         }
     }

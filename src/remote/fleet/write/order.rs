@@ -14,7 +14,7 @@ use crate::fleet::batch::{FanOut, ReplicaReply, newest};
 use crate::fleet::reconcile::Admission;
 use crate::fleet::view::View;
 use crate::protocol::member::State;
-use crate::protocol::record::Header;
+use crate::protocol::record::{Header, OFFSET_JITTER_US};
 use crate::protocol::request::{PutResult, Response};
 use crate::protocol::transport::Transport;
 use dcc_core::model::generation_key::is_generation_key;
@@ -59,12 +59,26 @@ impl PendingWrite<'_> {
         self.write.by_clock && newer.written_ms < called_ms
     }
 
-    /// Whether a newer record is from before this conditional put, whose decider had evicted or lost it. A put with the
-    /// caller's own timestamp loses to it, as it would have on that replica.
+    /// Whether a newer record may be a sum or a swap of this write, whose write time it would have kept.
+    pub(super) fn may_be_continued_by(&self, newer: Header) -> bool {
+        let is_update = may_be_sum(newer.version) || newer.version.timestamp.get() / 1000 > newer.written_ms;
+        is_update && !newer.is_remove() && newer.written_ms == self.written_ms
+    }
+
+    /// Whether a newer record is from before this conditional put, whose decider had evicted or lost it. The put loses to
+    /// it, as it would have on that replica.
     fn was_decided_without(&self, newer: Header) -> bool {
-        let is_dated_put = self.order == Order::Condition && !self.write.by_clock && self.write.value.is_some();
+        let is_conditional_put = self.order == Order::Condition && self.write.value.is_some();
         let had_no_record = self.decider().is_some_and(|id| self.seen.empty.contains(id));
-        is_dated_put && had_no_record && newer.written_ms < self.written_ms
+
+        // An `add` after a miss has the time of that miss. A lock must not lose to a refused token or an overlapping delete.
+        let is_earlier = if self.write.by_clock {
+            let is_later_delete = newer.is_remove() && newer.version.timestamp > self.write.version.timestamp;
+            is_later_delete && newer.written_ms + OFFSET_JITTER_US / 1000 < self.now_ms
+        } else {
+            newer.written_ms < self.written_ms
+        };
+        is_conditional_put && had_no_record && is_earlier
     }
 
     /// Records the header with which an owner has compared the write.
@@ -183,7 +197,8 @@ impl<T: Transport> Fleet<T> {
     pub(super) async fn write_back(&self, batch: &[PendingWrite<'_>]) {
         let is_split = |pending: &PendingWrite<'_>| pending.seen.newer.is_some() && !pending.accepted.is_empty();
         // A touch reports no lost write, so it must not vouch for a decision that its replica has abandoned.
-        let winner = |pending: &PendingWrite<'_>| pending.seen.newer.filter(|_| pending.mandate.is_none());
+        let is_touch = |pending: &PendingWrite<'_>| pending.order == Order::Version && pending.mandate.is_some();
+        let winner = |pending: &PendingWrite<'_>| pending.seen.newer.filter(|_| !is_touch(pending));
         let candidates: Vec<_> = batch
             .iter()
             .filter(|pending| pending.stage != Stage::Undo && is_split(pending))

@@ -11,10 +11,16 @@ impl PendingWrite<'_> {
         self.result = Some(Ok(WriteOutcome::rejected(self.write.version, was_live)));
     }
 
-    /// Ends a write that has met a newer one. The caller repeats a rejected put with a new timestamp. So one that has lost
-    /// on a stand-in raises if a silent server may have it: it would take effect twice.
+    /// Ends a write that has met a newer one. The caller repeats a rejected put with a new timestamp. So a put raises if
+    /// a silent server or a former coordinator may have built on it: it would take effect twice.
     pub(super) fn lose(&mut self, was_live: bool) {
-        if self.is_undated_put() && self.stage == Stage::StandIn && self.silence == Silence::Unanswered {
+        let is_on_coordinator = self.coordinator.is_some_and(|id| self.accepted.contains(id));
+        let may_be_applied = is_on_coordinator || self.silence == Silence::Unanswered;
+        // A stand-in does not know what the replicas have decided.
+        let may_be_continued =
+            self.stage == Stage::StandIn || self.seen.newer.is_some_and(|newer| self.may_be_continued_by(newer));
+
+        if self.is_undated_put() && may_be_applied && may_be_continued {
             self.result = Some(Err(writes::unacknowledged()));
         } else {
             self.reject(was_live);

@@ -42,31 +42,14 @@ impl PendingWrite<'_> {
         held.version > self.write.version && !self.is_bypassed_by(held)
     }
 
-    /// The record with which `coordinator`, which has the role now, confirms that the write has taken effect.
+    /// The record with which `coordinator`, which has accepted the write, confirms that it has taken effect.
     fn confirmation(&self, coordinator: NodeId, headers: &Headers, view: &View) -> Option<Header> {
-        if !self.accepted.contains(coordinator) {
-            return self.confirmation_by_former(coordinator, headers);
-        }
-
         // A coordinator that had no record may have evicted the newer one, which then came first.
         let is_informed = view.state(coordinator) == State::Live && !self.seen.empty.contains(coordinator);
         let is_latest = |held: Header| held.version == self.write.version && is_informed && self.is_undated_put();
         headers
             .on(coordinator)
             .filter(|&held| self.is_followed_by(held) || is_latest(held))
-    }
-
-    /// The record of a former coordinator that has applied the write, unless its successor may have decided without that.
-    fn confirmation_by_former(&self, successor: NodeId, headers: &Headers) -> Option<Header> {
-        let former = self.coordinator.filter(|&id| self.accepted.contains(id))?;
-        let newer = self.seen.newer.filter(|&newer| self.is_followed_by(newer))?;
-        let latest = headers.on(successor)?;
-
-        // An update of this write keeps its write time. Any other value may be from an `add` that has not seen it.
-        let may_be_add = self.is_undated_put() && !newer.is_remove() && newer.written_ms != self.written_ms;
-        headers
-            .on(former)
-            .filter(|&held| self.is_followed_by(held) && held.version <= latest.version && !may_be_add)
     }
 
     /// Goes on with a write that this record has confirmed. A replica that may hold a refused decision counts as having
@@ -90,7 +73,7 @@ impl PendingWrite<'_> {
 }
 
 impl<T: Transport> Fleet<T> {
-    /// Lets each write in [`Stage::Confirm`] go on, or rejects it.
+    /// Lets each write in [`Stage::Confirm`] go on, or ends it.
     pub(super) async fn confirm_overtaken(&self, batch: &mut [PendingWrite<'_>], options: &WriteOptions) {
         self.note_contention(batch, options);
 
@@ -105,13 +88,13 @@ impl<T: Transport> Fleet<T> {
                 }
 
                 let coordinator = view.decider(pending.write.key.hash());
-                let has_accepted = coordinator.is_some_and(|id| pending.accepted.contains(id));
-                if let Some(confirmation) = coordinator.and_then(|id| pending.confirmation(id, &headers, &view)) {
+                let accepting = coordinator.filter(|&id| pending.accepted.contains(id));
+                if let Some(confirmation) = accepting.and_then(|id| pending.confirmation(id, &headers, &view)) {
                     pending.resume_after(confirmation, &headers, &view);
                     pending.advance(options);
-                } else if is_last_try || !has_accepted {
+                } else if is_last_try || accepting.is_none() {
                     pending.stage = Stage::Replicate;
-                    pending.reject(
+                    pending.lose(
                         pending
                             .seen
                             .newer

@@ -116,12 +116,22 @@ struct Prefix {
     early: BTreeSet<usize>,
     /// The uncertain calls that it has.
     used: BTreeSet<usize>,
+    /// Its last call is one of those.
+    ends_uncertain: bool,
 }
 
 impl Prefix {
+    /// The content after one more call. A set or a delete never follows an uncertain call: the order without that call
+    /// explains as much, and trying both takes exponential time.
+    fn content_after(&self, effect: Effect) -> Option<Content> {
+        let is_redundant = self.ends_uncertain && matches!(effect, Effect::Set(_) | Effect::Delete);
+        effect.apply(self.content).filter(|_| !is_redundant)
+    }
+
     fn with_certain(&self, index: usize, content: Content) -> Self {
         let mut longer = Self {
             content,
+            ends_uncertain: false,
             ..self.clone()
         };
         longer.early.insert(index);
@@ -134,6 +144,7 @@ impl Prefix {
     fn with_uncertain(&self, index: usize, content: Content) -> Self {
         let mut longer = Self {
             content,
+            ends_uncertain: true,
             ..self.clone()
         };
         longer.used.insert(index);
@@ -177,7 +188,7 @@ impl Search {
         for (index, operation) in self.certain.iter().enumerate().skip(prefix.next) {
             if operation.began_us <= due_us
                 && !prefix.early.contains(&index)
-                && let Some(content) = operation.effect.apply(prefix.content)
+                && let Some(content) = prefix.content_after(operation.effect)
             {
                 // A call that changes nothing rules out no order by coming first.
                 if !operation.effect.is_write() {
@@ -192,7 +203,7 @@ impl Search {
             if operation.began_us <= due_us
                 && !prefix.used.contains(&index)
                 && !tried.contains(&operation.effect)
-                && let Some(content) = operation.effect.apply(prefix.content)
+                && let Some(content) = prefix.content_after(operation.effect)
             {
                 tried.push(operation.effect);
                 stack.push(prefix.with_uncertain(index, content));

@@ -22,6 +22,7 @@ local function is_outdated(metadata, mandate)
     time_us = now[1] * 1000000 + now[2]
     if time_us > tonumber(deadline_us) then return true, cleared end
   end
+  -- The number follows the format, which has one digit.
   if ring ~= '0' and known[1] and known[1]:match('^%d+', #'dcc-fleet 1 ' + 1) ~= ring then return true, cleared end
   if known[2] and known[2] ~= since_ms and tonumber(known[2]) > tonumber(since_ms) then return true, cleared end
   if is_complete == '1' and (known[3] and known[3] ~= '0' or known[4]) then return true, cleared end

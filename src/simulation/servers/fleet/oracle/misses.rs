@@ -9,6 +9,9 @@ use dcc_core::model::version::{Kind, Version};
 /// How far a client's clock can be from that of the servers which it follows.
 const CLOCK_ERROR_US: u64 = 500_000;
 
+/// A read of a stored value waits this long for quarantines to end.
+const QUARANTINE_WAIT_US: u64 = 3_000_000;
+
 /// A change that has begun. It can take effect whatever its result is.
 pub(super) struct Attempt {
     pub(super) started: PendingChange,
@@ -96,8 +99,10 @@ impl Oracle {
     fn may_be_unavailable(&self, read: &Read<'_>, write: &AcknowledgedWrite) -> bool {
         let has_failed =
             |&server: &usize| !self.is_reachable_since(read.network, read.span.client, server, read.span.began_us);
+        let has_given_up = read.span.began_us + QUARANTINE_WAIT_US <= read.span.ended_us;
 
         !self.can_serve(read, write)
+            || has_given_up && read.owners.iter().any(has_failed)
             || write.without_hints.iter().any(has_failed)
             || self.dropped(read.network, read.key) >= Some(write.version)
             || self.counts_as_evicted(write)
