@@ -14,7 +14,7 @@ MANY = 16
 
 
 def check_batch(caller, name):
-    few = min(caller.count(BATCHES[name], FEW) for _ in range(2))
+    few = caller.usual_round_trips(BATCHES[name], FEW)
     many = caller.round_trips(BATCHES[name], MANY, enough=few)
     assert many <= few, f"{name}: {few} round trips for {FEW} names, and {many} for {MANY}"
 
