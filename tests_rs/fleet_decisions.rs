@@ -517,6 +517,33 @@ fn unsent_set_is_settled_if_the_journal_has_stored_it_and_an_increment_continues
 }
 
 #[test]
+fn failed_set_is_not_sent_again_because_a_later_one_of_its_process_has_failed() {
+    let (_, client, other) = fleet(1, 1);
+    let call = FailedCall {
+        kind: CallKind::Set,
+        since_us: client.backend.now_us(),
+        may_have_arrived: true,
+    };
+    set(&client, "visits", 7);
+    assert_eq!(incr(&other, "visits"), Ok(8));
+
+    cut_off(&client, &[0]);
+    tick(&client);
+    let later = Write::put(
+        key("visits"),
+        client.backend.next_timestamp(),
+        Value::new(b"0").expect("valid"),
+    );
+    assert!(block_on(client.write(later.by_clock(true), &WriteOptions::default())).is_err());
+    cut_off(&client, &[]);
+
+    let is_settled = || block_on(client.are_settled(&[key("visits")], call));
+    assert_eq!(is_settled(), Err(Error::NoLiveNode));
+    block_on(client.recover());
+    assert_eq!(is_settled(), Ok(vec![true]));
+}
+
+#[test]
 fn failed_set_is_settled_by_the_retry_of_a_later_delete_from_its_own_process() {
     for increments in 0..2 {
         let (_, client, other) = fleet(1, 1);
@@ -546,6 +573,8 @@ fn failed_set_is_settled_by_the_retry_of_a_later_delete_from_its_own_process() {
         second(&client);
         block_on(client.recover());
         assert_eq!(read(&client, "visits"), None);
+        // The put has lost to the delete, which its next retry finds out.
+        block_on(client.recover());
         assert_eq!(block_on(client.are_settled(&[key("visits")], call)), Ok(vec![true]));
     }
 }
@@ -574,6 +603,35 @@ fn older_value_stays_away_if_a_stand_in_has_lost_the_hint_of_an_expired_one() {
         None
     );
     assert_eq!(read(&client, "price"), None);
+}
+
+#[test]
+fn older_value_stays_away_if_only_a_receiver_got_an_expired_one_and_has_lost_its_hint() {
+    let (servers, client, _) = fleet(1, 1);
+    servers.add();
+    block_on(client.backend.add_server("sim:1", 1)).expect("a majority");
+    let is_moving = |name: &String| client.backend.view().owners(key(name).hash()).count() == 2;
+    let name = &(0..)
+        .map(|number| format!("price:{number}"))
+        .find(is_moving)
+        .expect("endless");
+    set(&client, name, 1);
+    tick(&client);
+
+    // The write itself finds out that the replica is unreachable.
+    client.backend.transport().cut_off_from.replace(vec![0]);
+    let lifetime = Lifetime::new(client.backend.now_ms(), Some(Duration::from_millis(50)));
+    let value = Value::new(b"2").expect("valid");
+    let brief = Write::put_expiring(key(name), client.backend.next_timestamp(), value, lifetime);
+    block_on(client.write(brief.by_clock(true), &WriteOptions::default())).expect("written");
+    for page in (0..).map(|number| format!("page:{number}")).filter(is_moving).take(200) {
+        set(&client, &page, 0);
+    }
+    block_on(servers.sleep(2_000));
+
+    cut_off(&client, &[]);
+    (0..8).for_each(|_| second(&client));
+    assert_eq!(read(&client, name), None);
 }
 
 #[test]

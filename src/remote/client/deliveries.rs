@@ -21,7 +21,7 @@ use crate::backend::{
     Backend, Replica, ReplicaContent, WriteKind, WriteOptions, WriteOutcome, clears, replies_required,
 };
 use crate::protocol::member::State;
-use crate::protocol::record::Header;
+use crate::protocol::record::{Header, OFFSET_JITTER_US};
 use crate::protocol::transport::Transport;
 use crate::recovery::delivery::{CallKind, Delivery, FailedCall, OwnWrites};
 use crate::recovery::failed_puts::Finding;
@@ -71,7 +71,11 @@ impl CallStart {
 
         // A guarded set is dated with its miss.
         let lead_us = own.put.map_or(0, |put| self.timestamp_us.saturating_sub(put.get()));
-        self.written_ms.saturating_sub(lead_us.div_ceil(1000))
+        let called_ms = self.written_ms.saturating_sub(lead_us.div_ceil(1000));
+
+        // The journal's retry is dated by the put's timestamp, whose clock can be slightly behind that of write times.
+        let retried_ms = own.put.map_or(called_ms, |put| put.get() / 1000);
+        retried_ms.clamp(called_ms.saturating_sub(OFFSET_JITTER_US / 1000), called_ms)
     }
 }
 
@@ -89,12 +93,20 @@ impl<B: Backend> Client<B> {
     ///
     /// # Errors
     /// [`Error::Closed`], and [`Error::NoLiveNode`] if the put may have arrived and no replica of its key answers.
+    /// The same error says to ask again after the retry of another failed write of the key.
     pub async fn are_settled(&self, keys: &[Key<'_>], call: FailedCall) -> Result<Vec<bool>, Error> {
         // An inspection does not show another process's clear.
         self.backend.ready().await?;
         self.backend.heartbeat().await;
 
-        let own_writes = self.backend.shared().journal.own_writes(keys, call);
+        let journal = &self.backend.shared().journal;
+        let own_writes = journal.own_writes(keys, call);
+
+        // Another thread's put may have failed meanwhile. The records are then compared with that, so wait for its retry.
+        let mut pending = keys.iter().flat_map(|key| journal.pending_of(key.bytes()));
+        if pending.any(|pending| pending.reason == RepeatReason::Failed) {
+            return Err(Error::NoLiveNode);
+        }
         self.find_settled(keys, own_writes, call).await
     }
 
@@ -290,5 +302,33 @@ pub(super) fn after_write(
         // A counter from before the call was incremented after it, and again since the inspection.
         (Ok(outcome), Some(called_at)) if outcome.was_live && write.version.timestamp > called_at => Delivery::Dropped,
         _ => Delivery::Invalidated,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use dcc_core::model::value::Form;
+    use dcc_core::model::version::Version;
+
+    #[test]
+    fn sum_settles_a_put_that_the_journal_has_dated_just_before_its_call() {
+        const MS: u64 = 1_800_000_000_000;
+        let at = |us| Timestamp::new(MS * 1000 + us).expect("in range");
+        let start = CallStart {
+            kind: CallKind::Set,
+            timestamp_us: at(780).get(),
+            written_ms: MS + 1,
+        };
+        let own = OwnWrites {
+            preceding: None,
+            put: Some(at(780)),
+            may_have_effect: true,
+            is_incomplete: false,
+        };
+
+        let sum = |written_ms| Header::new(Version::put(at(900_000), 1), written_ms, Form::Raw);
+        assert!(start.is_settled_by(sum(MS), own));
+        assert!(!start.is_settled_by(sum(MS - 1), own));
     }
 }

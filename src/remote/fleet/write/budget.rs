@@ -5,12 +5,13 @@
 //!
 //! Invariant: a tombstone outlasts the budget only in place of a record, or while no replica of its key is live.
 
-use super::{PendingWrite, Round};
+use super::{PendingWrite, Round, Stage};
 use crate::backend::{Allowance, Backend, HEARTBEAT_AGE_MAX_MS, WriteOptions, writes};
 use crate::fleet::Fleet;
 use crate::fleet::batch::FanOut;
 use crate::fleet::view::View;
 use crate::protocol::member::State;
+use crate::protocol::request::Request;
 use crate::protocol::transport::Transport;
 use dcc_core::model::ids::NodeId;
 
@@ -19,13 +20,17 @@ impl PendingWrite<'_> {
     /// expired. If its hint is lost, nothing else shows that their older value was replaced.
     pub(super) fn server_ttl_ms(&self, view: &View, options: &WriteOptions) -> Option<u64> {
         let ttl_ms = writes::server_ttl_ms(self.header(), self.now_ms, self.tombstone_ms(view, options))?;
-        let misses_it = |id| view.state(id) == State::Down || self.missed.contains(id);
-        let passes_all = self.write.value.is_some() && view.present_owners(self.write.key.hash()).all(misses_it);
-        Some(if passes_all {
+        Some(if self.is_value_without_replica(view) {
             ttl_ms.max(view.topology.tombstone_ms)
         } else {
             ttl_ms
         })
+    }
+
+    /// Whether it stores a value that no replica on the present ring gets.
+    fn is_value_without_replica(&self, view: &View) -> bool {
+        let misses_it = |id| view.state(id) == State::Down || self.missed.contains(id);
+        self.write.value.is_some() && view.present_owners(self.write.key.hash()).all(misses_it)
     }
 
     /// The TTL of the write's tombstone. `None` if it may only replace a record.
@@ -40,6 +45,30 @@ impl PendingWrite<'_> {
 }
 
 impl<T: Transport> Fleet<T> {
+    /// Keeps the values that only the receivers of a rebalance have got for as long as a stand-in would. They were sent
+    /// before it was known that the replicas would not answer.
+    pub(super) fn keep_on_receivers(&self, batch: &[PendingWrite<'_>], view: &View, options: &WriteOptions) {
+        let needs_longer_ttl = |pending: &&PendingWrite<'_>| {
+            pending.stage == Stage::Hint
+                && pending.write.version.lifetime.expires()
+                && pending.is_value_without_replica(view)
+        };
+
+        let mut fan_out = FanOut::default();
+        for pending in batch.iter().filter(needs_longer_ttl) {
+            for server in pending.accepted {
+                let renewal = Request::Renew {
+                    key: pending.write.key.bytes().into(),
+                    held: pending.header(),
+                    header: pending.header(),
+                    server_ttl_ms: pending.server_ttl_ms(view, options),
+                };
+                fan_out.add(server, 0, renewal);
+            }
+        }
+        self.send_no_reply(fan_out);
+    }
+
     /// Gives the full TTL to the tombstones of those deletes beyond the budget whose value could return.
     pub(super) async fn keep_needed_tombstones(&self, batch: &mut [PendingWrite<'_>], options: &WriteOptions) {
         let view = self.view();

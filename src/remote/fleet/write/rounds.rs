@@ -112,6 +112,7 @@ impl<T: Transport> Fleet<T> {
             dependents.extensions = ending.unfinished();
         }
         self.undo_cancelled(&batch);
+        self.keep_on_receivers(&batch, first_view, options);
         self.delete_from_stand_ins(&batch);
         self.write_back(&batch).await;
 

@@ -158,6 +158,20 @@ struct Search {
     certain: Vec<Operation>,
     /// The others, in the order of their beginnings.
     uncertain: Vec<Operation>,
+    /// For each certain call, its effect with an unobserved number in the common form.
+    kinds: Vec<Effect>,
+    /// For each write, the certain calls that have found its number or a sum of it.
+    observers: BTreeMap<i64, Vec<usize>>,
+}
+
+/// Which orders a search tries.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Scope {
+    /// Only those that replace a number after all calls that have found it, and leave each sum to the call that has
+    /// returned it. That is much quicker.
+    Promising,
+    /// All, so that it gets as far as the call which is wrong.
+    All,
 }
 
 impl Search {
@@ -170,21 +184,49 @@ impl Search {
         // Writes that no call has observed are interchangeable. Otherwise the search would try every subset of them.
         let observed = operations.iter().filter_map(|operation| operation.effect.observed());
         let observed: BTreeSet<_> = observed.map(|number| number / SPACING).collect();
-        for Operation { effect, .. } in &mut uncertain {
-            if effect
-                .stored()
-                .is_some_and(|number| !observed.contains(&(number / SPACING)))
+        let kind_of = |effect: Effect| match effect.stored() {
+            Some(number) if !observed.contains(&(number / SPACING)) => effect.storing(UNOBSERVED),
+            _ => effect,
+        };
+        for operation in &mut uncertain {
+            operation.effect = kind_of(operation.effect);
+        }
+        let kinds = certain.iter().map(|operation| kind_of(operation.effect)).collect();
+
+        // Many counters begin at 0, so their numbers show no write.
+        let mut observers: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for (index, Operation { effect, .. }) in certain.iter().enumerate() {
+            if let Some(number @ SPACING..) = effect.observed()
+                && !matches!(effect, Effect::SwapRefused(_))
             {
-                *effect = effect.storing(UNOBSERVED);
+                observers.entry(number / SPACING).or_default().push(index);
             }
         }
 
-        Self { certain, uncertain }
+        Self {
+            certain,
+            uncertain,
+            kinds,
+            observers,
+        }
+    }
+
+    /// Whether a call would replace the number of a prefix, although another call has yet to find that.
+    fn comes_too_soon(&self, prefix: &Prefix, index: Option<usize>, content: Content) -> bool {
+        let write_of = |content: Content| content.map(|number| number / SPACING);
+        let replaced = write_of(prefix.content).filter(|&write| Some(write) != write_of(content));
+        let mut observers = replaced
+            .and_then(|write| self.observers.get(&write))
+            .into_iter()
+            .flatten();
+        observers.any(|&other| other >= prefix.next && !prefix.early.contains(&other) && Some(other) != index)
     }
 
     /// Pushes the prefixes that are one call longer, the most likely one last. That call must begin by `due_us`.
-    fn extend(&self, prefix: &Prefix, due_us: u64, stack: &mut Vec<Prefix>) {
-        let mut possible = Vec::new();
+    fn extend(&self, prefix: &Prefix, due_us: u64, scope: Scope, stack: &mut Vec<Prefix>) {
+        let is_in_scope = |index, content| scope == Scope::All || !self.comes_too_soon(prefix, index, content);
+
+        let mut possible: Vec<(usize, Content)> = Vec::new();
         for (index, operation) in self.certain.iter().enumerate().skip(prefix.next) {
             if operation.began_us <= due_us
                 && !prefix.early.contains(&index)
@@ -194,16 +236,30 @@ impl Search {
                 if !operation.effect.is_write() {
                     return stack.push(prefix.with_certain(index, content));
                 }
-                possible.push((index, content));
+                // Of interchangeable calls, the one that ends first may as well come first.
+                let is_new = possible
+                    .iter()
+                    .all(|&(other, _)| self.kinds[other] != self.kinds[index]);
+                if is_new && is_in_scope(Some(index), content) {
+                    possible.push((index, content));
+                }
             }
         }
 
+        let takes_sum = |sum: Content| {
+            scope == Scope::Promising
+                && possible
+                    .iter()
+                    .any(|&(index, _)| self.kinds[index] == Effect::Increment(sum))
+        };
         let mut tried = Vec::new();
         for (index, operation) in self.uncertain.iter().enumerate() {
             if operation.began_us <= due_us
                 && !prefix.used.contains(&index)
                 && !tried.contains(&operation.effect)
                 && let Some(content) = prefix.content_after(operation.effect)
+                && is_in_scope(None, content)
+                && !takes_sum(content)
             {
                 tried.push(operation.effect);
                 stack.push(prefix.with_uncertain(index, content));
@@ -219,6 +275,10 @@ impl Search {
 /// Finds the first call that no order explains. The key starts without a value.
 pub(super) fn find_dead_end(operations: &[Operation]) -> Option<DeadEnd> {
     let search = Search::new(operations);
+    dead_end_in(&search, Scope::Promising).and_then(|_| dead_end_in(&search, Scope::All))
+}
+
+fn dead_end_in(search: &Search, scope: Scope) -> Option<DeadEnd> {
     let mut stack = vec![Prefix::default()];
     let mut visited: BTreeMap<_, Vec<BTreeSet<usize>>> = BTreeMap::new();
 
@@ -230,7 +290,7 @@ pub(super) fn find_dead_end(operations: &[Operation]) -> Option<DeadEnd> {
         let earlier_visits = visited.entry(place).or_default();
         if !earlier_visits.iter().any(|used| used.is_subset(&prefix.used)) {
             earlier_visits.push(prefix.used.clone());
-            search.extend(&prefix, due_us, &mut stack);
+            search.extend(&prefix, due_us, scope, &mut stack);
         }
     }
 

@@ -179,3 +179,27 @@ fn key_must_have_a_value_if_no_delete_can_have_followed_an_acknowledged_write() 
     assert!(!must_have_value(&[(0, 3, Delete), (2, 4, Set(A))]));
     assert!(!must_have_value(&[(0, RAISED, Delete), (2, 3, Set(A))]));
 }
+
+#[test]
+fn many_overlapping_writes_are_ordered_without_trying_every_subset() {
+    let mut calls = Vec::new();
+    for number in 1..=40 {
+        // Half of the sets are read, in the opposite order of their ends.
+        calls.push((0, 100 + number as u64, Set(number * SPACING)));
+        if number % 2 == 0 {
+            calls.push((0, 300 - number as u64, sum(number * SPACING + 1)));
+        }
+    }
+    assert_eq!(history_of(&calls).violation(), None);
+}
+
+#[test]
+fn increments_that_raised_are_not_tried_in_place_of_those_with_a_result() {
+    // The set ends first, but the increment to 1 must come before it.
+    let mut calls = vec![(0, 10, Set(A)), (0, 20, sum(1))];
+    for number in 1..=40 {
+        calls.push((0, 30 + number as u64, sum(A + number)));
+        calls.push((0, RAISED, Increment(None)));
+    }
+    assert_eq!(history_of(&calls).violation(), None);
+}
