@@ -1,5 +1,6 @@
 //! Writes of one key that its replicas get in different orders, or that only some get (rules 6, 13 and 22).
 
+use std::cell::Cell;
 use std::rc::Rc;
 
 use distributed_consistent_cache::Error;
@@ -150,15 +151,34 @@ fn put_outlasts_a_refused_sum_that_has_overtaken_it() {
 }
 
 #[test]
-fn every_replica_that_has_a_write_stores_its_hint() {
+fn every_replica_that_has_a_put_stores_its_hint() {
+    let (_, noticing, unaware) = fleet(3, 3);
+    set(&noticing, KEY, 0);
+    // After this overlap, puts go to the coordinator first.
+    assert!(!add(&noticing, KEY));
+    cut_off(&noticing, &[2]);
+    set(&noticing, KEY, 100);
+
+    assert_eq!(incr(&unaware, KEY), Ok(101));
+}
+
+#[test]
+fn refused_decision_leaves_no_hint_that_could_bring_it_back() {
     let (servers, noticing, unaware) = fleet(3, 3);
     set(&noticing, KEY, 0);
+    cut_off(&unaware, &[0]);
     cut_off(&noticing, &[2]);
     assert_eq!(incr(&noticing, KEY), Ok(1));
 
-    let hints = [0, 1].map(|server| servers.servers.borrow()[server].hints_of(KEY.as_bytes()).count());
-    assert_eq!(hints, [1, 1]);
+    let hints = Rc::new(Cell::new(None));
+    let after_refusal = Rc::clone(&hints);
+    servers.after_round_trip(|servers| {
+        servers.after_round_trip(move |servers| {
+            after_refusal.set(Some(servers.servers.borrow()[2].hints_of(KEY.as_bytes()).count()));
+        });
+    });
     assert_eq!(incr(&unaware, KEY), Ok(2));
+    assert_eq!(hints.get(), Some(0));
 }
 
 #[test]

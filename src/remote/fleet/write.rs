@@ -311,8 +311,9 @@ impl<'a> PendingWrite<'a> {
             self.hinted = self.missed;
         }
 
-        // Each owner that has the write needs its hints. Without them, it would accept the decisions of one that lacks it.
-        let has_new_hints = !self.hinted.difference(hinted_before).is_empty();
+        // Each owner that has a plain write needs its hints, or it would accept the decisions of one that lacks it.
+        // A decider has stored its mandate instead. Its hint would bring the decision back after an undo.
+        let has_new_hints = self.mandate.is_none() && !self.hinted.difference(hinted_before).is_empty();
         let up = owners.iter().copied().filter(is_up);
         let mut targets: SmallVec<[NodeId; 8]> = match self.stage {
             Stage::Decide if self.is_deciding() => view.decider(hash).into_iter().collect(),

@@ -80,7 +80,7 @@ impl ServerSet for Nodes {
                 .iter()
                 .any(|request| matches!(request, Request::ReadEpoch(_)))
         {
-            oracle.reach_primary(message.client, node / 2, events.now_us());
+            oracle.reach_primary(message.client, node / 2, message.sent_us..events.now_us());
         }
 
         if events.now_us() >= message.sent_us + TIMEOUT_US && message.requests.iter().any(Request::is_write) {

@@ -1,7 +1,13 @@
-//! Runs with scripted calls and faults that break no guarantee, although they end without an acknowledged value.
+//! Runs with scripted calls and faults that end without an acknowledged value. The oracle must tell which break a guarantee.
 
 use super::{Fault, Scenario};
 use crate::servers::call::{Call, GENERATION_KEY, GENERATION_TTL_MS};
+use crate::servers::{Decision, Subject};
+use dcc_core::model::version::Timestamp;
+use dcc_remote::backend::Backend;
+use dcc_remote::protocol::record::Header;
+use dcc_remote::protocol::request::Request;
+use dcc_remote::protocol::transport::{ServerBatch, Transport};
 
 /// Enough that a join moves one.
 const KEYS: u64 = 8;
@@ -55,4 +61,31 @@ fn oracle_expects_no_result_whose_tag_was_cleared() {
     call_for_each_key(&scenario, 4_000, |key| compute(key, 12_000_000));
 
     assert_no_violation_after_a_join(scenario, 4_500);
+}
+
+#[test]
+fn oracle_notices_at_once_that_the_last_copy_of_a_value_is_deleted() {
+    let increment = Call::Decide {
+        decision: Decision::Increment(Subject::Counter),
+        quorum: None,
+    };
+    for (key, call) in [("key", Call::put(b"key", None, false)), ("visits 0", increment)] {
+        let mut scenario = calm_fleet();
+        scenario.call(3_000_000, 0, call);
+        scenario.run_until(4_000_000);
+
+        let process = scenario.0.process(0).expect("connected");
+        let delete = Request::DeleteUpTo(key.as_bytes().into(), Header::clear(Timestamp::MAX, u64::MAX));
+        process
+            .backend()
+            .transport()
+            .send_no_reply(vec![ServerBatch::new(0, vec![delete])]);
+        scenario.run_until(4_010_000);
+
+        assert_eq!(
+            scenario.0.result().err().map(|violation| violation.invariant),
+            Some("F10"),
+            "{key}"
+        );
+    }
 }

@@ -193,8 +193,11 @@ impl Oracle {
         }
     }
 
-    pub(super) fn reach_primary(&mut self, client: usize, shard: usize, now_us: u64) {
-        self.reached_us.entry((client, shard)).or_insert(now_us);
+    /// A heartbeat has reached a primary. It may be from the process that had the client's number before.
+    pub(super) fn reach_primary(&mut self, client: usize, shard: usize, transit_us: std::ops::Range<u64>) {
+        if transit_us.start >= self.clients[client].started_us {
+            self.reached_us.entry((client, shard)).or_insert(transit_us.end);
+        }
     }
 
     /// How much longer a running clear may wait because the servers' clocks differ.
