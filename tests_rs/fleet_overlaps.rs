@@ -234,3 +234,61 @@ fn client_with_the_previous_ring_finds_a_new_key_beside_a_cold_replica() {
     }
     assert!(late.backend.view().topology.is_rebalancing());
 }
+
+/// Starts a join, which the operator's next repair ends. Returns a key that moves to the new server.
+fn begin_join(servers: &Direct, operator: &FleetClient, late: &FleetClient) -> String {
+    let address = format!("sim:{}", servers.addresses().len());
+    servers.add();
+    block_on(operator.backend.add_server(&address, 1)).expect("a majority");
+    block_on(servers.sleep(3_000));
+    for client in [late, late, operator] {
+        block_on(client.backend.heartbeat());
+    }
+
+    let view = late.backend.view();
+    let is_moving = |name: &String| view.owners(key(name).hash()).count() > view.topology.replicas.into();
+    (0..)
+        .map(|number| format!("job:{number}"))
+        .find(is_moving)
+        .expect("endless")
+}
+
+#[test]
+fn add_is_not_refused_by_a_value_that_a_former_replica_has_kept() {
+    let (servers, operator, late) = fleet(1, 1);
+    let name = &begin_join(&servers, &operator, &late);
+    set(&operator, name, 1);
+    block_on(operator.backend.repair(false));
+    block_on(operator.remove_by_clock(key(name), None)).expect("removed");
+    assert!(held(&servers, 0, name).is_some_and(|held| !held.header.is_remove()));
+
+    late.backend.transport().cut_off_from.replace(vec![1]);
+    let add = Write::put(key(name), begin_call(&late), Value::new(b"2").expect("valid"));
+    let added = block_on(late.put(&codec(), add.only(Condition::IfAbsent).by_clock(true), &[], None));
+    assert!(added.is_err(), "{added:?}");
+}
+
+#[test]
+fn sum_raises_if_a_replica_that_has_missed_it_may_have_decided_since_a_rebalance() {
+    let (servers, operator, late) = fleet(2, 2);
+    let name = &begin_join(&servers, &operator, &late);
+    set(&operator, name, 0);
+
+    // The rebalance ends between the sum's copy and its hint.
+    late.backend.transport().cut_off_from.replace(vec![2]);
+    servers.after_round_trip(|servers| servers.after_round_trip(move |_| _ = block_on(operator.backend.repair(false))));
+    assert!(matches!(incr(&late, name), Err(Error::Quorum { .. })));
+}
+
+#[test]
+fn delete_does_not_lose_to_a_sum_of_a_decider_that_it_does_not_know() {
+    let (servers, unaware, noticing) = fleet(2, 2);
+    set(&noticing, KEY, 0);
+    let called = begin_call(&unaware);
+    cut_off(&noticing, &[DECIDER]);
+    assert_eq!(incr(&noticing, KEY), Ok(1));
+
+    let delete = Write::remove(key(KEY), called).by_clock(true);
+    block_on(unaware.write(delete, &WriteOptions::default())).expect("answered");
+    assert_eq!(numbers(&servers, KEY), [None; 2]);
+}

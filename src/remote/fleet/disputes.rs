@@ -86,6 +86,14 @@ impl Dispute<'_> {
         is_unchallenged && current.ring <= old.ring.saturating_add(1)
     }
 
+    /// Whether a rebalance has given the key a replica that lacks the decision and is not live. Other clients may have
+    /// reached that replica, and have let it decide meanwhile.
+    fn may_be_bypassed(&self, view: &View) -> bool {
+        let was_junior = |id| self.mandate.juniors.iter().any(|junior| junior.member_id.id == id);
+        view.present_owners(self.key.hash())
+            .any(|id| !self.holders.contains(id) && !was_junior(id) && view.state(id) != State::Live)
+    }
+
     /// Whether a holder's copy may be replaced by the decider's record.
     fn may_go(&self, holder: NodeId, decider: NodeId, testimony: &Testimony, view: &View) -> bool {
         let is_owner = view.present_owners(self.key.hash()).any(|id| id == holder);
@@ -134,6 +142,9 @@ impl<T: Transport> Fleet<T> {
                 break;
             }
             if dispute.has_kept_role(&mandate) || has_moved && dispute.holders.contains(decider) {
+                if dispute.may_be_bypassed(&view) {
+                    break;
+                }
                 return Verdict::Stands(mandate);
             }
 

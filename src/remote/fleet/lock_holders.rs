@@ -85,8 +85,12 @@ impl ViewCheck {
 impl<T: Transport> Fleet<T> {
     /// The check for the read before an `add` of these keys, if they need one.
     pub(super) fn check_before_add(&self, keys: &[Key<'_>], view: &View) -> Option<ViewCheck> {
-        let asked: NodeSet = keys.iter().flat_map(|&key| self.unseen_stand_ins(key, view)).collect();
+        let mut asked: NodeSet = keys.iter().flat_map(|&key| self.unseen_stand_ins(key, view)).collect();
         let owners = keys.iter().filter_map(|key| view.sole_owner(key.hash())).collect();
+        // A replica that has handed its keys over keeps their old records for a while, and their new one may be silent.
+        if view.topology.is_rebalancing() {
+            asked = asked.union(owners);
+        }
         (!asked.is_empty()).then(|| ViewCheck::of(owners, asked, view))
     }
 

@@ -70,6 +70,16 @@ impl PendingWrite<'_> {
         self.seen.newer = None;
         self.stage = Stage::Replicate;
     }
+
+    /// Ends a write that nothing confirms. A delete goes to a new coordinator instead, if that has updated the value.
+    fn give_way(&mut self, view: &View, options: &WriteOptions) {
+        self.stage = Stage::Replicate;
+        if self.has_lost_to_update(view, options) {
+            self.remove_on_decider();
+        } else {
+            self.lose(self.seen.newer.is_some_and(|newer| !newer.is_miss_at(self.now_ms)));
+        }
+    }
 }
 
 impl<T: Transport> Fleet<T> {
@@ -93,13 +103,7 @@ impl<T: Transport> Fleet<T> {
                     pending.resume_after(confirmation, &headers, &view);
                     pending.advance(options);
                 } else if is_last_try || accepting.is_none() {
-                    pending.stage = Stage::Replicate;
-                    pending.lose(
-                        pending
-                            .seen
-                            .newer
-                            .is_some_and(|newer| !newer.is_miss_at(pending.now_ms)),
-                    );
+                    pending.give_way(&view, options);
                 }
             }
         }
