@@ -259,6 +259,10 @@ impl Link {
     /// Opens the breaker for a failure that was seen outside the shared connection. A live shared connection is ended if
     /// `closes_live`; otherwise it proves that the server is up, and nothing changes.
     pub(super) fn trip_breaker(self: &Arc<Self>, reason: &ConnectionError, closes_live: bool) {
+        if !closes_live {
+            self.check_shared_connection();
+        }
+
         let mut state = self.state.lock();
         match &state.phase {
             Phase::Live(_) if closes_live => {}
@@ -272,6 +276,16 @@ impl Link {
             connection.close(reason.clone());
         }
         self.warn(reason);
+    }
+
+    /// Finds out whether the server has closed the shared connection. While it is idle, no call notices that.
+    fn check_shared_connection(self: &Arc<Self>) {
+        let connection = match &self.state.lock().phase {
+            Phase::Live(connection) => Arc::clone(connection),
+            _ => return,
+        };
+        connection.check_if_idle(Instant::now());
+        self.handle_closed(&connection);
     }
 
     /// Updates the phase if `connection` is the shared one and has ended.

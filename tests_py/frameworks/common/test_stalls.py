@@ -421,3 +421,17 @@ def test_write_that_some_servers_have_taken_waits_for_the_others(topology):
 
     assert (call.exception(), dict(cache.failures)) == (None, {})
     assert cache.get_many(keys) == {}
+
+
+@pytest.mark.fault
+@pytest.mark.parametrize("topology", ["single", "fleet"], indirect=True)
+def test_task_that_is_the_first_to_meet_a_restart_waits_for_it(topology):
+    url, servers = topology
+    cache = django_backend(url, near=None)
+    assert cache.add("key", 7)
+
+    with ThreadPoolExecutor(1) as pool, restarting(servers):
+        # A new event loop opens its own connections, so the shared ones still look open.
+        found = pool.submit(asyncio.run, cache.aget("key"))
+        time.sleep(0.5)
+    assert found.result() == 7
