@@ -13,6 +13,20 @@ pub(super) struct ReceiveError {
     pub(super) was_sent: bool,
 }
 
+impl ReceiveError {
+    /// A connection can end while commands are queued behind another thread's. They fail with `Down`, because none was
+    /// sent. Unless that was a timeout, the server may be up, so they get another try.
+    fn on_shared_connection(why: ConnectionError) -> Self {
+        match why {
+            ConnectionError::Down(reason) if !why.is_timeout() => Self {
+                why: ConnectionError::Lost(reason),
+                was_sent: false,
+            },
+            why => Self { why, was_sent: true },
+        }
+    }
+}
+
 /// Commands that were sent.
 pub(super) enum InFlight {
     ByThread(Sent),
@@ -47,9 +61,7 @@ impl InFlight {
             Self::ByThread(sent) => {
                 let info = Arc::clone(sent.facts());
                 let received = server.wait(sent, &mut |index, reply| visit(index, reply, &info));
-                received
-                    .map(|()| info)
-                    .map_err(|why| ReceiveError { why, was_sent: true })
+                received.map(|()| info).map_err(ReceiveError::on_shared_connection)
             }
             Self::ByLoop(sent) => {
                 let arrived = sent.wait_for_replies().await;

@@ -2,7 +2,9 @@
 
 import asyncio
 import logging
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -32,6 +34,28 @@ def test_sessions_counters_and_locks_survive_closed_handshakes(start_server, sta
     assert proxy.to_close == 0
     assert cache.incr("counter") == 2
     assert not cache.add("lock", "second")
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("server_count", [1, 2])
+def test_threads_that_meet_a_closed_connection_together_all_hit(start_server, connect, server_count):
+    """One thread's write fails while the commands of the others are queued behind it."""
+    servers = [start_server() for _ in range(server_count)]
+    cache = connect([server.url for server in servers], near=None)
+    cache.set("session", "signed in")
+
+    def close_connections():
+        for server in servers:
+            server.ask("CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes")
+
+    barrier = threading.Barrier(8, close_connections, timeout=60)
+
+    def read(_):
+        barrier.wait()
+        return cache.get_value("session")
+
+    with ThreadPoolExecutor(barrier.parties) as pool:
+        assert set(pool.map(read, range(1000 * barrier.parties))) == {"signed in"}
 
 
 @pytest.mark.fault
