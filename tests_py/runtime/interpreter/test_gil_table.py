@@ -276,10 +276,15 @@ def test_near_hit_holds_the_gil(settings: str, start_server, connect) -> None:
 def test_long_near_hit_and_calls_to_a_server_release_the_gil(start_server, connect) -> None:
     url = start_server().url
     cache = connect(url, staleness=600, near_adaptive=False)
-    cache.put("long", LONG)
     numbers = itertools.count()
 
-    assert_releases(lambda: cache.get("long"))
+    def early_hit_releases() -> bool:
+        # After a few reads, the value stays decoded, and a hit has no work to do.
+        cache.put("long", f"{LONG} {next(numbers)}")
+        cache.wait_for_invalidations()
+        return turns_lost(lambda: cache.get("long"), 1) > 0
+
+    wait_until(early_hit_releases, seconds=30)
     assert_releases(lambda: cache.get(f"missing {next(numbers)}"))
     assert_releases(lambda: cache.get_many(["long", f"missing {next(numbers)}"]))
     assert_releases(lambda: cache.put("key", 1))
