@@ -144,6 +144,45 @@ fn swap_and_discard_under_a_mandate_need_the_very_version() {
 }
 
 #[test]
+fn swap_of_a_clock_timestamp_keeps_the_write_time_as_in_the_model() {
+    const CLOCK_US: u64 = 1_600_000_000_000_000;
+
+    with_each(&[], |server| {
+        let both = Compared::new(server);
+        let mut chance = Rng::new(7);
+        let mandate = Arc::new(Mandate {
+            deadline_us: None,
+            ..Mandate::clone(&mandate(&mut chance, 1 << 45))
+        });
+        let mut swapped = 0;
+
+        for step in 0..300 {
+            let held_us = CLOCK_US + 10 * step;
+            let [first, mut swap] = [held_us, held_us + 5].map(|timestamp| {
+                let mut record = value_at(timestamp);
+                record.header.written_ms = CLOCK_US / 1000 + 3_000 * chance.below(4);
+                if chance.permille(150) {
+                    record.header.version = Version::remove(at(timestamp));
+                } else if chance.permille(150) {
+                    record.header.form = Form::Packed;
+                    record.header.has_tags = true;
+                }
+                PutRequest::copy(b"key"[..].into(), record, None, None)
+            });
+            swap.only = Condition::IfNothingSince(at(held_us + u64::from(chance.permille(200))));
+            swap.needs_record = true;
+            swap.mandate = Some(Arc::clone(&mandate));
+
+            let version = swap.record.header.version;
+            both.send(&[Request::Put(first)]);
+            let responses = both.send(&[Request::Put(swap), Request::Head(b"key"[..].into())]);
+            swapped += u32::from(matches!(responses[1], Response::Head(Some(held)) if held.version == version));
+        }
+        assert!((100..250).contains(&swapped), "{swapped} swaps succeeded");
+    });
+}
+
+#[test]
 fn hints_of_generation_keys_overflow_without_the_others_as_in_the_model() {
     let member = MEMBERS[0];
     let hint = |name: Vec<u8>| {

@@ -104,9 +104,11 @@ end
 
 local function written_bytes_of(ms) return struct.pack('>I2I4', math.floor(ms / 2^32), ms % 2^32) end
 
+local function with_written_bytes(record, bytes) return record:sub(1, $WRITTEN_FIRST - 1) .. bytes .. record:sub($WRITTEN_LAST + 1) end
+
 local function with_written_ms(record, ms)
   local written = written_bytes_of(ms)
-  return record:sub(1, $WRITTEN_FIRST - 1) .. written .. record:sub($WRITTEN_LAST + 1)
+  return with_written_bytes(record, written)
 end
 
 -- Whether a clear record, which may be nil, covers a record.

@@ -1,6 +1,6 @@
 -- The fast path of `put.lua`: the usual writes, in the fewest steps and before any other function is defined.
--- A usual write needs no hint, and is later than the clear. It replaces nothing or an earlier record, and has no condition on a
--- version or a fence.
+-- A usual write needs no hint, and is later than the clear. It replaces nothing or an earlier record, and has no fence. Its only
+-- condition on a version is that of a fleet's compare-and-swap.
 
 -- Stores the record `ARGV[before + n]` under `KEYS[n]`, from the first without an answer up to the first that is not usual.
 -- In a fleet, the keys follow the metadata key, and all records have `fleet_condition`.
@@ -20,11 +20,12 @@ local function put_usual(answers, count, before, by_clock, cleared, options_step
     local keep_ms, condition = arguments[at], fleet_condition or arguments[at + 1]
     if fleet_condition and keep_ms == '0' then break end
 
-    local needs_record, holder = condition == 'existing', nil
+    local needs_record, holder, swapped = condition == 'existing', nil, nil
     if needs_record then condition = 'current' end
     if condition ~= '' and condition ~= 'current' and condition ~= 'absent' and condition ~= 'copy' then
       holder = condition:match('^holder (.*)')
-      if not holder then break end
+      swapped = not holder and fleet_condition and condition:match('^held same (.*)')
+      if not holder and not swapped then break end
       needs_record = true
     end
 
@@ -46,6 +47,16 @@ local function put_usual(answers, count, before, by_clock, cleared, options_step
       if holder then
         local writer_ms = tonumber(arguments[5])
         if digest_bytes(held) ~= holder or is_over(held, writer_ms) then break end
+      end
+      if swapped then
+        local seen_high, seen_low = stamp_words(swapped)
+        if seen_high ~= held_high or seen_low ~= held_low then break end
+        -- A version number may be that of a placeholder.
+        if held_high < $CLOCK_HIGH or has_tags(held) or is_tombstone(record) then break end
+        -- See `Header::swapping`.
+        local kept_ms = math.max(held_ms, ms - $AHEAD_MAX_US / 1000)
+        local written = written_bytes_of(kept_ms)
+        record = with_written_bytes(record, written)
       end
       -- With 'current', replacing a user's version number is not usual.
       if condition == 'current' and held_high < $CLOCK_HIGH then break end
