@@ -77,6 +77,20 @@ fn put_that_the_decider_has_applied_is_not_repeated() {
 }
 
 #[test]
+fn put_of_a_new_key_is_repeated_only_if_the_decider_may_have_evicted_a_later_one() {
+    for is_evicting in [false, true] {
+        let (servers, writer, other) = fleet(2, 2);
+        servers.servers.borrow_mut()[DECIDER].is_evicting = is_evicting;
+        block_on(writer.backend.heartbeat());
+        let called = begin_call(&writer);
+        set(&other, KEY, 200);
+        plant(&servers, DECIDER, None);
+
+        assert_eq!(send(&writer, called, 100, Condition::Always), Ok(!is_evicting));
+    }
+}
+
+#[test]
 fn put_that_the_new_decider_has_rejected_after_an_add_is_not_acknowledged() {
     let (servers, unaware, noticing) = fleet(2, 2);
     set(&noticing, KEY, 0);

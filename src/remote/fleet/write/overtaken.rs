@@ -44,8 +44,9 @@ impl PendingWrite<'_> {
 
     /// The record with which `coordinator`, which has accepted the write, confirms that it has taken effect.
     fn confirmation(&self, coordinator: NodeId, headers: &Headers, view: &View) -> Option<Header> {
-        // A coordinator that had no record may have evicted the newer one, which then came first.
-        let is_informed = view.state(coordinator) == State::Live && !self.seen.empty.contains(coordinator);
+        // A full coordinator that had no record may have evicted the newer one, which then came first.
+        let may_have_evicted = view.is_evicting(coordinator) && self.seen.empty.contains(coordinator);
+        let is_informed = view.state(coordinator) == State::Live && !may_have_evicted;
         let is_latest = |held: Header| held.version == self.write.version && is_informed && self.is_undated_put();
         headers
             .on(coordinator)
