@@ -54,7 +54,7 @@ def test_requests_of_100_greenlets_are_in_flight_together(server, library):
         held = b""
 
         def forward(self, data):
-            if not re.match(rb"\*2\r\n\$3\r\nGET\r\n\$\d+\r\ndcc:held:", data):
+            if not re.match(rb"\*\d\r\n\$\d\r\nGET(RANGE)?\r\n\$\d+\r\ndcc:held:", data):
                 return data
             self.held += data
             return self.held if self.held.count(b"dcc:held:") == 100 else b""
