@@ -295,6 +295,29 @@ fn sum_raises_if_a_replica_that_has_missed_it_may_have_decided_since_a_rebalance
 }
 
 #[test]
+fn late_hint_for_a_server_that_has_left_is_deleted_although_its_count_was_evicted() {
+    let (servers, operator, late) = fleet(2, 2);
+    block_on(operator.backend.remove_server(1)).expect("a majority");
+    block_on(servers.sleep(3_000));
+    for client in [&late, &late, &operator] {
+        block_on(client.backend.heartbeat());
+    }
+    block_on(operator.backend.repair_tick());
+    assert!(!operator.backend.view().topology.is_rebalancing());
+
+    let hints = || servers.servers.borrow()[0].hints_of(KEY.as_bytes()).count();
+    late.backend.transport().cut_off_from.replace(vec![1]);
+    set(&late, KEY, 1);
+    servers.servers.borrow_mut()[0].evict_metadata();
+    assert_eq!(hints(), 1);
+
+    for _ in 0..5 {
+        second(&operator);
+    }
+    assert_eq!((hints(), number(&operator, KEY)), (0, Some(1)));
+}
+
+#[test]
 fn delete_does_not_lose_to_a_sum_of_a_decider_that_it_does_not_know() {
     let (servers, unaware, noticing) = fleet(2, 2);
     set(&noticing, KEY, 0);

@@ -190,24 +190,18 @@ impl<T: Transport> Fleet<T> {
         let ended = self.change_membership(is_void, |current| Ok(current.settled())).await;
         let has_ended = ended.is_ok() && !self.view().topology.is_rebalancing();
         if has_ended {
-            self.drop_hints_for_leavers(view, repaired).await;
+            self.drop_hints_for_departed(repaired).await;
         }
         has_ended
     }
 
-    /// Applies and deletes the hints for the servers that leave in this view. Later heartbeats would not find those whose
-    /// count was evicted.
-    async fn drop_hints_for_leavers(&self, view: &View, repaired: &mut RepairReport) {
-        let holders: NodeSet = self.view().up().collect();
-        for leaver in view
-            .members()
-            .iter()
-            .filter(|member| !view.topology.keeps(member.member_id.id))
-        {
-            for holder in holders {
-                self.deliver_hints_for(leaver.member_id, holder, &self.view(), repaired)
-                    .await;
-                self.drop_hints(holder, leaver.member_id).await;
+    /// Applies and deletes the hints for the servers that have left. Heartbeats do not find those whose count was evicted.
+    async fn drop_hints_for_departed(&self, repaired: &mut RepairReport) {
+        let view = self.view();
+        for &member_id in &view.departed {
+            for holder in view.up() {
+                self.deliver_hints_for(member_id, holder, &view, repaired).await;
+                self.drop_hints(holder, member_id).await;
             }
         }
     }
@@ -239,7 +233,10 @@ impl<T: Transport> Fleet<T> {
         }
 
         // What a failure leaves now is for the scrub.
-        self.rebalance.may_have_strays.fetch_and(!is_known, Relaxed);
+        if is_known && self.rebalance.may_have_strays.swap(false, Relaxed) {
+            // Clients with the previous record have stored more of these hints.
+            self.drop_hints_for_departed(&mut repaired).await;
+        }
         scan.scanned.len() == view.members().len()
             && repaired.lacking.union(repaired.refusing).is_empty()
             && self.view().topology == view.topology

@@ -58,6 +58,8 @@ pub struct View {
     pub refreshed_us: u64,
     /// The latest clear that any server reported.
     pub cleared: Option<Header>,
+    /// The members that this client has last seen leave.
+    pub(super) departed: Vec<MemberId>,
     /// Records from before `since_us` are misses, because the membership record is unknown and may have been evicted.
     distrusts_older: bool,
     present: Arc<Ring>,
@@ -96,6 +98,7 @@ impl View {
             since_us: now_us,
             refreshed_us: 0,
             cleared: None,
+            departed: Vec::new(),
             distrusts_older: false,
             replica_sets: Arc::new(ReplicaSets::new(&present, next.as_ref())),
             present: Arc::new(present),
@@ -109,6 +112,7 @@ impl View {
         let mut view = Self::new(topology, now_us);
         view.refreshed_us = self.refreshed_us;
         view.cleared = self.cleared;
+        view.departed = self.departed_from(&view.topology);
 
         // The client's initial server list may have given the same id to a different address.
         let address = |topology: &Topology, member_id| {
@@ -131,6 +135,18 @@ impl View {
 
         view.update_states();
         view
+    }
+
+    /// The members that a later record lacks. If it has them all, those that had left before.
+    fn departed_from(&self, later: &Topology) -> Vec<MemberId> {
+        let is_gone = |member_id: &MemberId| later.member_id(member_id.id) != Some(*member_id);
+        let members = self.members.iter().map(|member| member.member_id);
+        let gone: Vec<_> = members.filter(is_gone).collect();
+        if gone.is_empty() {
+            self.departed.iter().copied().filter(is_gone).collect()
+        } else {
+            gone
+        }
     }
 
     /// The owners of a key: those on the present ring in read order, then those that are receiving it in a rebalance.
