@@ -23,6 +23,16 @@ pub(super) struct Attempt {
 }
 
 impl Attempt {
+    /// A backend's delete does not report its version. This takes it from the servers, just after the call.
+    pub(super) fn find_tombstone(&mut self, network: &Network) {
+        if let (Change::Remove, Some(key), None) = (self.started.change, &self.started.key, self.version) {
+            let records = (0..network.nodes.all.len()).filter_map(|server| record(network, server, key));
+            let newest = records.map(|record| record.header).max_by_key(|header| header.version);
+            let own = newest.filter(|header| header.is_remove() && header.written_ms >= self.started.client_ms);
+            self.version = own.map(|header| header.version);
+        }
+    }
+
     /// Whether it may take effect on top of a write, with clocks that are `skew_us` apart.
     fn may_follow(&self, write: &AcknowledgedWrite, skew_us: u64) -> bool {
         // A rejected fill is undone, with whatever it has replaced.

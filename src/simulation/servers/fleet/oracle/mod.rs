@@ -269,6 +269,7 @@ impl Oracle {
             attempt.ended_us = now_us;
             attempt.version = ended.version;
             attempt.is_applied = ended.result.as_ref().ok().copied();
+            attempt.find_tombstone(network);
         }
 
         match (&started.key, &ended.result, ended.version) {
