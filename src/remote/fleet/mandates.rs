@@ -121,11 +121,13 @@ impl View {
 
 impl<T: Transport> Fleet<T> {
     /// The limit for a decision that is sent now. A stalled server must not decide after the client has stopped waiting,
-    /// because no client would copy that decision or take it back.
+    /// because no client would copy that decision or take it back. Nor must it decide when it is too late for a copy: the
+    /// call could only raise, and until its undo the decision would make other conditions fail.
     pub(super) fn decision_limit(&self) -> Option<TimeLimit> {
+        let for_copy = copy_limit(self.transport.now_us());
         Some(TimeLimit {
-            us: self.transport.timeout_us()?,
-            from_us: self.transport.now_us(),
+            us: self.transport.timeout_us()?.min(for_copy.us),
+            ..for_copy
         })
     }
 
