@@ -513,7 +513,10 @@ fn unsent_set_is_settled_if_the_journal_has_stored_it_and_an_increment_continues
     second(&client);
     block_on(client.recover());
     assert_eq!(incr(&other, "visits"), Ok(8));
-    assert_eq!(block_on(client.are_settled(&[key("visits")], call)), Ok(vec![true]));
+    assert_eq!(
+        block_on(client.are_settled(&[key("visits")], call)),
+        Ok(vec![Some(true)])
+    );
 }
 
 #[test]
@@ -540,7 +543,7 @@ fn failed_set_is_not_sent_again_because_a_later_one_of_its_process_has_failed() 
     let is_settled = || block_on(client.are_settled(&[key("visits")], call));
     assert_eq!(is_settled(), Err(Error::NoLiveNode));
     block_on(client.recover());
-    assert_eq!(is_settled(), Ok(vec![true]));
+    assert_eq!(is_settled(), Ok(vec![Some(true)]));
 }
 
 #[test]
@@ -575,7 +578,10 @@ fn failed_set_is_settled_by_the_retry_of_a_later_delete_from_its_own_process() {
         assert_eq!(read(&client, "visits"), None);
         // The put has lost to the delete, which its next retry finds out.
         block_on(client.recover());
-        assert_eq!(block_on(client.are_settled(&[key("visits")], call)), Ok(vec![true]));
+        assert_eq!(
+            block_on(client.are_settled(&[key("visits")], call)),
+            Ok(vec![Some(true)])
+        );
     }
 }
 

@@ -105,6 +105,22 @@ fn put_that_the_new_decider_has_rejected_after_an_add_is_not_acknowledged() {
 }
 
 #[test]
+fn put_raises_if_the_decider_that_it_cannot_reach_grants_an_add() {
+    let (servers, writer, other) = fleet(2, 2);
+    block_on(other.remove_by_clock(key(KEY), None)).expect("removed");
+    let called = begin_call(&writer);
+    writer.backend.transport().cut_off_from.replace(vec![DECIDER]);
+
+    servers.after_round_trip(move |_| {
+        let add = Write::put(key(KEY), begin_call(&other), Value::new(b"1").expect("valid"));
+        let added = block_on(other.put(&codec(), add.only(Condition::IfAbsent).by_clock(true), &[], None));
+        assert!(added.expect("answered").0.outcome.newest);
+    });
+    let written = send(&writer, called, 100, Condition::Always);
+    assert!(matches!(written, Err(Error::Quorum { .. })), "{written:?}");
+}
+
+#[test]
 fn put_raises_if_its_decider_dies_after_an_increment_has_continued_it() {
     let (servers, writer, other) = fleet(2, 2);
     let called = begin_call(&writer);

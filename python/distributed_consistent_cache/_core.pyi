@@ -650,7 +650,7 @@ class _LastWrite:
         """Whether it is a computed result."""
     @property
     def may_be_added(self) -> bool:
-        """Whether it is a stored value from a tracked `add`, or with a shortened TTL."""
+        """Whether it is a stored value from an `add`, or with a shortened TTL."""
 
 @final
 class _WriteHistory:
@@ -1249,9 +1249,9 @@ class _StallOps:
         since_us: int,
         may_have_arrived: bool,
         executor: _LoopExecutor | None = None,
-    ) -> list[bool]:
+    ) -> list[bool | None]:
         """Whether each key has a write from after a time from `now_us`, so that
-        a put that began then must not be sent again.
+        a put that began then must not be sent again. None if that is in doubt.
         """
     @staticmethod
     def timestamp_at(cache: Cache[Any], at_us: int) -> int:

@@ -122,6 +122,8 @@ class FailedWrite:
         self._set_kind = _CallKind.YIELDING_SET if yields else _CallKind.SET
         self._may_have_arrived = not isinstance(error, NoLiveNodeError)
         self._deleted_count = 0
+        # The keys that another caller has added, either before a set has arrived or after it was deleted.
+        self._doubted_keys: list[str] = []
 
     async def resume(self) -> Any:
         """Return the result of the write, after sending what is left of it. Raises its error while it is retried."""
@@ -132,7 +134,7 @@ class FailedWrite:
         if self._kind is Kind.SET_MANY:
             left = await self._keys_left(list(first))
             self._args = ({key: first[key] for key in left}, *others)
-            return await self._send() if left else []
+            return self._doubted_keys + (await self._send() if left else [])
 
         if self._kind is Kind.DELETE_MANY:
             left = await self._keys_left(list(first))
@@ -144,6 +146,11 @@ class FailedWrite:
 
         if await self._keys_left([first]):
             return await self._send()
+        if self._doubted_keys:
+            raise CacheError(
+                f"the reply to a set of {quoted(first)} was lost, and another caller has added the key since; that "
+                "value stays. The set may have taken effect before, and was not repeated"
+            ) from self._error
         return self._is_put or self._deleted_count > 0
 
     async def _send(self) -> Any:
@@ -168,7 +175,7 @@ class FailedWrite:
         # The error of a bulk call is that of only one key.
         self._may_have_arrived |= any(delivery != _Delivery.DROPPED for delivery in deliveries)
         left = await self._unsettled(path, [key for key, delivery in delivered if delivery != _Delivery.STORED])
-        for key in set(keys).difference(left):
+        for key in set(keys).difference(left, self._doubted_keys):
             self._entries.note_stored(path, key)
         return left
 
@@ -213,7 +220,9 @@ class FailedWrite:
         driver = self._entries.driver
         kind = _CallKind.CHANGE if self._is_change else self._set_kind
         settled = await driver.native(_StallOps.are_settled, full_keys, kind, self._since_us, self._may_have_arrived)
-        return [key for key, is_settled in zip(keys, settled, strict=True) if not is_settled]
+        answers = list(zip(keys, settled, strict=True))
+        self._doubted_keys += [key for key, is_settled in answers if is_settled is None]
+        return [key for key, is_settled in answers if is_settled is False]
 
     def _is_cleared_since(self, path: Path) -> bool:
         """Return whether the keys' namespace was cleared since the call began, which has given them other names."""

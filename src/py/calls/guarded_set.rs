@@ -63,7 +63,7 @@ pub(crate) struct LastWrite {
     is_remove: bool,
     /// Whether it is a computed result.
     is_result: bool,
-    /// Whether it is a stored value from a tracked `add`, or with a shortened TTL.
+    /// Whether it is a stored value from an `add`, or with a shortened TTL.
     may_be_added: bool,
 }
 

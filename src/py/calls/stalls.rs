@@ -131,7 +131,7 @@ impl StallOps {
     }
 
     /// Whether each key has a write from after a time from `now_us`, so that
-    /// a put that began then must not be sent again.
+    /// a put that began then must not be sent again. None if that is in doubt.
     #[staticmethod]
     #[pyo3(signature = (cache, keys, kind, since_us, may_have_arrived, executor=None))]
     fn are_settled(

@@ -109,11 +109,12 @@ impl Tombstones {
             .fetch_max(RECORD_MS.saturating_add(lag_ms), Relaxed);
     }
 
-    /// Makes the TTL of an `add` count as shortened, if the cache tracks transactions. The record of an
-    /// `add` comes a round trip after its value. Until then, a commit knows by this count that the value may be a lock.
-    pub(crate) fn marked_if_lock<'a>(&self, mut write: Write<'a>) -> Write<'a> {
-        let is_tracked = self.snapshot_ttl_ms.load(Relaxed) > 0;
-        if is_tracked && write.value.is_some() && !generation_key::is_generation_key(write.key.bytes()) {
+    /// Marks the value of an `add` by counting its TTL as shortened: see
+    /// [`Header::may_be_added`](crate::protocol::record::Header::may_be_added). The count also breaks ties, so a write
+    /// with the caller's timestamp is marked only if the cache tracks transactions. A commit must know that it may be a lock.
+    pub(crate) fn marked_as_added<'a>(&self, mut write: Write<'a>) -> Write<'a> {
+        let is_wanted = write.by_clock || self.snapshot_ttl_ms.load(Relaxed) > 0;
+        if is_wanted && write.value.is_some() && !generation_key::is_generation_key(write.key.bytes()) {
             write.version.lifetime = write.version.lifetime.marked_as_shortened();
         }
         write

@@ -8,17 +8,18 @@
 //!   the key has, since the call began     the put may have had an effect    it has had none
 //!   nothing, or its retry's tombstone     sent again                        sent again
 //!   a sum or swap of an earlier value     sent again                        sent again
+//!   the value of an `add`, a new counter  in doubt: the call fails          sent again
 //!   any other value                       settled                           sent again
 //!   a delete or a clear                   settled                           settled
 //! ```
 //!
 //! A put without effect is sent again after another value, because that may be from an `add` or an increment that found
 //! no value, and so must come first. A sum or a swap keeps the write time of the value that it changes, which shows
-//! whether that is an earlier one.
+//! whether that is an earlier one. After an `add`, the put has either not arrived in time, or was stored and deleted.
 
 use super::Client;
 use crate::backend::{
-    Backend, Replica, ReplicaContent, WriteKind, WriteOptions, WriteOutcome, clears, replies_required,
+    Backend, Replica, ReplicaContent, WriteKind, WriteOptions, WriteOutcome, clears, replies_required, writes,
 };
 use crate::protocol::member::State;
 use crate::protocol::record::{Header, OFFSET_JITTER_US};
@@ -46,6 +47,17 @@ struct CallStart {
 }
 
 impl CallStart {
+    /// Whether a record that settles a set may stem from an `add`, which the set has failed to prevent.
+    fn is_doubted_by(self, held: Header, own: OwnWrites) -> bool {
+        // A swap drops the mark of an `add`, but keeps its write time.
+        let put_us = own.put.map_or(0, Timestamp::get).max(self.timestamp_us);
+        let is_swap = !held.is_remove() && is_dated_back(held) && !may_be_sum(held.version);
+        let is_swap_of_later_value = is_swap && held.written_ms > (put_us + OFFSET_JITTER_US) / 1000;
+
+        let is_own = Some(held.version.timestamp) == own.put;
+        self.kind == CallKind::Set && !is_own && (held.may_be_added() || is_swap_of_later_value)
+    }
+
     /// Whether a record is the call's put, or a write that may have followed it.
     fn is_settled_by(self, held: Header, own: OwnWrites) -> bool {
         let timestamp = held.version.timestamp;
@@ -57,8 +69,7 @@ impl CallStart {
             return false;
         }
 
-        let is_dated_back = held.written_ms + clears::LEAD_MS < timestamp.get() / 1000;
-        let is_derived = is_dated_back || !held.is_remove() && may_be_sum(held.version);
+        let is_derived = is_dated_back(held) || !held.is_remove() && may_be_sum(held.version);
         !is_derived || held.written_ms >= self.earliest_base_ms(own)
     }
 
@@ -79,6 +90,11 @@ impl CallStart {
     }
 }
 
+/// Whether a record has kept the write time of an earlier one.
+const fn is_dated_back(held: Header) -> bool {
+    held.written_ms + clears::LEAD_MS < held.version.timestamp.get() / 1000
+}
+
 impl<B: Backend> Client<B> {
     /// What has become of the writes to these keys since a time from [`Backend::now_us`]. `None` while one is still on
     /// its way. Sends nothing.
@@ -89,12 +105,13 @@ impl<B: Backend> Client<B> {
         self.backend.shared().journal.deliveries(keys, since_us)
     }
 
-    /// Whether a failed put of each key is settled, and so must not be sent again. Ask after [`Client::deliveries`].
+    /// Whether a failed put of each key is settled, and so must not be sent again. `None` if that is in doubt: the put
+    /// must neither be sent again nor count as stored. Ask after [`Client::deliveries`].
     ///
     /// # Errors
     /// [`Error::Closed`], and [`Error::NoLiveNode`] if the put may have arrived and no replica of its key answers.
     /// The same error says to ask again after the retry of another failed write of the key.
-    pub async fn are_settled(&self, keys: &[Key<'_>], call: FailedCall) -> Result<Vec<bool>, Error> {
+    pub async fn are_settled(&self, keys: &[Key<'_>], call: FailedCall) -> Result<Vec<Option<bool>>, Error> {
         // An inspection does not show another process's clear.
         self.backend.ready().await?;
         self.backend.heartbeat().await;
@@ -157,8 +174,9 @@ impl<B: Backend> Client<B> {
         // If no replica answers, the caller's retry fails too, and enters the put in the journal.
         let settled = self.find_settled(&keys, own_writes, call).await.unwrap_or_default();
         for ((_, outcome), is_settled) in rejected.into_iter().zip(settled) {
-            if let Ok(outcome) = outcome {
-                outcome.newest = is_settled;
+            match (&mut *outcome, is_settled) {
+                (Ok(outcome), Some(is_settled)) => outcome.newest = is_settled,
+                _ => *outcome = Err(writes::unacknowledged()),
             }
         }
     }
@@ -168,7 +186,7 @@ impl<B: Backend> Client<B> {
         keys: &[Key<'_>],
         own_writes: Vec<OwnWrites>,
         call: FailedCall,
-    ) -> Result<Vec<bool>, Error> {
+    ) -> Result<Vec<Option<bool>>, Error> {
         let backend = &self.backend;
         let mut records = Vec::with_capacity(keys.len());
         for part in keys.chunks(INSPECTED_KEYS_MAX) {
@@ -190,7 +208,11 @@ impl<B: Backend> Client<B> {
         let is_settled = |(record, own): (Option<Header>, OwnWrites)| {
             // A record that is far ahead is from before the clock stepped back, or has a user's timestamp.
             let is_later = |held: Header| !backend.is_ahead(held.version.timestamp) && start.is_settled_by(held, own);
-            record.is_some_and(is_later) || cleared.is_some_and(is_later)
+            match record.filter(|&held| is_later(held)) {
+                _ if cleared.is_some_and(is_later) => Some(true),
+                Some(held) if start.is_doubted_by(held, own) => None,
+                later => Some(later.is_some()),
+            }
         };
         Ok(records.into_iter().zip(own_writes).map(is_settled).collect())
     }

@@ -245,8 +245,8 @@ impl<B: Backend> Client<B> {
         let pack = |&key| match operation {
             EditOp::Add(bytes, form, ttl) => {
                 let put = Write::put_expiring(key, stamp, Value::stored(bytes, *form), self.lifetime_from_now(*ttl));
-                let put = self.tombstones().marked_if_lock(put);
-                let packed = codec.pack(put.only(Condition::IfAbsent).by_clock(true))?;
+                let put = self.tombstones().marked_as_added(put.by_clock(true));
+                let packed = codec.pack(put.only(Condition::IfAbsent))?;
                 self.check_size(key, packed.write().value_bytes()).map(|_| packed)
             }
             _ => codec.pack(Write::remove(key, stamp).by_clock(true)),
@@ -338,7 +338,10 @@ impl<B: Backend> Client<B> {
                 break;
             }
 
-            let lifetime = self.lifetime_from_now(creates.unwrap_or_default());
+            // A new counter has the mark of an `add`.
+            let lifetime = self
+                .lifetime_from_now(creates.unwrap_or_default())
+                .marked_as_shortened();
             let put = Write::put_expiring(key, backend.next_timestamp(), Value::stored(&bytes, form), lifetime);
             let put = put.only(Condition::IfAbsent);
 

@@ -64,8 +64,8 @@ impl<B: Backend> Client<B> {
     ) -> Result<EditResult, Error> {
         let timestamp = self.backend.next_timestamp();
         let put = Write::put_expiring(key, timestamp, value, self.lifetime_from_now(ttl));
-        let put = self.tombstones().marked_if_lock(put);
-        let packed = codec.pack(put.only(Condition::IfAbsent).by_clock(true))?;
+        let put = self.tombstones().marked_as_added(put.by_clock(true));
+        let packed = codec.pack(put.only(Condition::IfAbsent))?;
         self.check_size(key, packed.write().value_bytes())?;
 
         let mut present = self.find_present(key, Fetch::PresentValue).await?;

@@ -118,7 +118,7 @@ impl<B: Backend> Client<B> {
 
     async fn attempt_lock(&self, codec: &ValueCodec, holder: &Holder, ttl: Ttl) -> Result<Attempt, Error> {
         let put = self.lock_put(holder, ttl).only(Condition::IfAbsent);
-        let put = self.tombstones().marked_if_lock(put);
+        let put = self.tombstones().marked_as_added(put);
 
         holder.state.store(put.version.timestamp.get(), SeqCst);
         let result = self.put_unless_ending(codec, holder, put).await;

@@ -278,9 +278,10 @@ impl<B: Backend> Client<B> {
         Ok(results)
     }
 
-    fn marked_if_add<'a>(&self, write: Write<'a>) -> Write<'a> {
+    /// A write with the version that is stored for it.
+    pub fn marked_if_add<'a>(&self, write: Write<'a>) -> Write<'a> {
         if write.only == Condition::IfAbsent {
-            self.tombstones().marked_if_lock(write)
+            self.tombstones().marked_as_added(write)
         } else {
             write
         }

@@ -247,6 +247,13 @@ impl Header {
         self.version.kind() == Kind::Remove
     }
 
+    /// Whether an `add` or an increment may have stored it because the key had no value. Those count the TTL as shortened,
+    /// and sums keep that count. Unlike a plain put, such a record cannot directly follow a value.
+    pub fn may_be_added(&self) -> bool {
+        let lifetime = self.version.lifetime;
+        !self.is_remove() && !lifetime.is_result() && lifetime.shortened() > 0
+    }
+
     /// Whether a read at this time misses: the record is a tombstone or has expired.
     #[inline]
     pub fn is_miss_at(&self, now_ms: u64) -> bool {

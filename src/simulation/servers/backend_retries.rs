@@ -64,12 +64,12 @@ impl<S: CallObserver> Process<S> {
         }
     }
 
-    /// Whether a failed set need not be sent again. `None` if no replica tells in time.
+    /// Whether a failed set need not be sent again. `None` if that is in doubt, or no replica tells in time.
     async fn is_settled(&self, key: Key<'_>, call: FailedCall) -> Option<bool> {
         let backend = self.backend();
         while backend.now_us() < call.since_us + RECOVERY_US {
             if let Ok(settled) = self.client.are_settled(&[key], call).await {
-                return Some(settled != [false]);
+                return settled.into_iter().next().flatten();
             }
             backend.transport().wait(POLL_US, || false).await;
         }

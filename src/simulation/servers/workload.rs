@@ -189,7 +189,7 @@ impl<S: CallObserver> Process<S> {
             .by_clock(timestamp.is_none());
 
         let written = self.client.put(&self.codec, put, &[], None).await;
-        Ok(result_of_put(&put, written))
+        Ok(result_of_put(&self.client.marked_if_add(put), written))
     }
 
     pub(super) async fn remove(&self, key: Key<'_>, timestamp: Option<Timestamp>) -> ChangeResult {

@@ -219,6 +219,43 @@ def test_set_that_the_journal_finds_lost_follows_a_later_add(start_server, monke
             assert (added[0], second.get("job")) == (True, 100)
 
 
+CREATIONS = {
+    "add": lambda cache: cache.add("job", 5),
+    "incr": lambda cache: cache.incr("job", 5, ignore_key_check=True),
+    "add-and-incr": lambda cache: cache.add("job", 4) and cache.incr("job"),
+    "add-and-replace": lambda cache: (cache.add("job", 4), time.sleep(0.1), cache.set("job", 5, xx=True)),
+}
+
+
+@pytest.mark.fault
+@pytest.mark.parametrize("create", CREATIONS.values(), ids=CREATIONS)
+@pytest.mark.parametrize("method", ["set", "set_many"])
+def test_unanswered_set_fails_if_another_worker_has_created_its_key(start_server, monkeypatch, method, create):
+    async def pause(_wait):
+        # The workers' clocks may differ a little.
+        time.sleep(0.1)
+        if second.get("job") is None:
+            create(second)
+            proxy.heal()
+        return time.monotonic() < deadline
+
+    deadline = time.monotonic() + 60
+    server = start_server()
+    options = {"timeout": TIMEOUT_SECONDS, "unsigned": True, "near": None, "guard_sets": False}
+    monkeypatch.setattr(_stalls.Wait, "pause", pause)
+    with LosingRequest(server.socket, f"{server.socket}-proxy") as proxy:
+        first = django_backend(f"{server.url}-proxy", **options)
+        second = django_backend(server.url, **options)
+        with first.cache, second.cache:
+            wait_until_live(first.cache)
+            if method == "set":
+                assert first.set("job", 100) is False
+            else:
+                assert first.set_many({"job": 100, "other": 1}) == ["job"]
+                assert second.get("other") == 1
+            assert second.get("job") == 5
+
+
 @pytest.mark.fault
 def test_large_value_is_sent_again_after_the_tombstone_of_its_retry_was_replayed(start_server):
     server = start_server()

@@ -59,6 +59,17 @@ impl PendingWrite<'_> {
         self.write.by_clock && newer.written_ms < called_ms
     }
 
+    /// Whether a newer record may be from an `add` that the coordinator has granted, because it lacked this put.
+    pub(super) fn may_have_missed_add(&self, newer: Header) -> bool {
+        let is_lacking = self
+            .coordinator_if_plain()
+            .is_some_and(|id| !self.accepted.contains(id));
+        self.is_undated_put()
+            && is_lacking
+            && newer.may_be_added()
+            && newer.version.timestamp > self.write.version.timestamp
+    }
+
     /// Whether a newer record may be a sum or a swap of this write, whose write time it would have kept.
     pub(super) fn may_be_continued_by(&self, newer: Header) -> bool {
         let is_update = may_be_sum(newer.version) || newer.version.timestamp.get() / 1000 > newer.written_ms;
@@ -97,7 +108,7 @@ impl PendingWrite<'_> {
             self.seen.empty.insert(owner);
         }
         if let Some(newer) = newer.filter(|&newer| !self.is_decided() || self.was_decided_without(newer)) {
-            let is_bypassed = self.is_bypassed_by(newer);
+            let is_bypassed = self.is_bypassed_by(newer) || self.may_have_missed_add(newer);
             // An owner that has accepted the write in an earlier round has applied it, whatever has come since.
             let has_applied = self.order == Order::Version && self.accepted.contains(owner) && !is_bypassed;
             if !has_applied {

@@ -9,7 +9,7 @@
 use smallvec::SmallVec;
 
 use super::{PendingWrite, Stage, order};
-use crate::backend::WriteOptions;
+use crate::backend::{WriteOptions, writes};
 use crate::fleet::Fleet;
 use crate::fleet::batch::FanOut;
 use crate::fleet::lock_holders::{CHECK_INDEX, ViewCheck};
@@ -100,7 +100,12 @@ impl<T: Transport> Fleet<T> {
 
                 let coordinator = view.decider(pending.write.key.hash());
                 let accepting = coordinator.filter(|&id| pending.accepted.contains(id));
-                if let Some(confirmation) = accepting.and_then(|id| pending.confirmation(id, &headers, &view)) {
+                let confirmation = accepting.and_then(|id| pending.confirmation(id, &headers, &view));
+                if confirmation.is_some_and(|held| pending.may_have_missed_add(held)) {
+                    // The role has moved, and either coordinator may have granted that `add`.
+                    pending.stage = Stage::Replicate;
+                    pending.result = Some(Err(writes::unacknowledged()));
+                } else if let Some(confirmation) = confirmation {
                     pending.resume_after(confirmation, &headers, &view);
                     pending.advance(options);
                 } else if is_last_try || accepting.is_none() {
