@@ -222,8 +222,8 @@ def test_commands_understand_a_cache_on_servers(cache: Cache, servers: list[Serv
         done = run("status", "--url", served.url)
         lines = done.stdout.splitlines()
         assert (done.returncode, done.stderr, lines[0]) == (0, "", "3 servers, all live")
-        assert lines[2] == "100 keys, 2.00 replicas of each; 0 missed writes awaiting repair"
-        assert lines[4].startswith(f"process {os.getpid()}")
+        assert lines[3] == "100 keys, 2.00 replicas of each; 0 missed writes awaiting repair"
+        assert lines[5].startswith(f"process {os.getpid()}")
         servers[1].kill()
         node = place(cache, servers[1])
         wait_until(lambda: cache.servers()[node].state == "down")

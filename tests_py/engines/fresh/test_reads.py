@@ -202,7 +202,8 @@ def test_small_request_asks_only_the_owners_among_many_servers(connect):
         for value in range(3):
             writer.put_many(dict.fromkeys(keys, value))
             assert request(keys) == {value}
-        assert links.cost(lambda: request(keys[:1])) == (1, 2)
+        # On a busy machine, one replica can count as slow for a few heartbeats, and is left out meanwhile.
+        wait_until(lambda: links.cost(lambda: request(keys[:1])) == (1, 2))
         assert links.cost(lambda: request(keys))[0] == 3
 
 

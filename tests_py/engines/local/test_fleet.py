@@ -140,7 +140,9 @@ def test_failed_node_stays_down_when_the_supervisor_is_replaced(cache):
 
 @pytest.mark.slow
 def test_fleet_returns_after_its_folder_is_deleted(cache):
-    shutil.rmtree(_local.folder_of("shop"))
+    # The supervisor may create a file at any time, which would make `rmtree` fail.
+    folder = _local.folder_of("shop")
+    shutil.rmtree(folder.rename(folder.with_name("deleted")))
 
     wait_until(lambda: of_nodes("state") == ["up"] * 3 and states(cache) == ["live"] * 3)
     assert cache.put("key", 1)

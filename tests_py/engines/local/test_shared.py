@@ -161,7 +161,7 @@ def test_a_client_restarts_the_server_and_its_supervisor() -> None:
 def test_a_deleted_folder_is_created_again(temporary: Path) -> None:
     with Cache.local("shop") as cache:
         before = pid_of_server("shop")
-        shutil.rmtree(_local.home())
+        shutil.rmtree(_local.home().rename(temporary / "deleted"))
         wait_until(lambda: pid_of_server("shop") not in (0, before))
         wait_until(lambda: put(cache, "key", 1))
         with Cache.local("shop") as another:
