@@ -122,7 +122,7 @@ class FailedWrite:
         self._set_kind = _CallKind.YIELDING_SET if yields else _CallKind.SET
         self._may_have_arrived = not isinstance(error, NoLiveNodeError)
         self._deleted_count = 0
-        # The keys that another caller has added, either before a set has arrived or after it was deleted.
+        # The keys that another caller may have added, before a set has arrived or after it was deleted.
         self._doubted_keys: list[str] = []
 
     async def resume(self) -> Any:
@@ -148,8 +148,8 @@ class FailedWrite:
             return await self._send()
         if self._doubted_keys:
             raise CacheError(
-                f"the reply to a set of {quoted(first)} was lost, and another caller has added the key since; that "
-                "value stays. The set may have taken effect before, and was not repeated"
+                f"the reply to a set of {quoted(first)} was lost, and another caller has changed the key since; "
+                "that value stays. The set may have taken effect before, and was not repeated"
             ) from self._error
         return self._is_put or self._deleted_count > 0
 

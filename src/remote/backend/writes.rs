@@ -123,8 +123,14 @@ pub(crate) const fn is_add(write: &Write<'_>) -> bool {
 }
 
 /// Raises a write's version above `stored` if they differ only in their TTL, so that the later TTL decision wins.
-/// Returns whether the write is now the newer one.
+/// Returns whether to send the write again.
 pub(crate) fn outrank(write: &mut Write<'_>, stored: Header, options: &WriteOptions) -> bool {
+    // A clock's timestamp is unique, so this is the put's own record, and a touch has followed it.
+    if write.by_clock && write.only == Condition::Always && write.version.is_same_value(stored.version) {
+        write.version = stored.version;
+        return true;
+    }
+
     match write.version.lifetime.after(stored.version.lifetime) {
         Some(lifetime) if options.rules_of(write).sets_ttl() && write.version.may_supersede(stored.version) => {
             write.version.lifetime = lifetime;

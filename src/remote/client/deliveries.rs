@@ -9,6 +9,7 @@
 //!   nothing, or its retry's tombstone     sent again                        sent again
 //!   a sum or swap of an earlier value     sent again                        sent again
 //!   the value of an `add`, a new counter  in doubt: the call fails          sent again
+//!   a swap of a later value               in doubt                          sent again
 //!   any other value                       settled                           sent again
 //!   a delete or a clear                   settled                           settled
 //! ```

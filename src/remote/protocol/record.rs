@@ -248,7 +248,7 @@ impl Header {
     }
 
     /// Whether an `add` or an increment may have stored it because the key had no value. Those count the TTL as shortened,
-    /// and sums keep that count. Unlike a plain put, such a record cannot directly follow a value.
+    /// and sums keep that count. A touch that shortens the TTL gives the same mark.
     pub fn may_be_added(&self) -> bool {
         let lifetime = self.version.lifetime;
         !self.is_remove() && !lifetime.is_result() && lifetime.shortened() > 0

@@ -445,6 +445,19 @@ def test_set_whose_reply_is_lost_spares_a_later_write(start_server, backend, wri
     assert lose_reply(start_server(), backend, write, later, is_outage=is_outage) == (True, left)
 
 
+@pytest.mark.fault
+@pytest.mark.parametrize("is_outage", [False, True], ids=["reset", "outage"])
+@pytest.mark.parametrize("ttl", [200, 3000])
+def test_set_whose_reply_is_lost_spares_a_later_touch(start_server, ttl, is_outage):
+    server = start_server()
+    found = lose_reply(server, django_backend, set_job, lambda cache: cache.touch("job", ttl), is_outage=is_outage)
+    assert found == (True, 0)
+
+    reader = django_backend(server.url, timeout=TIMEOUT_SECONDS, unsigned=True)
+    with reader.cache:
+        assert ttl - 90 < reader.ttl("job") <= ttl
+
+
 def replace_job(cache, arm):
     cache.set("job", 100)
     # The read before the write must be answered.
