@@ -1,6 +1,7 @@
 //! The leases and fences of a deployment's fills, step by step on a modelled server.
 
 use distributed_consistent_cache::Config;
+use distributed_consistent_cache::Error;
 use distributed_consistent_cache::model::lifetime::Lifetime;
 use distributed_consistent_cache::model::value::{Form, Value};
 use distributed_consistent_cache::model::write::Write;
@@ -37,6 +38,10 @@ fn refresh(client: &TestClient) -> Fill {
 
 /// Ends a fill, and returns whether its value was stored.
 pub(crate) fn store(client: &Client<impl Backend>, fill: Fill) -> bool {
+    try_store(client, fill).expect("answered")
+}
+
+pub(crate) fn try_store(client: &Client<impl Backend>, fill: Fill) -> Result<bool, Error> {
     let value = (b"computed".to_vec(), Form::Raw);
     let timestamp = fill.start.timestamp;
     let computed = Computed {
@@ -49,7 +54,6 @@ pub(crate) fn store(client: &Client<impl Backend>, fill: Fill) -> bool {
     block_on(client.end_fills(&codec, vec![(fill, Some(computed))]))
         .expect("open")
         .remove(0)
-        .expect("answered")
 }
 
 #[test]

@@ -85,6 +85,7 @@ fn put_of_a_new_key_is_repeated_only_if_the_decider_may_have_evicted_a_later_one
         let called = begin_call(&writer);
         set(&other, KEY, 200);
         plant(&servers, DECIDER, None);
+        tick(&writer);
 
         assert_eq!(send(&writer, called, 100, Condition::Always), Ok(!is_evicting));
     }
@@ -104,20 +105,34 @@ fn put_that_the_new_decider_has_rejected_after_an_add_is_not_acknowledged() {
     assert_eq!(send(&unaware, called, 100, Condition::Always), Ok(false));
 }
 
-#[test]
-fn put_raises_if_the_decider_that_it_cannot_reach_grants_an_add() {
+/// Sends a put that cannot reach [`DECIDER`]. Before its hint, another client calls `prepare` and adds the key.
+fn put_before_an_add(prepare: fn(&FleetClient)) -> Result<bool, Error> {
     let (servers, writer, other) = fleet(2, 2);
     block_on(other.remove_by_clock(key(KEY), None)).expect("removed");
     let called = begin_call(&writer);
     writer.backend.transport().cut_off_from.replace(vec![DECIDER]);
 
     servers.after_round_trip(move |_| {
+        prepare(&other);
         let add = Write::put(key(KEY), begin_call(&other), Value::new(b"1").expect("valid"));
         let added = block_on(other.put(&codec(), add.only(Condition::IfAbsent).by_clock(true), &[], None));
         assert!(added.expect("answered").0.outcome.newest);
     });
-    let written = send(&writer, called, 100, Condition::Always);
-    assert!(matches!(written, Err(Error::Quorum { .. })), "{written:?}");
+    send(&writer, called, 100, Condition::Always)
+}
+
+#[test]
+fn put_raises_if_the_decider_that_it_cannot_reach_grants_an_add() {
+    assert!(matches!(put_before_an_add(|_| {}), Err(Error::Quorum { .. })));
+}
+
+#[test]
+fn put_counts_if_the_next_decider_deletes_it_and_grants_an_add() {
+    let written = put_before_an_add(|other| {
+        cut_off(other, &[DECIDER]);
+        block_on(other.remove_by_clock(key(KEY), None)).expect("removed");
+    });
+    assert_eq!(written, Ok(true));
 }
 
 #[test]
@@ -178,6 +193,23 @@ fn put_outlasts_a_refused_sum_that_has_overtaken_it() {
     second(&writer);
     block_on(writer.sync()).expect("open");
     assert_eq!(numbers(&servers, KEY), [Some(100); 2]);
+}
+
+#[test]
+fn contended_swap_does_not_fail_on_a_decision_that_will_be_taken_back() {
+    let (servers, noticing, unaware) = fleet(2, 2);
+    set(&noticing, KEY, 0);
+    let seen = held(&servers, FOLLOWER, KEY).expect("stored").header.version.timestamp;
+    assert!(!add(&unaware, KEY));
+
+    // Only the former decider has this later value.
+    let first = held(&servers, FOLLOWER, KEY);
+    set(&noticing, KEY, 1);
+    plant(&servers, FOLLOWER, first);
+    move_role(&noticing);
+
+    let swapped = send(&unaware, begin_call(&unaware), 2, Condition::IfNothingSince(seen));
+    assert_eq!((swapped, numbers(&servers, KEY)), (Ok(true), [Some(2); 2]));
 }
 
 #[test]

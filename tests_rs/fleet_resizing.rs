@@ -15,7 +15,7 @@ use distributed_consistent_cache::simulation::servers::direct::Direct;
 use distributed_consistent_cache::simulation::servers::model::{Memory, Server};
 use distributed_consistent_cache::system::block_on::block_on;
 
-use crate::fills::store;
+use crate::fills::{store, try_store};
 use crate::fleet::{at, connect, get, interrupt_after, key, put, remove, second};
 use crate::fleet_membership::new_client;
 
@@ -612,4 +612,16 @@ fn recent_value_stays_away_if_a_write_that_the_joining_server_missed_is_evicted(
 
     block_on(fleet.client.backend.repair(false));
     assert_eq!(fleet.hits(), 0);
+}
+
+#[test]
+fn fill_is_not_reported_as_stored_if_only_a_receiver_has_it() {
+    let fleet = Filled::new(1, 1);
+    fleet.add_server();
+    block_on(fleet.client.backend.heartbeat());
+    let fills = fleet.begin_fills();
+    fleet.set_up(0, false);
+
+    let results: Vec<_> = fills.into_iter().map(|fill| try_store(&fleet.client, fill)).collect();
+    assert!(fleet.records_on(1) > 0 && !results.contains(&Ok(true)), "{results:?}");
 }

@@ -30,6 +30,9 @@ const SHORTENED_MAX: u64 = (1 << (u64::BITS - EXPIRY_BITS)) - 1;
 /// A computed result on a server starts its count here. That marks it in a way that every release reads and keeps.
 const RESULT_MARK: u64 = SHORTENED_MAX.div_ceil(2);
 
+/// The value of an `add` on a server starts its count here, and so does a new counter. Touches seldom get this far.
+const ADDED_MARK: u64 = 1 << 10;
+
 /// The longest TTL: 100 years of 365 days.
 pub const TTL_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
@@ -83,6 +86,17 @@ impl Lifetime {
     #[must_use]
     pub fn marked_as_shortened(self) -> Self {
         Self::from_parts(self.shortened().max(1), self.expires_at_ms())
+    }
+
+    /// This lifetime for a value that is stored only if its key has none.
+    #[must_use]
+    pub fn marked_as_added(self) -> Self {
+        Self::from_parts(self.shortened().max(ADDED_MARK), self.expires_at_ms())
+    }
+
+    /// Whether it may come from [`Lifetime::marked_as_added`].
+    pub const fn may_be_added(self) -> bool {
+        self.shortened() >= ADDED_MARK && !self.is_result()
     }
 
     /// This lifetime without the mark of [`Lifetime::marked_as_result`].

@@ -109,13 +109,18 @@ impl Tombstones {
             .fetch_max(RECORD_MS.saturating_add(lag_ms), Relaxed);
     }
 
-    /// Marks the value of an `add` by counting its TTL as shortened: see
-    /// [`Header::may_be_added`](crate::protocol::record::Header::may_be_added). The count also breaks ties, so a write
-    /// with the caller's timestamp is marked only if the cache tracks transactions. A commit must know that it may be a lock.
+    /// Marks the value of an `add`. A failed put then knows that it may have lost to it, and a commit that it may be a lock.
+    /// The mark also breaks ties, so a write with the caller's timestamp gets only what a commit needs.
     pub(crate) fn marked_as_added<'a>(&self, mut write: Write<'a>) -> Write<'a> {
-        let is_wanted = write.by_clock || self.snapshot_ttl_ms.load(Relaxed) > 0;
-        if is_wanted && write.value.is_some() && !generation_key::is_generation_key(write.key.bytes()) {
-            write.version.lifetime = write.version.lifetime.marked_as_shortened();
+        if write.value.is_none() || generation_key::is_generation_key(write.key.bytes()) {
+            return write;
+        }
+
+        let lifetime = &mut write.version.lifetime;
+        if write.by_clock {
+            *lifetime = lifetime.marked_as_added();
+        } else if self.snapshot_ttl_ms.load(Relaxed) > 0 {
+            *lifetime = lifetime.marked_as_shortened();
         }
         write
     }

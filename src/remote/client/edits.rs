@@ -338,10 +338,7 @@ impl<B: Backend> Client<B> {
                 break;
             }
 
-            // A new counter has the mark of an `add`.
-            let lifetime = self
-                .lifetime_from_now(creates.unwrap_or_default())
-                .marked_as_shortened();
+            let lifetime = self.lifetime_from_now(creates.unwrap_or_default()).marked_as_added();
             let put = Write::put_expiring(key, backend.next_timestamp(), Value::stored(&bytes, form), lifetime);
             let put = put.only(Condition::IfAbsent);
 

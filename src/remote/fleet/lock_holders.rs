@@ -3,7 +3,7 @@
 //! That write may have passed by a replica which stalled too briefly for this client to notice. Its hints were stored
 //! before the lock was released. So the first read after a lock also asks every server for hints that the view lacks.
 //! The read before an `add` asks the stand-ins in the same way, if its key has one replica. One of them may have its delete.
-//! A put that was overtaken asks its replicas too (`write/overtaken.rs`).
+//! A put that was overtaken asks its replicas too (`write/overtaken.rs`), and so does a contended swap (`write/decisions.rs`).
 //!
 //! Invariant: between a lock and that check, no value is returned from the servers or from the near cache.
 
@@ -62,6 +62,10 @@ impl ViewCheck {
                 fan_out.add(server, CHECK_INDEX, Request::Topology);
             }
         }
+    }
+
+    pub(super) const fn is_outdated(&self) -> bool {
+        self.is_outdated
     }
 
     pub(super) fn on_reply(&mut self, reply: &ReplicaReply, view: &View) {

@@ -91,6 +91,11 @@ impl View {
         self.coordinator(self.present_owners(hash))
     }
 
+    /// The replica that would decide for a key if all were live. A decision by another one would have ranked that first.
+    pub(super) fn last_decider(&self, hash: KeyHash) -> Option<NodeId> {
+        self.present_owners(hash).max_by_key(|&id| self.seniority(id))
+    }
+
     /// The mandate of a key's decider. The other replicas are its *juniors*, with in-sync times that rank them lower.
     pub(super) fn mandate_for(&self, hash: KeyHash) -> Option<Mandate> {
         let decider = self.decider(hash)?;

@@ -251,10 +251,14 @@ impl View {
     /// the one that has been in sync longest: other clients may not know yet about a server that just caught up. The
     /// role therefore stays with a replica that took over during a pause.
     pub fn coordinator(&self, owners: impl Iterator<Item = NodeId>) -> Option<NodeId> {
-        let since_ms = |member: &MemberState| member.since_ms;
         owners
             .filter(|&id| self.state(id) > State::Down)
-            .max_by_key(|&id| (self.state(id), Reverse(self.member(id).map(since_ms)), id))
+            .max_by_key(|&id| (self.state(id), self.seniority(id)))
+    }
+
+    /// Ranks the server highest that has been in sync longest.
+    pub(super) fn seniority(&self, id: NodeId) -> impl Ord + use<> {
+        (Reverse(self.member(id).map(|member| member.since_ms)), id)
     }
 
     /// The state of a server for a response that arrived on this connection.

@@ -247,11 +247,9 @@ impl Header {
         self.version.kind() == Kind::Remove
     }
 
-    /// Whether an `add` or an increment may have stored it because the key had no value. Those count the TTL as shortened,
-    /// and sums keep that count. A touch that shortens the TTL gives the same mark.
+    /// Whether an `add` or an increment may have stored it because the key had no value. Sums and touches keep that mark.
     pub fn may_be_added(&self) -> bool {
-        let lifetime = self.version.lifetime;
-        !self.is_remove() && !lifetime.is_result() && lifetime.shortened() > 0
+        !self.is_remove() && self.version.lifetime.may_be_added()
     }
 
     /// Whether a read at this time misses: the record is a tombstone or has expired.

@@ -15,7 +15,9 @@ use super::{Order, PendingWrite, Round, Setback, Sightings, Silence, Stage, orde
 use crate::backend::writes::{self, RETRIES_MAX};
 use crate::backend::{Backend, PendingDependents, WriteKind, WriteOptions};
 use crate::fleet::Fleet;
+use crate::fleet::batch::FanOut;
 use crate::fleet::disputes::{Dispute, Verdict};
+use crate::fleet::lock_holders::ViewCheck;
 use crate::fleet::mandates::copy_limit;
 use crate::fleet::reconcile::Admission;
 use crate::fleet::view::View;
@@ -125,6 +127,18 @@ impl PendingWrite<'_> {
         !is_final && (up.count() > 1 || !view.stand_ins_to_read(hash).is_empty())
     }
 
+    /// Whether a caller's compare-and-swap is being decided.
+    fn is_deciding_swap(&self) -> bool {
+        self.is_deciding() && self.mandate.is_some() && self.write.only.seen().is_some()
+    }
+
+    /// Has a failed swap decided again, because its mandate is outdated. It may have met a decision that is taken back.
+    pub(super) fn dispute_failed_swap(&mut self) {
+        if self.is_deciding_swap() && matches!(self.setback, Some(Setback::Unmet(_))) {
+            self.note(Setback::Disputed(NodeSet::new()));
+        }
+    }
+
     /// Ends a write whose condition or fence has failed on this record.
     pub(super) fn on_failed_condition(&mut self, held: Option<Header>) {
         self.seen.has_overlapped = true;
@@ -162,6 +176,35 @@ impl PendingWrite<'_> {
 }
 
 impl<T: Transport> Fleet<T> {
+    /// Asks the other owners of contended keys whether the deciders of their swaps have kept that role. A failed swap sends
+    /// no copy that they could refuse.
+    pub(super) fn queue_check_of_swaps(
+        &self,
+        batch: &[PendingWrite<'_>],
+        view: &View,
+        fan_out: &mut FanOut<'_>,
+    ) -> Option<ViewCheck> {
+        let is_contended = |pending: &&PendingWrite<'_>| {
+            pending.is_deciding_swap() && self.contention.contains(pending.write.key, self.now_us())
+        };
+        let mandates = batch
+            .iter()
+            .filter(is_contended)
+            .filter_map(|pending| pending.mandate.as_deref());
+        let juniors = mandates
+            .clone()
+            .flat_map(|mandate| &mandate.juniors)
+            .map(|junior| junior.member_id.id);
+        let asked: NodeSet = juniors.filter(|&id| view.state(id) > State::Down).collect();
+        if asked.is_empty() {
+            return None;
+        }
+
+        let check = ViewCheck::of(mandates.map(Mandate::source_id).collect(), asked, view);
+        check.queue_requests(fan_out);
+        Some(check)
+    }
+
     /// Copies a sum to the other owners. Returns false if it was taken back or cleared, and so has had no effect.
     /// With `dependents`, it also looks for the key's generation key.
     pub(in crate::fleet) async fn replicate_sum(
@@ -326,9 +369,7 @@ impl<T: Transport> Fleet<T> {
             }
 
             // A decider that lacked the value which a swap has read may have lost its role.
-            let is_repeated_swap =
-                |pending: &PendingWrite<'_>| pending.is_deciding() && pending.write.only.seen().is_some();
-            if indexes.iter().any(|&index| is_repeated_swap(&batch[index])) {
+            if indexes.iter().any(|&index| batch[index].is_deciding_swap()) {
                 Box::pin(self.heartbeat()).await;
             }
         }

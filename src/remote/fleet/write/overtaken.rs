@@ -9,7 +9,7 @@
 use smallvec::SmallVec;
 
 use super::{PendingWrite, Stage, order};
-use crate::backend::{WriteOptions, writes};
+use crate::backend::{Backend, WriteOptions, writes};
 use crate::fleet::Fleet;
 use crate::fleet::batch::FanOut;
 use crate::fleet::lock_holders::{CHECK_INDEX, ViewCheck};
@@ -43,14 +43,28 @@ impl PendingWrite<'_> {
     }
 
     /// The record with which `coordinator`, which has accepted the write, confirms that it has taken effect.
-    fn confirmation(&self, coordinator: NodeId, headers: &Headers, view: &View) -> Option<Header> {
-        // A full coordinator that had no record may have evicted the newer one, which then came first.
-        let may_have_evicted = view.is_evicting(coordinator) && self.seen.empty.contains(coordinator);
+    fn confirmation(&self, coordinator: NodeId, headers: &Headers, view: &View, time_us: u64) -> Option<Header> {
+        // A coordinator that had no record may have evicted the newer one, which then came first from a faster clock.
+        let is_from_faster_clock = self
+            .seen
+            .newer
+            .is_some_and(|newer| newer.version.timestamp.get() > time_us);
+        let may_have_evicted =
+            self.seen.empty.contains(coordinator) && (view.is_evicting(coordinator) || is_from_faster_clock);
         let is_informed = view.state(coordinator) == State::Live && !may_have_evicted;
         let is_latest = |held: Header| held.version == self.write.version && is_informed && self.is_undated_put();
         headers
             .on(coordinator)
             .filter(|&held| self.is_followed_by(held) || is_latest(held))
+    }
+
+    /// Whether a record is from an `add` that the former coordinator has granted, without this put. That holds if it had the
+    /// record before the put, or if no other replica has decided since.
+    fn may_have_lost_to_add(&self, held: Header, view: &View) -> bool {
+        let has_granted = |former| {
+            self.seen.overtaken_on.contains(former) || view.last_decider(self.write.key.hash()) == Some(former)
+        };
+        self.may_have_missed_add(held) && self.coordinator.is_some_and(has_granted)
     }
 
     /// Goes on with a write that this record has confirmed. A replica that may hold a refused decision counts as having
@@ -100,9 +114,8 @@ impl<T: Transport> Fleet<T> {
 
                 let coordinator = view.decider(pending.write.key.hash());
                 let accepting = coordinator.filter(|&id| pending.accepted.contains(id));
-                let confirmation = accepting.and_then(|id| pending.confirmation(id, &headers, &view));
-                if confirmation.is_some_and(|held| pending.may_have_missed_add(held)) {
-                    // The role has moved, and either coordinator may have granted that `add`.
+                let confirmation = accepting.and_then(|id| pending.confirmation(id, &headers, &view, self.time_us()));
+                if confirmation.is_some_and(|held| pending.may_have_lost_to_add(held, &view)) {
                     pending.stage = Stage::Replicate;
                     pending.result = Some(Err(writes::unacknowledged()));
                 } else if let Some(confirmation) = confirmation {
@@ -133,6 +146,11 @@ impl<T: Transport> Fleet<T> {
             }
             if let Some(coordinator) = order::coordinator_of(&pending.write, options, &view) {
                 coordinators.insert(coordinator);
+            }
+            if let Some((former, newer)) = pending.coordinator.zip(pending.seen.newer)
+                && pending.may_have_missed_add(newer)
+            {
+                coordinators.insert(former);
             }
         }
         if fan_out.is_empty() {

@@ -8,6 +8,7 @@ use crate::fleet::Fleet;
 use crate::fleet::batch::FanOut;
 use crate::fleet::fills::FillEnding;
 use crate::fleet::generation_keys::GenerationKeySearch;
+use crate::fleet::lock_holders::CHECK_INDEX;
 use crate::fleet::stand_ins::may_stand_in;
 use crate::fleet::topology::Topology;
 use crate::fleet::view::View;
@@ -173,8 +174,15 @@ impl<T: Transport> Fleet<T> {
                 return search.unwrap_or_default();
             }
             was_deciding = is_deciding;
+            let mut check = is_deciding
+                .then(|| self.queue_check_of_swaps(batch, &view, &mut fan_out))
+                .flatten();
 
             for reply in self.execute(fan_out).await {
+                if let Some(check) = check.as_mut().filter(|_| reply.index == CHECK_INDEX) {
+                    check.on_reply(&reply, &view);
+                    continue;
+                }
                 if ending.takes(&reply) {
                     continue;
                 }
@@ -186,6 +194,9 @@ impl<T: Transport> Fleet<T> {
                     self.note_clear(cleared);
                 }
                 batch[reply.index].on_reply(reply, &view);
+            }
+            if check.is_some_and(|check| check.is_outdated()) {
+                batch.iter_mut().for_each(PendingWrite::dispute_failed_swap);
             }
             self.advance_writes(batch, &view, options).await;
         }
@@ -248,6 +259,11 @@ impl<T: Transport> Fleet<T> {
             let is_awaited = || outdated.is_none() && pending.accepted.iter().any(|id| first_view.topology.keeps(id));
             view.may_lose(pending.write.key.hash(), pending.accepted, pending.hinted, outdated) && !is_awaited()
         };
+        // Reads do not trust a result that only the receivers of a rebalance have.
+        let is_unreadable = |pending: &PendingWrite<'_>| {
+            let has_accepted = |id| pending.accepted.contains(id);
+            !pending.fence().is_empty() && !view.present_owners(pending.write.key.hash()).any(has_accepted)
+        };
         let quorum_error = |reached: u8| Error::Quorum {
             required: required.into(),
             reached: reached.into(),
@@ -268,7 +284,9 @@ impl<T: Transport> Fleet<T> {
 
         let results = batch.into_iter().map(|pending| match pending.result {
             Some(Ok(outcome)) if outcome.newest && outcome.reached < required => Err(quorum_error(outcome.reached)),
-            Some(Ok(outcome)) if outcome.newest && may_be_lost(&pending) => Err(quorum_error(0)),
+            Some(Ok(outcome)) if outcome.newest && (may_be_lost(&pending) || is_unreadable(&pending)) => {
+                Err(quorum_error(0))
+            }
             Some(Ok(outcome)) if is_joint && outcome.newest => check_both_rings(&pending).map(|()| outcome),
             Some(result) => result,
             None => Err(quorum_error(0)),
