@@ -20,10 +20,12 @@ use crate::protocol::request::{PutResult, Request, Response};
 use crate::protocol::transport::{Transport, TransportError};
 use crate::recovery::invalidation::Invalidation;
 use dcc_core::model::error::Error;
+use dcc_core::model::generation_key::is_generation_key;
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::key::Key;
 use dcc_core::model::version::{Timestamp, Version};
 use dcc_core::model::write::{Condition, Write};
+use dcc_core::values::counter::may_be_sum;
 
 /// The error for a write that got this instead of its script's result.
 pub(super) fn write_error(server: NodeId, write: &Write<'_>, response: Result<Response, TransportError>) -> Error {
@@ -167,7 +169,9 @@ impl<'a> PendingWrite<'a> {
         // generation key changes, so the caller must repeat this put with a new one.
         let is_plain_put = self.write.value.is_some() && self.write.only == Condition::Always && self.fence.is_none();
         let is_tied = |stored: Header| stored.version.timestamp == version.timestamp && stored.version != version;
-        if self.write.by_clock && is_plain_put && stored.is_some_and(is_tied) {
+        // Sums count up too. There, a repeat would undo the increments that have built on this put.
+        let is_sum = |stored: Header| may_be_sum(stored.version) && !is_generation_key(self.write.key.bytes());
+        if self.write.by_clock && is_plain_put && stored.is_some_and(|stored| is_tied(stored) && !is_sum(stored)) {
             return Some(self.rejected(true));
         }
 
