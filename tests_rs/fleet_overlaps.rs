@@ -4,6 +4,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 
 use distributed_consistent_cache::Error;
+use distributed_consistent_cache::model::key::Key;
 use distributed_consistent_cache::model::value::Value;
 use distributed_consistent_cache::model::version::Timestamp;
 use distributed_consistent_cache::model::write::{Condition, Write};
@@ -263,6 +264,22 @@ fn refused_token_does_not_replace_one_that_was_dated_earlier_and_written_later()
 }
 
 #[test]
+fn repair_does_not_bring_a_refused_token_to_the_new_decider_from_a_third_replica() {
+    let (servers, holder, unaware) = fleet(3, 3);
+    let called = begin_call(&holder);
+    assert_eq!(send(&unaware, begin_call(&unaware), 2, Condition::IfAbsent), Ok(true));
+
+    // That token has reached only its decider and server 0. Server 1 takes over, and grants the lock too.
+    plant(&servers, 1, None);
+    cut_off(&holder, &[2]);
+    servers.after_round_trip(move |_| _ = send(&unaware, begin_call(&unaware), 3, Condition::IfAbsent));
+    assert_eq!(send(&holder, called, 1, Condition::IfAbsent), Ok(true));
+
+    let on_decider = held(&servers, 1, KEY).expect("stored");
+    assert_eq!(on_decider.header.version.timestamp, called);
+}
+
+#[test]
 fn add_below_a_tombstone_fails_although_the_decider_has_evicted_that() {
     let (servers, client, _) = fleet(2, 2);
     remove(&client, KEY, 20).expect("removed");
@@ -340,6 +357,46 @@ fn sum_raises_if_a_replica_that_has_missed_it_may_have_decided_since_a_rebalance
     late.backend.transport().cut_off_from.replace(vec![2]);
     servers.after_round_trip(|servers| servers.after_round_trip(move |_| _ = block_on(operator.backend.repair(false))));
     assert!(matches!(incr(&late, name), Err(Error::Quorum { .. })));
+}
+
+#[test]
+fn removal_of_a_joining_server_keeps_the_write_that_only_it_has() {
+    let (servers, operator, late) = fleet(1, 1);
+    let name = &begin_join(&servers, &operator, &late);
+    set(&late, name, 1);
+    cut_off(&late, &[0]);
+    set(&late, name, 2);
+
+    block_on(operator.backend.remove_server(1)).expect("a majority");
+    assert_eq!(number(&operator, name), Some(2));
+}
+
+#[test]
+fn receiver_does_not_prove_that_a_key_has_no_generation_key() {
+    for is_put in [true, false] {
+        let (servers, operator, late) = fleet(2, 1);
+        begin_join(&servers, &operator, &late);
+        let view = late.backend.view();
+        let owners = |name: &[u8]| view.owners(Key::stored(name).hash()).collect::<Vec<_>>();
+        let generation_key = |name: &str| late.backend.generation_key(key(name));
+        let is_apart = |name: &String| owners(name.as_bytes()) == [0] && owners(&generation_key(name)) == [1, 2];
+        let name = &(0..10_000)
+            .map(|number| format!("row:{number}"))
+            .find(is_apart)
+            .expect("likely");
+
+        cut_off(&late, &[1]);
+        if is_put {
+            set(&late, name, 1);
+        } else {
+            block_on(late.invalidate_dependents(&[key(name)]));
+        }
+        assert_eq!(
+            servers.servers.borrow()[2].hints_of(&generation_key(name)).count(),
+            1,
+            "{is_put}"
+        );
+    }
 }
 
 #[test]

@@ -12,6 +12,7 @@ use crate::protocol::request::{Request, Response};
 use crate::protocol::transport::Transport;
 use dcc_core::model::generation_key;
 use dcc_core::model::key::Key;
+use dcc_core::model::node_set::NodeSet;
 use dcc_core::model::write::Write;
 
 /// How the keys of `Cache.lock` begin (`_operations/locks.py`). No result depends on one.
@@ -24,7 +25,9 @@ struct GenerationKeyLookup {
     is_remove: bool,
     is_increment: bool,
     is_found: bool,
-    /// An owner that is in sync has answered.
+    /// The owners on the present ring. A receiver may not have got the generation key yet.
+    present: NodeSet,
+    /// One of those has answered, and is in sync.
     has_live_answer: bool,
     /// How many of the generation key's owners have not answered.
     unanswered: usize,
@@ -47,9 +50,10 @@ pub(super) struct GenerationKeySearch(Vec<GenerationKeyLookup>);
 impl GenerationKeySearch {
     pub(super) fn on_reply(&mut self, index: usize, reply: &ReplicaReply) {
         if let Some(Response::Head(held)) = reply.response {
-            self.0[index].unanswered -= 1;
-            self.0[index].has_live_answer |= reply.state == State::Live;
-            self.0[index].is_found |= held.is_some_and(|held| !held.is_remove());
+            let lookup = &mut self.0[index];
+            lookup.unanswered -= 1;
+            lookup.has_live_answer |= reply.state == State::Live && lookup.present.contains(reply.from);
+            lookup.is_found |= held.is_some_and(|held| !held.is_remove());
         }
     }
 
@@ -119,6 +123,7 @@ impl<T: Transport> Fleet<T> {
                 is_remove,
                 is_increment: options.kind == WriteKind::Increment,
                 is_found: false,
+                present: view.present_owners(hash).collect(),
                 has_live_answer: false,
                 unanswered,
             });

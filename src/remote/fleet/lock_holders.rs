@@ -14,7 +14,7 @@ use super::batch::{FanOut, ReplicaReply};
 use super::topology::Topology;
 use super::view::View;
 use crate::backend::Backend;
-use crate::protocol::member::MemberId;
+use crate::protocol::member::{MemberId, State};
 use crate::protocol::request::{Lag, Request, Response};
 use crate::protocol::transport::Transport;
 use dcc_core::model::key::Key;
@@ -90,9 +90,11 @@ impl<T: Transport> Fleet<T> {
     /// The check for the read before an `add` of these keys, if they need one.
     pub(super) fn check_before_add(&self, keys: &[Key<'_>], view: &View) -> Option<ViewCheck> {
         let mut asked: NodeSet = keys.iter().flat_map(|&key| self.unseen_stand_ins(key, view)).collect();
-        let owners = keys.iter().filter_map(|key| view.sole_owner(key.hash())).collect();
+        let mut owners: NodeSet = keys.iter().filter_map(|key| view.sole_owner(key.hash())).collect();
         // A replica that has handed its keys over keeps their old records for a while, and their new one may be silent.
         if view.topology.is_rebalancing() {
+            let present = keys.iter().flat_map(|key| view.present_owners(key.hash()));
+            owners = owners.union(present.filter(|&id| view.state(id) > State::Down).collect());
             asked = asked.union(owners);
         }
         (!asked.is_empty()).then(|| ViewCheck::of(owners, asked, view))

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use super::Fleet;
 use super::batch::FanOut;
 use super::topology::Topology;
-use crate::backend::{Backend, Problem};
+use crate::backend::{Backend, Problem, RepairReport};
 use crate::protocol::member::{Consent, Member, MemberId, RebalanceRole, has_later_format};
 use crate::protocol::request::{LeaseKind, Request, Response};
 use crate::protocol::transport::{Transport, send_request};
@@ -87,6 +87,13 @@ impl<T: Transport> Fleet<T> {
         let Some(member_id) = before.member_id(id) else {
             return before.without(id).map(|_| false);
         };
+
+        let is_joining = |member: &Member| member.member_id == member_id && member.role == RebalanceRole::Joins;
+        if before.members.iter().any(is_joining) {
+            // A joining server is dropped at once. It may have taken writes that their replicas have missed.
+            self.heartbeat().await;
+            Box::pin(self.deliver_hints(&mut RepairReport::default())).await;
+        }
 
         let last_heartbeat = || self.view().member(id).map(|member| Arc::clone(&member.heartbeat));
         let answered = last_heartbeat();

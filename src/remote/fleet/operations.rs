@@ -7,7 +7,7 @@ use super::Fleet;
 use super::batch::{FanOut, newest};
 use super::view::View;
 use crate::backend::leases::{LeaseOutcome, LeaseRequest, Renewal};
-use crate::backend::{Backend, Replica, WriteKind, WriteOptions, clears, writes};
+use crate::backend::{Backend, Replica, ReplicaContent, WriteKind, WriteOptions, clears, writes};
 use crate::protocol::edit::{Change, Edit};
 use crate::protocol::member::State;
 use crate::protocol::record::{Header, Record};
@@ -46,6 +46,19 @@ impl<T: Transport> Fleet<T> {
                 .find(|replica| replica.server == reply.from);
             if let Some(replica) = replica {
                 *replica = Replica::new(replica.server, replica.state, reply.response.as_ref(), None);
+            }
+        }
+
+        // A receiver that has no record may not have got it yet, so it cannot answer in place of the present owners.
+        for (key, replicas) in keys.iter().zip(&mut replicas_by_key) {
+            let (present, receivers) = replicas.split_at_mut(view.present_owners(key.hash()).count());
+            if present.iter().all(Replica::is_unknown) {
+                for receiver in receivers
+                    .iter_mut()
+                    .filter(|replica| replica.content == ReplicaContent::Missing)
+                {
+                    receiver.content = ReplicaContent::NoAnswer;
+                }
             }
         }
         replicas_by_key

@@ -455,15 +455,18 @@ impl<T: Transport> Fleet<T> {
 
             for server in read.live.difference(read.holders).iter() {
                 // A record that the decider has not got yet may be about to be taken back.
-                let is_decider =
-                    read.live_with_record.contains(server) && view.decider(read.key.hash()) == Some(server);
-                if is_decider && is_recent(newest.header, now_ms) {
+                let decider = view
+                    .decider(read.key.hash())
+                    .filter(|_| is_recent(newest.header, now_ms));
+                if decider == Some(server) && read.live_with_record.contains(server) {
                     continue;
                 }
 
                 let key = Cow::Borrowed(read.key.bytes());
                 let limit = copy_limit(read_us).for_bytes(newest.value.len());
-                let mandate = read.holders.iter().find_map(|holder| view.mandate_of(holder));
+                // If this server has taken over, it refuses only the former decider's mandate.
+                let mut sources = decider.filter(|&id| id != server).into_iter().chain(read.holders);
+                let mandate = sources.find_map(|source| view.mandate_of(source));
                 let copy = PutRequest {
                     mandate: mandate.map(|mandate| view.limited(mandate, server, Some(limit))),
                     ..PutRequest::copy(key, newest.clone(), server_ttl_ms, view.cleared)

@@ -23,6 +23,7 @@ use super::Fleet;
 use super::batch::{FanOut, ReplicaReply, newest};
 use super::mandates::{TimeLimit, copy_limit};
 use super::stand_ins::StandInReport;
+use super::standing::is_recent;
 use super::view::View;
 use crate::backend::writes::RETRIES_MAX;
 use crate::backend::{Backend, Fetch};
@@ -215,9 +216,16 @@ impl Reconciliation {
             && newest.server_ttl_ms(now_ms, view.topology.tombstone_ms) != Some(0)
             && !self.is_superseded;
 
-        // By the time of the read, a lagging server may hold a decision that the others refuse.
-        let in_sync = self.holders().find(|&id| self.live.contains(id));
-        in_sync.or_else(|| self.holders().next()).filter(|_| is_wanted)
+        is_wanted.then(|| self.best_holder(view, now_ms))?
+    }
+
+    /// The holder under whose mandate the newest record is copied. A recent one may be a decision that a new decider has
+    /// refused, and would accept from a third server. By the time of a read, a lagging server may hold such a decision too.
+    fn best_holder(&self, view: &View, now_ms: u64) -> Option<NodeId> {
+        let may_be_in_flight = self.newest.is_some_and(|newest| is_recent(newest, now_ms));
+        let decider = view.coordinator(self.present.iter()).filter(|_| may_be_in_flight);
+        self.holders()
+            .min_by_key(|&id| (Some(id) != decider, !self.live.contains(id)))
     }
 
     /// Queues a put or a delete for each server that needs one, and marks the others as done.
@@ -232,7 +240,7 @@ impl Reconciliation {
         let is_deleted = self.is_superseded;
         let is_settled = self.is_settled();
         let record = self.record.take().filter(|_| server_ttl_ms != Some(0) && !is_deleted);
-        let source = self.read_from.or_else(|| self.holders().next());
+        let source = self.read_from.or_else(|| self.best_holder(view, now_ms));
         // The caller has seen this write on a server, but no hint confirms it. If it is gone now, it may have been a
         // decision that was taken back, so older records must stay.
         let may_be_undone = self.missed.is_some() && self.found_on.is_none() && server_ttl_ms != Some(0);

@@ -100,10 +100,11 @@ impl Reconciliation {
             state => state,
         };
 
+        let decides_in = |view: &View| view.coordinator(self.present.iter()) == Some(owner);
         Witness {
             state,
             held,
-            is_decider: lacks_it && view.coordinator(self.present.iter()) == Some(owner),
+            is_decider: lacks_it && (decides_in(view) || decides_in(current)),
             is_hinted: evidence.hinted.contains(owner),
             is_stale: lacks_it && view.may_be_stale(owner),
             // During a rebalance, a full owner also lacks the records that it has handed over.
