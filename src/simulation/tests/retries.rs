@@ -11,12 +11,13 @@ use super::dependencies::{generation, stamp, timestamp_of};
 use super::recovery::{begin_fill, codec, connect_to_fleet, key, settle, store_result};
 use dcc_core::model::lifetime::Ttl;
 use dcc_core::model::value::Value;
-use dcc_core::model::version::{Timestamp, Version};
+use dcc_core::model::version::Timestamp;
 use dcc_core::model::write::Write;
 use dcc_core::system::block_on::block_on;
-use dcc_remote::backend::{Backend, Lookup, Replica, WriteOptions};
+use dcc_remote::backend::{Backend, Lookup, WriteOptions};
 use dcc_remote::client::Client;
 use dcc_remote::client::edits::IncrementOutcome;
+use dcc_remote::protocol::record::digest_of_sum;
 use dcc_remote::protocol::request::{Request, Response};
 use dcc_remote::protocol::transport::Transport;
 use dcc_simulation::servers::direct::Direct;
@@ -307,13 +308,15 @@ fn retried_put_spares_a_value_with_its_clock_timestamp_and_a_later_expiry() {
 fn put_that_wins_a_tie_with_a_sum_is_not_repeated() {
     let servers = Direct::new(1);
     let client = connect(&servers);
-    block_on(client.increment(&codec(), key(), 1, Some(Ttl::Forever), None)).expect("answered");
-    let sum = Replica::newest(&block_on(client.backend.inspect(&[key()]))[0]).expect("stored");
+    let put = tied_put(&client, client.backend.next_timestamp(), "0", 100).by_clock(true);
+    let mut sum = put;
+    sum.version.digest = digest_of_sum(17);
 
-    let Version {
-        timestamp, lifetime, ..
-    } = sum.version;
-    let put = Write::put_expiring(key(), timestamp, Value::new(b"0").expect("valid"), lifetime);
-    let outcome = block_on(client.write(put.by_clock(true), &WriteOptions::default()));
-    assert!(outcome.expect("answered").newest);
+    for write in [sum, put] {
+        assert!(
+            block_on(client.write(write, &WriteOptions::default()))
+                .expect("answered")
+                .newest
+        );
+    }
 }
