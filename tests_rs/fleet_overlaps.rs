@@ -374,8 +374,9 @@ fn removal_of_a_joining_server_keeps_the_write_that_only_it_has() {
 #[test]
 fn receiver_does_not_prove_that_a_key_has_no_generation_key() {
     for is_put in [true, false] {
-        let (servers, operator, late) = fleet(2, 1);
-        begin_join(&servers, &operator, &late);
+        let (servers, operator, late) = fleet(3, 1);
+        block_on(operator.backend.remove_server(1)).expect("a majority");
+        block_on(late.backend.heartbeat());
         let view = late.backend.view();
         let owners = |name: &[u8]| view.owners(Key::stored(name).hash()).collect::<Vec<_>>();
         let generation_key = |name: &str| late.backend.generation_key(key(name));
