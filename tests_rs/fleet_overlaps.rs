@@ -93,6 +93,20 @@ fn put_of_a_new_key_is_repeated_only_if_the_decider_may_have_evicted_a_later_one
 }
 
 #[test]
+fn put_of_a_new_key_is_not_repeated_if_an_increment_has_continued_its_copy() {
+    let (servers, writer, other) = fleet(2, 2);
+    let called = begin_call(&writer);
+    let called_us = servers.now_us.get();
+    assert_eq!(send(&other, called, 100, Condition::Always), Ok(true));
+    assert_eq!(incr(&other, KEY), Ok(101));
+
+    // The same put again, as its own client sees it: the key is new on one replica, and the decider has the sum.
+    plant(&servers, FOLLOWER, None);
+    servers.now_us.set(called_us);
+    assert_eq!(send(&writer, called, 100, Condition::Always), Ok(true));
+}
+
+#[test]
 fn put_that_the_new_decider_has_rejected_after_an_add_is_not_acknowledged() {
     let (servers, unaware, noticing) = fleet(2, 2);
     set(&noticing, KEY, 0);
@@ -123,8 +137,8 @@ fn put_before_an_add(prepare: fn(&FleetClient)) -> Result<bool, Error> {
 }
 
 #[test]
-fn put_raises_if_the_decider_that_it_cannot_reach_grants_an_add() {
-    assert!(matches!(put_before_an_add(|_| {}), Err(Error::Quorum { .. })));
+fn put_is_repeated_if_the_decider_that_it_cannot_reach_grants_an_add() {
+    assert_eq!(put_before_an_add(|_| {}), Ok(false));
 }
 
 #[test]

@@ -9,7 +9,7 @@
 use smallvec::SmallVec;
 
 use super::{PendingWrite, Stage, order};
-use crate::backend::{Backend, WriteOptions, writes};
+use crate::backend::{Backend, WriteOptions};
 use crate::fleet::Fleet;
 use crate::fleet::batch::FanOut;
 use crate::fleet::lock_holders::{CHECK_INDEX, ViewCheck};
@@ -37,6 +37,15 @@ impl PendingWrite<'_> {
         self.accepted.union(self.seen.overtaken_on)
     }
 
+    /// Whether a repair has brought this put of a new key to the coordinator first, where an update has continued it. The
+    /// other replicas show that no earlier value has its write time.
+    fn was_copied_ahead(&self, view: &View) -> bool {
+        let is_informed = |id| view.state(id) == State::Live && !view.is_evicting(id);
+        let is_new_key = self.seen.before.is_none() && self.accepted.iter().all(is_informed);
+        let continues_it = |newer: Header| self.may_be_continued_by(newer) && !newer.may_be_added();
+        self.is_undated_put() && is_new_key && self.seen.newer.is_some_and(continues_it)
+    }
+
     /// Whether a record may have followed this write.
     fn is_followed_by(&self, held: Header) -> bool {
         held.version > self.write.version && !self.is_bypassed_by(held)
@@ -56,6 +65,7 @@ impl PendingWrite<'_> {
         headers
             .on(coordinator)
             .filter(|&held| self.is_followed_by(held) || is_latest(held))
+            .filter(|&held| !self.may_have_lost_to_add(held, view))
     }
 
     /// Whether a record is from an `add` that the former coordinator has granted, without this put. That holds if it had the
@@ -113,12 +123,10 @@ impl<T: Transport> Fleet<T> {
                 }
 
                 let coordinator = view.decider(pending.write.key.hash());
-                let accepting = coordinator.filter(|&id| pending.accepted.contains(id));
+                let accepting =
+                    coordinator.filter(|&id| pending.accepted.contains(id) || pending.was_copied_ahead(&view));
                 let confirmation = accepting.and_then(|id| pending.confirmation(id, &headers, &view, self.time_us()));
-                if confirmation.is_some_and(|held| pending.may_have_lost_to_add(held, &view)) {
-                    pending.stage = Stage::Replicate;
-                    pending.result = Some(Err(writes::unacknowledged()));
-                } else if let Some(confirmation) = confirmation {
+                if let Some(confirmation) = confirmation {
                     pending.resume_after(confirmation, &headers, &view);
                     pending.advance(options);
                 } else if is_last_try || accepting.is_none() {
