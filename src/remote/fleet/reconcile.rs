@@ -14,9 +14,9 @@
 
 mod dependents;
 mod sources;
+mod usage;
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
 use super::Fleet;
@@ -27,7 +27,7 @@ use super::standing::is_recent;
 use super::view::View;
 use crate::backend::writes::RETRIES_MAX;
 use crate::backend::{Backend, Fetch};
-use crate::protocol::eviction::{KeyUsage, UsageMetric};
+use crate::protocol::eviction::UsageMetric;
 use crate::protocol::member::State;
 use crate::protocol::record::{Header, Record};
 use crate::protocol::request::{Memory, PutRequest, PutResult, Request, Response};
@@ -44,9 +44,6 @@ const BATCH_BYTES: u64 = 4 << 20;
 
 /// A batch takes at most one part in this many of a server's memory. A full server evicts entries to buffer it.
 const BATCH_MEMORY_PART: u64 = 256;
-
-/// The records in one [`Request::SetUsage`]. The server does nothing else meanwhile.
-const USAGES_PER_REQUEST: usize = 32;
 
 /// A longer value counts as just used after a copy. Setting its usage would block the server for milliseconds.
 const RANKED_BYTES_MAX: usize = 1 << 20;
@@ -120,16 +117,6 @@ impl Reconciliation {
     /// evicted.
     fn trusts(&self, reply: &ReplicaReply) -> bool {
         self.admission != Admission::InUse || reply.state == State::Live
-    }
-
-    fn on_usage_reply(&mut self, metric: Option<UsageMetric>, usage: Option<u64>) {
-        self.usage = match (self.usage, metric.zip(usage)) {
-            (Some((known_metric, known)), Some((metric, usage))) if metric == known_metric => match metric {
-                UsageMetric::Frequency => Some((metric, known.max(usage))),
-                UsageMetric::IdleSeconds => Some((metric, known.min(usage))),
-            },
-            (known, reported) => known.or(reported),
-        };
     }
 
     fn on_head_reply(&mut self, reply: &ReplicaReply) {
@@ -504,38 +491,6 @@ impl<T: Transport> Fleet<T> {
         let next = (bytes_max / average_bytes).min(2 * self.values_per_copy.load(Ordering::Relaxed));
         self.values_per_copy
             .store(next.clamp(1, BATCH_KEYS_MAX), Ordering::Relaxed);
-    }
-
-    /// Gives the records that were just stored the usage of their source.
-    async fn rank_copies(&self, items: &[Reconciliation], replies: &[ReplicaReply], view: &View) {
-        let mut usages_by_server = BTreeMap::<_, Vec<_>>::new();
-        for reply in replies {
-            let item = &items[reply.index];
-            if let Some(Response::Put(PutResult::Before(_))) = reply.response
-                && let Some(header) = item.newest
-                && let Some((metric, usage)) = item.usage
-                && view.usage_metric(reply.from) == Some(metric)
-            {
-                usages_by_server.entry(reply.from).or_default().push(KeyUsage {
-                    key: item.key.clone(),
-                    header,
-                    usage,
-                });
-            }
-        }
-
-        let mut fan_out = FanOut::new(true);
-        for (server, usages) in usages_by_server {
-            let Some(metric) = view.usage_metric(server) else {
-                continue;
-            };
-            for part in usages.chunks(USAGES_PER_REQUEST) {
-                fan_out.add(server, 0, Request::SetUsage(metric, part.to_vec()));
-            }
-        }
-        if !fan_out.is_empty() {
-            self.execute(fan_out).await;
-        }
     }
 
     /// Reads the newest record of each key that is to be sent to a server. A tombstone is rebuilt from its header.

@@ -146,17 +146,7 @@ impl<T: Transport> Fleet<T> {
                 ..Round::new(&view, options)
             };
 
-            let mut fan_out = FanOut::default();
-            for (index, pending) in batch.iter_mut().enumerate() {
-                if pending.is_deciding() {
-                    pending.decided_us = self.now_us();
-                }
-                pending.queue_requests(index, round, &mut fan_out);
-            }
-            // These follow all puts, which can then share one script call.
-            for (index, pending) in batch.iter().enumerate() {
-                pending.queue_inspection(index, &view, &mut fan_out);
-            }
+            let mut fan_out = self.queue_writes(batch, round);
 
             let has_copies_to_come = |pending: &PendingWrite<'_>| {
                 pending.is_deciding() && view.owners(pending.write.key.hash()).nth(1).is_some()
@@ -200,6 +190,22 @@ impl<T: Transport> Fleet<T> {
             }
             self.advance_writes(batch, &view, options).await;
         }
+    }
+
+    /// The requests of these writes for one round.
+    fn queue_writes<'a>(&self, batch: &mut [PendingWrite<'a>], round: Round<'_>) -> FanOut<'a> {
+        let mut fan_out = FanOut::default();
+        for (index, pending) in batch.iter_mut().enumerate() {
+            if pending.is_deciding() {
+                pending.decided_us = self.now_us();
+            }
+            pending.queue_requests(index, round, &mut fan_out);
+        }
+        // These follow all puts, which can then share one script call.
+        for (index, pending) in batch.iter().enumerate() {
+            pending.queue_inspection(index, round.view, &mut fan_out);
+        }
+        fan_out
     }
 
     /// After a round: chooses the next stage of each write.
