@@ -374,6 +374,22 @@ fn sum_raises_if_a_replica_that_has_missed_it_may_have_decided_since_a_rebalance
 }
 
 #[test]
+fn sum_raises_if_its_decider_has_left_and_the_next_one_has_missed_it() {
+    let (servers, operator, late) = fleet(3, 3);
+    set(&operator, KEY, 0);
+    block_on(operator.backend.remove_server(2)).expect("a majority");
+    block_on(servers.sleep(3_000));
+    for client in [&late, &late, &operator] {
+        block_on(client.backend.heartbeat());
+    }
+
+    // The rebalance ends between the sum's copy and its hint.
+    late.backend.transport().cut_off_from.replace(vec![1]);
+    servers.after_round_trip(|servers| servers.after_round_trip(move |_| _ = block_on(operator.backend.repair(false))));
+    assert!(matches!(incr(&late, KEY), Err(Error::Quorum { .. })));
+}
+
+#[test]
 fn removal_of_a_joining_server_keeps_the_write_that_only_it_has() {
     let (servers, operator, late) = fleet(1, 1);
     let name = &begin_join(&servers, &operator, &late);

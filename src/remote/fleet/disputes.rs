@@ -86,12 +86,16 @@ impl Dispute<'_> {
         is_unchallenged && current.ring <= old.ring.saturating_add(1)
     }
 
-    /// Whether a rebalance has given the key a replica that lacks the decision and is not live. Other clients may have
-    /// reached that replica, and have let it decide meanwhile.
+    /// Whether a rebalance may have given the role to a replica that lacks the decision and is not live. Other clients may
+    /// have reached that replica, and have let it decide meanwhile. A junior gets the role only if the decider loses the key.
     fn may_be_bypassed(&self, view: &View) -> bool {
+        let owners: NodeSet = view.present_owners(self.key.hash()).collect();
         let was_junior = |id| self.mandate.juniors.iter().any(|junior| junior.member_id.id == id);
-        view.present_owners(self.key.hash())
-            .any(|id| !self.holders.contains(id) && !was_junior(id) && view.state(id) != State::Live)
+        let is_outranked = |id| was_junior(id) && owners.contains(self.mandate.source_id());
+        owners
+            .difference(self.holders)
+            .iter()
+            .any(|id| !is_outranked(id) && view.state(id) != State::Live)
     }
 
     /// Whether a holder's copy may be replaced by the decider's record.
