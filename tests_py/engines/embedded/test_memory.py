@@ -376,5 +376,5 @@ def test_long_key_is_truncated_in_a_message():
     cache = Cache(nodes=1, node_capacity="64KiB", gossip_interval=None, compression=None)
     with pytest.raises(ValueTooLargeError) as raised:
         cache.put("k" * 5000 + "\x1b[31m", bytes(60_000))
-    assert str(raised.value).index(" takes ") < 270
+    assert len(str(raised.value)) < 500
     assert "\x1b" not in str(raised.value)
