@@ -88,8 +88,7 @@ impl<T: Transport> Fleet<T> {
             return before.without(id).map(|_| false);
         };
 
-        let is_joining = |member: &Member| member.member_id == member_id && member.role == RebalanceRole::Joins;
-        if before.members.iter().any(is_joining) {
+        if before.is_joining(id) {
             // A joining server is dropped at once. It may have taken writes that their replicas have missed.
             self.heartbeat().await;
             Box::pin(self.deliver_hints(&mut RepairReport::default())).await;

@@ -164,9 +164,7 @@ impl<T: Transport> Fleet<T> {
                 return search.unwrap_or_default();
             }
             was_deciding = is_deciding;
-            let mut check = is_deciding
-                .then(|| self.queue_check_of_swaps(batch, &view, &mut fan_out))
-                .flatten();
+            let mut check = self.queue_check_of_swaps(batch, &view, &mut fan_out);
 
             for reply in self.execute(fan_out).await {
                 if let Some(check) = check.as_mut().filter(|_| reply.index == CHECK_INDEX) {
