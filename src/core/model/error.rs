@@ -215,8 +215,7 @@ fn fmt_too_large(key: Option<&str>, bytes: u64, bytes_max: u64, f: &mut fmt::For
             f,
             "the entry of {key} takes {bytes} bytes with its key and overhead, and the smallest of its \
              nodes has room for {bytes_max}: raise node_capacity, or the capacity of added nodes (on \
-             servers, the limit is the smallest of a quarter of maxmemory, proto-max-bulk-len, \
-             client-query-buffer-limit and 512 MiB)"
+             servers: maxmemory and the request limits)"
         )?,
         None => write!(
             f,
