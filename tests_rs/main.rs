@@ -39,6 +39,8 @@ mod fleet_servers;
 #[cfg(feature = "fleet")]
 mod fleet_stand_ins;
 #[cfg(feature = "fleet")]
+mod fleet_tombstones;
+#[cfg(feature = "fleet")]
 mod fleet_zones;
 mod gauges;
 mod layers;

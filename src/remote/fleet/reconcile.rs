@@ -14,6 +14,7 @@
 
 mod dependents;
 mod sources;
+mod tombstones;
 mod usage;
 
 use std::borrow::Cow;
@@ -53,6 +54,8 @@ const RANKED_BYTES_MAX: usize = 1 << 20;
 pub(super) enum Admission {
     /// Tombstones, missed writes, and records that move to a new owner.
     IfRoom,
+    /// The same, but no tombstone that an owner merely lacks.
+    Scrub,
     /// Also the records of a resync. They arrive in their order or with their usage, so the server evicts the right
     /// ones.
     Ranked,
@@ -183,7 +186,7 @@ impl Reconciliation {
 
         let makes_room = view.memory(id).is_some_and(Memory::evicts_least_used);
         let may_displace = match self.admission {
-            Admission::IfRoom => is_moved,
+            Admission::IfRoom | Admission::Scrub => is_moved,
             Admission::Ranked => is_moved || makes_room && view.may_be_stale(id),
             Admission::InUse => view.is_evicting(id),
             Admission::Idle => is_moved && !makes_room,
@@ -499,8 +502,10 @@ impl<T: Transport> Fleet<T> {
         let mut fan_out = FanOut::new(true);
         for (index, item) in items.iter_mut().enumerate() {
             let Some(newest) = item.newest else { continue };
-            if newest.is_remove() {
-                item.record = Some(Record::without_value(newest));
+            if item.is_needless_tombstone(now_ms) {
+                item.abandon();
+            } else if newest.is_remove() {
+                item.record = Some(item.rebuilt_tombstone(newest));
             } else if let Some(holder) = item.source(view, now_ms) {
                 fan_out.add(holder, index, Request::Read(Cow::Owned(item.key.clone())));
             }

@@ -230,7 +230,7 @@ impl<T: Transport> Fleet<T> {
         };
 
         let candidates = keys.into_iter().map(|key| (key, None)).collect();
-        self.reconcile(candidates, Some(server), Admission::IfRoom).await;
+        self.reconcile(candidates, Some(server), Admission::Scrub).await;
         self.repair.set_scrub_position(index + usize::from(next == 0), next);
     }
 

@@ -1,0 +1,28 @@
+//! When a reconciliation copies a tombstone, and with which write time (rules 14 and 17).
+
+use super::{Admission, Reconciliation};
+use crate::fleet::standing::is_recent;
+use crate::protocol::record::{Header, Record};
+
+impl Reconciliation {
+    /// Whether the scrub has met a tombstone that is still on its way to an owner, or that would replace nothing.
+    /// A copy has the full TTL, so it would outlast the memory budget.
+    pub(super) fn is_needless_tombstone(&self, now_ms: u64) -> bool {
+        let Some(tombstone) = self.newest.filter(Header::is_remove) else {
+            return false;
+        };
+
+        let mut records = self.headers.iter().filter_map(|&(_, held)| held);
+        let is_needed = !is_recent(tombstone, now_ms) && records.any(|held| held.version < tombstone.version);
+        self.admission == Admission::Scrub && self.stray.is_none() && !is_needed
+    }
+
+    /// The record of the newest header, which is a tombstone. If no server has it, a later write may have come and gone.
+    /// With its old write time, it would then restore the fence of a fill which that write has cancelled.
+    pub(super) fn rebuilt_tombstone(&self, mut header: Header) -> Record<'static> {
+        if self.holders().next().is_none() {
+            header.written_ms += 1;
+        }
+        Record::without_value(header)
+    }
+}

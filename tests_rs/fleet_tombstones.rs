@@ -1,0 +1,76 @@
+//! Which tombstones a fleet's repair copies (rules 14 and 17), on modelled servers.
+
+use distributed_consistent_cache::model::value::Form;
+use distributed_consistent_cache::model::version::Version;
+use distributed_consistent_cache::remote::backend::Backend;
+use distributed_consistent_cache::remote::protocol::record::{Header, Record};
+use distributed_consistent_cache::remote::protocol::request::{PutRequest, Request};
+use distributed_consistent_cache::remote::protocol::transport::Transport;
+use distributed_consistent_cache::simulation::servers::direct::Direct;
+use distributed_consistent_cache::system::block_on::block_on;
+
+use crate::fills::store;
+use crate::fleet::{at, key, put, remove, second};
+use crate::fleet_decisions::{DECIDER, FOLLOWER, cut_off, fleet, held};
+
+/// Drops the record as its expiry would.
+fn expire(servers: &Direct, server: usize) {
+    let request = Request::Delete(b"session".to_vec().into());
+    servers.servers.borrow_mut()[server].answer(request, servers.now_us());
+}
+
+fn has_tombstone(servers: &Direct, server: usize) -> bool {
+    held(servers, server, "session").is_some_and(|record| record.header.is_remove())
+}
+
+#[test]
+fn scrub_does_not_renew_a_tombstone_that_has_expired_on_one_replica() {
+    let (servers, client, _) = fleet(2, 2);
+    remove(&client, "session", 2).expect("written");
+    expire(&servers, DECIDER);
+
+    for _ in 0..10 {
+        second(&client);
+    }
+    assert!(!has_tombstone(&servers, DECIDER));
+}
+
+#[test]
+fn scrub_completes_a_delete_only_after_its_client_has_had_time_for_that() {
+    let (servers, client, _) = fleet(2, 2);
+    put(&client, "session", "valid", 1).expect("written");
+    for _ in 0..5 {
+        second(&client);
+    }
+
+    let header = Header::new(Version::remove(at(2)), client.backend.now_ms(), Form::Raw);
+    let first_round = PutRequest::copy(b"session".to_vec().into(), Record::without_value(header), None, None);
+    servers.servers.borrow_mut()[DECIDER].answer(Request::Put(first_round), servers.now_us());
+    for _ in 0..5 {
+        block_on(client.backend.repair_tick());
+    }
+    assert!(!has_tombstone(&servers, FOLLOWER));
+
+    for _ in 0..5 {
+        second(&client);
+    }
+    assert!(has_tombstone(&servers, FOLLOWER));
+}
+
+#[test]
+fn tombstone_from_a_hint_does_not_restore_the_fence_of_a_cancelled_fill() {
+    let (servers, client, other) = fleet(2, 2);
+    cut_off(&client, &[FOLLOWER]);
+    remove(&client, "session", 2).expect("written");
+    let mut fills = block_on(client.begin_fills(&[key("session")])).expect("open");
+    cut_off(&client, &[]);
+
+    remove(&other, "session", 3).expect("written");
+    expire(&servers, DECIDER);
+    expire(&servers, FOLLOWER);
+    block_on(other.sync()).expect("open");
+    assert!(has_tombstone(&servers, DECIDER));
+
+    block_on(client.backend.heartbeat());
+    assert!(!store(&client, fills.remove(0)));
+}
