@@ -14,7 +14,7 @@ use distributed_consistent_cache::remote::protocol::member::State;
 use distributed_consistent_cache::remote::protocol::record::Record;
 use distributed_consistent_cache::remote::protocol::request::{PutRequest, Request};
 use distributed_consistent_cache::remote::protocol::transport::Transport;
-use distributed_consistent_cache::remote::recovery::delivery::{CallKind, FailedCall};
+use distributed_consistent_cache::remote::recovery::delivery::{CallKind, FailedCall, Settlement};
 use distributed_consistent_cache::simulation::servers::direct::Direct;
 use distributed_consistent_cache::simulation::servers::model::Memory;
 use distributed_consistent_cache::system::block_on::block_on;
@@ -515,7 +515,7 @@ fn unsent_set_is_settled_if_the_journal_has_stored_it_and_an_increment_continues
     assert_eq!(incr(&other, "visits"), Ok(8));
     assert_eq!(
         block_on(client.are_settled(&[key("visits")], call)),
-        Ok(vec![Some(true)])
+        Ok(vec![Settlement::Settled])
     );
 }
 
@@ -543,7 +543,7 @@ fn failed_set_is_not_sent_again_because_a_later_one_of_its_process_has_failed() 
     let is_settled = || block_on(client.are_settled(&[key("visits")], call));
     assert_eq!(is_settled(), Err(Error::NoLiveNode));
     block_on(client.recover());
-    assert_eq!(is_settled(), Ok(vec![Some(true)]));
+    assert_eq!(is_settled(), Ok(vec![Settlement::Settled]));
 }
 
 #[test]
@@ -580,7 +580,7 @@ fn failed_set_is_settled_by_the_retry_of_a_later_delete_from_its_own_process() {
         block_on(client.recover());
         assert_eq!(
             block_on(client.are_settled(&[key("visits")], call)),
-            Ok(vec![Some(true)])
+            Ok(vec![Settlement::Settled])
         );
     }
 }

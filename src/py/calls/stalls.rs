@@ -13,7 +13,7 @@ use crate::handle::Cache;
 use crate::runners::asyncio::executor::LoopExecutor;
 use crate::runtime::once::intern;
 use dcc_remote::backend::Backend;
-use dcc_remote::recovery::delivery::{CallKind, Delivery, FailedCall};
+use dcc_remote::recovery::delivery::{CallKind, Delivery, FailedCall, Settlement};
 use dcc_remote::transport::Availability;
 
 /// What the journal has done with a failed write.
@@ -152,8 +152,12 @@ impl StallOps {
             since_us,
             may_have_arrived,
         };
-        Caller::reading(cache, executor)
-            .run_plain(move || async move { servers.client.are_settled(&hashed_keys(&keys)?, call).await })
+        Caller::reading(cache, executor).run_plain(move || async move {
+            let settlements = servers.client.are_settled(&hashed_keys(&keys)?, call).await?;
+            let to_python =
+                |settlement| (settlement != Settlement::InDoubt).then_some(settlement == Settlement::Settled);
+            Ok(settlements.into_iter().map(to_python).collect::<Vec<_>>())
+        })
     }
 
     /// The timestamp of a time from `now_us`. Without servers, that of now.

@@ -25,7 +25,7 @@ use crate::backend::{
 use crate::protocol::member::State;
 use crate::protocol::record::{Header, OFFSET_JITTER_US};
 use crate::protocol::transport::Transport;
-use crate::recovery::delivery::{CallKind, Delivery, FailedCall, OwnWrites};
+use crate::recovery::delivery::{CallKind, Delivery, FailedCall, OwnWrites, Settlement};
 use crate::recovery::failed_puts::Finding;
 use crate::recovery::invalidation::Invalidation;
 use crate::recovery::journal::{PendingInvalidation, RepeatReason};
@@ -106,13 +106,12 @@ impl<B: Backend> Client<B> {
         self.backend.shared().journal.deliveries(keys, since_us)
     }
 
-    /// Whether a failed put of each key is settled, and so must not be sent again. `None` if that is in doubt: the put
-    /// must neither be sent again nor count as stored. Ask after [`Client::deliveries`].
+    /// Whether a failed put of each key is settled. Ask after [`Client::deliveries`].
     ///
     /// # Errors
     /// [`Error::Closed`], and [`Error::NoLiveNode`] if the put may have arrived and no replica of its key answers.
     /// The same error says to ask again after the retry of another failed write of the key.
-    pub async fn are_settled(&self, keys: &[Key<'_>], call: FailedCall) -> Result<Vec<Option<bool>>, Error> {
+    pub async fn are_settled(&self, keys: &[Key<'_>], call: FailedCall) -> Result<Vec<Settlement>, Error> {
         // An inspection does not show another process's clear.
         self.backend.ready().await?;
         self.backend.heartbeat().await;
@@ -174,9 +173,10 @@ impl<B: Backend> Client<B> {
 
         // If no replica answers, the caller's retry fails too, and enters the put in the journal.
         let settled = self.find_settled(&keys, own_writes, call).await.unwrap_or_default();
-        for ((_, outcome), is_settled) in rejected.into_iter().zip(settled) {
-            match (&mut *outcome, is_settled) {
-                (Ok(outcome), Some(is_settled)) => outcome.newest = is_settled,
+        for ((_, outcome), settlement) in rejected.into_iter().zip(settled) {
+            match (&mut *outcome, settlement) {
+                (_, Settlement::Unsettled) => {}
+                (Ok(outcome), Settlement::Settled) => outcome.newest = true,
                 _ => *outcome = Err(writes::unacknowledged()),
             }
         }
@@ -187,7 +187,7 @@ impl<B: Backend> Client<B> {
         keys: &[Key<'_>],
         own_writes: Vec<OwnWrites>,
         call: FailedCall,
-    ) -> Result<Vec<Option<bool>>, Error> {
+    ) -> Result<Vec<Settlement>, Error> {
         let backend = &self.backend;
         let mut records = Vec::with_capacity(keys.len());
         for part in keys.chunks(INSPECTED_KEYS_MAX) {
@@ -206,16 +206,17 @@ impl<B: Backend> Client<B> {
             written_ms: backend.shared().clock.lifetime_ms(call.since_us),
         };
         let cleared = backend.last_clear();
-        let is_settled = |(record, own): (Option<Header>, OwnWrites)| {
+        let settlement_of = |(record, own): (Option<Header>, OwnWrites)| {
             // A record that is far ahead is from before the clock stepped back, or has a user's timestamp.
             let is_later = |held: Header| !backend.is_ahead(held.version.timestamp) && start.is_settled_by(held, own);
             match record.filter(|&held| is_later(held)) {
-                _ if cleared.is_some_and(is_later) => Some(true),
-                Some(held) if start.is_doubted_by(held, own) => None,
-                later => Some(later.is_some()),
+                _ if cleared.is_some_and(is_later) => Settlement::Settled,
+                Some(held) if start.is_doubted_by(held, own) => Settlement::InDoubt,
+                Some(_) => Settlement::Settled,
+                None => Settlement::Unsettled,
             }
         };
-        Ok(records.into_iter().zip(own_writes).map(is_settled).collect())
+        Ok(records.into_iter().zip(own_writes).map(settlement_of).collect())
     }
 
     /// Tells the journal what a retry has found on these replicas, before it writes a value or this tombstone.

@@ -39,6 +39,17 @@ pub(crate) struct OwnWrites {
     pub(crate) is_incomplete: bool,
 }
 
+/// What a key's record shows about a failed put.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Settlement {
+    /// The put is to be sent again.
+    Unsettled,
+    /// It counts as stored, and must not be sent again.
+    Settled,
+    /// It must neither be sent again nor count as stored.
+    InDoubt,
+}
+
 /// How far the writes of a key have come. Of several writes, the greatest decides.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Delivery {

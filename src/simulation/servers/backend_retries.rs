@@ -8,7 +8,7 @@ use super::process::{CallObserver, Process, RECOVERY_US};
 use dcc_core::model::error::Error;
 use dcc_core::model::key::Key;
 use dcc_remote::backend::Backend;
-use dcc_remote::recovery::delivery::{CallKind, Delivery, FailedCall};
+use dcc_remote::recovery::delivery::{CallKind, Delivery, FailedCall, Settlement};
 
 /// How often a backend asks whether a failed write has arrived.
 const POLL_US: u64 = 50_000;
@@ -57,23 +57,24 @@ impl<S: CallObserver> Process<S> {
                 confirm();
                 return true;
             }
-            match self.is_settled(key, call).await {
-                Some(false) => {}
-                is_settled => return is_settled.is_some(),
+            match self.settlement(key, call).await {
+                Settlement::Unsettled => {}
+                Settlement::Settled => return true,
+                Settlement::InDoubt => return false,
             }
         }
     }
 
-    /// Whether a failed set need not be sent again. `None` if that is in doubt, or no replica tells in time.
-    async fn is_settled(&self, key: Key<'_>, call: FailedCall) -> Option<bool> {
+    /// Whether a failed set need not be sent again. That is also in doubt if no replica tells in time.
+    async fn settlement(&self, key: Key<'_>, call: FailedCall) -> Settlement {
         let backend = self.backend();
         while backend.now_us() < call.since_us + RECOVERY_US {
             if let Ok(settled) = self.client.are_settled(&[key], call).await {
-                return settled.into_iter().next().flatten();
+                return settled[0];
             }
             backend.transport().wait(POLL_US, || false).await;
         }
-        None
+        Settlement::InDoubt
     }
 
     pub(super) async fn backend_clear(&self) {
