@@ -57,6 +57,9 @@ impl Clock {
         if offsets.clone().any(|offset| offset.ahead_us.is_some()) {
             let before_us = self.time_us(now_us);
             let was_synchronized = self.synchronized_from_us.load(Ordering::Relaxed) > 0;
+            let known_us = was_synchronized.then(|| self.ahead_us());
+            let offsets = offsets.map(|offset| known_us.map_or(offset, |us| offset.refined_by(us)));
+
             self.set_offset(common_offset_us(offsets.clone()));
             let has_stepped_back = was_synchronized && before_us > self.time_us(now_us);
             if has_stepped_back && self.reached_us.fetch_max(before_us, Ordering::Relaxed) < before_us {
@@ -210,6 +213,17 @@ mod tests {
         let clock = Clock::default();
         clock.update([0, 100_000, 700_000].map(|us| offset(us, 200)).into_iter(), NOW);
         assert_eq!((clock.spread_us(), clock.uncertainty_us()), (700_000, 700_200));
+    }
+
+    #[test]
+    fn pause_during_the_first_sample_of_a_new_primary_is_no_difference_between_clocks() {
+        let clock = Clock::default();
+        clock.update([offset(-300_000, 200)].into_iter(), NOW);
+        clock.update([offset(-3_000_000, 2_700_500)].into_iter(), NOW);
+        assert_eq!((clock.ahead_us(), clock.uncertainty_us()), (-300_000, 500));
+
+        clock.update([offset(-3_000_000, 1_000_000)].into_iter(), NOW);
+        assert_eq!(clock.ahead_us(), -3_000_000, "this sample proves a slower clock");
     }
 
     #[test]

@@ -46,6 +46,21 @@ impl ClockOffset {
         };
     }
 
+    /// Replaces an imprecise estimate with an offset that lies within its error. The first sample of a new primary can
+    /// span a pause of this process, and its clock would then seem to be that much slower.
+    pub(super) fn refined_by(self, known_us: i64) -> Self {
+        let gap_us = self
+            .ahead_us
+            .and_then(|ahead_us| u64::try_from(known_us.saturating_sub(ahead_us)).ok());
+        match gap_us {
+            Some(gap_us) if (TOLERATED_ERROR_US..=self.error_us).contains(&gap_us) => Self {
+                ahead_us: Some(known_us),
+                error_us: self.error_us - gap_us,
+            },
+            _ => self,
+        }
+    }
+
     /// How far the server's clock is ahead of the common offset of all servers. 0 if unknown.
     pub fn skew_us(&self, common_us: i64) -> i64 {
         self.ahead_us.map_or(0, |ahead_us| ahead_us.saturating_sub(common_us))
