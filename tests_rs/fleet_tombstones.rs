@@ -74,3 +74,22 @@ fn tombstone_from_a_hint_does_not_restore_the_fence_of_a_cancelled_fill() {
     block_on(client.backend.heartbeat());
     assert!(!store(&client, fills.remove(0)));
 }
+
+#[test]
+fn tombstone_has_a_new_write_time_after_each_handoff_that_rebuilds_it() {
+    let (servers, client, _) = fleet(3, 3);
+    cut_off(&client, &[1, 2]);
+    remove(&client, "session", 2).expect("written");
+
+    let [first, next] = [&[2][..], &[]].map(|unreachable| {
+        for server in 0..3 {
+            expire(&servers, server);
+        }
+        cut_off(&client, unreachable);
+        for _ in 0..5 {
+            second(&client);
+        }
+        held(&servers, 0, "session").expect("rebuilt").header.written_ms
+    });
+    assert!(first < next);
+}

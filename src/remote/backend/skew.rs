@@ -63,7 +63,8 @@ impl ClockOffset {
 
     /// How far the server's clock is ahead of the common offset of all servers. 0 if unknown.
     pub fn skew_us(&self, common_us: i64) -> i64 {
-        self.ahead_us.map_or(0, |ahead_us| ahead_us.saturating_sub(common_us))
+        let ahead_us = self.refined_by(common_us).ahead_us;
+        ahead_us.map_or(0, |ahead_us| ahead_us.saturating_sub(common_us))
     }
 }
 

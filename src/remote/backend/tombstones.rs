@@ -110,7 +110,7 @@ impl Tombstones {
     }
 
     /// Marks the value of an `add`. A failed put then knows that it may have lost to it, and a commit that it may be a lock.
-    /// The mark also breaks ties, so a write with the caller's timestamp gets only what a commit needs.
+    /// The mark also breaks ties, so a write with the caller's timestamp gets a count of 1, if transactions are tracked.
     pub(crate) fn marked_as_added<'a>(&self, mut write: Write<'a>) -> Write<'a> {
         if write.value.is_none() || generation_key::is_generation_key(write.key.bytes()) {
             return write;

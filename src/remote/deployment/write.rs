@@ -169,7 +169,7 @@ impl<'a> PendingWrite<'a> {
         // generation key changes, so the caller must repeat this put with a new one.
         let is_plain_put = self.write.value.is_some() && self.write.only == Condition::Always && self.fence.is_none();
         let is_tied = |stored: Header| stored.version.timestamp == version.timestamp && stored.version != version;
-        // Sums count up too. There, a repeat would undo the increments that have built on this put.
+        // An increment's timestamp can tie too. Repeating the put would then undo later increments.
         let is_sum = |stored: Header| may_be_sum(stored.version) && !is_generation_key(self.write.key.bytes());
         if self.write.by_clock && is_plain_put && stored.is_some_and(|stored| is_tied(stored) && !is_sum(stored)) {
             return Some(self.rejected(true));

@@ -91,7 +91,7 @@ impl View {
         self.coordinator(self.present_owners(hash))
     }
 
-    /// The replica that would decide for a key if all were live. A decision by another one would have ranked that first.
+    /// The replica that would decide for a key if all were live. Another one that had decided since would be more senior.
     pub(super) fn last_decider(&self, hash: KeyHash) -> Option<NodeId> {
         self.present_owners(hash).max_by_key(|&id| self.seniority(id))
     }

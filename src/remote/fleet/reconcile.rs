@@ -56,8 +56,8 @@ pub(super) enum Admission {
     IfRoom,
     /// The same, but no tombstone that an owner merely lacks.
     Scrub,
-    /// Also the records of a resync. They arrive in their order or with their usage, so the server evicts the right
-    /// ones.
+    /// Like `IfRoom`, plus the records of a resync. They arrive in their order or with their usage, so the server
+    /// evicts the right ones.
     Ranked,
     /// All, because they were just read. Only servers that are in sync take part.
     InUse,
@@ -505,7 +505,7 @@ impl<T: Transport> Fleet<T> {
             if item.is_needless_tombstone(now_ms) {
                 item.abandon();
             } else if newest.is_remove() {
-                item.record = Some(item.rebuilt_tombstone(newest));
+                item.record = Some(item.rebuilt_tombstone(newest, now_ms));
             } else if let Some(holder) = item.source(view, now_ms) {
                 fan_out.add(holder, index, Request::Read(Cow::Owned(item.key.clone())));
             }

@@ -1,12 +1,13 @@
 //! When a reconciliation copies a tombstone, and with which write time (rules 14 and 17).
 
 use super::{Admission, Reconciliation};
+use crate::backend::HEARTBEAT_AGE_MAX_MS;
 use crate::fleet::standing::is_recent;
 use crate::protocol::record::{Header, Record};
 
 impl Reconciliation {
     /// Whether the scrub has met a tombstone that is still on its way to an owner, or that would replace nothing.
-    /// A copy has the full TTL, so it would outlast the memory budget.
+    /// A copy has the full TTL, even if the memory budget has given the original a shorter one.
     pub(super) fn is_needless_tombstone(&self, now_ms: u64) -> bool {
         let Some(tombstone) = self.newest.filter(Header::is_remove) else {
             return false;
@@ -19,9 +20,11 @@ impl Reconciliation {
 
     /// The record of the newest header, which is a tombstone. If no server has it, a later write may have come and gone.
     /// With its old write time, it would then restore the fence of a fill which that write has cancelled.
-    pub(super) fn rebuilt_tombstone(&self, mut header: Header) -> Record<'static> {
+    pub(super) fn rebuilt_tombstone(&self, mut header: Header, now_ms: u64) -> Record<'static> {
         if self.holders().next().is_none() {
-            header.written_ms += 1;
+            // Each rebuild has its own time. A clear that no heartbeat has shown yet must still cover it.
+            let known_ms = now_ms.saturating_sub(HEARTBEAT_AGE_MAX_MS);
+            header.written_ms = known_ms.max(header.written_ms + 1);
         }
         Record::without_value(header)
     }

@@ -136,7 +136,7 @@ impl PendingWrite<'_> {
         self.is_deciding() && self.mandate.is_some() && self.write.only.seen().is_some()
     }
 
-    /// Has a failed swap decided again, because its mandate is outdated. It may have met a decision that is taken back.
+    /// Marks a failed swap for another decision. Its mandate is outdated, so it may have met a value that is taken back.
     pub(super) fn dispute_failed_swap(&mut self) {
         if self.is_deciding_swap() && matches!(self.setback, Some(Setback::Unmet(_))) {
             self.note(Setback::Disputed(NodeSet::new()));

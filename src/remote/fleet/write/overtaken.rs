@@ -53,7 +53,7 @@ impl PendingWrite<'_> {
 
     /// The record with which `coordinator`, which has accepted the write, confirms that it has taken effect.
     fn confirmation(&self, coordinator: NodeId, headers: &Headers, view: &View, time_us: u64) -> Option<Header> {
-        // A coordinator that had no record may have evicted the newer one, which then came first from a faster clock.
+        // A coordinator that had no record may have evicted the newer one if it is full, or if that is dated ahead.
         let is_from_faster_clock = self
             .seen
             .newer
