@@ -214,8 +214,8 @@ fn fmt_too_large(key: Option<&str>, bytes: u64, bytes_max: u64, f: &mut fmt::For
         Some(key) => write!(
             f,
             "the entry of {key} takes {bytes} bytes with its key and overhead, and the smallest of its \
-             nodes has room for {bytes_max}: raise node_capacity, also of added nodes (a \
-             server's room: maxmemory / 4, or proto-max-bulk-len)"
+             nodes has room for {bytes_max}: raise node_capacity, also of added nodes (on \
+             servers: maxmemory / 4, or proto-max-bulk-len)"
         )?,
         None => write!(
             f,
