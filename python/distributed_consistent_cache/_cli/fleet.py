@@ -20,6 +20,7 @@ import logging
 import os
 import re
 import sys
+import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final, TypeAlias
@@ -53,6 +54,10 @@ HELP: Final = "administer the Valkey or Redis servers of a cache"
 EXIT_FAILED: Final = 1
 EXIT_WRONG_USAGE: Final = 2
 EXIT_NOT_ALL_WELL: Final = 3
+
+_SCANS_MAX: Final = 3
+# Within this time, a heartbeat finds a server that is back.
+_RECONNECT_SECONDS: Final = 1.5
 
 WAITS_FOR: Final = (
     "The rebalance waits for server {server}, which has the only replica of some keys. Bring it back, or give those "
@@ -358,10 +363,23 @@ HOW_TO_MEND: Final = (
 )
 
 
+def _converge(arguments: argparse.Namespace, cache: Cache[Any]) -> bool:
+    """Repair all keys, and return whether that is complete. One failed request spoils a scan, so it is repeated."""
+    for scans in range(_SCANS_MAX):
+        if scans:
+            time.sleep(_RECONNECT_SECONDS)
+            if any(server.state == "down" for server in cache.servers()):
+                return False
+
+        if _with_progress(arguments, lambda progress: _core.repair_servers(cache, progress=progress)).converged:
+            return True
+    return False
+
+
 def _repair(arguments: argparse.Namespace, cache: Cache[Any]) -> Said:
-    report = _with_progress(arguments, lambda progress: _core.repair_servers(cache, progress=progress))
+    has_converged = _converge(arguments, cache)
     result = watch.fleet_status(cache)
-    result["well"] = report.converged and not result["rebalancing"]
+    result["well"] = has_converged and not result["rebalancing"]
     result["warnings"] = _placement_warnings(cache)
     advice = _advice_for_local(cache)
 
