@@ -40,12 +40,14 @@ def test_manual_lists_each_call():
     assert list(documented("fleet")) == list(CALLS)
 
 
+@outside.needs("server")
 @pytest.mark.parametrize("name", CALLS)
 @pytest.mark.parametrize(("kind", "style"), setups(("server", "task"), ("Cluster", "thread"), ("fleet", "thread")))
 def test_call_takes_the_round_trips_in_the_manual(caller_for, kind, style, name):
     check_call(caller_for(kind, style, "1MiB"), name)
 
 
+@outside.needs("server")
 @pytest.mark.parametrize("name", BATCHES)
 @pytest.mark.parametrize("near", [None, pytest.param("1MiB", marks=pytest.mark.slow)])
 @pytest.mark.parametrize(("kind", "style"), setups(("fleet", "task")))
