@@ -31,7 +31,7 @@ impl<R: Runtime> Cluster<R> {
 
     /// Sends all reads to all nodes, if a write could otherwise evict an entry that was read on another node.
     #[inline]
-    pub(super) fn mirror_reads_before(&self, write: &Write<'_>, partition: PartitionId, wait: Wait) -> Progress<()> {
+    pub fn mirror_reads_before(&self, write: &Write<'_>, partition: PartitionId, wait: Wait) -> Progress<()> {
         match self.runtime.read_horizon() {
             Some(horizon) if self.routes.is_mirrored() && horizon.get() != UseTime::MAX => {
                 self.mirror_reads_if_evicting(horizon, write, partition, wait)

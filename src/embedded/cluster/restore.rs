@@ -42,12 +42,16 @@ impl<R: Runtime> Cluster<R> {
     /// # Errors
     /// Those of [`Cluster::restore`].
     pub fn begin_restore(&self, path: impl AsRef<Path>) -> Result<Restorer<ClusterTarget<'_, R>>, Error> {
-        let target = ClusterTarget {
+        Restorer::new(self.restore_target(), path)
+    }
+
+    /// This cache as the target of a [`Restorer`].
+    pub fn restore_target(&self) -> ClusterTarget<'_, R> {
+        ClusterTarget {
             cluster: self,
             _pin: self.pin_dictionaries(),
             rejected_dictionaries: Vec::new(),
-        };
-        Restorer::new(target, path)
+        }
     }
 }
 

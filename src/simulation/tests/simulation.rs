@@ -73,6 +73,13 @@ fn fixed_sample_violates_no_invariant_with_and_without_ttls() {
     }
 }
 
+/// Within one step of this seed's restore, a node learns that its value is outdated, and all nodes drop the newer
+/// version's ghost. The older record that follows replaces nothing.
+#[test]
+fn restoring_a_key_that_all_nodes_have_just_forgotten_is_no_violation() {
+    run(593_097_790_026, Options::default()).expect("no violation");
+}
+
 #[test]
 fn full_cache_loses_no_recently_used_key_when_nodes_fail_one_at_a_time() {
     for seed in 0..10 {

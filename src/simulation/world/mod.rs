@@ -8,6 +8,7 @@
 //! Ownership changes reach nodes immediately and reliably, as within one process. Others can be late or lost.
 
 mod calls;
+mod checked_restore;
 mod convergence;
 mod delivery;
 mod faults;

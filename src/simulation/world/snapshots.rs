@@ -5,6 +5,7 @@
 //!   restore   a step  ->  some events  ->  the next step  ..      each record counts as a user's write
 //! ```
 
+use std::cell::OnceCell;
 use std::collections::HashMap;
 use std::fs::{self, File};
 use std::io::BufReader;
@@ -12,6 +13,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use super::checked_restore::CheckedTarget;
 use super::{START_MS, World};
 use crate::oracle::KeyIndex;
 use dcc_core::model::error::Error;
@@ -20,6 +22,7 @@ use dcc_core::model::known::Known;
 use dcc_core::model::version::{Kind, Version};
 use dcc_core::snapshot::SnapshotError;
 use dcc_core::snapshot::reader::{Next, Reader};
+use dcc_core::snapshot::restore::Restorer;
 use dcc_core::telemetry::stats::NodeStats;
 use dcc_embedded::cluster::Cluster;
 use dcc_embedded::protocol::Peer;
@@ -248,16 +251,18 @@ impl World<'_> {
 
         let cluster = Arc::clone(&self.cluster);
         self.use_slowest_clock();
-        let mut restoring = cluster.begin_restore(directory.file())?;
+        let violation = OnceCell::new();
+        let mut restoring = Restorer::new(CheckedTarget::new(&cluster, &violation), directory.file())?;
         loop {
             let before = self.held_versions(&records);
-            let dropped = self.dropped();
             let stepped = restoring.step();
             let after = self.held_versions(&records);
-            let has_room = self.dropped() == dropped;
+            if let Some(what) = violation.get() {
+                self.oracle.fail("I21", || what.clone());
+            }
 
             for (&(key, version), (before, after)) in records.iter().zip(before.iter().zip(&after)) {
-                self.check_restored(key, version, before, after, has_room);
+                self.record_restored(key, version, before, after);
             }
 
             self.observe_writes();
@@ -269,7 +274,7 @@ impl World<'_> {
     }
 
     /// The versions of these keys on each running node.
-    fn held_versions(&mut self, records: &[(KeyIndex, Version)]) -> Vec<Vec<(Peer, Known, Dot)>> {
+    fn held_versions(&mut self, records: &[(KeyIndex, Version)]) -> Vec<Vec<(Known, Dot)>> {
         let cluster = Arc::clone(&self.cluster);
         let mut held = vec![Vec::new(); records.len()];
         let numbers: HashMap<KeyIndex, usize> = records
@@ -283,7 +288,7 @@ impl World<'_> {
                 for partition in node.partitions() {
                     node.keys(partition, |key, known, dot| {
                         if let Some(&index) = numbers.get(&self.oracle.key_index(key)) {
-                            held[index].push((member.peer, known, dot));
+                            held[index].push((known, dot));
                         }
                     });
                 }
@@ -292,18 +297,11 @@ impl World<'_> {
         held
     }
 
-    /// Checks a record that may have been restored under a new dot. It then counts as a new write: its coordinator has
+    /// Notes a record that may have been restored under a new dot. It then counts as a new write: its coordinator has
     /// evicted any newer one. Its TTL may be marked as set later than in the file, if another value with its timestamp
     /// was shortened since.
-    fn check_restored(
-        &mut self,
-        key: KeyIndex,
-        version: Version,
-        before: &[(Peer, Known, Dot)],
-        after: &[(Peer, Known, Dot)],
-        has_room: bool,
-    ) {
-        for &(peer, known, dot) in after {
+    fn record_restored(&mut self, key: KeyIndex, version: Version, before: &[(Known, Dot)], after: &[(Known, Dot)]) {
+        for &(known, dot) in after {
             let expires_at_ms = |version: Version| version.lifetime.expires_at_ms();
             let is_restored = |restored: &Version| {
                 restored.is_same_value(version) && expires_at_ms(*restored) == expires_at_ms(version)
@@ -318,23 +316,8 @@ impl World<'_> {
             if !self.oracle.is_issued(key, restored) {
                 self.oracle.reissue(key, version, restored);
             }
-
-            let newer = before
-                .iter()
-                .find(|(holder, known, _)| *holder == peer && matches!(known, Known::Live(live) if *live > restored));
-            if let Some((_, newer, _)) = newer.filter(|_| has_room) {
-                self.oracle.fail("I21", || {
-                    format!("{peer:?} had {newer:?} of key {key}, and has {restored:?} restored")
-                });
-            }
             self.oracle.allow_late_write(key, restored);
         }
-    }
-
-    /// The total of evicted, expired and refused entries, and of lost markers.
-    fn dropped(&self) -> u64 {
-        let dropped_by = |stats: &NodeStats| stats.evictions + stats.expired + stats.refused + stats.markers_lost;
-        self.cluster.nodes().iter().map(|(_, stats)| dropped_by(stats)).sum()
     }
 }
 
