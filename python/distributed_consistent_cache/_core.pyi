@@ -4022,8 +4022,8 @@ class Violation:
         """The seed of the failing run."""
     @property
     def invariant(self) -> str:
-        """The invariant: "I1" to "I21" for nodes, "F1" to "F7" for a fleet,
-        "D1" to "D8" for a deployment, or "a panic". See
+        """The invariant, such as "I1" for nodes, "F1" for a fleet and
+        "D1" for a deployment, or "a panic". See
         src/simulation/README.md.
         """
     @property

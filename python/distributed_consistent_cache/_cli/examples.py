@@ -17,7 +17,7 @@ _ARGUMENTS: Final[Mapping[str, tuple[str, ...]]] = {
     "fleet replicas": (f"3 {_SERVER}",),
     "fleet repair": (f"--watch {_SERVER}",),
     "fleet check": (_SERVER,),
-    "fleet ready": (f"redis://cache-2:6379 {_SERVER}", f"--wait 600 {_SERVER}"),
+    "fleet ready": (f"redis://cache-2:6379 {_SERVER}", "--wait 600 --server redis://one --server redis://two"),
     "explain": (f"user:1 {_SERVER} --prefix shop:", f"user:1 {_PROCESS}"),
     "top": (_PROCESS,),
     "metrics": (_PROCESS,),

@@ -66,9 +66,9 @@ WAITS_FOR: Final = (
 
 _NEW_SERVER_HELP: Final = "the new server, with ?zone=NAME if the fleet has zones; it uses the same login as the others"
 _FORCE_HELP: Final[Mapping[str, str]] = {
-    "add": "the servers that are down are gone for good: need no majority. As in `zones`, also accept an uneven load, "
-    "and lock out workers of 0.5.0",
-    "remove": "the servers that are down are gone for good: need no majority, and give up a removed one's keys",
+    "add": "treat down servers as gone for good, and go on without a majority. As in `zones`, also accept an uneven "
+    "load, and lock out workers of 0.5.0",
+    "remove": "treat down servers as gone for good: go on without a majority, and give up the removed server's keys",
 }
 
 

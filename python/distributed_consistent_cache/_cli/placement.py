@@ -50,7 +50,8 @@ def add_arguments(action: str, parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--force",
         action="store_true",
-        help="go on even if a server gets over 1.5 times the mean load, or workers of 0.5.0 are locked out",
+        help="go on even if a server gets over 1.5 times the mean load or overfills with noeviction, or workers of "
+        "0.5.0 are locked out",
     )
 
 

@@ -265,8 +265,8 @@ fn parse_options(nodes: Option<&Bound<'_, PyAny>>, replicas: Option<&Bound<'_, P
 pub(crate) struct Violation {
     /// The seed of the failing run.
     seed: u64,
-    /// The invariant: "I1" to "I21" for nodes, "F1" to "F7" for a fleet,
-    /// "D1" to "D8" for a deployment, or "a panic". See
+    /// The invariant, such as "I1" for nodes, "F1" for a fleet and
+    /// "D1" for a deployment, or "a panic". See
     /// src/simulation/README.md.
     invariant: &'static str,
     /// When it was seen, in seconds of virtual time.

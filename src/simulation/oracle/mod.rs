@@ -28,7 +28,7 @@ use dcc_embedded::protocol::version_vector::{Dot, Incarnation};
 /// A violated invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// Its name: `I1` to `I21` for in-process nodes, or one such as `F1` for a fleet.
+    /// Its name, such as `I1` for in-process nodes or `F1` for a fleet.
     pub invariant: &'static str,
     /// When, in virtual microseconds.
     pub at_us: u64,

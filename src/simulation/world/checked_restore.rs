@@ -2,6 +2,7 @@
 //!
 //! It compares the nodes before and after each record. A step of a restore has many records, and between two of them a
 //! node may rightly forget a key: by an eviction, or by learning of a newer version that was evicted elsewhere.
+//! So this check does not notice a value that is wrongly dropped between records.
 
 use std::cell::OnceCell;
 use std::iter;

@@ -48,8 +48,9 @@ class Operator:
         return {server["address"]: str(server["id"]) for server in json.loads(done.stdout)["servers"]}
 
     def restart_one_by_one(self):
-        ((*wait, separator, _, _, unit),) = commands("production", "dccache", "Restart one by one")
-        assert (separator, unit) == ("&&", "dccache-server")
+        (words,) = commands("production", "dccache", "Restart one by one")
+        wait, restart, _pause = map(str.split, " ".join(words).split("&&"))
+        assert restart == ["systemctl", "restart", "dccache-server"]
 
         for host in THREE:
             self.run(wait)
