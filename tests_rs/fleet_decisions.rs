@@ -236,6 +236,34 @@ fn refused_decision_is_not_repeated_after_a_repair_may_have_copied_it() {
 }
 
 #[test]
+fn refused_decision_is_repeated_although_the_repair_after_its_undo_is_slow() {
+    let (servers, noticing, unaware) = fleet(2, 2);
+    cut_off(&noticing, &[DECIDER]);
+    set(&noticing, "other", 1);
+
+    // After the decision, its copy, a heartbeat, the new decider's record, the undo and the repair's first read.
+    interrupt_after(&servers, 5, |servers| {
+        assert_eq!(numbers(servers, "lock"), [None; 2]);
+        block_on(servers.sleep(1_100));
+    });
+    assert!(add(&unaware, "lock"));
+    assert_eq!(numbers(&servers, "lock"), [Some(1); 2]);
+}
+
+#[test]
+fn refused_add_is_repeated_although_its_first_try_has_waited_through_a_stall() {
+    let (servers, noticing, waiting) = fleet(3, 3);
+    cut_off(&noticing, &[1, 2]);
+    set(&noticing, "other", 1);
+
+    // Server 2 does not get the first try. Server 1 grants the second, and server 0 refuses its copy.
+    waiting.backend.transport().cut_off_from.replace(vec![2]);
+    servers.after_round_trip(|servers| block_on(servers.sleep(1_100)));
+    assert!(add(&waiting, "lock"));
+    assert!(!add(&noticing, "lock"));
+}
+
+#[test]
 fn add_is_not_refused_because_of_a_sum_that_continues_it() {
     let (servers, noticing, unaware) = fleet(2, 2);
     let counting = Rc::new(connect(&servers, 2));

@@ -193,6 +193,11 @@ impl<T: Transport> Fleet<T> {
         // no longer holds: a repair may be copying the decision from there.
         let is_last = testimony.unchanged.contains(dispute.mandate.source_id());
         let is_unused = is_recent(dispute.header, self.now_ms()) && (held < Some(dispute.header.version) || is_last);
+
+        // The decision may have hidden a later copy from the holders, and a computation may have used it.
+        let known = testimony.record.as_ref().map(|record| record.header);
+        Box::pin(self.reconcile(vec![(dispute.key.bytes().to_vec(), known)], None, Admission::IfRoom)).await;
+
         Ok(if is_gone && is_unused {
             Verdict::Void
         } else {
@@ -312,10 +317,6 @@ impl<T: Transport> Fleet<T> {
         if !refusers.is_empty() {
             return Err(Interrupted(refusers));
         }
-
-        // The decision may have hidden a later copy from the holders, and a computation may have used it.
-        let known = testimony.record.as_ref().map(|record| record.header);
-        Box::pin(self.reconcile(vec![(dispute.key.bytes().to_vec(), known)], None, Admission::IfRoom)).await;
         Ok(is_gone)
     }
 }

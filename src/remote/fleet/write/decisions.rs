@@ -33,7 +33,7 @@ use dcc_core::model::key::Key;
 use dcc_core::model::known::Known;
 use dcc_core::model::node_set::NodeSet;
 use dcc_core::model::value::Value;
-use dcc_core::model::write::Write;
+use dcc_core::model::write::{Condition, Write};
 
 /// A counter's new record, which only the owner that decides has.
 pub(in crate::fleet) struct Sum<'a> {
@@ -92,6 +92,15 @@ impl PendingWrite<'_> {
             && self.silence == Silence::Undelivered
             && self.tries < RETRIES_MAX
             && self.rejection.is_none()
+    }
+
+    /// Dates an `add` with its latest try, until a replica has granted it. Only a recent record can be taken back and
+    /// decided again, and the first try may have waited through a stall.
+    pub(super) fn date_if_new_add(&mut self, now_ms: u64) {
+        let is_new_add = self.write.by_clock && self.write.only == Condition::IfAbsent;
+        if is_new_add && self.mandate.is_some() {
+            self.written_ms = self.written_ms.max(now_ms);
+        }
     }
 
     /// Starts again with the owner that decides now. No server has the write.
