@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from .._base.counting import uncounted
-from .._core import CacheError, NoLiveNodeError, QuorumError, _GuardOps
+from .._core import CacheError, NoLiveNodeError, QuorumError, _GuardOps, _StallOps
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -18,6 +18,9 @@ if TYPE_CHECKING:
 
 # The errors of a call that may succeed when its server answers again.
 UNREACHABLE: Final = (NoLiveNodeError, QuorumError)
+# A server that pauses writes can answer one read and time out on the next. The count of failed reads includes those of
+# other threads, so the tries need a limit.
+READS_MAX: Final = 4
 
 
 async def confirm_misses(
@@ -31,12 +34,19 @@ async def confirm_misses(
     if not stored:
         return {}
 
-    is_recovering = _is_recovering(driver.cache)
-    with uncounted():
-        found = await read(stored)
-    # Such a value has expired, unless its server is not trusted yet or has failed again.
-    if await _stored_keys(driver, [key for key in stored if key not in found]) and is_recovering:
-        raise NoLiveNodeError("the cache server is recovering, so the key's value cannot be read yet; try again")
+    found: dict[str, Any] = {}
+    for _ in range(READS_MAX):
+        is_recovering = _is_recovering(driver.cache)
+        failed_reads = _StallOps.failed_reads(driver.cache)
+        with uncounted():
+            found |= await read(stored)
+
+        # Such a value has expired, unless its server is not trusted yet or has failed again.
+        stored = await _stored_keys(driver, [key for key in stored if key not in found])
+        if stored and is_recovering:
+            raise NoLiveNodeError("the cache server is recovering, so the key's value cannot be read yet; try again")
+        if not stored or _StallOps.failed_reads(driver.cache) == failed_reads:
+            break
     return found
 
 

@@ -10,7 +10,7 @@ from .._drivers.driver import Driver
 from .._drivers.sync_driver import SyncDriver
 from .._operations.generations import Purpose, find_path
 from .._transactions.view import MISS
-from ._misses import confirm_misses
+from ._misses import READS_MAX, confirm_misses
 from ._retries import SETS, Kind, expires_at_once, kind_of
 
 if TYPE_CHECKING:
@@ -50,12 +50,12 @@ class WaitingReads(Driver):
         return found | await wait.recheck(missed, functools.partial(confirm_misses, self, read=read))
 
     async def ttl(self, key: str) -> float | None:
-        failed_reads = self.wait.stalls.failed_reads
-        ttl = await self.wait.driver.ttl(key)
-
-        if ttl == MISS and await self._was_false_miss(key, failed_reads):
-            return await self.wait.driver.ttl(key)
-        return ttl
+        for _ in range(READS_MAX):
+            failed_reads = self.wait.stalls.failed_reads
+            ttl = await self.wait.driver.ttl(key)
+            if ttl != MISS or not await self._was_false_miss(key, failed_reads):
+                return ttl
+        raise NoLiveNodeError("the cache server did not answer, so the key's TTL is unknown; try again")
 
     async def touch(self, key: str, ttl: float) -> bool:
         failed_reads = self.wait.stalls.failed_reads

@@ -16,6 +16,7 @@ from django.core.cache.utils import make_template_fragment_key
 
 from distributed_consistent_cache import NoLiveNodeError
 from distributed_consistent_cache._core import _StallOps
+from distributed_consistent_cache._drivers.sync_driver import SyncDriver
 from distributed_consistent_cache.contrib import _stalls, cachelib, dogpile
 from distributed_consistent_cache.contrib.django import Cache
 from distributed_consistent_cache.testing import failing
@@ -378,6 +379,24 @@ def test_outage_that_ends_between_a_read_and_its_set_resets_nothing(start_server
     assert (cache.set("version", 1), cache.set("absent", 1)) == (False, True)
     assert cache.get("version") == 7
     assert cache.set("version", 8)
+
+
+@pytest.mark.parametrize(("read", "method", "expected"), [("ttl", "ttl", None), ("get_many", "has_key", True)])
+def test_server_that_fails_again_after_its_return_causes_no_false_miss(
+    start_server, monkeypatch, read, method, expected
+):
+    cache = django_backend(start_server().url, near=None)
+    cache.set("version", 7, None)
+    usual_read = getattr(SyncDriver, read)
+    outages = [failing(cache.cache), failing(cache.cache)]
+
+    async def read_in_outage(*args, **options):
+        with outages.pop() if outages else contextlib.nullcontext():
+            return await usual_read(*args, **options)
+
+    monkeypatch.setattr(SyncDriver, read, read_in_outage)
+    assert getattr(cache, method)("version") is expected
+    assert not outages
 
 
 @pytest.mark.fault
