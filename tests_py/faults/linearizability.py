@@ -5,7 +5,8 @@ operations that explains every result and respects real time. It is that of Wing
 twice (Lowe, 2017).
 
 The cache may differ from Redis in two documented ways, which each operation states for itself: a `get` may be as old as
-its request, and a guarded `set` or `add` may be rejected.
+its request, and a guarded `set` or `add` may be rejected. If its request goes on with an `incr`, that repeats it as an
+`add`, so that the counter exists.
 """
 
 import math
@@ -33,7 +34,7 @@ class Operation(NamedTuple):
     ended: float
     # When the request of a `get` began, if it may be that old.
     request_began: float | None = None
-    # When a `set` or `add` last missed its key, if it is guarded.
+    # When the request of a `set`, `add` or `incr` began, if that has missed the key and is guarded.
     missed_at: float | None = None
 
     @property
@@ -90,15 +91,16 @@ def _search(operations: list[Operation], may_evict: bool) -> list[Operation]:
     by_client = defaultdict(list)
     for operation in sorted(operations, key=lambda operation: operation.began):
         by_client[operation.client].append(operation)
-    queues = list(by_client.values())
     rejectable = _rejectable(operations)
+    queues = [list(_with_repeats(queue, rejectable)) for queue in by_client.values()]
+    end = tuple(map(len, queues))
 
     start = _State((0,) * len(queues), None)
     pending = [start]
     visited = {start}
     while pending:
         state = pending.pop()
-        if sum(state.positions) == len(operations):
+        if state.positions == end:
             return []
         successors = set(_successors(state, queues, rejectable, may_evict)) - visited
         visited |= successors
@@ -123,6 +125,18 @@ def _rejectable(operations: list[Operation]) -> set[Operation]:
     }
 
 
+def _with_repeats(queue: list[Operation], rejectable: set[Operation]) -> Iterator[Operation]:
+    """One client's operations, with a `repeat` between a write that may have been rejected and its `incr`."""
+    rejected = None
+    for operation in queue:
+        if rejected and operation.name == "incr" and operation.missed_at == rejected.missed_at:
+            yield operation._replace(name="repeat", argument=rejected.argument, result=None)
+        yield operation
+
+        if (operation.name, operation.result) != ("touch", False):
+            rejected = operation if operation.result is False and operation in rejectable else None
+
+
 def _successors(
     state: _State, queues: list[list[Operation]], rejectable: set[Operation], may_evict: bool
 ) -> Iterator[_State]:
@@ -140,6 +154,10 @@ def _successors(
         positions = tuple(at + (other == client) for other, at in enumerate(state.positions))
 
         for before in {state.value, None} if may_evict else {state.value}:
+            if operation.name == "repeat":
+                # The write may have failed on a value instead. Then it is not repeated.
+                yield _State(positions, before)
+
             result, after = _redis(operation, before)
             if result == operation.result:
                 yield _State(positions, after)
@@ -161,6 +179,8 @@ def _redis(operation: Operation, value: Value) -> tuple[Value | bool, Value]:
             return True, operation.argument
         case "add" | "acquire":
             return not exists, value if exists else operation.argument
+        case "repeat":
+            return None, value if exists else operation.argument
         case "incr":
             return (value + 1, value + 1) if exists else (None, None)
         case "touch":

@@ -123,7 +123,7 @@ class DjangoCalls(Workload):
 
         if name == "get" and not self._is_strict:
             operation = operation._replace(request_began=self._request_began)
-        if name in {"set", "add"} and not self._is_strict:
+        if name in {"set", "add", "incr"} and not self._is_strict:
             operation = operation._replace(missed_at=self._missed_at.get(key))
         self._history.append(operation)
         return result
