@@ -152,6 +152,13 @@ def miss_of(cache: Cache[Any], key: str) -> _Miss | None:
     return None if (records := _records.get()) is None else records.misses.get((id(cache), (), key))
 
 
+def lost_counters(cache: Cache[Any]) -> list[str]:
+    """Return the keys whose counter the caller's next `incr` would create."""
+    if (records := _records.get()) is None:
+        return []
+    return [key for (cache_id, _, key), miss in _copy(records.misses).items() if cache_id == id(cache) and miss.lost]
+
+
 def forget_miss(cache: Cache[Any], key: str, names: Names = ()) -> None:
     """`forget_misses` for one key."""
     if (records := _records.get()) is not None and (entry := (id(cache), names, key)) in records.misses:

@@ -273,6 +273,19 @@ def test_counter_that_is_reset_during_its_creation_still_counts(site, method):
         request.incr("attempts")
 
 
+@on_one_server("django")
+@pytest.mark.parametrize(("method", "args"), [("delete", ["attempts"]), ("clear", []), ("delete_pattern", ["att*"])])
+def test_rejected_counter_is_not_created_after_its_caller_has_deleted_it(site, method, args):
+    request = site.request()
+    assert request.get("attempts") is None
+    site.request().delete("attempts")
+    assert not request.add("attempts", 5)
+
+    getattr(request, method)(*args)
+    with pytest.raises(ValueError, match="not found"):
+        request.incr("attempts")
+
+
 @on_one_server()
 def test_option_turns_the_guard_off(api, url):
     with contextlib.closing(Site(api, url, guard_sets=False)) as site:

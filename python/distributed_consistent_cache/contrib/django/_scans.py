@@ -6,6 +6,7 @@ import contextlib
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
+from ..._base import misses
 from ..._core import CacheError, _CacheInfo, _ScanOps, _StallOps
 from ..._drivers.sync_driver import SyncDriver, run_sync
 from ..._transactions.state import open_for, repeat_at_end
@@ -106,6 +107,7 @@ def delete_matching(
     # The scan reports a cache that cannot be opened.
     with contextlib.suppress(CacheError):
         cache = shared.cache()
+        misses.forget_misses(cache, (), filter(compile_pattern(pattern).fullmatch, misses.lost_counters(cache)))
         all_changes = [transaction.changes_of(cache) for transaction in open_for(cache)]
         repeat_at_end(cache, (delete_matching, pattern), delete_again, only_if_written=True)
 
