@@ -5,8 +5,8 @@ operations that explains every result and respects real time. It is that of Wing
 twice (Lowe, 2017).
 
 The cache may differ from Redis in two documented ways, which each operation states for itself: a `get` may be as old as
-its request, and a guarded `set` or `add` may be rejected. If its request goes on with an `incr`, that repeats it as an
-`add`, so that the counter exists.
+its request, and a guarded `set` or `add` may be rejected. If the same request then calls `incr`, the backend first adds
+the rejected number.
 """
 
 import math
@@ -34,7 +34,7 @@ class Operation(NamedTuple):
     ended: float
     # When the request of a `get` began, if it may be that old.
     request_began: float | None = None
-    # When the request of a `set`, `add` or `incr` began, if that has missed the key and is guarded.
+    # For a guarded `set`, `add` or `incr`: the start of its request, if that request has missed the key.
     missed_at: float | None = None
 
     @property
@@ -67,6 +67,8 @@ class _State(NamedTuple):
     # How many operations of each client have taken effect.
     positions: tuple[int, ...]
     value: Value
+    # The clients whose last `look` has found no value.
+    repeating: frozenset[int] = frozenset()
 
 
 def violations(history: Iterable[Operation], *, may_evict: bool = False) -> list[Violation]:
@@ -126,15 +128,21 @@ def _rejectable(operations: list[Operation]) -> set[Operation]:
 
 
 def _with_repeats(queue: list[Operation], rejectable: set[Operation]) -> Iterator[Operation]:
-    """One client's operations, with a `repeat` between a write that may have been rejected and its `incr`."""
+    """One client's operations, with two more steps where an `incr` follows a write that may have been rejected.
+
+    The write ends with a `look` at its key. If that has found no value, the `incr` begins with a `repeat` of the write.
+    """
     rejected = None
     for operation in queue:
         if rejected and operation.name == "incr" and operation.missed_at == rejected.missed_at:
             yield operation._replace(name="repeat", argument=rejected.argument, result=None)
         yield operation
 
-        if (operation.name, operation.result) != ("touch", False):
-            rejected = operation if operation.result is False and operation in rejectable else None
+        if operation.result is False and operation in rejectable:
+            rejected = operation
+            yield operation._replace(name="look", argument=None, result=None)
+        elif (operation.name, operation.result) != ("touch", False):
+            rejected = None
 
 
 def _successors(
@@ -154,19 +162,31 @@ def _successors(
         positions = tuple(at + (other == client) for other, at in enumerate(state.positions))
 
         for before in {state.value, None} if may_evict else {state.value}:
-            if operation.name == "repeat":
-                # The write may have failed on a value instead. Then it is not repeated.
-                yield _State(positions, before)
+            unchanged = _State(positions, before, state.repeating)
+            if operation.name in {"look", "repeat"}:
+                yield from _after_step(operation, client, unchanged)
+                continue
 
             result, after = _redis(operation, before)
             if result == operation.result:
-                yield _State(positions, after)
+                yield unchanged._replace(value=after)
 
             if operation.result is False and operation in rejectable:
-                yield _State(positions, before)
+                yield unchanged
                 if operation.name == "set":
                     # A rejected `set` deletes a value that differs from its own.
-                    yield _State(positions, None)
+                    yield unchanged._replace(value=None)
+
+
+def _after_step(step: Operation, client: int, state: _State) -> Iterator[_State]:
+    """The states after a step of `_with_repeats`. Each may do nothing, because an `add` can also fail on a value."""
+    others = state.repeating - {client}
+    yield state._replace(repeating=others)
+
+    if state.value is None and step.name == "look":
+        yield state._replace(repeating=others | {client})
+    elif state.value is None and client in state.repeating:
+        yield state._replace(value=step.argument, repeating=others)
 
 
 def _redis(operation: Operation, value: Value) -> tuple[Value | bool, Value]:
@@ -179,8 +199,6 @@ def _redis(operation: Operation, value: Value) -> tuple[Value | bool, Value]:
             return True, operation.argument
         case "add" | "acquire":
             return not exists, value if exists else operation.argument
-        case "repeat":
-            return None, value if exists else operation.argument
         case "incr":
             return (value + 1, value + 1) if exists else (None, None)
         case "touch":

@@ -57,6 +57,12 @@ REJECTED = {
     "another client continues a rejected add": [*LOST_ADD, ITS_INCR._replace(client="a")],
     "a later request continues a rejected add": [*LOST_ADD, ITS_INCR._replace(missed_at=35)],
     "rejected add survives its client's delete": [*LOST_ADD, call("b", 30, "delete", result=False), ITS_INCR],
+    "incr continues an add that has failed on a value": [
+        *LOST_ADD,
+        call("a", 15, "set", 7, True),
+        call("a", 30, "delete", result=True),
+        ITS_INCR,
+    ],
     "rejected add replaces a value": [*LOST_ADD, call("a", 30, "set", 7, True), ITS_INCR],
     "incr after a rejected add continues the deleted value": [*LOST_ADD, ITS_INCR._replace(result=2)],
     "lock has two holders": [ACQUIRE, call("b", 10, "acquire", "b", True)],
