@@ -4,11 +4,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use distributed_consistent_cache::model::lifetime::{Lifetime, Ttl};
-use distributed_consistent_cache::model::value::Value;
+use distributed_consistent_cache::model::value::{Form, Value};
 use distributed_consistent_cache::model::write::{Condition, Write};
 use distributed_consistent_cache::remote::backend::{Backend, Lookup, WriteOptions};
 use distributed_consistent_cache::remote::client::Client;
 use distributed_consistent_cache::remote::client::edits::IncrementOutcome;
+use distributed_consistent_cache::remote::client::locks::Holder;
 use distributed_consistent_cache::remote::fleet::Fleet;
 use distributed_consistent_cache::remote::protocol::member::State;
 use distributed_consistent_cache::remote::protocol::record::Record;
@@ -261,6 +262,21 @@ fn refused_add_is_repeated_although_its_first_try_has_waited_through_a_stall() {
     servers.after_round_trip(|servers| block_on(servers.sleep(1_100)));
     assert!(add(&waiting, "lock"));
     assert!(!add(&noticing, "lock"));
+}
+
+#[test]
+fn lock_that_has_waited_through_a_stall_starts_with_its_whole_ttl() {
+    for stall_ms in [900, 2_500] {
+        let (servers, client, _) = fleet(2, 2);
+        let holder = Holder::new(key("lock"), Value::stored(b"token", Form::Raw));
+
+        interrupt_after(&servers, 1, move |servers| block_on(servers.sleep(stall_ms)));
+        let taken = block_on(client.take_lock(&codec(), &holder, Ttl::For(Duration::from_secs(2))));
+        assert!(taken.expect("answered").0.outcome.newest);
+
+        block_on(servers.sleep(1_900));
+        assert_eq!(block_on(client.release_lock(&holder)), Ok(true), "{stall_ms}");
+    }
 }
 
 #[test]

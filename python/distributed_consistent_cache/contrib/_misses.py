@@ -18,8 +18,8 @@ if TYPE_CHECKING:
 
 # The errors of a call that may succeed when its server answers again.
 UNREACHABLE: Final = (NoLiveNodeError, QuorumError)
-# A server that pauses writes can answer one read and time out on the next. The count of failed reads includes those of
-# other threads, so the tries need a limit.
+# How often a stored key is read while reads keep failing. A server that pauses writes can answer one read and time out
+# on the next. The failures may also be those of other threads, so the last try takes a missing value for expired.
 READS_MAX: Final = 4
 
 

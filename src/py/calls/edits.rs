@@ -116,10 +116,7 @@ fn apply(
 ) -> Reply {
     let codec = Arc::clone(codec);
     let request = move || async move {
-        let results = servers
-            .client
-            .read_and_apply(&codec, &hashed_keys(&keys)?, &operation)
-            .await?;
+        let results = servers.client.edit(&codec, &hashed_keys(&keys)?, &operation).await?;
         Ok((results, keys))
     };
 

@@ -151,6 +151,7 @@ impl<'a, 'py> Put<'a, 'py> {
     fn run(self, cache: &Bound<'_, Cache>, executor: Option<&LoopExecutor>) -> Reply {
         let Self {
             key,
+            ttl,
             quorum,
             warns,
             is_swap,
@@ -192,6 +193,9 @@ impl<'a, 'py> Put<'a, 'py> {
                         if is_swap {
                             return block_on(Box::pin(servers.client.swap(handle.codec, put, quorum)));
                         }
+                        if may_take_lock {
+                            return block_on(Box::pin(servers.client.add(handle.codec, put, ttl, quorum)));
+                        }
                         block_on(servers.client.put(handle.codec, put, &[], quorum))
                     })?
                 }
@@ -206,6 +210,8 @@ impl<'a, 'py> Put<'a, 'py> {
         let request = move || async move {
             let written = if is_swap {
                 Box::pin(servers.client.swap(&codec, put.write()?, quorum)).await?
+            } else if may_take_lock {
+                Box::pin(servers.client.add(&codec, put.write()?, ttl, quorum)).await?
             } else {
                 servers.client.put(&codec, put.write()?, &[], quorum).await?
             };

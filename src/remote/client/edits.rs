@@ -56,6 +56,8 @@ pub struct EditResult {
     pub is_done: bool,
     /// The timestamp of its write, if that added a value, or removed one that the read has missed.
     pub written: Option<Timestamp>,
+    /// The lifetime that an add or a touch has asked for.
+    pub lifetime: Lifetime,
     /// The value that the key had.
     pub before: Option<Record<'static>>,
 }
@@ -184,16 +186,20 @@ impl<B: Backend> Client<B> {
             self.backend.next_timestamp()
         };
         let read_us = self.backend.now_us();
-        let (mut reads, applied) = if let EditOp::Touch(ttl) = *operation {
+        let lifetime = match *operation {
+            EditOp::Add(.., ttl) | EditOp::Touch(ttl) => self.lifetime_from_now(ttl),
+            EditOp::Delete { .. } => Lifetime::NONE,
+        };
+
+        let (mut reads, applied) = if matches!(operation, EditOp::Touch(_)) {
             let [key] = keys[..] else { return Ok(None) };
-            let lifetime = self.lifetime_from_now(ttl);
             let (reads, is_touched) = self.backend.read_and_touch(keys, key, lifetime).await;
             self.invalidate(key);
 
             let Some(is_touched) = is_touched else { return Ok(None) };
             (reads, vec![is_touched])
         } else {
-            self.add_or_remove(codec, keys, operation, stamp).await?
+            self.add_or_remove(codec, keys, operation, stamp, lifetime).await?
         };
 
         let is_delete = matches!(operation, EditOp::Delete { .. });
@@ -222,6 +228,7 @@ impl<B: Backend> Client<B> {
             results.push(EditResult {
                 is_done,
                 written: (is_done && is_unread).then_some(stamp),
+                lifetime,
                 before,
             });
         }
@@ -241,10 +248,11 @@ impl<B: Backend> Client<B> {
         keys: &[Key<'_>],
         operation: &EditOp,
         stamp: Timestamp,
+        lifetime: Lifetime,
     ) -> Result<(Reads, Vec<bool>), Error> {
         let pack = |&key| match operation {
-            EditOp::Add(bytes, form, ttl) => {
-                let put = Write::put_expiring(key, stamp, Value::stored(bytes, *form), self.lifetime_from_now(*ttl));
+            EditOp::Add(bytes, form, _) => {
+                let put = Write::put_expiring(key, stamp, Value::stored(bytes, *form), lifetime);
                 let put = self.tombstones().marked_as_added(put.by_clock(true));
                 let packed = codec.pack(put.only(Condition::IfAbsent))?;
                 self.check_size(key, packed.write().value_bytes()).map(|_| packed)

@@ -13,7 +13,7 @@ use crate::protocol::record::Record;
 use dcc_core::model::error::Error;
 use dcc_core::model::generation_key::is_generation_key;
 use dcc_core::model::key::Key;
-use dcc_core::model::lifetime::Ttl;
+use dcc_core::model::lifetime::{Lifetime, Ttl};
 use dcc_core::model::value::Value;
 use dcc_core::model::write::{Condition, Write};
 use dcc_core::store::guarded_set::Deletion;
@@ -84,6 +84,7 @@ impl<B: Backend> Client<B> {
         Ok(EditResult {
             is_done,
             written: is_done.then_some(timestamp),
+            lifetime: put.version.lifetime,
             before,
         })
     }
@@ -115,6 +116,7 @@ impl<B: Backend> Client<B> {
         Ok(EditResult {
             is_done,
             written,
+            lifetime: Lifetime::NONE,
             before,
         })
     }

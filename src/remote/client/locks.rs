@@ -35,6 +35,9 @@ use dcc_core::values::ValueCodec;
 /// is twice the longest stall.
 const SILENT_REPLICA_US: u64 = 10_000_000;
 
+/// A new lock is extended if a stall has taken more than a tenth of its TTL.
+const LOST_TTL_DIVISOR: u64 = 10;
+
 /// No server has the token.
 const NOT_HELD: u64 = 0;
 
@@ -117,8 +120,29 @@ impl<B: Backend> Client<B> {
     }
 
     async fn attempt_lock(&self, codec: &ValueCodec, holder: &Holder, ttl: Ttl) -> Result<Attempt, Error> {
-        let put = self.lock_put(holder, ttl).only(Condition::IfAbsent);
-        let put = self.tombstones().marked_as_added(put);
+        let began_us = self.backend.now_us();
+        let began_ms = self.backend.now_ms();
+        let put = self.lock_put(holder, ttl);
+        let attempt = self.send_attempt(codec, holder, put).await?;
+        if !attempt.outcome.newest || !self.has_stalled_since(began_us) {
+            return Ok(attempt);
+        }
+
+        // The TTL has run during the stall, but the holder's work begins only now.
+        let lifetime = put.version.lifetime;
+        let lost_ms = self.backend.now_ms().saturating_sub(began_ms);
+        if lost_ms > lifetime.expires_at_ms().saturating_sub(began_ms) / LOST_TTL_DIVISOR {
+            let extended = Box::pin(self.extend_lock(codec, holder, ttl)).await;
+            let is_extended = extended.inspect_err(|_| self.journal_release(holder))?;
+            if !is_extended && lifetime.is_expired(self.backend.now_ms()) {
+                return Box::pin(self.send_attempt(codec, holder, self.lock_put(holder, ttl))).await;
+            }
+        }
+        Ok(attempt)
+    }
+
+    async fn send_attempt(&self, codec: &ValueCodec, holder: &Holder, put: Write<'_>) -> Result<Attempt, Error> {
+        let put = self.tombstones().marked_as_added(put.only(Condition::IfAbsent));
 
         holder.state.store(put.version.timestamp.get(), SeqCst);
         let result = self.put_unless_ending(codec, holder, put).await;

@@ -22,6 +22,7 @@ pub mod generation_ttls;
 mod get;
 mod guarded_set;
 pub mod key_scan;
+mod late_adds;
 pub mod locks;
 mod operations;
 pub(super) mod put;

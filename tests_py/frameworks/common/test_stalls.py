@@ -454,3 +454,32 @@ def test_task_that_is_the_first_to_meet_a_restart_waits_for_it(topology):
         found = pool.submit(asyncio.run, cache.aget("key"))
         time.sleep(0.5)
     assert found.result() == 7
+
+
+@pytest.mark.fault
+@pytest.mark.parametrize("topology", ["single", "fleet"], indirect=True)
+def test_lock_or_add_that_waits_longer_than_its_ttl_has_one_holder(topology):
+    url, servers = topology
+    cache = django_backend(url, near=None)
+
+    def swap_from_miss():
+        # Unlike its backend, the cache does not wait for servers that are marked down. It has written nothing then.
+        for _ in range(200):
+            with contextlib.suppress(NoLiveNodeError):
+                return cache.cache.compare_and_put("swap", 1, -1, ttl=2.5)
+            time.sleep(0.05)
+        pytest.fail("the servers are still down")
+
+    calls = {
+        "add": partial(cache.add, "add", 1, 2.5),
+        "async add": lambda: asyncio.run(cache.aadd("async-add", 1, 2.5)),
+        "add after a miss": lambda: not cache.has_key("missed") and cache.add("missed", 1, 2.5),
+        "swap from a miss": swap_from_miss,
+        "lock": lambda: cache.lock("lock", timeout=2.5).acquire(blocking=False),
+    }
+    assert cache.add("connect", 1)
+
+    with ThreadPoolExecutor(len(calls)) as pool, writes_paused(servers):
+        running = {name: pool.submit(lambda call: (call(), call()), call) for name, call in calls.items()}
+        time.sleep(3)
+    assert {name: call.result() for name, call in running.items()} == dict.fromkeys(calls, (True, False))
