@@ -265,6 +265,29 @@ fn refused_add_is_repeated_although_its_first_try_has_waited_through_a_stall() {
 }
 
 #[test]
+fn guarded_add_keeps_the_write_time_of_its_first_try() {
+    let (servers, client, _) = fleet(2, 2);
+    let called_ms = client.backend.now_ms();
+    let put = Write::put(
+        key("page"),
+        client.backend.next_timestamp(),
+        Value::stored(b"old", Form::Raw),
+    );
+
+    // The decider fails after the read of the headers. The retry of a clear in this stall would have the time of its call.
+    let cut_off_from = Rc::clone(&client.backend.transport().cut_off_from);
+    servers.after_round_trip(move |servers| {
+        cut_off_from.replace(vec![DECIDER]);
+        servers.after_round_trip(|servers| block_on(servers.sleep(1_100)));
+    });
+    let add = put.only(Condition::IfAbsent).by_clock(true);
+    block_on(client.add_after_miss(&codec(), add, Ttl::Forever)).expect("answered");
+
+    assert!(client.backend.now_ms() > called_ms + 1_000);
+    assert!(read(&client, "page").expect("added").header.written_ms < called_ms + 100);
+}
+
+#[test]
 fn lock_that_has_waited_through_a_stall_starts_with_its_whole_ttl() {
     for stall_ms in [900, 2_500] {
         let (servers, client, _) = fleet(2, 2);

@@ -18,8 +18,8 @@ if TYPE_CHECKING:
 
 # The errors of a call that may succeed when its server answers again.
 UNREACHABLE: Final = (NoLiveNodeError, QuorumError)
-# How often a stored key is read while reads keep failing. A server that pauses writes can answer one read and time out
-# on the next. The failures may also be those of other threads, so the last try takes a missing value for expired.
+# The most reads of a stored key, while reads keep failing. A server that pauses writes can answer one read and time out
+# on the next. The failures may also be those of other threads, so the last try treats a missing value as expired.
 READS_MAX: Final = 4
 
 

@@ -178,6 +178,8 @@ pub struct WriteOptions {
     pub since_ms: Vec<u64>,
     /// The earliest write time, unless there is a `since_ms`.
     pub earliest_ms: u64,
+    /// It is a guarded `add`. It keeps the write time of its first try, so that a clear since then removes it.
+    pub follows_miss: bool,
     /// For fills, the fence of each write. Otherwise empty.
     pub fences: Vec<Fence>,
     /// For fills, the holder of each write's lease.

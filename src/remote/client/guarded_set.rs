@@ -10,7 +10,7 @@ use crate::recovery::invalidation::Invalidation;
 use dcc_core::model::error::Error;
 use dcc_core::model::key::Key;
 use dcc_core::model::version::{Kind, Timestamp, Version};
-use dcc_core::model::write::Write;
+use dcc_core::model::write::{Condition, Write};
 use dcc_core::store::Outcome;
 use dcc_core::store::guarded_set::{
     Deletion, GuardedStore, Versions, is_delete_record, is_recent, record_name, record_writes,
@@ -43,7 +43,10 @@ impl<B: Backend> GuardedStore for Client<B> {
     }
 
     async fn write_each(&self, writes: &[Write<'_>]) -> Vec<Result<Outcome, Error>> {
-        self.write_all(writes, None).await
+        match *writes {
+            [add] if add.only == Condition::IfAbsent => vec![Box::pin(self.write_guarded_add(add)).await],
+            _ => self.write_all(writes, None).await,
+        }
     }
 
     async fn versions(&self, keys: &[Key<'_>], records: &[Key<'_>]) -> Result<Versions, Error> {

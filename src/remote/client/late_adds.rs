@@ -1,7 +1,7 @@
-//! An `add` whose TTL ends while it waits for a stalled server.
+//! An `add` that expires while it waits for a stalled server.
 //!
 //! The expiry time is part of the signed record, so it is fixed before the request is sent. Callers use `add` as a lock,
-//! and one that has expired on arrival would have the next caller as a second holder. So it is sent once more, with a new
+//! and one that has expired on arrival would let the next caller take it too. So it is sent once more, with a new
 //! expiry time. `locks.rs` does the same for a lock.
 
 use super::Client;
@@ -16,7 +16,7 @@ use dcc_core::store::guarded_set::{Verdict, put_after_misses};
 use dcc_core::store::retry::Written;
 use dcc_core::values::ValueCodec;
 
-/// A quicker call has met no stall. If its TTL is shorter than its round trips, another try would not help.
+/// The shortest wait that counts as a stall. If a TTL is shorter than the usual round trips, another try would not help.
 const STALL_MIN_US: u64 = 250_000;
 
 impl<B: Backend> Client<B> {

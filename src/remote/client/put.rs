@@ -167,6 +167,20 @@ impl<B: Backend> Client<B> {
         self.send_one(write, quorum).await
     }
 
+    /// [`Client::write_one`] for an `add` that has the timestamp of a miss.
+    pub(super) async fn write_guarded_add(&self, add: Write<'_>) -> Result<Outcome, Error> {
+        let add = self.marked_if_add(add);
+        if let Some(rejected) = self.check_write(&add).await? {
+            return Ok(rejected);
+        }
+
+        let options = WriteOptions {
+            follows_miss: true,
+            ..WriteOptions::default()
+        };
+        self.count_write(&add, self.write(add, &options).await)
+    }
+
     /// Applies and counts a write that has passed its checks.
     pub(super) async fn send_one(&self, write: Write<'_>, quorum: Option<Quorum>) -> Result<Outcome, Error> {
         let written = self.write_once(&[write], &WriteOptions::with_quorum(quorum)).await;

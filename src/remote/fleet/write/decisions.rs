@@ -96,8 +96,8 @@ impl PendingWrite<'_> {
 
     /// Dates an `add` with its latest try, until a replica has granted it. Only a recent record can be taken back and
     /// decided again, and the first try may have waited through a stall.
-    pub(super) fn date_if_new_add(&mut self, now_ms: u64) {
-        let is_new_add = self.write.by_clock && self.write.only == Condition::IfAbsent;
+    pub(super) fn date_if_new_add(&mut self, now_ms: u64, options: &WriteOptions) {
+        let is_new_add = self.write.by_clock && !options.follows_miss && self.write.only == Condition::IfAbsent;
         if is_new_add && self.mandate.is_some() {
             self.written_ms = self.written_ms.max(now_ms);
         }

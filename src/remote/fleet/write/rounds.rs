@@ -196,7 +196,7 @@ impl<T: Transport> Fleet<T> {
         for (index, pending) in batch.iter_mut().enumerate() {
             if pending.is_deciding() {
                 pending.decided_us = self.now_us();
-                pending.date_if_new_add(self.now_ms());
+                pending.date_if_new_add(self.now_ms(), round.options);
             }
             pending.queue_requests(index, round, &mut fan_out);
         }
