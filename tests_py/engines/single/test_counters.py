@@ -7,8 +7,9 @@ import uuid
 
 import pytest
 
-from distributed_consistent_cache import Cache, SerializationError
+from distributed_consistent_cache import Cache, QuorumError, SerializationError
 from support import servers
+from support.helpers import wait_until
 from support.rewriting_proxy import RewritingProxy
 
 KEY = "a key for these tests"
@@ -162,3 +163,23 @@ def test_signed_integer_cannot_be_turned_into_a_counter_from_outside(signed, ser
     for call in (signed.get, signed.incr):
         with pytest.raises(SerializationError, match="signature"):
             call("balance")
+
+
+@pytest.mark.fault
+def test_increment_without_a_majority_leaves_the_counter_unchanged(start_server):
+    """In a network partition, that sum would replace those of the majority."""
+    started = [start_server() for _ in range(3)]
+    options = {"replicas": 3, "write_quorum": "majority", "read_quorum": "majority", "timeout": 20}
+    with Cache.connect([server.url for server in started], **options) as cache:
+        assert cache.incr("visits") == 1
+        cache.sync()
+        for server in started[:2]:
+            server.kill()
+        wait_until(lambda: sum(server.state == "down" for server in cache.servers()) == 2)
+
+        # A client that is still recovering reads first, and fails on that. So keep trying.
+        for _ in range(10):
+            with pytest.raises(QuorumError):
+                cache.incr("visits")
+            time.sleep(0.2)
+        assert cache.get("visits", read_quorum="one")[0] == 1
