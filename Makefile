@@ -36,10 +36,10 @@ ifndef PARALLEL
 endif
 # A failed lint must not hide the results of the tests, so these steps go on too. A failed build still ends the run.
 IN_PARALLEL := --no-print-directory --jobs=3 PARALLEL=1 LINT_GO_ON='$(GO_ON)'
-.PHONY: help demo test check test-full test-free-threaded lint bench bench-nodes bench-threads beside simulate faults collide \
+.PHONY: help demo test check test-full test-free-threaded lint bench simulate faults collide \
   mutants fuzz docs wheel release-check constraints clean tools lint-python rustfmt clippy lint-rust develop \
-  bench-busy bench-celery bench-docs bench-latency bench-replication bench-fleet test-package test-timing test-left-out cross-check sanitize \
-  test-changed rust-tests test-faults test-no-server previous-release bench-large
+  test-package test-timing test-left-out cross-check sanitize \
+  test-changed rust-tests test-faults test-no-server previous-release
 
 help:
 	@sed -n -E 's/^([a-z-]+):.* ## (.*)/\1|\2/p' Makefile | awk -F '|' '{ printf "make %-19s %s\n", $$1, $$2 }'
@@ -101,28 +101,11 @@ lint: lint-python rustfmt clippy lint-rust ## formatting, lints and types only
 cross-check: | tools ## type-check the extension for macOS and Windows
 	@tools/cross-check aarch64-apple-darwin x86_64-pc-windows-msvc
 
-bench: dist/.built target/released/24a2226/installed ## compare the speed with the fastest Python peers; BENCH=--quick for a short run
-	@$(WITH_SERVER) tools/bench peers $(BENCH)
-bench-docs: dist/.built ## measure the speed figures of docs/performance.md, and redraw its tables and charts
-	@$(WITH_SERVER) tools/bench docs $(BENCH)
-bench-nodes: $(VENV)/installed ## measure in-process nodes: threads, compression, snapshots, whole-cache calls
-	@tools/bench nodes $(BENCH)
-bench-latency: $(VENV)/installed ## measure in-process calls beside other threads, and for typical values
-	@tools/bench latency $(BENCH)
-bench-threads: $(VENV)/build-tools ## measure how reads scale with threads on free-threaded Python
-	@tools/bench threads $(BENCH)
-bench-busy: $(VENV)/installed ## measure 1,000 threads on one core against five servers, beside redis-py
-	@$(WITH_SERVER) tools/bench busy $(BENCH)
-bench-celery: $(VENV)/installed $(VENV)/dev-tools ## measure the wait for a Celery result, beside Celery's Redis backend
-	@$(WITH_SERVER) $(BIN)/python benches/celery_results.py $(BENCH)
-bench-replication: $(VENV)/installed ## measure what a full cache loses when nodes fail; BENCH=TRACE_FILE for a real trace
-	@$(WITH_SERVER) $(BIN)/python benches/replication.py $(BENCH)
-bench-fleet: $(VENV)/installed ## measure how an idle client and a resync grow with a fleet, up to 100 servers
-	@$(WITH_SERVER) $(BIN)/python benches/fleet_costs.py $(BENCH)
-bench-large: $(VENV)/installed ## measure many readers of one large value beside redis-py, and the first key of a large cache
-	@$(WITH_SERVER) $(BIN)/python benches/large.py $(BENCH)
-beside: $(VENV)/installed ## compare with lru_cache, cachetools, diskcache and Redis clients, also under load
-	@$(WITH_SERVER) tools/bench beside $(BENCH)
+SUITE := peers
+BENCH_NEEDS_peers := target/released/24a2226/installed
+BENCH_NEEDS_celery := $(VENV)/dev-tools
+bench: $(VENV)/installed $(BENCH_NEEDS_$(SUITE)) ## compare the speed with peers; benches/README.md lists each SUITE=, and BENCH= passes options
+	@$(WITH_SERVER) tools/bench $(SUITE) $(BENCH)
 
 simulate: $(VENV)/installed ## run the seeded fault simulation; SEEDS=1000000 for a long run
 	@$(BIN)/python -m distributed_consistent_cache simulate --seeds $(or $(SEEDS),10000) --first-seed $(or $(FIRST_SEED),0)

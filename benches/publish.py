@@ -4,7 +4,7 @@
     python benches/publish.py measure requests calls   only these; the others keep their saved output
     python benches/publish.py render                   the tables and charts, from the saved output
 
-`make bench-docs` installs the peers and does both. Use an idle machine.
+`make bench SUITE=docs` installs the peers and does both. Use an idle machine.
 """
 
 import argparse

@@ -80,7 +80,7 @@ def node_rows(setup: Setup) -> Rows:
         # For its first 250,000 calls a cache samples more often, for `advise`.
         yield Row("statistics, the first calls of `get`", partial(_statistics, path, 0), rounds=8)
     else:
-        setup.missing.add("the build without statistics, which `make bench-nodes` makes")
+        setup.missing.add("the build without statistics, which `make bench SUITE=nodes` makes")
     large: dict[str, Callable[[bytearray], object]] = {"`bytearray`": bytearray, "object with a buffer": WithBuffer}
     if setup.installed("numpy"):
         large["numpy array"] = partial(importlib.import_module("numpy").frombuffer, dtype="u1")

@@ -27,7 +27,7 @@ from .workload import zipf_keys
 PREVIOUS: Final = "the previous release"
 MSGSPEC: Final = "`dict` and msgspec"
 SKEWED_KEYS: Final = 100_000
-# `make bench-latency` builds it. The build that the tests use is not optimised.
+# `make bench SUITE=latency` builds it. The build that the tests use is not optimised.
 PREVIOUS_OPTIMISED: Final = PREVIOUS_RELEASE.with_name("optimised")
 
 
@@ -159,7 +159,7 @@ def _mixed(setup: Setup) -> Iterator[Sides]:
         if previous := _previous_cache_class():
             sides[PREVIOUS] = cache_side(previous)
         else:
-            setup.missing.add(f"{PREVIOUS}, which `make bench-latency` builds")
+            setup.missing.add(f"{PREVIOUS}, which `make bench SUITE=latency` builds")
         yield sides
 
 
