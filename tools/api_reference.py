@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 ROOT = Path(__file__).parents[1]
 PACKAGE = ROOT / "python/distributed_consistent_cache"
-REFERENCE = ROOT / "docs/reference"
+PAGES = [*sorted(ROOT.glob("docs/reference/*.md")), ROOT / "src/simulation/api.md"]
 
 GENERATED_PART = re.compile(r"^<!--api: ([^\n]*)-->\n.*?^<!--end of api-->$", re.MULTILINE | re.DOTALL)
 CACHE_HEADING = re.compile(r"^### (Cache\.\w+)$", re.MULTILINE)
@@ -293,7 +293,7 @@ def rendered() -> dict[Path, str]:
         note = "<!--Generated from the docstrings by tools/api_reference.py.-->"
         return "\n\n".join([f"<!--api: {found[1]}-->\n{note}", *sections(found[1]), "<!--end of api-->"])
 
-    texts = {page: page.read_text(encoding="utf-8") for page in sorted(REFERENCE.glob("*.md"))}
+    texts = {page: page.read_text(encoding="utf-8") for page in PAGES}
     pages = {page: GENERATED_PART.sub(part, text) for page, text in texts.items() if GENERATED_PART.search(text)}
     homes = {name: page for page, text in pages.items() for name in CACHE_HEADING.findall(text)}
 

@@ -176,7 +176,7 @@ def test_clear_covers_the_values_from_before_the_step(site):
 @pytest.mark.parametrize("worker", ["new"])
 @pytest.mark.parametrize("site", [3600], indirect=True)
 def test_sweep_of_a_new_worker_deletes_the_values_from_before_the_step(site):
-    """The sweep recognizes only a step of over 5 s. `docs/reference/limits.md` states that."""
+    """The sweep recognizes only a step of over 5 s. `src/limits.md` states that."""
     site.django.set("key", "old", TTL)
     site.step_back()
 

@@ -10,7 +10,8 @@ from distributed_consistent_cache import simulation, testing
 from support.manual import page
 from support.paths import DOCS, ROOT
 
-TEXT = "".join(path.read_text(encoding="utf-8") for path in DOCS.glob("reference/*.md"))
+PAGES = [*DOCS.glob("reference/*.md"), ROOT / "src/simulation/api.md"]
+TEXT = "".join(path.read_text(encoding="utf-8") for path in PAGES)
 
 
 def public(cls):
