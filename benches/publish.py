@@ -38,7 +38,7 @@ from publishing.charts import charts
 
 RESULTS: Final = Path(__file__).parent / "results"
 DOCS: Final = Path(__file__).parents[1] / "docs"
-PAGES: Final = (DOCS / "performance.md", Path(__file__).parent / "README.md", DOCS.parent / "README.md")
+PAGES: Final = (DOCS / "performance.md", Path(__file__).parent / "README.md")
 ROW_SECONDS: Final = 2.0
 QUICK_SCALE: Final = 0.2
 

@@ -1,4 +1,4 @@
-"""The charts of the README and of the performance page."""
+"""The charts of the performance and benchmark pages."""
 
 import busy
 from comparison import mixed

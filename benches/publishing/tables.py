@@ -2,7 +2,6 @@
 
 import re
 from collections.abc import Iterable, Mapping
-from itertools import takewhile
 from typing import Final
 
 import busy
@@ -39,7 +38,6 @@ SERVERS: Final = {
 }
 
 GENERATED_PART: Final = re.compile(r"^(<!--([\w-]+)-->\n\n)(?:.+\n)+", re.MULTILINE)
-BUSY_HEADLINE: Final = re.compile(r"^(\| highest measured rate .+ p99 of `get` under (\d+) ms \|).+", re.MULTILINE)
 
 
 def rewrite(page: str, saved: Saved) -> str:
@@ -61,7 +59,6 @@ def rewrite(page: str, saved: Saved) -> str:
         "idle": _idle(figures),
         "busy": _busy(figures),
     }
-    page = BUSY_HEADLINE.sub(lambda found: found[1] + _busy_headline(figures, int(found[2])), page)
     return GENERATED_PART.sub(lambda found: f"{found[1]}{parts[found[2]]}\n", page)
 
 
@@ -117,18 +114,6 @@ def _busy(figures: Figures) -> str:
     for load, sides in rows_under(figures, f"{busy.NAME}: failed calls: ").items():
         rows[f"failed calls with {load}"] = sides
     return _table("p99 of `get`, ms", rows)
-
-
-def _busy_headline(figures: Figures, p99_ms_max: int) -> str:
-    """Return each side's highest rate up to which its p99 stays under the limit."""
-    rows = rows_under(figures, f"{busy.NAME}: p99 of `get`, ms: ")
-    rates = [load for load in rows if load != busy.UNPACED]
-
-    def highest(side: str) -> str:
-        kept = list(takewhile(lambda rate: rows[rate][side] < p99_ms_max, rates))
-        return kept[-1] if kept else f"below {rates[0]}"
-
-    return f" {highest(THIS)} | redis-py, unreplicated: {highest(busy.REDIS_PY)} |"
 
 
 def _idle(figures: Figures) -> str:

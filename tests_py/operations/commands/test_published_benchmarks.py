@@ -31,16 +31,6 @@ def test_a_new_figure_changes_only_its_line_of_the_page():
     assert [new for old, new in zip(before, after, strict=True) if new != old] == ["| `incr` | 1 | 2 | 3 | 4 |"]
 
 
-def test_the_readme_gives_the_highest_rate_before_the_first_slow_one():
-    output = saved.load(publish.RESULTS)
-    for rate, this in [("1,000", 1), ("2,000", 49), ("5,000", 50), ("10,000", 1)]:
-        output.figures[f"{busy.NAME}: p99 of `get`, ms: {rate} calls/s"].update({"this": this, "redis-py": 60})
-
-    readme = publish.rendered(output)[publish.DOCS.parent / "README.md"]
-
-    assert "under 50 ms | 2,000 calls/s | redis-py, unreplicated: below 1,000 calls/s |" in readme
-
-
 def test_render_names_a_missing_row(tmp_path, monkeypatch):
     results = shutil.copytree(publish.RESULTS, tmp_path / "results", ignore=shutil.ignore_patterns("calls.json"))
     monkeypatch.setattr(publish, "RESULTS", results)
