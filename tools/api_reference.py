@@ -11,6 +11,7 @@ A page names its subjects in a comment, and this script replaces the text from t
 
 import ast
 import functools
+import os
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -297,11 +298,15 @@ def rendered() -> dict[Path, str]:
     pages = {page: GENERATED_PART.sub(part, text) for page, text in texts.items() if GENERATED_PART.search(text)}
     homes = {name: page for page, text in pages.items() for name in CACHE_HEADING.findall(text)}
 
-    def link(found: re.Match[str]) -> str:
+    def link(page: Path, found: re.Match[str]) -> str:
         name = found[1]
-        return f"See [`{name}`]({homes[name].name}#{name.replace('.', '').lower()})" if name in homes else found[0]
+        if name not in homes:
+            return found[0]
 
-    return {page: re.sub(r"See `(Cache\.\w+)`", link, text) for page, text in pages.items()}
+        home = Path(os.path.relpath(homes[name], page.parent)).as_posix()
+        return f"See [`{name}`]({home}#{name.replace('.', '').lower()})"
+
+    return {page: re.sub(r"See `(Cache\.\w+)`", functools.partial(link, page), text) for page, text in pages.items()}
 
 
 if __name__ == "__main__":

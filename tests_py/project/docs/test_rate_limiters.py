@@ -1,15 +1,16 @@
 """The manual's storage for Flask-Limiter and slowapi counts exactly on a fleet, also after a zone has died."""
 
+import asyncio
 import time
 
 import flask
 import flask_limiter
+import httpx
 import pytest
 import slowapi
 from starlette.applications import Starlette
 from starlette.responses import Response
 from starlette.routing import Route
-from starlette.testclient import TestClient
 
 from support.connecting import TIMEOUT_SECONDS
 from support.manual import page
@@ -42,7 +43,7 @@ def flask_client():
     app = flask.Flask(__name__)
     app.add_url_rule("/<user>", "page", lambda user: user)
     flask_limiter.Limiter(lambda: flask.request.path, app=app, default_limits=["3/hour"], storage_uri="dccache://")
-    return app.test_client()
+    return app.test_client().get
 
 
 def slowapi_client():
@@ -52,15 +53,17 @@ def slowapi_client():
     def view(request):
         return Response()
 
-    return TestClient(Starlette(routes=[Route("/{user}", view)]))
+    transport = httpx.ASGITransport(Starlette(routes=[Route("/{user}", view)]))
+    client = httpx.AsyncClient(transport=transport, base_url="http://localhost")
+    return lambda path: asyncio.run(client.get(path))
 
 
 @pytest.mark.parametrize("new_client", [flask_client, slowapi_client])
 def test_a_limit_stays_exact_when_a_zone_dies(new_client, fleet, recipe):
-    client = new_client()
+    get = new_client()
 
     def statuses():
-        return {client.get(f"/{user}").status_code for user in USERS}
+        return {get(f"/{user}").status_code for user in USERS}
 
     assert [statuses(), statuses()] == [{200}, {200}]
 
