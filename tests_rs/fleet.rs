@@ -10,19 +10,17 @@ use distributed_consistent_cache::model::lifetime::Ttl;
 use distributed_consistent_cache::model::value::{Form, Value};
 use distributed_consistent_cache::model::version::{Timestamp, Version};
 use distributed_consistent_cache::model::write::{Condition, Write};
-use distributed_consistent_cache::remote::backend::{
-    Backend, Lookup, Settings, Shared, WriteKind, WriteOptions, WriteOutcome,
-};
+use distributed_consistent_cache::remote::backend::{Backend, Lookup, Settings, WriteKind, WriteOptions, WriteOutcome};
 use distributed_consistent_cache::remote::client::Client;
-use distributed_consistent_cache::remote::fleet::Fleet;
 use distributed_consistent_cache::remote::fleet::topology::Topology;
 use distributed_consistent_cache::remote::protocol::member::State;
 use distributed_consistent_cache::remote::protocol::record::{Header, Record};
 use distributed_consistent_cache::remote::protocol::request::{PutRequest, Request, Response};
 use distributed_consistent_cache::remote::protocol::transport::Transport;
+use distributed_consistent_cache::remote::selection::SelectedBackend;
 use distributed_consistent_cache::simulation::servers::direct::Direct;
 use distributed_consistent_cache::simulation::servers::model::Memory;
-use distributed_consistent_cache::simulation::servers::{Workload, fleet};
+use distributed_consistent_cache::simulation::servers::{Workload, clients, fleet};
 use distributed_consistent_cache::store::RejectReason;
 use distributed_consistent_cache::store::guarded_set::{Deletion, Verdict, put_after_misses};
 use distributed_consistent_cache::system::block_on::block_on;
@@ -31,19 +29,25 @@ use distributed_consistent_cache::values::ValueCodec;
 
 const HOUR_MS: u64 = 3_600_000;
 
-pub(crate) fn client_of<T: Transport>(transport: T, settings: Settings, list: Topology) -> Client<Fleet<T>> {
-    Client::new(block_on(Fleet::connect(transport, Shared::new(settings), list)))
+pub(crate) fn client_of<T: Transport>(
+    transport: impl Fn() -> T,
+    settings: Settings,
+    list: Topology,
+) -> Client<SelectedBackend<T>> {
+    let client = clients::of_fleet(transport, settings, list);
+    block_on(client.contact_servers());
+    client
 }
 
-pub(crate) fn connect(servers: &Direct, copies: u8) -> Client<Fleet<Direct>> {
+pub(crate) fn connect(servers: &Direct, copies: u8) -> Client<SelectedBackend<Direct>> {
     let list = Topology::first(&servers.addresses(), copies, HOUR_MS).expect("valid");
-    let client = client_of(servers.another_client(), Settings::default(), list);
+    let client = client_of(|| servers.another_client(), Settings::default(), list);
     block_on(client.sync()).expect("open");
     client
 }
 
 /// Two servers that each own every key, and a client.
-pub(crate) fn pair() -> (Direct, Client<Fleet<Direct>>) {
+pub(crate) fn pair() -> (Direct, Client<SelectedBackend<Direct>>) {
     let servers = Direct::new(2);
     let client = connect(&servers, 2);
     (servers, client)
@@ -58,7 +62,7 @@ pub(crate) fn at(timestamp: u64) -> Timestamp {
 }
 
 pub(crate) fn put(
-    client: &Client<Fleet<Direct>>,
+    client: &Client<SelectedBackend<Direct>>,
     name: &str,
     value: &str,
     timestamp: u64,
@@ -67,12 +71,16 @@ pub(crate) fn put(
     block_on(client.write(Write::put(key(name), at(timestamp), value), &WriteOptions::default()))
 }
 
-pub(crate) fn remove(client: &Client<Fleet<Direct>>, name: &str, timestamp: u64) -> Result<WriteOutcome, Error> {
+pub(crate) fn remove(
+    client: &Client<SelectedBackend<Direct>>,
+    name: &str,
+    timestamp: u64,
+) -> Result<WriteOutcome, Error> {
     block_on(client.write(Write::remove(key(name), at(timestamp)), &WriteOptions::default()))
 }
 
 /// The value, or the reason for the miss.
-pub(crate) fn get(client: &Client<Fleet<Direct>>, name: &str) -> Result<String, Miss> {
+pub(crate) fn get(client: &Client<SelectedBackend<Direct>>, name: &str) -> Result<String, Miss> {
     match block_on(client.read(key(name))).expect("open") {
         Lookup::Hit(record) => Ok(String::from_utf8(record.value.into_owned()).expect("text")),
         Lookup::Miss(why) => Err(why),
@@ -80,7 +88,7 @@ pub(crate) fn get(client: &Client<Fleet<Direct>>, name: &str) -> Result<String, 
 }
 
 /// Advances time by one second, and runs the client's heartbeats and repair.
-pub(crate) fn second(client: &Client<Fleet<Direct>>) {
+pub(crate) fn second(client: &Client<SelectedBackend<Direct>>) {
     block_on(client.backend.transport().sleep(1_000));
     block_on(client.backend.heartbeat());
     block_on(client.backend.repair_tick());
@@ -142,17 +150,17 @@ fn lagging_server_is_not_read_until_it_has_caught_up() {
         );
         servers.servers.borrow_mut()[down].is_up = true;
         let other = client_of(
-            servers.another_client(),
+            || servers.another_client(),
             Settings::default(),
-            (*client.backend.view().topology).clone(),
+            (*client.backend.fleet.view().topology).clone(),
         );
-        assert_eq!(other.backend.view().state(down as u8), State::Behind);
+        assert_eq!(other.backend.fleet.view().state(down as u8), State::Behind);
         assert_eq!(
             [get(&client, "user:1"), get(&other, "user:1")],
             [Ok("new".to_owned()), Ok("new".to_owned())]
         );
         second(&client);
-        assert_eq!(client.backend.view().state(down as u8), State::Live);
+        assert_eq!(client.backend.fleet.view().state(down as u8), State::Live);
         let copies = block_on(client.inspect(key("user:1"))).expect("open");
         assert!(
             copies.iter().all(|copy| copy.content == copies[0].content),
@@ -171,18 +179,18 @@ fn server_that_lost_its_hints_is_read_together_with_the_server_they_were_for() {
         servers.servers.borrow_mut()[down].is_up = true;
         servers.servers.borrow_mut()[1 - down].evict_metadata_and_hints();
         let other = client_of(
-            servers.another_client(),
+            || servers.another_client(),
             Settings::default(),
-            (*client.backend.view().topology).clone(),
+            (*client.backend.fleet.view().topology).clone(),
         );
         assert_eq!(
-            [down, 1 - down].map(|id| other.backend.view().state(id as u8)),
+            [down, 1 - down].map(|id| other.backend.fleet.view().state(id as u8)),
             [State::Live, State::Cold]
         );
         assert_eq!(get(&other, "user:1").as_deref(), Ok("new"));
         second(&client);
         block_on(other.backend.heartbeat());
-        assert_eq!([0, 1].map(|id| other.backend.view().state(id)), [State::Live; 2]);
+        assert_eq!([0, 1].map(|id| other.backend.fleet.view().state(id)), [State::Live; 2]);
     }
 }
 
@@ -205,6 +213,7 @@ fn put_that_no_server_accepts_fails_and_leaves_no_hint() {
     assert!(
         client
             .backend
+            .fleet
             .view()
             .members()
             .iter()
@@ -231,7 +240,7 @@ fn restarted_server_is_resynced_if_empty_and_not_trusted_if_stale() {
         servers.restart(restarted, |server| server.memory = Memory::default());
         assert_eq!(get(&client, "a").as_deref(), Ok("new"));
         second(&client);
-        assert_eq!(client.backend.view().state(restarted as u8), State::Live);
+        assert_eq!(client.backend.fleet.view().state(restarted as u8), State::Live);
         assert_eq!(
             servers.servers.borrow()[restarted].keys().count(),
             2,
@@ -316,10 +325,10 @@ fn all_clients_choose_the_same_server_to_decide_conditional_writes() {
         servers.restart(restarted, |server| server.memory = Memory::default());
         block_on(other.backend.heartbeat());
         second(&client);
-        assert_eq!(client.backend.view().state(restarted as u8), State::Live);
+        assert_eq!(client.backend.fleet.view().state(restarted as u8), State::Live);
         // Only one client knows that the server is in sync again.
-        assert_eq!(other.backend.view().state(restarted as u8), State::Cold);
-        let deciders = [&client, &other].map(|client| client.backend.view().coordinator([0, 1].into_iter()));
+        assert_eq!(other.backend.fleet.view().state(restarted as u8), State::Cold);
+        let deciders = [&client, &other].map(|client| client.backend.fleet.view().coordinator([0, 1].into_iter()));
         assert_eq!(deciders, [Some(1 - restarted as u8); 2]);
     }
 }
@@ -332,21 +341,21 @@ fn server_is_resynced_again_if_emptied_again_or_down_during_its_resync() {
         servers.servers.borrow_mut()[0].memory = Memory::default();
         second(&client);
         second(&client);
-        assert_eq!(client.backend.view().state(0), State::Live);
+        assert_eq!(client.backend.fleet.view().state(0), State::Live);
     }
     servers.restart(0, |server| server.memory = Memory::default());
     block_on(client.backend.heartbeat());
     servers.fail_after(0, 3);
     block_on(client.backend.repair_tick());
     assert_ne!(
-        client.backend.view().state(0),
+        client.backend.fleet.view().state(0),
         State::Live,
         "it went down during the resync"
     );
     servers.servers.borrow_mut()[0].is_up = true;
     second(&client);
     second(&client);
-    assert_eq!(client.backend.view().state(0), State::Live);
+    assert_eq!(client.backend.fleet.view().state(0), State::Live);
 }
 
 #[test]
@@ -360,7 +369,7 @@ fn lagging_server_catches_up_even_if_another_server_lost_its_hint_count() {
     block_on(client.backend.repair_tick());
     second(&client);
     second(&client);
-    assert_eq!([0, 1].map(|id| client.backend.view().state(id)), [State::Live; 2]);
+    assert_eq!([0, 1].map(|id| client.backend.fleet.view().state(id)), [State::Live; 2]);
 }
 
 #[test]
@@ -393,8 +402,8 @@ fn keys_are_rebalanced_when_servers_join_and_leave() {
             .all(|name| put(&client, name, name, 1).expect("written").newest)
     );
     servers.add();
-    block_on(client.backend.add_server("sim:2", 1)).expect("a majority");
-    block_on(client.backend.remove_server(0)).expect("a majority");
+    block_on(client.backend.fleet.add_server("sim:2", 1)).expect("a majority");
+    block_on(client.backend.fleet.remove_server(0)).expect("a majority");
     // The other client reads before it learns of the change, and again afterwards.
     assert!(names.iter().all(|name| get(&other, name).as_ref() == Ok(name)));
     assert!(block_on(client.sync()).expect("open").complete);
@@ -403,6 +412,7 @@ fn keys_are_rebalanced_when_servers_join_and_leave() {
         assert!(names.iter().all(|name| get(client, name).as_ref() == Ok(name)));
         let members: Vec<u8> = client
             .backend
+            .fleet
             .view()
             .topology
             .members
@@ -417,7 +427,7 @@ fn keys_are_rebalanced_when_servers_join_and_leave() {
 fn only_one_of_two_adds_wins_and_touch_changes_the_expiry() {
     let (servers, client) = pair();
     let other = connect(&servers, 2);
-    let add = |client: &Client<Fleet<Direct>>, value: &str| {
+    let add = |client: &Client<SelectedBackend<Direct>>, value: &str| {
         let write = Write::put(
             key("lock"),
             client.backend.next_timestamp(),
@@ -456,7 +466,9 @@ fn forked_child_requests_leases_under_its_own_id() {
 fn fill_lease_has_one_holder_and_the_others_see_its_value() {
     let (servers, client) = pair();
     let other = connect(&servers, 2);
-    let lease = |of: &Client<Fleet<Direct>>, holder, ms| block_on(of.lease_fill(key("row"), holder, ms)).expect("open");
+    let lease = |of: &Client<SelectedBackend<Direct>>, holder, ms| {
+        block_on(of.lease_fill(key("row"), holder, ms)).expect("open")
+    };
     assert_eq!(
         (lease(&client, 1, 500), lease(&other, 2, 500)),
         ((true, RemainingTtl::Missing), (false, RemainingTtl::Missing))
@@ -591,7 +603,7 @@ fn server_that_missed_a_clear_accepts_and_keeps_a_later_write_with_a_lower_times
 fn timestamp_ahead_of_all_owners_is_rejected_but_one_slow_clock_rejects_nothing() {
     let (servers, client) = pair();
     let set = |server: usize, ahead_us| servers.servers.borrow_mut()[server].ahead_us = ahead_us;
-    let write = |client: &Client<Fleet<Direct>>, name: &str, only| {
+    let write = |client: &Client<SelectedBackend<Direct>>, name: &str, only| {
         let write = Write::put(
             key(name),
             client.backend.next_timestamp(),
@@ -658,7 +670,7 @@ fn write_stamped_before_the_clock_went_back_is_not_sent_and_must_be_retried() {
 #[test]
 fn clear_is_not_acknowledged_if_only_a_leaving_server_accepted_it() {
     let (servers, client) = pair();
-    block_on(client.backend.remove_server(1)).expect("a majority");
+    block_on(client.backend.fleet.remove_server(1)).expect("a majority");
     servers.servers.borrow_mut()[0].is_up = false;
     assert_eq!(
         block_on(client.clear()),
@@ -820,7 +832,7 @@ fn add_takes_a_lock_whose_release_was_under_way_at_its_miss() {
     assert_add_takes_the_lock(&waiter, missed);
 }
 
-fn assert_add_takes_the_lock(waiter: &Client<Fleet<Direct>>, missed: Timestamp) {
+fn assert_add_takes_the_lock(waiter: &Client<SelectedBackend<Direct>>, missed: Timestamp) {
     assert_eq!(get(waiter, "lock"), Err(Miss::Removed));
 
     let add = Write::put(key("lock"), missed, Value::new(b"token").expect("valid"));

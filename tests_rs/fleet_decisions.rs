@@ -10,12 +10,12 @@ use distributed_consistent_cache::remote::backend::{Backend, Lookup, WriteOption
 use distributed_consistent_cache::remote::client::Client;
 use distributed_consistent_cache::remote::client::edits::IncrementOutcome;
 use distributed_consistent_cache::remote::client::locks::Holder;
-use distributed_consistent_cache::remote::fleet::Fleet;
 use distributed_consistent_cache::remote::protocol::member::State;
 use distributed_consistent_cache::remote::protocol::record::Record;
 use distributed_consistent_cache::remote::protocol::request::{PutRequest, Request};
 use distributed_consistent_cache::remote::protocol::transport::Transport;
 use distributed_consistent_cache::remote::recovery::delivery::{CallKind, FailedCall, Settlement};
+use distributed_consistent_cache::remote::selection::SelectedBackend;
 use distributed_consistent_cache::simulation::servers::direct::Direct;
 use distributed_consistent_cache::simulation::servers::model::Memory;
 use distributed_consistent_cache::system::block_on::block_on;
@@ -24,7 +24,7 @@ use distributed_consistent_cache::{Config, Error};
 
 use crate::fleet::{at, connect, get, interrupt_after, key, put, remove, second};
 
-pub(crate) type FleetClient = Rc<Client<Fleet<Direct>>>;
+pub(crate) type FleetClient = Rc<Client<SelectedBackend<Direct>>>;
 
 /// Of two replicas that came in sync together, the one with the higher id decides.
 pub(crate) const DECIDER: usize = 1;
@@ -170,13 +170,16 @@ fn client_with_the_previous_ring_counts_and_reads_on_the_next_one() {
         names.iter().for_each(|name| set(&operator, name, 0));
 
         servers.add();
-        block_on(operator.backend.add_server("sim:2", 1)).expect("a majority");
+        block_on(operator.backend.fleet.add_server("sim:2", 1)).expect("a majority");
         block_on(servers.sleep(3_000));
         for client in [&late, &late, &operator] {
             block_on(client.backend.heartbeat());
         }
-        block_on(operator.backend.repair(false));
-        assert!(late.backend.view().topology.is_rebalancing() && !operator.backend.view().topology.is_rebalancing());
+        block_on(operator.backend.fleet.repair(false));
+        assert!(
+            late.backend.fleet.view().topology.is_rebalancing()
+                && !operator.backend.fleet.view().topology.is_rebalancing()
+        );
 
         for name in &names {
             assert_eq!(incr(&operator, name), Ok(1));
@@ -502,7 +505,7 @@ fn copy_of_a_frozen_client_does_not_land_after_a_later_write_has_expired() {
             remove(&writer, "price", 2).expect("removed");
             block_on(servers.sleep(3_601_000));
         });
-        block_on(frozen.backend.repair(false));
+        block_on(frozen.backend.fleet.repair(false));
 
         block_on(other.sync()).expect("open");
         assert!(get(&other, "price").is_err(), "after {round_trips} round trips");
@@ -669,7 +672,7 @@ fn older_value_stays_away_if_a_stand_in_has_lost_the_hint_of_an_expired_one() {
     (0..3).for_each(|_| second(&client));
 
     cut_off(&client, &[]);
-    block_on(client.backend.repair(false));
+    block_on(client.backend.fleet.repair(false));
     (0..5).for_each(|_| second(&client));
     assert_eq!(
         held(&servers, owner, "price").and_then(|held| counter::number_of(&held.value)),
@@ -682,8 +685,8 @@ fn older_value_stays_away_if_a_stand_in_has_lost_the_hint_of_an_expired_one() {
 fn older_value_stays_away_if_only_a_receiver_got_an_expired_one_and_has_lost_its_hint() {
     let (servers, client, _) = fleet(1, 1);
     servers.add();
-    block_on(client.backend.add_server("sim:1", 1)).expect("a majority");
-    let is_moving = |name: &String| client.backend.view().owners(key(name).hash()).count() == 2;
+    block_on(client.backend.fleet.add_server("sim:1", 1)).expect("a majority");
+    let is_moving = |name: &String| client.backend.fleet.view().owners(key(name).hash()).count() == 2;
     let name = &(0..)
         .map(|number| format!("price:{number}"))
         .find(is_moving)
@@ -725,9 +728,9 @@ fn server_keeps_its_values_if_the_hints_of_generation_keys_overflow() {
     names_on(1, "page", 300).iter().for_each(|name| set(&client, name, 1));
 
     cut_off(&client, &[]);
-    assert_eq!(client.backend.view().missed(0).collect::<Vec<_>>(), [(1, None)]);
+    assert_eq!(client.backend.fleet.view().missed(0).collect::<Vec<_>>(), [(1, None)]);
     for expected in [State::Behind, State::Live] {
-        assert_eq!(client.backend.view().state(0), expected);
+        assert_eq!(client.backend.fleet.view().state(0), expected);
         let found: Vec<_> = sessions.iter().map(|name| number(&client, name)).collect();
         assert_eq!(found, [2, 1, 1, 1, 1].map(Some));
         second(&client);

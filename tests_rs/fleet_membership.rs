@@ -5,10 +5,10 @@ use std::rc::Rc;
 use distributed_consistent_cache::Error;
 use distributed_consistent_cache::remote::backend::{Backend, Settings};
 use distributed_consistent_cache::remote::client::Client;
-use distributed_consistent_cache::remote::fleet::Fleet;
 use distributed_consistent_cache::remote::fleet::topology::Topology;
 use distributed_consistent_cache::remote::protocol::member::Consent;
 use distributed_consistent_cache::remote::protocol::transport::Transport;
+use distributed_consistent_cache::remote::selection::SelectedBackend;
 use distributed_consistent_cache::simulation::servers::direct::Direct;
 use distributed_consistent_cache::simulation::servers::model::{Memory, Server};
 use distributed_consistent_cache::system::block_on::block_on;
@@ -21,28 +21,28 @@ const UNACKNOWLEDGED: Error = Error::Quorum {
 };
 
 /// A new client whose URL names the first `count` servers. It has repaired nothing.
-pub(crate) fn new_client(servers: &Direct, count: usize, replicas: u8) -> Client<Fleet<Direct>> {
+pub(crate) fn new_client(servers: &Direct, count: usize, replicas: u8) -> Client<SelectedBackend<Direct>> {
     let list = Topology::first(&servers.addresses()[..count], replicas, 3_600_000).expect("valid");
-    client_of(servers.another_client(), Settings::default(), list)
+    client_of(|| servers.another_client(), Settings::default(), list)
 }
 
 fn names() -> impl Iterator<Item = String> {
     (0..20).map(|number| format!("user:{number}"))
 }
 
-fn put_all(client: &Client<Fleet<Direct>>, value: &str, timestamp: u64) {
+fn put_all(client: &Client<SelectedBackend<Direct>>, value: &str, timestamp: u64) {
     for name in names() {
         put(client, &name, value, timestamp).expect("written");
     }
 }
 
-fn assert_all_are(client: &Client<Fleet<Direct>>, value: &str) {
+fn assert_all_are(client: &Client<SelectedBackend<Direct>>, value: &str) {
     for name in names() {
         assert_eq!(get(client, &name).as_deref(), Ok(value), "{name}");
     }
 }
 
-fn finish_rebalance(client: &Client<Fleet<Direct>>) {
+fn finish_rebalance(client: &Client<SelectedBackend<Direct>>) {
     assert!(block_on(client.sync()).expect("open").complete);
 }
 
@@ -50,8 +50,8 @@ fn evict_topologies(servers: &Direct) {
     servers.servers.borrow_mut().iter_mut().for_each(Server::evict_topology);
 }
 
-fn addresses(client: &Client<Fleet<Direct>>) -> Vec<String> {
-    let view = client.backend.view();
+fn addresses(client: &Client<SelectedBackend<Direct>>) -> Vec<String> {
+    let view = client.backend.fleet.view();
     view.topology
         .members
         .iter()
@@ -67,8 +67,8 @@ fn all_servers_are_replaced_without_waiting_for_a_rebalance() {
         put_all(&client, "old", 1);
         for (old, new) in [(0, "sim:2"), (1, "sim:3")] {
             servers.add();
-            block_on(client.backend.add_server(new, 1)).expect("all are up");
-            block_on(client.backend.remove_server(old)).expect("all are up");
+            block_on(client.backend.fleet.add_server(new, 1)).expect("all are up");
+            block_on(client.backend.fleet.remove_server(old)).expect("all are up");
         }
         assert_all_are(&client, "old");
 
@@ -86,11 +86,11 @@ fn change_waits_for_the_lease_of_another_thread_of_its_client() {
     servers.add();
     servers.after_round_trip(move |servers| {
         let began_us = servers.now_us();
-        block_on(other_thread.backend.remove_server(0)).expect("the lease expires");
+        block_on(other_thread.backend.fleet.remove_server(0)).expect("the lease expires");
         assert!(servers.now_us() - began_us > 2_000_000);
     });
 
-    block_on(client.backend.add_server("sim:3", 1)).expect("a majority");
+    block_on(client.backend.fleet.add_server("sim:3", 1)).expect("a majority");
     finish_rebalance(&client);
     assert_eq!(addresses(&client), ["sim:1", "sim:2", "sim:3"]);
 }
@@ -105,14 +105,14 @@ fn lost_majority_is_removed_only_by_force() {
     }
 
     assert!(matches!(
-        block_on(client.backend.remove_server(0)),
+        block_on(client.backend.fleet.remove_server(0)),
         Err(Error::Quorum { .. })
     ));
     assert_eq!(
-        block_on(client.backend.remove_server_with(0, Consent::Force)),
+        block_on(client.backend.fleet.remove_server_with(0, Consent::Force)),
         Ok(false)
     );
-    block_on(client.backend.remove_server(1)).expect("the one that stays is up");
+    block_on(client.backend.fleet.remove_server(1)).expect("the one that stays is up");
 
     finish_rebalance(&client);
     assert_eq!(addresses(&client), ["sim:2"]);
@@ -158,14 +158,14 @@ fn new_client_reads_no_removed_server_after_the_record_was_evicted() {
     let servers = Direct::new(3);
     let client = connect(&servers, 3);
     put_all(&client, "old", 1);
-    block_on(client.backend.remove_server(2)).expect("a majority");
+    block_on(client.backend.fleet.remove_server(2)).expect("a majority");
     finish_rebalance(&client);
     put_all(&client, "new", 2);
 
     evict_topologies(&servers);
     let late = new_client(&servers, 3, 3);
     assert_all_are(&late, "new");
-    assert_eq!(late.backend.view().topology, client.backend.view().topology);
+    assert_eq!(late.backend.fleet.view().topology, client.backend.fleet.view().topology);
 }
 
 #[test]
@@ -173,7 +173,7 @@ fn new_client_finds_a_joined_server_after_the_record_was_evicted() {
     let servers = Direct::new(2);
     let client = connect(&servers, 1);
     servers.add();
-    block_on(client.backend.add_server("sim:2", 1)).expect("a majority");
+    block_on(client.backend.fleet.add_server("sim:2", 1)).expect("a majority");
     finish_rebalance(&client);
     put_all(&client, "new", 2);
 
@@ -188,7 +188,7 @@ fn heartbeat_restores_an_evicted_copy_of_the_record() {
     block_on(client.backend.heartbeat());
     block_on(client.backend.heartbeat());
 
-    let view = client.backend.view();
+    let view = client.backend.fleet.view();
     assert_eq!(view.members()[0].heartbeat.topology_copy, view.topology.rank());
 }
 
@@ -197,7 +197,7 @@ fn client_that_finds_no_record_on_an_evicting_server_reads_only_later_values() {
     let (servers, client) = pair();
     put(&client, "user:1", "cleared", 1).expect("written");
     servers.add();
-    block_on(client.backend.add_server("sim:2", 1)).expect("a majority");
+    block_on(client.backend.fleet.add_server("sim:2", 1)).expect("a majority");
     client.backend.transport().cut_off_from.borrow_mut().push(1);
     block_on(client.clear()).expect("written");
 
@@ -216,7 +216,7 @@ fn client_that_finds_no_record_on_an_evicting_server_reads_only_later_values() {
 #[test]
 fn put_is_not_acknowledged_if_only_a_leaving_server_accepted_it() {
     let (servers, client) = pair();
-    block_on(client.backend.remove_server(1)).expect("a majority");
+    block_on(client.backend.fleet.remove_server(1)).expect("a majority");
     servers.servers.borrow_mut()[0].is_up = false;
     assert_eq!(put(&client, "user:1", "new", 2).err(), Some(UNACKNOWLEDGED));
 }
@@ -228,9 +228,9 @@ fn put_is_not_acknowledged_if_its_client_was_paused_while_its_owner_was_removed(
     let other = connect(&servers, 1);
     servers.after_round_trip(move |servers| {
         servers.add();
-        block_on(other.backend.add_server("sim:1", 1)).expect("a majority");
+        block_on(other.backend.fleet.add_server("sim:1", 1)).expect("a majority");
         finish_rebalance(&other);
-        block_on(other.backend.remove_server(0)).expect("a majority");
+        block_on(other.backend.fleet.remove_server(0)).expect("a majority");
         finish_rebalance(&other);
     });
 
@@ -250,7 +250,7 @@ fn put_is_acknowledged_after_a_pause_without_a_rebalance() {
 fn writes_to_a_removed_and_flushed_server_are_replayed_on_the_fleet() {
     let (servers, client) = pair();
     put_all(&client, "old", 1);
-    block_on(client.backend.remove_server(1)).expect("a majority");
+    block_on(client.backend.fleet.remove_server(1)).expect("a majority");
     finish_rebalance(&client);
     servers.servers.borrow_mut()[1].memory = Memory::default();
 
@@ -260,7 +260,7 @@ fn writes_to_a_removed_and_flushed_server_are_replayed_on_the_fleet() {
     block_on(late.recover());
 
     servers.servers.borrow_mut()[0].is_up = true;
-    block_on(late.backend.join());
+    block_on(late.backend.fleet.join());
     block_on(late.recover());
     assert_all_are(&client, "new");
 }

@@ -312,33 +312,33 @@ fn add_below_a_tombstone_fails_although_the_decider_has_evicted_that() {
 fn client_with_the_previous_ring_finds_a_new_key_beside_a_cold_replica() {
     let (servers, operator, late) = fleet(2, 2);
     servers.add();
-    block_on(operator.backend.add_server("sim:2", 1)).expect("a majority");
+    block_on(operator.backend.fleet.add_server("sim:2", 1)).expect("a majority");
     servers.restart(DECIDER, |_| {});
     block_on(servers.sleep(3_000));
     for client in [&late, &late, &operator] {
         block_on(client.backend.heartbeat());
     }
-    block_on(operator.backend.repair(false));
-    assert!(!operator.backend.view().topology.is_rebalancing());
+    block_on(operator.backend.fleet.repair(false));
+    assert!(!operator.backend.fleet.view().topology.is_rebalancing());
 
     for name in (0..20).map(|number| format!("page:{number}")) {
         set(&operator, &name, 1);
         assert_eq!(number(&late, &name), Some(1));
     }
-    assert!(late.backend.view().topology.is_rebalancing());
+    assert!(late.backend.fleet.view().topology.is_rebalancing());
 }
 
 /// Starts a join, which the operator's next repair ends. Returns a key that moves to the new server.
 fn begin_join(servers: &Direct, operator: &FleetClient, late: &FleetClient) -> String {
     let address = format!("sim:{}", servers.addresses().len());
     servers.add();
-    block_on(operator.backend.add_server(&address, 1)).expect("a majority");
+    block_on(operator.backend.fleet.add_server(&address, 1)).expect("a majority");
     block_on(servers.sleep(3_000));
     for client in [late, late, operator] {
         block_on(client.backend.heartbeat());
     }
 
-    let view = late.backend.view();
+    let view = late.backend.fleet.view();
     let is_moving = |name: &String| view.owners(key(name).hash()).count() > view.topology.replicas.into();
     (0..)
         .map(|number| format!("job:{number}"))
@@ -351,7 +351,7 @@ fn add_is_not_refused_by_a_value_that_a_former_replica_has_kept() {
     let (servers, operator, late) = fleet(1, 1);
     let name = &begin_join(&servers, &operator, &late);
     set(&operator, name, 1);
-    block_on(operator.backend.repair(false));
+    block_on(operator.backend.fleet.repair(false));
     block_on(operator.remove_by_clock(key(name), None)).expect("removed");
     assert!(held(&servers, 0, name).is_some_and(|held| !held.header.is_remove()));
 
@@ -369,7 +369,9 @@ fn sum_raises_if_a_replica_that_has_missed_it_may_have_decided_since_a_rebalance
 
     // The rebalance ends between the sum's copy and its hint.
     late.backend.transport().cut_off_from.replace(vec![2]);
-    servers.after_round_trip(|servers| servers.after_round_trip(move |_| _ = block_on(operator.backend.repair(false))));
+    servers.after_round_trip(|servers| {
+        servers.after_round_trip(move |_| _ = block_on(operator.backend.fleet.repair(false)))
+    });
     assert!(matches!(incr(&late, name), Err(Error::Quorum { .. })));
 }
 
@@ -377,7 +379,7 @@ fn sum_raises_if_a_replica_that_has_missed_it_may_have_decided_since_a_rebalance
 fn sum_raises_if_its_decider_has_left_and_the_next_one_has_missed_it() {
     let (servers, operator, late) = fleet(3, 3);
     set(&operator, KEY, 0);
-    block_on(operator.backend.remove_server(2)).expect("a majority");
+    block_on(operator.backend.fleet.remove_server(2)).expect("a majority");
     block_on(servers.sleep(3_000));
     for client in [&late, &late, &operator] {
         block_on(client.backend.heartbeat());
@@ -385,7 +387,9 @@ fn sum_raises_if_its_decider_has_left_and_the_next_one_has_missed_it() {
 
     // The rebalance ends between the sum's copy and its hint.
     late.backend.transport().cut_off_from.replace(vec![1]);
-    servers.after_round_trip(|servers| servers.after_round_trip(move |_| _ = block_on(operator.backend.repair(false))));
+    servers.after_round_trip(|servers| {
+        servers.after_round_trip(move |_| _ = block_on(operator.backend.fleet.repair(false)))
+    });
     assert!(matches!(incr(&late, KEY), Err(Error::Quorum { .. })));
 }
 
@@ -397,7 +401,7 @@ fn removal_of_a_joining_server_keeps_the_write_that_only_it_has() {
     cut_off(&late, &[0]);
     set(&late, name, 2);
 
-    block_on(operator.backend.remove_server(1)).expect("a majority");
+    block_on(operator.backend.fleet.remove_server(1)).expect("a majority");
     assert_eq!(number(&operator, name), Some(2));
 }
 
@@ -405,9 +409,9 @@ fn removal_of_a_joining_server_keeps_the_write_that_only_it_has() {
 fn receiver_does_not_prove_that_a_key_has_no_generation_key() {
     for is_put in [true, false] {
         let (servers, operator, late) = fleet(3, 1);
-        block_on(operator.backend.remove_server(1)).expect("a majority");
+        block_on(operator.backend.fleet.remove_server(1)).expect("a majority");
         block_on(late.backend.heartbeat());
-        let view = late.backend.view();
+        let view = late.backend.fleet.view();
         let owners = |name: &[u8]| view.owners(Key::stored(name).hash()).collect::<Vec<_>>();
         let generation_key = |name: &str| late.backend.generation_key(key(name));
         let is_apart = |name: &String| owners(name.as_bytes()) == [0] && owners(&generation_key(name)) == [1, 2];
@@ -433,13 +437,13 @@ fn receiver_does_not_prove_that_a_key_has_no_generation_key() {
 #[test]
 fn late_hint_for_a_server_that_has_left_is_deleted_although_its_count_was_evicted() {
     let (servers, operator, late) = fleet(2, 2);
-    block_on(operator.backend.remove_server(1)).expect("a majority");
+    block_on(operator.backend.fleet.remove_server(1)).expect("a majority");
     block_on(servers.sleep(3_000));
     for client in [&late, &late, &operator] {
         block_on(client.backend.heartbeat());
     }
     block_on(operator.backend.repair_tick());
-    assert!(!operator.backend.view().topology.is_rebalancing());
+    assert!(!operator.backend.fleet.view().topology.is_rebalancing());
 
     let hints = || servers.servers.borrow()[0].hints_of(KEY.as_bytes()).count();
     late.backend.transport().cut_off_from.replace(vec![1]);

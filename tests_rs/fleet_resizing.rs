@@ -8,9 +8,9 @@ use distributed_consistent_cache::model::write::{Condition, Write};
 use distributed_consistent_cache::remote::backend::{Backend, WriteOptions};
 use distributed_consistent_cache::remote::client::Client;
 use distributed_consistent_cache::remote::client::fill::Fill;
-use distributed_consistent_cache::remote::fleet::Fleet;
 use distributed_consistent_cache::remote::protocol::request::{PutRequest, Request, ResyncTarget};
 use distributed_consistent_cache::remote::protocol::transport::Transport;
+use distributed_consistent_cache::remote::selection::SelectedBackend;
 use distributed_consistent_cache::simulation::servers::direct::Direct;
 use distributed_consistent_cache::simulation::servers::model::{Memory, Server};
 use distributed_consistent_cache::system::block_on::block_on;
@@ -28,7 +28,7 @@ fn names() -> impl Iterator<Item = String> {
 /// A fleet in which every key has the value "old".
 struct Filled {
     servers: Direct,
-    client: Client<Fleet<Direct>>,
+    client: Client<SelectedBackend<Direct>>,
 }
 
 impl Filled {
@@ -89,11 +89,11 @@ impl Filled {
     fn add_server(&self) {
         self.servers.add();
         let address = self.servers.addresses().pop().expect("a server");
-        block_on(self.client.backend.add_server(&address, 1)).expect("a majority");
+        block_on(self.client.backend.fleet.add_server(&address, 1)).expect("a majority");
     }
 
     fn remove_server(&self, id: u8) {
-        block_on(self.client.backend.remove_server(id)).expect("a majority");
+        block_on(self.client.backend.fleet.remove_server(id)).expect("a majority");
     }
 
     fn set_up(&self, server: usize, is_up: bool) {
@@ -187,13 +187,13 @@ fn repair_deletes_no_record_from_a_server_that_has_just_become_its_owner() {
 
         // By the old ring, the repair takes some records on server 0 for those of a former owner.
         interrupt_after(&fleet.servers, round_trips, move |_| {
-            block_on(operator.backend.remove_server(1)).expect("a majority");
+            block_on(operator.backend.fleet.remove_server(1)).expect("a majority");
             assert!(block_on(operator.sync()).expect("open").complete);
         });
-        block_on(fleet.client.backend.repair(true));
+        block_on(fleet.client.backend.fleet.repair(true));
 
         block_on(fleet.client.backend.heartbeat());
-        assert_eq!(fleet.client.backend.view().members().len(), 1);
+        assert_eq!(fleet.client.backend.fleet.view().members().len(), 1);
         assert_eq!(fleet.hits(), KEYS, "after {round_trips} round trips");
     }
 }
@@ -219,7 +219,7 @@ fn fill_is_dropped_if_its_key_has_moved_meanwhile() {
     let fills = fleet.begin_fills();
     fleet.add_server();
     second(&fleet.client);
-    assert!(!fleet.client.backend.view().topology.is_rebalancing());
+    assert!(!fleet.client.backend.fleet.view().topology.is_rebalancing());
 
     // The owner that stays still has its fence. But a repair can restore that from the former one, which writes pass by.
     let backend = &fleet.client.backend;
@@ -235,7 +235,7 @@ fn sync_ends_a_rebalance_although_another_client_has_restarted_a_resync() {
     for round_trips in 0..12 {
         let fleet = Filled::new(2, 2);
         fleet.add_server();
-        let view = fleet.client.backend.view();
+        let view = fleet.client.backend.fleet.view();
         let target = ResyncTarget::Other(view.members()[1].member_id);
 
         interrupt_after(&fleet.servers, round_trips, move |servers| {
@@ -243,7 +243,7 @@ fn sync_ends_a_rebalance_although_another_client_has_restarted_a_resync() {
         });
 
         assert!(fleet.sync(), "after {round_trips} round trips");
-        assert!(!fleet.client.backend.view().topology.is_rebalancing());
+        assert!(!fleet.client.backend.fleet.view().topology.is_rebalancing());
     }
 }
 
@@ -262,7 +262,7 @@ fn former_owners_keep_their_records_until_all_clients_know_the_ring() {
     let fleet = Filled::new(1, 1);
     fleet.add_server();
     second(&fleet.client);
-    assert!(!fleet.client.backend.view().topology.is_rebalancing());
+    assert!(!fleet.client.backend.fleet.view().topology.is_rebalancing());
 
     second(&fleet.client);
     second(&fleet.client);
@@ -322,7 +322,7 @@ fn server_that_rejoins_brings_no_entries_and_no_hints() {
     fleet.remove_all_long_ago();
 
     fleet.set_up(0, true);
-    block_on(fleet.client.backend.add_server("sim:0", 1)).expect("a majority");
+    block_on(fleet.client.backend.fleet.add_server("sim:0", 1)).expect("a majority");
     assert_eq!((fleet.records_on(0), fleet.hints()), (0, 0));
     assert!(fleet.sync());
     assert_eq!(fleet.hits(), 0);
@@ -393,7 +393,7 @@ fn rebalance_waits_for_a_leaving_server_that_has_the_only_replica() {
     fleet.remove_server(0);
     fleet.set_up(0, false);
     assert!(!fleet.sync());
-    assert!(fleet.client.backend.view().awaited_leavers().contains(0));
+    assert!(fleet.client.backend.fleet.view().awaited_leavers().contains(0));
 
     fleet.set_up(0, true);
     assert!(fleet.sync());
@@ -404,7 +404,7 @@ fn rebalance_waits_for_a_leaving_server_that_has_the_only_replica() {
 fn removed_server_can_be_stopped_before_all_clients_know_that_it_has_left() {
     let fleet = Filled::new(2, 1);
     let operator = connect(&fleet.servers, 1);
-    block_on(operator.backend.remove_server(0)).expect("a majority");
+    block_on(operator.backend.fleet.remove_server(0)).expect("a majority");
     block_on(fleet.servers.sleep(3_000));
     block_on(fleet.client.backend.heartbeat());
 
@@ -420,8 +420,8 @@ fn operator_can_give_up_a_leaving_server() {
     fleet.set_up(0, false);
     assert!(!fleet.sync());
 
-    assert!(block_on(fleet.client.backend.give_up_leavers()));
-    assert_eq!(fleet.client.backend.view().members().len(), 2);
+    assert!(block_on(fleet.client.backend.fleet.give_up_leavers()));
+    assert_eq!(fleet.client.backend.fleet.view().members().len(), 2);
     assert_eq!(fleet.hits(), KEYS - fleet.records_on(0));
 }
 
@@ -552,9 +552,9 @@ fn server_that_does_not_answer_its_check_is_not_added() {
         assert!(fleet.sync());
 
         fleet.servers.fail_after(1, messages);
-        let added = block_on(fleet.client.backend.add_server("sim:1", 1));
+        let added = block_on(fleet.client.backend.fleet.add_server("sim:1", 1));
         assert!(added.is_err_and(|error| error.to_string().contains("does not answer")));
-        assert_eq!(fleet.client.backend.view().members().len(), 1);
+        assert_eq!(fleet.client.backend.fleet.view().members().len(), 1);
     }
 }
 
@@ -578,7 +578,7 @@ fn older_value_stays_away_if_a_write_that_the_leaving_server_missed_is_evicted()
             fleet.servers.after_round_trip(stop_once_left);
         }
 
-        block_on(fleet.client.backend.repair(false));
+        block_on(fleet.client.backend.fleet.repair(false));
         assert_eq!(fleet.hits(), 0, "{hints_max} hints");
         assert!(fleet.sync());
         assert_eq!(fleet.hits(), 0, "{hints_max} hints");
@@ -610,7 +610,7 @@ fn recent_value_stays_away_if_a_write_that_the_joining_server_missed_is_evicted(
     fleet.evict_all(0);
     fleet.servers.servers.borrow_mut()[0].evict_hints();
 
-    block_on(fleet.client.backend.repair(false));
+    block_on(fleet.client.backend.fleet.repair(false));
     assert_eq!(fleet.hits(), 0);
 }
 

@@ -9,11 +9,11 @@ use distributed_consistent_cache::model::value::Value;
 use distributed_consistent_cache::model::write::Write;
 use distributed_consistent_cache::remote::backend::{Backend, Settings, WriteOptions};
 use distributed_consistent_cache::remote::client::Client;
-use distributed_consistent_cache::remote::fleet::Fleet;
 use distributed_consistent_cache::remote::protocol::member::State;
 use distributed_consistent_cache::remote::protocol::record::Header;
 use distributed_consistent_cache::remote::protocol::request::{LeaseKind, Request};
 use distributed_consistent_cache::remote::protocol::transport::Transport;
+use distributed_consistent_cache::remote::selection::SelectedBackend;
 use distributed_consistent_cache::simulation::servers::Call;
 use distributed_consistent_cache::simulation::servers::direct::Direct;
 use distributed_consistent_cache::simulation::servers::fleet::{Fault, RestartData, Scenario};
@@ -24,7 +24,7 @@ use distributed_consistent_cache::{Error, near};
 use crate::fleet::{at, client_of, connect, get, key, pair, put, second};
 
 /// Two fresh pairs with "old" under "key", one for each choice of the server that the test disturbs.
-fn either() -> impl Iterator<Item = (Direct, Client<Fleet<Direct>>, usize)> {
+fn either() -> impl Iterator<Item = (Direct, Client<SelectedBackend<Direct>>, usize)> {
     (0..2).map(|server| {
         let (servers, client) = pair();
         put(&client, "key", "old", 5).expect("written");
@@ -78,7 +78,7 @@ fn hint_of_a_remove_from_before_a_clear_does_not_hide_a_later_put() {
         block_on(client.clear()).expect("written");
         put(&client, "key", "new", 1).expect("written");
         evict(&servers, down);
-        block_on(client.backend.repair(false));
+        block_on(client.backend.fleet.repair(false));
         assert_eq!(
             [0, 1].map(|server| held(&servers, server).map(|held| held.version.timestamp)),
             [Some(at(1)); 2]
@@ -123,7 +123,12 @@ fn put_that_reaches_no_server_says_that_nothing_was_written() {
 }
 
 /// Sends a write that `down` does not answer, while the other server evicts it. Returns the evicted header.
-fn write_with_eviction(servers: &Direct, client: &Client<Fleet<Direct>>, down: usize, write: Write<'_>) -> Header {
+fn write_with_eviction(
+    servers: &Direct,
+    client: &Client<SelectedBackend<Direct>>,
+    down: usize,
+    write: Write<'_>,
+) -> Header {
     let (sender, evicted) = mpsc::channel();
     servers.after_round_trip(move |servers| {
         sender.send(held(servers, 1 - down).expect("stored")).expect("open");
@@ -192,7 +197,7 @@ fn minority_of_servers_cannot_change_the_membership() {
     let client = connect(&servers, 2);
     servers.add();
     let added = while_down(&servers, 1, || {
-        while_down(&servers, 2, || block_on(client.backend.add_server("sim:3", 1)))
+        while_down(&servers, 2, || block_on(client.backend.fleet.add_server("sim:3", 1)))
     });
     assert!(
         matches!(
@@ -205,7 +210,7 @@ fn minority_of_servers_cannot_change_the_membership() {
         "{added:?}"
     );
     second(&client);
-    assert_eq!(client.backend.view().topology.members.len(), 3);
+    assert_eq!(client.backend.fleet.view().topology.members.len(), 3);
 }
 
 #[test]
@@ -221,11 +226,11 @@ fn membership_does_not_change_while_another_client_holds_the_lease_on_one_server
             ms: 60_000,
         },
     );
-    assert!(block_on(client.backend.remove_server(0)).is_err());
+    assert!(block_on(client.backend.fleet.remove_server(0)).is_err());
     servers.add();
-    assert!(block_on(client.backend.add_server("sim:3", 1)).is_err());
+    assert!(block_on(client.backend.fleet.add_server("sim:3", 1)).is_err());
     block_on(servers.sleep(60_000));
-    assert_eq!(block_on(client.backend.add_server("sim:3", 1)), Ok(()));
+    assert_eq!(block_on(client.backend.fleet.add_server("sim:3", 1)), Ok(()));
 }
 
 #[test]
@@ -234,10 +239,10 @@ fn idle_client_contacts_newly_joined_servers_before_it_reads() {
     let client = connect(&servers, 1);
     let sleeper = connect(&servers, 1);
     servers.add();
-    block_on(client.backend.add_server("sim:1", 1)).expect("a majority");
+    block_on(client.backend.fleet.add_server("sim:1", 1)).expect("a majority");
     assert!(block_on(client.sync()).expect("open").complete);
     assert!(get(&sleeper, "key").is_err());
-    assert_eq!(sleeper.backend.view().state(1), State::Live);
+    assert_eq!(sleeper.backend.fleet.view().state(1), State::Live);
 }
 
 #[test]
@@ -274,7 +279,7 @@ fn hint_is_kept_until_its_server_has_the_write() {
             while_down(&servers, down, || put(&client, "key", "new", 6)).expect("one is up");
             block_on(client.backend.heartbeat());
             servers.fail_after(down, messages);
-            block_on(client.backend.repair(false));
+            block_on(client.backend.fleet.repair(false));
             servers.fail_after(down, u64::MAX);
             block_on(client.backend.heartbeat());
             assert_eq!(
@@ -291,7 +296,7 @@ fn server_stays_cold_while_it_cannot_be_compared_with_another() {
     for (servers, client, emptied) in either() {
         servers.restart(emptied, |server| server.memory = Memory::default());
         while_down(&servers, 1 - emptied, || second(&client));
-        assert_eq!(client.backend.view().state(emptied as u8), State::Cold);
+        assert_eq!(client.backend.fleet.view().state(emptied as u8), State::Cold);
     }
 }
 
@@ -313,11 +318,11 @@ fn new_ring_takes_effect_only_after_rebalancing_and_once_all_clients_know_it() {
     let names: Vec<String> = (0..40).map(|number| format!("user:{number}")).collect();
     assert!(names.iter().all(|name| put(&client, name, "old", 1).is_ok()));
     servers.add();
-    block_on(client.backend.add_server("sim:1", 1)).expect("a majority");
+    block_on(client.backend.fleet.add_server("sim:1", 1)).expect("a majority");
     servers.servers.borrow_mut()[1].is_full = true;
     second(&client);
     assert!(
-        client.backend.view().topology.is_rebalancing(),
+        client.backend.fleet.view().topology.is_rebalancing(),
         "the new server has stored nothing"
     );
     servers.servers.borrow_mut()[1].is_full = false;
@@ -334,7 +339,7 @@ fn reply_on_an_old_connection_is_not_trusted_after_a_newer_heartbeat() {
     servers.restart(0, |_| {});
     second(&client);
     assert_eq!(
-        [earlier, link()].map(|link| client.backend.view().state_on(0, link)),
+        [earlier, link()].map(|link| client.backend.fleet.view().state_on(0, link)),
         [State::Unheard, State::Live]
     );
 }
@@ -347,9 +352,9 @@ fn near_cache_is_trusted_half_as_long_while_a_server_is_lagging() {
         ttl: None,
         staleness: Duration::from_secs(4),
     });
-    let topology = (*client.backend.view().topology).clone();
+    let topology = (*client.backend.fleet.view().topology).clone();
     let reader = client_of(
-        servers.another_client(),
+        || servers.another_client(),
         Settings {
             near,
             ..Settings::default()
@@ -373,9 +378,9 @@ fn near_cache_is_trusted_half_as_long_while_a_server_is_lagging() {
 fn cached_miss_is_dropped_when_the_lease_finds_a_value() {
     let (servers, writer) = pair();
     let near = Some(near::Settings::default());
-    let topology = (*writer.backend.view().topology).clone();
+    let topology = (*writer.backend.fleet.view().topology).clone();
     let reader = client_of(
-        servers.another_client(),
+        || servers.another_client(),
         Settings {
             near,
             ..Settings::default()
@@ -399,12 +404,12 @@ fn cached_miss_is_dropped_when_the_lease_finds_a_value() {
 #[test]
 fn near_cache_is_flushed_when_the_membership_changes() {
     let (servers, operator) = pair();
-    let topology = (*operator.backend.view().topology).clone();
+    let topology = (*operator.backend.fleet.view().topology).clone();
     let settings = Settings {
         near: Some(near::Settings::default()),
         ..Settings::default()
     };
-    let reader = client_of(servers.another_client(), settings, topology);
+    let reader = client_of(|| servers.another_client(), settings, topology);
     let cached_after_a_heartbeat = || {
         block_on(reader.backend.heartbeat());
         reader.backend.trust_near(|_| Some(servers.now_us()));
@@ -414,7 +419,7 @@ fn near_cache_is_flushed_when_the_membership_changes() {
     assert!(get(&reader, "key").is_err());
     assert!(matches!(cached_after_a_heartbeat(), near::NearLookup::Miss(_)));
 
-    block_on(operator.backend.remove_server(1)).expect("a majority");
+    block_on(operator.backend.fleet.remove_server(1)).expect("a majority");
 
     assert_eq!(cached_after_a_heartbeat(), near::NearLookup::Unknown);
 }
@@ -426,10 +431,10 @@ fn full_server_stays_cold_until_it_has_stored_its_resync() {
             (server.memory, server.is_full) = (Memory::default(), true)
         });
         second(&client);
-        assert_eq!(client.backend.view().state(full as u8), State::Cold);
+        assert_eq!(client.backend.fleet.view().state(full as u8), State::Cold);
         servers.servers.borrow_mut()[full].is_full = false;
         second(&client);
-        assert_eq!(client.backend.view().state(full as u8), State::Live);
+        assert_eq!(client.backend.fleet.view().state(full as u8), State::Live);
         assert!(
             !while_down(&servers, 1 - full, || put(&client, "key", "older", 4))
                 .expect("one is up")
@@ -439,7 +444,7 @@ fn full_server_stays_cold_until_it_has_stored_its_resync() {
 }
 
 /// A pair of full LRU servers with "old" under "key", and the server that reads do not ask.
-fn full_lru_pair() -> (Direct, Client<Fleet<Direct>>, usize) {
+fn full_lru_pair() -> (Direct, Client<SelectedBackend<Direct>>, usize) {
     let (servers, client) = pair();
     put(&client, "key", "old", 5).expect("written");
 
@@ -499,7 +504,7 @@ fn resync_does_not_push_records_into_a_server_that_evicts() {
         });
         second(&client);
         assert_eq!(
-            (client.backend.view().state(full as u8), held(&servers, full)),
+            (client.backend.fleet.view().state(full as u8), held(&servers, full)),
             (State::Live, None)
         );
     }

@@ -15,7 +15,6 @@ use distributed_consistent_cache::model::write::{Condition, Write};
 use distributed_consistent_cache::remote::backend::{Backend, Lookup, Settings, WriteOptions};
 use distributed_consistent_cache::remote::client::Client;
 use distributed_consistent_cache::remote::connect::Options;
-use distributed_consistent_cache::remote::fleet::Fleet;
 use distributed_consistent_cache::remote::fleet::topology::Topology;
 use distributed_consistent_cache::remote::protocol::budget::{Reservation, Term};
 use distributed_consistent_cache::remote::protocol::durability::{Checkpoint, EpochReport, StoredEpoch};
@@ -27,6 +26,7 @@ use distributed_consistent_cache::remote::protocol::request::{
     HINTS_MAX, HintState, LeaseKind, PutRequest, PutResult, Request, Response, ResyncTarget, Sweep,
 };
 use distributed_consistent_cache::remote::protocol::transport::{ServerBatch, Transport, TransportError};
+use distributed_consistent_cache::remote::selection::SelectedBackend;
 use distributed_consistent_cache::remote::transport::RespTransport;
 use distributed_consistent_cache::simulation::servers::direct::Direct;
 use distributed_consistent_cache::system::block_on::block_on;
@@ -552,16 +552,16 @@ fn foreign_key_under_the_prefix_is_an_error_and_is_not_overwritten() {
     });
 }
 
-fn connect(urls: &[String], copies: u8) -> Client<Fleet<RespTransport>> {
+fn connect(urls: &[String], copies: u8) -> Client<SelectedBackend<RespTransport>> {
     let list = Topology::first(urls, copies, 3_600_000).expect("valid");
-    let client = client_of(transport(urls), Settings::default(), list);
+    let client = client_of(|| transport(urls), Settings::default(), list);
     assert!(block_on(client.sync()).expect("open").complete);
     client
 }
 
 /// Returns the number of servers that stored the value.
 fn put(
-    client: &Client<Fleet<RespTransport>>,
+    client: &Client<SelectedBackend<RespTransport>>,
     name: &str,
     value: &str,
 ) -> Result<u8, distributed_consistent_cache::Error> {
@@ -575,8 +575,8 @@ fn put(
 }
 
 /// Sends heartbeats until every server's state satisfies `are`. A server that is down is probed only periodically.
-fn until(client: &Client<Fleet<RespTransport>>, are: impl Fn(State) -> bool) {
-    let is_so = || client.backend.view().members().iter().all(|of| are(of.state));
+fn until(client: &Client<SelectedBackend<RespTransport>>, are: impl Fn(State) -> bool) {
+    let is_so = || client.backend.fleet.view().members().iter().all(|of| are(of.state));
     for _ in 0..200 {
         if is_so() {
             return;
@@ -584,7 +584,7 @@ fn until(client: &Client<Fleet<RespTransport>>, are: impl Fn(State) -> bool) {
         block_on(client.backend.transport().sleep(50));
         block_on(client.backend.heartbeat());
     }
-    panic!("{:?}", client.backend.view().members());
+    panic!("{:?}", client.backend.fleet.view().members());
 }
 
 #[test]
@@ -597,7 +597,7 @@ fn killing_one_of_three_servers_loses_nothing_and_it_is_resynced_after_restart()
     let client = connect(&urls, 2);
     let other = connect(&urls, 2);
     let names: Vec<_> = (0..500).map(|number| format!("user:{number}")).collect();
-    let has_all = |client: &Client<Fleet<RespTransport>>| {
+    let has_all = |client: &Client<SelectedBackend<RespTransport>>| {
         names.iter().all(|name| {
             matches!(
                 block_on(client.read(Key::new(name.as_bytes()).expect("valid"))),

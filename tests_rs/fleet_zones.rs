@@ -11,10 +11,10 @@ use distributed_consistent_cache::remote::backend::placement::Placement;
 use distributed_consistent_cache::remote::backend::{Backend, Lookup, Settings, WriteOptions};
 use distributed_consistent_cache::remote::client::Client;
 use distributed_consistent_cache::remote::client::key_scan::KeyScan;
-use distributed_consistent_cache::remote::fleet::Fleet;
 use distributed_consistent_cache::remote::fleet::topology::Topology;
 use distributed_consistent_cache::remote::protocol::member::Consent;
 use distributed_consistent_cache::remote::protocol::transport::Transport;
+use distributed_consistent_cache::remote::selection::SelectedBackend;
 use distributed_consistent_cache::ring::Ring;
 use distributed_consistent_cache::simulation::servers::direct::Direct;
 use distributed_consistent_cache::simulation::servers::model::Memory;
@@ -22,7 +22,7 @@ use distributed_consistent_cache::system::block_on::block_on;
 
 use crate::fleet::{at, client_of, get, key, put};
 
-type FleetClient = Client<Fleet<Direct>>;
+type FleetClient = Client<SelectedBackend<Direct>>;
 
 const KEYS: usize = 60;
 
@@ -68,7 +68,7 @@ impl Zoned {
             partitions: 32,
             ..record(zones, replicas).expect("valid")
         };
-        let client = client_of(servers.another_client(), Settings::default(), given.clone());
+        let client = client_of(|| servers.another_client(), Settings::default(), given.clone());
         let fleet = Self { servers, given, client };
 
         fleet.sync();
@@ -82,11 +82,11 @@ impl Zoned {
             read_quorum: quorum,
             ..Settings::default()
         };
-        client_of(self.servers.another_client(), settings, self.given.clone())
+        client_of(|| self.servers.another_client(), settings, self.given.clone())
     }
 
     fn change(&self, zones: &str, replicas: u8) {
-        block_on(self.client.backend.change_placement(&placement(zones, replicas))).expect("a majority");
+        block_on(self.client.backend.fleet.change_placement(&placement(zones, replicas))).expect("a majority");
     }
 
     fn sync(&self) {
@@ -291,18 +291,26 @@ fn one_server_grows_to_three_zones_and_two_replicas() {
     let fleet = Zoned::new("-", 1);
     let worker = fleet.another_client(Quorum::One);
     fleet.change("a", 1);
-    assert!(!fleet.client.backend.view().topology.is_rebalancing(), "no key moves");
+    assert!(
+        !fleet.client.backend.fleet.view().topology.is_rebalancing(),
+        "no key moves"
+    );
 
     for (address, zone) in [("sim:1", "b"), ("sim:2", "c")] {
         fleet.servers.add();
         let backend = &fleet.client.backend;
-        block_on(backend.add_server_with(address, 1, Some(zone), None, Consent::Majority)).expect("a majority");
+        block_on(
+            backend
+                .fleet
+                .add_server_with(address, 1, Some(zone), None, Consent::Majority),
+        )
+        .expect("a majority");
     }
     fleet.change("abc", 2);
     fleet.sync();
 
     assert_eq!(fleet.records(), 2 * KEYS);
-    block_on(worker.backend.join());
+    block_on(worker.backend.fleet.join());
     for server in 0..3 {
         fleet.stop_only(&[server]);
         block_on(worker.backend.heartbeat());
@@ -331,7 +339,7 @@ fn reader_with_the_previous_record_sees_new_writes_after_replicas_fall() {
     block_on(fleet.client.backend.heartbeat());
     let reader = fleet.another_client(Quorum::One);
 
-    block_on(fleet.client.backend.repair(false));
+    block_on(fleet.client.backend.fleet.repair(false));
     put_all(&fleet.client, "new", 2);
 
     assert_eq!(fleet.client.backend.replicas(), 1);
@@ -348,7 +356,7 @@ fn fewer_replicas_keep_a_write_that_only_a_dropped_replica_has() {
     fleet.servers.servers.borrow_mut()[0].memory = old;
 
     fleet.change("--", 1);
-    block_on(fleet.client.backend.repair(false));
+    block_on(fleet.client.backend.fleet.repair(false));
 
     assert_eq!(fleet.client.backend.replicas(), 1);
     assert_eq!(count(&fleet.client, "new"), KEYS);
@@ -425,14 +433,17 @@ fn clients_that_found_one_fleet_with_different_zones_agree_on_the_newest_values(
             partitions: 32,
             ..record(second, 2).expect("valid")
         };
-        let rival = client_of(fleet.servers.another_client(), Settings::default(), given);
+        let rival = client_of(|| fleet.servers.another_client(), Settings::default(), given);
         put_all(&rival, "new", 2);
 
         for client in [&fleet.client, &rival, &fleet.client, &rival] {
             crate::fleet::second(client);
         }
-        assert_eq!(fleet.client.backend.view().topology, rival.backend.view().topology);
-        assert_eq!(rival.backend.view().topology.number, 2, "the servers must resync");
+        assert_eq!(
+            fleet.client.backend.fleet.view().topology,
+            rival.backend.fleet.view().topology
+        );
+        assert_eq!(rival.backend.fleet.view().topology.number, 2, "the servers must resync");
         assert_eq!(
             [count(&fleet.client, "new"), count(&rival, "new")],
             [KEYS; 2],

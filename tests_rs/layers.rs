@@ -182,6 +182,32 @@ fn only_the_engine_chooses_a_backend() {
     }
 }
 
+/// `SelectedBackend` must forward only the methods without a body, so the client would not reach such an override.
+#[test]
+fn no_backend_overrides_a_method_that_has_a_body() {
+    let block_after = |code: &str, header: &str| Some(code.split_once(header)?.1.split_once("\n}")?.0.to_owned());
+    let methods_with_body = |block: String| -> Vec<String> {
+        let has_body = |method: &&str| method.matches([';', '{']).next() == Some("{");
+        let methods = block.split(" fn ").skip(1).filter(has_body);
+        methods
+            .filter_map(|method| Some(method.split_once(['(', '<'])?.0.to_owned()))
+            .collect()
+    };
+
+    let files = files();
+    let blocks = |header| files.values().filter_map(move |code| block_after(code, header));
+    let derived: Vec<_> = blocks("pub trait Backend {").flat_map(methods_with_body).collect();
+    assert!(derived.iter().any(|name| name == "now_us"));
+    assert_eq!(blocks("> Backend for ").count(), 3);
+
+    for name in blocks("> Backend for ").flat_map(methods_with_body) {
+        assert!(
+            !derived.contains(&name),
+            "a backend overrides {name}: remove its body from the trait"
+        );
+    }
+}
+
 #[test]
 fn sans_io_modules_use_no_clock_thread_or_log() {
     for (file, code) in &files() {

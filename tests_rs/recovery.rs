@@ -9,14 +9,16 @@ use distributed_consistent_cache::Error;
 use distributed_consistent_cache::model::ids::NodeId;
 use distributed_consistent_cache::model::value::Value;
 use distributed_consistent_cache::model::write::Write;
-use distributed_consistent_cache::remote::backend::{Backend, Lookup, Settings, Shared, WriteOptions, WriteOutcome};
+use distributed_consistent_cache::remote::backend::{Backend, Lookup, Settings, WriteOptions, WriteOutcome};
 use distributed_consistent_cache::remote::client::Client;
-use distributed_consistent_cache::remote::deployment::{Config, Deployment, Seeds};
+use distributed_consistent_cache::remote::deployment::{Config, Seeds};
 use distributed_consistent_cache::remote::protocol::keyspace::Keyspace;
 use distributed_consistent_cache::remote::protocol::member::Member;
 use distributed_consistent_cache::remote::protocol::request::{Hello, Request, Response, SlotReport};
 use distributed_consistent_cache::remote::protocol::slot::SLOTS;
 use distributed_consistent_cache::remote::protocol::transport::{BatchReply, ServerBatch, Transport};
+use distributed_consistent_cache::remote::selection::SelectedBackend;
+use distributed_consistent_cache::simulation::servers::clients;
 use distributed_consistent_cache::simulation::servers::direct::Direct;
 use distributed_consistent_cache::store::RejectReason;
 use distributed_consistent_cache::store::guarded_set::{Deletion, Verdict, put_after_misses};
@@ -34,7 +36,7 @@ pub(crate) struct Connections {
     is_cluster_down: Cell<bool>,
 }
 
-pub(crate) type TestClient = Client<Deployment<Connections>>;
+pub(crate) type TestClient = Client<SelectedBackend<Connections>>;
 
 impl Connections {
     fn answer(&self, id: NodeId, requests: &[Request<'_>]) -> Option<BatchReply> {
@@ -112,7 +114,7 @@ impl Transport for Connections {
 }
 
 pub(crate) fn connect(servers: &Direct) -> TestClient {
-    let transport = Connections {
+    let transport = || Connections {
         servers: servers.clone(),
         members: RefCell::default(),
         is_cut: Cell::default(),
@@ -126,9 +128,9 @@ pub(crate) fn connect(servers: &Direct) -> TestClient {
         tombstone_ms: 60_000,
         timeout_ms: 250,
     };
-    let backend = Deployment::new(transport, Shared::new(Settings::default()), config);
-    block_on(backend.heartbeat());
-    Client::new(backend)
+    let client = clients::of_deployment(transport, Settings::default(), config);
+    block_on(client.backend.heartbeat());
+    client
 }
 
 /// Advances time by 100 ms, and runs the client's background work.

@@ -11,10 +11,10 @@ use distributed_consistent_cache::model::value::Value;
 use distributed_consistent_cache::model::write::{Condition, Write};
 use distributed_consistent_cache::remote::backend::{Backend, Lookup, WriteOptions};
 use distributed_consistent_cache::remote::client::Client;
-use distributed_consistent_cache::remote::fleet::Fleet;
 use distributed_consistent_cache::remote::protocol::member::State;
 use distributed_consistent_cache::remote::protocol::request::{PutRequest, Request, ResyncTarget};
 use distributed_consistent_cache::remote::protocol::transport::Transport;
+use distributed_consistent_cache::remote::selection::SelectedBackend;
 use distributed_consistent_cache::simulation::servers::direct::Direct;
 use distributed_consistent_cache::system::block_on::block_on;
 use distributed_consistent_cache::telemetry::counters::Miss;
@@ -23,7 +23,7 @@ use crate::fills::store;
 use crate::fleet::{at, connect, get, interrupt_after, key, put, remove, second};
 use crate::fleet_decisions::codec;
 
-type FleetClient = Client<Fleet<Direct>>;
+type FleetClient = Client<SelectedBackend<Direct>>;
 
 /// Four servers with "old" under "key". The reader has no journal of the writer's calls.
 struct Setup {
@@ -372,7 +372,7 @@ fn assert_removed_by_repair(client: &FleetClient, name: &[u8]) {
     (0..6).for_each(|_| second(client));
     let lookup = block_on(client.read(Key::stored(name))).expect("open");
     assert_eq!(lookup, Lookup::Miss(Miss::Removed));
-    let view = client.backend.view();
+    let view = client.backend.fleet.view();
     assert!(view.members().iter().all(|member| member.state == State::Live));
 }
 
@@ -476,7 +476,7 @@ fn lagging_servers_count_for_a_read_quorum_and_cold_ones_do_not() {
     write(&setup.writer, new_put("key"), Quorum::Majority).expect_err("one of three");
 
     block_on(setup.reader.backend.heartbeat());
-    assert_eq!(setup.reader.backend.view().state(others[0] as u8), State::Behind);
+    assert_eq!(setup.reader.backend.fleet.view().state(others[0] as u8), State::Behind);
     assert_eq!(
         read(&setup.reader, Quorum::Count(3)).expect("read"),
         Some(b"new".to_vec())
@@ -500,7 +500,7 @@ fn client_that_is_cut_off_leaves_the_repair_to_one_that_is_not() {
         second(&setup.writer);
         second(&setup.reader);
     }
-    assert_eq!(setup.reader.backend.view().state(missed as u8), State::Live);
+    assert_eq!(setup.reader.backend.fleet.view().state(missed as u8), State::Live);
 }
 
 /// The unreachable replica may have the only record of a remove, which the fill's hint then hides.
@@ -537,9 +537,9 @@ fn two_concurrent_handoffs_keep_the_write() {
             ..
         } = setup;
         interrupt_after(&servers, round_trips, move |_| {
-            _ = block_on(writer.backend.repair(false))
+            _ = block_on(writer.backend.fleet.repair(false))
         });
-        block_on(reader.backend.repair(false));
+        block_on(reader.backend.fleet.repair(false));
 
         block_on(reader.backend.heartbeat());
         assert_eq!(
@@ -554,7 +554,7 @@ fn two_concurrent_handoffs_keep_the_write() {
 fn owner_that_has_lost_its_hints_is_not_taken_for_a_stand_in() {
     let setup = Setup::new(2);
     block_on(setup.servers.sleep(5_000));
-    let view = setup.reader.backend.view();
+    let view = setup.reader.backend.fleet.view();
     for &owner in &setup.owners {
         let server = &mut setup.servers.servers.borrow_mut()[setup.owners[0]];
         let target = ResyncTarget::Other(view.members()[owner].member_id);
@@ -590,7 +590,10 @@ fn assert_stays_removed(setup: &Setup) {
     assert!(get(&setup.reader, "key").is_err(), "before the resync");
     setup.repair();
     assert!(get(&setup.reader, "key").is_err());
-    assert_eq!(setup.reader.backend.view().state(setup.owners[0] as u8), State::Live);
+    assert_eq!(
+        setup.reader.backend.fleet.view().state(setup.owners[0] as u8),
+        State::Live
+    );
 }
 
 #[test]
@@ -667,7 +670,7 @@ fn removed_value_stays_away_wherever_a_server_stalls_in_the_resync() {
 
             let stalled = if is_owner { setup.owners[0] } else { stand_in };
             miss_round_trip(&setup.servers, stalled, round_trips);
-            block_on(setup.reader.backend.repair(false));
+            block_on(setup.reader.backend.fleet.repair(false));
             setup.repair();
             assert!(get(&setup.reader, "key").is_err(), "{round_trips} {is_owner}");
         }

@@ -13,6 +13,7 @@ use super::engine::Servers;
 use super::near::cpu_us;
 use super::protocol::member::State;
 use super::protocol::monitoring::Monitoring;
+use super::protocol::transport::Transport;
 use super::reports::events::ServerEvents;
 use super::reports::status::log_advice;
 use dcc_core::model::ids::NodeId;
@@ -226,6 +227,6 @@ fn run(weak: &Weak<Servers>, initial: &[(NodeId, State)], woken: &Receiver<()>) 
 
     std::thread::sleep(CLOSE_GRACE);
     if let Some(servers) = weak.upgrade() {
-        servers.backend().transport().disconnect();
+        servers.backend().transport().set_members(&[]);
     }
 }

@@ -258,8 +258,8 @@ fn backends(
         Arc::clone(&shared),
         config,
     );
-    let fleet = Fleet::new(transport(), Arc::clone(&shared), topology);
-    Ok(SelectedBackend::new(shared, deployment, fleet, given.len() > 1))
+    let fleet = Fleet::new(transport(), shared, topology);
+    Ok(SelectedBackend::new(deployment, fleet))
 }
 
 fn invalid(argument: &'static str, value: impl ToString, expected: impl Into<String>) -> Error {
@@ -380,8 +380,7 @@ impl Servers {
         let read_only = options.only_looks;
 
         let began = Instant::now();
-        block_on(servers.backend().heartbeat());
-        block_on(servers.client.recover());
+        block_on(servers.client.contact_servers());
         if let Some(timeout) = options.connect_timeout {
             servers.wait_for_a_server(began, timeout, should_continue)?;
         }
@@ -470,8 +469,7 @@ impl Servers {
             }
 
             std::thread::sleep(Duration::from_millis(50));
-            block_on(self.backend().heartbeat());
-            block_on(self.client.recover());
+            block_on(self.client.contact_servers());
         }
     }
 

@@ -183,7 +183,8 @@ impl Servers {
 
     /// Starts or ends a simulated outage of all servers, for users' tests. Returns whether there was one before.
     pub fn cut_off(&self, is_cut_off: bool) -> bool {
-        let was_cut_off = self.backend().cut_off(is_cut_off);
+        let [deployment, fleet] = self.backend().transports();
+        let was_cut_off = deployment.cut_off(is_cut_off) | fleet.cut_off(is_cut_off);
         block_on(self.backend().heartbeat());
 
         // Users' tests expect their entries back at once.

@@ -38,7 +38,7 @@ pub mod placement;
 pub mod protocol;
 pub mod recovery;
 pub mod reports;
-mod selection;
+pub mod selection;
 pub mod snapshots;
 mod stalls;
 mod store;

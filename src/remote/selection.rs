@@ -16,12 +16,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::backend::leases::{LeaseOutcome, LeaseRequest, Renewal};
 use super::backend::{
-    Backend, Fetch, NativeDelete, PendingDependents, ReadOutcome, Reads, RepairReport, Replica, Roster, ServerState,
-    Shared, WriteOptions, WriteOutcome,
+    Backend, Fetch, NativeDelete, PendingDependents, Reads, RepairReport, Replica, Roster, ServerState, Shared,
+    WriteOptions, Writes,
 };
 use super::deployment::Deployment;
 use super::fleet::Fleet;
 use super::protocol::edit::Edited;
+use super::protocol::mandate::Mandate;
 use super::protocol::member::{MemberId, State};
 use super::protocol::record::{Header, Record};
 use super::protocol::request::{Request, Response};
@@ -38,38 +39,43 @@ use dcc_core::model::write::Write;
 use dcc_core::system::lock::RawLock;
 use dcc_resp::wire::ConnectionError;
 
-/// The backend of a cache on real servers.
-pub struct SelectedBackend {
-    shared: Arc<Shared>,
-    deployment: Deployment<RespTransport>,
-    fleet: Fleet<RespTransport>,
+/// The backend of every cache on servers, real or simulated.
+pub struct SelectedBackend<T = RespTransport> {
+    deployment: Deployment<T>,
+    /// The fleet, whether or not it is chosen.
+    pub fleet: Fleet<T>,
     is_fleet: AtomicBool,
     /// Several URLs were given, and none has answered yet.
     is_undecided: AtomicBool,
 }
 
-/// Evaluates `$call` with `$backend` bound to the chosen backend.
-macro_rules! chosen {
-    ($self:ident, $backend:ident => $call:expr) => {
-        if $self.is_fleet() {
-            let $backend = &$self.fleet;
-            $call
-        } else {
-            let $backend = &$self.deployment;
-            $call
+/// Implements each method as a call of the chosen backend.
+macro_rules! forward {
+    ($(fn $name:ident(&self $(, $argument:ident: $type:ty)*) $(-> $result:ty)?;)*) => {$(
+        #[inline]
+        fn $name(&self $(, $argument: $type)*) $(-> $result)? {
+            chosen!(self, $name($($argument),*))
         }
+    )*};
+    ($(async fn $name:ident$(<$life:lifetime>)?(&self $(, $argument:ident: $type:ty)*) $(-> $result:ty)?;)*) => {$(
+        async fn $name$(<$life>)?(&self $(, $argument: $type)*) $(-> $result)? {
+            chosen!(self, $name($($argument),*).await)
+        }
+    )*};
+}
+
+/// Calls a method of the chosen backend.
+macro_rules! chosen {
+    ($self:ident, $($call:tt)*) => {
+        if $self.is_fleet() { $self.fleet.$($call)* } else { $self.deployment.$($call)* }
     };
 }
 
-impl SelectedBackend {
-    pub(super) fn new(
-        shared: Arc<Shared>,
-        deployment: Deployment<RespTransport>,
-        fleet: Fleet<RespTransport>,
-        has_several_urls: bool,
-    ) -> Self {
+impl<T: Transport> SelectedBackend<T> {
+    /// Joins two backends that have the same [`Shared`], and have not been contacted yet.
+    pub fn new(deployment: Deployment<T>, fleet: Fleet<T>) -> Self {
+        let has_several_urls = fleet.view().members().len() > 1;
         Self {
-            shared,
             deployment,
             fleet,
             is_fleet: AtomicBool::new(has_several_urls),
@@ -78,12 +84,13 @@ impl SelectedBackend {
     }
 
     /// Chooses the fleet now, even for one URL.
-    pub(super) fn choose_fleet(&mut self) {
+    pub fn choose_fleet(&mut self) {
         *self.is_fleet.get_mut() = true;
     }
 
+    /// Whether the fleet is chosen.
     #[inline]
-    pub(super) fn is_fleet(&self) -> bool {
+    pub fn is_fleet(&self) -> bool {
         self.is_fleet.load(Ordering::Acquire)
     }
 
@@ -93,7 +100,7 @@ impl SelectedBackend {
 
     /// The fleet, for changing its members. `None` under Sentinel and in a cluster, where the servers manage
     /// themselves.
-    pub(super) fn fleet(&self) -> Option<&Fleet<RespTransport>> {
+    pub(super) fn fleet(&self) -> Option<&Fleet<T>> {
         (self.is_fleet() || self.deployment.is_single_server()).then_some(&self.fleet)
     }
 
@@ -101,7 +108,7 @@ impl SelectedBackend {
     pub(super) fn status(&self, roster: &Roster, server: &ServerState) -> ServerStatus {
         let mut earlier = roster.up().take_while(|other| other.id() < server.id());
         let same = earlier.find(|other| server.run != 0 && other.run == server.run);
-        let is_quarantined = self.shared.history.is_suspect(server.id(), None, None, self.now_us());
+        let is_quarantined = self.shared().history.is_suspect(server.id(), None, None, self.now_us());
         let health = self.transport().health(server.id());
         let is_refusing = health
             .as_ref()
@@ -144,7 +151,7 @@ impl SelectedBackend {
     }
 
     /// Turns a single server into a fleet of one, so that another server can join it.
-    pub(super) async fn convert_to_fleet(&self) {
+    pub async fn convert_to_fleet(&self) {
         if !self.is_fleet() {
             self.fleet.prepare_single_server().await;
             self.switch_to_fleet().await;
@@ -159,8 +166,8 @@ impl SelectedBackend {
         self.fleet.join().await;
 
         self.is_fleet.store(true, Ordering::Release);
-        self.shared.flush_near();
-        self.deployment.transport().disconnect();
+        self.shared().flush_near();
+        self.deployment.transport().set_members(&[]);
     }
 
     /// Asks the given servers whether they are cluster nodes.
@@ -183,7 +190,7 @@ impl SelectedBackend {
             self.deployment.transport().copy_failures(self.fleet.transport());
             self.deployment.heartbeat().await;
             self.is_fleet.store(false, Ordering::Release);
-            self.fleet.transport().disconnect();
+            self.fleet.transport().set_members(&[]);
         } else {
             self.fleet.keep_single_server_alone().await;
             self.fleet.heartbeat().await;
@@ -191,13 +198,8 @@ impl SelectedBackend {
         self.is_undecided.store(false, Ordering::Relaxed);
     }
 
-    /// Starts or ends a simulated outage. Returns whether there was one before.
-    pub(super) fn cut_off(&self, is_cut_off: bool) -> bool {
-        self.deployment.transport().cut_off(is_cut_off) | self.fleet.transport().cut_off(is_cut_off)
-    }
-
     /// The transports of both backends, for a setting that must outlast a switch.
-    pub(super) fn transports(&self) -> [&RespTransport; 2] {
+    pub(super) fn transports(&self) -> [&T; 2] {
         [self.deployment.transport(), self.fleet.transport()]
     }
 
@@ -207,75 +209,69 @@ impl SelectedBackend {
     }
 }
 
-impl Backend for SelectedBackend {
-    type Transport = RespTransport;
+impl<T: Transport> Backend for SelectedBackend<T> {
+    type Transport = T;
 
-    #[inline]
-    fn transport(&self) -> &RespTransport {
-        chosen!(self, backend => backend.transport())
+    forward! {
+        fn transport(&self) -> &T;
+        fn roster(&self) -> Roster;
+        fn replicas(&self) -> u8;
+        fn may_have_two_primaries(&self) -> bool;
+        fn decides_on_server(&self) -> bool;
+        fn mandate_for(&self, key: Key<'_>) -> Option<Arc<Mandate>>;
+        fn partition_of(&self, key: Key<'_>) -> PartitionId;
+        fn owners_of(&self, partition: PartitionId) -> Vec<NodeId>;
+        fn read_owners(&self, key: Key<'_>) -> NodeSet;
+        fn first_owner(&self, key: Key<'_>) -> NodeId;
+        fn first_asked(&self, key: Key<'_>) -> NodeId;
+        fn fenced_revisions(&self) -> RangeInclusive<u32>;
+        fn last_clear(&self) -> Option<Header>;
+        fn is_spreading_clear(&self) -> bool;
+        fn trust_near(&self, tracked_us: impl Fn(MemberId) -> Option<u64>);
+    }
+
+    forward! {
+        async fn read_many(&self, keys: &[Key<'_>], fetch: Fetch, quorum: Option<Quorum>) -> Reads;
+        async fn newest_records(&self, keys: &[Key<'_>]) -> Vec<Option<Record<'static>>>;
+        async fn inspect(&self, keys: &[Key<'_>]) -> Vec<Vec<Replica>>;
+        async fn inspect_with_stand_ins(&self, keys: &[Key<'_>]) -> Vec<Vec<Replica>>;
+        async fn write_many(&self, writes: &[Write<'_>], options: &WriteOptions) -> Writes;
+        async fn write_and_find_dependents(
+            &self,
+            writes: &[Write<'_>],
+            options: &WriteOptions,
+            dependents: &mut PendingDependents
+        ) -> Writes;
+        async fn renew(&self, renewals: &[Renewal<'_>]) -> Vec<bool>;
+        async fn read_and_claim(&self, keys: &[Key<'_>], lease: LeaseRequest<'_>) -> Option<(Reads, LeaseOutcome)>;
+        async fn read_and_touch(&self, keys: &[Key<'_>], key: Key<'_>, lifetime: Lifetime) -> (Reads, Option<bool>);
+        async fn touch_on_coordinator(&self, key: Key<'_>, lifetime: Lifetime) -> Result<bool, Error>;
+        async fn read_and_write<'a>(
+            &self,
+            keys: &[Key<'a>],
+            writes: &[Write<'a>],
+            options: &'a WriteOptions
+        ) -> (Reads, Writes);
+        async fn delete_by_arrival(&self, delete: NativeDelete<'_>) -> Option<(Reads, Writes)>;
+        async fn increment(
+            &self,
+            counter: &Write<'_>,
+            creates: bool,
+            verified: Option<(Header, i64)>,
+            quorum: Option<Quorum>,
+            dependents: &mut PendingDependents
+        ) -> Result<Option<Edited>, Error>;
+        async fn lease(&self, requests: &[LeaseRequest<'_>]) -> Vec<LeaseOutcome>;
+        async fn scan(&self, server: NodeId, cursor: u64, pattern: Option<&[u8]>) -> Option<(Vec<Vec<u8>>, u64)>;
+        async fn clear(&self, late_us: u64) -> Result<(), Error>;
+        async fn repair_tick(&self);
+        async fn refresh_replicas(&self);
+        async fn sync(&self) -> RepairReport;
     }
 
     #[inline]
     fn shared(&self) -> &Arc<Shared> {
-        &self.shared
-    }
-
-    #[inline]
-    fn now_us(&self) -> u64 {
-        self.fleet.now_us()
-    }
-
-    fn roster(&self) -> Roster {
-        chosen!(self, backend => backend.roster())
-    }
-
-    fn replicas(&self) -> u8 {
-        chosen!(self, backend => backend.replicas())
-    }
-
-    fn may_have_two_primaries(&self) -> bool {
-        !self.is_fleet() && self.deployment.may_have_two_primaries()
-    }
-
-    fn is_spreading_clear(&self) -> bool {
-        !self.is_fleet() && self.deployment.is_spreading_clear()
-    }
-
-    #[inline]
-    fn decides_on_server(&self) -> bool {
-        !self.is_fleet()
-    }
-
-    fn partition_of(&self, key: Key<'_>) -> PartitionId {
-        chosen!(self, backend => backend.partition_of(key))
-    }
-
-    fn owners_of(&self, partition: PartitionId) -> Vec<NodeId> {
-        chosen!(self, backend => backend.owners_of(partition))
-    }
-
-    fn read_owners(&self, key: Key<'_>) -> NodeSet {
-        chosen!(self, backend => backend.read_owners(key))
-    }
-
-    fn first_owner(&self, key: Key<'_>) -> NodeId {
-        chosen!(self, backend => backend.first_owner(key))
-    }
-
-    fn first_asked(&self, key: Key<'_>) -> NodeId {
-        chosen!(self, backend => backend.first_asked(key))
-    }
-
-    fn fenced_revisions(&self) -> RangeInclusive<u32> {
-        chosen!(self, backend => backend.fenced_revisions())
-    }
-
-    fn last_clear(&self) -> Option<Header> {
-        chosen!(self, backend => backend.last_clear())
-    }
-
-    fn request_bytes_max(&self, server: NodeId) -> Option<u64> {
-        self.transport().value_bytes_max(server)
+        self.fleet.shared()
     }
 
     #[cold]
@@ -303,100 +299,11 @@ impl Backend for SelectedBackend {
     }
 
     async fn ready(&self) -> Result<(), Error> {
-        chosen!(self, backend => backend.ready().await)?;
+        chosen!(self, ready().await)?;
         if !self.is_fleet() && self.deployment.is_fleet_member() {
             Box::pin(self.switch_to_fleet()).await;
         }
         Ok(())
-    }
-
-    async fn read_many(
-        &self,
-        keys: &[Key<'_>],
-        fetch: Fetch,
-        quorum: Option<Quorum>,
-    ) -> Vec<Result<ReadOutcome, Error>> {
-        chosen!(self, backend => backend.read_many(keys, fetch, quorum).await)
-    }
-
-    async fn newest_records(&self, keys: &[Key<'_>]) -> Vec<Option<Record<'static>>> {
-        chosen!(self, backend => backend.newest_records(keys).await)
-    }
-
-    async fn inspect(&self, keys: &[Key<'_>]) -> Vec<Vec<Replica>> {
-        chosen!(self, backend => backend.inspect(keys).await)
-    }
-
-    async fn inspect_with_stand_ins(&self, keys: &[Key<'_>]) -> Vec<Vec<Replica>> {
-        chosen!(self, backend => backend.inspect_with_stand_ins(keys).await)
-    }
-
-    async fn write_many(&self, writes: &[Write<'_>], options: &WriteOptions) -> Vec<Result<WriteOutcome, Error>> {
-        chosen!(self, backend => backend.write_many(writes, options).await)
-    }
-
-    async fn write_and_find_dependents(
-        &self,
-        writes: &[Write<'_>],
-        options: &WriteOptions,
-        dependents: &mut PendingDependents,
-    ) -> Vec<Result<WriteOutcome, Error>> {
-        chosen!(self, backend => backend.write_and_find_dependents(writes, options, dependents).await)
-    }
-
-    async fn renew(&self, renewals: &[Renewal<'_>]) -> Vec<bool> {
-        chosen!(self, backend => backend.renew(renewals).await)
-    }
-
-    async fn read_and_claim(&self, keys: &[Key<'_>], lease: LeaseRequest<'_>) -> Option<(Reads, LeaseOutcome)> {
-        self.deployment.read_and_claim(keys, lease).await
-    }
-
-    async fn read_and_touch(&self, keys: &[Key<'_>], key: Key<'_>, lifetime: Lifetime) -> (Reads, Option<bool>) {
-        self.deployment.read_and_touch(keys, key, lifetime).await
-    }
-
-    fn read_and_write<'a>(
-        &self,
-        keys: &[Key<'a>],
-        writes: &[Write<'a>],
-        options: &'a WriteOptions,
-    ) -> impl Future<Output = (Reads, Vec<Result<WriteOutcome, Error>>)> {
-        self.deployment.read_and_write(keys, writes, options)
-    }
-
-    fn delete_by_arrival(
-        &self,
-        delete: NativeDelete<'_>,
-    ) -> impl Future<Output = Option<(Reads, Vec<Result<WriteOutcome, Error>>)>> {
-        self.deployment.delete_by_arrival(delete)
-    }
-
-    async fn touch_on_coordinator(&self, key: Key<'_>, lifetime: Lifetime) -> Result<bool, Error> {
-        chosen!(self, backend => backend.touch_on_coordinator(key, lifetime).await)
-    }
-
-    async fn increment(
-        &self,
-        counter: &Write<'_>,
-        creates: bool,
-        verified: Option<(Header, i64)>,
-        quorum: Option<Quorum>,
-        dependents: &mut PendingDependents,
-    ) -> Result<Option<Edited>, Error> {
-        chosen!(self, backend => backend.increment(counter, creates, verified, quorum, dependents).await)
-    }
-
-    async fn lease(&self, requests: &[LeaseRequest<'_>]) -> Vec<LeaseOutcome> {
-        chosen!(self, backend => backend.lease(requests).await)
-    }
-
-    async fn scan(&self, server: NodeId, cursor: u64, pattern: Option<&[u8]>) -> Option<(Vec<Vec<u8>>, u64)> {
-        chosen!(self, backend => backend.scan(server, cursor, pattern).await)
-    }
-
-    async fn clear(&self, late_us: u64) -> Result<(), Error> {
-        chosen!(self, backend => backend.clear(late_us).await)
     }
 
     async fn heartbeat(&self) {
@@ -404,26 +311,10 @@ impl Backend for SelectedBackend {
             self.decide().await;
         }
 
-        chosen!(self, backend => backend.heartbeat().await);
+        chosen!(self, heartbeat().await);
         if !self.is_fleet() && self.deployment.is_fleet_member() {
             self.switch_to_fleet().await;
         }
-    }
-
-    async fn repair_tick(&self) {
-        chosen!(self, backend => backend.repair_tick().await);
-    }
-
-    async fn refresh_replicas(&self) {
-        chosen!(self, backend => backend.refresh_replicas().await);
-    }
-
-    async fn sync(&self) -> RepairReport {
-        chosen!(self, backend => backend.sync().await)
-    }
-
-    fn trust_near(&self, tracked_us: impl Fn(MemberId) -> Option<u64>) {
-        chosen!(self, backend => backend.trust_near(tracked_us));
     }
 
     fn in_child(&self) {

@@ -47,7 +47,7 @@ use leases::{LeaseOutcome, LeaseRequest, Renewal};
 pub(crate) use outcome::foreign_key;
 pub use outcome::{
     Allowance, Fetch, Lookup, NativeDelete, PendingDependents, ReadOutcome, Reads, RepairReport, Replica,
-    ReplicaContent, Retention, WriteOptions, WriteOutcome,
+    ReplicaContent, Retention, WriteOptions, WriteOutcome, Writes,
 };
 pub use problem::Problem;
 pub(crate) use replica_sets::replies_required;
@@ -68,6 +68,10 @@ pub const HEARTBEAT_AGE_MAX_MS: u64 = HEARTBEAT_MS + HEARTBEAT_MS / 2;
 ///
 /// Call [`Backend::ready`] before each operation on keys. A backend flushes the near cache when any entry may have
 /// changed. It never fills the near cache or invalidates single keys: the client does.
+///
+/// A method with a body is derived from the others. No backend overrides one, because `SelectedBackend` would not
+/// forward it. `tests_rs/layers.rs` checks that.
+#[expect(async_fn_in_trait, reason = "an operation stays on the thread that began it")]
 pub trait Backend {
     /// How requests reach the servers.
     type Transport: Transport;
@@ -85,19 +89,13 @@ pub trait Backend {
     fn replicas(&self) -> u8;
 
     /// Whether a primary may still accept writes after its replica was promoted, as under Sentinel.
-    fn may_have_two_primaries(&self) -> bool {
-        false
-    }
+    fn may_have_two_primaries(&self) -> bool;
 
     /// Whether one server decides each write alone. The replicas of a fleet may differ, so its client reads them first.
-    fn decides_on_server(&self) -> bool {
-        false
-    }
+    fn decides_on_server(&self) -> bool;
 
     /// The mandate of the replica that decides for a key, in a fleet.
-    fn mandate_for(&self, _key: Key<'_>) -> Option<Arc<Mandate>> {
-        None
-    }
+    fn mandate_for(&self, key: Key<'_>) -> Option<Arc<Mandate>>;
 
     /// The partition that a key belongs to.
     fn partition_of(&self, key: Key<'_>) -> PartitionId;
@@ -106,202 +104,130 @@ pub trait Backend {
     fn owners_of(&self, partition: PartitionId) -> Vec<NodeId>;
 
     /// The servers that a read of this key depends on: its owners, except those that are slow.
-    fn read_owners(&self, key: Key<'_>) -> NodeSet {
-        self.owners_of(self.partition_of(key)).into_iter().collect()
-    }
+    fn read_owners(&self, key: Key<'_>) -> NodeSet;
 
     /// The first of a key's owners, whether or not it answers.
     fn first_owner(&self, key: Key<'_>) -> NodeId;
 
     /// The first server for a key that is not known to be down. Statistics count the key's calls there.
-    fn first_asked(&self, key: Key<'_>) -> NodeId {
-        self.first_owner(key)
-    }
+    fn first_asked(&self, key: Key<'_>) -> NodeId;
 
     /// The numbers of the membership records under which a fence from now holds. The first is the current one.
-    fn fenced_revisions(&self) -> RangeInclusive<u32> {
-        // A single server can become a fleet, and grow once.
-        0..=3
-    }
+    fn fenced_revisions(&self) -> RangeInclusive<u32>;
 
     /// The record of the latest `clear` that this client knows of.
     fn last_clear(&self) -> Option<Header>;
 
     /// Whether a shard has yet to get that record from the background work.
-    fn is_spreading_clear(&self) -> bool {
-        false
-    }
-
-    /// The largest argument that a server accepts, if it has said so.
-    fn request_bytes_max(&self, _server: NodeId) -> Option<u64> {
-        None
-    }
+    fn is_spreading_clear(&self) -> bool;
 
     /// Adds to [`Error::NoLiveNode`] which servers are unusable and why, and that the write may be retried.
-    fn with_cause(&self, error: Error) -> Error {
-        error
-    }
+    fn with_cause(&self, error: Error) -> Error;
 
     /// Refreshes what is known about the servers if it is too old to act on.
     ///
     /// # Errors
     /// [`Error::Closed`].
-    fn ready(&self) -> impl Future<Output = Result<(), Error>>;
+    async fn ready(&self) -> Result<(), Error>;
 
     /// Reads keys with one message per server. `quorum` overrides the configured read quorum.
     ///
     /// # Errors
     /// Per key: [`Error::Quorum`] if too few replicas answer, [`Error::Server`] if another program uses the key.
-    fn read_many(
-        &self,
-        keys: &[Key<'_>],
-        fetch: Fetch,
-        quorum: Option<Quorum>,
-    ) -> impl Future<Output = Vec<Result<ReadOutcome, Error>>>;
+    async fn read_many(&self, keys: &[Key<'_>], fetch: Fetch, quorum: Option<Quorum>) -> Reads;
 
     /// The newest trusted record of each key, including tombstones and expired values. For snapshots.
-    fn newest_records(&self, keys: &[Key<'_>]) -> impl Future<Output = Vec<Option<Record<'static>>>>;
+    async fn newest_records(&self, keys: &[Key<'_>]) -> Vec<Option<Record<'static>>>;
 
     /// What every replica of each key holds. Changes nothing. Inspecting several keys does not count as their use.
-    fn inspect(&self, keys: &[Key<'_>]) -> impl Future<Output = Vec<Vec<Replica>>>;
+    async fn inspect(&self, keys: &[Key<'_>]) -> Vec<Vec<Replica>>;
 
     /// [`Backend::inspect`], which also lists a stand-in that holds a write for a key's replicas.
-    fn inspect_with_stand_ins(&self, keys: &[Key<'_>]) -> impl Future<Output = Vec<Vec<Replica>>> {
-        self.inspect(keys)
-    }
+    async fn inspect_with_stand_ins(&self, keys: &[Key<'_>]) -> Vec<Vec<Replica>>;
 
     /// Applies puts and removes, each independently, with one message per server.
     ///
     /// # Errors
     /// Per write: [`Error::NoLiveNode`] if no replica is reachable, [`Error::Quorum`] if too few acknowledge it,
     /// [`Error::Server`] if a server rejects it.
-    fn write_many(
-        &self,
-        writes: &[Write<'_>],
-        options: &WriteOptions,
-    ) -> impl Future<Output = Vec<Result<WriteOutcome, Error>>>;
+    async fn write_many(&self, writes: &[Write<'_>], options: &WriteOptions) -> Writes;
 
     /// [`Backend::write_many`] for a backend that cannot delete generation keys along with its writes, and reports them
     /// instead. Only these writes may go to a stand-in, because their caller keeps them in the journal.
-    fn write_and_find_dependents(
+    async fn write_and_find_dependents(
         &self,
         writes: &[Write<'_>],
         options: &WriteOptions,
-        _unsettled: &mut PendingDependents,
-    ) -> impl Future<Output = Vec<Result<WriteOutcome, Error>>> {
-        self.write_many(writes, options)
-    }
-
-    /// The generation key through which results depend on a key.
-    fn generation_key(&self, key: Key<'_>) -> Vec<u8> {
-        let slot = if self.decides_on_server() {
-            self.partition_of(key)
-        } else {
-            0
-        };
-        generation_key::of_key(key, slot)
-    }
+        dependents: &mut PendingDependents,
+    ) -> Writes;
 
     /// Replaces headers without sending the values. Returns for each whether every replica did so.
-    fn renew(&self, renewals: &[Renewal<'_>]) -> impl Future<Output = Vec<bool>>;
+    async fn renew(&self, renewals: &[Renewal<'_>]) -> Vec<bool>;
 
     /// Reads keys, and takes a lease and a fence if its key has no value. `None` if no server ran that script.
-    fn read_and_claim(
-        &self,
-        _keys: &[Key<'_>],
-        _lease: LeaseRequest<'_>,
-    ) -> impl Future<Output = Option<(Reads, LeaseOutcome)>> {
-        async { None }
-    }
+    async fn read_and_claim(&self, keys: &[Key<'_>], lease: LeaseRequest<'_>) -> Option<(Reads, LeaseOutcome)>;
 
     /// Reads keys, and then gives a value a new expiry time. The result is `None` if no script could decide.
-    fn read_and_touch(
-        &self,
-        _keys: &[Key<'_>],
-        _key: Key<'_>,
-        _lifetime: Lifetime,
-    ) -> impl Future<Output = (Reads, Option<bool>)> {
-        async { (Reads::new(), None) }
-    }
+    async fn read_and_touch(&self, keys: &[Key<'_>], key: Key<'_>, lifetime: Lifetime) -> (Reads, Option<bool>);
 
     /// Gives a value a new expiry time on the replica that adds to counters, so that no increment outruns the change.
     /// Returns whether it did. For a backend that replicates by itself.
     ///
     /// # Errors
     /// Those of a write.
-    fn touch_on_coordinator(&self, _key: Key<'_>, _lifetime: Lifetime) -> impl Future<Output = Result<bool, Error>> {
-        async { Ok(false) }
-    }
+    async fn touch_on_coordinator(&self, key: Key<'_>, lifetime: Lifetime) -> Result<bool, Error>;
 
-    /// Reads keys and then applies writes: in one round trip with [`Backend::decides_on_server`].
-    fn read_and_write<'a>(
+    /// Reads keys and then applies writes, in one round trip. The writes fail without [`Backend::decides_on_server`].
+    async fn read_and_write<'a>(
         &self,
         keys: &[Key<'a>],
         writes: &[Write<'a>],
         options: &'a WriteOptions,
-    ) -> impl Future<Output = (Reads, Vec<Result<WriteOutcome, Error>>)> {
-        async {
-            let reads = self.read_many(keys, Fetch::Value, None).await;
-            let outcomes = self.write_many(writes, options).await;
-            (reads, outcomes)
-        }
-    }
+    ) -> (Reads, Writes);
 
     /// [`Backend::read_and_write`] for a framework's delete, without a script. `None` if the key is unchanged, and the
     /// caller must use that method.
-    fn delete_by_arrival(
-        &self,
-        _delete: NativeDelete<'_>,
-    ) -> impl Future<Output = Option<(Reads, Vec<Result<WriteOutcome, Error>>)>> {
-        async { None }
-    }
+    async fn delete_by_arrival(&self, delete: NativeDelete<'_>) -> Option<(Reads, Writes)>;
 
     /// Adds to a counter on its server: see `writes::increment`. `None` if the caller must read the key and write on a
     /// condition; nothing has changed then. For `dependents`, see [`Backend::write_and_find_dependents`].
     ///
     /// # Errors
     /// Those of a write. After [`Error::Quorum`], the number may have been added.
-    fn increment(
+    async fn increment(
         &self,
         counter: &Write<'_>,
         creates: bool,
         verified: Option<(Header, i64)>,
         quorum: Option<Quorum>,
         dependents: &mut PendingDependents,
-    ) -> impl Future<Output = Result<Option<Edited>, Error>>;
+    ) -> Result<Option<Edited>, Error>;
 
     /// Takes or releases stampede-protection leases, and reads the keys' headers after that.
-    fn lease(&self, requests: &[LeaseRequest<'_>]) -> impl Future<Output = Vec<LeaseOutcome>>;
+    async fn lease(&self, requests: &[LeaseRequest<'_>]) -> Vec<LeaseOutcome>;
 
     /// One page of a server's keys and the next cursor, which is 0 after the last page. `None` if the server does not
     /// answer. The server leaves out the keys that do not match `pattern`.
-    fn scan(
-        &self,
-        server: NodeId,
-        cursor: u64,
-        pattern: Option<&[u8]>,
-    ) -> impl Future<Output = Option<(Vec<Vec<u8>>, u64)>>;
+    async fn scan(&self, server: NodeId, cursor: u64, pattern: Option<&[u8]>) -> Option<(Vec<Vec<u8>>, u64)>;
 
     /// Stores a clear record, which invalidates everything that was written until `late_us` ago: see `clears.rs`.
     ///
     /// # Errors
     /// [`Error::NoLiveNode`] if no server stored the clear record, so nothing was cleared. [`Error::Quorum`] if other
     /// clients may not see it yet.
-    fn clear(&self, late_us: u64) -> impl Future<Output = Result<(), Error>>;
+    async fn clear(&self, late_us: u64) -> Result<(), Error>;
 
     /// Asks every server for its state. Call it every [`HEARTBEAT_MS`].
-    fn heartbeat(&self) -> impl Future<Output = ()>;
+    async fn heartbeat(&self);
 
     /// One step of background maintenance. Call it every [`HEARTBEAT_MS`].
-    fn repair_tick(&self) -> impl Future<Output = ()>;
+    async fn repair_tick(&self);
 
     /// Touches the keys in [`Shared::recency`] on all their replicas, for a backend that replicates by itself.
-    fn refresh_replicas(&self) -> impl Future<Output = ()> {
-        async {}
-    }
+    async fn refresh_replicas(&self);
 
     /// Brings all reachable replicas in sync now.
-    fn sync(&self) -> impl Future<Output = RepairReport>;
+    async fn sync(&self) -> RepairReport;
 
     /// Sets how long the near cache may serve hits. `tracked_us` gives the time up to which all invalidations of a
     /// server have arrived. Call it when that changes, and several times per `staleness`.
@@ -314,6 +240,16 @@ pub trait Backend {
     #[inline]
     fn now_us(&self) -> u64 {
         self.transport().now_us()
+    }
+
+    /// The generation key through which results depend on a key.
+    fn generation_key(&self, key: Key<'_>) -> Vec<u8> {
+        let slot = if self.decides_on_server() {
+            self.partition_of(key)
+        } else {
+            0
+        };
+        generation_key::of_key(key, slot)
     }
 
     /// The servers' time, in microseconds since 1970.

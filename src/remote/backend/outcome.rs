@@ -75,8 +75,11 @@ pub struct ReadOutcome {
     pub is_cacheable: bool,
 }
 
-/// The results of reads that were sent ahead of another request.
+/// The results of a batch of reads.
 pub type Reads = Vec<Result<ReadOutcome, Error>>;
+
+/// The results of a batch of writes.
+pub type Writes = Vec<Result<WriteOutcome, Error>>;
 
 /// What one replica holds for a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{Client, single};
 use crate::backend::writes::REQUEST_OVERHEAD_BYTES;
 use crate::backend::{Backend, Fetch, WriteOptions, WriteOutcome};
+use crate::protocol::transport::Transport;
 use dcc_core::model::config::Quorum;
 use dcc_core::model::error::{Error, quote_key};
 use dcc_core::model::key::Key;
@@ -134,7 +135,9 @@ impl<B: Backend> Client<B> {
             VALUE_BYTES_MAX.min(smallest / MEMORY_DIVISOR)
         });
 
-        let limits = owners.iter().filter_map(|&id| self.backend.request_bytes_max(id));
+        let limits = owners
+            .iter()
+            .filter_map(|&id| self.backend.transport().value_bytes_max(id));
         let bytes_max = limits
             .map(|limit| limit.saturating_sub(REQUEST_OVERHEAD_BYTES))
             .fold(bytes_max, u64::min);

@@ -48,8 +48,7 @@ impl<B: Backend> Client<B> {
 
         self.review_activity();
         shared.take_heartbeat_request();
-        backend.heartbeat().await;
-        self.recover().await;
+        self.contact_servers().await;
         self.review_near();
         listen();
         self.renew_fills().await;
@@ -60,6 +59,12 @@ impl<B: Backend> Client<B> {
             // Other clients wait only briefly for this one to replay its invalidations.
             shared.request_heartbeat();
         }
+    }
+
+    /// Sends a heartbeat, and acts on the losses that it shows. A new client begins with this.
+    pub async fn contact_servers(&self) {
+        self.backend.heartbeat().await;
+        self.recover().await;
     }
 
     /// Decides whether the client is idle.

@@ -36,6 +36,7 @@ mod unknown_clear;
 mod votes;
 mod write;
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -44,11 +45,11 @@ use arc_swap::ArcSwap;
 use super::backend::leases::{LeaseOutcome, LeaseRequest, Renewal};
 use super::backend::nested_caches::NestedSearches;
 use super::backend::{
-    Backend, Fetch, NativeDelete, PendingDependents, ReadOutcome, Reads, RepairReport, Replica, Roster, Shared,
-    WriteOptions, WriteOutcome,
+    Backend, Fetch, NativeDelete, PendingDependents, Reads, RepairReport, Replica, Roster, Shared, WriteOptions, Writes,
 };
 use super::protocol::edit::Edited;
 use super::protocol::keyspace::Keyspace;
+use super::protocol::mandate::Mandate;
 use super::protocol::member::{MemberId, State};
 use super::protocol::record::{Header, Record};
 use super::protocol::request::{Request, Response};
@@ -59,6 +60,7 @@ use dcc_core::model::error::Error;
 use dcc_core::model::ids::{NodeId, PartitionId};
 use dcc_core::model::key::Key;
 use dcc_core::model::lifetime::Lifetime;
+use dcc_core::model::node_set::NodeSet;
 use dcc_core::model::write::Write;
 use dcc_core::system::lock::{Mutex, RawLock, raw};
 use layout::Layout;
@@ -231,8 +233,13 @@ impl<T: Transport> Backend for Deployment<T> {
         matches!(self.config.seeds, Seeds::Sentinel { .. })
     }
 
+    #[inline]
     fn decides_on_server(&self) -> bool {
         true
+    }
+
+    fn mandate_for(&self, _: Key<'_>) -> Option<Arc<Mandate>> {
+        None
     }
 
     fn partition_of(&self, key: Key<'_>) -> PartitionId {
@@ -246,6 +253,23 @@ impl<T: Transport> Backend for Deployment<T> {
     fn first_owner(&self, key: Key<'_>) -> NodeId {
         let owner = self.layout.load().owner(|| Some(self.partition_of(key)));
         owner.unwrap_or_default()
+    }
+
+    fn first_asked(&self, key: Key<'_>) -> NodeId {
+        self.first_owner(key)
+    }
+
+    fn read_owners(&self, key: Key<'_>) -> NodeSet {
+        self.owners_of(self.partition_of(key)).into_iter().collect()
+    }
+
+    /// A single server can become a fleet, and grow once.
+    fn fenced_revisions(&self) -> RangeInclusive<u32> {
+        0..=3
+    }
+
+    fn with_cause(&self, error: Error) -> Error {
+        error
     }
 
     fn last_clear(&self) -> Option<Header> {
@@ -268,12 +292,7 @@ impl<T: Transport> Backend for Deployment<T> {
         Ok(())
     }
 
-    fn read_many(
-        &self,
-        keys: &[Key<'_>],
-        fetch: Fetch,
-        _: Option<Quorum>,
-    ) -> impl Future<Output = Vec<Result<ReadOutcome, Error>>> {
+    fn read_many(&self, keys: &[Key<'_>], fetch: Fetch, _: Option<Quorum>) -> impl Future<Output = Reads> {
         self.read_keys(keys, fetch)
     }
 
@@ -285,9 +304,26 @@ impl<T: Transport> Backend for Deployment<T> {
         self.inspect_keys(keys)
     }
 
-    async fn write_many(&self, writes: &[Write<'_>], options: &WriteOptions) -> Vec<Result<WriteOutcome, Error>> {
+    fn inspect_with_stand_ins(&self, keys: &[Key<'_>]) -> impl Future<Output = Vec<Vec<Replica>>> {
+        self.inspect_keys(keys)
+    }
+
+    async fn write_many(&self, writes: &[Write<'_>], options: &WriteOptions) -> Writes {
         let (_, outcomes) = self.write_after_reads(&[], writes, options).await;
         outcomes
+    }
+
+    fn write_and_find_dependents(
+        &self,
+        writes: &[Write<'_>],
+        options: &WriteOptions,
+        _: &mut PendingDependents,
+    ) -> impl Future<Output = Writes> {
+        self.write_many(writes, options)
+    }
+
+    async fn touch_on_coordinator(&self, _: Key<'_>, _: Lifetime) -> Result<bool, Error> {
+        Ok(false)
     }
 
     fn renew(&self, renewals: &[Renewal<'_>]) -> impl Future<Output = Vec<bool>> {
@@ -307,14 +343,11 @@ impl<T: Transport> Backend for Deployment<T> {
         keys: &[Key<'a>],
         writes: &[Write<'a>],
         options: &'a WriteOptions,
-    ) -> impl Future<Output = (Reads, Vec<Result<WriteOutcome, Error>>)> {
+    ) -> impl Future<Output = (Reads, Writes)> {
         self.write_after_reads(keys, writes, options)
     }
 
-    fn delete_by_arrival(
-        &self,
-        delete: NativeDelete<'_>,
-    ) -> impl Future<Output = Option<(Reads, Vec<Result<WriteOutcome, Error>>)>> {
+    fn delete_by_arrival(&self, delete: NativeDelete<'_>) -> impl Future<Output = Option<(Reads, Writes)>> {
         self.delete_natively(delete)
     }
 
@@ -351,6 +384,8 @@ impl<T: Transport> Backend for Deployment<T> {
     fn repair_tick(&self) -> impl Future<Output = ()> {
         self.maintain()
     }
+
+    async fn refresh_replicas(&self) {}
 
     /// The client keeps no replicas of its own, so there is nothing to compare.
     async fn sync(&self) -> RepairReport {

@@ -57,7 +57,7 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 
 use super::backend::leases::{LeaseOutcome, LeaseRequest, Renewal};
 use super::backend::{
-    Backend, Fetch, PendingDependents, ReadOutcome, RepairReport, Replica, Roster, Shared, WriteOptions, WriteOutcome,
+    Backend, Fetch, NativeDelete, PendingDependents, Reads, RepairReport, Replica, Roster, Shared, WriteOptions, Writes,
 };
 use super::protocol::edit::Edited;
 use super::protocol::mandate::Mandate;
@@ -139,13 +139,6 @@ impl<T: Transport> Fleet<T> {
         self.heartbeat().await;
     }
 
-    /// A new fleet, after [`Fleet::join`].
-    pub async fn connect(transport: T, shared: Arc<Shared>, initial: Topology) -> Self {
-        let fleet = Self::new(transport, shared, initial);
-        fleet.join().await;
-        fleet
-    }
-
     /// The current view of the servers.
     pub fn view(&self) -> Arc<View> {
         self.view.load_full()
@@ -198,6 +191,15 @@ impl<T: Transport> Backend for Fleet<T> {
         self.view.load().topology.replicas
     }
 
+    fn may_have_two_primaries(&self) -> bool {
+        false
+    }
+
+    #[inline]
+    fn decides_on_server(&self) -> bool {
+        false
+    }
+
     fn mandate_for(&self, key: Key<'_>) -> Option<Arc<Mandate>> {
         self.view().mandate_for(key.hash()).map(Arc::new)
     }
@@ -235,17 +237,20 @@ impl<T: Transport> Backend for Fleet<T> {
         self.view.load().cleared
     }
 
+    fn is_spreading_clear(&self) -> bool {
+        false
+    }
+
+    fn with_cause(&self, error: Error) -> Error {
+        error
+    }
+
     fn ready(&self) -> impl Future<Output = Result<(), Error>> {
         self.note_call();
         self.refresh_if_stale()
     }
 
-    fn read_many(
-        &self,
-        keys: &[Key<'_>],
-        fetch: Fetch,
-        quorum: Option<Quorum>,
-    ) -> impl Future<Output = Vec<Result<ReadOutcome, Error>>> {
+    fn read_many(&self, keys: &[Key<'_>], fetch: Fetch, quorum: Option<Quorum>) -> impl Future<Output = Reads> {
         self.read_replicas(keys, fetch, quorum)
     }
 
@@ -261,11 +266,7 @@ impl<T: Transport> Backend for Fleet<T> {
         self.inspect_replicas_and_stand_ins(keys)
     }
 
-    fn write_many(
-        &self,
-        writes: &[Write<'_>],
-        options: &WriteOptions,
-    ) -> impl Future<Output = Vec<Result<WriteOutcome, Error>>> {
+    fn write_many(&self, writes: &[Write<'_>], options: &WriteOptions) -> impl Future<Output = Writes> {
         self.write_replicas(writes, options, None)
     }
 
@@ -274,13 +275,29 @@ impl<T: Transport> Backend for Fleet<T> {
         writes: &[Write<'_>],
         options: &WriteOptions,
         dependents: &mut PendingDependents,
-    ) -> impl Future<Output = Vec<Result<WriteOutcome, Error>>> {
+    ) -> impl Future<Output = Writes> {
         self.turnover.note_used(writes.len());
         self.write_replicas(writes, options, Some(dependents))
     }
 
     fn renew(&self, renewals: &[Renewal<'_>]) -> impl Future<Output = Vec<bool>> {
         self.renew_replicas(renewals)
+    }
+
+    async fn read_and_claim(&self, _: &[Key<'_>], _: LeaseRequest<'_>) -> Option<(Reads, LeaseOutcome)> {
+        None
+    }
+
+    async fn read_and_touch(&self, _: &[Key<'_>], _: Key<'_>, _: Lifetime) -> (Reads, Option<bool>) {
+        (Reads::new(), None)
+    }
+
+    async fn read_and_write<'a>(&self, _: &[Key<'a>], writes: &[Write<'a>], _: &'a WriteOptions) -> (Reads, Writes) {
+        (Reads::new(), vec![Err(Error::NoLiveNode); writes.len()])
+    }
+
+    async fn delete_by_arrival(&self, _: NativeDelete<'_>) -> Option<(Reads, Writes)> {
+        None
     }
 
     async fn increment(

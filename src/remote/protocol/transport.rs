@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::member::{Alias, Member, MemberId};
 use super::request::{Request, Response};
 use dcc_core::model::ids::NodeId;
-use dcc_resp::wire::{HandshakeTime, ServerError};
+use dcc_resp::wire::{HandshakeTime, Health, ServerError};
 
 /// A server's responses to one batch.
 #[derive(Clone, Debug)]
@@ -97,8 +97,22 @@ pub trait Transport {
     /// Sends batches and ignores their replies.
     fn send_no_reply(&self, batches: Vec<ServerBatch<'_>>);
 
-    /// Sets the address that each server number stands for. Connections to addresses that remain are kept.
+    /// Sets the address that each server number stands for. Connections to addresses that remain are kept. The others
+    /// close as soon as no call uses them.
     fn set_members(&self, members: &[Member]);
+
+    /// The state of a server's connection.
+    fn health(&self, _server: NodeId) -> Option<Health> {
+        None
+    }
+
+    /// The largest argument that a server accepts, if it has said so.
+    fn value_bytes_max(&self, _server: NodeId) -> Option<u64> {
+        None
+    }
+
+    /// Counts the servers as down that `other` has just failed to reach.
+    fn copy_failures(&self, _other: &Self) {}
 
     /// Reaches the member with the address `stored` at the address `given` from now on.
     fn set_alias(&self, _stored: &str, _given: &str) {}

@@ -137,11 +137,6 @@ impl RespTransport {
         self
     }
 
-    /// The state of a server's connection.
-    pub fn health(&self, id: NodeId) -> Option<Health> {
-        self.peers.get(id).map(|peer| peer.main.health())
-    }
-
     /// Starts the checks for load balancers that are due, and returns their threads.
     pub(crate) fn check_addresses(&self) -> Vec<JoinHandle<()>> {
         // The nodes of a Cluster are identified by their ids, and a sharding proxy has several servers on purpose.
@@ -161,11 +156,6 @@ impl RespTransport {
         !self.enforces_slots() && self.peers.get(id).is_some_and(|peer| peer.balancer.is_balanced())
     }
 
-    /// The size limit that a server has stated.
-    pub(crate) fn value_bytes_max(&self, id: NodeId) -> Option<u64> {
-        self.peers.get(id)?.main.value_bytes_max()
-    }
-
     /// Whether the servers are a Cluster, or a proxy that enforces hash slots.
     #[inline]
     pub(super) fn enforces_slots(&self) -> bool {
@@ -175,11 +165,6 @@ impl RespTransport {
     /// How many values of this size fit into the reply budget. At least one.
     fn reads_within_budget(&self, value_bytes: usize) -> usize {
         (self.reply_budget.load(Ordering::Relaxed) / value_bytes.max(1)).max(1)
-    }
-
-    /// Counts the servers as down that `other` has just failed to reach.
-    pub(super) fn copy_failures(&self, other: &Self) {
-        self.peers.copy_failures(&other.peers);
     }
 
     /// Starts to open the connections that several batches lack. An event loop does that for its own.
@@ -199,11 +184,6 @@ impl RespTransport {
     /// Starts or ends a simulated outage, in which nothing is sent. Returns whether there was one before.
     pub(super) fn cut_off(&self, is_cut_off: bool) -> bool {
         self.is_cut_off.swap(is_cut_off, Ordering::Relaxed)
-    }
-
-    /// Closes each connection as soon as no call uses it. Later requests find every server down.
-    pub(super) fn disconnect(&self) {
-        self.peers.set_members(&[]);
     }
 
     /// Connects to a server that is about to join, and returns its run. Its credentials are kept for this process.
@@ -236,6 +216,8 @@ pub(super) fn run_of(info: &ServerInfo) -> u64 {
     info.run()
 }
 
+// The defaults are for simulated transports.
+#[warn(clippy::missing_trait_methods)]
 impl Transport for RespTransport {
     async fn execute<'a>(&'a self, mut batches: Vec<ServerBatch<'a>>) -> Vec<ServerBatch<'a>> {
         self.start_connecting(&batches);
@@ -292,6 +274,18 @@ impl Transport for RespTransport {
 
     fn set_members(&self, members: &[Member]) {
         self.peers.set_members(members);
+    }
+
+    fn health(&self, id: NodeId) -> Option<Health> {
+        self.peers.get(id).map(|peer| peer.main.health())
+    }
+
+    fn value_bytes_max(&self, id: NodeId) -> Option<u64> {
+        self.peers.get(id)?.main.value_bytes_max()
+    }
+
+    fn copy_failures(&self, other: &Self) {
+        self.peers.copy_failures(&other.peers);
     }
 
     fn set_alias(&self, stored: &str, given: &str) {

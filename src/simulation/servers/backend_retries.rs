@@ -46,7 +46,7 @@ impl<S: CallObserver> Process<S> {
         loop {
             match send().await {
                 Ok(is_stored) => return is_stored,
-                Err(error) => call.may_have_arrived |= error != Error::NoLiveNode,
+                Err(error) => call.may_have_arrived |= !matches!(error, Error::NoLiveNode | Error::Unreachable { .. }),
             }
 
             self.backend().transport().wait(POLL_US, || false).await;

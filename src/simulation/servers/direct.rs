@@ -12,7 +12,7 @@ use super::model::Server;
 use super::network::EPOCH_US;
 use dcc_core::model::ids::NodeId;
 use dcc_remote::protocol::member::Member;
-use dcc_remote::protocol::request::{Hello, Request, Response};
+use dcc_remote::protocol::request::{Request, Response};
 use dcc_remote::protocol::transport::{BatchReply, ServerBatch, Transport, TransportError};
 
 type Interruption = Box<dyn FnOnce(&Direct)>;
@@ -113,11 +113,6 @@ impl Direct {
             .iter()
             .cloned()
             .map(|request| match request {
-                Request::Hello => Response::Hello(Hello {
-                    is_cluster: false,
-                    is_primary: true,
-                    run: server.run,
-                }),
                 Request::Memory => Response::Memory(None),
                 other => server.answer(other.into_owned(), now_us),
             })

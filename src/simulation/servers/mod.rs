@@ -3,6 +3,7 @@
 //!
 //! ```text
 //!   call.rs, workload.rs       the calls of the application, and how a client runs them
+//!   clients.rs                 builds the client that ships
 //!   process.rs                 one client: its background loop, and its reports to the oracles
 //!   nesting.rs                 computations that use the results of others
 //!   world.rs, tasks.rs         the event loop, and the clients' tasks
@@ -20,6 +21,7 @@
 
 mod backend_retries;
 mod call;
+pub mod clients;
 mod common_oracle;
 mod decisions;
 pub mod deployment;

@@ -170,7 +170,8 @@ pub(super) struct Network<S: ServerSet> {
     /// The task that is being polled.
     pub(super) running: usize,
     pub(super) log: Option<Vec<String>>,
-    connections: BTreeMap<(usize, Arc<str>), Connection>,
+    /// By the number of their transport, and their address.
+    connections: BTreeMap<(u64, Arc<str>), Connection>,
     round_trips: BTreeMap<u64, RoundTrip>,
     last_number: u64,
 }
@@ -276,9 +277,9 @@ impl<S: ServerSet> Network<S> {
         self.nodes.server(node).is_up && self.nodes.server(node).run == run
     }
 
-    /// The client's connection to an address, which is opened if there is none.
-    fn connect(&mut self, client: usize, address: &Arc<str>) -> Result<Connection, TransportError> {
-        let key = (client, Arc::clone(address));
+    /// The connection of a client's transport to an address, which is opened if there is none.
+    fn connect(&mut self, client: usize, transport: u64, address: &Arc<str>) -> Result<Connection, TransportError> {
+        let key = (transport, Arc::clone(address));
         if let Some(&open) = self.connections.get(&key)
             && self.is_in_run(open.node, open.run)
         {
@@ -305,9 +306,8 @@ impl<S: ServerSet> Network<S> {
         Ok(connection)
     }
 
-    /// Closes all connections of a client that exits.
+    /// Ends the round trips and the listeners of a client that exits.
     pub(super) fn disconnect(&mut self, client: usize) {
-        self.connections.retain(|(owner, _), _| *owner != client);
         self.round_trips.retain(|_, round_trip| round_trip.client != client);
         self.listeners.stop_all(client);
     }
@@ -396,9 +396,10 @@ impl<S: ServerSet> Network<S> {
     }
 }
 
-/// One client's transport.
+/// The transport of one of a client's backends.
 pub(super) struct SimulatedTransport<S: ServerSet> {
     client: usize,
+    number: u64,
     network: Rc<RefCell<Network<S>>>,
     /// How far the client's clock is ahead.
     ahead_us: i64,
@@ -411,6 +412,7 @@ impl<S: ServerSet> SimulatedTransport<S> {
     pub(super) fn new(client: usize, network: &Rc<RefCell<Network<S>>>, ahead_us: i64) -> Self {
         Self {
             client,
+            number: network.borrow_mut().next_number(),
             network: Rc::clone(network),
             ahead_us,
             addresses: RefCell::default(),
@@ -463,7 +465,7 @@ impl<S: ServerSet> SimulatedTransport<S> {
     fn connection_for(&self, network: &mut Network<S>, batch: &ServerBatch<'_>) -> Result<Connection, TransportError> {
         let addresses = self.addresses.borrow();
         let address = addresses.get(&batch.server).ok_or(TransportError::Down)?;
-        let connection = network.connect(self.client, address)?;
+        let connection = network.connect(self.client, self.number, address)?;
 
         let required_run = self.write_runs.borrow().get(address).copied();
         let is_other_process = required_run.is_some_and(|run| run != 0 && run != connection.run);
@@ -525,7 +527,7 @@ impl<S: ServerSet> Transport for SimulatedTransport<S> {
         self.network
             .borrow_mut()
             .connections
-            .retain(|(client, address), _| *client != self.client || is_kept(address));
+            .retain(|(transport, address), _| *transport != self.number || is_kept(address));
         self.write_runs.borrow_mut().retain(|address, _| is_kept(address));
 
         *self.addresses.borrow_mut() = members
@@ -539,7 +541,7 @@ impl<S: ServerSet> Transport for SimulatedTransport<S> {
             self.network
                 .borrow_mut()
                 .connections
-                .remove(&(self.client, Arc::clone(address)));
+                .remove(&(self.number, Arc::clone(address)));
         }
     }
 

@@ -20,6 +20,9 @@ use dcc_remote::backend::Backend;
 use dcc_remote::background::{EARLY_HEARTBEAT, heartbeat_pause};
 use dcc_remote::client::Client;
 use dcc_remote::client::edits::NoDictionaries;
+use dcc_remote::selection::SelectedBackend;
+
+pub(super) type SimulatedClient<S> = Client<SelectedBackend<SimulatedTransport<S>>>;
 
 /// Every call must succeed from this long after a fault.
 pub(super) const RECOVERY_US: u64 = 2_000_000;
@@ -62,8 +65,6 @@ impl From<Result<bool, Error>> for ChangeResult {
 
 /// How a simulator's oracle learns of calls.
 pub(super) trait CallObserver: ServerSet {
-    type Backend: Backend<Transport = SimulatedTransport<Self>>;
-
     fn begin_change(process: &Process<Self>, started: &PendingChange);
 
     /// A fill is about to store its value.
@@ -112,23 +113,23 @@ pub(super) trait CallObserver: ServerSet {
 /// What the tasks of one client share.
 pub(super) struct Process<S: CallObserver> {
     pub(super) number: usize,
-    pub(super) client: Client<S::Backend>,
+    pub(super) client: SimulatedClient<S>,
     pub(super) network: Rc<RefCell<Network<S>>>,
     pub(super) codec: ValueCodec,
 }
 
 impl<S: CallObserver> Process<S> {
-    pub(super) fn new(number: usize, backend: S::Backend, network: Rc<RefCell<Network<S>>>) -> Self {
+    pub(super) fn new(number: usize, client: SimulatedClient<S>, network: Rc<RefCell<Network<S>>>) -> Self {
         let codec = ValueCodec::new(&Config::new(1, None).expect("one node is valid"));
         Self {
             number,
-            client: Client::new(backend),
+            client,
             network,
             codec,
         }
     }
 
-    pub(super) const fn backend(&self) -> &S::Backend {
+    pub(super) const fn backend(&self) -> &SelectedBackend<SimulatedTransport<S>> {
         &self.client.backend
     }
 

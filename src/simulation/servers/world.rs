@@ -8,11 +8,11 @@ use std::sync::{Arc, LazyLock};
 
 use super::listeners;
 use super::network::{Event, Network, SimulatedTransport};
-use super::process::{CallObserver, Process};
+use super::process::{CallObserver, Process, SimulatedClient};
 use super::tasks::Tasks;
 use crate::{Counts, Violation};
 use dcc_core::model::version::Version;
-use dcc_remote::backend::{Backend, Settings, Shared};
+use dcc_remote::backend::{Backend, Settings};
 use dcc_remote::near;
 use dcc_remote::protocol::record::{Header, Record};
 use dcc_remote::recovery::invalidation::Invalidation;
@@ -49,13 +49,13 @@ pub(super) fn near_pace(seed: u64) -> Option<near::Pace> {
 
 /// What the event loop needs from a simulator.
 pub(super) trait Simulator: CallObserver {
-    /// Creates a client's backend and lets it contact the servers, as `connect` does.
-    fn connect(
+    /// Creates a client that has sent nothing yet.
+    fn new_client(
         network: &RefCell<Network<Self>>,
         plan: ClientPlan,
-        transport: SimulatedTransport<Self>,
-        shared: Arc<Shared>,
-    ) -> impl Future<Output = Self::Backend>;
+        transport: impl Fn() -> SimulatedTransport<Self>,
+        settings: Settings,
+    ) -> SimulatedClient<Self>;
 
     fn apply(world: &mut World<Self>, fault: Self::Fault);
 
@@ -293,15 +293,17 @@ impl<S: Simulator> World<S> {
         let processes = Rc::clone(&self.processes);
 
         let task = self.tasks.insert(client, async move {
-            let shared = Shared::new(Settings {
+            let settings = Settings {
                 near: plan.near,
                 near_pace: plan.near_pace,
                 idle_after: network.borrow().idle.idle_after(),
                 ..Settings::default()
-            });
-            let transport = SimulatedTransport::new(client, &network, plan.ahead_us);
-            let backend = S::connect(&network, plan, transport, shared).await;
-            let process = Rc::new(Process::new(client, backend, network));
+            };
+            let transport = || SimulatedTransport::new(client, &network, plan.ahead_us);
+            let connected = S::new_client(&network, plan, transport, settings);
+            connected.contact_servers().await;
+
+            let process = Rc::new(Process::new(client, connected, network));
             processes.borrow_mut().insert(client, Rc::clone(&process));
             process.run_background().await;
         });

@@ -6,20 +6,22 @@ use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
 use dcc_core::system::block_on::block_on;
-use dcc_remote::backend::{Backend, Settings, Shared};
+use dcc_remote::backend::{Backend, Settings};
 use dcc_remote::client::Client;
-use dcc_remote::deployment::{Config, Deployment, Seeds};
+use dcc_remote::deployment::{Config, Seeds};
 use dcc_remote::protocol::keyspace::Keyspace;
 use dcc_remote::protocol::member::Member;
 use dcc_remote::protocol::request::{Hello, Request, Response, SlotReport};
 use dcc_remote::protocol::slot::SLOTS;
 use dcc_remote::protocol::transport::{BatchReply, ServerBatch, Transport};
+use dcc_remote::selection::SelectedBackend;
 use dcc_resp::wire::ServerError;
+use dcc_simulation::servers::clients;
 use dcc_simulation::servers::direct::Direct;
 
 const TIMEOUT_MS: u64 = 250;
 
-pub(super) type TestClient = Client<Deployment<Connections>>;
+pub(super) type TestClient = Client<SelectedBackend<Connections>>;
 
 type Interceptor = Box<dyn Fn(usize, &Request<'static>) -> Option<Response>>;
 
@@ -140,7 +142,7 @@ pub(super) fn keyspace() -> Keyspace {
 
 /// A client that has sent nothing yet.
 pub(super) fn new_client(servers: &Direct, seeds: Seeds) -> TestClient {
-    let transport = Connections {
+    let transport = || Connections {
         servers: servers.clone(),
         owners: Cell::new([0, 1]),
         is_cut: Cell::default(),
@@ -154,7 +156,7 @@ pub(super) fn new_client(servers: &Direct, seeds: Seeds) -> TestClient {
         tombstone_ms: 3_600_000,
         timeout_ms: TIMEOUT_MS,
     };
-    Client::new(Deployment::new(transport, Shared::new(Settings::default()), config))
+    clients::of_deployment(transport, Settings::default(), config)
 }
 
 /// A client whose URL names the first server, after its first heartbeat.

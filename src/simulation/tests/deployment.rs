@@ -9,16 +9,18 @@ use dcc_core::model::ids::NodeId;
 use dcc_core::model::key::Key;
 use dcc_core::system::block_on::block_on;
 use dcc_core::telemetry::counters::Miss;
-use dcc_remote::backend::{Backend, Lookup, Settings, Shared};
+use dcc_remote::backend::{Backend, Lookup, Settings};
 use dcc_remote::client::Client;
-use dcc_remote::deployment::{Config, Deployment, Seeds};
+use dcc_remote::deployment::{Config, Seeds};
 use dcc_remote::protocol::keyspace::Keyspace;
 use dcc_remote::protocol::member::Member;
 use dcc_remote::protocol::request::{ClusterNode, Hello, Request, Response, SlotReport};
 use dcc_remote::protocol::slot::SLOTS;
 use dcc_remote::protocol::transport::{BatchReply, ServerBatch, Transport};
+use dcc_remote::selection::SelectedBackend;
 use dcc_resp::wire::ServerError;
 use dcc_simulation::servers::Workload::Full;
+use dcc_simulation::servers::clients;
 use dcc_simulation::servers::deployment;
 
 #[test]
@@ -214,9 +216,9 @@ impl Transport for ScriptedServers {
     }
 }
 
-fn connect(seeds: Seeds, primary: (u64, &'static str)) -> Client<Deployment<ScriptedServers>> {
+fn connect(seeds: Seeds, primary: (u64, &'static str)) -> Client<SelectedBackend<ScriptedServers>> {
     let is_cluster = matches!(seeds, Seeds::Cluster(_));
-    let transport = ScriptedServers {
+    let transport = || ScriptedServers {
         is_cluster,
         primary: primary.into(),
         ..ScriptedServers::default()
@@ -228,9 +230,9 @@ fn connect(seeds: Seeds, primary: (u64, &'static str)) -> Client<Deployment<Scri
         timeout_ms: 250,
     };
 
-    let backend = Deployment::new(transport, Shared::new(Settings::default()), config);
-    block_on(backend.heartbeat());
-    Client::new(backend)
+    let client = clients::of_deployment(transport, Settings::default(), config);
+    block_on(client.backend.heartbeat());
+    client
 }
 
 #[test]
@@ -245,14 +247,14 @@ fn call_reaches_a_new_owner_that_its_own_heartbeat_discovers() {
 }
 
 /// A cluster's client that has read a key and got these responses first, and the result of that read.
-fn after_read(responses: Vec<Response>) -> (Client<Deployment<ScriptedServers>>, Lookup) {
+fn after_read(responses: Vec<Response>) -> (Client<SelectedBackend<ScriptedServers>>, Lookup) {
     let client = connect(Seeds::Cluster(vec!["node".into()]), (0, "node"));
     client.backend.transport().responses.replace(responses);
     let found = read(&client);
     (client, found)
 }
 
-fn read(client: &Client<Deployment<ScriptedServers>>) -> Lookup {
+fn read(client: &Client<SelectedBackend<ScriptedServers>>) -> Lookup {
     block_on(client.read(Key::new(b"key").expect("valid"))).expect("open")
 }
 

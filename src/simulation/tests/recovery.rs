@@ -12,15 +12,16 @@ use dcc_core::store::fill::Computed;
 use dcc_core::system::block_on::block_on;
 use dcc_core::telemetry::counters::Miss;
 use dcc_core::values::ValueCodec;
-use dcc_remote::backend::{Backend, Lookup, Settings, Shared, WriteOptions};
+use dcc_remote::backend::{Backend, Lookup, Settings, WriteOptions};
 use dcc_remote::client::Client;
 use dcc_remote::client::edits::EditOp;
-use dcc_remote::deployment::{Config, Deployment, Seeds};
-use dcc_remote::fleet::Fleet;
+use dcc_remote::deployment::{Config, Seeds};
 use dcc_remote::fleet::topology::Topology;
 use dcc_remote::protocol::keyspace::Keyspace;
 use dcc_remote::protocol::request::Request;
 use dcc_remote::protocol::transport::Transport;
+use dcc_remote::selection::SelectedBackend;
+use dcc_simulation::servers::clients;
 use dcc_simulation::servers::direct::Direct;
 
 const HOUR_MS: u64 = 3_600_000;
@@ -34,31 +35,27 @@ pub(super) fn codec() -> ValueCodec {
 }
 
 /// A client of the first server that has sent nothing yet.
-fn new_client(servers: &Direct) -> Client<Deployment<Direct>> {
+fn new_client(servers: &Direct) -> Client<SelectedBackend<Direct>> {
     let config = Config {
         seeds: Seeds::Server("sim:0".into()),
         keyspace: Keyspace::new("shop:"),
         tombstone_ms: HOUR_MS,
         timeout_ms: 250,
     };
-    Client::new(Deployment::new(
-        servers.another_client(),
-        Shared::new(Settings::default()),
-        config,
-    ))
+    clients::of_deployment(|| servers.another_client(), Settings::default(), config)
 }
 
-pub(super) fn connect(servers: &Direct) -> Client<Deployment<Direct>> {
+pub(super) fn connect(servers: &Direct) -> Client<SelectedBackend<Direct>> {
     let client = new_client(servers);
     settle(&client);
     client
 }
 
 /// A client of all servers, with one replica of each key.
-pub(super) fn connect_to_fleet(servers: &Direct) -> Client<Fleet<Direct>> {
+pub(super) fn connect_to_fleet(servers: &Direct) -> Client<SelectedBackend<Direct>> {
     let list = Topology::first(&servers.addresses(), 1, HOUR_MS).expect("valid");
-    let shared = Shared::new(Settings::default());
-    let client = Client::new(block_on(Fleet::connect(servers.another_client(), shared, list)));
+    let client = clients::of_fleet(|| servers.another_client(), Settings::default(), list);
+    block_on(client.contact_servers());
     block_on(client.sync()).expect("open");
     settle(&client);
     client

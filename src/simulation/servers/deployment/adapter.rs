@@ -1,7 +1,6 @@
 //! Connects a deployment's nodes and oracle to the shared network and workload.
 
 use std::cell::RefCell;
-use std::sync::Arc;
 
 use super::fault::Fault;
 use super::history::{Found, Outcome};
@@ -9,14 +8,15 @@ use super::nodes::{ENDPOINT, Kind, Moment, Nodes, read_only};
 use super::oracle::Oracle;
 use crate::Violation;
 use crate::servers::call::{Change, PendingChange, Span};
+use crate::servers::clients;
 use crate::servers::fresh_oracle::FreshLimits;
 use crate::servers::model::Server;
 use crate::servers::network::{Message, Network, ServerSet, SimulatedTransport, TIMEOUT_US};
-use crate::servers::process::{CallObserver, ChangeResult, Process, ReadResult};
+use crate::servers::process::{CallObserver, ChangeResult, Process, ReadResult, SimulatedClient};
 use crate::servers::world::{ClientPlan, Simulator, World};
 use dcc_core::model::key::Key;
-use dcc_remote::backend::{Backend, Shared};
-use dcc_remote::deployment::{Config, Deployment, Seeds};
+use dcc_remote::backend::{Backend, Settings};
+use dcc_remote::deployment::{Config, Seeds};
 use dcc_remote::protocol::request::{Request, Response};
 use dcc_remote::protocol::transport::{BatchReply, TransportError};
 
@@ -129,8 +129,6 @@ impl ServerSet for Nodes {
 }
 
 impl CallObserver for Nodes {
-    type Backend = Deployment<SimulatedTransport<Self>>;
-
     fn begin_change(process: &Process<Self>, started: &PendingChange) {
         let oracle = &mut process.network.borrow_mut().oracle;
         oracle.begin_change(process.number, started);
@@ -209,16 +207,14 @@ impl CallObserver for Nodes {
 }
 
 impl Simulator for Nodes {
-    async fn connect(
+    fn new_client(
         network: &RefCell<Network<Self>>,
         plan: ClientPlan,
-        transport: SimulatedTransport<Self>,
-        shared: Arc<Shared>,
-    ) -> Self::Backend {
+        transport: impl Fn() -> SimulatedTransport<Self>,
+        settings: Settings,
+    ) -> SimulatedClient<Self> {
         let config = config(&network.borrow().nodes, plan);
-        let backend = Deployment::new(transport, shared, config);
-        backend.heartbeat().await;
-        backend
+        clients::of_deployment(transport, settings, config)
     }
 
     fn is_listed(fault: Fault) -> bool {

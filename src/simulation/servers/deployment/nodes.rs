@@ -230,7 +230,6 @@ impl Nodes {
                 is_primary: !self.is_replica(node),
                 run: server.run,
             }),
-            Request::Memory => Response::Memory(server.reported_memory()),
             Request::Replication => Response::Replication(server.replication.map(|replication| Replication {
                 replicas: 1,
                 ..replication

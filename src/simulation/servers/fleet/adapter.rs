@@ -8,12 +8,11 @@ use super::oracle::{Oracle, Read};
 use crate::Violation;
 use crate::servers::call::{PendingChange, Span};
 use crate::servers::model::Server;
-use crate::servers::network::{Event, Message, Network, ServerSet, SimulatedTransport, TIMEOUT_US};
+use crate::servers::network::{Event, Message, Network, ServerSet, TIMEOUT_US};
 use crate::servers::process::{CallObserver, ChangeResult, Process, RECOVERY_US, ReadResult};
 use dcc_core::model::hash::KeyHash;
 use dcc_core::model::key::Key;
 use dcc_core::model::version::Version;
-use dcc_remote::fleet::Fleet;
 use dcc_remote::protocol::member::RebalanceRole;
 use dcc_remote::protocol::request::{HintState, Request, Response};
 use dcc_remote::protocol::transport::TransportError;
@@ -109,13 +108,13 @@ impl Network<Nodes> {
 
 /// The servers that own a key, as a client sees it.
 pub(super) fn owners(process: &Process<Nodes>, key: &[u8]) -> Vec<usize> {
-    let view = process.backend().view();
+    let view = process.backend().fleet.view();
     sorted_servers(&view.topology, view.owners(KeyHash::of(key)))
 }
 
 /// A key's [`owners`], without those that are only receiving the key from a rebalance.
 fn present_owners(process: &Process<Nodes>, key: &[u8]) -> Vec<usize> {
-    let view = process.backend().view();
+    let view = process.backend().fleet.view();
     let members = view.topology.members.iter();
     let present = members.filter(|member| member.role != RebalanceRole::Joins).count();
     let replicas = present.min(view.topology.replicas.into());
@@ -125,7 +124,7 @@ fn present_owners(process: &Process<Nodes>, key: &[u8]) -> Vec<usize> {
 fn judge_read(process: &Process<Nodes>, span: Span, key: Key<'_>, seen: &ReadResult) {
     let network = &mut *process.network.borrow_mut();
     let mut oracle = network.oracle.borrow_mut();
-    let view = process.backend().view();
+    let view = process.backend().fleet.view();
     let read = Read {
         network,
         span,
@@ -146,8 +145,6 @@ fn judge_read(process: &Process<Nodes>, span: Span, key: Key<'_>, seen: &ReadRes
 }
 
 impl CallObserver for Nodes {
-    type Backend = Fleet<SimulatedTransport<Self>>;
-
     fn begin_change(process: &Process<Self>, started: &PendingChange) {
         let network = process.network.borrow();
         network.oracle.borrow_mut().begin_change(&network, started);

@@ -69,7 +69,7 @@ impl World<Nodes> {
             self.fail(format!("a repair ended as {:?}", repaired.borrow()));
         }
         self.check_in_sync(&process, "in the end");
-        let view = process.backend().view();
+        let view = process.backend().fleet.view();
         if view.topology.is_rebalancing() {
             self.fail("keys are still to be rebalanced".to_owned());
         }
@@ -89,7 +89,7 @@ impl World<Nodes> {
     }
 
     fn newest_on_live_owners(&self, process: &Process<Nodes>) -> BTreeMap<Vec<u8>, Version> {
-        let view = process.backend().view();
+        let view = process.backend().fleet.view();
         let live = view.members().iter().filter(|member| member.state == State::Live);
         let live = sorted_servers(&view.topology, live.map(|member| member.member_id.id));
 
@@ -115,7 +115,7 @@ impl World<Nodes> {
     }
 
     fn check_in_sync(&self, process: &Process<Nodes>, when: &str) {
-        let view = process.backend().view();
+        let view = process.backend().fleet.view();
         for member in view.members().iter().filter(|member| member.state != State::Live) {
             self.fail(format!("server {} is {:?} {when}", member.member_id, member.state));
         }

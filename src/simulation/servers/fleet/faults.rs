@@ -2,29 +2,29 @@
 
 use std::cell::RefCell;
 use std::rc::Rc;
-use std::sync::Arc;
 
 use super::fault::{Fault, RestartData, Zones};
 use super::nodes::{Nodes, address, members};
+use crate::servers::clients;
 use crate::servers::model::{Memory, Server};
 use crate::servers::network::{Network, SimulatedTransport};
+use crate::servers::process::SimulatedClient;
 use crate::servers::world::{ClientPlan, Simulator, World};
 use dcc_core::model::ids::NodeId;
-use dcc_remote::backend::Shared;
+use dcc_remote::backend::Settings;
 use dcc_remote::backend::placement::Placement;
-use dcc_remote::fleet::Fleet;
 use dcc_remote::fleet::topology::Topology;
 use dcc_remote::protocol::member::Consent;
 
 impl Simulator for Nodes {
-    async fn connect(
+    fn new_client(
         network: &RefCell<Network<Self>>,
         _: ClientPlan,
-        transport: SimulatedTransport<Self>,
-        shared: Arc<Shared>,
-    ) -> Self::Backend {
+        transport: impl Fn() -> SimulatedTransport<Self>,
+        settings: Settings,
+    ) -> SimulatedClient<Self> {
         let seed_list = network.borrow().nodes.seed_list.clone();
-        Fleet::connect(transport, shared, seed_list).await
+        clients::of_fleet(transport, settings, seed_list)
     }
 
     fn apply(world: &mut World<Self>, fault: Fault) {
@@ -186,7 +186,7 @@ impl World<Nodes> {
 
         let zone = self.network.borrow().nodes.zones.name_of(joiner);
         self.spawn_change(client, async move {
-            let fleet = process.backend();
+            let fleet = &process.backend().fleet;
             let _ = fleet
                 .add_server_with(&address(joiner), 1, zone.as_deref(), None, Consent::Majority)
                 .await;
@@ -199,13 +199,13 @@ impl World<Nodes> {
         self.network.borrow_mut().nodes.zones = zones;
 
         self.spawn_change(client, async move {
-            let members = members(&process.backend().view().topology);
+            let members = members(&process.backend().fleet.view().topology);
             let named = |&(_, server): &(NodeId, usize)| (address(server), zones.name_of(server));
             let placement = Placement {
                 zones: members.iter().map(named).collect(),
                 replicas: Some(replicas).filter(|&replicas| usize::from(replicas) <= members.len()),
             };
-            let _ = process.backend().change_placement(&placement).await;
+            let _ = process.backend().fleet.change_placement(&placement).await;
         });
     }
 
@@ -226,14 +226,14 @@ impl World<Nodes> {
     ) {
         let Some(process) = self.process(client) else { return };
         self.spawn_change(client, async move {
-            let Some(&(id, server)) = choose(&members(&process.backend().view().topology)) else {
+            let Some(&(id, server)) = choose(&members(&process.backend().fleet.view().topology)) else {
                 return;
             };
             {
                 let network = process.network.borrow();
                 network.oracle.borrow_mut().record_removal(&network, client, server);
             }
-            let _ = process.backend().remove_server(id).await;
+            let _ = process.backend().fleet.remove_server(id).await;
         });
     }
 
@@ -243,7 +243,7 @@ impl World<Nodes> {
             .processes
             .borrow()
             .values()
-            .map(|process| process.backend().view())
+            .map(|process| process.backend().fleet.view())
             .collect();
         let Some(view) = views.iter().max_by_key(|view| view.topology.rank()) else {
             return;

@@ -171,9 +171,9 @@ impl Operator {
 
 /// The membership record, if no change is running and every client finds all servers in sync.
 fn record_if_in_sync(scenario: &Scenario) -> Option<Arc<Topology>> {
-    let first = scenario.0.first_process()?.backend().view();
+    let first = scenario.0.first_process()?.backend().fleet.view();
     let is_in_sync = scenario.0.processes.borrow().values().all(|process| {
-        let view = process.backend().view();
+        let view = process.backend().fleet.view();
         view.topology == first.topology && view.members().iter().all(|member| member.state == State::Live)
     });
 

@@ -26,7 +26,7 @@ use dcc_remote::protocol::mandate::KeyGroup;
 use dcc_remote::protocol::member::{MemberId, Rank};
 use dcc_remote::protocol::record::{Header, Record};
 use dcc_remote::protocol::request::{
-    ClearState, Heartbeat, LeaseKind, MetadataKey, MissedWrites, Request, Response, Sweep,
+    ClearState, Heartbeat, Hello, LeaseKind, MetadataKey, MissedWrites, Request, Response, Sweep,
 };
 
 /// The limit on keys or hints in one response. It is small, so that many events fall between two responses.
@@ -311,7 +311,7 @@ impl Server {
         }
     }
 
-    /// The requests that are not about records or hints. Those about roles and slots are for the deployment simulator to answer.
+    /// The requests that are not about records or hints. The deployment simulator answers for its own roles and slots.
     fn answer_deployment(&mut self, request: Request<'static>, now_us: u64) -> Response {
         match request {
             Request::ReadClearState(number) => {
@@ -332,6 +332,14 @@ impl Server {
             Request::Edit(key, edit) => return self.edit(&key, &edit, now_us),
             Request::Overwrite(key, overwrite) => return self.overwrite_blindly(&key, overwrite, now_us),
             Request::Reserve(number, reservation) => return self.reserve(number, reservation),
+            Request::Hello => {
+                return Response::Hello(Hello {
+                    is_cluster: false,
+                    is_primary: true,
+                    run: self.run,
+                });
+            }
+            Request::Memory => return Response::Memory(self.reported_memory()),
             Request::Replication => return Response::Replication(self.replication),
             Request::Persistence => return Response::Persistence(self.persistence),
             Request::ClientLimit | Request::KeysWithoutTtl => return Response::Number(None),
