@@ -8,7 +8,8 @@ use distributed_consistent_cache::model::value::{Form, Value};
 use distributed_consistent_cache::model::write::{Condition, Write};
 use distributed_consistent_cache::remote::backend::{Backend, Lookup, WriteOptions};
 use distributed_consistent_cache::remote::client::Client;
-use distributed_consistent_cache::remote::client::edits::IncrementOutcome;
+use distributed_consistent_cache::remote::client::add::{AddOptions, Guard};
+use distributed_consistent_cache::remote::client::increment::IncrementOutcome;
 use distributed_consistent_cache::remote::client::locks::Holder;
 use distributed_consistent_cache::remote::protocol::member::State;
 use distributed_consistent_cache::remote::protocol::record::Record;
@@ -73,25 +74,14 @@ pub(crate) fn add(client: &FleetClient, name: &str) -> bool {
 }
 
 pub(crate) fn incr(client: &FleetClient, name: &str) -> Result<i64, Error> {
-    tick(client);
-    match block_on(client.increment(&codec(), key(name), 1, None, None))? {
-        IncrementOutcome::Sum(sum) => Ok(sum),
-        IncrementOutcome::Undecided => Ok((0..5).find_map(|_| swap_up(client, name)).expect("a swap succeeds")),
-        IncrementOutcome::Missing => panic!("{name} is missing"),
+    for _ in 0..5 {
+        tick(client);
+        match block_on(client.increment(&codec(), key(name), 1, None, None))? {
+            IncrementOutcome::Sum(sum) => return Ok(sum),
+            outcome => assert_eq!(outcome, IncrementOutcome::Conflict),
+        }
     }
-}
-
-/// Adds 1 with a compare-and-swap, as the Python API does while a client recovers from a fault.
-fn swap_up(client: &FleetClient, name: &str) -> Option<i64> {
-    let seen = read(client, name).expect("a counter");
-    let sum = counter::number_of(&seen.value).expect("a number") + 1;
-    write(
-        client,
-        name,
-        sum,
-        Condition::IfNothingSince(seen.header.version.timestamp),
-    )
-    .then_some(sum)
+    panic!("every increment of {name} has met a conflict")
 }
 
 pub(crate) fn read(client: &FleetClient, name: &str) -> Option<Record<'static>> {
@@ -271,11 +261,10 @@ fn refused_add_is_repeated_although_its_first_try_has_waited_through_a_stall() {
 fn guarded_add_keeps_the_write_time_of_its_first_try() {
     let (servers, client, _) = fleet(2, 2);
     let called_ms = client.backend.now_ms();
-    let put = Write::put(
-        key("page"),
-        client.backend.next_timestamp(),
-        Value::stored(b"old", Form::Raw),
-    );
+    let options = AddOptions {
+        guard: Guard::Miss(client.backend.next_timestamp()),
+        ..AddOptions::default()
+    };
 
     // The decider fails after the read of the headers. The retry of a clear in this stall would have the time of its call.
     let cut_off_from = Rc::clone(&client.backend.transport().cut_off_from);
@@ -283,8 +272,7 @@ fn guarded_add_keeps_the_write_time_of_its_first_try() {
         cut_off_from.replace(vec![DECIDER]);
         servers.after_round_trip(|servers| block_on(servers.sleep(1_100)));
     });
-    let add = put.only(Condition::IfAbsent).by_clock(true);
-    block_on(client.add_after_miss(&codec(), add, Ttl::Forever)).expect("answered");
+    block_on(client.add(&codec(), key("page"), Value::stored(b"old", Form::Raw), options)).expect("answered");
 
     assert!(client.backend.now_ms() > called_ms + 1_000);
     assert!(read(&client, "page").expect("added").header.written_ms < called_ms + 100);

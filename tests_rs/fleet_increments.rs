@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use distributed_consistent_cache::model::lifetime::Ttl;
-use distributed_consistent_cache::remote::client::edits::IncrementOutcome;
+use distributed_consistent_cache::remote::client::increment::IncrementOutcome;
 use distributed_consistent_cache::remote::protocol::request::Request;
 use distributed_consistent_cache::remote::protocol::transport::Transport;
 use distributed_consistent_cache::system::block_on::block_on;
@@ -35,8 +35,8 @@ fn counter_that_the_decider_has_evicted_does_not_begin_again() {
         let forget = Request::DeleteUpTo(b"visits"[..].into(), header);
         servers.servers.borrow_mut()[DECIDER].answer(forget, servers.now_us());
 
-        assert_eq!(increment(&client, creates), IncrementOutcome::Undecided);
-        assert_eq!(numbers(&servers, "visits"), [Some(7), None]);
+        assert_eq!(increment(&client, creates), IncrementOutcome::Sum(8));
+        assert_eq!(numbers(&servers, "visits"), [Some(8); 2]);
     }
 }
 

@@ -85,7 +85,6 @@ __all__ = [
     "_ContextMethods",
     "_Counter",
     "_CredentialSlot",
-    "_Delivery",
     "_DependencyOps",
     "_Deployment",
     "_EditOps",
@@ -110,6 +109,7 @@ __all__ = [
     "_NoHit",
     "_PendingCall",
     "_Recipe",
+    "_Remainder",
     "_Requests",
     "_ScanOps",
     "_Scope",
@@ -625,6 +625,9 @@ class _IncrementResult:
     @property
     def total(self) -> int | None:
         """The sum, or None for a missing key that was not to be created."""
+    @property
+    def is_conflict(self) -> bool:
+        """Whether another write has interfered, so that nothing was added."""
 
 @final
 class _LeasedRead:
@@ -863,13 +866,23 @@ class _EditOps:
     @staticmethod
     def add(
         cache: Cache[Any],
-        keys: list[str],
+        key: str,
         value: Any,
         ttl: _Seconds | None,
+        write_quorum: _Quorum | None,
+        missed_at: int | None,
         decodes: bool,
         executor: _LoopExecutor | None = None,
+    ) -> bool | int | None:
+        """Stores a value if the key has none, and was not deleted since `missed_at`.
+        Returns whether it was stored. With `decodes`, it returns the timestamp of
+        an unreadable value instead of False.
+        """
+    @staticmethod
+    def read_or_create(
+        cache: Cache[Any], keys: list[str], value: Any, ttl: _Seconds | None, executor: _LoopExecutor | None = None
     ) -> list[_EditResult] | None:
-        """Stores a value under each key that has none."""
+        """Reads generation keys, and stores a value under each that has none."""
     @staticmethod
     def touch(
         cache: Cache[Any], keys: list[str], ttl: _Seconds | None, executor: _LoopExecutor | None = None
@@ -934,8 +947,8 @@ class _GuardOps:
         is_add: bool,
         executor: _LoopExecutor | None = None,
     ) -> list[_Verdict]:
-        """Sets or adds values. Each item is a key, a value and the timestamp of
-        the key's miss. Returns a verdict for each.
+        """Sets values, or adds them to nodes. Each item is a key, a value and the
+        timestamp of the key's miss. Returns a verdict for each.
         """
     @staticmethod
     def remove_other_values(
@@ -1208,15 +1221,23 @@ class _CallKind:
     SET: ClassVar[_CallKind]
     YIELDING_SET: ClassVar[_CallKind]
     CHANGE: ClassVar[_CallKind]
+    DELETE: ClassVar[_CallKind]
 
 @final
-class _Delivery:
-    """What the journal has done with a failed write."""
-
-    DROPPED: ClassVar[_Delivery]
-    INVALIDATED: ClassVar[_Delivery]
-    STORED: ClassVar[_Delivery]
-    DELETED: ClassVar[_Delivery]
+class _Remainder:
+    """What is left of a failed write."""
+    @property
+    def undone(self) -> list[int]:
+        """The indexes of the keys to send again."""
+    @property
+    def doubted(self) -> list[int]:
+        """The indexes of the keys that are neither sent again nor count as stored."""
+    @property
+    def deleted_count(self) -> int:
+        """How many values the journal has deleted for it."""
+    @property
+    def may_have_arrived(self) -> bool:
+        """Whether a server may have received any of it."""
 
 @final
 class _StallOps:
@@ -1237,21 +1258,16 @@ class _StallOps:
     def now_us(cache: Cache[Any]) -> int:
         """The client's monotonic clock, in microseconds."""
     @staticmethod
-    def deliveries(cache: Cache[Any], keys: list[str], since_us: int) -> list[_Delivery] | None:
-        """What has become of the writes to these keys since a time from `now_us`.
-        None while one is retried.
-        """
-    @staticmethod
-    def are_settled(
+    def remainder(
         cache: Cache[Any],
         keys: list[str],
         kind: _CallKind,
         since_us: int,
         may_have_arrived: bool,
         executor: _LoopExecutor | None = None,
-    ) -> list[bool | None]:
-        """Whether each key has a write from after a time from `now_us`, so that
-        a put that began then must not be sent again. None if that is in doubt.
+    ) -> _Remainder | None:
+        """What is left of a failed write that began at a time from `now_us`.
+        None while the journal retries it.
         """
     @staticmethod
     def timestamp_at(cache: Cache[Any], at_us: int) -> int:
@@ -1559,6 +1575,7 @@ class Cache(Generic[_Value]):
     guard_sets: with True, a `set` or `add` that follows a miss of `get_value`
     in the same thread or task stores nothing and returns False if another has
     deleted the key since that miss. Give it to the deleting caches too.
+    The `add` of an int is not guarded, because it may begin a counter.
 
     Here and in every method, an object with __index__ counts as an int and
     one with __float__ as a float. A bool is neither.

@@ -59,7 +59,7 @@ impl Store for Servers {
     }
 
     fn write(&self, write: Write<'_>, quorum: Option<Quorum>) -> Result<Outcome, Error> {
-        block_on(self.client.write_one(write, quorum)).map_err(Error::generalized)
+        block_on(self.client.write_one(write, &WriteOptions::with_quorum(quorum))).map_err(Error::generalized)
     }
 
     fn write_many(&self, writes: &[Write<'_>], quorum: Option<Quorum>) -> Vec<Result<Outcome, Error>> {

@@ -40,7 +40,7 @@ class LostCounter(NamedTuple):
     """A number whose set has lost to a delete."""
 
     number: int
-    ttl: float
+    ttl: Any
 
 
 class _Miss(NamedTuple):
@@ -141,15 +141,15 @@ def misses_among(cache: Cache[Any], names: Names, keys: Iterable[str]) -> dict[s
     return {key: miss.timestamp for key, miss in _find_misses(cache, names, keys).items() if miss.lost is None}
 
 
-def has_missed(cache: Cache[Any], names: Names, key: str) -> bool:
-    """Return whether a miss of the caller guards its next set of this key."""
+def missed_at(cache: Cache[Any], names: Names, key: str) -> int | None:
+    """Return the timestamp of the caller's miss, if one guards its next set of this key."""
     miss = None if (records := _records.get()) is None else records.misses.get((id(cache), names, key))
-    return miss is not None and miss.lost is None
+    return miss.timestamp if miss is not None and miss.lost is None else None
 
 
-def miss_of(cache: Cache[Any], key: str) -> _Miss | None:
-    """Return the caller's miss of a key outside all namespaces."""
-    return None if (records := _records.get()) is None else records.misses.get((id(cache), (), key))
+def miss_of(cache: Cache[Any], key: str, names: Names = ()) -> _Miss | None:
+    """Return the caller's miss of a key, even if that has had its set."""
+    return None if (records := _records.get()) is None else records.misses.get((id(cache), names, key))
 
 
 def lost_counters(cache: Cache[Any]) -> list[str]:

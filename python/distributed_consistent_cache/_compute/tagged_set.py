@@ -30,10 +30,10 @@ async def set_tagged(
     _FillOps.serialize(cache, serialized)
 
     path = await find_path(driver, names, Purpose.INVALIDATE)
-    if cache._guards_sets and misses.has_missed(cache, names, key):
-        verdict = await guarded_sets.decide_one(driver, names, path, key, serialized, ttl, may_store=False)
+    if cache._guards_sets and (missed := misses.misses_among(cache, names, [key])):
+        verdicts = await guarded_sets.decide(driver, path, {key: serialized}, missed, ttl, may_store=False)
         misses.forget_miss(cache, key, names)
-        if verdict == _Verdict.LOST:
+        if verdicts[key] == _Verdict.LOST:
             return False
 
     return await replace_result(driver, path.prefix + key, serialized, Policy(ttl=seconds, tags=tags, path=path))

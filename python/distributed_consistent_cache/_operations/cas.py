@@ -1,8 +1,10 @@
 """Compare-and-swap loops: `add`, `replace`, `incr` and `pop`, on full keys. Used by `entries.py`.
 
 Each reads a key, writes only if the key has not changed since, and otherwise retries. After a conflict, the calls of
-one process queue up. Without that, n concurrent calls could need n attempts each. Where a server can decide
-`add` and `incr` by itself, it does (see single_trip.py).
+one process queue up. Without that, n concurrent calls could need n attempts each.
+
+On servers, `add` and the `incr` of a 64-bit integer are native (`src/remote/client/`). Their swaps here serve nodes in
+this process, a transaction's deferred put, and numbers that only Python can decode.
 """
 
 from __future__ import annotations
@@ -14,12 +16,11 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeAlias, Ty
 from .._base.counting import uncounted
 from .._base.serialized import serialized_once
 from .._base.text import quoted, type_name
-from .._core import CacheError, SerializationError, _CacheInfo
+from .._core import CacheError, SerializationError, _EditOps
 from .._singleflight.queues import singleflight_of
 from .._transactions import view, writes
 from .._transactions.state import is_tracking
 from .._transactions.view import MISS
-from . import single_trip
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -113,23 +114,19 @@ async def _retry_on_conflict(driver: Driver, key: str, attempt: Callable[[], Awa
     )
 
 
-def _is_usual_quorum(driver: Driver, quorum: Any) -> bool:
-    """Return whether a write quorum changes nothing. The general path reports an invalid one."""
-    if quorum is None:
-        return True
-    is_met_by_one = type(quorum) in (str, int) and quorum in ("one", "majority", "all", 1)
-    return is_met_by_one and not _CacheInfo.is_fleet(driver.cache)
-
-
-async def add(driver: Driver, key: str, value: Any, ttl: Any, quorum: Any, *, skips_unreadable: bool) -> bool:
-    """See `Cache.add`. skips_unreadable: such a value counts as absent, and is replaced."""
+async def add(
+    driver: Driver, key: str, value: Any, ttl: Any, quorum: Any, missed_at: int | None = None, *, skips_unreadable: bool
+) -> bool:
+    """See `Cache.add`. missed_at: see `_EditOps.add`. skips_unreadable: such a value is replaced."""
     result = None
-    if _is_usual_quorum(driver, quorum):
-        result = await single_trip.add(driver, key, value, ttl, decodes=skips_unreadable)
+    if view.note_swap(driver.cache, key) is None:
+        result = await driver.on_server(_EditOps.add, key, value, ttl, quorum, missed_at, skips_unreadable)
 
-    if result is not None and (result.is_applied or single_trip.had_value(result)):
-        is_added = result.is_applied
-    elif (result is None or result.timestamp == MISS) and await driver.compare_and_put(key, value, MISS, ttl, quorum):
+    if isinstance(result, bool):
+        is_added = result
+    elif result is not None:
+        is_added = await driver.compare_and_put(key, value, result, ttl, quorum)
+    elif await driver.compare_and_put(key, value, MISS, ttl, quorum):
         is_added = True
     else:
         # The read removes a value whose tag was cleared, but no later write. So try once more.
@@ -157,12 +154,17 @@ async def replace(driver: Driver, key: str, value: Any, ttl: Any, quorum: Any, r
 async def incr(driver: Driver, key: str, increment: Increment, read: Read) -> Any:
     """See `Cache.incr`. Returns None for an absent key that is not to be created."""
     by, new_ttl, quorum, creates, only_ints, asks_server = increment
-    result = await single_trip.incr(driver, key, by, new_ttl, quorum, creates=creates) if asks_server else None
-    if result is not None and (result.total is not None or not creates):
-        return result.total
+    asks_server = asks_server and type(by) is int and view.note_swap(driver.cache, key) is None
 
     # The sum is in a tuple, because None asks for another attempt.
     async def attempt() -> tuple[Any] | None:
+        nonlocal asks_server
+        if asks_server and (result := await driver.on_server(_EditOps.increment, key, by, new_ttl, creates, quorum)):
+            if result.total is not None:
+                view.note_applied(driver.cache, key)
+            return None if result.is_conflict else (result.total,)
+        asks_server = False
+
         is_present, number, timestamp = await read(driver, key)
         if is_present:
             if only_ints and type(number) is not int:

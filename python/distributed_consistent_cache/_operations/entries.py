@@ -26,7 +26,7 @@ from .._base import misses
 from .._base.counting import uncounted
 from .._base.serialized import serialized_once
 from .._base.subclasses import overrides_removes
-from .._core import SerializationError, _EditResult, _seconds, _ServerOps, _Verdict
+from .._core import SerializationError, _EditResult, _seconds, _Verdict
 from .._drivers.driver import past_guard
 from .._transactions.view import MISS, is_key, note_applied
 from .._transactions.writes import is_timestamp
@@ -142,9 +142,9 @@ class Entries:
     async def set(self, key: str, value: Any, ttl: Any = None) -> bool:
         path = await self.path_for_values(Purpose.INVALIDATE, ttl) if self.names else ROOT
         verdict = _Verdict.UNGUARDED
-        if self._has_missed(key):
+        if (missed_at := self._missed_at(key)) is not None:
             value = serialized_once(self.driver, value)
-            verdict = await guarded_sets.decide_one(self.driver, self.names, path, key, value, ttl)
+            verdict = (await guarded_sets.decide(self.driver, path, {key: value}, {key: missed_at}, ttl))[key]
 
         is_stored = verdict == _Verdict.STORED
         if verdict == _Verdict.UNGUARDED:
@@ -152,7 +152,7 @@ class Entries:
 
         self._end_miss(key)
         if verdict == _Verdict.LOST:
-            return await self.after_lost_write(key, value, ttl)
+            guarded_sets.note_lost_set(self.driver.cache, self.names, key, value, ttl)
         return is_stored
 
     async def set_many(self, items: Mapping[str, Any], ttl: Any = None) -> list[str]:
@@ -160,8 +160,9 @@ class Entries:
         cache = self.driver.cache
         if self.guards and misses.misses_among(cache, self.names, items):
             path = await self.path_for_values(Purpose.INVALIDATE, ttl)
-            rejected = await guarded_sets.set_many(self.driver, self.names, path, items, ttl)
-        elif self.names:
+            return await guarded_sets.set_many(self.driver, self.names, path, items, ttl)
+
+        if self.names:
             rejected = await self.put_many(items, ttl=ttl)
         else:
             rejected = await self.driver.put_many(items, ttl)
@@ -176,41 +177,23 @@ class Entries:
         path = await self.path_for_values(Purpose.WRITE, ttl) if self.names else ROOT
         full_key = prefixed(path.prefix, key)
 
-        verdict = _Verdict.UNGUARDED
-        if follows_miss := self._has_missed(key):
-            # The native call has no argument for a quorum.
-            verdict = await guarded_sets.decide_one(
-                driver, self.names, path, key, value, ttl, is_add=True, may_store=write_quorum is None
-            )
-        if verdict == _Verdict.PRESENT and self.skips_unreadable:
-            entry = await cas.read_or_skip(driver, full_key, None)
-            if entry.timestamp != MISS and not entry.is_present:
-                verdict = _Verdict.UNGUARDED
-
-        is_added = verdict == _Verdict.STORED
-        if verdict == _Verdict.UNGUARDED:
+        missed_at = self._missed_at(key)
+        if missed_at is None or guarded_sets.may_be_counter(value):
             is_added = await cas.add(driver, full_key, value, ttl, write_quorum, skips_unreadable=self.skips_unreadable)
+        else:
+            is_added = await guarded_sets.add(
+                driver, path, full_key, value, ttl, write_quorum, missed_at, skips_unreadable=self.skips_unreadable
+            )
 
-        if is_added:
-            _ServerOps.note_lock_taken(driver.cache)
-        if is_added and self.guards:
-            guarded_sets.note_added(driver.cache, self.names, key, value, follows_miss=follows_miss)
-        self._end_miss(key)
-        if verdict == _Verdict.LOST:
-            return await self.after_lost_write(key, value, ttl)
-        return is_added
-
-    async def after_lost_write(self, key: str, value: Any, ttl: Any) -> bool:
-        """End a `set` or `add` that has lost to a delete, and return its result."""
-        return False
+        return guarded_sets.end_add(driver.cache, self.names, key, value, is_added=is_added, guards=self.guards)
 
     def note_stored(self, path: Path, key: str) -> None:
         """Do the bookkeeping of a successful `set`, for one that raised but has taken effect."""
         note_applied(self.driver.cache, path.prefix + key)
         self._end_miss(key)
 
-    def _has_missed(self, key: object) -> bool:
-        return self.guards and isinstance(key, str) and misses.has_missed(self.driver.cache, self.names, key)
+    def _missed_at(self, key: object) -> int | None:
+        return misses.missed_at(self.driver.cache, self.names, key) if self.guards and isinstance(key, str) else None
 
     def _end_miss(self, key: str) -> None:
         if self.guards:
@@ -231,15 +214,33 @@ class Entries:
 
     async def increment(self, key: str, increment: cas.Increment) -> Any:
         """Add to a number. Returns the sum, or None for an absent key that is not to be created."""
+        miss = misses.miss_of(self.driver.cache, key, self.names) if self.guards and isinstance(key, str) else None
+        if miss is not None and miss.lost is not None:
+            await self._create_counter(key, miss.lost, miss.timestamp)
+
         if self.names:
             full_key = prefixed((await self.path_for_values(Purpose.WRITE, increment.ttl)).prefix, key)
         else:
             full_key = key
 
         read = cas.read_or_skip if self.skips_unreadable else cas.read
-        if (total := await cas.incr(self.driver, full_key, increment, read)) is not None:
+        if (total := await cas.incr(self.driver, full_key, increment, read)) is not None and miss is not None:
             self._end_miss(key)
         return total
+
+    async def _create_counter(self, key: str, lost: misses.LostCounter, set_at: int) -> None:
+        """Store the number of a rejected `set`, unless the key was written or deleted since that call."""
+        path = await self.path_for_values(Purpose.WRITE, lost.ttl)
+        await guarded_sets.add(
+            self.driver,
+            path,
+            path.prefix + key,
+            lost.number,
+            lost.ttl,
+            None,
+            set_at,
+            skips_unreadable=self.skips_unreadable,
+        )
 
     async def touch(self, key: str, ttl: Any) -> bool:
         driver = self.driver

@@ -217,10 +217,7 @@ async def tag_stamps(driver: Driver, tags: Iterable[str]) -> dict[str, _TagStamp
 
 async def _add_on_server(driver: Driver, keys: list[str]) -> list[_TagStamp]:
     """Read generation keys and create the missing ones, if one server decides that."""
-    if _CacheInfo.is_fleet(driver.cache):
-        return []
-
-    results = await driver.on_server(_EditOps.add, keys, "", new_seconds(driver.cache), decodes=True)
+    results = await driver.on_server(_EditOps.read_or_create, keys, "", new_seconds(driver.cache))
     return [
         _TagStamp(key, bool(result.previous), result.timestamp)
         for key, result in zip(keys, results or (), strict=False)

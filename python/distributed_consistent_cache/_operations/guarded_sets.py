@@ -6,6 +6,10 @@ the caller has missed, and the native module decides (`src/core/store/guarded_se
 A lock is taken with `add` too, and must not look taken because another holder has released it. So no `add` loses
 to a release. That is a delete by the process that has added the key without a miss, or by the context that has added a
 token after one. Any other `add` has cached a row.
+
+An int may begin a counter. If its `add` were refused, no `incr` could give the sum of plain Redis: some callers
+increment only after False, and others always. So that `add` is not guarded. A `set` is, and the caller's next `incr`
+continues from its number.
 """
 
 from __future__ import annotations
@@ -19,10 +23,20 @@ from .._base import misses
 from .._base.clock import happened_after
 from .._base.serialized import original, serialized_once
 from .._base.subclasses import overrides
-from .._core import NoLiveNodeError, _CacheInfo, _Counter, _FillOps, _GuardOps, _StatsOps, _Verdict
+from .._core import (
+    NoLiveNodeError,
+    SerializationError,
+    _CacheInfo,
+    _Counter,
+    _FillOps,
+    _GuardOps,
+    _ServerOps,
+    _StatsOps,
+    _Verdict,
+)
 from .._transactions import view, writes
 from .._transactions.state import has_written, open_for
-from . import single_trip
+from . import cas, single_trip
 from .generations import Path, prefixed
 
 if TYPE_CHECKING:
@@ -38,27 +52,65 @@ _TOKEN_TYPES: Final = (str, bytes, int, float, type(None), uuid.UUID, datetime.d
 _MIXED_KEYS_MAX: Final = 256
 
 
-async def decide_one(
-    driver: Driver,
-    names: misses.Names,
-    path: Path,
-    key: str,
-    value: Any,
-    ttl: Any,
-    *,
-    is_add: bool = False,
-    may_store: bool = True,
-) -> _Verdict:
-    """Set or add a key that the caller has missed. Without `may_store`, only find out whether it has lost."""
-    missed = misses.misses_among(driver.cache, names, (key,))
-    verdicts = await _decide(driver, path, {key: value}, missed, ttl, is_add=is_add, may_store=may_store)
-    return verdicts.get(key, _Verdict.UNGUARDED)
+def may_be_counter(value: Any) -> bool:
+    """Return whether the caller may go on to increment this value."""
+    return type(original(value)) is int
 
 
-def note_added(cache: Cache[Any], names: misses.Names, key: str, value: Any, *, follows_miss: bool) -> None:
-    """Record that an `add` of the caller has succeeded, if that may have taken a lock."""
-    if not follows_miss or isinstance(original(value), _TOKEN_TYPES):
+async def add(
+    driver: Driver, path: Path, key: str, value: Any, ttl: Any, quorum: Any, missed_at: int, *, skips_unreadable: bool
+) -> bool:
+    """`cas.add` for a full key that the caller has missed."""
+    cache = driver.cache
+    verdict = _Verdict.UNGUARDED
+    if happened_after(cache, path.cleared, missed_at):
+        verdict = _Verdict.LOST
+    elif quorum is not None or _stores_by_itself(cache):
+        if await _find_lost(driver, {key: missed_at}, is_add=True):
+            verdict = _Verdict.LOST
+    elif _CacheInfo.is_on_servers(cache):
+        return await cas.add(driver, key, value, ttl, None, missed_at, skips_unreadable=skips_unreadable)
+    else:
+        (verdict,) = _GuardOps.put_after_misses(cache, [(key, value, missed_at)], ttl, True)
+
+    if verdict == _Verdict.LOST:
+        _StatsOps.count(cache, key, _Counter.SETS_LOST)
+    elif verdict == _Verdict.STORED:
+        await writes.note_added(driver, key)
+    elif verdict == _Verdict.UNGUARDED or (skips_unreadable and await _is_unreadable(driver, key)):
+        return await cas.add(driver, key, value, ttl, quorum, skips_unreadable=skips_unreadable)
+    return verdict == _Verdict.STORED
+
+
+async def _is_unreadable(driver: Driver, key: str) -> bool:
+    return isinstance((await cas.read_or_skip(driver, key, None)).value, SerializationError)
+
+
+def _stores_by_itself(cache: Cache[Any]) -> bool:
+    """Return whether a transaction or a subclass makes the write, so that the guard can only be checked before."""
+    return bool(open_for(cache)) or overrides(cache, "put")
+
+
+def note_lost_set(cache: Cache[Any], names: misses.Names, key: str, value: Any, ttl: Any) -> None:
+    """If a counter was not created, keep its number for the `incr` that may follow."""
+    if may_be_counter(value):
+        misses.note_misses(cache, names, [key], misses.LostCounter(original(value), ttl))
+
+
+def end_add(cache: Cache[Any], names: misses.Names, key: str, value: Any, *, is_added: bool, guards: bool) -> bool:
+    """End the caller's miss, and record an `add` that may have taken a lock. Returns `is_added`."""
+    if is_added:
+        _ServerOps.note_lock_taken(cache)
+    if not guards:
+        return is_added
+
+    if (miss := misses.miss_of(cache, key, names)) is not None:
+        misses.forget_miss(cache, key, names)
+
+    follows_miss = miss is not None and miss.lost is None
+    if is_added and (not follows_miss or isinstance(original(value), _TOKEN_TYPES)):
         misses.note_lock(cache, names, key, is_shared=not follows_miss)
+    return is_added
 
 
 async def set_many(driver: Driver, names: misses.Names, path: Path, items: Mapping[str, Any], ttl: Any) -> list[str]:
@@ -78,12 +130,17 @@ async def set_many(driver: Driver, names: misses.Names, path: Path, items: Mappi
         # These go first: they replace values, which an error of the others must not prevent.
         rejected = await put_plainly([key for key in items if key not in missed])
         unsent = list(missed)
-        verdicts = await _decide(driver, path, items, missed, ttl)
+        verdicts = await decide(driver, path, items, missed, ttl)
 
     rejected += await put_plainly(
         [key for key in unsent if verdicts.get(key, _Verdict.UNGUARDED) == _Verdict.UNGUARDED]
     )
-    return rejected + [key for key, verdict in verdicts.items() if verdict == _Verdict.LOST]
+
+    misses.forget_misses(driver.cache, names, items)
+    lost = [key for key, verdict in verdicts.items() if verdict == _Verdict.LOST]
+    for key in lost:
+        note_lost_set(driver.cache, names, key, items[key], ttl)
+    return rejected + lost
 
 
 async def _set_mixed(
@@ -93,12 +150,7 @@ async def _set_mixed(
     cache = driver.cache
     if not 0 < len(missed) < len(items) <= _MIXED_KEYS_MAX or path.cleared > min(missed.values()):
         return None
-    if (
-        not _CacheInfo.is_on_servers(cache)
-        or open_for(cache)
-        or overrides(cache, "put")
-        or overrides(cache, "put_many")
-    ):
+    if not _CacheInfo.is_on_servers(cache) or _stores_by_itself(cache) or overrides(cache, "put_many"):
         return None
 
     try:
@@ -124,17 +176,13 @@ async def _set_mixed(
     return verdicts
 
 
-async def _decide(
-    driver: Driver,
-    path: Path,
-    items: Mapping[str, Any],
-    missed: Mapping[str, int],
-    ttl: Any,
-    *,
-    is_add: bool = False,
-    may_store: bool = True,
+async def decide(
+    driver: Driver, path: Path, items: Mapping[str, Any], missed: Mapping[str, int], ttl: Any, *, may_store: bool = True
 ) -> dict[str, _Verdict]:
-    """Set or add the items that were missed at these times, and return their verdicts. Raises the errors of `put`."""
+    """Set the items that were missed at these times, and return their verdicts. Raises the errors of `put`.
+
+    Without `may_store`, only find out which have lost.
+    """
     cache = driver.cache
     verdicts: dict[str, _Verdict] = {
         key: _Verdict.LOST for key, missed_at in missed.items() if happened_after(cache, path.cleared, missed_at)
@@ -144,24 +192,22 @@ async def _decide(
     # The native module deletes the other value of a set that it rejects itself.
     rejected_here = list(verdicts)
     found: list[_Verdict] = []
-    if not may_store or open_for(cache) or overrides(cache, "put"):
-        lost = await _find_lost(driver, undecided, is_add=is_add)
+    if not may_store or _stores_by_itself(cache):
+        lost = await _find_lost(driver, undecided, is_add=False)
         found = [_Verdict.LOST if key in lost else _Verdict.UNGUARDED for key in undecided]
         rejected_here += (key.removeprefix(path.prefix) for key in lost)
     else:
         puts = [(key, items[key.removeprefix(path.prefix)], missed_at) for key, missed_at in undecided.items()]
         for part in single_trip.in_parts(puts):
-            found += await driver.native(_GuardOps.put_after_misses, part, ttl, is_add)
+            found += await driver.native(_GuardOps.put_after_misses, part, ttl, False)
     verdicts.update(zip([key for key in missed if key not in verdicts], found, strict=True))
 
-    for keys in single_trip.in_parts([] if is_add else rejected_here):
+    for keys in single_trip.in_parts(rejected_here):
         await driver.native(_GuardOps.remove_other_values, [(path.prefix + key, items[key]) for key in keys])
 
     for key, verdict in verdicts.items():
         if verdict == _Verdict.LOST:
             _StatsOps.count(cache, path.prefix + key, _Counter.SETS_LOST)
-        elif verdict == _Verdict.STORED and is_add:
-            await writes.note_added(driver, path.prefix + key)
     return verdicts
 
 

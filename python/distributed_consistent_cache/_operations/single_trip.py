@@ -1,6 +1,6 @@
 """Calls that a single server, Sentinel or a Cluster decides in one round trip.
 
-A fleet has `incr`, `add` and the remove of one key, which take more round trips there.
+A fleet has only the remove of one key, which takes more round trips there.
 
 Each returns None if it does not apply: in the process, just after a failover, or for a key that the caller's
 transaction has changed. Nothing has happened then, and the caller reads first and writes on a condition.
@@ -13,20 +13,10 @@ from itertools import takewhile
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from .._base.subclasses import overrides, overrides_removes
-from .._core import (
-    Cache,
-    CacheError,
-    SerializationError,
-    _CacheInfo,
-    _CacheOps,
-    _EditOps,
-    _EditResult,
-    _GuardOps,
-    _IncrementResult,
-)
+from .._core import Cache, CacheError, SerializationError, _CacheInfo, _CacheOps, _EditOps, _EditResult, _GuardOps
 from .._transactions import writes
 from .._transactions.state import has_written, is_tracking
-from .._transactions.view import MISS, is_hidden, is_key, note_applied, note_swap
+from .._transactions.view import MISS, is_hidden, is_key
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
@@ -49,38 +39,6 @@ def in_parts(items: list[_Item]) -> Iterator[list[_Item]]:
 def had_value(result: _EditResult) -> bool:
     """Return whether the key had a value. If that was decoded, it must be readable."""
     return result.timestamp != MISS and not isinstance(result.previous, SerializationError)
-
-
-def _may_swap(driver: Driver, key: str) -> bool:
-    return note_swap(driver.cache, key) is None
-
-
-async def incr(
-    driver: Driver, key: str, by: Any, ttl: Any, quorum: Any = None, *, creates: bool
-) -> _IncrementResult | None:
-    """Add to a counter. creates: a missing key counts as 0."""
-    if type(by) is not int or not _may_swap(driver, key):
-        return None
-
-    result = await driver.on_server(_EditOps.increment, key, by, ttl, creates, quorum)
-    if result is not None and result.total is not None:
-        note_applied(driver.cache, key)
-    return result
-
-
-async def add(driver: Driver, key: str, value: Any, ttl: Any, *, decodes: bool) -> _EditResult | None:
-    """Store a value if the key has none. Without `decodes`, its previous value is given as None."""
-    if not _may_swap(driver, key):
-        return None
-
-    results = await driver.on_server(_EditOps.add, [key], value, ttl, decodes)
-    if results is None:
-        return None
-
-    (result,) = results
-    if result.is_applied:
-        note_applied(driver.cache, key)
-    return result
 
 
 async def touch(driver: Driver, key: str, ttl: Any) -> _EditResult | None:

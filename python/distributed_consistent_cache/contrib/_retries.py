@@ -1,11 +1,7 @@
-"""Who tries a failed call of a framework backend again: the backend, or the invalidation journal.
+"""Resumes a failed call of a framework backend.
 
-The journal retries each failed set, delete and clear with the time of the call, so it spares later writes. A second try
-by the backend would not: it could release the next holder's lock. So the backend waits for the journal's result, and
-sends only what that has left undone, such as the set of a key that has no value. Before it sends a value or a TTL
-again, it also looks at the key (`src/remote/client/deliveries.rs`).
-
-Invariant: a backend sends no write again that the journal still retries or has applied, or that a later write follows.
+The native client decides which keys are sent again (`src/remote/client/failed_calls.rs`). This module knows the
+arguments and the result of each operation, and its namespace.
 """
 
 from __future__ import annotations
@@ -17,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from .._base.clock import happened_after
 from .._base.serialized import original
 from .._base.text import quoted
-from .._core import CacheError, NoLiveNodeError, _CallKind, _Delivery, _StallOps
+from .._core import CacheError, NoLiveNodeError, _CallKind, _Remainder, _StallOps
 from .._operations.cas import read_or_skip
 from .._operations.entries import Entries
 from .._operations.generations import Purpose, namespace_key, prefixed
@@ -25,8 +21,6 @@ from ._misses import UNREACHABLE
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
-
-    from .._operations.generations import Path
 
 _Operation = TypeVar("_Operation")
 
@@ -118,8 +112,11 @@ class FailedWrite:
         self._since_us = since_us
         self._kind = kind_of(operation)
         self._is_put = self._kind in SETS and not expires_at_once(args)
-        self._is_change = self._kind in (Kind.CHANGE, Kind.REPLACE) and not expires_at_once(args)
-        self._set_kind = _CallKind.YIELDING_SET if yields else _CallKind.SET
+        self._call_kind = _CallKind.DELETE
+        if self._is_put:
+            self._call_kind = _CallKind.YIELDING_SET if yields else _CallKind.SET
+        elif self._kind in (Kind.CHANGE, Kind.REPLACE) and not expires_at_once(args):
+            self._call_kind = _CallKind.CHANGE
         self._may_have_arrived = not isinstance(error, NoLiveNodeError)
         self._deleted_count = 0
         # The keys that another caller may have added, before a set has arrived or after it was deleted.
@@ -128,7 +125,7 @@ class FailedWrite:
     async def resume(self) -> Any:
         """Return the result of the write, after sending what is left of it. Raises its error while it is retried."""
         if self._kind is Kind.CLEAR:
-            return None if self._is_cleared() else await self._send()
+            return None if await self._is_cleared() else await self._send()
 
         first, *others = self._args
         if self._kind is Kind.SET_MANY:
@@ -141,7 +138,7 @@ class FailedWrite:
             self._args = (left,)
             return self._deleted_count + (await self._send() if left else 0)
 
-        if self._is_change:
+        if self._call_kind == _CallKind.CHANGE:
             return await self._is_changed(first) or await self._send()
 
         if await self._keys_left([first]):
@@ -162,34 +159,31 @@ class FailedWrite:
             raise
 
     async def _keys_left(self, keys: list[str]) -> list[str]:
-        """Return the keys that the write has had no effect on."""
+        """Return the keys to send again."""
+        cache = self._entries.driver.cache
         path = await self._entries.path(Purpose.READ)
-        deliveries = self._deliveries([prefixed(path.prefix, key) for key in keys])
-        delivered = list(zip(keys, deliveries, strict=True))
+        left = []
 
-        if not self._is_put:
-            self._deleted_count += deliveries.count(_Delivery.DELETED)
-            dropped = [key for key, delivery in delivered if delivery == _Delivery.DROPPED]
-            return [] if self._is_cleared_since(path) else dropped
+        # A clear of the namespace has superseded the write, and given its keys other names.
+        if not happened_after(cache, path.cleared, _StallOps.timestamp_at(cache, self._since_us)):
+            remainder = await self._remainder([prefixed(path.prefix, key) for key in keys])
+            left = [keys[index] for index in remainder.undone]
+            self._doubted_keys += [keys[index] for index in remainder.doubted]
+            self._deleted_count += remainder.deleted_count
+            self._may_have_arrived = remainder.may_have_arrived
 
-        # The error of a bulk call is that of only one key.
-        self._may_have_arrived |= any(delivery != _Delivery.DROPPED for delivery in deliveries)
-        left = await self._unsettled(path, [key for key, delivery in delivered if delivery != _Delivery.STORED])
-        for key in set(keys).difference(left, self._doubted_keys):
-            self._entries.note_stored(path, key)
+        if self._is_put:
+            for key in set(keys).difference(left, self._doubted_keys):
+                self._entries.note_stored(path, key)
         return left
 
     async def _is_changed(self, key: str) -> bool:
         """Return whether a change may have been made, and a second one would undo a later write."""
         if not self._may_have_arrived:
             return False
+        return not await self._keys_left([key]) or (self._kind is Kind.REPLACE and await self._has_own_number(key))
 
-        path = await self._entries.path(Purpose.READ)
-        if not await self._unsettled(path, [key]):
-            return True
-        return self._kind is Kind.REPLACE and await self._has_own_number(prefixed(path.prefix, key))
-
-    async def _has_own_number(self, full_key: str) -> bool:
+    async def _has_own_number(self, key: str) -> bool:
         """Return whether a replace has stored its number. Raises if an increment leaves that in doubt.
 
         A replace keeps the write time of the value before it, so a sum does not show which of the two it continues.
@@ -199,6 +193,7 @@ class FailedWrite:
             return False
 
         driver = self._entries.driver
+        full_key = prefixed((await self._entries.path(Purpose.READ)).prefix, key)
         entry = await read_or_skip(driver, full_key)
         if not isinstance(entry.value, Number) or entry.timestamp < _StallOps.timestamp_at(
             driver.cache, self._since_us
@@ -211,36 +206,20 @@ class FailedWrite:
             ) from self._error
         return True
 
-    async def _unsettled(self, path: Path, keys: list[str]) -> list[str]:
-        """Return the keys to send again: no write, delete or clear has superseded this write there."""
-        if not keys or self._is_cleared_since(path):
-            return []
-
-        full_keys = [prefixed(path.prefix, key) for key in keys]
-        driver = self._entries.driver
-        kind = _CallKind.CHANGE if self._is_change else self._set_kind
-        settled = await driver.native(_StallOps.are_settled, full_keys, kind, self._since_us, self._may_have_arrived)
-        answers = list(zip(keys, settled, strict=True))
-        self._doubted_keys += [key for key, is_settled in answers if is_settled is None]
-        return [key for key, is_settled in answers if is_settled is False]
-
-    def _is_cleared_since(self, path: Path) -> bool:
-        """Return whether the keys' namespace was cleared since the call began, which has given them other names."""
-        cache = self._entries.driver.cache
-        return happened_after(cache, path.cleared, _StallOps.timestamp_at(cache, self._since_us))
-
-    def _is_cleared(self) -> bool:
+    async def _is_cleared(self) -> bool:
         if self._entries.names:
             # A backend's namespace is not nested.
             (name,) = self._entries.names
-            return self._deliveries([namespace_key("", name)]) != [_Delivery.DROPPED]
+            return not (await self._remainder([namespace_key("", name)])).undone
 
         if _StallOps.has_pending_clear(self._entries.driver.cache):
             raise self._error.with_traceback(None)
         return True
 
-    def _deliveries(self, full_keys: list[str]) -> list[_Delivery]:
-        deliveries = _StallOps.deliveries(self._entries.driver.cache, full_keys, self._since_us)
-        if deliveries is None:
+    async def _remainder(self, full_keys: list[str]) -> _Remainder:
+        remainder = await self._entries.driver.native(
+            _StallOps.remainder, full_keys, self._call_kind, self._since_us, self._may_have_arrived
+        )
+        if remainder is None:
             raise self._error.with_traceback(None)
-        return deliveries
+        return remainder

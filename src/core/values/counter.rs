@@ -23,7 +23,7 @@ const STOP: u8 = b'.';
 impl ValueCodec {
     /// The stored form of a counter.
     pub fn counter(&self, key: Key<'_>, number: i64) -> (Vec<u8>, Form) {
-        let pickle = [&COUNTER_START[..], &number.to_le_bytes(), &[STOP]].concat();
+        let pickle = pickle_of(number);
         let Some(signer) = &self.signer else {
             return (pickle, Form::Raw);
         };
@@ -32,6 +32,11 @@ impl ValueCodec {
         let packed = [&[COUNTER | SIGNED][..], &signature, &pickle].concat();
         (packed, Form::Packed)
     }
+}
+
+/// The pickle of a number, as a counter holds it.
+pub fn pickle_of(number: i64) -> Vec<u8> {
+    [&COUNTER_START[..], &number.to_le_bytes(), &[STOP]].concat()
 }
 
 /// Whether a server's increment may have made this version. The digest of a sum begins with a zero byte, as does that

@@ -9,25 +9,29 @@ use pyo3::{PyTraverseError, PyVisit};
 
 use super::caller::{Caller, Reply, hashed_keys, owned_keys, signed_timestamp};
 use super::guarded_set::deletions_of;
-use crate::arguments::convert;
+use super::stats::Counter;
+use crate::arguments::{convert, timestamps};
 use crate::errors::{is_serialization, raise};
 use crate::handle::Cache;
 use crate::miss::fill::Fill;
 use crate::pickle::decode::FetchedValue;
-use crate::pickle::objects::LARGE_BYTES;
 use crate::recount::Rejection;
 use crate::runners::asyncio::executor::LoopExecutor;
 use crate::runners::asyncio::pending::LatencyTimer;
+use crate::runtime::gil::Work;
+use crate::runtime::process;
+use dcc_core::model::generation_key::is_generation_key;
 use dcc_core::model::key::Key;
 use dcc_core::model::known::{Known, Read};
 use dcc_core::model::value::Value;
+use dcc_core::model::version::Timestamp;
 use dcc_core::telemetry::counters::Call;
-use dcc_core::values::ValueCodec;
 use dcc_core::values::borrowed::BorrowedValue;
 use dcc_remote::backend::Retention;
+use dcc_remote::client::add::{AddOptions, AddOutcome, Guard};
 use dcc_remote::client::counting::HitSource;
-use dcc_remote::client::edits::{EditOp, IncrementOutcome as ServerOutcome};
-use dcc_remote::engine::Servers;
+use dcc_remote::client::edits::EditOp;
+use dcc_remote::client::increment::IncrementOutcome as ServerOutcome;
 use dcc_remote::protocol::record::Record;
 
 /// What an add, a touch or a remove did to one key.
@@ -55,6 +59,8 @@ impl EditOutcome {
 pub(crate) struct IncrementOutcome {
     /// The sum, or None for a missing key that was not to be created.
     total: Option<i64>,
+    /// Whether another write has interfered, so that nothing was added.
+    is_conflict: bool,
 }
 
 /// A read that takes the key's lease if it misses.
@@ -64,22 +70,6 @@ pub(crate) struct LeasedRead {
     pub(crate) found: Py<PyTuple>,
     /// The fill, if it missed and got the lease. The caller must end it.
     pub(crate) fill: Option<Py<Fill>>,
-}
-
-/// The cache's servers, unless it is in the process or on a fleet.
-fn deployment(cache: &Bound<'_, Cache>) -> PyResult<Option<Arc<Servers>>> {
-    let servers = cache.get().engine()?.servers();
-    Ok(servers.filter(|servers| !servers.is_fleet()).cloned())
-}
-
-/// The cache's servers, if they can add or remove this many keys and return the previous values. A fleet does so for one.
-fn servers_for(cache: &Bound<'_, Cache>, keys: usize) -> PyResult<Option<Arc<Servers>>> {
-    let servers = cache.get().engine()?.servers();
-    Ok(servers.filter(|servers| keys == 1 || !servers.is_fleet()).cloned())
-}
-
-fn not_applicable(caller: Caller<'_, '_>) -> Reply {
-    caller.answer_none()
 }
 
 fn value_of<'py>(cache: &Bound<'py, Cache>, key: &[u8], record: &Record<'_>) -> PyResult<Bound<'py, PyAny>> {
@@ -105,18 +95,79 @@ fn value_or_error<'py>(cache: &Bound<'py, Cache>, key: &[u8], record: &Record<'_
     }
 }
 
-/// Reads keys and applies an operation to each, in one round trip.
-fn apply(
-    caller: Caller<'_, '_>,
-    servers: Arc<Servers>,
-    codec: &Arc<ValueCodec>,
-    keys: Vec<Vec<u8>>,
-    operation: EditOp,
-    decodes: bool,
+/// Runs `Client::add`. See `_EditOps.add` for the result.
+pub(super) fn add_on_servers(
+    cache: &Bound<'_, Cache>,
+    key: Key<'_>,
+    value: &Bound<'_, PyAny>,
+    options: AddOptions,
+    executor: Option<&LoopExecutor>,
 ) -> Reply {
-    let codec = Arc::clone(codec);
+    let servers = Arc::clone(cache.get().on_servers()?);
+    let codec = Arc::clone(&cache.get().codec);
+    let timer = LatencyTimer::begin(&servers, Call::Put);
+
+    let key = key.bytes().to_vec();
+    let (bytes, form) = {
+        let encoded = cache.get().format.encode(value)?;
+        let value = encoded.value()?;
+        (value.bytes().to_vec(), value.form())
+    };
+    let is_long = Work::pack(&codec, bytes.len()).is_long();
     let request = move || async move {
-        let results = servers.client.edit(&codec, &hashed_keys(&keys)?, &operation).await?;
+        let value = Value::stored(&bytes, form);
+        let outcome = servers.client.add(&codec, Key::new(&key)?, value, options).await?;
+        Ok((outcome, key))
+    };
+
+    let caller = Caller::writing(cache, executor).with_timer(timer).long(is_long);
+    caller.run(request, move |cache, (outcome, key)| {
+        let py = cache.py();
+        let engine = cache.get().engine()?;
+        match &outcome {
+            // The callers of `_EditOps.add` do this in their own context.
+            AddOutcome::Stored(_) if options.guard == Guard::AnyValue && !is_generation_key(&key) => {
+                process::note_lock_taken()
+            }
+            AddOutcome::Present(Some(record)) if options.reads => match value_of(cache, &key, record) {
+                Err(error) if is_serialization(py, &error) => {
+                    return record.header.version.timestamp.get().into_py_any(py);
+                }
+                value => drop(value?),
+            },
+            AddOutcome::Lost => Counter::SetsLost.increment(engine, Key::stored(&key)),
+            AddOutcome::Refused(written) => {
+                timestamps::warn_if_rejected(py, engine.store(), Key::stored(&key), written)?
+            }
+            AddOutcome::Stored(_) | AddOutcome::Present(_) => {}
+        }
+        outcome.is_stored().into_py_any(py)
+    })
+}
+
+/// Reads keys and applies an operation to each, in one round trip. A fleet does so only for the delete of one key.
+fn apply(
+    cache: &Bound<'_, Cache>,
+    keys: &[Bound<'_, PyAny>],
+    operation: EditOp<'static>,
+    executor: Option<&LoopExecutor>,
+) -> Reply {
+    let mut caller = Caller::writing(cache, executor);
+    let is_delete = matches!(operation, EditOp::Delete { .. });
+    let servers = match cache.get().engine()?.servers() {
+        Some(servers) if !servers.is_fleet() || is_delete && keys.len() == 1 => Arc::clone(servers),
+        _ => return caller.answer_none(),
+    };
+    if is_delete {
+        caller = caller.with_timer(LatencyTimer::begin(&servers, Call::Remove));
+    }
+
+    let keys = owned_keys(keys)?;
+    let decodes = !matches!(operation, EditOp::Delete { reads: false, .. });
+    let codec = Arc::clone(&cache.get().codec);
+    let request = move || async move {
+        let hashed = hashed_keys(&keys)?;
+        let results = servers.client.read_and_apply(&codec, &hashed, &operation).await?;
         Ok((results, keys))
     };
 
@@ -175,7 +226,7 @@ impl EditOps {
             .filter(|_| !cache.format.has_serializer())
             .cloned();
         let (Some(servers), Ok(by)) = (servers, by.extract::<i64>()) else {
-            return not_applicable(caller);
+            return caller.answer_none();
         };
 
         let codec = Arc::clone(&cache.codec);
@@ -184,42 +235,60 @@ impl EditOps {
         caller.run_plain(move || async move {
             let key = Key::new(&key)?;
             let result = servers.client.increment(&codec, key, by, new_key_ttl, quorum).await?;
-            Ok(match result {
-                ServerOutcome::Undecided => None,
-                ServerOutcome::Missing => Some(IncrementOutcome { total: None }),
-                ServerOutcome::Sum(sum) => Some(IncrementOutcome { total: Some(sum) }),
-            })
+            let is_conflict = result == ServerOutcome::Conflict;
+            let total = match result {
+                ServerOutcome::Undecided => return Ok(None),
+                ServerOutcome::Missing | ServerOutcome::Conflict => None,
+                ServerOutcome::Sum(sum) => Some(sum),
+            };
+            Ok(Some(IncrementOutcome { total, is_conflict }))
         })
     }
 
-    /// Stores a value under each key that has none.
+    /// Stores a value if the key has none, and was not deleted since `missed_at`.
+    /// Returns whether it was stored. With `decodes`, it returns the timestamp of
+    /// an unreadable value instead of False.
     #[staticmethod]
-    #[pyo3(signature = (cache, keys, value, ttl, decodes, executor=None))]
+    #[pyo3(signature = (cache, key, value, ttl, write_quorum, missed_at, decodes, executor=None))]
+    #[expect(clippy::too_many_arguments, reason = "those of the Python call")]
     fn add(
+        cache: &Bound<'_, Cache>,
+        key: &Bound<'_, PyAny>,
+        value: &Bound<'_, PyAny>,
+        ttl: Option<&Bound<'_, PyAny>>,
+        write_quorum: Option<&Bound<'_, PyAny>>,
+        missed_at: Option<u64>,
+        decodes: bool,
+        executor: Option<&LoopExecutor>,
+    ) -> Reply {
+        if cache.get().engine()?.servers().is_none() {
+            return Caller::writing(cache, executor).answer_none();
+        }
+
+        let key = convert::key(key)?;
+        let options = AddOptions {
+            ttl: convert::ttl(ttl)?,
+            guard: missed_at.and_then(Timestamp::new).map_or(Guard::Value, Guard::Miss),
+            quorum: cache.get().quorum("write_quorum", write_quorum)?,
+            reads: decodes,
+        };
+        add_on_servers(cache, key, value, options, executor)
+    }
+
+    /// Reads generation keys, and stores a value under each that has none.
+    #[staticmethod]
+    #[pyo3(signature = (cache, keys, value, ttl, executor=None))]
+    fn read_or_create(
         cache: &Bound<'_, Cache>,
         keys: Vec<Bound<'_, PyAny>>,
         value: &Bound<'_, PyAny>,
         ttl: Option<&Bound<'_, PyAny>>,
-        decodes: bool,
         executor: Option<&LoopExecutor>,
     ) -> Reply {
-        let caller = Caller::writing(cache, executor);
-        let Some(servers) = servers_for(cache, keys.len())? else {
-            return not_applicable(caller);
-        };
-        let keys = owned_keys(&keys)?;
-        let ttl = convert::ttl(ttl)?;
-
-        let operation = {
-            let encoded = cache.get().format.encode(value)?;
-            let value = encoded.value()?;
-            // Packing it would block the event loop with the GIL held.
-            if executor.is_some() && value.bytes().len() >= LARGE_BYTES {
-                return not_applicable(caller);
-            }
-            EditOp::Add(value.bytes().to_vec(), value.form(), ttl)
-        };
-        apply(caller, servers, &cache.get().codec, keys, operation, decodes)
+        let encoded = cache.get().format.encode(value)?;
+        let value = encoded.value()?;
+        let operation = EditOp::Add(value.bytes().to_vec().into(), value.form(), convert::ttl(ttl)?);
+        apply(cache, &keys, operation, executor)
     }
 
     /// Gives the value of each key a new TTL.
@@ -231,14 +300,7 @@ impl EditOps {
         ttl: Option<&Bound<'_, PyAny>>,
         executor: Option<&LoopExecutor>,
     ) -> Reply {
-        let caller = Caller::writing(cache, executor);
-        let Some(servers) = deployment(cache)? else {
-            return not_applicable(caller);
-        };
-
-        let keys = owned_keys(&keys)?;
-        let operation = EditOp::Touch(convert::ttl(ttl)?);
-        apply(caller, servers, &cache.get().codec, keys, operation, true)
+        apply(cache, &keys, EditOp::Touch(convert::ttl(ttl)?), executor)
     }
 
     /// Removes keys. With `releases`, it also does what
@@ -252,12 +314,6 @@ impl EditOps {
         decodes: bool,
         executor: Option<&LoopExecutor>,
     ) -> Reply {
-        let caller = Caller::writing(cache, executor);
-        let Some(servers) = servers_for(cache, keys.len())? else {
-            return not_applicable(caller);
-        };
-
-        let keys = owned_keys(&keys)?;
         let operation = EditOp::Delete {
             retention: if releases.is_some() {
                 Retention::Default
@@ -267,8 +323,7 @@ impl EditOps {
             deletions: deletions_of(&releases.unwrap_or_default()),
             reads: decodes,
         };
-        let caller = caller.with_timer(LatencyTimer::begin(&servers, Call::Remove));
-        apply(caller, servers, &cache.get().codec, keys, operation, decodes)
+        apply(cache, &keys, operation, executor)
     }
 
     /// Reads a key from its server, and takes its lease if it misses, except
@@ -283,14 +338,14 @@ impl EditOps {
     ) -> Reply {
         let caller = Caller::writing(cache, executor);
         let Some(servers) = cache.get().engine()?.servers().cloned() else {
-            return not_applicable(caller);
+            return caller.answer_none();
         };
         let key = convert::key(key)?.bytes().to_vec();
         let generation_keys = owned_keys(&generation_keys)?;
 
         let is_lacking = |name: &Vec<u8>| servers.client.lacks_generation_key(Key::stored(name));
         if servers.is_fleet() && !generation_keys.iter().any(is_lacking) {
-            return not_applicable(caller);
+            return caller.answer_none();
         }
 
         let caller = caller.with_timer(LatencyTimer::begin(&servers, Call::Get));

@@ -149,8 +149,8 @@ pub(crate) struct GuardOps;
 
 #[pymethods]
 impl GuardOps {
-    /// Sets or adds values. Each item is a key, a value and the timestamp of
-    /// the key's miss. Returns a verdict for each.
+    /// Sets values, or adds them to nodes. Each item is a key, a value and the
+    /// timestamp of the key's miss. Returns a verdict for each.
     #[staticmethod]
     #[pyo3(signature = (cache, items, ttl, is_add, executor=None))]
     fn put_after_misses<'py>(
@@ -195,13 +195,7 @@ impl GuardOps {
             Engine::Servers(servers) => (Arc::clone(servers), Arc::clone(&cache.get().codec)),
         };
         let caller = Caller::writing(cache, executor).with_timer(timer).long(is_long);
-        caller.run_plain(move || async move {
-            if is_add && let [add] = &puts[..] {
-                let verdicts = Box::pin(servers.client.add_after_miss(&codec, add.write()?, ttl)).await?;
-                return Ok(verdicts.into_iter().map(SetVerdict::from).collect());
-            }
-            put(&servers.client, &codec, &puts).await
-        })
+        caller.run_plain(move || async move { put(&servers.client, &codec, &puts).await })
     }
 
     /// Deletes each key's value unless it equals the given one, whose set was

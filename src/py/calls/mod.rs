@@ -38,7 +38,7 @@ pub(crate) fn add_to(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<guarded_set::LastWrite>()?;
     module.add_class::<guarded_set::SetVerdict>()?;
     module.add_class::<stalls::FailedCallKind>()?;
-    module.add_class::<stalls::WriteDelivery>()?;
+    module.add_class::<stalls::Remainder>()?;
     module.add_class::<guarded_set::WriteHistory>()?;
     module.add_class::<info::CacheInfo>()?;
     module.add_class::<locks::LockHolder>()?;

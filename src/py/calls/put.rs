@@ -1,4 +1,4 @@
-//! The bindings of the puts. On servers, all but the batches end in `Client::put` or `Client::swap`.
+//! The bindings of the puts. On servers, all but the batches end in `Client::put`, `Client::add` or `Client::swap`.
 
 use std::sync::Arc;
 
@@ -7,6 +7,7 @@ use pyo3::prelude::*;
 
 use super::batches;
 use super::caller::{CacheOps, Caller, Reply, on_nodes_releasing_if};
+use super::edits::add_on_servers;
 use super::nodes::{self, WriteRoute};
 use crate::arguments::convert;
 use crate::arguments::stamp::{OwnedPut, Stamp};
@@ -19,9 +20,7 @@ use crate::runners::asyncio::executor::LoopExecutor;
 use crate::runners::asyncio::pending::LatencyTimer;
 use crate::runners::green::wait_for;
 use crate::runtime::gil::{KeepingGil, Work};
-use crate::runtime::process;
 use dcc_core::model::config::Quorum;
-use dcc_core::model::generation_key::is_generation_key;
 use dcc_core::model::key::Key;
 use dcc_core::model::lifetime::Ttl;
 use dcc_core::model::version::Timestamp;
@@ -31,6 +30,7 @@ use dcc_core::store::{Store, compare};
 use dcc_core::system::block_on::block_on;
 use dcc_core::telemetry::counters::Call;
 use dcc_remote::backend::fresh::Requests;
+use dcc_remote::client::add::{AddOptions, Guard};
 
 /// A put with its arguments converted, and its value not yet serialized.
 struct Put<'a, 'py> {
@@ -56,27 +56,14 @@ struct ConditionalItem<'py>(
     Option<Bound<'py, PyAny>>,
 );
 
-/// What follows the write of a [`Put`].
-#[derive(Clone, Copy)]
-struct Ending {
-    /// It is an `add` on servers.
-    may_take_lock: bool,
-    warns: bool,
-}
-
-impl Ending {
-    /// Converts the result of the write.
-    #[inline]
-    fn finish(self, py: Python<'_>, store: &dyn Store, key: Key<'_>, written: Written) -> Reply {
-        if self.may_take_lock && written.0.outcome.newest && !is_generation_key(key.bytes()) {
-            process::note_lock_taken();
-        }
-        if self.warns {
-            timestamps::warn_if_rejected(py, store, key, &written)?;
-            timestamps::warn_if_units_mixed(py, store, key, written.0)?;
-        }
-        written.0.outcome.newest.into_py_any(py)
+/// Converts the result of a put's write.
+#[inline]
+fn finish_put(py: Python<'_>, store: &dyn Store, key: Key<'_>, written: Written, warns: bool) -> Reply {
+    if warns {
+        timestamps::warn_if_rejected(py, store, key, &written)?;
+        timestamps::warn_if_units_mixed(py, store, key, written.0)?;
     }
+    written.0.outcome.newest.into_py_any(py)
 }
 
 impl<'a, 'py> Put<'a, 'py> {
@@ -159,6 +146,16 @@ impl<'a, 'py> Put<'a, 'py> {
         } = self;
         let py = cache.py();
         let handle = cache.get().handle()?;
+        if self.only == Condition::IfAbsent && handle.engine.servers().is_some() {
+            let options = AddOptions {
+                ttl,
+                guard: Guard::AnyValue,
+                quorum,
+                reads: false,
+            };
+            return add_on_servers(cache, key, self.value, options, executor);
+        }
+
         let timer = handle
             .engine
             .servers()
@@ -168,9 +165,6 @@ impl<'a, 'py> Put<'a, 'py> {
         let value = encoded.value()?;
         // The TTL starts now, after serialization.
         let stamp = self.stamp(handle.store());
-
-        let may_take_lock = self.only == Condition::IfAbsent && handle.engine.servers().is_some();
-        let ending = Ending { may_take_lock, warns };
 
         // A caller that waits lends its key and value. A task's put may outlive them, and so takes copies.
         let (Engine::Servers(servers), Some(_)) = (handle.engine, executor) else {
@@ -193,14 +187,11 @@ impl<'a, 'py> Put<'a, 'py> {
                         if is_swap {
                             return block_on(Box::pin(servers.client.swap(handle.codec, put, quorum)));
                         }
-                        if may_take_lock {
-                            return block_on(Box::pin(servers.client.add(handle.codec, put, ttl, quorum)));
-                        }
                         block_on(servers.client.put(handle.codec, put, &[], quorum))
                     })?
                 }
             };
-            return ending.finish(py, handle.store(), key, written.map_err(raise)?);
+            return finish_put(py, handle.store(), key, written.map_err(raise)?, warns);
         };
 
         let is_long = Work::pack(handle.codec, value.bytes().len()).is_long();
@@ -210,8 +201,6 @@ impl<'a, 'py> Put<'a, 'py> {
         let request = move || async move {
             let written = if is_swap {
                 Box::pin(servers.client.swap(&codec, put.write()?, quorum)).await?
-            } else if may_take_lock {
-                Box::pin(servers.client.add(&codec, put.write()?, ttl, quorum)).await?
             } else {
                 servers.client.put(&codec, put.write()?, &[], quorum).await?
             };
@@ -222,7 +211,7 @@ impl<'a, 'py> Put<'a, 'py> {
         caller.run(request, move |cache, (written, key)| {
             let store = cache.get().engine()?.store();
             let key = Key::new(&key).map_err(raise)?;
-            ending.finish(cache.py(), store, key, written)
+            finish_put(cache.py(), store, key, written, warns)
         })
     }
 }
@@ -356,11 +345,7 @@ impl CacheOps {
                     Some(Err(error)) => return Ok(raise(error).into_value(py).into_any()),
                     None => return Ok(py.None()),
                 };
-                let ending = Ending {
-                    may_take_lock: false,
-                    warns: written.0.by_clock,
-                };
-                ending.finish(py, store, Key::stored(&put.key), written)
+                finish_put(py, store, Key::stored(&put.key), written, written.0.by_clock)
             };
             puts.iter().map(finish).collect::<PyResult<Vec<_>>>()?.into_py_any(py)
         })

@@ -1,4 +1,4 @@
-//! The class `_StallOps`, with which `contrib/_stalls.py` tells a stall from an outage. Only `are_settled` waits.
+//! The class `_StallOps`, with which `contrib/_stalls.py` tells a stall from an outage. Only `remainder` waits.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -8,37 +8,35 @@ use pyo3::prelude::*;
 use pyo3::types::PyString;
 
 use super::caller::{Caller, Reply, hashed_keys, owned_keys};
-use crate::errors::raise;
 use crate::handle::Cache;
 use crate::runners::asyncio::executor::LoopExecutor;
 use crate::runtime::once::intern;
 use dcc_remote::backend::Backend;
-use dcc_remote::recovery::delivery::{CallKind, Delivery, FailedCall, Settlement};
+use dcc_remote::client::failed_calls::Progress;
+use dcc_remote::recovery::delivery::{CallKind, FailedCall};
 use dcc_remote::transport::Availability;
 
-/// What the journal has done with a failed write.
-#[derive(Clone, PartialEq, Eq)]
-#[pyclass(
-    frozen,
-    eq,
-    name = "_Delivery",
-    rename_all = "UPPERCASE",
-    module = "distributed_consistent_cache"
-)]
-pub(crate) enum WriteDelivery {
-    Dropped,
-    Invalidated,
-    Stored,
-    Deleted,
+/// What is left of a failed write.
+#[pyclass(frozen, get_all, name = "_Remainder", module = "distributed_consistent_cache")]
+pub(crate) struct Remainder {
+    /// The indexes of the keys to send again.
+    undone: Vec<usize>,
+    /// The indexes of the keys that are neither sent again nor count as stored.
+    doubted: Vec<usize>,
+    /// How many values the journal has deleted for it.
+    deleted_count: usize,
+    /// Whether a server may have received any of it.
+    may_have_arrived: bool,
 }
 
-impl From<Delivery> for WriteDelivery {
-    fn from(delivery: Delivery) -> Self {
-        match delivery {
-            Delivery::Dropped => Self::Dropped,
-            Delivery::Invalidated => Self::Invalidated,
-            Delivery::Stored => Self::Stored,
-            Delivery::Deleted => Self::Deleted,
+impl Remainder {
+    fn new(call: FailedCall, progress: &[Progress]) -> Self {
+        let indexes_of = |wanted: Progress| (0..progress.len()).filter(move |&index| progress[index] == wanted);
+        Self {
+            undone: indexes_of(Progress::Undone).collect(),
+            doubted: indexes_of(Progress::InDoubt).collect(),
+            deleted_count: indexes_of(Progress::Deleted).count(),
+            may_have_arrived: call.may_have_arrived,
         }
     }
 }
@@ -56,6 +54,7 @@ pub(crate) enum FailedCallKind {
     Set,
     YieldingSet,
     Change,
+    Delete,
 }
 
 impl From<FailedCallKind> for CallKind {
@@ -64,6 +63,7 @@ impl From<FailedCallKind> for CallKind {
             FailedCallKind::Set => Self::Set,
             FailedCallKind::YieldingSet => Self::YieldingSet,
             FailedCallKind::Change => Self::Change,
+            FailedCallKind::Delete => Self::Delete,
         }
     }
 }
@@ -117,24 +117,11 @@ impl StallOps {
         servers.map_or(0, |servers| servers.client.backend.now_us())
     }
 
-    /// What has become of the writes to these keys since a time from `now_us`.
-    /// None while one is retried.
-    #[staticmethod]
-    fn deliveries(cache: &Cache, keys: Vec<Bound<'_, PyAny>>, since_us: u64) -> PyResult<Option<Vec<WriteDelivery>>> {
-        let Some(servers) = cache.engine()?.servers() else {
-            return Ok(Some(vec![WriteDelivery::Dropped; keys.len()]));
-        };
-
-        let keys = owned_keys(&keys)?;
-        let deliveries = servers.client.deliveries(&hashed_keys(&keys).map_err(raise)?, since_us);
-        Ok(deliveries.map(|deliveries| deliveries.into_iter().map(WriteDelivery::from).collect()))
-    }
-
-    /// Whether each key has a write from after a time from `now_us`, so that
-    /// a put that began then must not be sent again. None if that is in doubt.
+    /// What is left of a failed write that began at a time from `now_us`.
+    /// None while the journal retries it.
     #[staticmethod]
     #[pyo3(signature = (cache, keys, kind, since_us, may_have_arrived, executor=None))]
-    fn are_settled(
+    fn remainder(
         cache: &Bound<'_, Cache>,
         keys: Vec<Bound<'_, PyAny>>,
         kind: &Bound<'_, FailedCallKind>,
@@ -142,21 +129,19 @@ impl StallOps {
         may_have_arrived: bool,
         executor: Option<&LoopExecutor>,
     ) -> Reply {
-        let Some(servers) = cache.get().engine()?.servers().map(Arc::clone) else {
-            return vec![false; keys.len()].into_py_any(cache.py());
-        };
-
-        let keys = owned_keys(&keys)?;
-        let call = FailedCall {
+        let mut call = FailedCall {
             kind: (*kind.get()).into(),
             since_us,
             may_have_arrived,
         };
+        let Some(servers) = cache.get().engine()?.servers().map(Arc::clone) else {
+            return Remainder::new(call, &vec![Progress::Undone; keys.len()]).into_py_any(cache.py());
+        };
+
+        let keys = owned_keys(&keys)?;
         Caller::reading(cache, executor).run_plain(move || async move {
-            let settlements = servers.client.are_settled(&hashed_keys(&keys)?, call).await?;
-            let to_python =
-                |settlement| (settlement != Settlement::InDoubt).then_some(settlement == Settlement::Settled);
-            Ok(settlements.into_iter().map(to_python).collect::<Vec<_>>())
+            let progress = servers.client.progress_of(&mut call, &hashed_keys(&keys)?).await?;
+            Ok(progress.map(|progress| Remainder::new(call, &progress)))
         })
     }
 

@@ -349,7 +349,7 @@ impl<B: Backend> Client<B> {
         }
 
         let (bytes, form) = &new.value;
-        let add = EditOp::Add(bytes.clone(), *form, new.ttl);
+        let add = EditOp::Add(bytes.into(), *form, new.ttl);
         if let Some(results) = self.read_and_apply(codec, &keys, &add).await? {
             for (index, result) in indexes.into_iter().zip(results) {
                 generations[index] = result

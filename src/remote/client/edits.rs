@@ -1,25 +1,22 @@
-//! Calls that depend on a key's value and still take one round trip to a deployment: `touch`, `incr`, and writes that
-//! also return the previous value.
+//! Calls that depend on a key's value and still take one round trip to a deployment: `touch`, and writes that also return
+//! the previous value.
 //!
-//! The last two may not apply: while records may be stale, for an unusual value, or where `fleet_edits.rs` has no form of
-//! them for a fleet. Nothing has changed then, and the caller, which can decode values, reads the key and writes on a
-//! condition.
+//! The latter may not apply: while records may be stale, or where `fleet_edits.rs` has no form of them for a fleet.
+//! Nothing has changed then, and the caller reads the key first.
 
+use std::borrow::Cow;
 use std::pin::pin;
 
 use smallvec::SmallVec;
 
+use super::Client;
 use super::put::VALUE_BYTES_MAX;
 use super::validate_reads::header_of;
-use super::{Client, single};
 use crate::backend::leases::Renewal;
 use crate::backend::{
-    Backend, Lookup, NativeDelete, PendingDependents, ReadOutcome, Reads, Retention, WriteKind, WriteOptions,
-    WriteOutcome,
+    Backend, Lookup, NativeDelete, ReadOutcome, Reads, Retention, WriteKind, WriteOptions, WriteOutcome,
 };
-use crate::protocol::edit::Edited;
 use crate::protocol::record::{Header, Record};
-use dcc_core::model::config::Quorum;
 use dcc_core::model::dictionary::{Dictionary, DictionaryId, DictionaryRegistry};
 use dcc_core::model::error::Error;
 use dcc_core::model::key::Key;
@@ -28,15 +25,12 @@ use dcc_core::model::value::{Form, Value};
 use dcc_core::model::version::Timestamp;
 use dcc_core::model::write::{Condition, Write};
 use dcc_core::store::guarded_set::{Deletion, record_writes};
-use dcc_core::values::{Packed, ValueCodec, counter};
-
-/// How often `incr` tries to turn a value into a counter while others replace it or clear the cache.
-const INCREMENT_TRIES: u32 = 8;
+use dcc_core::values::{Packed, ValueCodec};
 
 /// A write that also returns the previous value.
-pub enum EditOp {
+pub enum EditOp<'a> {
     /// Stores this encoded value if the key has none.
-    Add(Vec<u8>, Form, Ttl),
+    Add(Cow<'a, [u8]>, Form, Ttl),
     /// Gives the value a new TTL.
     Touch(Ttl),
     /// Removes the value, after writing its delete record.
@@ -60,17 +54,6 @@ pub struct EditResult {
     pub lifetime: Lifetime,
     /// The value that the key had.
     pub before: Option<Record<'static>>,
-}
-
-/// The result of [`Client::increment`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum IncrementOutcome {
-    /// The counter's new value.
-    Sum(i64),
-    /// The key has no value, and no counter was to be created.
-    Missing,
-    /// The server could not decide. The caller must read the key and write on a condition.
-    Undecided,
 }
 
 /// Values on servers use no compression dictionaries, because every process would need the same ones.
@@ -171,10 +154,10 @@ impl<B: Backend> Client<B> {
         &self,
         codec: &ValueCodec,
         keys: &[Key<'_>],
-        operation: &EditOp,
+        operation: &EditOp<'_>,
     ) -> Result<Option<Vec<EditResult>>, Error> {
         if !self.backend.decides_on_server() {
-            return Box::pin(self.apply_on_fleet(codec, keys, operation)).await;
+            return Box::pin(self.apply_on_fleet(keys, operation)).await;
         }
         if !self.trusts_scripts(keys).await? {
             return Ok(None);
@@ -246,7 +229,7 @@ impl<B: Backend> Client<B> {
         &self,
         codec: &ValueCodec,
         keys: &[Key<'_>],
-        operation: &EditOp,
+        operation: &EditOp<'_>,
         stamp: Timestamp,
         lifetime: Lifetime,
     ) -> Result<(Reads, Vec<bool>), Error> {
@@ -322,104 +305,4 @@ impl<B: Backend> Client<B> {
         let options = limited.as_ref().unwrap_or(options);
         self.backend.read_and_write(keys, writes, options).await
     }
-
-    /// Adds to a counter on its server. `creates` is the TTL of a new counter; without it, a missing key stays missing.
-    /// An integer that a put has stored is verified here and turned into a counter, in a second round trip.
-    ///
-    /// # Errors
-    /// Those of a write. After [`Error::Quorum`], the number may have been added.
-    pub async fn increment(
-        &self,
-        codec: &ValueCodec,
-        key: Key<'_>,
-        amount: i64,
-        creates: Option<Ttl>,
-        quorum: Option<Quorum>,
-    ) -> Result<IncrementOutcome, Error> {
-        let mut verified = None;
-        let (bytes, form) = codec.counter(key, amount);
-
-        for _ in 0..INCREMENT_TRIES {
-            let backend = &self.backend;
-            backend.ready().await?;
-            if self.is_recovering() {
-                break;
-            }
-
-            let lifetime = self.lifetime_from_now(creates.unwrap_or_default()).marked_as_added();
-            let put = Write::put_expiring(key, backend.next_timestamp(), Value::stored(&bytes, form), lifetime);
-            let put = put.only(Condition::IfAbsent);
-
-            let mut edited = None;
-            let mut dependents = PendingDependents::default();
-            let mut send = async || {
-                let result = backend
-                    .increment(&put, creates.is_some(), verified, quorum, &mut dependents)
-                    .await;
-                let outcome = result.map(|result| {
-                    edited = result;
-                    increment_outcome(&put, edited.as_ref())
-                });
-                vec![outcome]
-            };
-
-            let options = WriteOptions::of(WriteKind::Increment);
-            let written = single(self.write_through(&[put], &options, pin!(send())).await);
-            self.remove_generation_keys(&dependents.generation_keys).await;
-
-            let is_rejected = written.as_ref().is_ok_and(|written| !written.newest);
-            if !is_rejected {
-                self.count_write(&put, written.clone())?;
-            }
-
-            let Some(edited) = edited else { break };
-            let Some(Record { header, value }) = edited.record else {
-                return Ok(IncrementOutcome::Missing);
-            };
-            backend.observe_timestamp(header.version.timestamp);
-            if header.is_cleared_by(backend.last_clear()) {
-                // The script did not know of this clear.
-                continue;
-            }
-            if written?.newest {
-                let sum = counter::number_of(&value);
-                backend
-                    .shared()
-                    .journal
-                    .note_sum(key.bytes(), Record { header, value }, backend.now_us());
-                return Ok(sum.map_or(IncrementOutcome::Undecided, IncrementOutcome::Sum));
-            }
-
-            verified = integer_of(codec, key, header, &value).map(|number| (header, number));
-            if verified.is_none() {
-                break;
-            }
-        }
-        Ok(IncrementOutcome::Undecided)
-    }
-}
-
-/// An increment as a write. It counts as rejected unless a server has stored the sum.
-fn increment_outcome(counter: &Write<'_>, edited: Option<&Edited>) -> WriteOutcome {
-    let applied = edited.filter(|edited| edited.is_done);
-    let sum = applied.and_then(|edited| edited.record.as_ref());
-    WriteOutcome {
-        version: sum.map_or(counter.version, |sum| sum.header.version),
-        newest: sum.is_some(),
-        was_live: true,
-        was_numbered: false,
-        reached: 1,
-        is_on_stand_in: false,
-    }
-}
-
-/// The number in a stored value that is correctly signed and has no tags, if it is an integer of 64 bits.
-fn integer_of(codec: &ValueCodec, key: Key<'_>, header: Header, value: &[u8]) -> Option<i64> {
-    if value.is_empty() || header.has_tags {
-        return None;
-    }
-
-    let stored = Value::stored(value, header.form);
-    let (bytes, _) = codec.unpack(key, header.version, stored, &NoDictionaries).ok()?;
-    counter::integer_of(&bytes)
 }

@@ -44,7 +44,13 @@ impl<B: Backend> GuardedStore for Client<B> {
 
     async fn write_each(&self, writes: &[Write<'_>]) -> Vec<Result<Outcome, Error>> {
         match *writes {
-            [add] if add.only == Condition::IfAbsent => vec![Box::pin(self.write_guarded_add(add)).await],
+            [add] if add.only == Condition::IfAbsent => {
+                let options = WriteOptions {
+                    follows_miss: true,
+                    ..WriteOptions::default()
+                };
+                vec![Box::pin(self.write_one(add, &options)).await]
+            }
             _ => self.write_all(writes, None).await,
         }
     }

@@ -182,7 +182,7 @@ impl<B: Backend> Client<B> {
         let packed = codec.pack(put)?;
         let write = packed.write();
         self.check_size(write.key, write.value_bytes())?;
-        Box::pin(self.send_one(write, None)).await
+        Box::pin(self.send_one(write, &WriteOptions::default())).await
     }
 
     /// Removes a lock. Returns false unless the server that decides has the holder's token.

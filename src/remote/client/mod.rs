@@ -1,11 +1,12 @@
 //! Every operation on servers, once, over any backend. `Servers` runs them on a thread or an event loop, and the
-//! simulator in virtual time. Callers use `get.rs`, `put.rs`, `remove.rs`, `edits.rs`, `fill.rs`, `locks.rs`,
-//! `operations.rs` and `tick.rs`. This file has the reads and writes below them, which keep the near cache and the
-//! journal in step with the servers.
+//! simulator in virtual time. Callers use `get.rs`, `put.rs`, `add.rs`, `increment.rs`, `remove.rs`, `edits.rs`,
+//! `failed_calls.rs`, `fill.rs`, `locks.rs`, `operations.rs` and `tick.rs`. This file has the reads and writes below
+//! them, which keep the near cache and the journal in step with the servers.
 //!
 //! Invariant: a read fills the near cache only if the key was not invalidated after the read began, and a write
 //! invalidates its key before it returns. So a process always reads its own writes.
 
+pub mod add;
 mod budget;
 pub mod check;
 mod count_keys;
@@ -15,14 +16,15 @@ pub mod dependencies;
 pub mod edits;
 mod epoch;
 mod exit;
+pub mod failed_calls;
 pub mod fill;
 mod fleet_edits;
 mod fresh;
 pub mod generation_ttls;
 mod get;
 mod guarded_set;
+pub mod increment;
 pub mod key_scan;
-mod late_adds;
 pub mod locks;
 mod operations;
 pub(super) mod put;

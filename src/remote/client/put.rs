@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Client, single};
 use crate::backend::writes::REQUEST_OVERHEAD_BYTES;
-use crate::backend::{Backend, Fetch, WriteOptions, WriteOutcome};
+use crate::backend::{Backend, Fetch, Lookup, WriteOptions, WriteOutcome};
+use crate::protocol::record::Record;
 use crate::protocol::transport::Transport;
 use dcc_core::model::config::Quorum;
 use dcc_core::model::error::{Error, quote_key};
@@ -46,7 +47,8 @@ impl<B: Backend> Client<B> {
             put
         };
 
-        let outcome = self.write_one(codec.pack_with(put, tags)?.write(), quorum).await?;
+        let options = WriteOptions::with_quorum(quorum);
+        let outcome = self.write_one(codec.pack_with(put, tags)?.write(), &options).await?;
         if outcome.newest {
             return Ok((Attempt::of(&put, outcome), None));
         }
@@ -162,31 +164,17 @@ impl<B: Backend> Client<B> {
     }
 
     /// Applies one put or remove, with or without a condition.
-    pub(crate) async fn write_one(&self, write: Write<'_>, quorum: Option<Quorum>) -> Result<Outcome, Error> {
+    pub(crate) async fn write_one(&self, write: Write<'_>, options: &WriteOptions) -> Result<Outcome, Error> {
         let write = self.marked_if_add(write);
         if let Some(rejected) = self.check_write(&write).await? {
             return Ok(rejected);
         }
-        self.send_one(write, quorum).await
-    }
-
-    /// [`Client::write_one`] for an `add` that has the timestamp of a miss.
-    pub(super) async fn write_guarded_add(&self, add: Write<'_>) -> Result<Outcome, Error> {
-        let add = self.marked_if_add(add);
-        if let Some(rejected) = self.check_write(&add).await? {
-            return Ok(rejected);
-        }
-
-        let options = WriteOptions {
-            follows_miss: true,
-            ..WriteOptions::default()
-        };
-        self.count_write(&add, self.write(add, &options).await)
+        self.send_one(write, options).await
     }
 
     /// Applies and counts a write that has passed its checks.
-    pub(super) async fn send_one(&self, write: Write<'_>, quorum: Option<Quorum>) -> Result<Outcome, Error> {
-        let written = self.write_once(&[write], &WriteOptions::with_quorum(quorum)).await;
+    pub(super) async fn send_one(&self, write: Write<'_>, options: &WriteOptions) -> Result<Outcome, Error> {
+        let written = self.write_once(&[write], options).await;
         self.count_write(&write, written.and_then(single))
     }
 
@@ -237,7 +225,7 @@ impl<B: Backend> Client<B> {
         let has_condition = writes.iter().any(|write| write.only.is_conditional());
         if writes.len() == 1 || has_condition && keys.len() < writes.len() {
             for write in writes {
-                results.push(self.write_one(*write, quorum).await);
+                results.push(self.write_one(*write, &WriteOptions::with_quorum(quorum)).await);
             }
             return results;
         }
@@ -267,6 +255,20 @@ impl<B: Backend> Client<B> {
                 .filter_map(|result| result.or_else(|| sent.next())),
         );
         results
+    }
+
+    /// The record on which an `add` to a fleet must fail. The replica that decides may have evicted it.
+    pub(super) async fn find_present(&self, key: Key<'_>, fetch: Fetch) -> Result<Option<Record<'static>>, Error> {
+        if self.backend.decides_on_server() {
+            return Ok(None);
+        }
+        let Lookup::Hit(record) = self.look_up(key, fetch).await? else {
+            return Ok(None);
+        };
+
+        // The caller's next read must find that value, not a cached miss.
+        self.invalidate(key);
+        Ok(Some(record))
     }
 
     /// [`Client::find_present`] for the adds among these writes. Returns the result of each that must not be sent.

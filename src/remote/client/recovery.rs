@@ -112,13 +112,14 @@ impl<B: Backend> Client<B> {
                     Some(seen) => Invalidation::Remove(seen),
                     // A generation key must change even if the put cannot overwrite it.
                     None if write.by_clock && generation_key::is_generation_key(write.key.bytes()) => {
-                        self.invalidation_for(timestamp, true, None, false)
+                        self.invalidation_for_unsent_delete(timestamp)
                     }
                     // A full server has kept a stored value. A pending put would hide it until there is room.
                     None if put.is_some() && matches!(result, Err(Error::ServerFull { .. })) => {
                         Invalidation::RemoveResult
                     }
-                    None => self.invalidation_for(timestamp, write.by_clock, put, may_have_arrived),
+                    None if write.by_clock => self.invalidation_by_clock(timestamp, put, may_have_arrived),
+                    None => invalidation,
                 };
                 let is_removed = matches!(
                     invalidation,
@@ -166,33 +167,36 @@ impl<B: Backend> Client<B> {
         }
     }
 
-    /// The invalidation that stands for a failed remove, or for a failed put of this version.
-    fn invalidation_for(
+    /// The invalidation for a delete with this clock timestamp that no server has received.
+    fn invalidation_for_unsent_delete(&self, timestamp: Timestamp) -> Invalidation {
+        let may_have_arrived = false;
+        self.invalidation_by_clock(timestamp, None, may_have_arrived)
+    }
+
+    /// The invalidation for a failed remove, or a failed put of this version, that the cache's clock has dated.
+    fn invalidation_by_clock(
         &self,
         timestamp: Timestamp,
-        by_clock: bool,
         put: Option<Version>,
         may_have_arrived: bool,
     ) -> Invalidation {
         let clock = &self.backend.shared().clock;
-        match (by_clock, put) {
+        match put {
             // This process's own clock may be wrong by hours. Its timestamp would remove nothing, or block later puts.
-            (true, _) if !clock.is_plausible(timestamp, self.backend.now_us()) => {
+            _ if !clock.is_plausible(timestamp, self.backend.now_us()) => {
                 put.map_or(Invalidation::REMOVE_ANY, |_| Invalidation::RemoveResult)
             }
-            (true, Some(put)) => Invalidation::PutCurrent {
+            Some(put) => Invalidation::PutCurrent {
                 timestamp,
                 digest: put.digest,
                 lifetime: put.lifetime,
             },
-            (false, Some(put)) => Invalidation::Put(put),
             // Without a reply, it is unknown which unit the key's timestamps have.
-            (true, None) => Invalidation::RemoveCurrent {
+            None => Invalidation::RemoveCurrent {
                 timestamp,
                 written_ms: self.written_ms_of_call(timestamp),
                 may_have_arrived,
             },
-            (false, None) => Invalidation::Remove(timestamp),
         }
     }
 
@@ -248,8 +252,10 @@ impl<B: Backend> Client<B> {
         let invalidation = if is_put {
             self.note_failed_put(key, timestamp, false);
             Invalidation::RemoveResult
+        } else if by_clock {
+            self.invalidation_for_unsent_delete(timestamp)
         } else {
-            self.invalidation_for(timestamp, by_clock, None, false)
+            Invalidation::Remove(timestamp)
         };
         self.retry_later(key, invalidation, None);
         self.invalidate(key);

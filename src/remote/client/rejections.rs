@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
 use super::Client;
-use crate::backend::{Backend, Replica};
+use crate::backend::{Backend, Replica, WriteOptions};
 use dcc_core::model::config::Quorum;
 use dcc_core::model::error::Error;
 use dcc_core::model::hybrid_clock;
@@ -165,7 +165,8 @@ impl<B: Backend> Client<B> {
                 let elapsed_us = self.backend.now_us().saturating_sub(rejected_us);
                 put.version.timestamp = self.ahead_of_busy_writers(put.version.timestamp, elapsed_us);
             }
-            let outcome = self.write_one(codec.pack_with(put, tags)?.write(), quorum).await?;
+            let options = WriteOptions::with_quorum(quorum);
+            let outcome = self.write_one(codec.pack_with(put, tags)?.write(), &options).await?;
             Ok(Attempt::of(&put, outcome))
         };
 

@@ -80,7 +80,7 @@ impl<B: Backend> Client<B> {
         let remove = compare::remove(key, only, seen, self.backend.next_timestamp());
         match self.try_swap(remove, quorum).await? {
             Some(outcome) => Ok(outcome),
-            None => self.write_one(remove, quorum).await,
+            None => self.write_one(remove, &WriteOptions::with_quorum(quorum)).await,
         }
     }
 

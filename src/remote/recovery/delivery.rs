@@ -13,6 +13,8 @@ pub enum CallKind {
     YieldingSet,
     /// A new value or TTL for a key that has a value. It keeps that value's write time.
     Change,
+    /// A delete. It is sent again only if the journal has dropped it.
+    Delete,
 }
 
 /// A call that has failed, and that a backend may send again.

@@ -1,5 +1,4 @@
-//! A framework backend's set and clear, as `contrib/_retries.py` makes them. After a failure, the backend waits for the
-//! journal's retry, and sends only what that has left undone.
+//! A framework backend's pauses after a failed write, in virtual time. `Client::progress_of` decides what it sends again.
 
 use std::cell::Cell;
 
@@ -8,7 +7,8 @@ use super::process::{CallObserver, Process, RECOVERY_US};
 use dcc_core::model::error::Error;
 use dcc_core::model::key::Key;
 use dcc_remote::backend::Backend;
-use dcc_remote::recovery::delivery::{CallKind, Delivery, FailedCall, Settlement};
+use dcc_remote::client::failed_calls::Progress;
+use dcc_remote::recovery::delivery::{CallKind, FailedCall};
 
 /// How often a backend asks whether a failed write has arrived.
 const POLL_US: u64 = 50_000;
@@ -37,10 +37,9 @@ impl<S: CallObserver> Process<S> {
         send: impl AsyncFn() -> Result<bool, Error>,
         confirm: impl FnOnce(),
     ) -> bool {
-        let sent_us = self.backend().now_us();
         let mut call = FailedCall {
             kind: CallKind::Set,
-            since_us: sent_us,
+            since_us: self.backend().now_us(),
             may_have_arrived: false,
         };
         loop {
@@ -50,53 +49,49 @@ impl<S: CallObserver> Process<S> {
             }
 
             self.backend().transport().wait(POLL_US, || false).await;
-            let Some(delivery) = self.wait_for_delivery(key, sent_us).await else {
-                return false;
-            };
-            if delivery == Delivery::Stored {
-                confirm();
-                return true;
-            }
-            match self.settlement(key, call).await {
-                Settlement::Unsettled => {}
-                Settlement::Settled => return true,
-                Settlement::InDoubt => return false,
+            match self.wait_for_progress(&mut call, key).await {
+                Progress::Undone => {}
+                Progress::Applied => {
+                    confirm();
+                    return true;
+                }
+                progress => return progress == Progress::Settled,
             }
         }
-    }
-
-    /// Whether a failed set need not be sent again. That is also in doubt if no replica tells in time.
-    async fn settlement(&self, key: Key<'_>, call: FailedCall) -> Settlement {
-        let backend = self.backend();
-        while backend.now_us() < call.since_us + RECOVERY_US {
-            if let Ok(settled) = self.client.are_settled(&[key], call).await {
-                return settled[0];
-            }
-            backend.transport().wait(POLL_US, || false).await;
-        }
-        Settlement::InDoubt
     }
 
     pub(super) async fn backend_clear(&self) {
         let sent_us = self.backend().now_us();
         let Err(number) = self.clear().await else { return };
 
-        let has_arrived = || (!self.client.has_pending_clear()).then_some(());
+        let has_arrived = async || (!self.client.has_pending_clear()).then_some(());
         if self.poll(sent_us, has_arrived).await.is_some() {
             S::confirm_change(&mut self.network.borrow_mut(), number);
         }
     }
 
-    /// What the journal does with a failed write. `None` if that takes too long.
-    pub(super) async fn wait_for_delivery(&self, key: Key<'_>, sent_us: u64) -> Option<Delivery> {
-        self.poll(sent_us, || self.client.deliveries(&[key], sent_us)?.pop())
-            .await
+    /// Whether the journal applies a failed delete in time.
+    pub(super) async fn wait_for_delete(&self, key: Key<'_>, since_us: u64) -> bool {
+        let mut call = FailedCall {
+            kind: CallKind::Delete,
+            since_us,
+            may_have_arrived: true,
+        };
+        let progress = self.wait_for_progress(&mut call, key).await;
+        matches!(progress, Progress::Applied | Progress::Deleted)
     }
 
-    async fn poll<T>(&self, sent_us: u64, result: impl Fn() -> Option<T>) -> Option<T> {
+    /// A call is also in doubt if no replica tells in time.
+    async fn wait_for_progress(&self, call: &mut FailedCall, key: Key<'_>) -> Progress {
+        let sent_us = call.since_us;
+        let progress = async || self.client.progress_of(call, &[key]).await.ok()??.pop();
+        self.poll(sent_us, progress).await.unwrap_or(Progress::InDoubt)
+    }
+
+    async fn poll<T>(&self, sent_us: u64, mut result: impl AsyncFnMut() -> Option<T>) -> Option<T> {
         let backend = self.backend();
         while backend.now_us() < sent_us + RECOVERY_US {
-            if let Some(result) = result() {
+            if let Some(result) = result().await {
                 return Some(result);
             }
             backend.transport().wait(POLL_US, || false).await;

@@ -21,8 +21,8 @@ use dcc_core::model::write::{Condition, Write};
 use dcc_core::store::guarded_set::{Deletion, Verdict, put_after_misses};
 use dcc_core::values::borrowed::OwnedValue;
 use dcc_remote::backend::{Backend, Retention};
+use dcc_remote::client::add::{AddOptions, AddOutcome, Guard};
 use dcc_remote::client::edits::EditOp;
-use dcc_remote::recovery::delivery::Delivery;
 
 /// A client keeps no delete records for this long after a server has refused it the memory.
 pub(super) const REFUSAL_US: u64 = 1_000_000 + TIMEOUT_US;
@@ -40,18 +40,22 @@ impl<S: CallObserver> Process<S> {
         let began_us = self.now_us();
         let value = missed_at.get().to_be_bytes();
         let condition = if is_add { Condition::IfAbsent } else { Condition::Always };
-        let put = Write::put(key, missed_at, Value::new(&value)?)
-            .only(condition)
-            .by_clock(true);
+        let value = Value::new(&value)?;
         let number = {
             let sets = &mut self.network.borrow_mut().common_oracle.deleting_sets;
             sets.push((key.bytes().to_vec(), Timestamp::MAX));
             sets.len() - 1
         };
-        let verdicts = put_after_misses(&self.client, &self.codec, &[put]).await;
+        let verdict = if is_add {
+            self.guarded_add(key, value, missed_at).await
+        } else {
+            let put = Write::put(key, missed_at, value).by_clock(true);
+            let verdicts = put_after_misses(&self.client, &self.codec, &[put]).await;
+            verdicts.map(|verdicts| verdicts[0])
+        };
         let returned = self.backend().next_timestamp();
         self.network.borrow_mut().common_oracle.deleting_sets[number].1 = returned;
-        let verdict = verdicts?[0];
+        let verdict = verdict?;
 
         let span = self.span_since(began_us);
         let ended = (verdict == Verdict::Lost && !is_add).then_some(returned);
@@ -103,6 +107,20 @@ impl<S: CallObserver> Process<S> {
         Ok(())
     }
 
+    async fn guarded_add(&self, key: Key<'_>, value: Value<'_>, missed_at: Timestamp) -> Result<Verdict, Error> {
+        let options = AddOptions {
+            guard: Guard::Miss(missed_at),
+            ..AddOptions::default()
+        };
+        Ok(match self.client.add(&self.codec, key, value, options).await? {
+            AddOutcome::Stored(_) => Verdict::Stored,
+            AddOutcome::Lost => Verdict::Lost,
+            AddOutcome::Present(None) => Verdict::Present,
+            // Only the plain add ends so, after the guard has declined.
+            AddOutcome::Present(Some(_)) | AddOutcome::Refused(_) => Verdict::Unguarded,
+        })
+    }
+
     /// A backend's delete. If that fails, the backend waits for the journal's retry.
     pub(super) async fn delete(&self, key: Key<'_>, deletion: Deletion) {
         if key.bytes().starts_with(GUARDED_KEY_PREFIX.as_bytes()) {
@@ -115,10 +133,7 @@ impl<S: CallObserver> Process<S> {
         let has_failed = ended.result.is_err();
         self.report_end(&started, ended);
 
-        if has_failed
-            && let Some(delivery) = self.wait_for_delivery(key, sent_us).await
-            && delivery != Delivery::Dropped
-        {
+        if has_failed && self.wait_for_delete(key, sent_us).await {
             S::confirm_change(&mut self.network.borrow_mut(), started.number);
         }
     }

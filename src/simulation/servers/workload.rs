@@ -20,11 +20,9 @@ use dcc_core::values::borrowed::OwnedValue;
 use dcc_core::values::tags;
 use dcc_remote::backend::Backend;
 use dcc_remote::client::dependencies::NewGenerationKey;
-use dcc_remote::client::edits::{EditOp, IncrementOutcome};
+use dcc_remote::client::edits::EditOp;
 use dcc_remote::client::fill::Fill;
-
-/// The pickle of the integer 0.
-const PICKLED_ZERO: &[u8] = b"\x80\x05K\0.";
+use dcc_remote::client::increment::IncrementOutcome;
 
 impl<S: CallObserver> Process<S> {
     pub(super) async fn run_call(self: Rc<Self>, call: Call) {
@@ -230,7 +228,7 @@ impl<S: CallObserver> Process<S> {
             .await;
         self.report_end(
             &started,
-            sum.clone().map(|sum| sum != IncrementOutcome::Undecided).into(),
+            sum.clone().map(|sum| matches!(sum, IncrementOutcome::Sum(_))).into(),
         );
 
         if let IncrementOutcome::Sum(sum) = sum? {
@@ -242,12 +240,6 @@ impl<S: CallObserver> Process<S> {
             network
                 .common_oracle
                 .check_sum(span, key.bytes(), amount, sum, from_us, limits);
-        } else {
-            // A fleet's scripts create no counter. The next increment turns this integer into one.
-            let zero = Write::put(key, self.backend().next_timestamp(), Value::new(PICKLED_ZERO)?);
-            self.client
-                .put(&self.codec, zero.only(Condition::IfAbsent).by_clock(true), &[], None)
-                .await?;
         }
         Ok(())
     }
@@ -294,7 +286,7 @@ impl<S: CallObserver> Process<S> {
         }
 
         let started = self.report_start(self.next_change(Change::Add, Some(GENERATION_KEY), Some(GENERATION_TTL_MS)));
-        let add = EditOp::Add(started.value.clone(), Form::Raw, ttl(started.ttl_ms));
+        let add = EditOp::Add(started.value.clone().into(), Form::Raw, ttl(started.ttl_ms));
         let ended = match self.client.read_and_apply(&self.codec, &[key], &add).await.transpose() {
             Some(results) => results.map(|results| results.iter().all(|edit| edit.is_done)).into(),
             None => self.create_generation(key, &started).await?,

@@ -110,7 +110,7 @@ fn clients_that_follow_the_same_clock_give_a_generation_key_different_timestamps
     let [first, second] = clients.map(|client| {
         assert!(client.backend.observe_timestamp(ahead));
         let name = client.backend.generation_key(key());
-        let add = EditOp::Add(b"1".to_vec(), Form::Raw, Ttl::Forever);
+        let add = EditOp::Add(b"1".into(), Form::Raw, Ttl::Forever);
         block_on(client.read_and_apply(&codec(), &[Key::stored(&name)], &add)).expect("open");
 
         let timestamp = stored_timestamp(&servers, Key::stored(&name));

@@ -16,7 +16,7 @@ use dcc_core::model::write::Write;
 use dcc_core::system::block_on::block_on;
 use dcc_remote::backend::{Backend, Lookup, WriteOptions};
 use dcc_remote::client::Client;
-use dcc_remote::client::edits::IncrementOutcome;
+use dcc_remote::client::increment::IncrementOutcome;
 use dcc_remote::protocol::record::digest_of_sum;
 use dcc_remote::protocol::request::{Request, Response};
 use dcc_remote::protocol::transport::Transport;

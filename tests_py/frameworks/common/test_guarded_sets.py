@@ -208,7 +208,7 @@ def test_two_callers_that_have_missed_do_not_both_take_a_lock(site):
     for key, order in (("in-order", 1), ("reversed", -1)):
         both = [site.request(), site.request()]
         assert [request.get(key) for request in both] == [None, None]
-        assert [request.add(key, 1) for request in both[::order]] == [True, False]
+        assert [request.add(key, "token") for request in both[::order]] == [True, False]
 
 
 @on_one_server()
@@ -266,11 +266,63 @@ def test_counter_that_is_reset_during_its_creation_still_counts(site, method):
     request = site.request()
     assert request.get("attempts") is None
     site.request().delete("attempts")
-    assert (getattr(request, method)("attempts", 0, 1000), request.incr("attempts")) == (False, 1)
+    assert (getattr(request, method)("attempts", 0, 1000), request.incr("attempts")) == (method == "add", 1)
     assert 900 < site.target.ttl("attempts") <= 1000
     site.request().delete("attempts")
     with pytest.raises(ValueError, match="not found"):
         request.incr("attempts")
+
+
+def request_after_reset(site, key):
+    """A request that has missed a key, which another has then deleted."""
+    request = site.request()
+    assert request.get(key) is None
+    site.request().delete(key)
+    return request
+
+
+def count(site, request, key, delta):
+    if site.api == "cachelib":
+        return request.inc(key, delta) if delta > 0 else request.dec(key, -delta)
+    return request.decr(key, -delta) if delta < 0 and "django" in site.api else request.incr(key, delta)
+
+
+@everywhere()
+def test_attempt_after_a_reset_counts_once_in_every_idiom(site):
+    for start, delta in [(0, 1), (1, 1), (0, 5), (10, -1)]:
+        total = start + delta
+
+        key = f"add-or-count:{start}:{delta}"
+        request = request_after_reset(site, key)
+        if not request.add(key, total, 600):
+            count(site, request, key, delta)
+        assert site.request().get(key) == total, key
+
+        for method in ("add", "set"):
+            key = f"{method}-and-count:{start}:{delta}"
+            request = request_after_reset(site, key)
+            getattr(request, method)(key, start, 600)
+            assert count(site, request, key, delta) == total, key
+
+
+@on_one_server("django", "cachelib")
+def test_counter_of_a_rejected_bulk_set_still_counts(site):
+    request = request_after_reset(site, "quota")
+    request.set_many({"quota": 10})
+    assert count(site, request, "quota", -1) == 9
+
+
+@on_one_server("django", "cachelib")
+def test_rejected_counter_does_not_survive_a_later_reset(site):
+    request = request_after_reset(site, "attempts")
+    assert not request.set("attempts", 5)
+    site.request().delete("attempts")
+
+    if site.api == "cachelib":
+        assert request.inc("attempts") == 1
+    else:
+        with pytest.raises(ValueError, match="not found"):
+            request.incr("attempts")
 
 
 @on_one_server("django")
@@ -279,7 +331,7 @@ def test_rejected_counter_is_not_created_after_its_caller_has_deleted_it(site, m
     request = site.request()
     assert request.get("attempts") is None
     site.request().delete("attempts")
-    assert not request.add("attempts", 5)
+    assert not request.set("attempts", 5)
 
     getattr(request, method)(*args)
     with pytest.raises(ValueError, match="not found"):

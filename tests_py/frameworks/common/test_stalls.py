@@ -473,7 +473,7 @@ def test_lock_or_add_that_waits_longer_than_its_ttl_has_one_holder(topology):
     calls = {
         "add": partial(cache.add, "add", 1, 2.5),
         "async add": lambda: asyncio.run(cache.aadd("async-add", 1, 2.5)),
-        "add after a miss": lambda: not cache.has_key("missed") and cache.add("missed", 1, 2.5),
+        "add after a miss": lambda: not cache.has_key("missed") and cache.add("missed", "token", 2.5),
         "swap from a miss": swap_from_miss,
         "lock": lambda: cache.lock("lock", timeout=2.5).acquire(blocking=False),
     }

@@ -88,10 +88,6 @@ def outcomes(backend, server, state, *, is_async):
     return {key: (results[key], repr(values.get(key))[:20]) for key in cases}
 
 
-async def untried(*_):
-    return _direct.UNTRIED
-
-
 @pytest.mark.parametrize("state", ["healthy", "full", "failing"])
 @pytest.mark.parametrize("is_async", [False, pytest.param(True, marks=pytest.mark.slow)], ids=["sync", "async"])
 def test_direct_writes_agree_with_their_operations(server, monkeypatch, state, is_async):
@@ -109,7 +105,7 @@ def test_direct_writes_agree_with_their_operations(server, monkeypatch, state, i
 
     direct = outcomes_of_new_client("direct:")
     for name in ("PUT", "ADD", "DELETE", "INCR"):
-        general = getattr(_direct, name)._replace(blocking=lambda *_: _direct.UNTRIED, awaited=untried)
+        general = getattr(_direct, name)._replace(send=lambda *_: _direct.UNTRIED)
         monkeypatch.setattr(_direct, name, general)
     assert direct == outcomes_of_new_client("general:")
 

@@ -4,6 +4,7 @@ import asyncio
 import copy
 import functools
 import os
+import sys
 import uuid
 
 import django
@@ -74,6 +75,29 @@ def test_failing_query_is_sent_once_and_its_error_is_raised(call, method):
         call(method, "key", (lambda: rows) if method == "get_or_set" else rows)
 
     assert RUNS["query"] == 1
+
+
+@pytest.mark.parametrize("backend", ["server"], indirect=True)
+@pytest.mark.parametrize("value", [1, "row"])
+def test_add_after_a_miss_runs_at_most_ten_python_files(backend, value):
+    files = set()
+    assert backend.get("key") is None
+
+    sys.setprofile(lambda frame, *_: files.add(frame.f_code.co_filename))
+    try:
+        assert backend.add("key", value)
+    finally:
+        sys.setprofile(None)
+    assert len(files - {__file__}) <= 10, files
+
+
+@pytest.mark.parametrize("follows_miss", [False, True])
+def test_add_over_an_unreadable_value_stores_its_own(backend, follows_miss):
+    backend.set("key", Unreadable())
+    if follows_miss:
+        assert backend.get("key") is None
+
+    assert (backend.add("key", "first"), backend.add("key", "second"), backend.get("key")) == (True, False, "first")
 
 
 def test_add_over_an_unreadable_value_handles_each_value_once(backend, call):

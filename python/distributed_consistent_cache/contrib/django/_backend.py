@@ -56,7 +56,7 @@ class Cache(_GetOrSet, _RedisExtensions):
     `get_or_set` and for all computations on `cache`.
 
     A `set` or `add` after a miss stores nothing if another request has deleted the key since that miss. The option
-    `guard_sets=False` turns that off.
+    `guard_sets=False` turns that off. The `add` of an int is not guarded, because it may begin a counter.
 
     A call waits while its server has not answered for less than 5 seconds, unless OPTIONS have a timeout or
     IGNORE_EXCEPTIONS=True. Pages and computed results do not wait, and sessions always wait until 8 seconds.
@@ -204,10 +204,18 @@ class Cache(_GetOrSet, _RedisExtensions):
         return await self._run_async(Call(Operations.touch, (full_key, self._ttl(timeout))), key)
 
     def delete(self, key: str, version: int | None = None) -> Any:
-        return self._write(direct.DELETE, key, self.make_and_validate_key(key, version=version))
+        full_key = self.make_and_validate_key(key, version=version)
+        return self._write(direct.DELETE, key, full_key, self._note_delete(full_key))
 
     async def adelete(self, key: str, version: int | None = None) -> Any:
-        return await self._write_async(direct.DELETE, key, self.make_and_validate_key(key, version=version))
+        full_key = self.make_and_validate_key(key, version=version)
+        return await self._write_async(direct.DELETE, key, full_key, self._note_delete(full_key))
+
+    def _note_delete(self, full_key: str) -> list[bool] | None:
+        """Record a delete for guarded sets, and return the `releases` of its operation."""
+        # A cache that is not open yet has no locks.
+        cache = self._shared.open_cache
+        return [cache is not None and misses.note_delete(cache, (), full_key)] if self._guards_sets else None
 
     def get_many(self, keys: Iterable[str], version: int | None = None) -> Any:
         values, unread = self._read_many_near(self._keys_by_full_key(keys, version))

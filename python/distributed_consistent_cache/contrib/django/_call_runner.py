@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import operator
 from typing import TYPE_CHECKING, Any, Final
 
 from asgiref.sync import sync_to_async
@@ -12,7 +13,7 @@ from django.core.exceptions import SynchronousOnlyOperation
 
 from ... import _core
 from ..._base.options import parse_options
-from ..._core import CacheError, SerializationError, _ServerOps, _StallOps
+from ..._core import CacheError, SerializationError, _StallOps
 from ..._drivers.async_driver import AsyncDriver
 from ..._drivers.sync_driver import SyncDriver, run_sync
 from .._full_server import did_not_fit
@@ -121,12 +122,9 @@ class _CallRunner(BaseCache):
         if type(cache := self._shared.open_cache) is _core.Cache and not self._stalls.holds_write(cache, args[0]):
             since_us = _StallOps.now_us(cache)
             try:
-                if self._stalls.marks_calls:
-                    result = call_marked(write.blocking, cache, self._guards_sets, *args)
-                else:
-                    result = write.blocking(cache, self._guards_sets, *args)
-                if write is direct.ADD and result is True:
-                    _ServerOps.note_lock_taken(cache)
+                request = call_marked if self._stalls.marks_calls else operator.call
+                if (reply := write.send(request, cache, self._guards_sets, args)) is not direct.UNTRIED:
+                    result = write.finish(reply, cache, self._guards_sets, args)
             except CacheError as error:
                 first_failure = _first_failure(write, since_us, error)
 
@@ -147,13 +145,11 @@ class _CallRunner(BaseCache):
         ):
             since_us = _StallOps.now_us(async_cache.cache)
             try:
-                request = async_cache._drivers.current().call
+                request: direct.Request = async_cache._drivers.current().call
                 if self._stalls.marks_calls:
-                    result = await await_marked(write.awaited, request, async_cache.cache, self._guards_sets, *args)
-                else:
-                    result = await write.awaited(request, async_cache.cache, self._guards_sets, *args)
-                if write is direct.ADD and result is True:
-                    _ServerOps.note_lock_taken(async_cache.cache)
+                    request = functools.partial(await_marked, request)
+                if (reply := write.send(request, async_cache.cache, self._guards_sets, args)) is not direct.UNTRIED:
+                    result = write.finish(await reply, async_cache.cache, self._guards_sets, args)
             except SynchronousOnlyOperation:
                 # Pickling a queryset queries the database.
                 return await sync_to_async(self._write, thread_sensitive=True)(write, key, *args)

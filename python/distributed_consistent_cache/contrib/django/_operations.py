@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ..._base import misses
 from ..._base.counting import uncounted
-from ..._base.serialized import original
 from ..._core import CacheError, _SerializedOnce
+from ..._operations import guarded_sets
 from ..._operations.cas import Increment, read_or_skip
 from ..._operations.entries import Entries
 from ..._transactions import view
@@ -105,26 +105,22 @@ class Operations(Entries):
             return not (await read_or_skip(self.driver, key)).is_present
         return await super().add(key, value, ttl)
 
-    async def _add_unguarded(self, key: str, value: Any, ttl: float) -> bool:
-        """Add a value that is no lock, and rests on no miss."""
-        return await Operations(self.driver, guards=False).add(key, value, ttl)
+    @tried_as(Kind.ONCE)
+    async def add_over_unreadable(self, key: str, value: Any, ttl: float, timestamp: int) -> bool:
+        """Continue an `add` that has found an unreadable value with this timestamp."""
+        is_added = await self.driver.compare_and_put(key, value, timestamp, ttl, None)
+        return guarded_sets.end_add(self.driver.cache, (), key, value, is_added=is_added, guards=self.guards)
 
     async def get_or_add(self, key: str, value: Any, ttl: float) -> Any:
         """Return a key's value, after adding this one if it had none."""
         if found := await self.driver.get_many([key]):
             return found[key][0]
-        if await self._add_unguarded(key, _SerializedOnce(value), ttl):
+        # This value is no lock, and rests on no miss.
+        if await Operations(self.driver, guards=False).add(key, _SerializedOnce(value), ttl):
             return value
 
         entry = await read_or_skip(self.driver, key)
         return entry.value if entry.is_present else value
-
-    async def after_lost_write(self, key: str, value: Any, ttl: Any) -> bool:
-        """If a counter was not created, keep its number for the `incr` that may follow."""
-        value = original(value)
-        if type(value) is int and not await self._is_present(key):
-            misses.note_misses(self.driver.cache, (), [key], misses.LostCounter(value, ttl))
-        return False
 
     @tried_as(Kind.REPLACE)
     async def replace(self, key: str, value: Any, ttl: Any = None, write_quorum: Any = None) -> bool:
@@ -137,13 +133,9 @@ class Operations(Entries):
     @tried_as(Kind.ONCE)
     async def incr_number(self, key: str, delta: int, creates: bool, asks_server: bool = True) -> Any:
         """Return the sum, or None for an absent key unless `creates` is set. The key keeps its remaining TTL."""
-        increment = Increment(delta, math.inf, None, creates, False, asks_server)
-        total = await self.increment(key, increment)
-        if total is None and self.guards and (miss := misses.miss_of(self.driver.cache, key)) and (lost := miss.lost):
-            # The caller has just created this counter, and does not expect an error.
-            await self._add_unguarded(key, lost.number, lost.ttl)
-            total = await self.increment(key, increment)
-        return total
+        return await self.increment(
+            key, Increment(delta, math.inf, creates=creates, only_ints=False, asks_server=asks_server)
+        )
 
     @tried_as(Kind.CHANGE)
     async def touch(self, key: str, ttl: Any) -> bool:

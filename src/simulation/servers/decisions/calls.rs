@@ -1,4 +1,4 @@
-//! Runs conditional writes as `_operations/cas.py` and an application do, and records them in the history.
+//! Runs conditional writes as an application does, and records them in the history.
 
 use std::pin::pin;
 
@@ -10,7 +10,7 @@ use dcc_core::model::config::Quorum;
 use dcc_core::model::error::Error;
 use dcc_core::model::key::Key;
 use dcc_core::model::lifetime::Ttl;
-use dcc_core::model::value::{Form, Value};
+use dcc_core::model::value::Value;
 use dcc_core::model::version::{Timestamp, Version};
 use dcc_core::model::write::{Condition, Write};
 use dcc_core::store::compare;
@@ -20,13 +20,13 @@ use dcc_core::values::borrowed::OwnedValue;
 use dcc_core::values::counter;
 use dcc_remote::backend::Backend;
 use dcc_remote::backend::fresh::Requests;
-use dcc_remote::client::edits::{EditOp, IncrementOutcome};
-use dcc_remote::recovery::delivery::Delivery;
+use dcc_remote::client::add::AddOptions;
+use dcc_remote::client::increment::IncrementOutcome;
 
 /// The key whose value the lock guards.
 const GUARDED_KEY: &str = "balance";
 
-/// How often `incr` reads and swaps before it raises.
+/// How often `incr` is tried after conflicts before it raises.
 const INCREMENT_TRIES: u32 = 20;
 
 /// How long a holder keeps its lock, at most.
@@ -75,17 +75,9 @@ impl<S: CallObserver> Caller<'_, S> {
     /// The sum, or `None` after too many conflicts.
     async fn try_increment(&self, key: Key<'_>) -> Result<Option<i64>, Error> {
         let Process { client, codec, .. } = self.process;
-        let outcome = client.increment(codec, key, 1, Some(Ttl::Forever), self.quorum).await?;
-        if let IncrementOutcome::Sum(sum) = outcome {
-            return Ok(Some(sum));
-        }
-
         for _ in 0..INCREMENT_TRIES {
-            let (only, sum) = match self.read(key, None).await? {
-                Some((seen, number)) => (Condition::IfNothingSince(seen), number + 1),
-                None => (Condition::IfAbsent, 1),
-            };
-            if self.write(key, sum, only).await? {
+            let outcome = client.increment(codec, key, 1, Some(Ttl::Forever), self.quorum).await?;
+            if let IncrementOutcome::Sum(sum) = outcome {
                 return Ok(Some(sum));
             }
         }
@@ -109,21 +101,12 @@ impl<S: CallObserver> Caller<'_, S> {
 
     async fn try_add(&self, key: Key<'_>, number: i64) -> Result<bool, Error> {
         let Process { client, codec, .. } = self.process;
-        let add = EditOp::Add(pickle(number), Form::Raw, Ttl::Forever);
-        let results = match self.quorum {
-            Some(_) if !client.backend.decides_on_server() => None,
-            _ => client.read_and_apply(codec, &[key], &add).await?,
+        let options = AddOptions {
+            quorum: self.quorum,
+            ..AddOptions::default()
         };
-        if let Some([result]) = results.as_deref()
-            && (result.is_done || result.before.is_some())
-        {
-            return Ok(result.is_done);
-        }
-
-        if self.write(key, number, Condition::IfAbsent).await? {
-            return Ok(true);
-        }
-        Ok(!client.contains(key).await? && self.write(key, number, Condition::IfAbsent).await?)
+        let outcome = client.add(codec, key, Value::new(&pickle(number))?, options).await?;
+        Ok(outcome.is_stored())
     }
 
     async fn swap(&self, key: Key<'_>, read_quorum: Quorum) -> Option<()> {
@@ -192,7 +175,7 @@ impl<S: CallObserver> Caller<'_, S> {
         let call = self.begin(key, "a backend's delete", Effect::Delete);
         let sent_us = process.backend().now_us();
         let is_deleted = process.send_delete(key, Deletion::Release).await.result.is_ok()
-            || process.wait_for_delivery(key, sent_us).await > Some(Delivery::Dropped);
+            || process.wait_for_delete(key, sent_us).await;
         self.end(call, is_deleted.then_some(Effect::Delete));
     }
 

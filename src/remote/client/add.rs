@@ -1,0 +1,230 @@
+//! `add`: stores a value if its key has none. `Cache.add`, the framework backends and the simulators call it.
+//!
+//! ```text
+//!   after a miss    a guarded set, dated with the miss
+//!   a deployment    read and write in one round trip
+//!   a fleet         read the value and the other replicas' headers  ->  decide  ->  copy
+//!   otherwise       a conditional put  ->  read what has refused it  ->  put again if that is no valid value
+//! ```
+//!
+//! The last form serves during recovery, and when an invalidated value or a faster clock has refused another.
+
+use super::Client;
+use super::edits::EditOp;
+use crate::backend::{Backend, Fetch, Lookup, WriteOptions};
+use crate::protocol::record::Record;
+use dcc_core::model::config::Quorum;
+use dcc_core::model::error::Error;
+use dcc_core::model::key::Key;
+use dcc_core::model::lifetime::{Lifetime, Ttl};
+use dcc_core::model::value::Value;
+use dcc_core::model::version::Timestamp;
+use dcc_core::model::write::{Condition, Write};
+use dcc_core::store::guarded_set::{Verdict, put_after_misses};
+use dcc_core::store::retry::Written;
+use dcc_core::values::ValueCodec;
+
+/// The shortest wait that counts as a stall. If a TTL is shorter than the usual round trips, another try would not help.
+const STALL_MIN_US: u64 = 250_000;
+
+/// What makes an add fail.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Guard {
+    /// A valid value.
+    #[default]
+    Value,
+    /// Any value, even one whose tag was cleared. This is `compare_and_put` of a missing key, which reads no value.
+    AnyValue,
+    /// A value, or a delete since the caller's miss at this time. The write has the cache's own quorum.
+    Miss(Timestamp),
+}
+
+/// How to add a value.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct AddOptions {
+    /// The value's TTL.
+    pub ttl: Ttl,
+    /// What makes it fail.
+    pub guard: Guard,
+    /// Overrides the write quorum.
+    pub quorum: Option<Quorum>,
+    /// The caller needs the value that the key has, to see whether it can decode that.
+    pub reads: bool,
+}
+
+/// The result of [`Client::add`].
+#[derive(Debug)]
+pub enum AddOutcome {
+    /// The value was stored with this expiry.
+    Stored(Lifetime),
+    /// The key has a value, which is given if it was read.
+    Present(Option<Record<'static>>),
+    /// The key was deleted since the miss.
+    Lost,
+    /// A conditional put has met a value, or a later timestamp.
+    Refused(Written),
+}
+
+impl AddOutcome {
+    /// Whether the value was stored.
+    pub const fn is_stored(&self) -> bool {
+        matches!(self, Self::Stored(_))
+    }
+}
+
+impl<B: Backend> Client<B> {
+    /// Stores a value if its key has none.
+    ///
+    /// # Errors
+    /// Those of [`Client::put`].
+    pub async fn add(
+        &self,
+        codec: &ValueCodec,
+        key: Key<'_>,
+        value: Value<'_>,
+        options: AddOptions,
+    ) -> Result<AddOutcome, Error> {
+        let add = Add {
+            client: self,
+            codec,
+            key,
+            value,
+            options,
+        };
+        let began_us = self.backend.now_us();
+        let outcome = add.run().await?;
+
+        // The expiry time is signed, so it is fixed before the request is sent. Callers use `add` as a lock, and one that
+        // has expired on arrival would let the next caller take it too.
+        if let AddOutcome::Stored(lifetime) = outcome
+            && self.has_stalled_since(began_us)
+            && lifetime.is_expired(self.backend.now_ms())
+        {
+            return add.run().await;
+        }
+        Ok(outcome)
+    }
+
+    /// Whether a call has waited for a stall. `began_us` is by this process's clock.
+    pub(super) fn has_stalled_since(&self, began_us: u64) -> bool {
+        self.backend.now_us().saturating_sub(began_us) >= STALL_MIN_US
+    }
+}
+
+/// One call of [`Client::add`]. A form that returns `None` has stored nothing, and leaves the add to the next.
+struct Add<'a, B> {
+    client: &'a Client<B>,
+    codec: &'a ValueCodec,
+    key: Key<'a>,
+    value: Value<'a>,
+    options: AddOptions,
+}
+
+impl<'a, B: Backend> Add<'a, B> {
+    async fn run(&self) -> Result<AddOutcome, Error> {
+        if self.options.guard == Guard::AnyValue {
+            return Box::pin(self.put()).await;
+        }
+        if let Guard::Miss(missed_at) = self.options.guard
+            && let Some(outcome) = Box::pin(self.after_miss(missed_at)).await?
+        {
+            return Ok(outcome);
+        }
+
+        let outcome = if self.client.backend.decides_on_server() {
+            Box::pin(self.on_deployment()).await?
+        } else {
+            Box::pin(self.on_fleet()).await?
+        };
+        match outcome {
+            Some(outcome) => Ok(outcome),
+            None => Box::pin(self.put_and_read()).await,
+        }
+    }
+
+    async fn after_miss(&self, missed_at: Timestamp) -> Result<Option<AddOutcome>, Error> {
+        let write = self.write_at(missed_at);
+        let verdicts = put_after_misses(self.client, self.codec, &[write]).await?;
+
+        Ok(match verdicts[0] {
+            Verdict::Stored => Some(AddOutcome::Stored(write.version.lifetime)),
+            Verdict::Present if self.options.reads => Some(AddOutcome::Present(Box::pin(self.read()).await?)),
+            Verdict::Present => Some(AddOutcome::Present(None)),
+            Verdict::Lost => Some(AddOutcome::Lost),
+            Verdict::Unguarded => None,
+        })
+    }
+
+    async fn on_deployment(&self) -> Result<Option<AddOutcome>, Error> {
+        let add = EditOp::Add(self.value.bytes().into(), self.value.form(), self.options.ttl);
+        let results = self.client.read_and_apply(self.codec, &[self.key], &add).await?;
+
+        Ok(match results.and_then(|mut results| results.pop()) {
+            Some(result) if result.is_done => Some(AddOutcome::Stored(result.lifetime)),
+            Some(result) if result.before.is_some() => Some(AddOutcome::Present(result.before)),
+            _ => None,
+        })
+    }
+
+    async fn on_fleet(&self) -> Result<Option<AddOutcome>, Error> {
+        let Self { client, key, .. } = *self;
+        client.backend.ready().await?;
+        if client.is_recovering() {
+            return Ok(None);
+        }
+
+        let write = client.marked_if_add(self.write_at(client.backend.next_timestamp()));
+        let packed = self.codec.pack(write)?;
+        client.check_size(key, packed.write().value_bytes())?;
+
+        let mut present = client.find_present(key, Fetch::PresentValue).await?;
+        if present.is_none() {
+            let options = WriteOptions::with_quorum(self.options.quorum);
+            if client.send_one(packed.write(), &options).await?.newest {
+                return Ok(Some(AddOutcome::Stored(write.version.lifetime)));
+            }
+            present = client.find_present(key, Fetch::PresentValue).await?;
+        }
+
+        let Some(record) = present.filter(|record| !record.value.is_empty()) else {
+            return Ok(None);
+        };
+        let valid = client.unless_invalidated(key, record, None).await;
+        Ok(valid.map(|record| AddOutcome::Present(Some(record))))
+    }
+
+    async fn put_and_read(&self) -> Result<AddOutcome, Error> {
+        let outcome = self.put().await?;
+        if outcome.is_stored() {
+            return Ok(outcome);
+        }
+
+        // The read removes a value whose tag was cleared, but no later write. So try once more.
+        match self.read().await? {
+            None => self.put().await,
+            record => Ok(AddOutcome::Present(record)),
+        }
+    }
+
+    async fn put(&self) -> Result<AddOutcome, Error> {
+        let write = self.write_at(self.client.backend.next_timestamp());
+        let (attempt, reason) = self.client.put(self.codec, write, &[], self.options.quorum).await?;
+        if attempt.outcome.newest {
+            return Ok(AddOutcome::Stored(write.version.lifetime));
+        }
+        Ok(AddOutcome::Refused((attempt, reason)))
+    }
+
+    async fn read(&self) -> Result<Option<Record<'static>>, Error> {
+        Ok(match self.client.read(self.key).await? {
+            Lookup::Hit(record) => self.client.unless_invalidated(self.key, record, None).await,
+            Lookup::Miss(_) => None,
+        })
+    }
+
+    fn write_at(&self, timestamp: Timestamp) -> Write<'a> {
+        let lifetime = self.client.lifetime_from_now(self.options.ttl);
+        let put = Write::put_expiring(self.key, timestamp, self.value, lifetime);
+        put.only(Condition::IfAbsent).by_clock(true)
+    }
+}
