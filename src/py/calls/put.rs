@@ -135,10 +135,24 @@ impl<'a, 'py> Put<'a, 'py> {
         }
     }
 
+    /// On servers, a put on the condition of a missing key is an `add`.
+    fn run_conditional(self, cache: &Bound<'_, Cache>, executor: Option<&LoopExecutor>) -> Reply {
+        if self.only != Condition::IfAbsent || cache.get().engine()?.servers().is_none() {
+            return self.run(cache, executor);
+        }
+
+        let options = AddOptions {
+            ttl: self.ttl,
+            guard: Guard::AnyValue,
+            quorum: self.quorum,
+            reads: false,
+        };
+        add_on_servers(cache, self.key, self.value, options, executor)
+    }
+
     fn run(self, cache: &Bound<'_, Cache>, executor: Option<&LoopExecutor>) -> Reply {
         let Self {
             key,
-            ttl,
             quorum,
             warns,
             is_swap,
@@ -146,16 +160,6 @@ impl<'a, 'py> Put<'a, 'py> {
         } = self;
         let py = cache.py();
         let handle = cache.get().handle()?;
-        if self.only == Condition::IfAbsent && handle.engine.servers().is_some() {
-            let options = AddOptions {
-                ttl,
-                guard: Guard::AnyValue,
-                quorum,
-                reads: false,
-            };
-            return add_on_servers(cache, key, self.value, options, executor);
-        }
-
         let timer = handle
             .engine
             .servers()
@@ -287,7 +291,7 @@ impl CacheOps {
     ) -> Reply {
         let mut put = Put::conditional(cache.get(), key, value, expected, ttl, write_quorum)?;
         put.is_swap = put.only.seen().is_some();
-        put.run(cache, executor)
+        put.run_conditional(cache, executor)
     }
 
     /// Stores a value unless its key has a record from after `since`.
@@ -302,7 +306,7 @@ impl CacheOps {
         write_quorum: Option<&Bound<'_, PyAny>>,
         executor: Option<&LoopExecutor>,
     ) -> Reply {
-        Put::conditional(cache.get(), key, value, since, ttl, write_quorum)?.run(cache, executor)
+        Put::conditional(cache.get(), key, value, since, ttl, write_quorum)?.run_conditional(cache, executor)
     }
 
     /// `put_unless_newer` for each key, value, `since` and TTL, in one batch.

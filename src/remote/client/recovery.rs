@@ -125,9 +125,8 @@ impl<B: Backend> Client<B> {
                     invalidation,
                     Invalidation::RemoveResult | Invalidation::RemoveCurrent { .. } | Invalidation::RemoveOther { .. }
                 );
-                let kept = kept().filter(|_| !is_removed);
                 self.note_if_plain_put(write, options, result);
-                return self.retry_later(write.key, invalidation, kept);
+                return self.retry_later(write.key, invalidation, kept().filter(|_| !is_removed));
             }
             Err(_) => false,
         };
