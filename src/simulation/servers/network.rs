@@ -16,8 +16,10 @@ use super::idle::IdlePeriods;
 use super::model::Server;
 use super::tracking::{Listeners, Push};
 use crate::{Counts, Violation};
+use dcc_core::model::config::Quorum;
 use dcc_core::model::ids::NodeId;
 use dcc_embedded::runtime::simulated::{NetworkFaults, SimulatedNetwork};
+use dcc_remote::backend::Settings;
 use dcc_remote::protocol::budget::Term;
 use dcc_remote::protocol::member::{Member, MemberId};
 use dcc_remote::protocol::request::{Request, Response};
@@ -28,7 +30,7 @@ use dcc_resp::wire::ServerError;
 pub(super) const TIMEOUT_US: u64 = 250_000;
 
 /// The timeout of a patient client, which outlasts every short stall.
-const PATIENT_TIMEOUT_US: u64 = 2_000_000;
+pub(super) const PATIENT_TIMEOUT_US: u64 = 2_000_000;
 
 /// The longest short stall of a server.
 pub(super) const SHORT_STALL_US_MAX: u64 = 1_500_000;
@@ -167,6 +169,9 @@ pub(super) struct Network<S: ServerSet> {
     pub(super) slow: BTreeMap<usize, (u64, u64)>,
     /// The clients that have a long timeout.
     pub(super) patient: BTreeSet<usize>,
+    /// The quorums of all clients.
+    pub(super) write_quorum: Quorum,
+    pub(super) read_quorum: Quorum,
     /// The task that is being polled.
     pub(super) running: usize,
     pub(super) log: Option<Vec<String>>,
@@ -194,6 +199,8 @@ impl<S: ServerSet> Network<S> {
             partitions: Vec::new(),
             slow: BTreeMap::new(),
             patient: BTreeSet::new(),
+            write_quorum: Settings::default().write_quorum,
+            read_quorum: Settings::default().read_quorum,
             running: 0,
             log: None,
             connections: BTreeMap::new(),

@@ -294,6 +294,8 @@ impl<S: Simulator> World<S> {
 
         let task = self.tasks.insert(client, async move {
             let settings = Settings {
+                write_quorum: network.borrow().write_quorum,
+                read_quorum: network.borrow().read_quorum,
                 near: plan.near,
                 near_pace: plan.near_pace,
                 idle_after: network.borrow().idle.idle_after(),

@@ -10,6 +10,7 @@ use crate::servers::call::{PendingChange, Span};
 use crate::servers::model::Server;
 use crate::servers::network::{Event, Message, Network, ServerSet, TIMEOUT_US};
 use crate::servers::process::{CallObserver, ChangeResult, Process, RECOVERY_US, ReadResult};
+use dcc_core::model::config::Quorum;
 use dcc_core::model::hash::KeyHash;
 use dcc_core::model::key::Key;
 use dcc_core::model::version::Version;
@@ -74,7 +75,7 @@ impl ServerSet for Nodes {
             && !Self::is_undisturbed(network)
         {
             network.oracle.get_mut().disturbed_us = Some(network.events.now_us());
-            if !heartbeat.missed.is_empty() && network.oracle.get_mut().has_sole_replicas {
+            if !heartbeat.missed.is_empty() && network.oracle.get_mut().has_outages() {
                 network.oracle.get_mut().hints_seen_us = network.events.now_us();
             }
         }
@@ -125,7 +126,7 @@ fn judge_read(process: &Process<Nodes>, span: Span, key: Key<'_>, seen: &ReadRes
     let network = &mut *process.network.borrow_mut();
     let mut oracle = network.oracle.borrow_mut();
     let view = process.backend().fleet.view();
-    let read = Read {
+    let mut read = Read {
         network,
         span,
         topology: &view.topology,
@@ -133,10 +134,13 @@ fn judge_read(process: &Process<Nodes>, span: Span, key: Key<'_>, seen: &ReadRes
         owners: &present_owners(process, key.bytes()),
         is_calm: oracle.is_calm_since(network, span.began_us),
     };
+    // No partition excuses an old value in the majority.
+    read.is_calm |= matches!(seen, ReadResult::Hit { .. }) && oracle.is_in_majority(&read);
 
     oracle.note_complete_writes(network, key.bytes());
     match seen {
         ReadResult::Hit { version, value } => oracle.check_hit(&read, *version, value),
+        ReadResult::Error if network.read_quorum == Quorum::Majority && !oracle.is_in_majority(&read) => {}
         _ => oracle.check_miss(&read),
     }
     if let Some(is_excused) = oracle.excuses_previous_value(&read) {

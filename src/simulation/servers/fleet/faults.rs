@@ -7,7 +7,7 @@ use super::fault::{Fault, RestartData, Zones};
 use super::nodes::{Nodes, address, members};
 use crate::servers::clients;
 use crate::servers::model::{Memory, Server};
-use crate::servers::network::{Network, SimulatedTransport};
+use crate::servers::network::{Network, PATIENT_TIMEOUT_US, SimulatedTransport};
 use crate::servers::process::SimulatedClient;
 use crate::servers::world::{ClientPlan, Simulator, World};
 use dcc_core::model::ids::NodeId;
@@ -127,7 +127,13 @@ impl Network<Nodes> {
                 }
             }
             Fault::Partition(client, _, begins) => {
-                oracle.record_fault(client, node, now_us);
+                // A request that was lost just now makes its server count as down when it times out.
+                let is_noticed_late = oracle.has_minorities && self.patient.contains(&client);
+                oracle.record_fault(
+                    client,
+                    node,
+                    now_us + if is_noticed_late { PATIENT_TIMEOUT_US } else { 0 },
+                );
                 self.partitions
                     .retain(|&(from, to, _)| (from, to) != (Some(client), node));
                 self.partitions.extend(begins.then_some((Some(client), node, u64::MAX)));

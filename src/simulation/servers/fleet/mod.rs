@@ -5,6 +5,7 @@
 //!   fault.rs, faults.rs         servers crash, lose data, evict, join and leave; clients die and freeze
 //!   stepwise.rs                 an operator who resizes the fleet, and waits for each repair
 //!   zones.rs                    one who also changes zones and replicas, and lets whole zones fail
+//!   partitions.rs               zones are cut off with their clients, which write to a majority
 //!   oracle/, convergence.rs     the invariants F1 to F10
 //!   scenario.rs                 a run that is planned step by step
 //!   scenarios.rs                tests with scripted calls and faults
@@ -16,6 +17,7 @@ mod fault;
 mod faults;
 mod nodes;
 mod oracle;
+mod partitions;
 mod plan;
 mod scenario;
 #[cfg(test)]

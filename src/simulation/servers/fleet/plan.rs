@@ -5,6 +5,7 @@
 //! ```
 
 use super::fault::{Fault, RestartData};
+use super::partitions::{self, ZONES};
 use super::scenario::Scenario;
 use super::stepwise::{ALL_FAILURES, LONG_FAILURES, ONLY_STALLS, Operator, SHORT_FAILURES};
 use super::zones::{Severity, Zoning, draw_zones};
@@ -12,6 +13,7 @@ use crate::servers::call::{Call, Workload, pick, pick_weighted, random_index};
 use crate::servers::decisions::draw_decisions;
 use crate::servers::idle::IdlePeriods;
 use crate::{Counts, Violation};
+use dcc_core::model::config::Quorum;
 use dcc_core::model::error::Error;
 use dcc_embedded::runtime::simulated::Rng;
 
@@ -105,7 +107,9 @@ impl Plan {
     /// Draws the sizes and all events.
     fn new(seed: u64, workload: Workload) -> Result<Self, Violation> {
         let has_operator = workload.is_calm(seed) || workload == Workload::Full && seed.is_multiple_of(10);
-        let plan = if has_operator || severity_of(seed, workload).is_some() {
+        let plan = if partitions::cuts_zones_off(seed, workload) {
+            Self::partitioned(seed)
+        } else if has_operator || severity_of(seed, workload).is_some() {
             Self::stepwise(seed, workload)
         } else {
             Self::random(seed).and_then(|plan| plan.with_random_zones(&mut Rng::new(seed ^ 0x20E5)))
@@ -181,6 +185,53 @@ impl Plan {
         plan.add_calls(&mut rng, 4);
         plan.add_quiet_keys();
         plan.add_clears(&mut rng);
+        plan.add_fills(&mut rng);
+        Ok(plan)
+    }
+
+    /// A calm run, except that zones are cut off.
+    fn partitioned(seed: u64) -> Result<Self, Error> {
+        let mut rng = Rng::new(seed ^ 0xC070FF);
+        let servers = ZONES * pick(&mut rng, &[1, 1, 1, 2]);
+        let clients = ZONES + pick(&mut rng, &[0, 0, 1, 3]);
+        let hints_max = pick(&mut rng, &[FEW_HINTS, 1_000, 1_000]);
+        let tombstone_ms = pick(&mut rng, &[2_000, LONG_TOMBSTONE_MS]);
+
+        let scenario = Scenario::new(seed, servers, 3, &vec![0; clients], hints_max)?;
+        scenario.set_zones(partitions::zones())?;
+        {
+            let mut network = scenario.0.network.borrow_mut();
+            network.is_calm = true;
+            network.write_quorum = Quorum::Majority;
+            network.read_quorum = pick(&mut rng, &[Quorum::One, Quorum::One, Quorum::Majority]);
+            network.nodes.has_one_decider = true;
+            network.nodes.seed_list.tombstone_ms = tombstone_ms;
+            network.oracle.get_mut().has_minorities = true;
+            if rng.permille(250) {
+                network.patient.insert(random_index(&mut rng, clients));
+            }
+        }
+
+        let ends_us = partitions::add_partitions(&scenario, &mut rng, clients, servers) + 4_000_000;
+        let keeps_tombstones = tombstone_ms == LONG_TOMBSTONE_MS;
+        for (at_us, client, mut call) in draw_decisions(seed, clients, keeps_tombstones, 1_000_000..ends_us) {
+            if let Call::Decide { quorum, .. } = &mut call {
+                *quorum = None;
+            }
+            scenario.call(at_us, client, call);
+        }
+
+        let plan = Self {
+            scenario,
+            servers,
+            clients,
+            keys: 5 + rng.below(20),
+            ends_us,
+            operator: None,
+            zoning: None,
+        };
+        plan.add_calls(&mut rng, 3);
+        plan.add_quiet_keys();
         plan.add_fills(&mut rng);
         Ok(plan)
     }
@@ -265,9 +316,14 @@ impl Plan {
         result.map_err(|panic| self.scenario.0.with_faults(panic))?
     }
 
+    /// Whether its faults come one after another.
+    fn is_stepwise(&self) -> bool {
+        self.operator.is_some() || self.scenario.0.network.borrow().is_calm
+    }
+
     /// Gets, puts, touches and removes. `slowdown` multiplies the pauses between them.
     fn add_calls(&self, rng: &mut Rng, slowdown: u64) {
-        let is_stepwise = self.operator.is_some();
+        let is_stepwise = self.is_stepwise();
         let by_clock_permille = if is_stepwise { 1000 } else { rng.below(3) * 500 };
         let has_ttls = is_stepwise || rng.permille(300);
         let ttl_ms_max = if is_stepwise { 1_500 } else { 8_000 };
@@ -322,7 +378,7 @@ impl Plan {
 
     /// Guarded fills. Many race with a remove, and some with the eviction of its tombstone too.
     fn add_fills(&self, rng: &mut Rng) {
-        let evicting = if self.operator.is_none() && rng.permille(500) {
+        let evicting = if !self.is_stepwise() && rng.permille(500) {
             self.scenario.0.network.borrow().nodes.all.len()
         } else {
             0

@@ -165,7 +165,9 @@ pub(super) struct Oracle {
     pub(super) disturbed_us: Option<u64>,
     /// Keys have only one replica at present.
     pub(super) has_sole_replicas: bool,
-    /// When the last fault at such a time ended.
+    /// A partition leaves some clients without their write quorum.
+    pub(super) has_minorities: bool,
+    /// When the last fault ended while [`Oracle::has_outages`] held.
     outage_us: Option<u64>,
     /// When a server last reported hints at such a time.
     pub(super) hints_seen_us: u64,
@@ -179,9 +181,21 @@ impl Oracle {
         self.violation.get_or_insert(Violation { invariant, at_us, what });
     }
 
-    /// When the last fault ended that has left keys of a calm run without a reachable replica. `u64::MAX` during a partition.
+    /// Whether a fault of a calm run leaves a client with too few replicas of a key.
+    pub(super) const fn has_outages(&self) -> bool {
+        self.has_sole_replicas || self.has_minorities
+    }
+
+    /// Whether writes go to a majority, and this reader has reached one since they were due.
+    pub(super) fn is_in_majority(&self, read: &Read<'_>) -> bool {
+        let is_reachable =
+            |&&owner: &&usize| self.is_reachable_since(read.network, read.span.client, owner, read.due_us());
+        self.has_minorities && read.owners.iter().filter(is_reachable).count() > read.owners.len() / 2
+    }
+
+    /// When the last fault ended that has left a client of a calm run with too few replicas. `u64::MAX` during a partition.
     pub(super) fn outage_ended_us(&self, network: &Network) -> Option<u64> {
-        if self.has_sole_replicas && !network.partitions.is_empty() {
+        if self.has_outages() && !network.partitions.is_empty() {
             Some(u64::MAX)
         } else {
             self.outage_us
@@ -456,7 +470,7 @@ impl Oracle {
     pub(super) fn record_fault(&mut self, client: usize, server: usize, at_us: u64) {
         let last_us = self.last_fault_us.entry((client, server)).or_default();
         *last_us = at_us.max(*last_us);
-        if self.has_sole_replicas {
+        if self.has_outages() {
             self.outage_us = self.outage_us.max(Some(at_us));
         }
     }
