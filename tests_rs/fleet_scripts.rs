@@ -183,6 +183,44 @@ fn swap_of_a_clock_timestamp_keeps_the_write_time_as_in_the_model() {
 }
 
 #[test]
+fn hint_names_its_own_write_and_not_a_newer_record_as_in_the_model() {
+    with_each(&[], |server| {
+        let both = Compared::new(server);
+        let member_id = mandate(&mut Rng::new(7), 1 << 45).source.member_id;
+        let copy = |timestamp| PutRequest::copy(b"key"[..].into(), value_at(timestamp), None, None);
+        both.send(&[Request::Put(copy(6))]);
+        both.send(&[Request::Put(PutRequest {
+            missed: vec![member_id],
+            is_hint_only: true,
+            ..copy(5)
+        })]);
+
+        let responses = both.send(&[Request::Hints(member_id)]);
+        assert!(matches!(&responses[0], Response::Hints(hints) if hints[0].1.version.timestamp == at(5)));
+    });
+}
+
+#[test]
+fn put_that_ties_is_not_stored_outside_a_fleet_as_in_the_model() {
+    with_each(&[], |server| {
+        let both = Compared::new(server);
+        for digest in [1, 2] {
+            let mut record = value_at(1_600_000_000_000_000);
+            record.header.version.digest = digest;
+            both.send(&[Request::Put(PutRequest {
+                only: Condition::Always,
+                by_clock: true,
+                uses_metadata: false,
+                ..PutRequest::copy(b"key"[..].into(), record, None, None)
+            })]);
+        }
+
+        let responses = both.send(&[Request::Head(b"key"[..].into())]);
+        assert!(matches!(responses[0], Response::Head(Some(held)) if held.version.digest == 1));
+    });
+}
+
+#[test]
 fn hints_of_generation_keys_overflow_without_the_others_as_in_the_model() {
     let member = MEMBERS[0];
     let hint = |name: Vec<u8>| {

@@ -26,6 +26,8 @@ mod fleet_decisions;
 #[cfg(feature = "fleet")]
 mod fleet_increments;
 #[cfg(feature = "fleet")]
+mod fleet_majorities;
+#[cfg(feature = "fleet")]
 mod fleet_membership;
 #[cfg(feature = "fleet")]
 mod fleet_overlaps;

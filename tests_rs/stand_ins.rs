@@ -473,7 +473,7 @@ fn lagging_servers_count_for_a_read_quorum_and_cold_ones_do_not() {
     let setup = Setup::new(3);
     let others = &setup.owners[1..];
     setup.cut_writer_off(others);
-    write(&setup.writer, new_put("key"), Quorum::Majority).expect_err("one of three");
+    write(&setup.writer, new_put("key"), Quorum::One).expect("written");
 
     block_on(setup.reader.backend.heartbeat());
     assert_eq!(setup.reader.backend.fleet.view().state(others[0] as u8), State::Behind);

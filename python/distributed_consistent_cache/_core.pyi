@@ -923,6 +923,9 @@ class _LockOps:
     def take(cache: Cache[Any], holder: _LockHolder, ttl: _Seconds, executor: _LoopExecutor | None = None) -> bool:
         """Tries once to take the lock."""
     @staticmethod
+    def guard_reads(variable: ContextVar[Any], holder: _LockHolder) -> None:
+        """Makes the caller's unanswered reads raise while it holds this lock."""
+    @staticmethod
     def extend(cache: Cache[Any], holder: _LockHolder, ttl: _Seconds, executor: _LoopExecutor | None = None) -> bool:
         """Gives the lock a new TTL, if it has the holder's token."""
     @staticmethod

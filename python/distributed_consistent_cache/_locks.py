@@ -88,6 +88,7 @@ class LockState:
         is_taken = await holder.acquire(driver, lambda: holder.take(driver, self._ttl), limit if blocking else 0.0)
         if is_taken:
             self.owners.add(holder)
+            holder.guard_reads()
         return is_taken
 
     async def enter(self, driver: Driver, holder: Holder) -> None:

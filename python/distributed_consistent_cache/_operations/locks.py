@@ -18,6 +18,7 @@ import math
 import os
 import time
 import weakref
+from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
 
@@ -48,6 +49,8 @@ if TYPE_CHECKING:
 
 # Nodes in the process have no journal. These are the keys and tokens that the next call on their lock releases first.
 _unreleased: Final[weakref.WeakKeyDictionary[Cache[Any], set[tuple[str, str]]]] = weakref.WeakKeyDictionary()
+# The native module keeps the locks of a thread or task here.
+_held_locks: Final[ContextVar[object]] = ContextVar("dcc_held_locks", default=None)
 
 
 def lock_key(names: tuple[str, ...], key: str) -> str:
@@ -107,6 +110,11 @@ class Holder:
             self._may_hold = False
             raise
         return self._may_hold
+
+    def guard_reads(self) -> None:
+        """Make the caller's reads raise instead of missing if their server does not answer, until the lock ends."""
+        if self._on_servers is not None:
+            _LockOps.guard_reads(_held_locks, self._on_servers)
 
     async def is_owner(self, driver: Driver) -> bool:
         """Return whether the lock has this token."""

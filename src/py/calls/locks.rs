@@ -10,7 +10,7 @@ use crate::arguments::{convert, timestamps};
 use crate::engine::Engine;
 use crate::handle::Cache;
 use crate::runners::asyncio::executor::LoopExecutor;
-use crate::runtime::process;
+use crate::runtime::{process, requests};
 use dcc_remote::client::locks::Holder;
 
 /// One acquisition of a lock on servers. Its token is serialized once, because
@@ -63,6 +63,12 @@ impl LockOps {
             timestamps::warn_if_rejected(py, cache.get().engine()?.store(), holder.key(), &written)?;
             is_taken.into_py_any(py)
         })
+    }
+
+    /// Makes the caller's unanswered reads raise while it holds this lock.
+    #[staticmethod]
+    fn guard_reads(variable: &Bound<'_, PyAny>, holder: &LockHolder) -> PyResult<()> {
+        requests::add_held_lock(variable, Arc::clone(&holder.0))
     }
 
     /// Gives the lock a new TTL, if it has the holder's token.

@@ -13,9 +13,16 @@ use super::uncounted;
 use super::unwinding::call;
 use dcc_core::model::hybrid_clock::steady_now_us;
 use dcc_remote::backend::fresh::{Freshness, Requests};
+use dcc_remote::client::locks::Holder;
 
 /// The variable's method `get`, from the first request of this process on.
 static GET: Once<Py<PyAny>> = Once::new();
+
+/// The method `get` of the variable with the caller's locks, from the first lock of this process on.
+static GET_LOCKS: Once<Py<PyAny>> = Once::new();
+
+/// A caller's older locks are forgotten, so that thousands do not slow each of its calls.
+const HELD_LOCKS_MAX: usize = 16;
 
 static LATEST_LOCK: ArcSwapOption<TakenLock> = ArcSwapOption::const_empty();
 
@@ -28,6 +35,35 @@ struct TakenLock {
 /// The fresh requests of a thread, task or greenlet: one for each cache.
 #[pyclass(frozen, name = "_Requests", module = "distributed_consistent_cache")]
 pub(crate) struct ContextRequests(pub(crate) Requests);
+
+/// The locks that a thread, task or greenlet has taken, the latest first.
+#[pyclass(frozen, name = "_HeldLocks", module = "distributed_consistent_cache")]
+struct HeldLocks(Vec<Arc<Holder>>);
+
+impl HeldLocks {
+    fn still_held(&self) -> impl Iterator<Item = &Arc<Holder>> {
+        self.0.iter().filter(|holder| holder.is_held(steady_now_us()))
+    }
+}
+
+#[inline]
+fn held_locks(py: Python<'_>) -> Option<Bound<'_, HeldLocks>> {
+    call(GET_LOCKS.get()?.bind(py), None).ok()?.cast_into().ok()
+}
+
+/// Adds a lock to those of the caller, which this `ContextVar` holds.
+pub(crate) fn add_held_lock(variable: &Bound<'_, PyAny>, holder: Arc<Holder>) -> PyResult<()> {
+    let py = variable.py();
+    GET_LOCKS.get_or_try_init(|| variable.getattr(intern!(py, "get")).map(Bound::unbind))?;
+
+    let mut holders = vec![holder];
+    if let Some(earlier) = held_locks(py) {
+        holders.extend(earlier.get().still_held().take(HELD_LOCKS_MAX - 1).cloned());
+    }
+    let locks = Bound::new(py, HeldLocks(holders))?;
+    call(&variable.getattr(intern!(py, "set"))?, Some(locks.as_any()))?;
+    Ok(())
+}
 
 /// Makes calls look for their requests in this `ContextVar`.
 pub(crate) fn watch(variable: &Bound<'_, PyAny>) -> PyResult<()> {
@@ -49,6 +85,7 @@ pub(crate) fn current(py: Python<'_>) -> Requests {
         .map(|requests| requests.get().0.clone())
         .unwrap_or_default();
     own.is_uncounted = !uncounted::is_counted(py);
+    own.holds_lock = held_locks(py).is_some_and(|locks| locks.get().still_held().next().is_some());
 
     match &*LATEST_LOCK.load() {
         Some(lock) => own.with_lock(&lock.requests),

@@ -87,6 +87,8 @@ pub struct Requests {
     pub fails_fast: bool,
     /// The call's reads are the library's own, and are left out of the statistics.
     pub is_uncounted: bool,
+    /// The caller holds a lock, so a read that gets no answer fails instead of missing.
+    pub holds_lock: bool,
 }
 
 impl Requests {
@@ -95,6 +97,7 @@ impl Requests {
         after_lock: None,
         fails_fast: false,
         is_uncounted: false,
+        holds_lock: false,
     };
 
     /// Sets [`Requests::fails_fast`] for the rest of the enclosing [`Requests::enter`].
@@ -113,6 +116,11 @@ impl Requests {
     #[inline]
     pub(crate) fn is_call_uncounted() -> bool {
         CURRENT.with(|current| current.borrow().is_uncounted)
+    }
+
+    /// The [`Requests::holds_lock`] of the running call.
+    pub(crate) fn call_holds_lock() -> bool {
+        CURRENT.with(|current| current.borrow().holds_lock)
     }
 
     /// These requests, with a new one for this client. Without `began_us`, it begins at its first read.

@@ -100,9 +100,7 @@ impl<B: Backend> Client<B> {
     /// What has become of the writes to these keys since a time from [`Backend::now_us`]. `None` while one is still on
     /// its way. Sends nothing.
     pub fn deliveries(&self, keys: &[Key<'_>], since_us: u64) -> Option<Vec<Delivery>> {
-        if !self.has_write_quorum(keys) {
-            return None;
-        }
+        self.require_replicas(keys, State::Live).ok()?;
         self.backend.shared().journal.deliveries(keys, since_us)
     }
 
@@ -243,21 +241,25 @@ impl<B: Backend> Client<B> {
         self.backend.shared().clock.time_us(at_us)
     }
 
-    /// Whether enough replicas of each key are in sync. The journal delivers a write to one, and hints do the rest.
-    fn has_write_quorum(&self, keys: &[Key<'_>]) -> bool {
+    /// Fails if fewer replicas of a key than the write quorum are in this state, or a better one.
+    pub(super) fn require_replicas(&self, keys: &[Key<'_>], state: State) -> Result<(), Error> {
         let backend = &self.backend;
         let quorum = backend.shared().settings.write_quorum;
-        let Some(required @ 2..) = replies_required(quorum, backend.replicas()) else {
-            return true;
+        let Some(required @ 2..) = replies_required(quorum, backend.replicas()).map(usize::from) else {
+            return Ok(());
         };
 
         let roster = backend.roster();
-        let live = roster.servers.iter().filter(|server| server.state == State::Live);
-        let live: NodeSet = live.map(|server| server.id()).collect();
-        keys.iter().all(|&key| {
+        let servers = roster.servers.iter().filter(|server| server.state >= state);
+        let servers: NodeSet = servers.map(|server| server.id()).collect();
+        for &key in keys {
             let owners = backend.owners_of(backend.partition_of(key));
-            owners.iter().filter(|&&owner| live.contains(owner)).count() >= usize::from(required)
-        })
+            let reached = owners.iter().filter(|&&owner| servers.contains(owner)).count();
+            if reached < required {
+                return Err(Error::Quorum { required, reached });
+            }
+        }
+        Ok(())
     }
 
     /// Whether a failed clear is still on its way to a server.

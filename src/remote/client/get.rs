@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use super::counting::HitSource;
 use super::dependencies::TaggedValue;
 use super::{Client, single};
+use crate::backend::fresh::Requests;
 use crate::backend::{Backend, Lookup};
 use crate::protocol::record::{Header, Record};
 use dcc_core::model::config::Quorum;
@@ -13,9 +14,12 @@ use dcc_core::model::key::Key;
 use dcc_core::model::known::{Known, Read};
 use dcc_core::model::lifetime::RemainingTtl;
 use dcc_core::model::value::Value;
-use dcc_core::store::Found;
+use dcc_core::store::{Found, Visit};
 use dcc_core::telemetry::counters::Miss;
 use dcc_core::values::borrowed::{BorrowedValue, Entry, Kept, OwnedValue, entry};
+
+/// How the keys of locks begin. Their readers confirm a miss themselves.
+const LOCK_PREFIX: &[u8] = b"dcc:lock:";
 
 /// Keeps a value only if it has tags to check.
 struct OnlyTagged(Option<OwnedValue>);
@@ -129,7 +133,7 @@ impl<B: Backend> Client<B> {
 
         let read = single(self.read_many(&[key], quorum).await?);
         on_server_read();
-        self.count_read(key, promote, read, &mut visit)
+        self.finish_read(key, promote, read, &mut visit)
     }
 
     /// Reads many keys, with one message per server for those that the near cache lacks. Does not check tags.
@@ -160,11 +164,26 @@ impl<B: Backend> Client<B> {
                     on_server_read(index, lookup);
                 }
                 results[index] =
-                    Some(self.count_read(keys[index], true, read, &mut |read, lent| visit(index, read, lent)));
+                    Some(self.finish_read(keys[index], true, read, &mut |read, lent| visit(index, read, lent)));
             }
         }
 
         results.into_iter().map(|found| found.unwrap_or(Ok(None))).collect()
+    }
+
+    /// Counts a read from the servers. The holder of a lock gets no false miss, because it would overwrite the true value.
+    #[inline]
+    fn finish_read(&self, key: Key<'_>, promote: bool, read: Result<Lookup, Error>, visit: Visit<'_>) -> Found {
+        let is_unanswered = matches!(read, Ok(Lookup::Miss(Miss::ServerDown)));
+        let found = self.count_read(key, promote, read, visit)?;
+
+        if is_unanswered && found.is_none() && Requests::call_holds_lock() && !key.bytes().starts_with(LOCK_PREFIX) {
+            return Err(Error::Quorum {
+                required: 1,
+                reached: 0,
+            });
+        }
+        Ok(found)
     }
 
     /// Whether a read would find a valid value. Does not affect the near cache's LRU order.

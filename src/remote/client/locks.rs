@@ -16,6 +16,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 
 use super::Client;
 use crate::backend::{Backend, Fetch, Replica, ReplicaContent, WriteKind, WriteOptions, WriteOutcome};
+use crate::protocol::member::State;
 use crate::protocol::record::{Header, Record};
 use crate::recovery::delivery::Delivery;
 use crate::recovery::invalidation::Invalidation;
@@ -54,6 +55,8 @@ pub struct Holder {
     state: AtomicU64,
     /// A release has begun. Each write is dated before it looks at this, so the release is dated after all of them.
     is_ending: AtomicBool,
+    /// When the lock expires at the latest, by [`Backend::now_us`]. 0 until it is taken.
+    expires_us: AtomicU64,
 }
 
 impl Holder {
@@ -65,12 +68,18 @@ impl Holder {
             form: token.form(),
             state: AtomicU64::new(NOT_HELD),
             is_ending: AtomicBool::new(false),
+            expires_us: AtomicU64::new(0),
         }
     }
 
     /// The key of the lock.
     pub fn key(&self) -> Key<'_> {
         Key::stored(&self.key)
+    }
+
+    /// Whether the lock was taken, and has neither expired nor been released.
+    pub fn is_held(&self, now_us: u64) -> bool {
+        !self.is_ending.load(SeqCst) && now_us < self.expires_us.load(SeqCst)
     }
 
     fn token(&self) -> Value<'_> {
@@ -112,6 +121,9 @@ impl<B: Backend> Client<B> {
             };
             return Ok((attempt, None));
         }
+
+        // An attempt that raises leaves an undo in the journal, and those of a minority would fill it.
+        self.require_replicas(&[key], State::Unheard)?;
 
         let attempt = || self.attempt_lock(codec, holder, ttl);
         let find_reason =
@@ -182,7 +194,18 @@ impl<B: Backend> Client<B> {
         let packed = codec.pack(put)?;
         let write = packed.write();
         self.check_size(write.key, write.value_bytes())?;
-        Box::pin(self.send_one(write, &WriteOptions::default())).await
+        let outcome = Box::pin(self.send_one(write, &WriteOptions::default())).await?;
+
+        if outcome.newest {
+            let left_ms = put
+                .version
+                .lifetime
+                .expires_at_ms()
+                .saturating_sub(self.backend.now_ms());
+            let expires_us = self.backend.now_us().saturating_add(left_ms.saturating_mul(1000));
+            holder.expires_us.store(expires_us, SeqCst);
+        }
+        Ok(outcome)
     }
 
     /// Removes a lock. Returns false unless the server that decides has the holder's token.
@@ -270,7 +293,7 @@ impl<B: Backend> Client<B> {
                 match result {
                     // After both, the next round judges the record that has arrived since the inspection.
                     Ok(WriteOutcome { newest: false, .. }) => removes.push((remove, pending)),
-                    Ok(_) | Err(Error::Quorum { reached: 1.., .. }) => done.push((remove.key, pending)),
+                    Ok(_) => done.push((remove.key, pending)),
                     Err(_) => _ = failing.insert(backend.first_owner(remove.key)),
                 }
             }

@@ -45,8 +45,7 @@ impl<B: Backend> Client<B> {
     pub async fn newest_versions(&self, keys: &[Key<'_>]) -> Result<(Vec<Option<Version>>, Option<Timestamp>), Error> {
         self.backend.ready().await?;
         let replicas_by_key = self.backend.inspect(keys).await;
-        let is_unanswered = |replicas: &Vec<Replica>| replicas.iter().all(Replica::is_unknown);
-        if replicas_by_key.iter().any(is_unanswered) {
+        if replicas_by_key.iter().any(|replicas| self.is_unanswered(replicas)) {
             return Err(Error::NoLiveNode);
         }
 
@@ -56,6 +55,16 @@ impl<B: Backend> Client<B> {
             .map(|replicas| newest_version(replicas))
             .collect();
         Ok((versions, cleared))
+    }
+
+    /// Whether no replica has answered, or only those that have lost the key while another one stalls.
+    fn is_unanswered(&self, replicas: &[Replica]) -> bool {
+        let is_stalled =
+            |replica: &Replica| replica.is_unknown() && self.backend.transport().may_resume(replica.server);
+        let is_emptied = |replica: &Replica| replica.state == State::Cold && replica.header().is_none();
+
+        let mut answers = replicas.iter().filter(|replica| !replica.is_unknown()).peekable();
+        answers.peek().is_none() || answers.all(is_emptied) && replicas.iter().any(is_stalled)
     }
 
     /// Calls `visit_page` with pages of the keys that have a value. A key written or removed meanwhile may or may not

@@ -28,7 +28,10 @@ use std::sync::Arc;
 use super::requirement::{Requirement, may_hold_older, requirement_of};
 use super::{Client, deliveries};
 use crate::backend::write_kind::Journaled;
-use crate::backend::{Backend, Replica, ReplicaContent, WriteKind, WriteOptions, WriteOutcome, writes};
+use crate::backend::{
+    Backend, Replica, ReplicaContent, WriteKind, WriteOptions, WriteOutcome, replies_required, writes,
+};
+use crate::protocol::member::State;
 use crate::protocol::record::{Header, Record};
 use crate::protocol::request::{Request, Response};
 use crate::protocol::transport::send_request;
@@ -100,7 +103,6 @@ impl<B: Backend> Client<B> {
 
         let is_acknowledged = match result {
             Ok(outcome) => outcome.newest && (!is_fill || outcome.was_live),
-            Err(Error::Quorum { reached, .. }) if *reached > 0 => true,
             // `locks.rs` enters a release itself.
             Err(_) if matches!(write.only, Condition::IfHolder(_)) => false,
             // A conditional put may not have been meant to happen.
@@ -108,6 +110,7 @@ impl<B: Backend> Client<B> {
                 if !is_fill && (write.value.is_none() || !write.only.is_conditional()) =>
             {
                 let may_have_arrived = matches!(result, Err(Error::Quorum { .. }));
+                let lacks_quorum = matches!(result, Err(Error::Quorum { required: 2.., .. }));
                 let invalidation = match write.only.seen() {
                     Some(seen) => Invalidation::Remove(seen),
                     // A generation key must change even if the put cannot overwrite it.
@@ -118,6 +121,8 @@ impl<B: Backend> Client<B> {
                     None if put.is_some() && matches!(result, Err(Error::ServerFull { .. })) => {
                         Invalidation::RemoveResult
                     }
+                    // Without its value, the retry would only delete that of the majority.
+                    None if put.is_some() && lacks_quorum && kept().is_none() => Invalidation::RemoveResult,
                     None if write.by_clock => self.invalidation_by_clock(timestamp, put, may_have_arrived),
                     None => invalidation,
                 };
@@ -346,16 +351,20 @@ impl<B: Backend> Client<B> {
 
             let newest = Replica::newest(&replicas);
             let requirement = requirement_of(pending.invalidation, &replicas, backend.shared().clock.uncertainty_us());
-            let overwrite = newest.and_then(|held| self.replacement_of(pending, held));
+            let replaced = replaced_by(pending, &replicas);
+            let overwrite = replaced.and_then(|held| self.replacement_of(pending, held));
             // A replica that is in sync may lack the key because a later write has come and gone.
             let overwrite = overwrite.filter(|_| !replicas.iter().any(Replica::is_trusted_miss));
+            if overwrite.is_some() && self.awaits_handoff(&replicas) {
+                continue;
+            }
             // This goes by the key, not by its server: during a migration, a server answers for only some of its keys.
             if !matches!(requirement, Requirement::Unknown) {
                 used.push(key);
             }
 
             self.note_retry(key, pending, &replicas, requirement.tombstone());
-            match (requirement, newest.zip(overwrite)) {
+            match (requirement, replaced.zip(overwrite)) {
                 (Requirement::Unknown, _) => _ = failing.insert(backend.first_owner(key)),
                 (Requirement::AlreadyMet, _) => progress.done.push(met(deliveries::without_write(pending, newest))),
                 (Requirement::Tombstone(_), Some((held, Record { header, value }))) => {
@@ -395,6 +404,14 @@ impl<B: Backend> Client<B> {
         if !progress.rejected.is_empty() {
             self.resolve_rejected_puts(progress.rejected).await;
         }
+    }
+
+    /// Whether all replicas of a quorum lag, and one lacks the key. It may have missed the key, or have had a later write.
+    fn awaits_handoff(&self, replicas: &[Replica]) -> bool {
+        let required = replies_required(self.backend.shared().settings.write_quorum, self.backend.replicas());
+        let lacks_key = |replica: &Replica| !replica.is_unknown() && replica.header().is_none();
+        let best = replicas.iter().map(|replica| replica.state).max();
+        required > Some(1) && best == Some(State::Behind) && replicas.iter().any(lacks_key)
     }
 
     /// Sends the writes that repeat invalidations, and sorts their results into `progress` and `failing`.
@@ -454,7 +471,7 @@ impl<B: Backend> Client<B> {
                         done.push(repeated);
                     }
                 }
-                Ok(_) | Err(Error::Quorum { reached: 1.., .. }) => done.push(repeated),
+                Ok(_) => done.push(repeated),
                 Err(_) => _ = failing.insert(backend.first_owner(write.key)),
             }
         }
@@ -535,6 +552,24 @@ impl<B: Backend> Client<B> {
     pub(super) async fn request(&self, server: NodeId, request: Request<'static>) -> Option<Response> {
         send_request(self.backend.transport(), server, request).await
     }
+}
+
+/// The newest record that a pending write has yet to replace. A put that has missed its quorum is on some replicas already.
+fn replaced_by(pending: &PendingInvalidation, replicas: &[Replica]) -> Option<Header> {
+    let is_failed = pending.reason == RepeatReason::Failed;
+    let is_own = |held: &Header| {
+        pending
+            .kept
+            .as_ref()
+            .is_some_and(|kept| kept.header.version == held.version)
+    };
+    let Some(mut own) = Replica::newest(replicas).filter(|held| is_failed && is_own(held)) else {
+        return Replica::newest(replicas);
+    };
+
+    // The others may hold any older value, even those that have not answered.
+    own.version.timestamp = Timestamp::default();
+    Some(own)
 }
 
 /// The write time of a put that is repeated over `held`: that of its call. So a late clear or remove covers it only if it

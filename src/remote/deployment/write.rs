@@ -20,12 +20,10 @@ use crate::protocol::request::{PutResult, Request, Response};
 use crate::protocol::transport::{Transport, TransportError};
 use crate::recovery::invalidation::Invalidation;
 use dcc_core::model::error::Error;
-use dcc_core::model::generation_key::is_generation_key;
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::key::Key;
 use dcc_core::model::version::{Timestamp, Version};
 use dcc_core::model::write::{Condition, Write};
-use dcc_core::values::counter::may_be_sum;
 
 /// The error for a write that got this instead of its script's result.
 pub(super) fn write_error(server: NodeId, write: &Write<'_>, response: Result<Response, TransportError>) -> Error {
@@ -165,13 +163,11 @@ impl<'a> PendingWrite<'a> {
             return (!is_retried).then(|| self.rejected(!newer.is_miss_at(now_ms)));
         }
 
-        // Clocks that have gone back count up from the same timestamp. A tag is cleared only if the timestamp of its
-        // generation key changes, so the caller must repeat this put with a new one.
+        // A swap and a tag notice a put only if it changes the timestamp. So the server stores none that ties, and the
+        // caller repeats it with a new one.
         let is_plain_put = self.write.value.is_some() && self.write.only == Condition::Always && self.fence.is_none();
         let is_tied = |stored: Header| stored.version.timestamp == version.timestamp && stored.version != version;
-        // An increment's timestamp can tie too. Repeating the put would then undo later increments.
-        let is_sum = |stored: Header| may_be_sum(stored.version) && !is_generation_key(self.write.key.bytes());
-        if self.write.by_clock && is_plain_put && stored.is_some_and(|stored| is_tied(stored) && !is_sum(stored)) {
+        if self.write.by_clock && is_plain_put && stored.is_some_and(is_tied) {
             return Some(self.rejected(true));
         }
 

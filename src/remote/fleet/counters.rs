@@ -15,7 +15,7 @@ use super::generation_keys::{Acceptance, GenerationKeySearch};
 use super::view::View;
 use super::write::Sum;
 use crate::backend::writes::{self, RETRIES_MAX};
-use crate::backend::{Backend, PendingDependents, Replica, WriteKind, WriteOptions, replies_required};
+use crate::backend::{Backend, PendingDependents, Replica, WriteKind, WriteOptions};
 use crate::protocol::edit::Edited;
 use crate::protocol::mandate::Mandate;
 use crate::protocol::member::State;
@@ -59,7 +59,7 @@ impl<T: Transport> Fleet<T> {
             let Some((view, mandate)) = self.mandate_for_sum(key).await else {
                 break;
             };
-            self.check_replicas_for_sum(key, quorum, &view)?;
+            view.check_quorum(quorum.unwrap_or(view.write_quorum), key.hash(), view.up().collect())?;
             let decider = mandate.source_id();
 
             let is_alone = view.owners(key.hash()).nth(1).is_none();
@@ -127,21 +127,6 @@ impl<T: Transport> Fleet<T> {
         }
         let mandate = view.mandate_for(key.hash())?;
         (view.state(mandate.source_id()) == State::Live).then_some((view, mandate))
-    }
-
-    /// Fails if too few replicas are up for the quorum. In a network partition, the minority's sum would otherwise replace
-    /// the majority's earlier ones when the partition ends.
-    fn check_replicas_for_sum(&self, key: Key<'_>, quorum: Option<Quorum>, view: &View) -> Result<(), Error> {
-        let quorum = quorum.unwrap_or(self.shared.settings.write_quorum);
-        let required = replies_required(quorum, view.topology.replicas).map_or(1, usize::from);
-        let reached = view
-            .owners(key.hash())
-            .filter(|&id| view.state(id) > State::Down)
-            .count();
-        if reached < required {
-            return Err(Error::Quorum { required, reached });
-        }
-        Ok(())
     }
 
     /// Sends an increment, and reads its server's clear record. Also looks for the generation key of `searched`.

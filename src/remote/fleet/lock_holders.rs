@@ -100,6 +100,18 @@ impl<T: Transport> Fleet<T> {
         (!asked.is_empty()).then(|| ViewCheck::of(owners, asked, view))
     }
 
+    /// Refreshes the view if any server shows that it is outdated.
+    pub(super) async fn check_view(&self) {
+        let view = self.view();
+        let mut check = ViewCheck::of(view.up().collect(), view.up().collect(), &view);
+        let mut fan_out = FanOut::default();
+        check.queue_requests(&mut fan_out);
+        for reply in self.execute(fan_out).await {
+            check.on_reply(&reply, &view);
+        }
+        self.finish_check(check).await;
+    }
+
     /// Ends a check. Returns whether the read that it went along with must be repeated.
     pub(super) async fn finish_check(&self, check: ViewCheck) -> bool {
         if check.is_outdated {

@@ -138,6 +138,11 @@ impl<T: Transport> Fleet<T> {
 
     /// A view from which to choose a decider. It has the hints that were stored under the previous membership record.
     pub(super) async fn view_for_decisions(&self) -> Arc<View> {
+        // A refused decision cannot be told from a missed write if its replica has hints for the others.
+        if self.view().has_majorities() && self.view().members().iter().any(|member| member.state == State::Behind) {
+            Box::pin(self.check_view()).await;
+        }
+
         let view = self.view();
         if view.topology.number <= 1 || view.refreshed_us >= view.since_us {
             return view;

@@ -8,6 +8,7 @@
 //!   announcements.rs with one replica, a decision and a write to its stand-in do not pass each other by
 //!   standing.rs      whether a replica's record counts, and whether it may be deleted
 //!   lock_holders.rs  reads after a lock see the previous holder's writes
+//!   quorums.rs       a minority writes nothing, and a replica that may lack a write decides nothing
 //!   fills.rs         what goes along with a computed result
 //!   handoff.rs       delivers hints
 //!   founding.rs      the first membership record
@@ -36,6 +37,7 @@ mod mandates;
 mod membership;
 mod operations;
 pub mod placement;
+mod quorums;
 mod read;
 mod rebalance;
 mod recency;
@@ -114,10 +116,12 @@ impl<T: Transport> Fleet<T> {
         };
         let initial = Topology { number: 0, ..initial };
         transport.set_members(&initial.members);
+        let mut view = View::new(initial, transport.now_us());
+        view.write_quorum = shared.settings.write_quorum;
 
         Self {
             ticket: AtomicU64::new(transport.ticket()),
-            view: ArcSwap::from_pointee(View::new(initial, transport.now_us())),
+            view: ArcSwap::from_pointee(view),
             transport,
             shared,
             foreign: ArcSwapOption::empty(),

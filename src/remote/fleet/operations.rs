@@ -208,6 +208,10 @@ impl<T: Transport> Fleet<T> {
     pub(super) async fn clear_members(&self, late_us: u64) -> Result<(), Error> {
         for _ in 0..clears::TRIES {
             let view = self.view();
+            if view.is_minority(view.up().collect()) {
+                return Err(Error::NoLiveNode);
+            }
+
             let mut fan_out = FanOut::default();
             let clear = clears::next_record(self, late_us);
             for server in view.up() {
@@ -228,7 +232,8 @@ impl<T: Transport> Fleet<T> {
             self.note_clear(latest);
 
             // Other clients may have stopped asking a server that is leaving.
-            if !stored.iter().any(|&(server, _)| view.topology.keeps(server)) {
+            let holders: NodeSet = stored.iter().map(|&(server, _)| server).collect();
+            if !holders.iter().any(|server| view.topology.keeps(server)) || view.is_minority(holders) {
                 return Err(writes::unacknowledged());
             }
 

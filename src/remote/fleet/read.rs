@@ -27,6 +27,7 @@ use super::mandates::copy_limit;
 use super::stand_ins::{StandInReport, is_sloppy};
 use super::standing::is_recent;
 use super::view::View;
+use crate::backend::fresh::Requests;
 use crate::backend::{Backend, Fetch, Lookup, ReadOutcome, foreign_key, replies_required};
 use crate::protocol::member::State;
 use crate::protocol::record::Record;
@@ -55,6 +56,8 @@ struct PendingRead<'k> {
     others: NodeSet,
     /// Those of them that are only lagging.
     lagging: NodeSet,
+    /// One of those has no record.
+    has_lagging_miss: bool,
     /// One of the others responded on a connection that no heartbeat has used.
     has_unheard: bool,
     /// An owner on the present ring has a record. One that only receivers have may be from before they owned the key.
@@ -81,6 +84,7 @@ impl<'k> PendingRead<'k> {
             live_with_record: NodeSet::new(),
             others: NodeSet::new(),
             lagging: NodeSet::new(),
+            has_lagging_miss: false,
             has_unheard: false,
             has_present_record: false,
             has_synced_value: false,
@@ -167,6 +171,7 @@ impl<'k> PendingRead<'k> {
         self.has_unheard |= reply.state == State::Unheard;
 
         let Some(record) = record.filter(|record| !record.header.is_placeholder()) else {
+            self.has_lagging_miss |= self.lagging.contains(reply.from);
             return;
         };
         self.has_synced_value |= !record.header.is_remove() && (is_live || self.lagging.contains(reply.from));
@@ -253,12 +258,18 @@ impl<'k> PendingRead<'k> {
     /// The result after the last round.
     fn finish(self, now_ms: u64, view: &View) -> Lookup {
         let is_trusted = self.is_trusted();
+        let is_minority = view.has_majorities() && self.holders.len() <= self.present.len() / 2;
         // The newest record may be a decision that will be taken back, so the replica that decides must judge the `add`.
-        let is_disputed = self.fetch.is_for_add() && !self.live_with_record.difference(self.holders).is_empty();
+        let is_unconfirmed = is_minority && self.live.len() <= self.holders.len();
+        let is_split = !self.live_with_record.difference(self.holders).is_empty();
+        let is_disputed = self.fetch.is_for_add() && (is_split || is_unconfirmed);
+        // If all owners lag, one without a record may have had a later write, which has expired or was evicted.
+        let may_be_outlived = is_minority && self.live.is_empty() && self.has_lagging_miss;
         match self.newest {
             Some(newest) if newest.header.is_remove() => Lookup::Miss(Miss::Removed),
             Some(_) if !is_trusted || is_disputed => Lookup::Miss(Miss::Superseded),
             Some(newest) if newest.header.is_miss_at(now_ms) => Lookup::Miss(Miss::Expired),
+            Some(_) if may_be_outlived => Lookup::Miss(Miss::ServerDown),
             Some(newest) => Lookup::Hit(newest),
             None if !self.live.is_empty() => Lookup::Miss(Miss::NeverSeen),
             None => {
@@ -324,13 +335,23 @@ impl<T: Transport> Fleet<T> {
         self.shared.counts.add_retries(failovers as u64);
 
         let now_ms = self.now_ms();
+        let is_holder = !is_for_add && Requests::call_holds_lock();
         let outcomes = reads.into_iter().map(|mut read| {
             let reached = read.reached();
+            let is_in_sync = !read.live.is_empty();
             if let Some(server) = read.foreign {
                 return Err(foreign_key(server, read.key));
             }
             if let Some(required) = quorum.filter(|&required| required > 1 && reached < required) {
                 return Err(Error::Quorum { required, reached });
+            }
+            let hash = read.key.hash();
+            let awaits = |at_best| !is_in_sync && self.awaits_replica(hash, at_best, &self.view());
+            if is_holder && view.has_majorities() {
+                view.check_quorum(view.write_quorum, hash, self.view().up().collect())?;
+            }
+            if is_holder && reached < 2 && awaits(State::Behind) {
+                return Err(Error::Quorum { required: 2, reached });
             }
             if is_for_add && read.has_only_presumed_value(now_ms) {
                 return Err(Error::NoLiveNode);
@@ -344,9 +365,11 @@ impl<T: Transport> Fleet<T> {
                 });
             }
 
-            let is_in_sync = !read.live.is_empty();
             let is_from_stand_in = (accepts_stand_in || reached > 0) && read.adopt_stand_in();
-            let lookup = read.finish(now_ms, &view);
+            let lookup = match read.finish(now_ms, &view) {
+                Lookup::Miss(Miss::Cold) if awaits(State::Cold) => Lookup::Miss(Miss::ServerDown),
+                lookup => lookup,
+            };
             // A miss says something about the key only if an in-sync owner answered.
             Ok(ReadOutcome {
                 is_cacheable: !is_from_stand_in && (is_in_sync || matches!(lookup, Lookup::Hit(_))),
@@ -449,7 +472,8 @@ impl<T: Transport> Fleet<T> {
         for read in reads.iter().filter(|read| !read.live_with_record.is_empty()) {
             let Some(newest) = &read.newest else { continue };
             let server_ttl_ms = newest.header.server_ttl_ms(now_ms, view.topology.tombstone_ms);
-            if server_ttl_ms == Some(0) {
+            // A record that only lagging owners have may be a decision that has raised. Rule 13 judges that.
+            if server_ttl_ms == Some(0) || read.holders.difference(read.lagging).is_empty() {
                 continue;
             }
 

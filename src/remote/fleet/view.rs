@@ -19,6 +19,7 @@ use crate::protocol::member::{MemberId, State};
 use crate::protocol::record::Header;
 use crate::protocol::request::{Heartbeat, Memory, MissedWrites, Response};
 use crate::protocol::transport::BatchReply;
+use dcc_core::model::config::Quorum;
 use dcc_core::model::hash::KeyHash;
 use dcc_core::model::ids::{NodeId, PartitionId};
 use dcc_core::model::node_set::NodeSet;
@@ -60,6 +61,8 @@ pub struct View {
     pub cleared: Option<Header>,
     /// The members that this client has last seen leave.
     pub(super) departed: Vec<MemberId>,
+    /// The client's setting.
+    pub(super) write_quorum: Quorum,
     /// Records from before `since_us` are misses, because the membership record is unknown and may have been evicted.
     distrusts_older: bool,
     present: Arc<Ring>,
@@ -99,6 +102,7 @@ impl View {
             refreshed_us: 0,
             cleared: None,
             departed: Vec::new(),
+            write_quorum: Quorum::All,
             distrusts_older: false,
             replica_sets: Arc::new(ReplicaSets::new(&present, next.as_ref())),
             present: Arc::new(present),
@@ -112,6 +116,7 @@ impl View {
         let mut view = Self::new(topology, now_us);
         view.refreshed_us = self.refreshed_us;
         view.cleared = self.cleared;
+        view.write_quorum = self.write_quorum;
         view.departed = self.departed_from(&view.topology);
 
         // The client's initial server list may have given the same id to a different address.
@@ -173,14 +178,6 @@ impl View {
     /// Whether every key has a replica outside `failed`.
     pub(super) fn covers_every_key(&self, failed: NodeSet) -> bool {
         self.replica_sets.covers_every_key(failed)
-    }
-
-    /// Checks that `accepted` has a majority of a key's owners on the present ring, and on the next. If not, returns
-    /// how many owners are required, and how many have accepted.
-    pub(super) fn missing_majority(&self, hash: KeyHash, accepted: NodeSet) -> Option<(usize, usize)> {
-        let rings: [NodeSet; 2] = [self.present_owners(hash).collect(), self.next_owners(hash).collect()];
-        let counts = rings.map(|owners| (owners.len() / 2 + 1, owners.len() - owners.difference(accepted).len()));
-        counts.into_iter().find(|(required, reached)| reached < required)
     }
 
     /// The owners of a partition, in the order of [`View::owners`].
@@ -485,11 +482,19 @@ impl View {
             State::Unheard
         } else if member.heartbeat.synced_as != Some((member.heartbeat.run, member.member_id)) {
             State::Cold
-        } else if self.missed(member.member_id.id).next().is_some() {
+        } else if self.missed(member.member_id.id).any(|(id, _)| !self.is_outvoted(id)) {
             State::Behind
         } else {
             State::Live
         }
+    }
+
+    /// Whether a server is down, and the others have all its hints that are still due. Its own cannot be handed off.
+    fn is_outvoted(&self, id: NodeId) -> bool {
+        let mut up = self.members.iter().filter(|member| member.is_up);
+        let is_intact = |member: &MemberState| member.heartbeat.synced_member_id() == Some(member.member_id);
+        let ids: NodeSet = up.clone().map(|member| member.member_id.id).collect();
+        self.has_majorities() && !ids.contains(id) && !self.is_minority(ids) && up.all(is_intact)
     }
 
     /// How far the servers' clocks are ahead of this process's. It is the median, so one wrong clock has no effect.

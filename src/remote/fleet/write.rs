@@ -12,7 +12,7 @@
 //! ```
 //!
 //! Invariant: when a write is acknowledged, each owner has it, has a newer version, or is named in a hint on the servers
-//! that have it. A write that no server accepted leaves no hint.
+//! that have it. A write leaves no hint before its quorum has accepted it.
 //!
 //! The second round comes a timeout later, when an owner may have taken a newer write and evicted it. It must not
 //! restore the first header, which can be a fill's fence. So a value is not stored again. A tombstone is, with a new
@@ -44,6 +44,7 @@ use crate::protocol::mandate::Mandate;
 use crate::protocol::member::{MemberId, State};
 use crate::protocol::record::{Header, Record};
 use crate::protocol::request::{PutRequest, PutResult, Request, Response};
+use dcc_core::model::config::Quorum;
 use dcc_core::model::error::Error;
 use dcc_core::model::generation_key::is_generation_key;
 use dcc_core::model::ids::NodeId;
@@ -164,6 +165,10 @@ impl<'r> Round<'r> {
             limit: None,
         }
     }
+
+    fn quorum(self) -> Quorum {
+        self.options.quorum.unwrap_or(self.view.write_quorum)
+    }
 }
 
 /// The state of one write.
@@ -194,6 +199,8 @@ struct PendingWrite<'a> {
     missed: NodeSet,
     /// The owners in `missed` that a hint names.
     hinted: NodeSet,
+    /// All holders need the hints, but this round leaves out the one that has decided.
+    owes_decider_hints: bool,
     /// The stand-ins that did not accept it. `None` if no stand-in may take it.
     failed_stand_ins: Option<NodeSet>,
 
@@ -230,6 +237,7 @@ impl<'a> PendingWrite<'a> {
             accepted: NodeSet::new(),
             missed: NodeSet::new(),
             hinted: NodeSet::new(),
+            owes_decider_hints: false,
             failed_stand_ins: None,
             seen: Sightings::default(),
             silence: Silence::None,
@@ -308,7 +316,13 @@ impl<'a> PendingWrite<'a> {
                 .copied()
                 .filter(|id| !is_up(id) && !self.accepted.contains(*id));
             self.missed = down.chain(self.missed).collect();
-            self.hinted = self.missed;
+            // Hints wait for the quorum. They go along with the write if any server that stores them completes it.
+            let holders = (self.accepted.len() + usize::from(self.is_decided() && self.mandate.is_some())).max(1);
+            let required = view.required_for(round.quorum());
+            if holders >= required {
+                self.hinted = self.missed;
+            }
+            self.owes_decider_hints = self.stage == Stage::Replicate && self.mandate.is_some() && required > 1;
         }
 
         // Each owner that has a plain write needs its hints, or it would accept the decisions of one that lacks it.
@@ -348,8 +362,17 @@ impl<'a> PendingWrite<'a> {
         self.queue_round(&targets, index, round, fan_out);
     }
 
-    /// Dates the write after the latest clear, and queues it for these servers.
+    /// Dates the write after the latest clear, and queues it for these servers. Fails it if it cannot meet its quorum.
     fn queue_round(&mut self, targets: &[NodeId], index: usize, round: Round<'_>, fan_out: &mut FanOut<'a>) {
+        let reachable = match self.stage {
+            Stage::Hint => self.accepted,
+            _ => round.view.up().chain(self.accepted).collect(),
+        };
+        let hash = self.write.key.hash();
+        if let Err(error) = round.view.check_quorum(round.quorum(), hash, reachable) {
+            return self.result = Some(Err(error));
+        }
+
         let written_ms = writes::written_ms_at(index, self.written_ms, round.view.cleared, round.options);
         // After a new date, what the owners have accepted counts as cleared.
         let holders = if written_ms == self.written_ms {
@@ -521,7 +544,7 @@ impl<'a> PendingWrite<'a> {
             self.result = Some(Err(self.rejection_error(options, ahead)));
         } else if self.stage == Stage::Decide || ahead.is_some() {
             self.stage = Stage::Replicate;
-        } else if self.missed.difference(self.hinted).is_empty() {
+        } else if self.missed.is_empty() || self.missed.difference(self.hinted).is_empty() && !self.owes_decider_hints {
             self.result = Some(Ok(self.acknowledged()));
         } else {
             self.stage = Stage::Hint;

@@ -137,6 +137,11 @@ pub trait Transport {
         0
     }
 
+    /// Whether a server that has failed to answer may only be stalled, and so may soon be back with its data.
+    fn may_resume(&self, _server: NodeId) -> bool {
+        false
+    }
+
     /// Closes the connections to a server. The next request resolves its name again.
     fn reconnect(&self, _server: NodeId) {}
 

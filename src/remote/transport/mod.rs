@@ -308,6 +308,11 @@ impl Transport for RespTransport {
         self.peers.get(server).map_or(0, |peer| peer.silence.answered_us())
     }
 
+    fn may_resume(&self, server: NodeId) -> bool {
+        let peer = self.peers.get(server);
+        peer.is_some_and(|peer| peer.may_resume(self.timeout, self.now_us()))
+    }
+
     fn reconnect(&self, server: NodeId) {
         if let Some(peer) = self.peers.get(server) {
             peer.main.reconnect();

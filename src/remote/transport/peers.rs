@@ -121,6 +121,16 @@ impl Peer {
         }
     }
 
+    /// Whether a failure of this server may be a stall. Giving up too soon loses data, so this allows for twice the longest
+    /// stall, after the `timeout` that has revealed it.
+    pub(super) fn may_resume(&self, timeout: Duration, now_us: u64) -> bool {
+        let health = self.main.health();
+        let is_stall = health
+            .down
+            .is_none_or(|(_, why)| may_be_stall(&why, health.connections > 0));
+        is_stall && self.unanswered_for(now_us) < Some(timeout.saturating_add(2 * STALL_MAX))
+    }
+
     /// For how long this server has not answered, if it does not.
     pub(super) fn unanswered_for(&self, now_us: u64) -> Option<Duration> {
         let down_for = self.main.health().down.map(|(since, _)| since.elapsed());

@@ -543,6 +543,16 @@ impl<S: ServerSet> Transport for SimulatedTransport<S> {
             .collect();
     }
 
+    fn may_resume(&self, server: NodeId) -> bool {
+        let nodes = &self.network.borrow().nodes;
+        let node = self
+            .addresses
+            .borrow()
+            .get(&server)
+            .and_then(|address| nodes.resolve(address));
+        node.is_some_and(|node| nodes.server(node).is_up)
+    }
+
     fn reconnect(&self, server: NodeId) {
         if let Some(address) = self.addresses.borrow().get(&server) {
             self.network

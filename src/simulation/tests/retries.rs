@@ -305,18 +305,16 @@ fn retried_put_spares_a_value_with_its_clock_timestamp_and_a_later_expiry() {
 }
 
 #[test]
-fn put_that_wins_a_tie_with_a_sum_is_not_repeated() {
+fn put_that_ties_with_a_sum_has_no_effect_before_it_is_repeated() {
     let servers = Direct::new(1);
     let client = connect(&servers);
     let put = tied_put(&client, client.backend.next_timestamp(), "0", 100).by_clock(true);
     let mut sum = put;
     sum.version.digest = digest_of_sum(17);
 
-    for write in [sum, put] {
-        assert!(
-            block_on(client.write(write, &WriteOptions::default()))
-                .expect("answered")
-                .newest
-        );
-    }
+    let outcomes = [sum, put].map(|write| block_on(client.write(write, &WriteOptions::default())));
+    assert_eq!(outcomes.map(|outcome| outcome.expect("answered").newest), [true, false]);
+
+    let held = block_on(client.header(key())).expect("answered");
+    assert_eq!(held.map(|held| held.version), Some(sum.version));
 }

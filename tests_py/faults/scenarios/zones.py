@@ -5,7 +5,9 @@ Three clients write, read, compute, count and lock. Their timeout is long, so th
 
 import contextlib
 import itertools
+import random
 import time
+from collections import Counter
 from collections.abc import Sequence
 from functools import partial
 
@@ -13,7 +15,8 @@ from distributed_consistent_cache import Cache
 from faults.load import Load
 from faults.oracle import STALENESS, Oracle
 from faults.proxy import Proxy
-from faults.report import Report, Settings
+from faults.report import Findings, Report, Settings
+from faults.workloads.decisions import Decision
 from faults.workloads.kept_values import KeptValues
 from support.in_process import dccache
 from support.servers import Server
@@ -27,6 +30,9 @@ FAULT_SECONDS = 2 * TIMEOUT + STALENESS + 1
 FULL_OPTIONS = ("--maxmemory", "8mb")
 # As in the scenarios `full-fleet-*`.
 LOST_SHARE_MAX_WHEN_FULL = 0.04
+# How many of the majority's calls may raise in a partition, and for how long after its last link has healed.
+RAISED_SHARE_MAX = 0.01
+HEALING_SECONDS = 5.0
 
 
 class Run(contextlib.ExitStack):
@@ -41,6 +47,22 @@ class Run(contextlib.ExitStack):
         server = Server(*options)
         self.callback(server.kill)
         return server
+
+    def link_zones(self, zones: str) -> tuple[list[str], dict[frozenset[str], list[Proxy]]]:
+        """Puts proxies around these zones. Returns the clients' URLs, and the proxies between each two zones."""
+        # A server's URL is its identity, so it is the same for all clients. Each has its own sockets in its folder.
+        links: dict[frozenset[str], list[Proxy]] = {}
+        for name in CLIENTS:
+            (self.load.folder / name).mkdir()
+            for number, server in enumerate(self.fleet.servers):
+                path = self.load.folder / name / str(number)
+                ends = frozenset((name, self.fleet.zones[number]))
+                if len(ends) == 1 or ends.isdisjoint(zones):
+                    path.symlink_to(server.socket)
+                else:
+                    links.setdefault(ends, []).append(self.enter_context(Proxy(server.socket, str(path))))
+
+        return [f"unix:///proc/self/cwd/{number}?zone={zone}" for number, zone in enumerate(self.fleet.zones)], links
 
     def start(self, urls: list[str], **options: object) -> None:
         settings = {"workers": 3, "rate": self._rate, "writers": CLIENTS, "timeout": TIMEOUT, "connect_timeout": 30}
@@ -185,18 +207,8 @@ def full(settings: Settings) -> Report:
 def cut_off(settings: Settings, quorum: str = "majority") -> Report:
     """Each client is in the zone of its name. No packet passes between zone c and the others for a while."""
     with Run(settings, "aaabbbccc") as run:
-        # A server's URL is its identity, so it is the same for all clients. Each has its own sockets in its folder.
-        links = []
-        for name in CLIENTS:
-            (run.load.folder / name).mkdir()
-            for number, server in enumerate(run.fleet.servers):
-                path = run.load.folder / name / str(number)
-                if (name == "c") == (run.fleet.zones[number] == "c"):
-                    path.symlink_to(server.socket)
-                else:
-                    links.append(run.enter_context(Proxy(server.socket, str(path))))
-
-        urls = [f"unix:///proc/self/cwd/{number}?zone={zone}" for number, zone in enumerate(run.fleet.zones)]
+        urls, links_by_zones = run.link_zones("c")
+        links = [link for between in links_by_zones.values() for link in between]
         run.start(urls, replicas=3, write_quorum=quorum, read_quorum=quorum)
 
         run.load.note("zone c is cut off")
@@ -208,21 +220,86 @@ def cut_off(settings: Settings, quorum: str = "majority") -> Report:
         time.sleep(FAULT_SECONDS)
         run.count_lost_keys("ab")
         holds = [hold for outcome in run.load.ask("outcome", "a", "b") for hold in outcome["holds"]]
+        errors_while_cut = run.conditional_errors("ab")
 
         run.load.note("the partition ends")
         for link in links:
             link.heal()
+        healed_at = time.monotonic()
+        time.sleep(HEALING_SECONDS)
         run.wait_until_in_sync()
         run.load.wait_for_calls(50, "calls after the partition", lambda call: not call.error)
 
         report = run.report("ab")
+        outcomes = run.load.ask("outcome", "a", "b")
+        raised_at = [at for outcome in outcomes for at in outcome["raised at"]]
+        _check_errors(report, sum(outcome["calls"] for outcome in outcomes), [at - healed_at for at in raised_at])
         # An increment that its replica never answers may have been applied, so it cannot be repeated.
-        errors = [error for error in run.conditional_errors("ab") if not error.startswith("incr")]
+        errors = [error for error in errors_while_cut if not error.startswith("incr")]
         report.expect(not errors, f"locks of the majority failed: {errors[:3]}")
-        late_errors = len(run.conditional_errors("ab")) - early_errors
+        late_errors = len(errors_while_cut) - early_errors
         report.expect(not late_errors, f"{late_errors} increments failed after the majority had noticed the partition")
         report.expect(any(began > cut_at + FAULT_SECONDS for _, began, _ in holds), "the majority got no lock")
         return report
+
+
+def partitions(settings: Settings) -> Findings:
+    """One zone after another is cut off for 0.3 to 10 s, and its links heal one by one. Even seeds read a majority."""
+    chance = random.Random(settings.seed)
+    quorums = {"write_quorum": "majority", "read_quorum": "one" if settings.seed % 2 else "majority"}
+    with Run(settings, "abc") as run:
+        urls, links = run.link_zones("abc")
+        for name in CLIENTS:
+            run.load.add(name, "decisions:Decisions", urls, workers=2, rate=30, replicas=3, timeout=0.5, **quorums)
+            run.load.ask("ping", name)
+        run.wait_until_in_sync()
+        run.load.start()
+
+        periods = []
+        for _ in range(10 if settings.is_long else 3):
+            zone = chance.choice(CLIENTS)
+            cut_at = time.monotonic()
+            _cut_and_heal([proxies for ends, proxies in links.items() if zone in ends], chance)
+            healed_at = time.monotonic()
+            time.sleep(HEALING_SECONDS + 1)
+            periods.append((zone, cut_at, healed_at, time.monotonic()))
+
+        run.load.ask("finish")
+        calls = [(name, Decision(*call)) for name in CLIENTS for call in run.load.ask("decisions", name)[0]]
+
+    prizes = Counter(call.prize for _, call in calls if call.prize)
+    doubles = [prize for prize, winners in prizes.items() if winners > 1]
+    report = Findings({"partitions": len(periods), "decisions won": len(prizes), "won twice": len(doubles)})
+    report.expect(prizes and not doubles, f"two calls have won each of {doubles[:5]}")
+
+    of_majority = [
+        (call.error, call.ended - healed_at)
+        for zone, cut_at, healed_at, ended_at in periods
+        for name, call in calls
+        if name != zone and cut_at <= call.ended < ended_at
+    ]
+    report.figures["errors"] = dict(Counter(error for error, _ in of_majority if error))
+    _check_errors(report, len(of_majority), [seconds for error, seconds in of_majority if error])
+    return report
+
+
+def _cut_and_heal(links: list[list[Proxy]], chance: random.Random) -> None:
+    for proxy in itertools.chain(*links):
+        proxy.stalled = "requests"
+    time.sleep(chance.choice([0.3, 0.6, 1, 2, 4, 9]))
+
+    for proxies in chance.sample(links, len(links)):
+        time.sleep(chance.choice([0, 0.5]))
+        for proxy in proxies:
+            proxy.heal()
+
+
+def _check_errors(report: Findings, calls: int, raised_after: list[float]) -> None:
+    """Judges the majority's calls. raised_after: for each that raised, the seconds since the last link healed."""
+    latest = max([0.0, *raised_after])
+    report.figures["raised in the majority"] = f"{len(raised_after)} of {calls}, until {latest:.1f} s after healing"
+    report.expect(len(raised_after) <= RAISED_SHARE_MAX * calls, "too many calls of the majority raised")
+    report.expect(latest <= HEALING_SECONDS, "a call of the majority raised long after the partition")
 
 
 SCENARIOS = {
@@ -233,4 +310,5 @@ SCENARIOS = {
     "zone-dies-during-change": death_during_change,
     "zone-full": full,
     "zone-cut-off": cut_off,
+    "zone-partitions": partitions,
 }

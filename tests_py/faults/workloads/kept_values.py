@@ -30,6 +30,8 @@ class KeptValues(Values):
         self._increments: list[str] = []
         self._holds: list[tuple[str, float, float]] = []
         self._conditional_errors: list[str] = []
+        self._raised_at: list[float] = []
+        self._calls_by_worker = [0] * self.workers
 
     def _keys_of(self, writer: str) -> list[str]:
         return [f"{writer}-{number}" for number in range(self.KEYS_EACH)]
@@ -41,6 +43,7 @@ class KeptValues(Values):
     async def work(self, number: int, chance: random.Random) -> None:
         own_keys = self._keys_of(self.name)[number :: self.workers]
         async for _ in self.turns(chance):
+            self._calls_by_worker[number] += 1
             match chance.choice(["put", "put", "delete", "result", "incr", "lock", *["get"] * 4]):
                 case "put":
                     self._put(chance.choice(own_keys))
@@ -84,6 +87,7 @@ class KeptValues(Values):
             raise
         except CacheError as error:
             self._conditional_errors.append(f"{call}: {type(error).__name__}")
+            self._raised_at.append(time.monotonic())
 
     def _increment(self) -> None:
         self._increments.append("tried")
@@ -103,7 +107,13 @@ class KeptValues(Values):
                     lock.release()
 
     def outcome(self) -> dict[str, Any]:
-        return {"holds": self._holds, "increments": Counter(self._increments), "errors": self._conditional_errors}
+        return {
+            "holds": self._holds,
+            "increments": Counter(self._increments),
+            "errors": self._conditional_errors,
+            "raised at": self._raised_at,
+            "calls": sum(self._calls_by_worker),
+        }
 
     def lost_keys(self) -> int:
         """Asks the servers, and not the near cache."""

@@ -95,7 +95,10 @@ impl Reconciliation {
 
         // That an owner lacks the record is evidence only if that owner is still in sync.
         let lacks_it = held.is_none_or(|held| held.version < evidence.header.version);
+        let all_lag = view.has_majorities() && self.present.iter().all(|id| current.state(id) < State::Live);
         let state = match self.state_of(owner) {
+            // Each holder of a majority's write has its hints, so those for this key suffice.
+            state if all_lag && state >= State::Behind && current.state(owner) == State::Behind => State::Live,
             State::Live if lacks_it => current.state(owner).max(State::Cold),
             state => state,
         };

@@ -197,8 +197,10 @@ impl<T: Transport> Fleet<T> {
         view: &View,
         fan_out: &mut FanOut<'_>,
     ) -> Option<ViewCheck> {
+        let may_be_partitioned = view.has_majorities() && view.up().count() < view.members().len();
         let is_contended = |pending: &&PendingWrite<'_>| {
-            pending.is_deciding_swap() && self.contention.contains(pending.write.key, self.now_us())
+            pending.is_deciding_swap()
+                && (may_be_partitioned || self.contention.contains(pending.write.key, self.now_us()))
         };
         let mandates = batch
             .iter()

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use super::{Order, PendingWrite, Round, Setback, Silence, Stage, order};
-use crate::backend::{Allowance, Backend, PendingDependents, WriteOptions, WriteOutcome, replies_required, writes};
+use crate::backend::{Allowance, Backend, PendingDependents, WriteOptions, WriteOutcome, writes};
 use crate::fleet::Fleet;
 use crate::fleet::batch::FanOut;
 use crate::fleet::fills::FillEnding;
@@ -117,9 +117,9 @@ impl<T: Transport> Fleet<T> {
         self.delete_from_stand_ins(&batch);
         self.write_back(&batch).await;
 
-        let quorum = options.quorum.unwrap_or(self.shared.settings.write_quorum);
+        let quorum = options.quorum.unwrap_or(first_view.write_quorum);
         let outdated = self.outdated_membership(first_view).await;
-        self.check_quorum(batch, quorum, first_view, outdated)
+        self.results_of(batch, quorum, first_view, outdated)
     }
 
     /// Sends rounds until every write has a result. Looks for the generation keys of the `searched` writes in the round
@@ -197,6 +197,10 @@ impl<T: Transport> Fleet<T> {
             if pending.is_deciding() {
                 pending.decided_us = self.now_us();
                 pending.date_if_new_add(self.now_ms(), round.options);
+                if pending.order == Order::Condition {
+                    let checked = self.check_decider(round.quorum(), pending.write.key, round.view);
+                    pending.result = checked.err().map(Err);
+                }
             }
             pending.queue_requests(index, round, &mut fan_out);
         }
@@ -250,7 +254,7 @@ impl<T: Transport> Fleet<T> {
     }
 
     /// The results of finished writes. One is an error if too few owners have accepted it, or if a rebalance can lose it.
-    fn check_quorum(
+    fn results_of(
         &self,
         batch: Vec<PendingWrite<'_>>,
         quorum: Quorum,
@@ -258,7 +262,7 @@ impl<T: Transport> Fleet<T> {
         outdated: Option<&Topology>,
     ) -> Vec<Result<WriteOutcome, Error>> {
         let view = self.view();
-        let required = replies_required(quorum, view.topology.replicas).unwrap_or(1);
+        let required = view.required_for(quorum);
         let may_be_lost = |pending: &PendingWrite<'_>| {
             // A rebalance that has begun meanwhile waits for this write.
             let is_awaited = || outdated.is_none() && pending.accepted.iter().any(|id| first_view.topology.keeps(id));
@@ -269,30 +273,23 @@ impl<T: Transport> Fleet<T> {
             let has_accepted = |id| pending.accepted.contains(id);
             !pending.fence().is_empty() && !view.present_owners(pending.write.key.hash()).any(has_accepted)
         };
-        let quorum_error = |reached: u8| Error::Quorum {
-            required: required.into(),
-            reached: reached.into(),
-        };
-
-        // Majorities of the present and the next owners need not overlap, so a write needs both. A fill goes only to the
-        // servers of its fence.
-        let is_joint = quorum == Quorum::Majority
-            && view.topology.changes_placement()
-            && view.topology.number == first_view.topology.number;
-        let check_both_rings = |pending: &PendingWrite<'_>| {
-            let missing = view.missing_majority(pending.write.key.hash(), pending.accepted);
-            match missing.filter(|_| pending.fence().is_empty()) {
-                Some((required, reached)) => Err(Error::Quorum { required, reached }),
-                None => Ok(()),
-            }
-        };
+        let quorum_error = |reached: usize| Error::Quorum { required, reached };
+        let check = |pending: &PendingWrite<'_>, servers| view.check_quorum(quorum, pending.write.key.hash(), servers);
 
         let results = batch.into_iter().map(|pending| match pending.result {
-            Some(Ok(outcome)) if outcome.newest && outcome.reached < required => Err(quorum_error(outcome.reached)),
+            Some(Ok(outcome)) if outcome.newest && usize::from(outcome.reached) < required => {
+                Err(quorum_error(outcome.reached.into()))
+            }
             Some(Ok(outcome)) if outcome.newest && (may_be_lost(&pending) || is_unreadable(&pending)) => {
                 Err(quorum_error(0))
             }
-            Some(Ok(outcome)) if is_joint && outcome.newest => check_both_rings(&pending).map(|()| outcome),
+            Some(Ok(outcome)) if outcome.newest && view.topology.number == first_view.topology.number => {
+                check(&pending, pending.accepted).and(Ok(outcome))
+            }
+            // In a minority, the condition may have failed on an old record.
+            Some(Ok(outcome)) if !outcome.newest && pending.order == Order::Condition => {
+                check(&pending, view.up().collect()).and(Ok(outcome))
+            }
             Some(result) => result,
             None => Err(quorum_error(0)),
         });

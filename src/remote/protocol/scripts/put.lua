@@ -112,7 +112,8 @@ local function put(key, record, keep_ms, condition)
     if held and is_cleared(held, cleared) then held = nil end
   end
 
-  if condition == 'hint' then return held or '', held and not is_newer(new, held) and held or new end
+  -- A newer record may be a decision that is taken back. Its hint would have this write deleted.
+  if condition == 'hint' then return held or '', held and is_same_version(new, held) and held or new end
 
   if condition:sub(1, 5) == 'held ' then
     if not held or is_placeholder(held) or has_tags(held) then return 'unmet' end
@@ -146,6 +147,10 @@ local function put(key, record, keep_ms, condition)
     new = with_timestamp_of(new, held)
     record = new
   end
+
+  -- A swap would not notice a put that keeps the timestamp. The client repeats it with a new one.
+  local is_undated_put = by_clock and condition == '' and not has_metadata and not is_tombstone(new)
+  if is_undated_put and held and stamp_bytes(new) == stamp_bytes(held) and is_newer(new, held) then return held, held end
 
   if held and not is_newer(new, held) then
     if not is_same_version(new, held) then return held, held end

@@ -15,7 +15,6 @@ use dcc_core::model::version::{Timestamp, Version};
 use dcc_core::model::write::{Condition, Write};
 use dcc_core::store::compare;
 use dcc_core::store::guarded_set::Deletion;
-use dcc_core::telemetry::counters::Miss;
 use dcc_core::values::borrowed::OwnedValue;
 use dcc_core::values::counter;
 use dcc_remote::backend::Backend;
@@ -208,22 +207,11 @@ impl<S: CallObserver> Caller<'_, S> {
         let backend = process.backend();
         let began_us = process.now_us();
         backend.shared().freshness.note_lock();
-        let requests = Requests::default().with_new(&backend.shared().freshness, Some(backend.now_us()));
+        let mut requests = Requests::default().with_new(&backend.shared().freshness, Some(backend.now_us()));
+        requests.holds_lock = true;
 
-        let keys = [key];
-        let mut miss = None;
-        let found = {
-            let on_miss = |_, reason| miss = Some(reason);
-            let read = pin!(process.client.get_many_with_reasons::<OwnedValue>(&keys, None, on_miss));
-            requests.run(read).await.pop()
-        };
-        let Some(Ok(found)) = found else { return };
-
-        // A read misses while its key's only server does not answer.
-        let is_unanswered = matches!(miss, Some(Miss::ServerDown | Miss::Cold | Miss::Behind));
-        if is_unanswered && began_us < S::undisturbed_from_us(&process.network.borrow(), key.bytes()) {
-            return;
-        }
+        let read = pin!(process.client.get::<OwnedValue>(key, true, None));
+        let Ok(found) = requests.run(read).await else { return };
 
         let content: Content = found.map(|(version, stored)| self.number_in(key, version, &stored));
         let call = self.begin_at(key, "the holder's get", Effect::Read(content), began_us);

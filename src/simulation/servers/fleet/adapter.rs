@@ -14,7 +14,7 @@ use dcc_core::model::config::Quorum;
 use dcc_core::model::hash::KeyHash;
 use dcc_core::model::key::Key;
 use dcc_core::model::version::Version;
-use dcc_remote::protocol::member::RebalanceRole;
+use dcc_remote::protocol::member::{RebalanceRole, State};
 use dcc_remote::protocol::request::{HintState, Request, Response};
 use dcc_remote::protocol::transport::TransportError;
 
@@ -137,10 +137,13 @@ fn judge_read(process: &Process<Nodes>, span: Span, key: Key<'_>, seen: &ReadRes
     // No partition excuses an old value in the majority.
     read.is_calm |= matches!(seen, ReadResult::Hit { .. }) && oracle.is_in_majority(&read);
 
+    let has_no_live_owner = || view.owners(key.hash()).all(|id| view.state(id) != State::Live);
+
     oracle.note_complete_writes(network, key.bytes());
     match seen {
         ReadResult::Hit { version, value } => oracle.check_hit(&read, *version, value),
         ReadResult::Error if network.read_quorum == Quorum::Majority && !oracle.is_in_majority(&read) => {}
+        ReadResult::ServerDown if oracle.has_minorities && !read.is_calm && has_no_live_owner() => {}
         _ => oracle.check_miss(&read),
     }
     if let Some(is_excused) = oracle.excuses_previous_value(&read) {

@@ -44,6 +44,11 @@ fn is_met(put: &PutRequest<'_>, held: Option<Header>, time_us: u64) -> bool {
         && (is_own_retry || !is_replaced)
 }
 
+/// Whether a write has the clock's timestamp and no condition, and is for a key's only primary.
+fn is_plain_outside_fleet(put: &PutRequest<'_>) -> bool {
+    !put.uses_metadata && put.by_clock && put.only == Condition::Always && put.fence.is_none()
+}
+
 impl Server {
     pub(super) fn fence(&mut self, key: &[u8], placeholder: Header, cleared: Option<Header>, now_us: u64) -> Header {
         let is_cleared = |header: &Header| cleared.is_some_and(|cleared| cleared.clears(header));
@@ -131,9 +136,9 @@ impl Server {
 
         let held = held.filter(|held| !cleared.is_some_and(|cleared| cleared.clears(held)));
         if put.is_hint_only {
-            let newest = held.filter(|held| held.version >= version).unwrap_or(new);
+            let hinted = held.filter(|held| held.version == version).unwrap_or(new);
             for &member_id in &put.missed {
-                self.store_hint(member_id, &put.key, newest, put.now_ms);
+                self.store_hint(member_id, &put.key, hinted, put.now_ms);
             }
             return PutResult::Before(held);
         }
@@ -188,6 +193,11 @@ impl Server {
         }
 
         let version = put.record.header.version;
+        let is_tied = |held: Header| held.version.timestamp == version.timestamp && held.version < version;
+        if is_plain_outside_fleet(&put) && !new.is_remove() && rival.is_some_and(is_tied) {
+            return PutResult::Before(held);
+        }
+
         let mut is_newer = rival.is_none_or(|held| (held.version, held.written_ms) < (version, new.written_ms));
         if let Some(held) = held.filter(|held| held.version == version && held.is_remove()) {
             is_newer = put.only != Condition::Copy;
@@ -239,8 +249,9 @@ impl Server {
 
     /// Stores the record of an accepted put in place of `held`.
     fn overwrite(&mut self, mut put: PutRequest<'static>, held: Option<Header>, now_us: u64) {
-        let is_plain_put = !put.uses_metadata && put.by_clock && put.only == Condition::Always && put.fence.is_none();
-        if is_plain_put && let Some(held) = held.filter(|held| !held.is_remove()) {
+        if is_plain_outside_fleet(&put)
+            && let Some(held) = held.filter(|held| !held.is_remove())
+        {
             put.record.header.written_ms = put.record.header.written_ms.max(held.written_ms);
         }
         if put.fence.is_some() {

@@ -75,7 +75,12 @@ impl Oracle {
     /// A write that has replaced this value, and that the reader must know.
     fn missed_write(&self, read: &Read<'_>, version: Version, value: &[u8]) -> Option<&AcknowledgedWrite> {
         let mut newer = self.due_writes(read).filter(|write| write.version > version);
-        newer.rfind(|write| read.is_calm || !self.may_miss(read, write, version, value))
+        // A put that has waited through a partition may come after an overlapping write with a later timestamp.
+        let overlaps = |write: &AcknowledgedWrite| {
+            let mut calls = self.attempts.get(&Some(read.key.to_vec())).into_iter().flatten();
+            self.has_minorities && calls.any(|call| call.started.value == value && call.ended_us > write.began_us)
+        };
+        newer.rfind(|write| read.is_calm && !overlaps(write) || !self.may_miss(read, write, version, value))
     }
 
     /// The exceptions of F2: whether a read may return this older value in spite of a write.
@@ -86,7 +91,9 @@ impl Oracle {
             .is_none_or(|&ended_us| ended_us > write.began_us);
         let is_sent_later = is_put_later || self.was_on_its_way(read.key, version, write);
         let is_complete = write.complete_us.is_some_and(|complete_us| complete_us < read.due_us());
-        if is_complete && !is_sent_later && write.owners == read.owners {
+        // In a minority, a nested result can outlive the expired value that it contains.
+        let is_in_minority = self.has_minorities && version.lifetime.expires() && !self.is_in_majority(read);
+        if is_complete && !is_in_minority && !is_sent_later && write.owners == read.owners {
             return false;
         }
 

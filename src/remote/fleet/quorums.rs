@@ -1,0 +1,83 @@
+//! Write quorums above one (rule 29): what a write must reach, and which replicas may decide.
+//!
+//! Invariant: every majority of a key's replicas has the hints of each write that a majority has acknowledged.
+
+use super::Fleet;
+use super::view::View;
+use crate::backend::replies_required;
+use crate::protocol::member::State;
+use crate::protocol::transport::Transport;
+use dcc_core::model::config::Quorum;
+use dcc_core::model::error::Error;
+use dcc_core::model::generation_key::is_generation_key;
+use dcc_core::model::hash::KeyHash;
+use dcc_core::model::key::Key;
+use dcc_core::model::node_set::NodeSet;
+
+impl View {
+    /// How many servers must accept a write.
+    pub(super) fn required_for(&self, quorum: Quorum) -> usize {
+        replies_required(quorum, self.topology.replicas).map_or(1, usize::from)
+    }
+
+    /// Whether any two writes with this quorum share a replica, although one replica can be left out.
+    fn is_majority(&self, quorum: Quorum) -> bool {
+        let replicas = usize::from(self.topology.replicas);
+        replicas > 2 && 2 * self.required_for(quorum) > replicas
+    }
+
+    /// Whether this client takes every acknowledged write to be on a majority.
+    pub(super) fn has_majorities(&self) -> bool {
+        self.is_majority(self.write_quorum)
+    }
+
+    /// Whether writes need a majority, and these servers are none for any key.
+    pub(super) fn is_minority(&self, servers: NodeSet) -> bool {
+        let are_few = |owners: &[_]| 2 * owners.iter().filter(|&&id| servers.contains(id)).count() <= owners.len();
+        self.has_majorities() && (0..self.topology.partitions).all(|index| are_few(self.present_owners_of(index)))
+    }
+
+    /// Fails if a key's owners among these servers are too few for a write. If one is enough, a stand-in may take it.
+    pub(super) fn check_quorum(&self, quorum: Quorum, hash: KeyHash, servers: NodeSet) -> Result<(), Error> {
+        let check = |required, owners: NodeSet| match owners.len() - owners.difference(servers).len() {
+            reached if reached < required => Err(Error::Quorum { required, reached }),
+            _ => Ok(()),
+        };
+        if self.required_for(quorum) > 1 {
+            check(self.required_for(quorum), self.owners(hash).collect())?;
+        }
+
+        // Majorities of the present and the next owners need not overlap, so a write needs both.
+        if self.is_majority(quorum) || quorum == Quorum::Majority && self.topology.changes_placement() {
+            let rings: [NodeSet; 2] = [self.present_owners(hash).collect(), self.next_owners(hash).collect()];
+            for owners in rings {
+                check(owners.len() / 2 + 1, owners)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl<T: Transport> Fleet<T> {
+    /// Whether a key's value may be only on a replica that stalls, because the others are `at_best` in this state.
+    pub(super) fn awaits_replica(&self, hash: KeyHash, at_best: State, view: &View) -> bool {
+        let best = view.present_owners(hash).map(|id| view.state(id)).max();
+        let is_awaited = |id| Some(view.state(id)) < best.min(Some(State::Cold)) && self.transport.may_resume(id);
+        best <= Some(at_best) && view.present_owners(hash).any(is_awaited)
+    }
+
+    /// Fails if the replica that would decide a condition may lack an acknowledged write.
+    pub(super) fn check_decider(&self, quorum: Quorum, key: Key<'_>, view: &View) -> Result<(), Error> {
+        let hash = key.hash();
+        // Hints fence only a mandate that claims to have missed nothing. Those of a dead server are lost.
+        let is_due = |(reporter, _)| view.state(reporter) > State::Down || self.transport.may_resume(reporter);
+        let lags = |id| view.state(id) != State::Live && view.missed(id).any(is_due);
+        let is_lagging = view.is_majority(quorum) && view.decider(hash).is_some_and(lags);
+        if (is_lagging || self.awaits_replica(hash, State::Cold, view)) && !is_generation_key(key.bytes()) {
+            self.shared.request_heartbeat();
+            view.check_quorum(quorum, hash, view.up().collect())?;
+            return Err(Error::NoLiveNode);
+        }
+        Ok(())
+    }
+}

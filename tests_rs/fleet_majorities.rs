@@ -1,0 +1,259 @@
+//! A minority changes nothing that the majority trusts (rule 29), on modelled servers.
+
+use std::rc::Rc;
+
+use distributed_consistent_cache::Error;
+use distributed_consistent_cache::model::config::Quorum;
+use distributed_consistent_cache::model::lifetime::Ttl;
+use distributed_consistent_cache::model::value::Value;
+use distributed_consistent_cache::model::write::{Condition, Write};
+use distributed_consistent_cache::remote::backend::{Backend, Settings};
+use distributed_consistent_cache::remote::client::locks::Holder;
+use distributed_consistent_cache::remote::fleet::topology::Topology;
+use distributed_consistent_cache::remote::protocol::member::State;
+use distributed_consistent_cache::remote::protocol::request::Request;
+use distributed_consistent_cache::remote::protocol::transport::Transport;
+use distributed_consistent_cache::simulation::servers::direct::Direct;
+use distributed_consistent_cache::simulation::servers::{Workload, fleet};
+use distributed_consistent_cache::system::block_on::block_on;
+use distributed_consistent_cache::values::counter;
+
+use crate::fleet::{client_of, key, second};
+use crate::fleet_decisions::{FleetClient, add, codec, cut_off, held, incr, number, set, tick};
+
+/// Three replicas, and two clients that write to a majority. Server 2 decides at first.
+fn majorities() -> (Direct, FleetClient, FleetClient) {
+    let servers = Direct::new(3);
+    let [one, other] = [(); 2].map(|()| {
+        let settings = Settings {
+            write_quorum: Quorum::Majority,
+            ..Settings::default()
+        };
+        let list = Topology::first(&servers.addresses(), 3, 3_600_000).expect("valid");
+        let client = client_of(|| servers.another_client(), settings, list);
+        block_on(client.sync()).expect("open");
+        Rc::new(client)
+    });
+    (servers, one, other)
+}
+
+fn try_write(client: &FleetClient, name: &str, number: i64, only: Condition) -> Result<bool, Error> {
+    tick(client);
+    let (bytes, form) = codec().counter(key(name), number);
+    let put = Write::put(key(name), client.backend.next_timestamp(), Value::stored(&bytes, form));
+    let written = block_on(client.write(put.only(only).by_clock(true), &Default::default()));
+    Ok(written?.newest)
+}
+
+fn numbers(servers: &Direct, name: &str) -> [Option<i64>; 3] {
+    [0, 1, 2].map(|server| counter::number_of(&held(servers, server, name)?.value))
+}
+
+fn states(client: &FleetClient) -> Vec<State> {
+    block_on(client.backend.heartbeat());
+    client
+        .backend
+        .roster()
+        .servers
+        .iter()
+        .map(|server| server.state)
+        .collect()
+}
+
+/// Leaves a client with server 2 alone, which it has yet to notice.
+fn isolate(client: &FleetClient) {
+    client.backend.transport().cut_off_from.replace(vec![0, 1]);
+}
+
+/// Has servers 0 and 1 drop a key.
+fn evict_on_majority(servers: &Direct, name: &'static str) {
+    let header = held(servers, 0, name).expect("stored").header;
+    for server in &mut servers.servers.borrow_mut()[..2] {
+        server.answer(Request::DeleteUpTo(name.as_bytes().into(), header), servers.now_us());
+    }
+}
+
+/// Has each of these servers miss a write of another key.
+fn make_lag(client: &FleetClient, servers: &[usize]) {
+    for &server in servers {
+        cut_off(client, &[server]);
+        set(client, &format!("other {server}"), 0);
+    }
+    cut_off(client, &[]);
+}
+
+#[test]
+fn minority_sends_no_write() {
+    let (servers, minority, _) = majorities();
+    set(&minority, "visits", 1);
+    cut_off(&minority, &[0, 1]);
+
+    let error = Some(Error::Quorum {
+        required: 2,
+        reached: 1,
+    });
+    assert_eq!(incr(&minority, "visits").err(), error);
+    assert_eq!(try_write(&minority, "job", 1, Condition::IfAbsent).err(), error);
+    assert_eq!(try_write(&minority, "visits", 7, Condition::Always).err(), error);
+    assert!(block_on(minority.remove(key("visits"), None, None)).is_err());
+    assert!(block_on(minority.clear()).is_err());
+
+    assert_eq!(numbers(&servers, "visits"), [Some(1); 3]);
+    assert_eq!(numbers(&servers, "job"), [None; 3]);
+    assert_eq!(servers.servers.borrow()[2].cleared, None);
+}
+
+#[test]
+fn minority_raises_instead_of_refusing_a_lock_that_was_released() {
+    let (_servers, minority, majority) = majorities();
+    assert!(add(&majority, "job"));
+    isolate(&minority);
+    cut_off(&majority, &[2]);
+    block_on(majority.remove(key("job"), None, None)).expect("removed");
+
+    let holder = Holder::new(key("job"), Value::new(b"token").expect("valid"));
+    let taken = block_on(minority.take_lock(&codec(), &holder, Ttl::Forever));
+    assert!(matches!(taken, Err(Error::Quorum { .. })));
+    assert!(minority.backend.shared().journal.pending(None).is_empty());
+}
+
+#[test]
+fn put_in_flight_leaves_no_hint_and_is_retried_with_its_value() {
+    let (servers, minority, majority) = majorities();
+    set(&minority, "stock", 1);
+    cut_off(&minority, &[0]);
+    isolate(&minority);
+    try_write(&minority, "stock", 2, Condition::Always).expect_err("one of three");
+    assert_eq!(states(&majority), [State::Live; 3]);
+
+    cut_off(&minority, &[0]);
+    block_on(minority.recover());
+    assert_eq!(numbers(&servers, "stock"), [Some(1), Some(2), Some(2)]);
+    assert_eq!(states(&majority), [State::Behind, State::Live, State::Live]);
+}
+
+#[test]
+fn large_put_of_a_minority_leaves_the_old_value() {
+    let (servers, minority, majority) = majorities();
+    set(&majority, "stock", 1);
+    cut_off(&minority, &[0, 1]);
+    tick(&minority);
+    let bytes = vec![0; 100_000];
+    let put = Write::put(
+        key("stock"),
+        minority.backend.next_timestamp(),
+        Value::new(&bytes).expect("valid"),
+    );
+    block_on(minority.write(put.by_clock(true), &Default::default())).expect_err("one of three");
+
+    cut_off(&minority, &[]);
+    block_on(minority.recover());
+    assert_eq!(numbers(&servers, "stock"), [Some(1); 3]);
+}
+
+#[test]
+fn every_majority_has_the_hints_of_a_decision() {
+    for unreachable in [0, 1] {
+        let (_servers, reader, writer) = majorities();
+        cut_off(&writer, &[2]);
+        assert!(add(&writer, "job"));
+
+        cut_off(&reader, &[unreachable]);
+        assert_eq!(states(&reader)[2], State::Behind);
+    }
+}
+
+#[test]
+fn decision_raises_while_all_replicas_lag() {
+    let (servers, client, _) = majorities();
+    make_lag(&client, &[0, 1, 2]);
+    assert_eq!(
+        try_write(&client, "job", 1, Condition::IfAbsent),
+        Err(Error::NoLiveNode)
+    );
+    assert_eq!(numbers(&servers, "job"), [None; 3]);
+
+    second(&client);
+    assert!(add(&client, "job"));
+}
+
+#[test]
+fn majority_decides_although_its_hints_remain_on_a_server_that_is_cut_off() {
+    let (servers, client, _) = majorities();
+    make_lag(&client, &[0, 1]);
+    cut_off(&client, &[2]);
+
+    second(&client);
+    assert_eq!(states(&client), [State::Live, State::Live, State::Down]);
+    assert!(add(&client, "job"));
+
+    servers.restart(0, |_| {});
+    assert_eq!(states(&client), [State::Cold, State::Behind, State::Down]);
+    assert!(add(&client, "next job"));
+}
+
+#[test]
+fn decision_in_flight_does_not_replace_an_acknowledged_one() {
+    for lagging in [&[][..], &[0], &[0, 1]] {
+        let (servers, minority, majority) = majorities();
+        isolate(&minority);
+        cut_off(&majority, &[2]);
+        assert!(add(&majority, "job"));
+        try_write(&minority, "job", 2, Condition::IfAbsent).expect_err("one of three");
+        assert_eq!(numbers(&servers, "job"), [Some(1), Some(1), Some(2)]);
+
+        block_on(servers.sleep(2_000));
+        make_lag(&majority, lagging);
+        block_on(majority.read_many(&[key("job")], Some(Quorum::All))).expect("open");
+        second(&majority);
+        assert_eq!(numbers(&servers, "job"), [Some(1); 3], "{lagging:?}");
+    }
+}
+
+#[test]
+fn value_whose_successor_is_gone_is_a_miss_while_all_replicas_lag() {
+    let (servers, client, _) = majorities();
+    set(&client, "offer", 1);
+    cut_off(&client, &[2]);
+    set(&client, "offer", 2);
+    set(&client, "session", 3);
+    evict_on_majority(&servers, "offer");
+
+    make_lag(&client, &[0, 1]);
+    assert_eq!([number(&client, "offer"), number(&client, "session")], [None, Some(3)]);
+}
+
+#[test]
+fn retried_put_does_not_bring_back_a_key_whose_later_value_is_gone() {
+    let (servers, minority, majority) = majorities();
+    set(&majority, "offer", 1);
+    cut_off(&minority, &[0, 1]);
+    try_write(&minority, "offer", 2, Condition::Always).expect_err("one of three");
+    cut_off(&majority, &[2]);
+    set(&majority, "offer", 3);
+    evict_on_majority(&servers, "offer");
+
+    make_lag(&majority, &[0, 1]);
+    cut_off(&minority, &[]);
+    block_on(minority.recover());
+    assert_eq!(numbers(&servers, "offer")[..2], [None; 2]);
+}
+
+#[test]
+fn replica_with_hints_for_another_does_not_decide_on_an_outdated_view() {
+    let (servers, unaware, other) = majorities();
+    make_lag(&unaware, &[0]);
+    cut_off(&other, &[2]);
+    assert!(add(&other, "job"));
+
+    cut_off(&other, &[]);
+    servers.after_round_trip(|servers| assert_eq!(numbers(servers, "job")[2], None));
+    assert_eq!(try_write(&unaware, "job", 2, Condition::IfAbsent), Ok(false));
+}
+
+#[test]
+fn partitions_of_a_few_seeds_violate_no_invariant() {
+    for seed in 60..64 {
+        assert_eq!(fleet::run(seed, Workload::Full).err(), None, "seed {seed}");
+    }
+}
