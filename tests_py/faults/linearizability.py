@@ -5,8 +5,8 @@ operations that explains every result and respects real time. It is that of Wing
 twice (Lowe, 2017).
 
 The cache may differ from Redis in two documented ways, which each operation states for itself: a `get` may be as old as
-its request, and a guarded write may be rejected. The `add` of an int is never guarded. A rejected `set` may still take
-effect when its request goes on with an `incr`, which then gives the sum that Redis gives.
+its request, and a guarded `set` or `add` may be rejected. If the same request then calls `incr`, the backend first adds
+the rejected number. The `add` of 1 is never rejected, so that one attempt counts once.
 """
 
 import math
@@ -27,14 +27,14 @@ class Operation(NamedTuple):
     # None for a clear.
     key: str | None
     # The value to store, or a lock's token.
-    argument: float | str | None
+    argument: int | str | None
     # None for a miss, also of an `incr`.
-    result: float | str | bool | None
+    result: int | str | bool | None
     began: float
     ended: float
     # When the request of a `get` began, if it may be that old.
     request_began: float | None = None
-    # When the request of a `set`, `add` or `incr` began, if that has missed the key and is guarded.
+    # For a guarded `set`, `add` or `incr`: the start of its request, if that request has missed the key.
     missed_at: float | None = None
 
     @property
@@ -67,6 +67,8 @@ class _State(NamedTuple):
     # How many operations of each client have taken effect.
     positions: tuple[int, ...]
     value: Value
+    # The clients whose last `look` has found no value.
+    repeating: frozenset[int] = frozenset()
 
 
 def violations(history: Iterable[Operation], *, may_evict: bool = False) -> list[Violation]:
@@ -119,7 +121,7 @@ def _rejectable(operations: list[Operation]) -> set[Operation]:
         for write in operations
         for delete in deletes
         if write.missed_at is not None
-        and (write.name, type(write.argument)) != ("add", int)
+        and (write.name, write.argument) != ("add", 1)
         and delete.client != write.client
         and write.missed_at <= delete.ended
         and delete.began <= write.ended
@@ -127,16 +129,21 @@ def _rejectable(operations: list[Operation]) -> set[Operation]:
 
 
 def _with_repeats(queue: list[Operation], rejectable: set[Operation]) -> Iterator[Operation]:
-    """One client's operations, with a `repeat` between a `set` that may have been rejected and its `incr`."""
+    """One client's operations, with two more steps where an `incr` follows a write that may have been rejected.
+
+    The write ends with a `look` at its key. If that has found no value, the `incr` begins with a `repeat` of the write.
+    """
     rejected = None
     for operation in queue:
         if rejected and operation.name == "incr" and operation.missed_at == rejected.missed_at:
             yield operation._replace(name="repeat", argument=rejected.argument, result=None)
         yield operation
 
-        if (operation.name, operation.result) != ("touch", False):
-            is_refused_set = operation.name == "set" and operation.result is False
-            rejected = operation if is_refused_set and operation in rejectable else None
+        if operation.result is False and operation in rejectable:
+            rejected = operation
+            yield operation._replace(name="look", argument=None, result=None)
+        elif (operation.name, operation.result) != ("touch", False):
+            rejected = None
 
 
 def _successors(
@@ -156,19 +163,31 @@ def _successors(
         positions = tuple(at + (other == client) for other, at in enumerate(state.positions))
 
         for before in {state.value, None} if may_evict else {state.value}:
-            if operation.name == "repeat":
-                # The repeat loses to a delete since the `set`.
-                yield _State(positions, before)
+            unchanged = _State(positions, before, state.repeating)
+            if operation.name in {"look", "repeat"}:
+                yield from _after_step(operation, client, unchanged)
+                continue
 
             result, after = _redis(operation, before)
             if result == operation.result:
-                yield _State(positions, after)
+                yield unchanged._replace(value=after)
 
             if operation.result is False and operation in rejectable:
-                yield _State(positions, before)
+                yield unchanged
                 if operation.name == "set":
                     # A rejected `set` deletes a value that differs from its own.
-                    yield _State(positions, None)
+                    yield unchanged._replace(value=None)
+
+
+def _after_step(step: Operation, client: int, state: _State) -> Iterator[_State]:
+    """The states after a step of `_with_repeats`. Each may do nothing, because an `add` can also fail on a value."""
+    others = state.repeating - {client}
+    yield state._replace(repeating=others)
+
+    if state.value is None and step.name == "look":
+        yield state._replace(repeating=others | {client})
+    elif state.value is None and client in state.repeating:
+        yield state._replace(value=step.argument, repeating=others)
 
 
 def _redis(operation: Operation, value: Value) -> tuple[Value | bool, Value]:
@@ -181,8 +200,6 @@ def _redis(operation: Operation, value: Value) -> tuple[Value | bool, Value]:
             return True, operation.argument
         case "add" | "acquire":
             return not exists, value if exists else operation.argument
-        case "repeat":
-            return None, value if exists else operation.argument
         case "incr":
             return (value + 1, value + 1) if exists else (None, None)
         case "touch":

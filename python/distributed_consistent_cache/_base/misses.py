@@ -37,10 +37,11 @@ _BATCH_KEYS_PER_MISS: Final = 8
 
 
 class LostCounter(NamedTuple):
-    """A number whose set has lost to a delete."""
+    """A number whose set or add has lost to a delete."""
 
-    number: int
-    ttl: Any
+    number: float
+    expires_ms: float
+    is_add: bool
 
 
 class _Miss(NamedTuple):

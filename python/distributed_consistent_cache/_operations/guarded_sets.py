@@ -7,9 +7,9 @@ A lock is taken with `add` too, and must not look taken because another holder h
 to a release. That is a delete by the process that has added the key without a miss, or by the context that has added a
 token after one. Any other `add` has cached a row.
 
-An int may begin a counter. If its `add` were refused, no `incr` could give the sum of plain Redis: some callers
-increment only after False, and others always. So that `add` is not guarded. A `set` is, and the caller's next `incr`
-continues from its number.
+A rejected number without tags may have been the start of a counter, so the caller's next `incr` continues from it.
+But `add(key, n) or incr(key, n)` counts one event, so that `incr` starts from 0. Both uses are common with 1, and the
+calls do not tell them apart. So the `add` of 1 is not guarded.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ from .._core import (
     _Counter,
     _FillOps,
     _GuardOps,
+    _seconds,
     _ServerOps,
     _StatsOps,
     _Verdict,
@@ -54,7 +55,12 @@ _MIXED_KEYS_MAX: Final = 256
 
 def may_be_counter(value: Any) -> bool:
     """Return whether the caller may go on to increment this value."""
-    return type(original(value)) is int
+    return type(original(value)) in (int, float)
+
+
+def is_first_count(value: Any) -> bool:
+    """Return whether a value is the int 1, whose `add` is not guarded."""
+    return type(number := original(value)) is int and number == 1
 
 
 async def add(
@@ -91,10 +97,13 @@ def _stores_by_itself(cache: Cache[Any]) -> bool:
     return bool(open_for(cache)) or overrides(cache, "put")
 
 
-def note_lost_set(cache: Cache[Any], names: misses.Names, key: str, value: Any, ttl: Any) -> None:
+def note_lost_set(
+    cache: Cache[Any], names: misses.Names, key: str, value: Any, ttl: Any, *, is_add: bool = False
+) -> None:
     """If a counter was not created, keep its number for the `incr` that may follow."""
     if may_be_counter(value):
-        misses.note_misses(cache, names, [key], misses.LostCounter(original(value), ttl))
+        expires_ms = view.expiry_ms(cache, None if ttl is None else _seconds("ttl", ttl))
+        misses.note_misses(cache, names, [key], misses.LostCounter(original(value), expires_ms, is_add))
 
 
 def end_add(cache: Cache[Any], names: misses.Names, key: str, value: Any, *, is_added: bool, guards: bool) -> bool:
