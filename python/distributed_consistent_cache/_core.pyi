@@ -29,7 +29,6 @@ from typing_extensions import TypeVar, disjoint_base
 
 from ._base.option_types import BatchOptions, CacheOptions, LocalOptions, Quorum, Seconds, Serializer
 from ._compute.policy import Policy
-from ._compute.usual_miss import MissScope
 from ._keys.calls import KeyPlan
 from ._local.nodes import LocalNodes
 from ._locks import Lock
@@ -82,7 +81,6 @@ __all__ = [
     "_CacheOps",
     "_CallKind",
     "_ComputeOps",
-    "_ContextMethods",
     "_Counter",
     "_CredentialSlot",
     "_DependencyOps",
@@ -90,7 +88,7 @@ __all__ = [
     "_EditOps",
     "_EditResult",
     "_Endpoint",
-    "_Extension",
+    "_FactoryScope",
     "_Feed",
     "_Fill",
     "_FillOps",
@@ -122,7 +120,6 @@ __all__ = [
     "_TagStamp",
     "_Turn",
     "_Uncounted",
-    "_ValueInfo",
     "_Verdict",
     "_WriteHistory",
     "__version__",
@@ -339,6 +336,12 @@ class _Memo:
     @property
     def _native_misses(self) -> int:
         """The number of calls whose function was run natively."""
+    def _start(
+        self, text: str, no_hit: _NoHit, args: tuple[Any, ...], kwargs: dict[str, Any], new_waiter: Callable[[], Waiter]
+    ) -> Any:
+        """Continues the call of a task from its `_NoHit`. Returns the result, a
+        `_NoHit`, or the `_MissLeader` with which to run the function.
+        """
     def _use_recipe(self, function: Callable[..., Any], recipe: _Recipe) -> None:
         """Runs the usual miss natively from now on, by this `Recipe`."""
     def _use_replacement(self) -> None:
@@ -376,6 +379,9 @@ class _NoHit:
         """The results of `get` for the generation keys of its namespaces,
         outermost first, as far as they were read.
         """
+    @property
+    def tags(self) -> tuple[Any] | None:
+        """A tuple of what the call's tag function has returned, if that has run."""
     @property
     def is_counted(self) -> bool:
         """Whether the call was counted, although `found` is None."""
@@ -418,47 +424,100 @@ class _Feed:
 
 @final
 class _MissPlaceholder:
-    """Stands in for the waiter, the frame and the dependencies of a usual
-    miss until another call needs them.
-    """
-    def scope(self) -> MissScope | None:
-        """Returns the frame and the dependencies of the computation, and makes
-        them if needed. Returns None if it is too late for that.
-        """
+    """Stands in for the queue of a usual miss until another call joins it."""
+    @property
+    def scope(self) -> _FactoryScope:
+        """The scope of its factory."""
     def follow(self, spare: Waiter) -> Waiter | None:
         """Returns the waiter that must lead the key's queue, which is `spare`
         unless it has one. Returns None if the miss has ended.
         """
 
 @final
-class _ContextMethods:
-    """The bound methods of a context variable."""
-    def __new__(cls, get: Callable[[], Any], set: Callable[[Any], Any], reset: Callable[[Any], None]) -> Self: ...  # noqa: A002
+class _FactoryScope:
+    """One run of a factory: its keys, the computation around it, and what it
+    has used.
+    """
+    def __new__(
+        cls,
+        cache: Cache[Any],
+        *,
+        inherits: bool = True,
+        function: str | None = None,
+        is_page: bool = False,
+        is_bypass: bool = False,
+    ) -> Self: ...
+    @staticmethod
+    def use_variable(get: Callable[[], Any], set: Callable[[Any], Any], reset: Callable[[Any], None]) -> None:  # noqa: A002
+        """Takes the methods of the context variable that holds the scopes."""
+    @staticmethod
+    def running(cache: Cache[Any]) -> _FactoryScope | None:
+        """Returns the caller's innermost scope on this cache."""
+    @staticmethod
+    def inheriting(cache: Cache[Any]) -> _FactoryScope | None:
+        """Like `running`, but None unless that scope must learn of nested calls."""
+    @staticmethod
+    def ancestors() -> list[_FactoryScope]:
+        """Returns the computations that the caller is nested in, on any cache."""
+    @staticmethod
+    def is_in_factory() -> bool:
+        """Returns whether the caller is nested in a factory, on any cache."""
+    @staticmethod
+    def reentries(cache: Cache[Any], key: str) -> int | None:
+        """If the caller is nested in a computation of this key, returns how many
+        of the computations around it are reentrant too.
+        """
+    def enter(self, keys: Sequence[str], is_reentrant: bool) -> object:
+        """Makes it the caller's scope, and returns the argument for `exit`."""
+    def exit(self, token: object) -> None:
+        """Closes it, and restores the caller's previous scope."""
+    def close(self) -> bool:
+        """Ignores all later calls. Returns whether it has hits to confirm."""
+    def add(self, cache: Cache[Any], stamps: list[tuple[str, int]]) -> None:
+        """Adds the stamps of an inner result."""
+    def spoil(self, *, is_over_limit: bool = False) -> None:
+        """Keeps its result from being stored."""
+    def add_tags(self, tags: list[str]) -> None:
+        """Adds tags, by their stored names."""
+    @property
+    def tags(self) -> list[str]:
+        """The tags that were added."""
+    @property
+    def is_over_limit(self) -> bool:
+        """Whether it has used more results than it can depend on."""
+    @property
+    def is_widened(self) -> bool:
+        """Whether it depends on a whole group of keys, such as all calls of a
+        function.
+        """
+    def settle(self, cache: Cache[Any]) -> list[tuple[str, int]] | None:
+        """Returns the inherited stamps, or None if it is spoiled. Call it once."""
+    @property
+    def must_be_kept(self) -> bool:
+        """Whether its results must be passed to `keep`."""
+    def keep(self, key: str, shared: Any) -> None:
+        """Keeps a result for `reuse`, in the form of `sharing.share`."""
+    def reuse(self, key: str, default: Any) -> Any:
+        """Returns the kept result of a nested call and spoils this scope, or
+        returns `default`.
+        """
+    def __eq__(self, other: object, /) -> bool: ...
+    def __hash__(self) -> int: ...
 
 @final
 class _MissRuntime:
-    """The variables and functions that all usual misses share."""
+    """The functions that all usual misses share."""
     def __new__(
         cls,
         *,
-        frame: _ContextMethods,
-        dependencies: _ContextMethods,
         next_sequence: Callable[[], int],
         span_and_queues: Callable[[SingleFlight], tuple[Any, Any]],
         setdefault: Callable[[dict[str, Any], str, Any], Any],
         leave: Callable[[SingleFlight, str, Waiter], None],
-        new_scope: Callable[[Policy, SingleFlight, Cache[Any], str], MissScope],
-        after_factory: Callable[[Policy, Cache[Any], _MissLeader, Any, BaseException | None], Coroutine[Any, Any, Any]],
-        after_store: Callable[[Policy, Cache[Any], _MissLeader, Any, bool | Exception], Coroutine[Any, Any, Any]],
+        tag_stamps: Callable[[Cache[Any], list[str]], list[_TagStamp] | None],
+        resume: Callable[[Cache[Any], _MissLeader, Any, BaseException | None], Coroutine[Any, Any, Any]],
         run: Callable[[Coroutine[Any, Any, Any]], Any],
     ) -> Self: ...
-
-@final
-class _Extension:
-    """The generation keys that must outlive a value. Each gets `new_ttl` if it
-    has less than `min_ttl`.
-    """
-    def __new__(cls, keys: tuple[str, ...], min_ttl: float, new_ttl: float) -> Self: ...
 
 @final
 class _Recipe:
@@ -474,8 +533,12 @@ class _Recipe:
         ttl: float | Callable[[Any], float | None] | None,
         copy: bool | None,
         on_new: Callable[[], object] | None,
-        tag_keys: tuple[str, ...],
-        extension: _Extension | None,
+        function: bytes | None,
+        tags: tuple[str, ...],
+        tags_of: Callable[..., Any] | None,
+        namespaces: tuple[str, ...],
+        min_ttl: float,
+        new_ttl: float,
         inherit: bool,
         serves_any_hit: bool,
     ) -> Self: ...
@@ -513,11 +576,22 @@ class _MissLeader:
         """Ends the computation, and gives the value to the fill, which the
         caller then ends.
         """
+    def store(self, value: Any) -> bool:
+        """Takes the steps from `stage` to `finish`. On servers, it blocks."""
+    @property
+    def policy(self) -> Policy:
+        """The policy of its recipe."""
+    @property
+    def result(self) -> bool | Exception | None:
+        """The argument of `finish`, or None before that."""
+    @property
+    def staged_stamps(self) -> list[tuple[str, int]]:
+        """The own and the inherited stamps of the staged value."""
     def take_serialized(self) -> _SerializedOnce | Exception | None:
         """After `stage` has returned False: the serialized value, the exception
         of its serialization, or None if that was not tried.
         """
-    def finish(self, is_stored: bool) -> bool:
+    def finish(self, result: bool | Exception) -> bool:
         """Takes the fill's result. Returns True if the value is stored and no
         other call waits for it.
         """
@@ -556,6 +630,11 @@ class _Fill:
     ) -> None:
         """Serializes the value to store. Each stamp is a generation key and its
         timestamp. Raises as `Cache.put` does.
+        """
+    def invalidate_others(self) -> bool:
+        """If the value that was set depends on all calls of its own function,
+        invalidates the key's old value and its users now, and returns True.
+        The new value stays valid.
         """
     def extend_generation_keys(self, generation_keys: Sequence[str], min_ttl: float, ttl: float) -> list[str]:
         """When the value is stored, gives each generation key the TTL `ttl` if it
@@ -664,19 +743,6 @@ class _WriteHistory:
     @property
     def cleared(self) -> int:
         """The timestamp of the last clear, or -1."""
-
-@final
-class _ValueInfo:
-    """What a computation needs to know of a stored value that it has used."""
-    @property
-    def timestamp(self) -> int:
-        """The value's timestamp."""
-    @property
-    def remaining(self) -> float:
-        """Its remaining TTL in seconds, or math.inf."""
-    @property
-    def stamps(self) -> list[tuple[str, int]]:
-        """Each generation key that it depends on, with its timestamp."""
 
 @final
 class _Turn:
@@ -1035,25 +1101,31 @@ class _GenerationKeyHold:
 class _DependencyOps:
     """The operations that track which results a computation has used."""
     @staticmethod
-    def count_recording(cache: Cache[Any], change: int, recording: Callable[[], object]) -> None:
-        """Counts a computation that begins (1) or ends (-1). While one runs,
-        Python code makes the calls for which `recording()` is not None.
+    def disable_inheritance(cache: Cache[Any]) -> None:
+        """Makes every computation on this cache behave as with `inherit=False`."""
+    @staticmethod
+    def add_call(
+        cache: Cache[Any],
+        scope: _FactoryScope,
+        used: Sequence[tuple[str, int | None]],
+        namespace: str,
+        function: str | None,
+        may_change: bool,
+        executor: _LoopExecutor | None = None,
+    ) -> object:
+        """Makes a scope depend on hits, each with its timestamp, or on keys that
+        are about to be computed, each with None. `namespace` and `function` are
+        key prefixes. may_change: a refresh may replace the hits.
         """
     @staticmethod
-    def describe(cache: Cache[Any], keys: list[str], executor: _LoopExecutor | None = None) -> list[_ValueInfo | None]:
-        """Describes each key's value, or gives None. It does not count as a read."""
+    def confirm(cache: Cache[Any], scope: _FactoryScope, executor: _LoopExecutor | None = None) -> object:
+        """Asks the servers whether the hits of a scope are still current."""
     @staticmethod
-    def stamp_keys(
-        cache: Cache[Any],
-        used: list[tuple[str, int | None]],
-        age: float,
-        ttl: float,
-        executor: _LoopExecutor | None = None,
-    ) -> list[tuple[str, int] | None]:
-        """Returns the stamp of each key's generation key, which is created with
-        this TTL if needed. Each key has the timestamp of the value that was used,
-        or None. Those were read at most `age` seconds ago. The result is None if a
-        value may have been invalidated.
+    def stamp_key(
+        cache: Cache[Any], key: str, ttl: float, executor: _LoopExecutor | None = None
+    ) -> tuple[str, int] | None:
+        """Returns the stamp of a key's generation key, which is created with this
+        TTL if needed. Returns None if that fails.
         """
     @staticmethod
     def current_generations(

@@ -12,13 +12,12 @@ from typing import TYPE_CHECKING, Any, Never
 from ._base import misses
 from ._base.hints import hides_unknown, unexpected_keyword
 from ._base.options import parse_values
-from ._compute import dependencies
 from ._compute.bypass import bypassing
 from ._compute.get_or_compute import resolve_many, resume
 from ._compute.policy import Policy, parse_tags
 from ._compute.tagged_set import set_tagged
 from ._compute.usual_miss import recipe_of
-from ._core import Cache, _CacheOps, _check_room_for_miss, _set_callbacks
+from ._core import Cache, _CacheOps, _check_room_for_miss, _FactoryScope, _set_callbacks
 from ._drivers.driver import needs_guard
 from ._drivers.sync_driver import SyncDriver, run_sync
 from ._from_url import from_url
@@ -94,7 +93,7 @@ def _guarded_remove(cache: Cache[Any], method: str, keys: Any, condition: Any, w
 
 
 def _recipe_for(cache: Cache[Any], key: str, ttl: Any) -> _Recipe | None:
-    """Return how the native `get_or_compute` runs a miss that has only a ttl, or None if `_resume` must."""
+    """Return how the native `get_or_compute` runs a miss that has only a ttl and tags, or None if `_resume` must."""
     check_keys(cache, "get_or_compute", (key,))
     try:
         return recipe_of(cache, ttl) if ttl is None or type(ttl) in (int, float) else None
@@ -367,8 +366,8 @@ def add_tags(self: Cache[Any], *tags: str) -> None:
     False
     """
     names = [generation_keys.stored_tag(tag) for tag in tags]
-    if (computation := dependencies.running(self)) is not None:
-        computation.tags.update(dict.fromkeys(names))
+    if (scope := _FactoryScope.running(self)) is not None:
+        scope.add_tags(names)
 
 
 def clear_tags(self: Cache[Any], tags: Iterable[str]) -> None:

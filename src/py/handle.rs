@@ -143,8 +143,10 @@ pub(crate) struct Cache {
     pub(crate) memoizes_in_python: AtomicBool,
     /// Set if it tracks transactions, and no subclass of the program overrides `get`.
     pub(crate) transaction_hooks: Once<TransactionHooks>,
-    /// How many computations are recording their dependencies.
-    pub(crate) recordings: AtomicIsize,
+    /// How many computations are recording their dependencies. Aliases share it.
+    pub(crate) recordings: Arc<AtomicIsize>,
+    /// False makes every computation behave as with `inherit=False`.
+    pub(crate) inherits: AtomicBool,
     pub(crate) foreign_calls: ForeignCalls,
     /// For `Cache.local`: the `LocalNodes` that stops and starts its servers.
     pub(crate) local_nodes: Once<Py<PyAny>>,
@@ -223,7 +225,8 @@ impl Cache {
             background,
             memoizes_in_python: AtomicBool::new(false),
             transaction_hooks: Once::new(),
-            recordings: AtomicIsize::new(0),
+            recordings: Arc::default(),
+            inherits: AtomicBool::new(true),
             foreign_calls: ForeignCalls::new(),
             local_nodes: Once::new(),
             owner: None,
@@ -254,7 +257,8 @@ impl Cache {
             background: cache.background.clone(),
             memoizes_in_python: AtomicBool::new(false),
             transaction_hooks: Once::new(),
-            recordings: AtomicIsize::new(0),
+            recordings: Arc::clone(&cache.recordings),
+            inherits: AtomicBool::new(true),
             foreign_calls: ForeignCalls::new(),
             local_nodes,
             owner: Some(owner.clone().unbind()),

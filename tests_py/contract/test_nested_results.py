@@ -10,8 +10,11 @@ import threading
 import pytest
 
 from distributed_consistent_cache import AsyncCache, ManualClock
-from distributed_consistent_cache._compute import dependencies, fills
+from distributed_consistent_cache._compute import fills
 from support.helpers import wait_until
+
+# One more than a result can inherit. No two have the same prefix, so nodes cannot replace them by a group.
+TOO_MANY_TAGS = [f"{number}row:" for number in range(2501)]
 
 
 class Shop:
@@ -333,9 +336,8 @@ def test_explain_names_the_dependency(cache, way, named):
     assert named in explained.sentence
 
 
-def test_own_tags_do_not_count_against_the_limit_of_dependencies(cache, monkeypatch):
-    monkeypatch.setattr(dependencies, "STAMPS_MAX", 10)
-    tags = [f"row:{row}" for row in range(11)]
+def test_own_tags_do_not_count_against_the_limit_of_dependencies(cache):
+    tags = TOO_MANY_TAGS
 
     def inner():
         return cache.get_or_compute("inner", int, ttl=60, tags=tags)
@@ -346,11 +348,10 @@ def test_own_tags_do_not_count_against_the_limit_of_dependencies(cache, monkeypa
     assert "inner" not in cache
 
 
-def test_result_with_too_many_dependencies_is_not_stored_and_is_logged_once(cache, caplog, monkeypatch):
-    monkeypatch.setattr(dependencies, "STAMPS_MAX", 10)
+def test_result_with_too_many_dependencies_is_not_stored_and_is_logged_once(cache, caplog):
 
     def page():
-        return [cache.get_or_compute(f"row:{row}", int, ttl=60) for row in range(11)]
+        return [cache.get_or_compute(f"row:{row}", int, ttl=60, tags=TOO_MANY_TAGS[row::11]) for row in range(11)]
 
     with caplog.at_level(logging.WARNING):
         for key in "ab":
@@ -362,8 +363,7 @@ def test_result_with_too_many_dependencies_is_not_stored_and_is_logged_once(cach
     assert "a" in cache
 
 
-def test_result_that_is_not_stored_is_computed_once_for_each_outer_computation(cache, monkeypatch):
-    monkeypatch.setattr(dependencies, "STAMPS_MAX", 3)
+def test_result_that_is_not_stored_is_computed_once_for_each_outer_computation(cache):
     source = {"row": 1}
     computed = []
 
@@ -371,7 +371,10 @@ def test_result_that_is_not_stored_is_computed_once_for_each_outer_computation(c
         def compute():
             computed.append(number)
             if number == 0:
-                return [cache.get_or_compute(f"row:{row}", lambda: source["row"], ttl=60) for row in range(4)]
+                return [
+                    cache.get_or_compute(f"row:{row}", lambda: source["row"], ttl=60, tags=TOO_MANY_TAGS[row::4])
+                    for row in range(4)
+                ]
             level(number - 1).clear()
             return level(number - 1)
 
@@ -400,8 +403,7 @@ def test_batch_with_too_many_dependencies_is_stored_in_parts_that_stay_current(c
         assert key not in cache
 
 
-def test_recursion_beyond_its_limit_is_stored(cache, monkeypatch):
-    monkeypatch.setattr(dependencies, "_RECURSIVE_STAMPS_MAX", 5)
+def test_recursion_beyond_its_limit_is_stored(cache):
     computed = []
 
     @cache.memoize(ttl=60)
@@ -409,8 +411,8 @@ def test_recursion_beyond_its_limit_is_stored(cache, monkeypatch):
         computed.append(number)
         return number and number + total(number - 1)
 
-    assert [total(number) for number in range(20)][-1] == 190
-    assert computed == list(range(20))
+    assert [total(number) for number in range(140)][-1] == 9730
+    assert computed == list(range(140))
 
 
 def test_touch_extends_the_tags_of_a_result(cache):

@@ -140,7 +140,7 @@ class Refresh:
         if result is not _NO_RESULT:
             # It is not in the cache, so an outer computation cannot learn what it depends on.
             if (outer := inheriting(self._driver.cache)) is not None:
-                outer.add(None)
+                outer.spoil()
             return result
 
         if found is None:

@@ -1,7 +1,6 @@
 """`Cache.bypass`, and the option of `from_url`: functions run without reading or storing results.
 
-A block is recorded like a computation (dependencies.py). The native hit and miss paths leave calls inside a computation
-to Python code, so they need no check of their own.
+A block has a scope, like a computation. The native hit and miss paths leave the calls inside it to Python code.
 """
 
 from __future__ import annotations
@@ -11,9 +10,9 @@ import weakref
 from typing import TYPE_CHECKING, Any, Final
 
 from .._base.context import context_variable
-from .._core import Cache, _ComputeOps
+from .._core import Cache, _ComputeOps, _FactoryScope
 from .._drivers.runner import Raised
-from .dependencies import Dependencies, running
+from .dependencies import Recording
 
 if TYPE_CHECKING:
     import contextvars
@@ -47,18 +46,14 @@ def bypass_always(cache: Cache[Any]) -> None:
 @contextlib.contextmanager
 def bypassing(cache: Cache[Any]) -> Iterator[None]:
     """Bypass a cache for the calling thread or task."""
-    if (outer := running(cache)) is not None:
+    if (outer := _FactoryScope.running(cache)) is not None:
         # It would not learn which results invalidate its own.
-        outer.add(None)
-
-    recording = Dependencies(inherits=True).recording(cache)
-    # The hit path must see it even on a cache whose results inherit nothing.
-    recording.inherits = True
+        outer.spoil()
 
     block = _Block(cache)
     token = _blocks.set((*_blocks.get(), block))
     try:
-        with recording:
+        with Recording(_FactoryScope(cache, is_bypass=True)):
             yield
     finally:
         block.cache = None

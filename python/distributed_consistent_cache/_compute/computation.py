@@ -18,13 +18,12 @@ import time
 from typing import TYPE_CHECKING, Any, Final
 
 from .._base.text import quoted
-from .._core import Cache, CacheError, QuorumError, SerializationError, _Counter, _StatsOps
+from .._core import Cache, CacheError, QuorumError, SerializationError, _Counter, _FactoryScope, _StatsOps
 from .._drivers.runner import Raised
 from .._runtime.threads import log_raised
-from .._singleflight.nesting import Frame
 from .._singleflight.queues import Outcome, next_sequence, singleflight_of
 from .._transactions.state import has_written, suspended
-from .dependencies import inheriting
+from .dependencies import Recording, add_hits, add_misses, inheriting, reenters
 from .fills import Fills, log_unstorable
 from .pending_key import PendingKey, failing_key, read_uncounted, revalidate, takeover_key
 from .sharing import UNSHAREABLE, share, take
@@ -35,7 +34,7 @@ if TYPE_CHECKING:
 
     from .._core import _MissLeader
     from .._drivers.driver import Driver
-    from .dependencies import Dependencies, Stamps
+    from .dependencies import Stamps
     from .policy import Policy
 
 _LOG: Final = logging.getLogger("distributed_consistent_cache")
@@ -71,9 +70,9 @@ class Computation:
         self._policy = policy
         self._may_be_absent = may_be_absent
         self._singleflight = singleflight_of(driver.cache)
-        self._frame = Frame(self._singleflight)
-        self._frame.is_page = policy.is_page
-        # The dependencies of the computation that this call is nested in.
+        self._wanted: list[PendingKey] = []
+        self._is_reentrant = False
+        # The computation that depends on this call.
         self._outer = inheriting(driver.cache)
         self._results: dict[str, Any] = {}
         self._raised: Raised | None = None
@@ -95,37 +94,33 @@ class Computation:
         except (SerializationError, QuorumError):
             return {}
 
-        await self._pass_on_hits(hits)
+        policy = self._policy
+        await add_hits(self._driver, hits, policy.path, policy.function, may_change=not policy.serves_any_hit)
         return hits
 
-    async def _pass_on_hits(self, hits: Mapping[str, tuple[Any, int]]) -> None:
-        if self._outer is not None:
-            policy = self._policy
-            await self._outer.add_hits(
-                self._driver, hits, policy.path, policy.function, may_change=not policy.serves_any_hit
-            )
-
     def _pass_on(self, stamps: Stamps | None) -> None:
-        if self._outer is not None:
-            self._outer.add(None if stamps is None else stamps.items())
+        if self._outer is None:
+            return
+        if stamps is None:
+            self._outer.spoil()
+        else:
+            self._outer.add(self._driver.cache, list(stamps.items()))
 
     async def run(self, wanted: list[PendingKey]) -> dict[str, Any] | Raised:
         """Return a value or `ABSENT` for each key, or the factory's exception."""
         if wanted and has_written(self._driver.cache):
             return await self.compute_privately([item.key for item in wanted])
 
-        frame = self._frame
-        limits = WaitLimits(self._driver, self._policy, is_nested=frame.is_in_function())
+        limits = WaitLimits(self._driver, self._policy, is_nested=_FactoryScope.is_in_factory())
 
-        if self._outer is not None and self._outer.unstored:
+        if self._outer is not None:
             wanted = [item for item in wanted if not self._take_unstored(self._outer, item.key)]
-        if wanted and self._outer is not None:
-            keys = [item.key for item in wanted]
-            await self._outer.add_misses(self._driver, keys, self._policy.path, self._policy.function)
+        self._wanted = wanted
+        await add_misses(self._driver, [item.key for item in wanted], self._policy.path, self._policy.function)
         for item in wanted:
             item.waiter = self._driver.new_waiter()
-            item.waiter.frame = frame
-            item.is_alone = not item.is_refresh and frame.reenters(item.key)
+            item.is_alone = not item.is_refresh and reenters(self._driver.cache, item.key)
+            self._is_reentrant |= item.is_alone
 
         try:
             await self._get_results([item for item in wanted if not self._is_served_during_backoff(item)], limits)
@@ -139,19 +134,18 @@ class Computation:
             for item in wanted:
                 self._singleflight.leave(item.queue_key, item.waiter)
 
-    def _take_unstored(self, outer: Dependencies, key: str) -> bool:
+    def _take_unstored(self, outer: _FactoryScope, key: str) -> bool:
         """Take the key's result if the outer computation has used it already, and it could not be stored."""
-        shared = outer.unstored.get(key, UNSHAREABLE)
-        if (value := take(shared)) is UNSHAREABLE:
+        if (value := take(outer.reuse(key, UNSHAREABLE))) is UNSHAREABLE:
             return False
-        outer.add_unstored(key, shared)
         self._results[key] = value
         return True
 
-    def _pass_on_unstored(self, values: Mapping[str, Any], dependencies: Dependencies) -> None:
-        if self._outer is not None and dependencies.is_over_limit and dependencies.is_spoiled:
-            for key, value in values.items():
-                self._outer.add_unstored(key, share(value))
+    def _keep_unstored(self, values: Mapping[str, Any], scope: _FactoryScope) -> None:
+        for key, value in values.items():
+            scope.keep(key, share(value))
+        if self._outer is not None and scope.is_over_limit:
+            self._outer.spoil(is_over_limit=True)
 
     async def _get_results(self, pending: list[PendingKey], limits: WaitLimits) -> None:
         """Compute or wait, until each key has a result or a factory has raised."""
@@ -382,8 +376,9 @@ class Computation:
 
     async def _run_factory(self, keys: list[str], fills: Fills) -> Mapping[str, Any]:
         """Call the factory and serialize its values, which may run the queries of lazy ones."""
-        recording = fills.dependencies.recording(self._driver.cache)
-        with self._frame.computing(set(keys)), fills.reads, recording:
+        for item in self._wanted:
+            item.waiter.scope = fills.scope
+        with fills.reads, Recording(fills.scope, keys, is_reentrant=self._is_reentrant):
             values = await self._compute(keys)
             await fills.stage(values)
         return values
@@ -425,7 +420,11 @@ class Computation:
         started = _BEFORE_ALL if any(fills.is_from_snapshot(item.key) for item in computing) else started
         stamps = await self._stamps_to_pass_on(computing, fills)
 
-        self._pass_on_unstored(values, fills.dependencies)
+        if fills.scope.must_be_kept:
+            self._keep_unstored(values, fills.scope)
+            # It may have reused results from before a follower's call.
+            started = _BEFORE_ALL
+
         stored, lost = await fills.store()
         stamps.update({key: None for key in lost if not fills.is_unstorable(key)})
         for item in computing:
@@ -460,26 +459,24 @@ class Computation:
             fills.adopt_stamps(item.key, leader.stamps)
             fills.adopt_serialized(item.key, leader.take_serialized())
 
-            if (scope := leader.miss.scope()) is not None:
-                self._frame = scope.frame
-                fills.dependencies = scope.dependencies
-            item.waiter.frame = self._frame
+            fills.scope = leader.miss.scope
             if type(self._driver.cache) is not Cache:
                 # The factory has begun to track transactions, so it is unknown which it has read from.
-                fills.dependencies.is_spoiled = True
+                fills.scope.spoil()
             await self._run_and_store([item], fills, leader.started)
         return self._take_raised() or self._results[item.key]
 
-    async def after_store(self, leader: _MissLeader, result: bool | Exception) -> Any:
-        """Continue a usual miss whose fill has ended with this result. `compute` must repeat its value."""
+    async def after_store(self, leader: _MissLeader, value: Any) -> Any:
+        """Continue a usual miss whose fill has ended."""
         item = self._leader_of(leader)
         key = leader.key
+        result = leader.result
         if isinstance(result, Exception):
             log_unstorable(self._driver.cache, key, result)
 
-        stamps = None if result is False else {stamp.key: stamp.timestamp for stamp in leader.stamps}
-        values = await self._compute([key])
-        self._complete(item, values[key], leader.started, stamps, is_stored=result is True)
+        stamps = None if result is False else dict(leader.staged_stamps)
+        self._pass_on(stamps)
+        self._complete(item, value, leader.started, stamps, is_stored=result is True)
         if result is not True:
             await self._take_newer([key], {key: leader.fill.timestamp})
         return self._results[key]

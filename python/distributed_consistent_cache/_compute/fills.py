@@ -21,6 +21,7 @@ from .._core import (
     CacheError,
     _CacheInfo,
     _DependencyOps,
+    _FactoryScope,
     _FillOps,
     _GenerationKeyHold,
     _GuardOps,
@@ -32,7 +33,7 @@ from .._runtime.threads import log_raised
 from .._singleflight.queues import singleflight_of
 from .._transactions.history import horizon_us
 from .._transactions.state import Reads, suspended
-from .dependencies import Dependencies
+from .dependencies import inherited_stamps
 
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Mapping
@@ -94,7 +95,9 @@ class Fills:
         # The factory and `stage` must run in the `with` block of this.
         self.reads = Reads(driver.cache)
         # The factory must record in this.
-        self.dependencies = Dependencies(inherits=policy.inherit, function=policy.function)
+        self.scope = _FactoryScope(
+            driver.cache, inherits=policy.inherit, function=policy.function, is_page=policy.is_page
+        )
 
     async def __aenter__(self) -> Self:
         return self
@@ -257,11 +260,10 @@ class Fills:
 
     async def _depend_on_common_key(self, key: str) -> None:
         cache = self._driver.cache
-        used: list[tuple[str, int | None]] = [(self._policy.common_key(key), None)]
         stamp = None
         with contextlib.suppress(CacheError):
-            (stamp,) = await self._driver.native(
-                _DependencyOps.stamp_keys, used, 0.0, generation_keys.new_seconds(cache)
+            stamp = await self._driver.native(
+                _DependencyOps.stamp_key, self._policy.common_key(key), generation_keys.new_seconds(cache)
             )
 
         if stamp is None:
@@ -280,9 +282,8 @@ class Fills:
             return
         self._is_settled = True
 
-        dependencies = self.dependencies
-        inherited = await dependencies.settle(self._driver, next(iter(self._stamps)))
-        late = await self._late_stamps(list(response_tags)) if dependencies.tags or response_tags else {}
+        inherited = await inherited_stamps(self._driver, self.scope, next(iter(self._stamps)))
+        late = await self._late_stamps(list(response_tags)) if self.scope.tags or response_tags else {}
 
         if inherited is None or late is None:
             self._stamps = {}
@@ -306,11 +307,7 @@ class Fills:
         """Return the stamps of the tags that the factory has added, or None if one may have been cleared meanwhile."""
         cache = self._driver.cache
         own = self._stamps.values()
-        added = {
-            tag
-            for tag in list(self.dependencies.tags)
-            if not all(generation_keys.tag_key(tag) in stamps for stamps in own)
-        }
+        added = {tag for tag in self.scope.tags if not all(generation_keys.tag_key(tag) in stamps for stamps in own)}
         tags = sorted({*added, *map(generation_keys.stored_tag, response_tags)})
         known = await generation_keys.tag_stamps(self._driver, tags)
         as_of = self._as_of(min(fill.timestamp for fill in self._open.values()))
@@ -427,6 +424,10 @@ class Fills:
             self._withheld.remove(key)
         else:
             self._staged.add(key)
+
+    def invalidate_others(self, key: str) -> bool:
+        """See `_Fill.invalidate_others`."""
+        return key in self._staged and self._open[key].invalidate_others()
 
     async def store(self) -> StoreResult:
         """Store the staged values and end all fills. The caller must have checked that `reads` is not dirty."""

@@ -25,7 +25,7 @@ from .._transactions.state import has_written, tracked
 from .background import Refresh
 from .bypass import call_uncached, is_bypassed
 from .computation import ABSENT, Computation
-from .dependencies import inheriting
+from .dependencies import add_hits
 from .pending_key import Fallback, PendingKey
 from .policy import Policy, require_ttl, system_random
 from .usual_miss import Unusual, try_to_lead
@@ -106,8 +106,8 @@ async def resume(
 
     is_hit = found[1] != _MISS and not has_written(driver.cache)
     serves_any_hit = options.get("stale") is options.get("refresh_ahead") is None
-    if is_hit and (outer := inheriting(driver.cache)) is not None:
-        await outer.add_hits(driver, {key: found}, path, None, may_change=not serves_any_hit)
+    if is_hit:
+        await add_hits(driver, {key: found}, path, None, may_change=not serves_any_hit)
     if is_hit and serves_any_hit and not options.get("verify"):
         return found[0]
 
@@ -228,8 +228,7 @@ async def resolve_many(
 
     is_uncached = is_bypassed(driver.cache)
     found = {} if is_uncached else await _read_many(driver, list(names))
-    if found and (outer := inheriting(driver.cache)) is not None:
-        await outer.add_hits(driver, found, policy.path, None, may_change=not policy.serves_any_hit)
+    await add_hits(driver, found, policy.path, None, may_change=not policy.serves_any_hit)
 
     hits = list(found) if _needs_ttl(driver.cache, policy) else []
     ttls = dict(zip(hits, await single_trip.ttls(driver, hits), strict=True))

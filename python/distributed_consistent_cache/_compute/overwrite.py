@@ -11,11 +11,9 @@ from typing import TYPE_CHECKING, Any, Final
 from .._core import CacheError, _Counter, _DependencyOps, _FillOps, _StatsOps
 from .._drivers.runner import Raised
 from .._operations.single_trip import remove_results
-from .._singleflight.nesting import Frame
-from .._singleflight.queues import singleflight_of
 from .._transactions.state import Reads, has_written, open_for, repeat_at_end, suspended
 from .bypass import call_uncached, is_bypassed
-from .dependencies import inheriting, invalidate_dependents
+from .dependencies import Recording, add_hits, inheriting, invalidate_dependents
 from .fills import Fills
 
 if TYPE_CHECKING:
@@ -47,30 +45,33 @@ async def recompute(driver: Driver, key: str, factory: Callable[[], Any], policy
         before = await _encoded(driver, key) if fills.has_value(key) else None
 
         try:
-            with Frame(singleflight_of(cache)).computing({key}), fills.reads, fills.dependencies.recording(cache):
+            with fills.reads, Recording(fills.scope, [key]):
                 value = await driver.call(factory)
                 await fills.stage({key: value})
         except Exception as error:  # noqa: BLE001 - raised again
             if outer is not None:
-                outer.add(None)
+                outer.spoil()
             return Raised(error)
 
         timestamp = fills.timestamp(key)
+        has_invalidated = (
+            fills.scope.is_widened and before != await _encode(driver, value) and fills.invalidate_others(key)
+        )
         if fills.reads.is_dirty():
             # The factory may have begun the transaction.
             await _remove(driver, key, policy)
         elif (await fills.store()).lost:
+            has_invalidated = False
             with contextlib.suppress(CacheError):
                 _StatsOps.count(cache, key, _Counter.FILLS_LOST)
             # The caller counts on the older value being gone, even one that another fill has just stored.
             await fills.remove_older({key: timestamp})
 
     # The application refreshes after a change, so another value is an invalidation.
-    if before is None or before != await _encoded(driver, key):
+    if not has_invalidated and (before is None or before != await _encoded(driver, key)):
         await invalidate_dependents(driver, key)
-    if outer is not None:
-        hits = {key: (value, timestamp)}
-        await outer.add_hits(driver, hits, policy.path, policy.function, may_change=not policy.serves_any_hit)
+    hits = {key: (value, timestamp)}
+    await add_hits(driver, hits, policy.path, policy.function, may_change=not policy.serves_any_hit)
     return value
 
 
@@ -155,5 +156,11 @@ async def _encoded(driver: Driver, key: str) -> bytes | None:
     with contextlib.suppress(CacheError):
         value, timestamp = await driver.get_uncounted(key)
         if timestamp >= 0:
-            return await driver.serialize(lambda: _FillOps.encode(driver.cache, value))
+            return await _encode(driver, value)
+    return None
+
+
+async def _encode(driver: Driver, value: Any) -> bytes | None:
+    with contextlib.suppress(CacheError):
+        return await driver.serialize(lambda: _FillOps.encode(driver.cache, value))
     return None

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from .._base.counting import uncounted
 from .._core import CacheError
 from .._operations import generation_keys
-from .dependencies import inheriting
+from .dependencies import add_hits
 
 if TYPE_CHECKING:
     from .._core import _Fill
@@ -83,8 +83,7 @@ async def read_again(driver: Driver, keys: list[str], policy: Policy) -> dict[st
             return {}
 
         found = await read_uncounted(driver, keys)
-        if (outer := inheriting(driver.cache)) is not None:
-            await outer.add_hits(driver, found, path, policy.function, may_change=True)
+        await add_hits(driver, found, path, policy.function, may_change=True)
         return found
     return {}
 

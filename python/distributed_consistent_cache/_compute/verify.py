@@ -16,10 +16,8 @@ from .._base.context import context_variable
 from .._base.text import escape_text, quoted
 from .._core import CacheError, _Counter, _FillOps, _StatsOps
 from .._runtime.threads import log_raised
-from .._singleflight.nesting import Frame
-from .._singleflight.queues import singleflight_of
 from .comparison import has_same_data
-from .dependencies import invalidate_dependents
+from .dependencies import Recording, invalidate_dependents
 from .fills import Fills
 
 if TYPE_CHECKING:
@@ -57,9 +55,8 @@ async def verified(driver: Driver, key: str, factory: Callable[[], Any], policy:
 
         token = _is_verifying.set(True)
         try:
-            with Frame(singleflight_of(cache)).computing({key}), fills.reads:
-                with fills.dependencies.recording(cache):
-                    fresh = await driver.call(factory)
+            with fills.reads, Recording(fills.scope, [key]):
+                fresh = await driver.call(factory)
                 encoded = await driver.serialize(lambda: _encoded(cache, fresh))
         except Exception:  # noqa: BLE001 - a hit must not fail because it was sampled
             if _is_first(cache, name, "raised"):

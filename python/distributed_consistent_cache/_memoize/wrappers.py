@@ -19,12 +19,22 @@ from typing import TYPE_CHECKING, Any, Concatenate, Generic, NamedTuple, ParamSp
 from .._base.text import escape_text
 from .._by_name import reduce_function
 from .._compute.bypass import call_uncached, is_bypassed
-from .._compute.dependencies import inheriting
+from .._compute.dependencies import add_hits, add_misses
 from .._compute.get_or_compute import already_read, read, resolve
 from .._compute.overwrite import prime, recompute
 from .._compute.policy import NEVER_FRESH, Policy, parse_tags
-from .._compute.usual_miss import new_recipe
-from .._core import Cache, CacheError, QuorumError, SerializationError, _BoundMemo, _Memo, _NoHit, _StatsOps
+from .._compute.usual_miss import new_recipe, resume_miss
+from .._core import (
+    Cache,
+    CacheError,
+    QuorumError,
+    SerializationError,
+    _BoundMemo,
+    _Memo,
+    _MissLeader,
+    _NoHit,
+    _StatsOps,
+)
 from .._drivers.runner import Call, run_async, run_sync
 from .._drivers.sync_driver import SyncDriver
 from .._operations.generations import ROOT, Path, Purpose, find_path
@@ -183,10 +193,11 @@ class Memoized(_Memo, Generic[_Params, _Result]):
     def _sync_path(self, purpose: Purpose) -> Path:
         return run_sync(find_path(SyncDriver(self._cache), self._namespace, purpose)) if self._namespace else ROOT
 
-    def _policy_of(self, path: Path, factory: Call) -> Policy:
-        """Return the policy for one call."""
-        tags_of = self._tags_of
-        tags = self._policy.tags if tags_of is None else parse_tags(tags_of(*factory.args, **factory.keywords))
+    def _policy_of(self, path: Path, factory: Call, returned_tags: tuple[Any] | None = None) -> Policy:
+        """Return the policy for one call. returned_tags: see `_NoHit.tags`."""
+        tags = self._policy.tags
+        if self._tags_of is not None:
+            tags = parse_tags(returned_tags[0] if returned_tags else self._tags_of(*factory.args, **factory.keywords))
         policy = self._results.policy_of(path, tags)
         owner_text = self._key_builder.owner_text
         return policy._replace(owner_text=owner_text) if owner_text else policy
@@ -224,12 +235,13 @@ class Memoized(_Memo, Generic[_Params, _Result]):
     def _plan_misses(self) -> None:
         """Have the native base class run the misses, if they need none of the general path's features."""
         key_builder = self._key_builder
-        if not key_builder.is_complete or key_builder.owner_text or type(self) is not Memoized:
+        if not key_builder.is_complete or key_builder.owner_text or self._namespace or callable(self._policy.ttl):
             return
 
-        if self._tags_of is None and not (self._namespace or callable(self._policy.ttl)):
+        # A task must not block on servers.
+        if type(self) is Memoized or not self._results.has_generation_key:
             policy = self._results.policy_of(ROOT, self._policy.tags)
-            self._use_recipe(self._function, new_recipe(self._cache, policy, self._copy))
+            self._use_recipe(self._function, new_recipe(self._cache, policy, self._copy, self._tags_of))
 
     async def _resolve(self, text: str, no_hit: _NoHit, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Continue a call that the native base class could not answer."""
@@ -250,9 +262,9 @@ class Memoized(_Memo, Generic[_Params, _Result]):
         is_hit = timestamp >= 0 and not has_written(self._cache)
         if is_hit and not self._results.is_surely_valid(path, timestamp):
             is_hit = await self._results.is_valid(driver, path, key, timestamp)
-        if is_hit and (outer := inheriting(self._cache)) is not None:
+        if is_hit:
             may_change = not self._policy.serves_any_hit
-            await outer.add_hits(driver, {key: found}, path, self._key_builder.prefix, may_change=may_change)
+            await add_hits(driver, {key: found}, path, self._key_builder.prefix, may_change=may_change)
 
         if not is_hit:
             next(self._misses)
@@ -263,7 +275,7 @@ class Memoized(_Memo, Generic[_Params, _Result]):
 
         factory = Call(self._function, *args, **kwargs)
         try:
-            policy = self._policy_of(path, factory)
+            policy = self._policy_of(path, factory, no_hit.tags)
             if is_hit:
                 policy = policy._replace(has_same_key=functools.partial(self._has_key, text))
             return await resolve(driver, key, factory, policy, found if is_hit else None, fill)
@@ -290,7 +302,6 @@ class Memoized(_Memo, Generic[_Params, _Result]):
         if is_bypassed(self._cache) or has_written(self._cache):
             raise KeyError(key)
 
-        outer = inheriting(self._cache)
         with contextlib.suppress(SerializationError, QuorumError):
             path = await find_path(driver, self._namespace, Purpose.READ)
             key = path.prefix + key
@@ -300,13 +311,9 @@ class Memoized(_Memo, Generic[_Params, _Result]):
             if timestamp >= 0 and (
                 results.is_surely_valid(path, timestamp) or await results.is_valid(driver, path, key, timestamp)
             ):
-                if outer is not None:
-                    await outer.add_hits(
-                        driver, {key: (value, timestamp)}, path, self._key_builder.prefix, may_change=True
-                    )
+                await add_hits(driver, {key: (value, timestamp)}, path, self._key_builder.prefix, may_change=True)
                 return value
-            if outer is not None:
-                await outer.add_misses(driver, [key], path, self._key_builder.prefix)
+            await add_misses(driver, [key], path, self._key_builder.prefix)
         raise KeyError(key)
 
     async def _prime(self, value: Any, call: Call) -> bool:
@@ -463,7 +470,26 @@ class MemoizedCoroutine(Memoized[_Params, Coroutine[Any, Any, _Result]]):
     async def _await(self, text: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Return the result of a call. The native base class returns this coroutine from a call."""
         found = self._find(text)
-        return await run_async(self._resolve(text, found, args, kwargs)) if type(found) is _NoHit else found
+        if type(found) is not _NoHit:
+            return found
+
+        found = self._start(text, found, args, kwargs, self._driver.new_waiter)
+        if type(found) is not _MissLeader:
+            return await run_async(self._resolve(text, found, args, kwargs)) if type(found) is _NoHit else found
+
+        try:
+            try:
+                value = await self._function(*args, **kwargs)
+            except BaseException as error:  # noqa: BLE001 - raised again
+                found.exit()
+                rest = resume_miss(self._driver, found, None, error)
+            else:
+                if found.store(value):
+                    return value
+                rest = resume_miss(self._driver, found, value, None)
+            return await run_async(rest)
+        finally:
+            found.leave()
 
     async def invalidate(self, *args: _Params.args, **kwargs: _Params.kwargs) -> bool:
         """See `Memoized.invalidate`."""

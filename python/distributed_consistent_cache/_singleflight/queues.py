@@ -24,7 +24,7 @@ from collections import OrderedDict
 from itertools import count
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from .._core import _MissPlaceholder
+from .._core import _FactoryScope, _MissPlaceholder
 from .abandoned_waits import AbandonedWaits
 from .background_slots import BackgroundSlots, Slot
 
@@ -33,7 +33,6 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
 
     from .._core import Cache
-    from .nesting import Frame
 
 # When a factory fails and a cached value can be served, the key is not recomputed for this long. The second constant
 # bounds the number of keys that are tracked.
@@ -47,6 +46,9 @@ _FAILURES_MAX: Final = 3
 # One lock for all caches, because a computation may use several. It is held briefly, never during a computation. It is
 # reentrant because a finalizer may call a cache at any point.
 _lock = threading.RLock()
+
+# By computation, on any cache: the followers that are nested in it.
+_needs: Final[dict[_FactoryScope, set[Waiter]]] = {}
 
 # Returns an increasing number that orders the events of this process.
 next_sequence: Final[Callable[[], int]] = count().__next__
@@ -74,14 +76,14 @@ class Waiter:
     """One call that has missed a key."""
 
     __slots__ = (
+        "ancestors",
         "arrived",
         "checked_at",
         "failures",
-        "frame",
-        "has_followed",
         "has_polled",
         "outcome",
         "queue",
+        "scope",
         "takeover",
     )
 
@@ -92,9 +94,10 @@ class Waiter:
         self.failures: tuple[type, ...] = ()
         # The waiters of the same key, including this one, as an ordered set.
         self.queue: OrderedDict[Waiter, None] = OrderedDict()
-        # Its call, if that may run a factory.
-        self.frame: Frame | None = None
-        self.has_followed = False
+        # That of its call's factory, once that runs.
+        self.scope: _FactoryScope | None = None
+        # Of a follower: the computations that need its key.
+        self.ancestors: list[_FactoryScope] = []
         # It has found the lease taken by another process.
         self.has_polled = False
         # The number of the takeover that it has claimed, or 0.
@@ -117,10 +120,6 @@ class Waiter:
     def _leader(self) -> Waiter | None:
         """Return the waiter that computes this waiter's key."""
         return next(iter(self.queue), None)
-
-    def _ancestors(self) -> tuple[Frame, ...]:
-        """Return the computations that need this waiter's key."""
-        return () if self.frame is None else self.frame.ancestors()
 
 
 class _BlockingLeader(Waiter):
@@ -174,18 +173,17 @@ class SingleFlight:
             if waiter._leader() is waiter:
                 return True
 
-            waiter.has_followed = True
-            for ancestor in waiter._ancestors():
-                ancestor.needs[waiter] = None
+            waiter.ancestors = waiter.ancestors or _FactoryScope.ancestors()
+            for ancestor in waiter.ancestors:
+                _needs.setdefault(ancestor, set()).add(waiter)
             return False
 
     def leader_of(self, key: str, miss: _MissPlaceholder) -> Waiter | None:
         """Replace a usual miss by a queue that it leads, and return its waiter. Returns None if it has ended."""
         with _lock:
-            scope = miss.scope()
             leader = miss.follow(_BlockingLeader())
             if leader is not None and self.queues.get(key) is miss:
-                leader.frame = None if scope is None else scope.frame
+                leader.scope = miss.scope
                 leader.queue[leader] = None
                 self.queues[key] = leader.queue
             return leader
@@ -198,20 +196,20 @@ class SingleFlight:
         """
         with _lock:
             leader = waiter._leader()
-            ancestors = waiter._ancestors()
+            ancestors = waiter.ancestors
             if leader is not None and leader.is_on_running_loop() and not waiter.is_on_running_loop():
                 return True
 
-            visited: set[Frame] = set()
+            visited: set[_FactoryScope] = set()
             pending = [waiter] if ancestors else []
             while pending:
                 leader = pending.pop()._leader()
-                if leader is None or (frame := leader.frame) is None or frame in visited:
+                if leader is None or (scope := leader.scope) is None or scope in visited:
                     continue
-                if frame in ancestors:
+                if scope in ancestors:
                     return True
-                visited.add(frame)
-                pending.extend(frame.needs)
+                visited.add(scope)
+                pending.extend(_needs.get(scope, ()))
             return False
 
     def claim_takeover(self, waiter: Waiter, number: int) -> bool:
@@ -307,8 +305,12 @@ class SingleFlight:
     def _remove(self, key: str, waiter: Waiter) -> Waiter | None:
         """Remove a waiter, and return the new leader if it was the old one."""
         with _lock:
-            for ancestor in waiter._ancestors() if waiter.has_followed else ():
-                ancestor.needs.pop(waiter, None)
+            while waiter.ancestors:
+                ancestor = waiter.ancestors.pop()
+                followers = _needs.get(ancestor, set())
+                followers.discard(waiter)
+                if not followers:
+                    _needs.pop(ancestor, None)
 
             queue = waiter.queue
             was_leader = waiter._leader() is waiter

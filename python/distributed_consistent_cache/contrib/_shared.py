@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, TypeAlias
 from .. import AsyncCache, Cache, _core
 from .._base.options import check_encoding, is_local_url, local_name, trim
 from .._base.text import type_name
-from .._compute.dependencies import disable_inheritance, share_dependencies
+from .._compute.dependencies import disable_inheritance
 from .._core import CacheError, SerializationError, ValueTooLargeError, _StallOps
 from .._runtime.green import holding
 from .._singleflight.queues import counting
@@ -227,10 +227,7 @@ class Shared:
 
     def _create(self) -> Cache[Any]:
         if self._owner is not None:
-            owner = self._owner.cache()
-            alias = _core._ServerOps.alias_of(owner)
-            share_dependencies(alias, owner)
-            return alias
+            return _core._ServerOps.alias_of(self._owner.cache())
 
         location = self._location
         options = dict(self._options)

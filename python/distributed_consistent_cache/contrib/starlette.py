@@ -21,11 +21,11 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from .._base.text import quoted
 from .._compute.bypass import is_bypassed
-from .._compute.dependencies import Dependencies
+from .._compute.dependencies import Recording
 from .._compute.fills import Fills
 from .._compute.get_or_compute import resolve
 from .._compute.policy import Policy
-from .._core import Cache, CacheError, _parse_setting, _StatsOps
+from .._core import Cache, CacheError, _FactoryScope, _parse_setting, _StatsOps
 from .._drivers.async_driver import AsyncDriver
 from .._drivers.event_loop import running_loop
 from .._drivers.runner import Raised, run_async
@@ -257,7 +257,7 @@ class CacheMiddleware:
                 begin = fills.begin if self._coalescing.applies(key, call.request) else fills.begin_unleased
                 await self._or_none(begin([key]))
 
-            page = await call.begin(Dependencies(inherits=self._inherit).recording(self.cache.cache))
+            page = await call.begin(_FactoryScope(self.cache.cache, inherits=self._inherit, is_page=True))
             self._note_response(call, page)
             if page is not None:
                 await self._or_none(self._store(call, page, fills) if is_guarded else self._store_late(call, page))
@@ -277,7 +277,7 @@ class CacheMiddleware:
 
     async def _store(self, call: _AppCall, page: Page, fills: Fills) -> None:
         """Store a page, unless it is stale, or its key, a tag or a result in it was invalidated meanwhile."""
-        fills.dependencies = call.dependencies
+        fills.scope = call.dependencies
         await fills.read_generation_keys()
         await fills.settle(page.tags)
         await fills.stage({call.key: tuple(page)})
@@ -391,7 +391,7 @@ class _AppCall:
     streamed to the client.
     """
 
-    dependencies: Dependencies
+    dependencies: _FactoryScope
 
     def __init__(self, app: App, scope: Message, receive: Receive, send: Send, request: Request, body_max: int) -> None:
         self._app = app
@@ -423,7 +423,7 @@ class _AppCall:
         """Whether the response was streamed, so that its page was complete too late for waiting requests."""
         return not self._is_buffering
 
-    async def begin(self, dependencies: Dependencies) -> Page | None:
+    async def begin(self, dependencies: _FactoryScope) -> Page | None:
         """Start the app. Returns the complete page, or None as soon as the response is streamed or there is none."""
         self.dependencies = dependencies
         self._requested_at = time.time()
@@ -438,7 +438,7 @@ class _AppCall:
 
     async def _run(self) -> None:
         try:
-            with _without_bypass_extensions(self._scope), self.dependencies:
+            with _without_bypass_extensions(self._scope), Recording(self.dependencies):
                 await self._app(self._scope, self._on_receive, self._on_message)
             if self.page is None:
                 # The app has abandoned its response. The server must see that it is incomplete.

@@ -4,8 +4,11 @@
 //!   dcc:tag:products                 a tag, which `clear_tag` overwrites
 //!   dcc:tag:dcc:function:5f0c..      a memoized function on servers, which `invalidate_all` overwrites
 //!   dcc:tag:dcc:key:{AKOB}price(7)   a key that another computation has used; a put or remove of that key deletes it
+//!   dcc:tag:dcc:key:{AKOB}price(*    in the process, a group of keys or tags; an invalidation of any deletes it
 //!   dcc:namespace:users              a namespace, which `clear` overwrites
 //! ```
+
+use smallvec::SmallVec;
 
 use super::hash::KeyHash;
 use super::key::Key;
@@ -27,6 +30,9 @@ const HASH_TAG_BYTES: usize = 6;
 /// A generation key contains this much of its key, so that it fits into a stamp. A longer key is truncated, and
 /// followed by its hash.
 const KEY_BYTES_MAX: usize = 200;
+
+/// Only this much of a key decides its group, so that its truncated form has the same group.
+const GROUP_BYTES_MAX: usize = 190;
 
 /// The keys that have the time of the latest clear in each group of tags. `_operations/tag_clears.py` writes them.
 pub fn tag_clear_groups() -> impl Iterator<Item = Vec<u8>> {
@@ -107,6 +113,42 @@ pub fn key_hash_of(generation_key: &[u8]) -> Option<KeyHash> {
     u64::from_str_radix(hex_digits, 16).ok().map(KeyHash)
 }
 
+/// The group of a key, or of a tag's generation key: `price(` for a memoized call, and `user:` for `user:7`. The keys
+/// of neither form are one group, and so are such tags.
+pub fn group_of(key: &[u8]) -> &[u8] {
+    let start = if key.starts_with(TAG) { TAG.len() } else { 0 };
+    let name = &key[start..key.len().min(GROUP_BYTES_MAX)];
+
+    let ends_word = |&index: &usize| name[index] == b':' && name[index - 1].is_ascii_alphabetic();
+    let parenthesis = name.iter().position(|&byte| byte == b'(');
+    let last = parenthesis.or_else(|| (1..name.len()).find(ends_word));
+    &key[..start + last.map_or(0, |index| index + 1)]
+}
+
+/// The group of the key or tag that a generation key stands for. `None` for a namespace.
+pub fn group_of_stamp(generation_key: &[u8]) -> Option<&[u8]> {
+    generation_key
+        .starts_with(TAG)
+        .then(|| group_of(key_of(generation_key).unwrap_or(generation_key)))
+}
+
+/// The key that stands for all keys of a group.
+pub fn wildcard(group: &[u8]) -> SmallVec<[u8; 64]> {
+    let mut key = SmallVec::from_slice(group);
+    key.push(b'*');
+    key
+}
+
+/// Whether a key is the [`wildcard`] of a group.
+pub fn is_wildcard(key: &[u8]) -> bool {
+    key.strip_suffix(b"*").is_some_and(|group| group == group_of(key))
+}
+
+/// Whether a generation key is that of a group.
+pub fn is_of_group(generation_key: &[u8]) -> bool {
+    key_of(generation_key).is_some_and(is_wildcard)
+}
+
 /// A hash tag of four characters from `@` to `O`. Their low halves are 16 bits, and a CRC is linear in those.
 fn hash_tag(slot: u16) -> [u8; HASH_TAG_BYTES] {
     /// The bits that give slot 0, and those to flip for each bit of the slot.
@@ -175,6 +217,24 @@ impl<'a> Dependency<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn key_has_the_group_of_its_stamp_and_of_its_wildcard() {
+        for (key, group) in [
+            ("shop:7:price('a:b', (1,))", "shop:7:price("),
+            (":1:user:7", ":1:user:"),
+            ("5:7", ""),
+            ("", ""),
+            ("dcc:tag:row:7", "dcc:tag:row:"),
+            ("dcc:tag:products", "dcc:tag:"),
+            (&format!("row:{}(", "€".repeat(100)), "row:"),
+        ] {
+            let group = group.as_bytes();
+            assert_eq!(group_of(key.as_bytes()), group);
+            assert_eq!(group_of_stamp(&of_key(Key::stored(key.as_bytes()), 0)), Some(group));
+            assert!(is_wildcard(&wildcard(group)) && !is_wildcard(key.as_bytes()));
+        }
+    }
 
     #[test]
     fn generation_key_gives_the_hash_of_a_key_of_any_length() {

@@ -4,6 +4,7 @@
 //! Invariant: a call has the same result, errors and effect on every engine.
 
 pub mod compare;
+pub mod dependencies;
 pub mod fill;
 pub mod guarded_set;
 pub mod retry;

@@ -55,6 +55,8 @@ pub struct GenerationKeys {
     shards: Box<[Mutex<Table>]>,
     /// Lets writes skip the lock in a program without nested computations.
     is_used: AtomicBool,
+    /// Lets writes skip the generation key of their group in a program without recursions.
+    has_groups: AtomicBool,
     /// A table has grown to its share, so writes keep `borrowed_bytes` current.
     is_borrowing: AtomicBool,
     /// The free capacity that the tables may take.
@@ -71,6 +73,7 @@ impl GenerationKeys {
         Self {
             shards: (0..shards.next_power_of_two()).map(|_| Mutex::default()).collect(),
             is_used: AtomicBool::new(false),
+            has_groups: AtomicBool::new(false),
             is_borrowing: AtomicBool::new(false),
             borrowed_bytes: AtomicU64::new(0),
             written_bytes: AtomicU64::new(0),
@@ -86,9 +89,43 @@ impl GenerationKeys {
     /// Records a write that has ended, and is not a fill.
     #[inline]
     pub(super) fn record_write(&self, write: &Write<'_>) {
-        if self.is_used.load(SeqCst) && generation_key::is_invalidation(write) {
-            self.remove(write.key.hash());
+        if !self.is_used.load(SeqCst) {
+            return;
         }
+
+        if generation_key::is_invalidation(write) {
+            self.invalidate(write.key);
+        } else if !matches!(write.only, Condition::Copy | Condition::IfAbsent) {
+            // It has cleared a tag.
+            self.invalidate_group_of(write.key);
+        }
+    }
+
+    /// Invalidates the results that have used a key.
+    pub fn invalidate(&self, key: Key<'_>) {
+        self.remove(key.hash());
+        self.invalidate_group_of(key);
+    }
+
+    fn invalidate_group_of(&self, key: Key<'_>) {
+        if self.has_groups.load(SeqCst) {
+            self.remove(KeyHash::of(&generation_key::wildcard(generation_key::group_of(
+                key.bytes(),
+            ))));
+        }
+    }
+
+    /// Replaces a generation with a new one, and returns that. `None` if it is not the `expected` one.
+    pub(super) fn renew(&self, hash: KeyHash, expected: Timestamp) -> Option<Timestamp> {
+        let mut table = self.shard(hash).lock();
+        table
+            .get(fingerprint(hash), &self.changes)
+            .filter(|&current| current == expected)?;
+
+        let renewed = hybrid_clock::now();
+        table.remove(fingerprint(hash), &self.changes);
+        table.insert(fingerprint(hash), renewed, &self.changes);
+        Some(renewed)
     }
 
     /// Records a write that begins.
@@ -129,13 +166,18 @@ impl<R: Runtime> Cluster<R> {
 
     /// The timestamp of a key's generation key. A missing one gets `new`.
     pub fn key_generation(&self, hash: KeyHash, new: Option<Timestamp>) -> Option<Timestamp> {
+        self.key_generation_or(hash, || new)
+    }
+
+    /// Calls `new` under the lock, so that an invalidation after that reading of the clock finds the generation key.
+    fn key_generation_or(&self, hash: KeyHash, new: impl FnOnce() -> Option<Timestamp>) -> Option<Timestamp> {
         let keys = &self.generation_keys;
         let mut table = keys.shard(hash).lock();
         if let Some(timestamp) = table.get(fingerprint(hash), &keys.changes) {
             return Some(timestamp);
         }
 
-        let timestamp = new?;
+        let timestamp = new()?;
         if !table.has_room_for(fingerprint(hash)) {
             self.grow_table(&mut table);
         }
@@ -210,8 +252,11 @@ impl<R: Runtime> Cluster<R> {
         if !self.generation_keys.is_used.load(SeqCst) {
             self.generation_keys.is_used.store(true, SeqCst);
         }
+        if !self.generation_keys.has_groups.load(SeqCst) && generation_key::is_wildcard(key.bytes()) {
+            self.generation_keys.has_groups.store(true, SeqCst);
+        }
 
-        let generation = self.key_generation(key.hash(), Some(hybrid_clock::now()))?;
+        let generation = self.key_generation_or(key.hash(), || Some(hybrid_clock::now()))?;
         let is_current = |seen| {
             self.newest_known(key)
                 .is_some_and(|version| version.timestamp == seen && version.kind() == Kind::Put)

@@ -21,6 +21,7 @@ mod bulk_read;
 mod clear;
 mod clear_older;
 mod clock_writes;
+mod dependencies;
 mod dictionaries;
 mod expiry;
 mod explain;

@@ -10,7 +10,7 @@ use crate::arguments::convert::Given;
 use crate::handle::{Cache, TransactionHooks};
 use crate::hit::generations::SeenGenerations;
 use crate::hit::read_through::{Freshness, NoHit, ReadThrough, is_verified};
-use crate::miss::{BlockingMiss, MissOutcome, Recipe};
+use crate::miss::{BlockingMiss, CallTags, MissOutcome, Recipe, plain_tags};
 use crate::runtime::native::check_room_for_miss;
 use crate::runtime::unwinding::{Run, call};
 
@@ -126,19 +126,20 @@ impl Cache {
             let py = slf.py();
             let callbacks = callbacks()?;
 
-            let has_only_ttl = arguments[1..].iter().all(|(_, value)| value.is_none());
-            if has_only_ttl && let Ok(key) = key.cast::<PyString>() {
-                let recipe = callbacks.recipe_for.bind(py).run((slf, key, ttl))?;
-                if !recipe.is_none() {
-                    let miss = BlockingMiss {
-                        cache: slf,
-                        key,
-                        recipe: recipe.cast()?,
-                    };
-                    match miss.run(no_hit, || call(factory, None))? {
-                        MissOutcome::Value(value) => return Ok(value),
-                        MissOutcome::Unusual(read) => no_hit = read,
-                    }
+            if let Some(tags) = tags_of_usual_call(&arguments)
+                && let Ok(key) = key.cast::<PyString>()
+                && let Ok(recipe) = callbacks.recipe_for.bind(py).run((slf, key, ttl))?.cast::<Recipe>()
+            {
+                let miss = BlockingMiss {
+                    cache: slf,
+                    key,
+                    recipe,
+                    read,
+                    tags: CallTags::Given(&tags),
+                };
+                match miss.run(no_hit, || call(factory, None))? {
+                    MissOutcome::Value(value) => return Ok(value),
+                    MissOutcome::Unusual(read) => no_hit = read,
                 }
             }
 
@@ -154,6 +155,19 @@ impl Cache {
             _ => compute(NoHit::object(slf.py(), None, &SeenGenerations::default())?),
         }
     }
+}
+
+/// The tags of a call that has no option but those and a TTL.
+fn tags_of_usual_call(arguments: &[(&str, Option<&Bound<'_, PyAny>>)]) -> Option<Vec<String>> {
+    let mut tags = Vec::new();
+    for argument in arguments {
+        match argument {
+            (_, None) | ("ttl", _) => {}
+            ("tags", Some(given)) => tags = plain_tags(given)?,
+            _ => return None,
+        }
+    }
+    Some(tags)
 }
 
 /// The keyword arguments that the caller has passed.
@@ -210,7 +224,19 @@ impl ComputeOps {
     ) -> PyResult<Bound<'py, PyAny>> {
         check_room_for_miss()?;
 
-        let miss = BlockingMiss { cache, key, recipe };
+        let read = ReadThrough {
+            levels: None,
+            freshness: Freshness::Always,
+            options: cache.get().read_options(None, None)?,
+            hits: None,
+        };
+        let miss = BlockingMiss {
+            cache,
+            key,
+            recipe,
+            read,
+            tags: CallTags::Given(&[]),
+        };
         let (MissOutcome::Value(result) | MissOutcome::Unusual(result)) = miss.run(no_hit, || call(factory, None))?;
         Ok(result)
     }

@@ -15,7 +15,7 @@ use crate::hit::key_text::KeyText;
 use crate::hit::lookup::{Lookup, Options, Reader};
 use crate::miss::fill::Fill;
 use dcc_core::model::key::Key;
-use dcc_core::model::lifetime::Ttl;
+use dcc_core::model::lifetime::{Lifetime, Ttl};
 use dcc_core::system::stripes::{FREE_THREADED, Striped};
 
 /// What the native hit path has read for a call that it cannot answer.
@@ -34,6 +34,9 @@ pub(crate) struct NoHit {
     /// Whether the call was counted, although `found` is None.
     #[pyo3(get)]
     is_counted: bool,
+    /// A tuple of what the call's tag function has returned, if that has run.
+    #[pyo3(get)]
+    tags: Option<Py<PyTuple>>,
 }
 
 impl NoHit {
@@ -46,6 +49,7 @@ impl NoHit {
             found: found.map(Bound::unbind),
             fill: None,
             generation_keys: seen.entries(py)?.unbind(),
+            tags: None,
             is_counted: false,
         };
         Ok(Bound::new(py, no_hit)?.into_any())
@@ -55,12 +59,17 @@ impl NoHit {
     pub(crate) fn after_read<'py>(
         found: Bound<'py, PyTuple>,
         fill: Option<Bound<'py, Fill>>,
+        tags: Option<Bound<'py, PyAny>>,
     ) -> PyResult<Bound<'py, PyAny>> {
         let py = found.py();
         let no_hit = Self {
             found: Some(found.unbind()),
             fill: fill.map(Bound::unbind),
             generation_keys: PyTuple::empty(py).unbind(),
+            tags: tags
+                .map(|tags| PyTuple::new(py, [tags]))
+                .transpose()?
+                .map(Bound::unbind),
             is_counted: false,
         };
         Ok(Bound::new(py, no_hit)?.into_any())
@@ -211,7 +220,7 @@ impl ReadThrough<'_> {
         found.or_else(|no_hit| fallback(no_hit.map_err(|error| *error)?))
     }
 
-    /// Writes the prefix of the namespace, if there is one. Returns false if Python code must make the call.
+    /// Writes the prefix of the namespace, if there is one. Returns false if the fallback must make the call.
     #[inline(always)]
     fn find_prefix(
         self,
@@ -227,6 +236,15 @@ impl ReadThrough<'_> {
         }
     }
 
+    #[inline(always)]
+    pub(crate) fn is_fresh(self, reader: &Reader<'_, '_>, lifetime: Lifetime) -> bool {
+        match self.freshness {
+            Freshness::Always => true,
+            Freshness::Margin(ms) => reader.outlives(lifetime, ms),
+            Freshness::Never => false,
+        }
+    }
+
     /// Returns a fresh value, or else a `_NoHit` or an error. The result fits in registers.
     #[inline(always)]
     fn accept_if_fresh<'py>(
@@ -235,14 +253,8 @@ impl ReadThrough<'_> {
         found: PyResult<Lookup<'py>>,
         seen: &SeenGenerations,
     ) -> Result<Bound<'py, PyAny>, Result<Bound<'py, PyAny>, Box<PyErr>>> {
-        let is_fresh = |lifetime| match self.freshness {
-            Freshness::Always => true,
-            Freshness::Margin(ms) => reader.outlives(lifetime, ms),
-            Freshness::Never => false,
-        };
-
         let found = match found {
-            Ok(Lookup::Hit(value, _, lifetime)) if is_fresh(lifetime) => {
+            Ok(Lookup::Hit(value, _, lifetime)) if self.is_fresh(reader, lifetime) => {
                 if let Some(hits) = self.hits {
                     count(hits);
                 }
@@ -280,6 +292,7 @@ fn no_hit<'py>(
                 found: None,
                 fill: None,
                 generation_keys: seen.entries(reader.py)?.unbind(),
+                tags: None,
                 is_counted: true,
             };
             return Ok(Bound::new(reader.py, no_hit)?.into_any());

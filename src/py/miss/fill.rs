@@ -75,6 +75,22 @@ impl Fill {
         Self::new(OpenFill::Server(Arc::clone(servers), fill), start)
     }
 
+    /// When the value is stored, gives each generation key the TTL `ttl` if it has less than `min_ttl`. Returns those for which
+    /// the caller must do that.
+    pub(super) fn extend<'a>(&self, names: impl Iterator<Item = &'a [u8]>, min_ttl: Ttl, ttl: Ttl) -> Vec<&'a [u8]> {
+        if let Some((OpenFill::Server(servers, fill), _)) = &mut *self.state.lock() {
+            names.for_each(|name| {
+                servers
+                    .client
+                    .extend_generation_key(fill, Key::stored(name), min_ttl, ttl)
+            });
+            return Vec::new();
+        }
+
+        // In the process, the generation key of a key has no TTL.
+        names.filter(|name| generation_key::key_of(name).is_none()).collect()
+    }
+
     /// Sets the value to store.
     pub(crate) fn hold(&self, computed: Computed) {
         if let Some((_, slot)) = &mut *self.state.lock() {
@@ -135,31 +151,36 @@ impl Fill {
 
     /// When the value is stored, gives each generation key the TTL `ttl` if it
     /// has less than `min_ttl`. Returns those for which the caller must do that.
-    pub(crate) fn extend_generation_keys<'py>(
+    fn extend_generation_keys(
         &self,
-        mut generation_keys: Vec<Bound<'py, PyAny>>,
-        min_ttl: &Bound<'py, PyAny>,
-        ttl: &Bound<'py, PyAny>,
-    ) -> PyResult<Vec<Bound<'py, PyAny>>> {
-        let min_ttl = convert::ttl(Some(min_ttl))?;
-        let ttl = convert::ttl(Some(ttl))?;
-        let keys = generation_keys.iter().map(convert::key).collect::<PyResult<Vec<_>>>()?;
+        generation_keys: Vec<PyBackedStr>,
+        min_ttl: &Bound<'_, PyAny>,
+        ttl: &Bound<'_, PyAny>,
+    ) -> PyResult<Vec<String>> {
+        let names = generation_keys.iter().map(|name| name.as_bytes());
+        let unextended = self.extend(names, convert::ttl(Some(min_ttl))?, convert::ttl(Some(ttl))?);
+        Ok(Vec::from_iter(
+            unextended
+                .into_iter()
+                .map(|name| String::from_utf8_lossy(name).into_owned()),
+        ))
+    }
 
-        if let Some((OpenFill::Server(servers, fill), _)) = &mut *self.state.lock() {
-            for key in keys {
-                servers.client.extend_generation_key(fill, key, min_ttl, ttl);
-            }
-            return Ok(Vec::new());
+    /// If the value that was set depends on all calls of its own function,
+    /// invalidates the key's old value and its users now, and returns True.
+    /// The new value stays valid.
+    fn invalidate_others(&self, py: Python<'_>) -> bool {
+        let mut state = self.state.lock().take();
+        let mut is_done = false;
+        if let Some((OpenFill::Node(fill), Some(computed))) = &mut state
+            && let Some(stamps) = py.keeping_gil(|| fill.invalidate_others(computed))
+        {
+            computed.tags = stamps;
+            is_done = true;
         }
 
-        // In the process, the generation key of a key has no TTL.
-        let have_ttls: Vec<_> = keys
-            .iter()
-            .map(|key| generation_key::key_of(key.bytes()).is_none())
-            .collect();
-        let mut have_ttls = have_ttls.into_iter();
-        generation_keys.retain(|_| have_ttls.next() == Some(true));
-        Ok(generation_keys)
+        *self.state.lock() = state;
+        is_done
     }
 
     /// Ends the fill without storing a value and without waiting for a server.

@@ -1,65 +1,38 @@
-//! The class `_MissLeader`: the steps of a usual miss. None of them waits for a server, so threads and tasks share them.
+//! The class `_MissLeader`: the steps of a usual miss. Only `store` waits for a server, so threads and tasks share the others.
 
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
 use std::time::Instant;
 
-use pyo3::exceptions::{PyException, PyValueError};
+use pyo3::exceptions::PyException;
 use pyo3::prelude::*;
-use pyo3::types::{PyDict, PyString};
+use pyo3::types::{PyBool, PyDict, PyString};
 use pyo3::{PyTraverseError, PyVisit, ffi};
 
-use super::placeholder::{Placeholder, ScopeSource};
+use super::placeholder::Placeholder;
 use super::recipe::Recipe;
+use super::scope::{Kind, Scope, TextStamp, from_text, to_text};
+use super::tags::{TagStamp, known_stamps};
 use crate::arguments::convert;
 use crate::calls::stats::Counter;
+use crate::engine::Engine;
+use crate::errors::is_cache_error;
 use crate::handle::Cache;
-use crate::miss::dependencies::{GenerationKeyHold, note_recording_getter};
-use crate::miss::fill::{Fill, serialized};
+use crate::miss::fill::{Fill, FillOps, serialized};
 use crate::pickle::serialized_once::SerializedOnce;
 use crate::runtime::gil::KeepingGil;
 use crate::runtime::unwinding::{Run, call};
+use dcc_core::model::hash::KeyHash;
+use dcc_core::model::key::Key;
 use dcc_core::model::lifetime::Ttl;
 use dcc_core::model::version::Timestamp;
-use dcc_core::store::fill::Computed;
+use dcc_core::store::dependencies::{Dependencies, Stamp};
 use dcc_core::values::tags;
-
-/// The state of a tag's generation key when a computation began.
-#[derive(Clone)]
-#[pyclass(
-    frozen,
-    get_all,
-    from_py_object,
-    name = "_TagStamp",
-    module = "distributed_consistent_cache"
-)]
-pub(crate) struct TagStamp {
-    /// The generation key.
-    pub(super) key: String,
-    /// Whether a clear has written it.
-    pub(super) is_cleared: bool,
-    /// Its timestamp.
-    pub(super) timestamp: u64,
-}
-
-#[pymethods]
-impl TagStamp {
-    #[new]
-    const fn new(key: String, is_cleared: bool, timestamp: u64) -> Self {
-        Self {
-            key,
-            is_cleared,
-            timestamp,
-        }
-    }
-}
 
 /// The time in which the factory runs and its value is serialized.
 struct Running {
     began: Instant,
-    /// The `reset` method of each context variable, and its token.
-    tokens: Vec<(Py<PyAny>, Py<PyAny>)>,
-    is_recording: bool,
-    _hold: Option<GenerationKeyHold>,
+    /// Restores the previous scope.
+    token: Py<PyAny>,
 }
 
 /// The leader of a usual miss. Its steps are `claim`, `enter`, `stage` and
@@ -83,6 +56,13 @@ pub(crate) struct MissLeader {
     /// The sequence number at which the factory began.
     #[pyo3(get)]
     started: u64,
+    /// The argument of `finish`, or None before that.
+    #[pyo3(get)]
+    result: Option<Py<PyAny>>,
+    /// The own and the inherited stamps of the staged value.
+    staged_stamps: Vec<Stamp>,
+    /// The computation that depends on it.
+    user: Option<Arc<Scope>>,
     /// The queues by key, while it leads one.
     queues: Option<Py<PyDict>>,
     running: Option<Running>,
@@ -90,14 +70,12 @@ pub(crate) struct MissLeader {
     serialized: Option<Py<PyAny>>,
 }
 
-/// Whether a call is on a plain cache, and is not nested in a computation.
-pub(super) fn is_usual(cache: &Bound<'_, Cache>, recipe: &Recipe) -> PyResult<bool> {
-    for variable in recipe.runtime.get().variables() {
-        if !call(variable.get.bind(cache.py()), None)?.is_none() {
-            return Ok(false);
-        }
-    }
-    Ok(cache.is_exact_instance_of::<Cache>() && Cache::reads_natively(cache))
+/// Whether a call with a plain key is on a plain cache, outside `bypass` blocks.
+pub(super) fn is_usual(cache: &Bound<'_, Cache>, key: &Bound<'_, PyString>, outer: Option<&Scope>) -> bool {
+    key.is_exact_instance_of::<PyString>()
+        && cache.is_exact_instance_of::<Cache>()
+        && Cache::reads_natively(cache)
+        && !outer.is_some_and(|outer| outer.is_in_bypass)
 }
 
 /// Whether the class of a value has `__await__`.
@@ -113,8 +91,46 @@ fn is_awaitable(value: &Bound<'_, PyAny>) -> bool {
 }
 
 impl MissLeader {
-    /// Makes the caller the leader of its key, unless the key has one or computations are traced.
+    pub(super) fn within(
+        outer: Option<Arc<Scope>>,
+        cache: &Bound<'_, Cache>,
+        key: &Bound<'_, PyString>,
+        recipe: &Bound<'_, Recipe>,
+        waiter: Option<Py<PyAny>>,
+    ) -> PyResult<Self> {
+        let user = outer.as_ref().and_then(|outer| outer.user(cache.get()));
+        let kind = Kind::Factory(recipe.get().function.as_deref().map(KeyHash::of));
+        let scope = Scope::new(cache.get(), outer, kind, recipe.get().inherit);
+
+        Ok(Self {
+            cache: cache.clone().unbind(),
+            recipe: recipe.clone().unbind(),
+            key: key.clone().unbind(),
+            miss: Py::new(cache.py(), Placeholder::new(scope, waiter))?,
+            fill: None,
+            stamps: Vec::new(),
+            started: 0,
+            result: None,
+            staged_stamps: Vec::new(),
+            user,
+            queues: None,
+            running: None,
+            serialized: None,
+        })
+    }
+
+    fn scope(&self) -> &Arc<Scope> {
+        &self.miss.get().scope
+    }
+
+    /// Makes the caller the leader of its key, unless the key has a leader or a kept result, or computations are traced.
     pub(super) fn join(&mut self, py: Python<'_>) -> PyResult<bool> {
+        if let Some(user) = &self.user
+            && user.reuse(py, convert::key_bytes(self.key.bind(py))?).is_some()
+        {
+            return Ok(false);
+        }
+
         let recipe = self.recipe.get();
         let runtime = recipe.runtime.get();
         let state = call(runtime.span_and_queues.bind(py), Some(recipe.singleflight.bind(py)))?;
@@ -144,36 +160,114 @@ impl MissLeader {
         convert::ttl(Some(&ttl).filter(|ttl| !ttl.is_none()))
     }
 
-    fn serialize(&self, value: &Bound<'_, PyAny>, fill: &Fill, ttl: Ttl) -> PyResult<Computed> {
-        let timestamp = |us| Timestamp::new(us).unwrap_or_default();
-        let stamps = self.stamps.iter();
-        let tags = tags::write(stamps.map(|stamp| (stamp.key.as_bytes(), timestamp(stamp.timestamp))));
-        serialized(self.cache.get(), value, timestamp(fill.timestamp), ttl, tags)
-    }
-
-    /// Makes the generation keys outlive the value. Returns false if that takes a call of its own: see `generation_keys.outlast`.
-    fn extend_generation_keys(&self, py: Python<'_>, fill: &Fill) -> PyResult<bool> {
-        let Some(extension) = self.recipe.get().extension.as_ref().map(Py::get) else {
-            return Ok(true);
+    fn stage_value(&mut self, value: &Bound<'_, PyAny>, may_block: bool) -> PyResult<bool> {
+        let py = value.py();
+        let Some(fill) = self.fill.as_ref().map(|fill| fill.clone_ref(py)) else {
+            return Ok(false);
         };
 
-        let generation_keys = extension.keys.bind(py).extract()?;
-        let min_ttl = extension.min_ttl.bind(py);
-        let unextended = fill.extend_generation_keys(generation_keys, min_ttl, extension.new_ttl.bind(py))?;
-        let engine = self.cache.get().engine()?;
-        if unextended.is_empty() {
+        let is_plain = !is_awaitable(value);
+        let ttl = match is_plain.then(|| self.ttl_of(value)) {
+            Some(Ok(ttl)) => ttl,
+            Some(Err(error)) if !error.is_instance_of::<PyException>(py) => return Err(error),
+            _ => return self.exit(py).map(|()| false),
+        };
+
+        // Serializing may make nested calls too.
+        let timestamp = Timestamp::new(fill.get().timestamp).unwrap_or_default();
+        let computed = serialized(self.cache.get(), value, timestamp, ttl, Vec::new());
+        self.exit(py)?;
+        let mut computed = match computed {
+            Ok(computed) => computed,
+            Err(error) if !error.is_instance_of::<PyException>(py) => return Err(error),
+            Err(error) => {
+                self.serialized = Some(error.into_value(py).into_any());
+                return Ok(false);
+            }
+        };
+
+        let cache = self.cache.bind(py);
+        if may_block {
+            self.scope().spoil_on_error(py, self.scope().confirm(cache, None))?;
+        }
+
+        // The factory may have begun to track transactions.
+        if cache.is_exact_instance_of::<Cache>()
+            && let Some(stamps) = self.settle(py, fill.get())?
+            && self.extend_generation_keys(py, fill.get(), &stamps)
+        {
+            computed.tags = tags::write(stamps.iter().map(|(name, timestamp)| (&name[..], *timestamp)));
+            fill.get().hold(computed);
+            self.staged_stamps = stamps;
             return Ok(true);
         }
 
-        let min_ttl = convert::ttl(Some(min_ttl))?;
-        let keys = unextended.iter().map(convert::key).collect::<PyResult<Vec<_>>>()?;
-        let outlives_value = |&key| {
-            engine
-                .store()
-                .remaining_ttl(key)
-                .is_ok_and(|ttl| ttl.is_at_least(min_ttl))
+        let (bytes, form) = computed.value;
+        let serialized = SerializedOnce::with_bytes(value.clone().unbind(), bytes, form);
+        self.serialized = Some(Py::new(py, serialized)?.into_any());
+        Ok(false)
+    }
+
+    /// The stamps of the tags from `add_tags`. `None` unless it is plain that none was cleared during the computation.
+    fn added_stamps(&self, py: Python<'_>, fill: &Fill) -> PyResult<Option<Vec<TagStamp>>> {
+        let tags = Vec::from_iter(self.scope().state.lock().tags.iter().cloned());
+        let is_uncleared = |stamp: &TagStamp| match &self.cache.get().engine {
+            _ if stamp.timestamp < fill.timestamp => true,
+            Some(Engine::Nodes(cluster)) => {
+                !stamp.is_cleared && cluster.generation_keys().tag_cleared_us() < fill.timestamp
+            }
+            _ => false,
         };
-        Ok(py.keeping_gil(|| keys.iter().all(outlives_value)))
+        Ok(known_stamps(self.cache.bind(py), &tags)?.filter(|stamps| stamps.iter().all(is_uncleared)))
+    }
+
+    /// All stamps of the value. `None` if Python code must judge them.
+    fn settle(&self, py: Python<'_>, fill: &Fill) -> PyResult<Option<Vec<Stamp>>> {
+        let scope = self.scope();
+        let inherited = scope.settle(self.cache.get());
+        if inherited.is_none() || scope.must_be_kept() || scope.state.lock().dependencies.is_over_limit {
+            return Ok(None);
+        }
+
+        let Some(mut own) = self.added_stamps(py, fill)? else {
+            return Ok(None);
+        };
+        own.extend_from_slice(&self.stamps);
+        if own.is_empty() {
+            return Ok(inherited);
+        }
+
+        let mut all = Dependencies::default();
+        all.add(Some(
+            own.into_iter()
+                .map(|stamp| from_text((stamp.key, stamp.timestamp)))
+                .collect(),
+        ));
+        all.add(inherited);
+        Ok((!all.is_spoiled).then(|| all.take_stamps()))
+    }
+
+    /// Makes the generation keys outlive the value, as `generation_keys.outlast` does. Returns false if that fails.
+    fn extend_generation_keys(&self, py: Python<'_>, fill: &Fill, stamps: &[Stamp]) -> bool {
+        let Recipe {
+            namespaces,
+            min_ttl,
+            new_ttl,
+            ..
+        } = self.recipe.get();
+        let names = namespaces
+            .iter()
+            .map(String::as_bytes)
+            .chain(stamps.iter().map(|(name, _)| &name[..]));
+        let unextended = fill.extend(names, *min_ttl, *new_ttl);
+        let Ok(store) = self.cache.get().engine().map(Engine::store) else {
+            return false;
+        };
+
+        let extend = |key| {
+            store.remaining_ttl(key).is_ok_and(|ttl| ttl.is_at_least(*min_ttl)) || store.touch(key, *new_ttl).is_ok()
+        };
+        unextended.is_empty() || py.keeping_gil(|| unextended.into_iter().map(Key::stored).all(extend))
     }
 
     /// Removes the placeholder from the queues, if it is still there.
@@ -193,39 +287,19 @@ impl MissLeader {
     /// waiter: the caller's, if followers must be able to ask it about its
     /// event loop.
     #[new]
-    pub(super) fn new(
+    fn new(
         cache: &Bound<'_, Cache>,
         key: &Bound<'_, PyString>,
         recipe: &Bound<'_, Recipe>,
         waiter: Option<Py<PyAny>>,
     ) -> PyResult<Self> {
-        let source = || ScopeSource {
-            recipe: recipe.clone().unbind(),
-            cache: cache.clone().unbind(),
-            key: key.clone().unbind(),
-        };
-        let miss = Py::new(cache.py(), Placeholder::new(source(), waiter))?;
-
-        let ScopeSource { recipe, cache, key } = source();
-        Ok(Self {
-            cache,
-            recipe,
-            key,
-            miss,
-            fill: None,
-            stamps: Vec::new(),
-            started: 0,
-            queues: None,
-            running: None,
-            serialized: None,
-        })
+        Self::within(Scope::current(cache.py())?, cache, key, recipe, waiter)
     }
 
     /// Makes the caller the leader of the key, if its call is a usual one
     /// and the key has no leader.
     fn claim(&mut self, py: Python<'_>) -> PyResult<bool> {
-        let is_str = self.key.bind(py).is_exact_instance_of::<PyString>();
-        Ok(is_str && is_usual(self.cache.bind(py), self.recipe.get())? && self.join(py)?)
+        Ok(is_usual(self.cache.bind(py), self.key.bind(py), Some(self.scope())) && self.join(py)?)
     }
 
     /// Begins the computation. The fill must be `is_vacant`.
@@ -243,57 +317,30 @@ impl MissLeader {
         let engine = cache.engine()?;
         Counter::Computed.increment(engine, key);
 
-        let hold = match (&recipe.extension, engine.servers()) {
-            (Some(extension), Some(_)) => {
-                Some(GenerationKeyHold::new(cache, extension.get().keys.bind(py).extract()?)?)
-            }
-            _ => None,
-        };
-
-        let is_recording = recipe.inherit;
-        if is_recording {
-            note_recording_getter(|| Ok(runtime.dependencies.get().get.clone_ref(py)))?;
-            cache.recordings.fetch_add(1, Ordering::Relaxed);
-        }
-
-        let running = self.running.insert(Running {
+        let token = self.scope().enter(py, &[key.hash()])?;
+        self.running = Some(Running {
             began: Instant::now(),
-            tokens: Vec::new(),
-            is_recording,
-            _hold: hold,
+            token,
         });
-        for variable in runtime.variables() {
-            let token = call(variable.set.bind(py), Some(self.miss.bind(py)))?;
-            running.tokens.push((variable.reset.clone_ref(py), token.unbind()));
+
+        let names = recipe
+            .namespaces
+            .iter()
+            .chain(self.stamps.iter().map(|stamp| &stamp.key));
+        if let Some(hold) = self.scope().hold(engine, names.map(String::as_bytes)) {
+            self.scope().state.lock().holds.push(hold);
         }
         Ok(())
     }
 
     /// Ends the computation without a value. Does nothing if it has ended.
     pub(super) fn exit(&mut self, py: Python<'_>) -> PyResult<()> {
-        let Some(Running {
-            began,
-            tokens,
-            is_recording,
-            ..
-        }) = self.running.take()
-        else {
+        let Some(Running { began, token }) = self.running.take() else {
             return Ok(());
         };
+        self.scope().exit(token.bind(py))?;
 
-        let cache = self.cache.get();
-        self.miss.get().close();
-        cache.recordings.fetch_sub(isize::from(is_recording), Ordering::Relaxed);
-
-        for (reset, token) in tokens {
-            match call(reset.bind(py), Some(token.bind(py))) {
-                // A task whose event loop is gone is finalized in another context.
-                Err(error) if !error.is_instance_of::<PyValueError>(py) => return Err(error),
-                _ => {}
-            }
-        }
-
-        if let Some(servers) = cache.engine().ok().and_then(|engine| engine.servers()) {
+        if let Some(servers) = self.cache.get().engine().ok().and_then(Engine::servers) {
             let key = convert::key(self.key.bind(py))?;
             let elapsed_us = began.elapsed().as_micros() as u64;
             servers.profile().add(key, "compute_us", elapsed_us);
@@ -303,41 +350,35 @@ impl MissLeader {
 
     /// Ends the computation, and gives the value to the fill, which the
     /// caller then ends.
-    pub(super) fn stage(&mut self, value: &Bound<'_, PyAny>) -> PyResult<bool> {
+    fn stage(&mut self, value: &Bound<'_, PyAny>) -> PyResult<bool> {
+        self.stage_value(value, false)
+    }
+
+    /// Takes the steps from `stage` to `finish`. On servers, it blocks.
+    pub(super) fn store(&mut self, value: &Bound<'_, PyAny>) -> PyResult<bool> {
         let py = value.py();
-        let Some(fill) = self.fill.as_ref().map(|fill| fill.clone_ref(py)) else {
+        if !self.stage_value(value, true)? {
             return Ok(false);
-        };
-
-        let is_plain = !self.miss.get().has_scope() && !is_awaitable(value);
-        let ttl = match is_plain.then(|| self.ttl_of(value)) {
-            Some(Ok(ttl)) => ttl,
-            Some(Err(error)) if !error.is_instance_of::<PyException>(py) => return Err(error),
-            _ => return self.exit(py).map(|()| false),
-        };
-
-        let computed = self.serialize(value, fill.get(), ttl);
-        self.exit(py)?;
-        let computed = match computed {
-            Ok(computed) => computed,
-            Err(error) if !error.is_instance_of::<PyException>(py) => return Err(error),
-            Err(error) => {
-                self.serialized = Some(error.into_value(py).into_any());
-                return Ok(false);
-            }
-        };
-
-        // Serializing may make nested calls too, and the factory may have begun to track transactions.
-        let is_undisturbed = !self.miss.get().has_scope() && self.cache.bind(py).is_exact_instance_of::<Cache>();
-        let is_staged = is_undisturbed && self.extend_generation_keys(py, fill.get()).unwrap_or(false);
-        if is_staged {
-            fill.get().hold(computed);
-        } else {
-            let (bytes, form) = computed.value;
-            let serialized = SerializedOnce::with_bytes(value.clone().unbind(), bytes, form);
-            self.serialized = Some(Py::new(py, serialized)?.into_any());
         }
-        Ok(is_staged)
+
+        let fills = self.fill.iter().map(|fill| fill.bind(py).clone()).collect();
+        let result = match FillOps::end(self.cache.bind(py), fills, None) {
+            Err(error) if is_cache_error(py, &error) => error.into_value(py).into_bound(py).into_any(),
+            results => results?.into_bound(py).get_item(0)?,
+        };
+        self.finish(&result)
+    }
+
+    /// The policy of its recipe.
+    #[getter]
+    fn policy(&self, py: Python<'_>) -> Py<PyAny> {
+        self.recipe.get().policy.clone_ref(py)
+    }
+
+    /// The own and the inherited stamps of the staged value.
+    #[getter]
+    fn staged_stamps(&self) -> Vec<TextStamp> {
+        self.staged_stamps.iter().cloned().map(to_text).collect()
     }
 
     /// After `stage` has returned False: the serialized value, the exception
@@ -348,8 +389,10 @@ impl MissLeader {
 
     /// Takes the fill's result. Returns True if the value is stored and no
     /// other call waits for it.
-    pub(super) fn finish(&mut self, py: Python<'_>, is_stored: bool) -> PyResult<bool> {
-        if !is_stored {
+    fn finish(&mut self, result: &Bound<'_, PyAny>) -> PyResult<bool> {
+        let py = result.py();
+        self.result = Some(result.clone().unbind());
+        if !result.is(&*PyBool::new(py, true)) {
             return Ok(false);
         }
 
@@ -359,6 +402,9 @@ impl MissLeader {
 
         let is_alone = self.miss.get().end_unless_followed(py).is_none();
         if is_alone {
+            if let Some(user) = &self.user {
+                user.add(self.cache.get(), Some(std::mem::take(&mut self.staged_stamps)));
+            }
             self.dequeue(py)?;
         }
         Ok(is_alone)
@@ -384,11 +430,9 @@ impl MissLeader {
 
     fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
         visit.call(&self.serialized)?;
+        visit.call(&self.result)?;
 
         // A token refers to its context, which may refer to the task that holds this object.
-        self.running
-            .iter()
-            .flat_map(|running| &running.tokens)
-            .try_for_each(|(_, token)| visit.call(token))
+        visit.call(self.running.as_ref().map(|running| &running.token))
     }
 }

@@ -6,95 +6,47 @@
 use pyo3::prelude::*;
 use pyo3::{PyTraverseError, PyVisit};
 
-/// The bound methods of a context variable.
-#[pyclass(frozen, name = "_ContextMethods", module = "distributed_consistent_cache")]
-pub(crate) struct ContextMethods {
-    pub(super) get: Py<PyAny>,
-    pub(super) set: Py<PyAny>,
-    pub(super) reset: Py<PyAny>,
-}
+use crate::arguments::convert;
+use dcc_core::model::lifetime::Ttl;
 
-#[pymethods]
-impl ContextMethods {
-    #[new]
-    const fn new(get: Py<PyAny>, set: Py<PyAny>, reset: Py<PyAny>) -> Self {
-        Self { get, set, reset }
-    }
-}
-
-/// The variables and functions that all usual misses share.
+/// The functions that all usual misses share.
 #[pyclass(frozen, name = "_MissRuntime", module = "distributed_consistent_cache")]
 pub(crate) struct MissRuntime {
-    /// The innermost frame, and its dependencies.
-    pub(super) frame: Py<ContextMethods>,
-    pub(super) dependencies: Py<ContextMethods>,
     pub(super) next_sequence: Py<PyAny>,
     /// Returns the span and the queues of a `SingleFlight`. Tracing replaces the first, and a fork the second.
     pub(super) span_and_queues: Py<PyAny>,
     /// `dict.setdefault`, which the stable ABI lacks.
     pub(super) setdefault: Py<PyAny>,
     pub(super) leave: Py<PyAny>,
-    pub(super) new_scope: Py<PyAny>,
-    /// These two return the coroutine that continues a blocking call, and `run` runs it.
-    pub(super) after_factory: Py<PyAny>,
-    pub(super) after_store: Py<PyAny>,
+    /// Reads or creates the generation keys of tags, for a blocking call.
+    pub(super) tag_stamps: Py<PyAny>,
+    /// Returns the coroutine that continues a blocking call after its factory, and `run` runs it.
+    pub(super) resume: Py<PyAny>,
     pub(super) run: Py<PyAny>,
 }
 
 #[pymethods]
 impl MissRuntime {
     #[new]
-    #[pyo3(signature = (
-        *, frame, dependencies, next_sequence, span_and_queues, setdefault, leave, new_scope, after_factory, after_store, run
-    ))]
-    #[expect(clippy::too_many_arguments, reason = "keyword arguments of a Python class")]
+    #[pyo3(signature = (*, next_sequence, span_and_queues, setdefault, leave, tag_stamps, resume, run))]
     const fn new(
-        frame: Py<ContextMethods>,
-        dependencies: Py<ContextMethods>,
         next_sequence: Py<PyAny>,
         span_and_queues: Py<PyAny>,
         setdefault: Py<PyAny>,
         leave: Py<PyAny>,
-        new_scope: Py<PyAny>,
-        after_factory: Py<PyAny>,
-        after_store: Py<PyAny>,
+        tag_stamps: Py<PyAny>,
+        resume: Py<PyAny>,
         run: Py<PyAny>,
     ) -> Self {
         Self {
-            frame,
-            dependencies,
             next_sequence,
             span_and_queues,
             setdefault,
             leave,
-            new_scope,
-            after_factory,
-            after_store,
+            tag_stamps,
+            resume,
             run,
         }
-    }
-}
-
-impl MissRuntime {
-    pub(super) fn variables(&self) -> [&ContextMethods; 2] {
-        [self.frame.get(), self.dependencies.get()]
-    }
-}
-
-/// The generation keys that must outlive a value. Each gets `new_ttl` if it
-/// has less than `min_ttl`.
-#[pyclass(frozen, name = "_Extension", module = "distributed_consistent_cache")]
-pub(crate) struct Extension {
-    pub(super) keys: Py<PyAny>,
-    pub(super) min_ttl: Py<PyAny>,
-    pub(super) new_ttl: Py<PyAny>,
-}
-
-#[pymethods]
-impl Extension {
-    #[new]
-    const fn new(keys: Py<PyAny>, min_ttl: Py<PyAny>, new_ttl: Py<PyAny>) -> Self {
-        Self { keys, min_ttl, new_ttl }
     }
 }
 
@@ -109,9 +61,18 @@ pub(crate) struct Recipe {
     /// Seconds, or a function of the value that returns them. `None` is the cache's default.
     pub(super) ttl: Option<Py<PyAny>>,
     pub(super) copy: Option<Py<PyAny>>,
+    /// The key prefix of the memoized function.
+    pub(super) function: Option<Vec<u8>>,
     pub(super) on_new: Option<Py<PyAny>>,
-    pub(super) tag_keys: Vec<Py<PyAny>>,
-    pub(super) extension: Option<Py<Extension>>,
+    /// The stored names of the tags that all calls have.
+    pub(super) tags: Vec<String>,
+    /// Returns more tags, from the arguments of a memoized call.
+    pub(super) tags_of: Option<Py<PyAny>>,
+    /// The generation keys of its namespaces.
+    pub(super) namespaces: Vec<String>,
+    /// A generation key of the value gets `new_ttl` if it has less than `min_ttl`.
+    pub(super) min_ttl: Ttl,
+    pub(super) new_ttl: Ttl,
     pub(super) inherit: bool,
     pub(super) serves_any_hit: bool,
 }
@@ -119,32 +80,40 @@ pub(crate) struct Recipe {
 #[pymethods]
 impl Recipe {
     #[new]
-    #[pyo3(signature = (runtime, policy, singleflight, *, ttl, copy, on_new, tag_keys, extension, inherit, serves_any_hit))]
+    #[pyo3(signature = (runtime, policy, singleflight, *, ttl, copy, on_new, function, tags, tags_of, namespaces, min_ttl, new_ttl, inherit, serves_any_hit))]
     #[expect(clippy::too_many_arguments, reason = "keyword arguments of a Python class")]
-    const fn new(
+    fn new(
         runtime: Py<MissRuntime>,
         policy: Py<PyAny>,
         singleflight: Py<PyAny>,
         ttl: Option<Py<PyAny>>,
         copy: Option<Py<PyAny>>,
         on_new: Option<Py<PyAny>>,
-        tag_keys: Vec<Py<PyAny>>,
-        extension: Option<Py<Extension>>,
+        function: Option<Vec<u8>>,
+        tags: Vec<String>,
+        tags_of: Option<Py<PyAny>>,
+        namespaces: Vec<String>,
+        min_ttl: &Bound<'_, PyAny>,
+        new_ttl: &Bound<'_, PyAny>,
         inherit: bool,
         serves_any_hit: bool,
-    ) -> Self {
-        Self {
+    ) -> PyResult<Self> {
+        Ok(Self {
             runtime,
             policy,
             singleflight,
             ttl,
             copy,
+            function,
             on_new,
-            tag_keys,
-            extension,
+            tags,
+            tags_of,
+            namespaces,
+            min_ttl: convert::ttl(Some(min_ttl))?,
+            new_ttl: convert::ttl(Some(new_ttl))?,
             inherit,
             serves_any_hit,
-        }
+        })
     }
 
     // A cache's `SingleFlight` keeps recipes, and a policy may refer to the memoized function that keeps its recipe.
@@ -152,6 +121,7 @@ impl Recipe {
         visit.call(&self.policy)?;
         visit.call(&self.singleflight)?;
         visit.call(&self.ttl)?;
+        visit.call(&self.tags_of)?;
         visit.call(&self.on_new)
     }
 }

@@ -35,6 +35,7 @@ mod remove;
 mod requirement;
 mod swap;
 mod tick;
+pub mod used_results;
 mod validate_reads;
 
 use std::pin::{Pin, pin};

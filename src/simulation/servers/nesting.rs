@@ -1,4 +1,4 @@
-//! Nested computations: a page uses a section, which uses a row. It does what `_compute/dependencies.py` does.
+//! Nested computations: a page uses a section, which uses a row. They record what they use as the binding does.
 //!
 //! A hit of a page or a section says that its row was not invalidated, so the oracles take it for a read of that row.
 
@@ -10,19 +10,25 @@ use dcc_core::model::error::Error;
 use dcc_core::model::key::Key;
 use dcc_core::model::lifetime::{RemainingTtl, Ttl};
 use dcc_core::model::value::Form;
-use dcc_core::model::version::Timestamp;
+use dcc_core::store::dependencies::{Dependencies, Stamp, UsedResult};
 use dcc_core::store::fill::Computed;
 use dcc_core::values::borrowed::OwnedValue;
-use dcc_core::values::layout::tags_of;
 use dcc_core::values::tags;
 use dcc_remote::client::dependencies::NewGenerationKey;
 
-/// A result that may be used: its row, and the stamps for its user.
-type NestedResult = (Row, Vec<(Vec<u8>, Timestamp)>);
-
 impl<S: CallObserver> Process<S> {
-    /// `get_or_compute` at one level. `None` if a computation around it must not be stored.
-    pub(super) async fn call_nested(&self, call: &Nested, level: u8) -> Result<Option<NestedResult>, Error> {
+    /// The outermost `get_or_compute`.
+    pub(super) async fn call_nested(&self, call: &Nested, level: u8) -> Result<Option<Row>, Error> {
+        self.get_or_compute(call, level, None).await
+    }
+
+    /// Returns the row of the result at one level, or `None` if it has none.
+    async fn get_or_compute(
+        &self,
+        call: &Nested,
+        level: u8,
+        mut outer: Option<&mut Dependencies>,
+    ) -> Result<Option<Row>, Error> {
         let name = if level == 0 {
             call.row.clone()
         } else {
@@ -34,35 +40,38 @@ impl<S: CallObserver> Process<S> {
         let found = self.client.get::<OwnedValue>(key, true, None).await?;
         let hit = found
             .as_ref()
-            .map(|(version, stored)| (self.decode_hit(key, *version, stored.value()), stored.value()));
-        if let Some((ReadResult::Hit { version, value }, stored)) = hit {
+            .map(|(version, stored)| self.decode_hit(key, *version, stored.value()));
+        if let Some(ReadResult::Hit { version, value }) = hit {
             let row = if level == 0 {
                 (version, value)
             } else {
                 self.network.borrow().common_oracle.row_in(&value)
             };
             self.check_row(call, level, self.span_since(began_us), &row)?;
-            if level == call.level {
-                return Ok(None);
-            }
 
-            // The server confirms the hit only after some time, as at the end of a computation.
-            self.compute_for(call.compute_us).await;
-            let own = self.stamp_generation(key, Some(version.timestamp), began_us).await?;
-            let stamps = own.zip(tags::read(tags_of(stored)));
-            return Ok(stamps.map(|(own, inherited)| (row, [vec![own], inherited].concat())));
+            if let Some(outer) = outer {
+                let mut hits = vec![UsedResult::new(&name, Some(version.timestamp))];
+                let Some(deferred) = self.client.defer_hits(&mut hits, false).await else {
+                    return Ok(None);
+                };
+                outer.unconfirmed.extend(deferred);
+                outer.add(self.stamp_results(&hits, began_us).await);
+            }
+            return Ok(Some(row));
         }
 
-        self.compute_nested(call, level, key).await
+        if let Some(outer) = &mut outer {
+            outer.add(self.stamp_results(&[UsedResult::new(&name, None)], began_us).await);
+        }
+        let (row, stamps) = self.compute_nested(call, level, key).await?.unzip();
+        if let Some(outer) = outer {
+            outer.add(stamps);
+        }
+        Ok(row)
     }
 
-    /// Computes and stores the result at one level, after a miss of its `key`.
-    async fn compute_nested(&self, call: &Nested, level: u8, key: Key<'_>) -> Result<Option<NestedResult>, Error> {
-        let own = if level < call.level {
-            self.stamp_generation(key, None, self.now_us()).await?
-        } else {
-            None
-        };
+    /// Computes the result at one level, after a miss of its `key`. Returns its row and its stamps if it is stored.
+    async fn compute_nested(&self, call: &Nested, level: u8, key: Key<'_>) -> Result<Option<(Row, Vec<Stamp>)>, Error> {
         let Some(fill) = self.begin_leased_fill(key).await? else {
             return Ok(None);
         };
@@ -78,11 +87,17 @@ impl<S: CallObserver> Process<S> {
                 return Ok(None);
             }
             let stored = self.compute(key, fill, call.compute_us, call.ttl_ms, None).await?;
-            return Ok(stored.zip(own).map(|(row, own)| (row, vec![own])));
+            return Ok(stored.map(|row| (row, Vec::new())));
         }
 
-        let inner = Box::pin(self.call_nested(call, level - 1)).await?;
+        let began_us = self.now_us();
+        let mut dependencies = Dependencies::default();
+        let row = Box::pin(self.get_or_compute(call, level - 1, Some(&mut dependencies))).await?;
         self.compute_for(call.compute_us).await;
+
+        let hits = std::mem::take(&mut dependencies.unconfirmed);
+        dependencies.add(self.stamp_results(&hits, began_us).await);
+        let inner = row.zip(dependencies.settled());
         let computed = inner.as_ref().map(|(row, stamps)| Computed {
             value: (
                 self.network.borrow_mut().common_oracle.value_with(row.clone()),
@@ -94,30 +109,16 @@ impl<S: CallObserver> Process<S> {
         });
 
         let results = self.client.end_fills(&self.codec, vec![(fill, computed)]).await?;
-        if !matches!(results[..], [Ok(true)]) {
-            return Ok(None);
-        }
-        Ok(inner
-            .zip(own)
-            .map(|((row, inherited), own)| (row, [vec![own], inherited].concat())))
+        Ok(inner.filter(|_| matches!(results[..], [Ok(true)])))
     }
 
-    async fn stamp_generation(
-        &self,
-        key: Key<'_>,
-        seen: Option<Timestamp>,
-        read_us: u64,
-    ) -> Result<Option<(Vec<u8>, Timestamp)>, Error> {
+    async fn stamp_results(&self, results: &[UsedResult], read_us: u64) -> Option<Vec<Stamp>> {
         let new = NewGenerationKey {
             value: (b"marker".to_vec(), Form::Raw),
             ttl: Ttl::Forever,
         };
         let age = Duration::from_micros(self.now_us() - read_us);
-        let mut stamps = self
-            .client
-            .ensure_generation_keys(&self.codec, &[(key, seen)], age, &new)
-            .await?;
-        Ok(stamps.pop().flatten())
+        self.client.stamp_results(&self.codec, results, age, &new).await
     }
 
     fn check_row(&self, call: &Nested, level: u8, span: Span, row: &Row) -> Result<(), Error> {

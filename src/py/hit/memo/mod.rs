@@ -24,7 +24,7 @@ use crate::hit::hot::Atoms;
 use crate::hit::key_text::KeyText;
 use crate::hit::lookup::Options;
 use crate::hit::read_through::{Freshness, NoHit, ReadThrough};
-use crate::miss::{BlockingMiss, MissOutcome, Recipe};
+use crate::miss::{BlockingMiss, CallTags, MissOutcome, Recipe};
 use crate::runtime::native::check_room_for_miss;
 use crate::runtime::refcounts::ForeignCalls;
 use crate::runtime::unwinding::Run;
@@ -117,13 +117,13 @@ impl Memo {
         {
             let cache = memo.cache.bind(slf.py());
             let write_key = |text: &mut KeyText| plan.write(arguments, memo.has_slots(), text);
-            let resume = |no_hit| Self::call_by_key(slf, arguments, Some(no_hit));
+            let resume = |no_hit| Self::call_after_lookup(slf, arguments, no_hit);
             return memo
                 .read_through()
                 .find_call(cache, memo.number, &atoms, write_key, resume);
         }
 
-        Self::call_by_key(slf, arguments, None)
+        Self::call_by_key(slf, arguments)
     }
 
     #[cold]
@@ -133,23 +133,31 @@ impl Memo {
         slf.getattr("_replacement")?.run_with(&args, arguments.kwargs)
     }
 
-    /// Builds the key of a call, and looks it up unless `no_hit` is the result of that.
+    /// Builds the key of a call that was looked up by its arguments. A recursion has this frame at each level, so it is small.
     #[inline(never)]
-    fn call_by_key<'py>(
+    fn call_after_lookup<'py>(
         slf: &Bound<'py, Self>,
         arguments: Arguments<'_, 'py>,
-        no_hit: Option<Bound<'py, PyAny>>,
+        no_hit: Bound<'py, PyAny>,
     ) -> PyResult<Bound<'py, PyAny>> {
+        let mut text = KeyText::new();
+        let is_written = slf.get().write_key(arguments, &mut text)?;
+        Self::call_python(slf, arguments, is_written.then(|| text.bytes()), Some(no_hit))
+    }
+
+    /// Builds the key of a call, and looks it up.
+    #[inline(never)]
+    fn call_by_key<'py>(slf: &Bound<'py, Self>, arguments: Arguments<'_, 'py>) -> PyResult<Bound<'py, PyAny>> {
         let py = slf.py();
         let memo = slf.get();
         let mut text = KeyText::new();
         let is_written = memo.write_key(arguments, &mut text)?;
-        if is_written && no_hit.is_none() && memo.callbacks.awaiting.is_none() {
+        if is_written && memo.callbacks.awaiting.is_none() {
             let resume = |no_hit| Self::call_python(slf, arguments, Some(text.bytes()), Some(no_hit));
             return memo.read_through().find(memo.cache.bind(py), text.bytes(), resume);
         }
 
-        Self::call_python(slf, arguments, is_written.then(|| text.bytes()), no_hit)
+        Self::call_python(slf, arguments, is_written.then(|| text.bytes()), None)
     }
 
     /// Continues a call in Python code, with its key and its `_NoHit` as far as they are known.
@@ -181,9 +189,7 @@ impl Memo {
 
         check_room_for_miss()?;
         if let Some((function, recipe)) = memo.recipe.get() {
-            let mut has_computed = false;
             let factory = || {
-                has_computed = true;
                 memo.misses.fetch_add(1, Ordering::Relaxed);
                 function.bind(py).run_with(&args, arguments.kwargs)
             };
@@ -192,15 +198,12 @@ impl Memo {
                 cache: memo.cache.bind(py),
                 key: key.cast()?,
                 recipe: recipe.bind(py),
+                read: memo.read_through(),
+                tags: CallTags::OfArguments(&args, arguments.kwargs),
             };
 
             match missed.run(found, factory)? {
-                MissOutcome::Value(value) => {
-                    if !has_computed {
-                        memo.hits.increment();
-                    }
-                    return Ok(value);
-                }
+                MissOutcome::Value(value) => return Ok(value),
                 MissOutcome::Unusual(read) => found = read,
             }
         }
@@ -277,6 +280,31 @@ impl Memo {
     /// Returns the fresh result with this key, or a `_NoHit`.
     fn _find<'py>(&self, text: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
         self.read_through().find_object(self.cache.bind(text.py()), text)
+    }
+
+    /// Continues the call of a task from its `_NoHit`. Returns the result, a
+    /// `_NoHit`, or the `_MissLeader` with which to run the function.
+    fn _start<'py>(
+        &self,
+        text: &Bound<'py, PyString>,
+        no_hit: Bound<'py, PyAny>,
+        args: &Bound<'py, PyTuple>,
+        kwargs: &Bound<'py, PyDict>,
+        new_waiter: &Bound<'py, PyAny>,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        let Some((_, recipe)) = self.recipe.get() else {
+            return Ok(no_hit);
+        };
+        check_room_for_miss()?;
+
+        let missed = BlockingMiss {
+            cache: self.cache.bind(text.py()),
+            key: text,
+            recipe: recipe.bind(text.py()),
+            read: self.read_through(),
+            tags: CallTags::OfArguments(args, Some(kwargs)),
+        };
+        missed.start_task(no_hit, new_waiter, || _ = self.misses.fetch_add(1, Ordering::Relaxed))
     }
 
     /// The number of calls that were served natively.

@@ -1,0 +1,316 @@
+"""In the process, an invalidation reaches the top of a recursion of any size, and does not make it exponential."""
+
+import asyncio
+import logging
+import math
+import random
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from distributed_consistent_cache import Cache
+from support.helpers import functions_called, wait_until
+from support.seeds import seeds
+
+WAYS = ["invalidate", "delete", "set", "prime", "refresh", "invalidate_all"]
+
+
+@pytest.fixture
+def cache(caplog):
+    with Cache(1, node_capacity="64MiB") as cache:
+        yield cache
+    assert not [record for record in caplog.get_records("call") if record.levelno >= logging.WARNING]
+
+
+def tree(nodes):
+    return [range(4 * node + 1, min(4 * node + 5, nodes)) for node in range(nodes)]
+
+
+def chain(nodes):
+    return [range(node + 1, min(node + 3, nodes)) for node in range(nodes)]
+
+
+def random_graph(rng):
+    """A short reach makes it deep, and a long one wide."""
+    nodes, reach = rng.choice([(150, 3), (300, 12), (400, 100)])
+    later = (range(node + 1, min(node + 1 + reach, nodes)) for node in range(nodes))
+    return [rng.sample(choices, min(len(choices), rng.randint(2, 3))) for choices in later]
+
+
+class Graph:
+    """A node's total is its stock and the totals of its children. `kinds` says how the nodes are cached, in turn."""
+
+    def __init__(self, cache, children, kinds=("plain",)):
+        self.cache = cache
+        self.children = children
+        self.kinds = kinds
+        self.stock = [1] * len(children)
+        self.runs = 0
+        self.after_read = lambda node: None
+        self.functions = {kind: self._memoized(kind) for kind in kinds}
+
+    def _memoized(self, kind):
+        def total(node):
+            if kind == "add_tags":
+                self.cache.add_tags(f"node:{node}")
+            return self._compute(node)
+
+        total.__qualname__ = kind
+        options = {
+            "tagged": {"tags": lambda node: [f"node:{node}"]},
+            "ttl_function": {"ttl": lambda _: 600},
+            "stale": {"stale": 60},
+        }
+        place = self.cache.namespace("shop") if kind == "namespace" else self.cache
+        return place.memoize(**{"ttl": 600, "ignore": ["self"]} | options.get(kind, {}))(total)
+
+    def _compute(self, node):
+        self.runs += 1
+        total = self.stock[node]
+        self.after_read(node)
+        for child in self.children[node]:
+            total += self.total(child)
+        return total
+
+    def kind_of(self, node):
+        return self.kinds[node % len(self.kinds)]
+
+    def total(self, node):
+        if self.kind_of(node) == "by_key":
+            return self.cache.get_or_compute(f"total:{node}", lambda: self._compute(node), ttl=600)
+        return self.functions[self.kind_of(node)](node)
+
+    def expected(self):
+        totals = list(self.stock)
+        for node in reversed(range(len(totals))):
+            totals[node] += sum(totals[child] for child in self.children[node])
+        return totals
+
+    def change(self, node, way):
+        self.stock[node] += 1
+        function = self.functions[self.kind_of(node)]
+        if self.kind_of(node) == "by_key":
+            self.cache.delete(f"total:{node}")
+        elif way == "clear_tag":
+            self.cache.clear_tag(f"node:{node}")
+        elif way == "delete":
+            self.cache.delete(function.key_for(node))
+        elif way == "set":
+            self.cache.set(function.key_for(node), self.stock[node])
+        elif way == "prime":
+            function.prime(self.stock[node], node)
+        elif way == "invalidate_all":
+            function.invalidate_all()
+        else:
+            getattr(function, way)(node)
+
+    def change_any(self, rng):
+        way = rng.choice(WAYS)
+        # A value that the program stores has no dependencies, so only a leaf gets one.
+        node = len(self.stock) - 1 if way in ("set", "prime") else rng.randrange(len(self.stock))
+        self.change(
+            node, rng.choice([way, "clear_tag"]) if self.kind_of(node) == "tagged" and self.children[node] else way
+        )
+
+
+def random_kinds(rng):
+    return rng.sample(
+        ["plain", "tagged", "add_tags", "ttl_function", "stale", "namespace", "by_key"], rng.randint(1, 3)
+    )
+
+
+@pytest.mark.parametrize("children", [tree(341), chain(120)], ids=["tree", "chain"])
+@pytest.mark.parametrize(
+    ("kind", "way"),
+    [
+        *(("plain", way) for way in WAYS),
+        ("tagged", "clear_tag"),
+        ("add_tags", "clear_tag"),
+        ("namespace", "invalidate"),
+        ("ttl_function", "invalidate"),
+        ("by_key", "delete"),
+    ],
+)
+def test_change_of_a_leaf_reaches_the_top_of_a_large_recursion(cache, children, kind, way):
+    graph = Graph(cache, children, [kind])
+    assert graph.total(0) == graph.total(0) == graph.expected()[0]
+    assert graph.runs == len(children)
+
+    graph.change(len(children) - 1, way)
+    assert graph.total(0) == graph.expected()[0]
+
+
+@pytest.mark.parametrize("kinds", [["plain"], ["by_key"], ["tagged", "stale"]], ids=str)
+def test_result_that_uses_3000_others_is_stored_and_invalidated(cache, kinds):
+    graph = Graph(cache, [range(1, 3001), *[()] * 3000], kinds)
+    assert graph.total(0) == graph.total(0) == graph.runs == 3001
+    graph.change(7, "delete")
+    assert graph.total(0) == 3002
+
+
+def test_change_of_a_leaf_reaches_the_top_of_a_recursive_coroutine(cache):
+    children = tree(341)
+    stock = [1] * 341
+
+    @cache.memoize(ttl=600, ignore=["children", "stock"])
+    async def total(node):
+        return stock[node] + sum(await asyncio.gather(*map(total, children[node])))
+
+    assert asyncio.run(total(0)) == asyncio.run(total(0)) == 341
+    assert total.cache_info() == (1, 341)
+    stock[340] += 1
+    asyncio.run(total.invalidate(340))
+    assert asyncio.run(total(0)) == 342
+
+
+def test_large_recursion_survives_writes_to_other_keys_and_tags(cache):
+    graph = Graph(cache, tree(341), ["tagged"])
+    graph.total(0)
+    cache.set("other(1)", 1)
+    cache.clear_tag("user:1")
+    cache.get_or_compute("new", int, ttl=60, tags=["node:new"])
+    assert (graph.total(0), graph.runs) == (341, 341)
+
+
+def test_refreshed_top_of_a_large_recursion_is_stored_and_still_depends_on_its_leaves(cache):
+    graph = Graph(cache, tree(341))
+    cache.get_or_compute("page", lambda: graph.total(0), ttl=60)
+
+    graph.change(0, "refresh")
+    assert (graph.functions["plain"].peek(0), "page" in cache) == (342, False)
+    graph.change(340, "invalidate")
+    assert graph.total(0) == 343
+
+
+@pytest.mark.parametrize(("kind", "way"), [("plain", "invalidate"), ("by_key", "delete"), ("tagged", "clear_tag")])
+def test_invalidation_before_the_stamps_are_widened_is_not_lost(cache, kind, way):
+    nodes = 2600 if kind == "by_key" else 200
+    graph = Graph(cache, [range(1, nodes), *[()] * (nodes - 1)], [kind])
+    graph.after_read = lambda node: node == 50 and graph.change(1, way)
+    assert [graph.total(0), graph.total(0)] == [nodes, nodes + 1]
+
+
+def test_top_of_a_recursion_that_overflows_the_cache_is_stored_and_invalidated():
+    with Cache(1, node_capacity="256KiB") as cache:
+        graph = Graph(cache, tree(8000))
+        assert graph.total(0) == graph.total(0) == graph.runs == 8000
+        graph.functions["plain"].invalidate(7999)
+        assert graph.functions["plain"].key_for(0) not in cache
+
+
+@pytest.mark.parametrize("way", ["invalidate", "invalidate_all"])
+@pytest.mark.parametrize("nodes", [40, 150])
+@pytest.mark.parametrize("kinds", [["plain"], ["by_key"], ["plain", "ttl_function"]], ids=str)
+def test_invalidations_during_a_recursion_do_not_make_it_exponential(cache, kinds, nodes, way):
+    graph = Graph(cache, chain(nodes), kinds)
+
+    def disturb(_):
+        assert graph.runs < 1000
+        graph.change(nodes - 1, way)
+
+    def page():
+        graph.after_read = disturb
+        graph.total(0)
+        # The results that were kept for that call must not serve the next one.
+        graph.after_read = lambda _: None
+        return graph.total(0)
+
+    assert cache.memoize(ttl=60, key=lambda: "page")(page)() == graph.expected()[0]
+
+
+def test_disturbed_table_computes_each_cell_at_most_twice(cache):
+    runs = []
+
+    @cache.memoize(ttl=600, ignore=["runs"])
+    def paths(x, y):
+        runs.append((x, y))
+        assert len(runs) <= 2 * 31 * 31
+        if len(runs) % 100 == 0:
+            paths.invalidate(-1, -1)
+        return paths(x - 1, y) + paths(x, y - 1) if x and y else 1
+
+    assert paths(30, 30) == math.comb(60, 30)
+
+
+@pytest.mark.parametrize("capacity", ["64MiB", "256KiB"])
+@pytest.mark.parametrize("seed", seeds(20, everyday=2))
+def test_random_call_graph_is_never_stale(seed, capacity):
+    rng = random.Random(seed)
+    with Cache(1, node_capacity=capacity) as cache:
+        graph = Graph(cache, random_graph(rng), random_kinds(rng))
+        for turn in range(6):
+            cache.put_many({f"filler:{turn}:{number}": rng.randbytes(1000) for number in range(100)})
+            for node in (rng.randrange(len(graph.stock)), 0):
+                assert graph.total(node) == graph.expected()[node]
+            graph.change_any(rng)
+        assert (cache.stats().evictions > 0) == (capacity == "256KiB")
+
+
+@pytest.mark.parametrize("capacity", ["64MiB", "256KiB"])
+@pytest.mark.parametrize("seed", seeds(20, everyday=1))
+def test_random_call_graph_is_never_stale_in_two_threads(seed, capacity):
+    changing = threading.Lock()
+
+    def work(rng):
+        for _ in range(5):
+            with changing:
+                graph.change_any(rng)
+                least = graph.expected()
+            for node in (rng.randrange(len(least)), 0):
+                # Stocks only grow.
+                assert least[node] <= graph.total(node) <= graph.expected()[node]
+
+    rng = random.Random(seed)
+    with Cache(1, node_capacity=capacity) as cache, ThreadPoolExecutor(2) as pool:
+        graph = Graph(cache, random_graph(rng), random_kinds(rng))
+        list(pool.map(work, [rng, random.Random(-seed - 1)]))
+        assert [graph.total(node) for node in reversed(range(len(graph.stock)))] == graph.expected()[::-1]
+
+
+def test_waiter_does_not_take_a_result_that_a_disturbed_recursion_has_built_from_old_ones(cache):
+    # The root uses the chain, the leaf 2, and then node 1, which uses the chain again.
+    graph = Graph(cache, [[3, 2, 1], [3], [], *chain(120)[3:]])
+    is_led = threading.Event()
+    waiters = []
+
+    def after_read(node):
+        if node == 119 and not waiters:
+            graph.change(119, "invalidate")
+        elif node == 2:
+            graph.change(119, "invalidate")
+            pool.submit(graph.total, 1)
+            wait_until(is_led.is_set)
+            waiters.append(pool.submit(graph.total, 1))
+            wait_until(lambda: cache.stats().compute_waits == 1)
+        elif node == 1 and not is_led.is_set():
+            # The recursion takes over from this leader, and so starts after the waiter has arrived.
+            is_led.set()
+            wait_until(lambda: cache.stats().compute_waits == 2)
+            raise LookupError
+
+    with ThreadPoolExecutor(2) as pool:
+        graph.after_read = after_read
+        graph.total(0)
+        assert waiters[0].result() == graph.expected()[1]
+
+
+def test_nested_misses_and_hits_run_no_python_code_of_the_package(cache):
+    @cache.memoize(ttl=86_400, stale=60, tags=lambda n: [f"number:{n}"])
+    def fibonacci(n):
+        return n if n < 2 else fibonacci(n - 1) + fibonacci(n - 2)
+
+    fibonacci(0)
+    # Without the GIL, the context variable is a Python class.
+    called = [name for name in functions_called(lambda: fibonacci(150)) if not name.startswith("_Uninherited")]
+    assert {name.rpartition(".")[2] for name in called} == {"fibonacci", "<lambda>"}
+    assert fibonacci.cache_info() == (149, 151)
+
+
+@pytest.mark.parametrize("collect", [list, set, iter, lambda tags: [*tags, "long" * 100]])
+def test_tag_function_runs_once_for_a_miss(cache, collect):
+    calls = []
+    double = cache.memoize(ttl=60, tags=lambda n: calls.append(n) or collect(["numbers"]))(lambda n: 2 * n)
+    assert (double(1), double(1), calls) == (2, 2, [1])
+    cache.clear_tag("numbers")
+    assert double.key_for(1) not in cache
