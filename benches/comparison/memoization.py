@@ -3,6 +3,7 @@
 import contextlib
 import importlib
 import itertools
+import threading
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, Final
@@ -37,6 +38,7 @@ def rows(setup: Setup) -> Rows:
     yield Row(
         f"memoized 11 kB `str`, {PAGES} keys", partial(_against_peers, installed, CALLS[1], PAGE, PAGES), ratio_max(2.5)
     )
+    yield Row("memoized recursion, each miss", partial(_recursion_against_peers, setup.installed("cachetools", *PEERS)))
     places: dict[str, Callable[[], Cache[Any]]] = {"": _in_process}
     if setup.has_servers:
         places[", near cache"] = lambda: connect(setup.server.url, prefix="hits:")
@@ -127,6 +129,31 @@ def _recursion(open_cache: Callable[[], Cache[Any]]) -> Iterator[Sides]:
 
         names: dict[str, Any] = {"f": fibonacci, "runs": itertools.count()}
         yield {THIS: timed("f(200, next(runs))", **names), "depth 20": timed("f(20, next(runs))", **names)}
+
+
+@contextlib.contextmanager
+def _recursion_against_peers(installed: set[str]) -> Iterator[Sides]:
+    """Time Fibonacci numbers from an empty table. No peer passes invalidations on to outer results."""
+
+    def memoized(decorator: Callable[[Any], Any]) -> Any:
+        @decorator
+        def fibonacci(n: int, run: int) -> Any:
+            return n if n < 2 else fibonacci(n - 1, run) + fibonacci(n - 2, run)
+
+        assert fibonacci(30, -1) == 832_040
+        return fibonacci
+
+    peers = PEERS | {
+        "cachetools": lambda module: module.cached(module.TTLCache(ENTRIES_MAX, TTL_SECONDS), lock=threading.RLock())
+    }
+    with _in_process() as cache:
+        decorators: dict[str, Any] = {THIS: cache.memoize(ttl=TTL_SECONDS)}
+        for name in sorted(installed):
+            decorators[name] = peers[name](importlib.import_module(name.replace("-", "_")))
+        yield {
+            name: timed("f(200, next(runs))", per=201, f=memoized(decorator), runs=itertools.count())
+            for name, decorator in decorators.items()
+        }
 
 
 @contextlib.contextmanager
