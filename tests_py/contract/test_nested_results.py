@@ -481,3 +481,20 @@ def test_compare_and_put_fails_after_a_result_that_it_depends_on_has_changed(cac
     _, seen = cache.get("total")
     cache.delete("price")
     assert not cache.compare_and_put("total", 3, seen)
+
+
+def test_page_depends_on_what_a_cancelled_inner_call_has_used(cache):
+    view = AsyncCache(cache)
+
+    async def section():
+        await view.get_or_compute("price", int, ttl=60)
+        raise asyncio.CancelledError
+
+    async def page():
+        with contextlib.suppress(asyncio.CancelledError):
+            await view.get_or_compute("section", section, ttl=60)
+
+    run(view.get_or_compute("page", page, ttl=60))
+    assert "page" in cache
+    cache.remove("price")
+    assert "page" not in cache

@@ -404,6 +404,11 @@ class Computation:
             else:
                 await self._fail(computing, error, fills)
             return
+        except BaseException:
+            # A caller that survives the cancellation, as with a timeout, depends on what has caused it.
+            for stamps in fills.stamps_so_far([item.key for item in computing]):
+                self._pass_on(stamps)
+            raise
         finally:
             each_us = round((time.perf_counter() - began) * 1e6 / len(computing))
             with contextlib.suppress(CacheError):

@@ -349,6 +349,14 @@ class Fills:
         invalid.update(key for key, as_of in snapshots.items() if self._is_outdated(key, as_of))
         return {key: self._stamps[key] for key in known if key not in invalid}
 
+    def stamps_so_far(self, keys: list[str]) -> list[Stamps | None]:
+        """Return what an interrupted factory has depended on. None stands for what only a round trip could tell."""
+        if self._is_settled or self.scope.tags or self.reads.transactions or self.reads.lag_us:
+            return [None]
+
+        inherited = self.scope.settle(self._driver.cache)
+        return [*map(self._stamps.get, keys), None if inherited is None else dict(inherited)]
+
     async def _changed_keys(self, snapshots: Mapping[str, int]) -> set[str]:
         """Return the keys that may have changed since their timestamps."""
         changed = set()

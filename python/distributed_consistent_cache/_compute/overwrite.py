@@ -48,9 +48,11 @@ async def recompute(driver: Driver, key: str, factory: Callable[[], Any], policy
             with fills.reads, Recording(fills.scope, [key]):
                 value = await driver.call(factory)
                 await fills.stage({key: value})
-        except Exception as error:  # noqa: BLE001 - raised again
+        except BaseException as error:
             if outer is not None:
                 outer.spoil()
+            if not isinstance(error, Exception):
+                raise
             return Raised(error)
 
         timestamp = fills.timestamp(key)

@@ -386,6 +386,7 @@ def _reset_after_fork() -> None:
     """Drop the parent's computations in a forked child: their threads do not exist here, so they never complete."""
     global _lock  # noqa: PLW0603 - a thread of the parent may have held it
     _lock = threading.RLock()
+    _needs.clear()
     for singleflight in list(_BY_CACHE.values()):
         singleflight.queues = {}
         singleflight._background = BackgroundSlots()

@@ -2,7 +2,7 @@
 //! `Computation` record in the same object, which one context variable holds.
 //!
 //! A recursion whose results are spoiled would compute them an exponential number of times. So it is then *disturbed*: its
-//! outermost call keeps the results, and whatever reuses one is spoiled too.
+//! outermost call keeps the results. Once it has repeated many, it reuses them, and whatever does so is spoiled too.
 //!
 //! Invariant: threads may share a scope. No Python code runs under its lock, and no other scope is locked then.
 
@@ -27,8 +27,14 @@ use dcc_core::store::dependencies::{Dependencies, STAMPS_MAX, Stamp};
 use dcc_core::system::lock::Mutex;
 use dcc_remote::client::generation_ttls::Hold;
 
-/// A recursion is disturbed after so many spoiled results. Until then, each of its calls sees every invalidation.
+/// A recursion is disturbed after so many spoiled results.
 const SPOILED_RESULTS_MAX: usize = 128;
+
+/// It reuses results once it has computed so many again. Until then, each of its calls sees every invalidation.
+const REPEATS_MAX: usize = 128;
+
+/// Calls of `get_or_compute` have no function to compare, so only those that nest this deep count as a recursion.
+const RECURSION_DEPTH_MIN: usize = 4;
 
 /// The bound methods of the context variable.
 struct Variable {
@@ -90,6 +96,8 @@ pub(super) struct State {
     /// It is nested in a computation of one of its keys.
     is_reentrant: bool,
     unstored: HashMap<Vec<u8>, Unstored>,
+    /// How often one of those was computed again.
+    repeats: usize,
 }
 
 /// What a scope is for.
@@ -276,20 +284,28 @@ impl Scope {
         }
     }
 
-    /// The result that is kept for a call of this key, if there is one. The call's user is then spoiled.
+    /// The result that is kept for a call of this key, if there is one. The computations up to its keeper are then
+    /// spoiled, on any cache.
     pub(super) fn reuse(&self, py: Python<'_>, key: &[u8]) -> Option<Py<PyAny>> {
+        let depth = self.state.lock().dependencies.depth;
         let mut keepers = std::iter::successors(Some(self), |scope| scope.keeper.as_deref());
-        let (shared, is_over_limit) = keepers.find_map(|keeper| {
+        let (keeper, shared, is_over_limit) = keepers.find_map(|keeper| {
             let state = keeper.state.lock();
-            state
-                .unstored
-                .get(key)
-                .map(|kept| (kept.shared.clone_ref(py), kept.is_over_limit))
+            let kept = state.unstored.get(key)?;
+            let is_recursion =
+                keeper.kind != Kind::Factory(None) || depth >= state.dependencies.depth + RECURSION_DEPTH_MIN;
+            let is_needed = kept.is_over_limit || (is_recursion && state.repeats >= REPEATS_MAX);
+            is_needed.then(|| (keeper, kept.shared.clone_ref(py), kept.is_over_limit))
         })?;
 
-        let dependencies = &mut self.state.lock().dependencies;
-        dependencies.is_spoiled = true;
-        dependencies.is_over_limit |= is_over_limit;
+        let current = Self::current(py).ok()??;
+        for scope in current.chain() {
+            scope.state.lock().dependencies.is_spoiled = true;
+            if std::ptr::eq(Arc::as_ptr(scope), keeper) {
+                break;
+            }
+        }
+        self.state.lock().dependencies.is_over_limit |= is_over_limit;
         Some(shared)
     }
 }
@@ -473,7 +489,7 @@ impl PyScope {
                 .lock()
                 .unstored
                 .insert(key.into_bytes(), Unstored { shared, is_over_limit });
-            drop(replaced);
+            keeper.state.lock().repeats += usize::from(replaced.is_some());
         }
     }
 

@@ -206,7 +206,8 @@ def test_invalidations_during_a_recursion_do_not_make_it_exponential(cache, kind
     graph = Graph(cache, chain(nodes), kinds)
 
     def disturb(_):
-        assert graph.runs < 1000
+        # The outermost call of each function keeps its own results.
+        assert graph.runs < 1000 * len(kinds)
         graph.change(nodes - 1, way)
 
     def page():
@@ -314,3 +315,18 @@ def test_tag_function_runs_once_for_a_miss(cache, collect):
     assert (double(1), double(1), calls) == (2, 2, [1])
     cache.clear_tag("numbers")
     assert double.key_for(1) not in cache
+
+
+def test_computation_sees_its_own_deletes_after_an_inner_recursion_was_invalidated(cache):
+    graph = Graph(cache, tree(200))
+
+    def section(value):
+        return cache.get_or_compute("section", lambda: cache.get_or_compute("row", lambda: value, ttl=60), ttl=60)
+
+    def job():
+        cache.get_or_compute("spoiled", lambda: (graph.total(0), graph.change(199, "invalidate")), ttl=60)
+        for value in range(200):
+            assert section(value) == value
+            cache.delete("row")
+
+    cache.get_or_compute("job", job, ttl=60)
