@@ -11,6 +11,7 @@ use dcc_core::model::config::Quorum;
 use dcc_core::model::dictionary::{Dictionary, DictionaryId, DictionaryRegistry};
 use dcc_core::model::error::Error;
 use dcc_core::model::ids::NodeId;
+use dcc_core::model::internal_key::is_internal;
 use dcc_core::model::key::Key;
 use dcc_core::model::lifetime::{Lifetime, RemainingTtl, Ttl};
 use dcc_core::model::value::Value;
@@ -103,7 +104,7 @@ impl Store for Servers {
 
         let mut keys = Keys::default();
         block_on(self.client.keys(async |live| {
-            for (key, _) in live {
+            for (key, _) in live.iter().filter(|(key, _)| !is_internal(key.bytes())) {
                 keys.push(key.bytes());
             }
             Ok(())
@@ -115,7 +116,7 @@ impl Store for Servers {
         let mut count = 0;
         let mut is_running = true;
         let counted = block_on(self.client.keys(async |live| {
-            count += live.len();
+            count += live.iter().filter(|(key, _)| !is_internal(key.bytes())).count();
             is_running = should_continue();
             if is_running { Ok(()) } else { Err(Error::Closed) }
         }));

@@ -32,8 +32,10 @@ def test_generation_keys_of_nested_namespaces_outlive_every_kind_of_write(cache,
     for number, write in enumerate(writes):
         ttl = 3**number * DAY / 10
         style.run(write(ttl))
-        markers = [cache.ttl(key) for key in cache if "dcc:namespace:" in key]
-        assert len(markers) == 2
+        markers = [
+            cache.ttl("dcc:namespace:shop"),
+            cache.ttl(f"{cache.namespace('shop').prefix(only_reads=True)}dcc:namespace:rows"),
+        ]
         assert all(remaining is not None and remaining > ttl for remaining in markers), number
     assert style.run(inner.get("b"))[0] == 1
 
@@ -55,7 +57,7 @@ def test_generation_keys_outlive_the_default_ttl(make_cache):
 def test_generation_keys_of_unused_tags_and_namespaces_expire(cache, style):
     style.run(style.of(cache).clear_tag("rows"))
     style.run(style.of(cache).namespace("shop").clear())
-    assert [0 < cache.ttl(key) <= 3600 for key in cache] == [True, True]
+    assert [0 < cache.ttl(key) <= 3600 for key in ("dcc:tag:rows", "dcc:namespace:shop")] == [True, True]
 
 
 @pytest.mark.parametrize(("method", "keys"), [("get_or_compute", "row"), ("get_or_compute_many", ["row"])])
@@ -67,7 +69,7 @@ def test_namespace_names_the_method_when_ttl_is_missing(cache, style, method, ke
 def test_reading_a_namespace_creates_no_generation_key(cache, style):
     inner = style.of(cache).namespace("shop").namespace("rows")
     assert (style.run(inner.get("row")), style.run(inner.get_many(["row"]))) == ((None, -1), {})
-    assert list(cache) == []
+    assert cache.clear(cache.now()) == 0, "unlike iteration, this counts generation keys"
 
 
 def test_values_stay_invalid_when_their_generation_keys_are_created_again(cache):

@@ -36,9 +36,8 @@ def signing_conflict(cache: Cache[Any], key: str) -> Conflict | None:
 
 
 def _sample(cache: Cache[Any]) -> list[str]:
-    # `dccache clear` writes the generation keys of tags, with or without the signing key.
     try:
-        return list(itertools.islice((key for key in cache if not key.startswith("dcc:tag:")), _SAMPLE_KEYS))
+        return list(itertools.islice(cache, _SAMPLE_KEYS))
     except CacheError:
         # A server is down or forbids scans. The put itself may still work.
         return []

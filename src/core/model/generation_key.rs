@@ -50,8 +50,8 @@ pub fn is_function(key: &[u8]) -> bool {
     key.starts_with(FUNCTION_PREFIX)
 }
 
-/// Whether a key is the generation key of a function or of a key. Those are left out of iteration, counts and
-/// statistics.
+/// Whether a key is the generation key of a function or of a key. Even the scan of a clear by timestamp leaves
+/// those out.
 #[inline]
 pub fn is_hidden(key: &[u8]) -> bool {
     key.starts_with(b"dcc:tag:dcc:") && (is_function(key) || key.starts_with(KEY_PREFIX))

@@ -1,5 +1,5 @@
 //! Recognizes the keys that the library makes for itself, such as generation keys and delete records. Statistics leave
-//! their reads and writes out.
+//! their reads and writes out. Iteration and counts leave the keys out.
 
 use super::write::{Condition, Write};
 

@@ -16,6 +16,7 @@ use crate::runtime::{Runtime, Wait};
 use dcc_core::model::error::Error;
 use dcc_core::model::hash::KeyFingerprint;
 use dcc_core::model::ids::{NodeId, PartitionId};
+use dcc_core::model::internal_key::is_internal;
 use dcc_core::model::key::Key;
 use dcc_core::model::known::Known;
 use dcc_core::model::version::{Timestamp, Version};
@@ -31,7 +32,8 @@ struct ReplicaState {
     /// The node has pulled the writes that it missed.
     is_synced: bool,
     vector: VersionVector,
-    entries: Vec<(KeyFingerprint, Known, Dot)>,
+    /// The library's own keys have no fingerprint. They count only as unseen writes.
+    entries: Vec<(Option<KeyFingerprint>, Known, Dot)>,
 }
 
 impl<R: Runtime> Cluster<R> {
@@ -158,15 +160,18 @@ impl<R: Runtime> Cluster<R> {
                     vector: vector.clone(),
                     entries: Vec::new(),
                 };
-                node.for_each_fingerprint(id, |key, known, dot| replica.entries.push((key, known.at(now_ms), dot)));
+                node.keys(id, |key, known, dot| {
+                    let fingerprint = (!is_internal(key)).then(|| KeyFingerprint::of(key));
+                    replica.entries.push((fingerprint, known.at(now_ms), dot));
+                });
                 replicas.push(replica);
             }
         });
 
         let has_authority = replicas.iter().any(|replica: &ReplicaState| replica.is_synced);
         let owners = || replicas.iter().filter(|replica| replica.owns);
-        let mut newest: HashMap<KeyFingerprint, (Known, u64)> = HashMap::new();
-        let mut unseen: HashMap<(KeyFingerprint, Version), Timestamp> = HashMap::new();
+        let mut newest: HashMap<Option<KeyFingerprint>, (Known, u64)> = HashMap::new();
+        let mut unseen: HashMap<(Option<KeyFingerprint>, Version), Timestamp> = HashMap::new();
 
         for replica in &replicas {
             for &(key, known, dot) in &replica.entries {
@@ -190,6 +195,7 @@ impl<R: Runtime> Cluster<R> {
             }
         }
 
+        newest.remove(&None);
         let live = newest.values().filter(|(known, _)| known.is_live());
         Gauges {
             keys: live.clone().count() as u64,

@@ -23,6 +23,7 @@ use crate::node::{Node, Tally};
 use crate::runtime::Runtime;
 use dcc_core::model::hash::KeyHash;
 use dcc_core::model::ids::PartitionId;
+use dcc_core::model::internal_key::is_internal;
 use dcc_core::model::known::Known;
 use dcc_core::model::node_set::NodeSet;
 use dcc_core::store::{Keys, ShouldContinue};
@@ -68,13 +69,13 @@ impl ScannedKeys {
     }
 
     /// The distinct keys whose newest state, among those that `is_counted` accepts, is a live value.
-    fn live(&self, is_counted: impl Fn(Known, bool) -> bool) -> Keys {
+    fn live(&self, is_counted: impl Fn(&[u8], Known, bool) -> bool) -> Keys {
         let key = |index: usize| self.keys.get(index).unwrap_or_default();
         let hash = |&(index, _): &(usize, Known)| KeyHash::of(key(index)).0;
         let mut newest: HashTable<(usize, Known)> = HashTable::with_capacity(self.known.len());
 
         for (index, &(known, is_synced)) in self.known.iter().enumerate() {
-            if !is_counted(known, is_synced) {
+            if !is_counted(key(index), known, is_synced) {
                 continue;
             }
             match newest.find_mut(hash(&(index, known)), |&(other, _)| key(other) == key(index)) {
@@ -241,21 +242,21 @@ impl<R: Runtime> Cluster<R> {
         }
     }
 
-    /// The live keys of a partition: those that a get would find.
+    /// The live keys of a partition: those that a get would find, except the library's own.
     fn live_keys(&self, id: PartitionId) -> Keys {
         let now_ms = self.runtime.now_ms();
         let collect = |scanned: &mut ScannedKeys, node: &mut Node, _| scanned.add(node, id, |known| known.at(now_ms));
         let scanned = self.scan_holders(id, ScanTargets::ReadTargets, ScannedKeys::default, collect);
         // A value on an unsynced node is ignored if a synced node replied. Its markers and expired entries still count.
         let is_counted = |known: Known, is_synced| is_synced || !scanned.has_authority || !known.is_live();
-        scanned.live(is_counted)
+        scanned.live(|key, known, is_synced| !is_internal(key) && is_counted(known, is_synced))
     }
 
     /// Every key of a partition that has a value on any holder, authoritative or not, so that none is missed.
     pub(super) fn stored_keys(&self, id: PartitionId) -> Keys {
         let collect = |scanned: &mut ScannedKeys, node: &mut Node, _| scanned.add(node, id, |known| known);
         self.scan_holders(id, ScanTargets::All, ScannedKeys::default, collect)
-            .live(|known, _| known.is_live())
+            .live(|_, known, _| known.is_live())
     }
 
     /// Visits the holders of a partition in one view, and starts over if the membership changed meanwhile. The last

@@ -236,6 +236,7 @@ impl Node {
 
     /// Drops an entry's value. A stable entry needs no marker, because no replica can bring back an older version.
     pub(super) fn evict_value(&mut self, slot_id: SlotId) {
+        let was_tallied = self.is_tallied(slot_id);
         let index = self.index_of_slot(slot_id);
         let partition = &mut self.partitions[index];
         let dot = partition.decode_dot(self.memory.dot(slot_id));
@@ -243,7 +244,9 @@ impl Node {
         if partition.is_stable(dot) {
             self.drop_stable(slot_id);
         } else if self.memory.replace_with_ghost(slot_id) {
-            partition.tally.remove(dot);
+            if was_tallied {
+                partition.tally.remove(dot);
+            }
             self.trim_markers();
         } else {
             self.drop_unstable(slot_id);

@@ -16,6 +16,7 @@ use crate::protocol::recency::UseTime;
 use crate::protocol::version_vector::Dot;
 use dcc_core::model::error::{Error, Need};
 use dcc_core::model::hybrid_clock::is_past_clock_timestamp;
+use dcc_core::model::internal_key::is_internal;
 use dcc_core::model::key::Key;
 use dcc_core::model::known::Known;
 use dcc_core::model::lifetime::LIFETIME_BYTES;
@@ -190,7 +191,7 @@ impl Node {
                 self.remove_from_tally(index, slot_id);
                 self.memory.replace(slot_id, partition_id, entry);
                 self.memory.unreserve();
-                self.add_to_tally(index, item.dot, content);
+                self.add_to_tally(index, key, item.dot, content);
                 self.trim_markers();
                 return true;
             }
@@ -217,7 +218,7 @@ impl Node {
 
         if is_inserted {
             self.touches.record_insert(SLOT_BYTES + bytes);
-            self.add_to_tally(index, item.dot, content);
+            self.add_to_tally(index, key, item.dot, content);
             debug_assert!(
                 self.memory.bytes_used() <= self.bytes_max,
                 "the node exceeds its capacity"
@@ -259,10 +260,16 @@ impl Node {
         self.memory.reserve(&self.partitions[index].table, slot_id, &parts)
     }
 
-    /// Adds a new item to the partition's tally, if it is live.
+    /// Whether a slot counts in its partition's tally.
     #[inline(always)]
-    pub(super) fn add_to_tally(&mut self, index: PartitionIndex, dot: Dot, content: Content<'_>) {
-        if content.is_live() {
+    pub(super) fn is_tallied(&self, slot_id: SlotId) -> bool {
+        self.memory.state(slot_id) == State::Live && !is_internal(self.memory.key(slot_id))
+    }
+
+    /// Adds a new item to the partition's tally, if it counts there.
+    #[inline(always)]
+    pub(super) fn add_to_tally(&mut self, index: PartitionIndex, key: Key<'_>, dot: Dot, content: Content<'_>) {
+        if content.is_live() && !is_internal(key.bytes()) {
             self.partitions[index].tally.add(dot);
         }
     }
@@ -271,7 +278,7 @@ impl Node {
     // Always inlined: a call would cost as much as the body.
     #[inline(always)]
     pub(super) fn remove_from_tally(&mut self, index: PartitionIndex, slot_id: SlotId) {
-        if self.memory.state(slot_id) == State::Live {
+        if self.is_tallied(slot_id) {
             let partition = &mut self.partitions[index];
             partition.tally.remove(partition.decode_dot(self.memory.dot(slot_id)));
         }

@@ -148,7 +148,7 @@ impl Node {
 
         for slot_id in self.memory.expired(now_ms) {
             remaining = remaining.checked_sub(1)?;
-            if self.memory.partition(slot_id) == id {
+            if self.memory.partition(slot_id) == id && self.is_tallied(slot_id) {
                 tally.remove(partition.decode_dot(self.memory.dot(slot_id)));
             }
         }
@@ -159,7 +159,7 @@ impl Node {
     /// yet.
     pub(crate) fn live_counts(&self, now_ms: u64) -> Vec<(PartitionId, u64)> {
         let mut counts: Vec<u64> = self.partitions.iter().map(|partition| partition.tally.live()).collect();
-        for slot_id in self.memory.expired(now_ms) {
+        for slot_id in self.memory.expired(now_ms).filter(|&slot_id| self.is_tallied(slot_id)) {
             if let Some(index) = self.index_of(self.memory.partition(slot_id)) {
                 counts[index] -= 1;
             }

@@ -356,7 +356,7 @@ impl Node {
 
             let mut tally = Tally::NONE;
             for &slot_id in &partition.table {
-                if self.memory.state(slot_id) == State::Live {
+                if self.is_tallied(slot_id) {
                     tally.add(partition.decode_dot(self.memory.dot(slot_id)));
                 }
             }

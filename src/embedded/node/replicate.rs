@@ -133,8 +133,8 @@ impl Node {
         self.remove_from_tally(index, slot_id);
         let partition = &mut self.partitions[index];
         self.memory.set_dot(slot_id, partition.encode_dot(dot));
-        if self.memory.state(slot_id) == State::Live {
-            partition.tally.add(dot);
+        if self.is_tallied(slot_id) {
+            self.partitions[index].tally.add(dot);
         }
     }
 

@@ -1,4 +1,5 @@
-//! The tally of a partition: a count and an order-independent checksum of its live entries.
+//! The tally of a partition: a count and an order-independent checksum of its live entries. It leaves out the
+//! library's own keys, as `len` and iteration do.
 //! ```text
 //!   an entry becomes live        count + 1, add the hash of its dot
 //!   it stops being live          count - 1, subtract that hash

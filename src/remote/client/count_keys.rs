@@ -14,9 +14,9 @@ use crate::protocol::request::{Request, Response};
 use crate::protocol::slot::{SLOTS, Slot};
 use crate::protocol::transport::{ServerBatch, Transport};
 use dcc_core::model::error::Error;
-use dcc_core::model::generation_key;
 use dcc_core::model::hash::KeyFingerprint;
 use dcc_core::model::ids::NodeId;
+use dcc_core::model::internal_key::is_internal;
 use dcc_core::model::key::Key;
 use dcc_core::telemetry::gauges::{ReplicaSample, in_use_len};
 
@@ -109,7 +109,7 @@ impl<B: Backend> Client<B> {
                 let idle_times_wanted = IDLE_TIMES_PER_SERVER.saturating_sub(seen.len());
 
                 // SCAN may return a key twice.
-                names.retain(|name| !generation_key::is_hidden(name) && seen.insert(KeyFingerprint::of(name)));
+                names.retain(|name| !is_internal(name) && seen.insert(KeyFingerprint::of(name)));
                 let keys: Vec<_> = names.iter().filter_map(|name| Key::new(name).ok()).collect();
                 slots.extend(keys.iter().map(|&key| self.backend.partition_of(key)));
 

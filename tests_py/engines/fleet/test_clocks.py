@@ -128,7 +128,7 @@ def test_tags_and_namespaces_are_cleared_despite_generation_keys_from_the_future
         users = cache.namespace("users")
         users.clear()
         cache.clear_tag("news")
-        for note in list(cache):
+        for note in ("dcc:namespace:users", "dcc:tag:news"):
             assert cache.put(note, cache.get(note)[0], cache.now() + 60 * SECOND)
         users.put("ada", 1815)
         cache.get_or_compute("page", lambda: "old", ttl=60, tags=["news"])
