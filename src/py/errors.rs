@@ -28,6 +28,7 @@ use pyo3::types::{PyDict, PyTuple, PyType};
 use std::path::Path;
 
 use crate::arguments::repr::text_of;
+use crate::engine::Engine;
 use crate::runtime::exit_hooks;
 use crate::runtime::native::WithoutGil;
 use crate::runtime::unwinding::Run;
@@ -88,8 +89,8 @@ static NODE_DOWN: ExceptionClass = exception(
 );
 static QUORUM: ExceptionClass = exception(
     "QuorumError",
-    "Fewer replicas responded than the quorum requires. A write that some of\n\
-     them stored is not undone, and will be replicated.",
+    "The server did not confirm the call, or fewer replicas did than the quorum\n\
+     requires. A write is not undone, and may still take effect.",
     false,
 );
 static SERIALIZATION: ExceptionClass = exception(
@@ -241,6 +242,16 @@ pub(crate) fn instantiated(py: Python<'_>, error: PyErr) -> PyErr {
 #[cold]
 pub(crate) fn raise(error: Error) -> PyErr {
     let message = error.to_string();
+    raise_with_message(error, message)
+}
+
+/// The Python exception for a failed call. If servers have not confirmed the call, it names them.
+#[cold]
+pub(crate) fn raise_from(engine: &Engine, error: Error) -> PyErr {
+    let message = match (engine, &error) {
+        (Engine::Servers(servers), Error::Quorum { .. }) => servers.explain_unconfirmed(&error),
+        _ => error.to_string(),
+    };
     raise_with_message(error, message)
 }
 

@@ -253,11 +253,15 @@ impl fmt::Display for Error {
             Self::NoLiveNode => write!(f, "every node is down; nothing was written"),
             Self::NodeDown { node } => write!(f, "node {node} is down; nothing was done"),
             Self::NoSuchNode { node, nodes } => write!(f, "there is no node {node}, only {nodes:?}; nothing was done"),
+            Self::Quorum {
+                required: 1,
+                reached: 0,
+            } => write!(f, "the call was not confirmed. {MAY_TAKE_EFFECT}"),
             Self::Quorum { required, reached } => {
                 write!(
                     f,
-                    "{reached} of {required} required replicas answered; check which nodes or servers are down. A read \
-                     has changed nothing; a write is not rolled back, and may still take effect"
+                    "{reached} of {required} required replicas answered; check which nodes or servers are down. \
+                     {MAY_TAKE_EFFECT}"
                 )
             }
             Self::Serialization(why) => write!(f, "{why}; the cache is unchanged"),
@@ -283,6 +287,9 @@ impl fmt::Display for Error {
 }
 
 impl std::error::Error for Error {}
+
+/// What has happened to the data after [`Error::Quorum`].
+const MAY_TAKE_EFFECT: &str = "A read has changed nothing; a write is not rolled back, and may still take effect";
 
 /// The message for a file that was replaced, but may not survive a power loss.
 pub const IS_REPLACED: &str = "the file was written, but a power failure may undo that";

@@ -11,7 +11,8 @@ use rayon::prelude::*;
 use super::stopped::{LaterOutcomes, Progress};
 use crate::arguments::convert;
 use crate::arguments::timestamps::warn_if_rejected;
-use crate::errors::raise;
+use crate::engine::Engine;
+use crate::errors::raise_from;
 use crate::runtime::gil::{KeepingGil, Work};
 use crate::runtime::native::WithoutGil;
 use dcc_core::model::error::Error;
@@ -134,6 +135,7 @@ pub(crate) fn outcomes_of(
 /// got.
 pub(crate) fn check_outcomes<'a, 'py: 'a>(
     py: Python<'py>,
+    engine: &Engine,
     progress: &Progress,
     outcomes: Vec<EntryResult>,
     offset: usize,
@@ -152,7 +154,7 @@ pub(crate) fn check_outcomes<'a, 'py: 'a>(
             }
             Some(Err(error)) => {
                 let is_partial = matches!(error, Error::Quorum { .. });
-                let error = raise(error);
+                let error = raise_from(engine, error);
                 let later_outcomes = failed.unwrap_or_default();
                 return Err(match later_outcomes {
                     LaterOutcomes::NOTHING if !is_partial => progress.error_at(py, error, offset + index, key(index)),

@@ -10,7 +10,7 @@ use super::batches::{BatchEnd, BulkState, GIL_HOLD_MAX, hashed, take_keys};
 use super::stopped::{GET_MANY, Progress};
 use crate::arguments::convert;
 use crate::engine::Engine;
-use crate::errors::{is_serialization, raise};
+use crate::errors::{is_serialization, raise, raise_from};
 use crate::handle::{Cache, Handle};
 use crate::hit::lookup::Reader;
 use crate::pickle::decode::{FetchedValue, Unpacker, hit};
@@ -132,7 +132,8 @@ impl Reads {
             }
 
             let with_progress = |error| self.progress.error_at(py, error, self.done + index, key);
-            let Some(timestamp) = answer.map_err(raise).map_err(with_progress)? else {
+            let answer = answer.map_err(|error| raise_from(cache.engine, error));
+            let Some(timestamp) = answer.map_err(with_progress)? else {
                 continue;
             };
 

@@ -54,6 +54,7 @@ pub(crate) struct Writes {
     timestamp: Option<Timestamp>,
     progress: Progress,
     unreached: Unreached,
+    engine: Engine,
     pub(crate) refused: Py<PyList>,
     written: usize,
 }
@@ -78,6 +79,7 @@ impl Writes {
             timestamp,
             progress,
             unreached,
+            engine: cache.engine.clone(),
             refused,
             written: 0,
         })
@@ -117,6 +119,7 @@ impl Writes {
 
         check_outcomes(
             py,
+            &self.engine,
             progress,
             outcomes,
             self.written,

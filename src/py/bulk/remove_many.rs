@@ -28,6 +28,7 @@ pub(crate) struct Removes {
     pub(crate) timestamp: Option<Timestamp>,
     progress: Progress,
     unreached: Unreached,
+    engine: Engine,
     pub(crate) removed: usize,
     done: usize,
 }
@@ -48,6 +49,7 @@ impl Removes {
             timestamp,
             progress,
             unreached,
+            engine: engine.clone(),
             removed: 0,
             done: 0,
         })
@@ -83,6 +85,7 @@ impl Removes {
 
         check_outcomes(
             py,
+            &self.engine,
             &self.progress,
             outcomes,
             self.done,

@@ -11,7 +11,7 @@ use crate::arguments::convert;
 use crate::bulk::key_iterator::KeyIterator;
 use crate::calls::caller::{CacheOps, Reply};
 use crate::engine::Engine;
-use crate::errors::raise;
+use crate::errors::{raise, raise_from};
 use crate::handle::Cache;
 use crate::runtime::unwinding::Run;
 use dcc_core::store::Store;
@@ -116,11 +116,14 @@ impl Cache {
         match (timestamp, engine) {
             (Some(timestamp), _) => keys::clear_older(py, engine.store(), timestamp).map(|count| Some(count as u64)),
             (None, Engine::Nodes(cluster)) => py.without_gil(|| cluster.clear_and_count()).map(Some).map_err(raise),
-            (None, Engine::Servers(servers)) => wait_for(py, || servers.clear())?.map(|()| None).map_err(raise),
+            (None, Engine::Servers(servers)) => wait_for(py, || servers.clear())?
+                .map(|()| None)
+                .map_err(|error| raise_from(engine, error)),
         }
     }
 
-    /// The number of distinct live keys: those that `get` would find.
+    /// The number of distinct live keys: those that `get` would find. Like
+    /// iteration, it leaves out the records of tags, namespaces and locks.
     ///
     /// It takes about a microsecond per partition (see `partitions`) whose
     /// owners hold the same entries, however many. If the owners differ, as

@@ -12,7 +12,7 @@ use pyo3::IntoPyObjectExt;
 use pyo3::prelude::*;
 
 use crate::arguments::convert;
-use crate::errors::raise;
+use crate::errors::{raise, raise_from};
 use crate::handle::Cache;
 use crate::runners::asyncio::executor::LoopExecutor;
 use crate::runners::asyncio::pending::{LatencyTimer, begin};
@@ -95,17 +95,21 @@ impl<'a, 'py> Caller<'a, 'py> {
         } = self;
         let py = cache.py();
         let fails_fast = cache.get().fails_fast(py);
+        let finish = move |cache: &Bound<'_, Cache>, result: Result<T, Error>| match result {
+            Ok(result) => convert(cache, result),
+            Err(error) => Err(raise_from(cache.get().engine()?, error)),
+        };
+
         let Some(executor) = executor else {
             let run = || {
                 Requests::set_call_fails_fast(fails_fast);
                 block_on(operation())
             };
-            let result = wait_for(py, run)?.map_err(raise)?;
-            return convert(cache, result);
+            return finish(cache, wait_for(py, run)?);
         };
 
         let cache = cache.clone().unbind();
-        let finish = move |py: Python<'_>, result: Result<T, Error>| convert(cache.bind(py), result.map_err(raise)?);
+        let finish = move |py: Python<'_>, result: Result<T, Error>| finish(cache.bind(py), result);
         let mut requests = requests::current(py);
         requests.fails_fast = fails_fast;
         let begin = || begin(&executor.0, timer, requests, operation(), is_write, finish);

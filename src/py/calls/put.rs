@@ -14,7 +14,7 @@ use crate::arguments::stamp::{OwnedPut, Stamp};
 use crate::arguments::timestamps;
 use crate::bulk::put_many::{Writes, put_many};
 use crate::engine::Engine;
-use crate::errors::raise;
+use crate::errors::{raise, raise_from};
 use crate::handle::Cache;
 use crate::runners::asyncio::executor::LoopExecutor;
 use crate::runners::asyncio::pending::LatencyTimer;
@@ -195,7 +195,8 @@ impl<'a, 'py> Put<'a, 'py> {
                     })?
                 }
             };
-            return finish_put(py, handle.store(), key, written.map_err(raise)?, warns);
+            let written = written.map_err(|error| raise_from(handle.engine, error))?;
+            return finish_put(py, handle.store(), key, written, warns);
         };
 
         let is_long = Work::pack(handle.codec, value.bytes().len()).is_long();
@@ -346,7 +347,7 @@ impl CacheOps {
             let finish = |put: &OwnedPut| {
                 let written = match results.next() {
                     Some(Ok(written)) => written,
-                    Some(Err(error)) => return Ok(raise(error).into_value(py).into_any()),
+                    Some(Err(error)) => return Ok(raise_from(cache.get().engine()?, error).into_value(py).into_any()),
                     None => return Ok(py.None()),
                 };
                 finish_put(py, store, Key::stored(&put.key), written, written.0.by_clock)

@@ -3,9 +3,10 @@
 //!
 //! Invariant: the last event about a server describes its current state, as far as this process knows it.
 
-use super::status::ServerStatus;
+use super::status::{LOG_TARGET, ServerStatus};
 use crate::backend::Roster;
 use crate::protocol::member::State;
+use dcc_core::model::escape::Escaped;
 use dcc_core::model::ids::NodeId;
 use dcc_core::telemetry::events::{EventKind, Events, ServerTransition};
 
@@ -66,7 +67,15 @@ impl ServerEvents {
                 current.state
             };
 
+            // These are warnings, like an outage and its end, so that the default log level shows them.
+            if before.is_none() && roster.is_rebalancing() {
+                log::warn!(target: LOG_TARGET, "{}: the server has joined the fleet", Escaped(&current.url));
+            }
             for transition in before.map_or(&[][..], |before| transitions(before, state)) {
+                if *transition == ServerTransition::Filled {
+                    log::warn!(target: LOG_TARGET, "{}: the server's resync has finished", Escaped(&current.url));
+                }
+
                 let node = current.id;
                 let address = current.address.clone();
                 let trouble = current.trouble();

@@ -2,6 +2,8 @@
 //!
 //! Invariant: it writes nothing.
 
+use super::status::ServerStatus;
+use crate::backend::writes::unacknowledged;
 use crate::backend::{Backend, Fetch, Lookup, Replica};
 use crate::engine::Servers;
 use crate::near::{Near, NearLookup, Usage};
@@ -20,6 +22,23 @@ use dcc_core::values::layout::tags_of;
 use dcc_core::values::tags;
 
 impl Servers {
+    /// The message for an [`Error::Quorum`]. It names the servers that have failed.
+    pub fn explain_unconfirmed(&self, error: &Error) -> String {
+        let servers = self.status();
+        let causes: Vec<_> = servers.iter().filter_map(ServerStatus::cause).collect();
+
+        // Without replicas, the error counts shards, and no setting changes how many it needs.
+        let message = match self.backend().replicas() {
+            1 => unacknowledged().to_string(),
+            _ => error.to_string(),
+        };
+        match (causes.as_slice(), servers.as_slice()) {
+            ([], [only]) => format!("{}: {message}", only.url),
+            ([], _) => message,
+            _ => format!("{}; {message}", causes.join("; ")),
+        }
+    }
+
     /// Reports what each owner holds for a key, and what a read would return.
     ///
     /// # Errors

@@ -8,7 +8,7 @@ use dcc_core::model::ids::NodeId;
 use dcc_core::system::warn_once::log_once;
 use dcc_resp::wire::{ConnectionError, ErrorEffect, Health, ServerError, ServerErrorKind};
 
-const LOG_TARGET: &str = "distributed_consistent_cache::remote::status";
+pub(super) const LOG_TARGET: &str = "distributed_consistent_cache::remote::status";
 
 pub(crate) const VOLATILE_POLICY_ADVICE: &str = "its maxmemory-policy evicts only keys with a TTL, and some entries have none, so it will refuse writes \
                         once they fill it: set maxmemory-policy to allkeys-lru, or give every entry a TTL (default_ttl=)";
