@@ -17,7 +17,8 @@ from .key_function import MEMOIZE_ADVICE, check_keys
 from .names import identities, identity_of, other_names_of, unique_name_of
 from .owners import Owners, warn_of_common_key
 from .text import UnkeyableError, bounded, digest, signature_of, without_hash_tag
-from .values import text_of, text_of_immutable, text_of_self
+from .unstable_self import SelfWatcher
+from .values import text_of, text_of_immutable
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -158,6 +159,7 @@ class KeyBuilder:
 
         positional = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.POSITIONAL_ONLY)
         self._is_method = bool(self._names) and self._names[0] == "self"
+        self.self_watcher = SelfWatcher()
         self.takes_class = bool(self._names) and self._names[0].strip("_") in {"cls", "klass", "class", "mcs"}
 
         # By number of positional arguments: the key text of the remaining defaults, or None if one is missing.
@@ -190,7 +192,7 @@ class KeyBuilder:
             ignore=list(self._ignore),
             is_method=self._is_method,
             text_of=text_of,
-            text_of_self=text_of_self,
+            text_of_self=self.self_watcher.text,
             text_after_error=self._text_after_error,
             bounded=bounded,
             identities=identities,
@@ -347,7 +349,7 @@ class KeyBuilder:
 
     def _argument(self, name: str, value: Any, signature: inspect.Signature | None = None) -> str:
         try:
-            return text_of_self(value) if self._is_method and name == "self" else text_of(value)
+            return self.self_watcher.text(value) if self._is_method and name == "self" else text_of(value)
         except TypeError as error:
             return self._text_after_error(name, value, error, signature)
 

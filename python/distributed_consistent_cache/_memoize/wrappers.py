@@ -135,6 +135,7 @@ class Memoized(_Memo, Generic[_Params, _Result]):
         self._cache = cache
         self._function = function
         self._key_builder = key_builder
+        key_builder.self_watcher.memoized = weakref.ref(self)
         self._namespace = namespace
         self._policy = policy
         self._results = FunctionResults(cache, key_builder.prefix, policy)
