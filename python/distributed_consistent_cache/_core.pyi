@@ -213,8 +213,8 @@ class NodeDownError(CacheError):
     """The node that was addressed is down. Nothing was done."""
 
 class QuorumError(CacheError):
-    """Fewer replicas responded than the quorum requires. A write that some of
-    them stored is not undone, and will be replicated.
+    """The server did not confirm the call, or fewer replicas did than the quorum
+    requires. A write is not undone, and may still take effect.
     """
 
 class SerializationError(CacheError):
@@ -1578,9 +1578,23 @@ class _Factory(Protocol[_Result_co, _Value_co]):
 
 @disjoint_base
 class Cache(Generic[_Value]):
-    """An in-process cache of N nodes that stores each entry on R of them. The
-    newest timestamp wins. It is thread-safe. For a cache on Redis or Valkey,
-    use `Cache.from_url` or `Cache.connect`.
+    """A thread-safe cache, in this process or on Redis and Valkey. Most
+    programs need only these calls:
+
+    - `Cache.from_url(url)` opens it: "memory://", "local://name" or
+      "redis://host". `close()` closes it.
+    - `put(key, value, timestamp)`, `get(key)` and `remove(key, timestamp)`
+      write and read with timestamps. The newest wins.
+    - `set(key, value, ttl)`, `get_value(key)` and `delete(key)` are their
+      forms without timestamps.
+    - `add(key, value)` stores only a new key, and `incr(key)` counts.
+    - `@memoize(ttl=60)` caches the results of a function.
+    - `clear_tag(tag)` invalidates all results with a tag.
+    - `lock(key, ttl)` makes workers take turns.
+
+    `Cache(..)`, `Cache.local` and `Cache.connect` are the forms of `from_url`
+    for its three kinds of URL. `Cache(..)` takes the arguments below. It has
+    N nodes in this process, and stores each entry on R of them.
 
     Cache(nodes=1, node_capacity="64MiB") is a plain bounded LRU cache.
     `Cache[Report](..)` tells a type checker the type of the values.
@@ -2802,7 +2816,8 @@ class Cache(Generic[_Value]):
         node_entries: None = None,
     ) -> Cache[Any]:
         """Connect to running Valkey or Redis servers. All processes that connect
-        with the same prefix share one cache.
+        with the same prefix share one cache. It is the form of `from_url` for
+        "redis://host".
 
         urls: a str or an iterable of str. A str may list several URLs,
         separated by commas, semicolons or whitespace. One URL names a single
@@ -2877,7 +2892,8 @@ class Cache(Generic[_Value]):
     @staticmethod
     def local(name: str, memory: _Int | str | None = None, **options: Unpack[LocalOptions]) -> Cache[Any]:
         """Open a cache that all of this user's processes on this host share. The
-        first starts a Valkey or Redis server on a private Unix socket.
+        first starts a Valkey or Redis server on a private Unix socket. It is
+        the form of `from_url` for "local://name".
 
         The server outlives the process that started it, restarts empty after a
         crash, and stops 10 seconds after its last client exits or dies. A

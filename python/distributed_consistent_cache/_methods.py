@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Never
 
 # Import everything now, not on first use: a fork while another thread imports leaves that module locked in the child.
 from ._base import misses
-from ._base.hints import hides_unknown, unexpected_keyword
+from ._base.hints import add_method_hints, hides_unknown, unexpected_keyword
 from ._base.options import parse_values
 from ._compute.bypass import bypassing
 from ._compute.get_or_compute import resolve_many, resume
@@ -139,8 +139,15 @@ def get_or_compute_many(
     return values
 
 
+@hides_unknown
 def add(
-    self: Cache[Any], key: str, value: Any, ttl: _Seconds | None = None, *, write_quorum: _Quorum | None = None
+    self: Cache[Any],
+    key: str,
+    value: Any,
+    ttl: _Seconds | None = None,
+    *,
+    write_quorum: _Quorum | None = None,
+    **unknown: Never,
 ) -> bool:
     """Store a value only if the key has none.
 
@@ -153,6 +160,8 @@ def add(
     >>> cache.add("first", "Ada"), cache.add("first", "Bob")
     (True, False)
     """
+    if unknown:
+        raise unexpected_keyword("add", unknown, ("ttl",))
     return run_sync(Entries(SyncDriver(self)).add(key, value, ttl, write_quorum))
 
 
@@ -170,8 +179,15 @@ def replace(
     return run_sync(Entries(SyncDriver(self)).replace(key, value, ttl, write_quorum))
 
 
+@hides_unknown
 def incr(
-    self: Cache[Any], key: str, by: _Int = 1, *, ttl: _Seconds | None = None, write_quorum: _Quorum | None = None
+    self: Cache[Any],
+    key: str,
+    by: _Int = 1,
+    *,
+    ttl: _Seconds | None = None,
+    write_quorum: _Quorum | None = None,
+    **unknown: Never,
 ) -> int:
     """Add to a counter and return the sum. A missing key counts as 0.
 
@@ -187,6 +203,8 @@ def incr(
     >>> cache.incr("visits:today"), cache.incr("visits:today", 10)
     (1, 11)
     """
+    if unknown:
+        raise unexpected_keyword("incr", unknown, ("by", "ttl"))
     return run_sync(Entries(SyncDriver(self)).incr(key, by, ttl, write_quorum))
 
 
@@ -471,6 +489,9 @@ _cache_class.fresh = fresh
 _cache_class.lock = lock
 _cache_class.from_url = staticmethod(from_url)
 _cache_class.__setattr__ = _set_attribute
+
+add_method_hints(Cache)
+add_method_hints(AsyncCache)
 
 _set_callbacks(
     recipe_for=_recipe_for,

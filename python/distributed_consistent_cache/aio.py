@@ -275,10 +275,19 @@ class AsyncCache(Generic[_Value]):
             write_quorum,
         )
 
+    @hides_unknown
     async def add(
-        self, key: str, value: _Value, ttl: _Seconds | None = None, *, write_quorum: _Quorum | None = None
+        self,
+        key: str,
+        value: _Value,
+        ttl: _Seconds | None = None,
+        *,
+        write_quorum: _Quorum | None = None,
+        **unknown: Never,
     ) -> bool:
         """See `Cache.add`."""
+        if unknown:
+            raise unexpected_keyword("add", unknown, ("ttl",))
         return await Entries(self._driver()).add(key, value, ttl, write_quorum)
 
     async def replace(
@@ -287,10 +296,19 @@ class AsyncCache(Generic[_Value]):
         """See `Cache.replace`."""
         return await Entries(self._driver()).replace(key, value, ttl, write_quorum)
 
+    @hides_unknown
     async def incr(
-        self, key: str, by: _Int = 1, *, ttl: _Seconds | None = None, write_quorum: _Quorum | None = None
+        self,
+        key: str,
+        by: _Int = 1,
+        *,
+        ttl: _Seconds | None = None,
+        write_quorum: _Quorum | None = None,
+        **unknown: Never,
     ) -> int:
         """See `Cache.incr`."""
+        if unknown:
+            raise unexpected_keyword("incr", unknown, ("by", "ttl"))
         return await Entries(self._driver()).incr(key, by, ttl, write_quorum)
 
     async def pop(self, key: str, default: Any = None, *, write_quorum: _Quorum | None = None) -> tuple[Any, int]:

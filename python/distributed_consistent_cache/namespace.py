@@ -13,7 +13,7 @@ import inspect
 from typing import TYPE_CHECKING, Any, Generic, Never, Self, TypeVar
 
 from ._base import misses
-from ._base.hints import hides_unknown, unexpected_keyword
+from ._base.hints import add_method_hints, hides_unknown, unexpected_keyword
 from ._base.options import parse_values
 from ._base.subclasses import overrides_compound_calls
 from ._base.text import type_name
@@ -262,16 +262,22 @@ class _SyncNamespace(_NamespaceBase):
         """See `Cache.lock`. Clearing the namespace does not release it."""
         return Lock(LockState(self._names, key, ttl, timeout), self._driver, lambda: AsyncCache(self._root)._driver())
 
-    def add(self, key: str, value: Any, ttl: Any = None, *, write_quorum: Any = None) -> Any:
+    @hides_unknown
+    def add(self, key: str, value: Any, ttl: Any = None, *, write_quorum: Any = None, **unknown: Never) -> Any:
         """See `Cache.add`."""
+        if unknown:
+            raise unexpected_keyword("add", unknown, ("ttl",))
         return run_sync(self._entries.add(key, value, ttl, write_quorum))
 
     def replace(self, key: str, value: Any, *, ttl: Any = None, write_quorum: Any = None) -> Any:
         """See `Cache.replace`."""
         return run_sync(self._entries.replace(key, value, ttl, write_quorum))
 
-    def incr(self, key: str, by: Any = 1, *, ttl: Any = None, write_quorum: Any = None) -> Any:
+    @hides_unknown
+    def incr(self, key: str, by: Any = 1, *, ttl: Any = None, write_quorum: Any = None, **unknown: Never) -> Any:
         """See `Cache.incr`."""
+        if unknown:
+            raise unexpected_keyword("incr", unknown, ("by", "ttl"))
         return run_sync(self._entries.incr(key, by, ttl, write_quorum))
 
     def touch(self, key: str, ttl: Any) -> Any:
@@ -429,16 +435,22 @@ class _AsyncNamespace(_NamespaceBase):
         """See `Namespace.lock`. Use it with `async with`, without `await`."""
         return AsyncLock(LockState(self._names, key, ttl, timeout), self._driver)
 
-    async def add(self, key: str, value: Any, ttl: Any = None, *, write_quorum: Any = None) -> Any:
+    @hides_unknown
+    async def add(self, key: str, value: Any, ttl: Any = None, *, write_quorum: Any = None, **unknown: Never) -> Any:
         """See `Cache.add`."""
+        if unknown:
+            raise unexpected_keyword("add", unknown, ("ttl",))
         return await self._entries.add(key, value, ttl, write_quorum)
 
     async def replace(self, key: str, value: Any, *, ttl: Any = None, write_quorum: Any = None) -> Any:
         """See `Cache.replace`."""
         return await self._entries.replace(key, value, ttl, write_quorum)
 
-    async def incr(self, key: str, by: Any = 1, *, ttl: Any = None, write_quorum: Any = None) -> Any:
+    @hides_unknown
+    async def incr(self, key: str, by: Any = 1, *, ttl: Any = None, write_quorum: Any = None, **unknown: Never) -> Any:
         """See `Cache.incr`."""
+        if unknown:
+            raise unexpected_keyword("incr", unknown, ("by", "ttl"))
         return await self._entries.incr(key, by, ttl, write_quorum)
 
     async def touch(self, key: str, ttl: Any) -> Any:
@@ -600,3 +612,5 @@ Cache.namespace = _cache_namespace  # type: ignore[method-assign]
 _async_cache_namespace.__name__ = "namespace"
 _async_cache_namespace.__qualname__ = "AsyncCache.namespace"
 AsyncCache.namespace = _async_cache_namespace  # type: ignore[method-assign]
+
+add_method_hints(_NamespaceBase)

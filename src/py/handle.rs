@@ -34,9 +34,23 @@ use dcc_embedded::runtime::embedded::Embedded;
 use dcc_remote::client::counting::HitSource;
 use dcc_remote::engine::Servers;
 
-/// An in-process cache of N nodes that stores each entry on R of them. The
-/// newest timestamp wins. It is thread-safe. For a cache on Redis or Valkey,
-/// use `Cache.from_url` or `Cache.connect`.
+/// A thread-safe cache, in this process or on Redis and Valkey. Most
+/// programs need only these calls:
+///
+/// - `Cache.from_url(url)` opens it: "memory://", "local://name" or
+///   "redis://host". `close()` closes it.
+/// - `put(key, value, timestamp)`, `get(key)` and `remove(key, timestamp)`
+///   write and read with timestamps. The newest wins.
+/// - `set(key, value, ttl)`, `get_value(key)` and `delete(key)` are their
+///   forms without timestamps.
+/// - `add(key, value)` stores only a new key, and `incr(key)` counts.
+/// - `@memoize(ttl=60)` caches the results of a function.
+/// - `clear_tag(tag)` invalidates all results with a tag.
+/// - `lock(key, ttl)` makes workers take turns.
+///
+/// `Cache(..)`, `Cache.local` and `Cache.connect` are the forms of `from_url`
+/// for its three kinds of URL. `Cache(..)` takes the arguments below. It has
+/// N nodes in this process, and stores each entry on R of them.
 ///
 /// Cache(nodes=1, node_capacity="64MiB") is a plain bounded LRU cache.
 /// `Cache[Report](..)` tells a type checker the type of the values.

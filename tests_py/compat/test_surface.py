@@ -12,6 +12,8 @@ from support.outside import needs
 from . import breaks, surface
 from .record import FIXTURES
 
+pytestmark = pytest.mark.filterwarnings("ignore:.* is internal to the command line:DeprecationWarning")
+
 PACKAGE = "distributed_consistent_cache"
 RELEASES = {path.parent.name: json.loads(path.read_bytes()) for path in sorted(FIXTURES.glob("*/surface.json"))}
 

@@ -1,4 +1,4 @@
-"""Errors for the arguments that users of other caches try first. Each names the right call."""
+"""Errors for the arguments and methods that users of other caches try first. Each names the right call."""
 
 from __future__ import annotations
 
@@ -23,10 +23,66 @@ _HINTS: Final = {
     "nx": "To store only if the key has no value, call add()",
     "xx": "To store only if the key has a value, call replace()",
     "timestamp": "For a write with a timestamp, call put()",
+    **dict.fromkeys(("delta", "amount"), "For the step of incr, pass by="),
+    "tags": "To tag a value, call set() or get_or_compute()",
     "maxsize": "The cache bounds its own size: see node_capacity and node_entries",
     **dict.fromkeys(("key_builder", "make_name", "key_prefix"), "To choose the key, pass key= or version= to memoize"),
     **dict.fromkeys(("args_to_ignore", "exclude"), "To leave arguments out of the key, pass ignore= to memoize"),
 }
+
+_METHOD_HINTS: Final = {
+    "keys": "Iterate over the cache itself",
+    **dict.fromkeys(("items", "values"), "Use Cache.mapping(), or get_many(keys)"),
+    **dict.fromkeys(("exists", "has_key"), "Write `key in cache`, or await contains(key)"),
+    "set_many": "Call put_many(items)",
+    "delete_many": "Call remove_many(keys)",
+    "get_or_set": "Call get_or_compute(key, function, ttl=60)",
+    "decr": "Call incr(key, -1)",
+    "expire": "Call touch(key, ttl)",
+    "cached": "Write @cache.memoize(ttl=60)",
+    "invalidate": "Call delete(key) or clear_tag(tag)",
+}
+
+
+class MissingMethod:
+    """Stands for a method of other caches. Reading it from an instance raises an AttributeError that names ours.
+
+    A `__getattr__` would cover every name, but on Python 3.11 it slows each method call by a fifth of a hit's time.
+    """
+
+    def __init__(self, home: type[Any], name: str) -> None:
+        self._home = home
+        self._name = name
+        self.__doc__ = f"{_METHOD_HINTS[name]}."
+
+    def __repr__(self) -> str:
+        return "<not a method>"
+
+    def __get__(self, instance: object, owner: type[Any]) -> Any:
+        # A subclass may inherit this name from a later base class.
+        later_bases = super(self._home, owner if instance is None else instance)
+        found = getattr(later_bases, self._name, self)
+        if found is not self or instance is None:
+            return found
+        raise AttributeError(f"{owner.__name__!r} object has no attribute {self._name!r}. {_METHOD_HINTS[self._name]}")
+
+
+def add_method_hints(cls: Any) -> None:
+    """Give a class its `MissingMethod`s, and leave them out of the `dir` of its instances."""
+
+    def names(self: object) -> list[str]:
+        return [name for name in object.__dir__(self) if name not in _METHOD_HINTS or hasattr(self, name)]
+
+    names.__name__ = "__dir__"
+    cls.__dir__ = names
+    for name in _METHOD_HINTS:
+        setattr(cls, name, MissingMethod(cls, name))
+
+
+def warn_of_deprecated_module(name: str) -> None:
+    """Warn the importer of a former module of the command line."""
+    message = f"{name} is deprecated, because it is internal to the command line. Run dccache with --json instead"
+    warnings.warn(message, DeprecationWarning, stacklevel=3)
 
 
 def suggestion(name: str, known: Iterable[str]) -> str:

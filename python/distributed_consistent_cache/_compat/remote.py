@@ -1,4 +1,4 @@
-"""`distributed_consistent_cache.remote` is an alias of `_cli/http_client.py`.
+"""`distributed_consistent_cache.remote` is a deprecated alias of `_cli/http_client.py`.
 
 Releases gave `ask` two signatures. Importing this module makes it accept the earlier one too.
 """
@@ -8,6 +8,7 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
+from distributed_consistent_cache._base.hints import warn_of_deprecated_module
 from distributed_consistent_cache._cli import http_client
 
 _ask_with_arguments = http_client.ask
@@ -30,4 +31,5 @@ def _ask(*args: Any, **kwargs: Any) -> int:
 
 
 http_client.ask = _ask
+warn_of_deprecated_module(__name__)
 sys.modules[__name__] = http_client

@@ -1,4 +1,4 @@
-"""`distributed_consistent_cache.simulate` is an alias of `_cli/simulate.py`.
+"""`distributed_consistent_cache.simulate` is a deprecated alias of `_cli/simulate.py`.
 
 Releases gave `summary` two signatures. Importing this module makes it accept the earlier one, without `what`, too.
 """
@@ -7,6 +7,7 @@ import functools
 import sys
 from typing import Any
 
+from distributed_consistent_cache._base.hints import warn_of_deprecated_module
 from distributed_consistent_cache._cli import simulate
 
 _summary_of_run = simulate.summary
@@ -21,4 +22,5 @@ def _summary(*args: Any, **kwargs: Any) -> str:
 
 
 simulate.summary = _summary
+warn_of_deprecated_module(__name__)
 sys.modules[__name__] = simulate

@@ -155,7 +155,8 @@ impl Cache {
     }
 
     /// Connect to running Valkey or Redis servers. All processes that connect
-    /// with the same prefix share one cache.
+    /// with the same prefix share one cache. It is the form of `from_url` for
+    /// "redis://host".
     ///
     /// urls: a str or an iterable of str. A str may list several URLs,
     /// separated by commas, semicolons or whitespace. One URL names a single
@@ -310,7 +311,8 @@ impl Cache {
     }
 
     /// Open a cache that all of this user's processes on this host share. The
-    /// first starts a Valkey or Redis server on a private Unix socket.
+    /// first starts a Valkey or Redis server on a private Unix socket. It is
+    /// the form of `from_url` for "local://name".
     ///
     /// The server outlives the process that started it, restarts empty after a
     /// crash, and stops 10 seconds after its last client exits or dies. A

@@ -7,6 +7,7 @@ import pytest
 
 import distributed_consistent_cache as package
 from distributed_consistent_cache import simulation, testing
+from distributed_consistent_cache._base.hints import MissingMethod
 from support.manual import page
 from support.paths import DOCS, ROOT
 
@@ -15,7 +16,7 @@ TEXT = "".join(path.read_text(encoding="utf-8") for path in PAGES)
 
 
 def public(cls):
-    return {name for name in vars(cls) if not name.startswith("_")}
+    return {name for name in vars(cls) if not name.startswith("_") and not isinstance(vars(cls)[name], MissingMethod)}
 
 
 def test_the_pages_agree_with_the_docstrings():
@@ -51,3 +52,11 @@ def test_memoize_is_shown_as_a_decorator_of_any_function():
 
     assert "    negative_ttl: Seconds | None = None,\n" in signature
     assert "Coroutine" not in signature
+
+
+@pytest.mark.parametrize("text", [package.Cache.__doc__, page("reference/index")], ids=["docstring", "reference"])
+def test_the_core_calls_come_first(text):
+    core = "from_url close put get remove set get_value delete add incr memoize clear_tag lock"
+    beginning = "\n".join(text.splitlines()[:15])
+
+    assert set(core.split()) <= set(re.findall(r"`(?:Cache\.|@)?(\w+)", beginning))

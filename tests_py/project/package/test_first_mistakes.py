@@ -175,3 +175,44 @@ def test_unknown_argument_suggests_the_nearest(cache):
         cache.memoize(verison=2)
     with pytest.raises(TypeError, match="Did you mean 'tags'"):
         cache.set("key", 1, tag="a")
+
+
+@pytest.fixture(params=["sync", "async", "namespace", "async namespace"])
+def any_view(request, cache):
+    root = AsyncCache(cache) if "async" in request.param else cache
+    return root.namespace("users") if "namespace" in request.param else root
+
+
+@pytest.mark.parametrize(
+    ("name", "advice"),
+    [("keys", "Iterate"), ("items", "mapping"), ("delete_many", "remove_many"), ("get_or_set", "get_or_compute")],
+)
+def test_a_method_of_other_caches_is_missing_and_names_ours(any_view, name, advice):
+    with pytest.raises(AttributeError, match=f"no attribute '{name}'.*{advice}"):
+        getattr(any_view, name)
+    assert name not in dir(any_view)
+
+
+def test_a_subclass_can_define_the_methods_of_other_caches():
+    class Listing:
+        def keys(self):
+            return list(self)
+
+    class Own(Cache, Listing):
+        pass
+
+    own = Own(nodes=1)
+    own.items = 3
+
+    assert (own.keys(), own.items, Own.keys) == ([], 3, Listing.keys)
+    assert {"keys", "items"} <= set(dir(own))
+
+
+@pytest.mark.parametrize(
+    ("method", "argument", "advice"),
+    [("add", "timeout", "ttl="), ("add", "tags", "call set"), ("incr", "delta", "by="), ("incr", "expire", "ttl=")],
+)
+def test_an_argument_of_other_caches_names_ours(any_view, cache, method, argument, advice):
+    with pytest.raises(TypeError, match=f"'{argument}'; nothing was done.*{advice}"):
+        asyncio.run(getattr(any_view, method)("key", 1, **{argument: 5}))
+    assert list(cache) == []

@@ -145,7 +145,13 @@ def test_importing_the_package_loads_neither_asyncio_nor_the_command_line():
 
 
 @pytest.mark.parametrize(("released", "current"), ALIASES.items())
-def test_a_released_module_name_gives_the_module_in_cli(released, current):
+def test_a_released_module_name_gives_the_module_in_cli_and_warns_its_importer(released, current):
     module = importlib.import_module(f"{PACKAGE}._cli.{current}")
+    sys.modules.pop(f"{PACKAGE}.{released}", None)
+
+    with pytest.warns(DeprecationWarning, match=f"{released} is deprecated") as caught:
+        __import__(f"{PACKAGE}.{released}")
+
+    assert caught[0].filename == __file__
     assert importlib.import_module(f"{PACKAGE}.{released}") is module
     assert getattr(distributed_consistent_cache, released) is module
