@@ -21,7 +21,7 @@
 //! the replay takes. In the second case the process has advanced the watermark and waited for the replicas, so the loss
 //! is a restart, or a failover to a replica that the other clients saw lagging. In the third case the journal knows.
 //! All of those begin an epoch, and a client that saw none of this finds the stored history id outdated.
-//! `docs/reference/limits.md` has the limits.
+//! `docs/reference/limits.md` and `src/limits.md` have the limits.
 
 use std::sync::Arc;
 

@@ -16,7 +16,7 @@ use pyo3::types::PyTuple;
 
 use crate::arguments::convert;
 use crate::engine::Engine;
-use crate::errors::raise;
+use crate::errors::{raise, raise_from};
 use crate::handle::{Cache, miss};
 use crate::hit::hot::{Admission, Call, Decoder, HotLookup, SharedStamps};
 use crate::pickle::decode::{FetchedValue, Unpacker, hit};
@@ -502,7 +502,7 @@ impl<'c, 'py> Reader<'c, 'py> {
             Engine::Servers(servers) => wait_for(self.py, || block_on(servers.client.get(key, true, quorum)))?,
         };
 
-        Ok(match found.map_err(raise)? {
+        Ok(match found.map_err(|error| raise_from(self.engine, error))? {
             Some((version, fetched)) => {
                 let value = self.decode_from(HitSource::Server, key, fetched)?;
                 Lookup::Hit(value, version.timestamp, version.lifetime)

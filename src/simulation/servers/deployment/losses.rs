@@ -1,4 +1,4 @@
-//! The oracle's record of lost writes, and the limits of the guarantee that `docs/reference/limits.md` states for them.
+//! The oracle's record of lost writes, and the limits of the guarantee that `src/limits.md` states for them.
 //!
 //! An invalidation that failed, or that a server has lost, is in force through its client's journal, or through an epoch. Either
 //! needs a client that can reach the server.

@@ -16,7 +16,7 @@
 //! | D8 | No write reaches another cluster. |
 //! | D9 | In a calm run, and after the faults of another, the cache is a dict: see `dict.rs`. |
 //!
-//! Each exception stands for a limit in `docs/reference/limits.md`. It names its cause, and the keys and the time that the cause affects.
+//! Each exception stands for a limit in `src/limits.md` or the manual. It names its cause, and the keys and the time that the cause affects.
 
 mod availability;
 mod dict;
