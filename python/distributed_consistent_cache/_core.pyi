@@ -1403,6 +1403,10 @@ class _ScanOps:
     def matching(cache: Cache[Any], pattern: str) -> KeyIterator:
         """The keys that match a pattern of literals and stars, including deleted ones."""
     @staticmethod
+    def unfiltered(cache: Cache[Any], prefix: str) -> KeyIterator:
+        """Like `narrowed`, with the library's own keys. For scans that invalidate."""
+
+    @staticmethod
     def narrowed(cache: Cache[Any], prefix: str) -> KeyIterator:
         """The live keys. Servers leave out most of those that lack the prefix."""
     @staticmethod

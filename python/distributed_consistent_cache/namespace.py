@@ -334,7 +334,9 @@ class _SyncNamespace(_NamespaceBase):
         """Invalidate all its entries with one write. See `Cache.clear`."""
         if timestamp is not None:
             _refuse_pattern(timestamp)
-            return int(self.remove_many(iter(self), timestamp))
+            prefix = self._read_prefix()
+            keys = (key[len(prefix) :] for key in _ScanOps.unfiltered(self._root, prefix) if key.startswith(prefix))
+            return int(self.remove_many(keys, timestamp))
         return run_sync(generations.clear(self._driver, self._names))
 
     def awaited(self, cache: Any) -> Any:

@@ -104,7 +104,7 @@ impl Store for Servers {
 
         let mut keys = Keys::default();
         block_on(self.client.keys(async |live| {
-            for (key, _) in live.iter().filter(|(key, _)| !is_internal(key.bytes())) {
+            for (key, _) in live {
                 keys.push(key.bytes());
             }
             Ok(())

@@ -29,3 +29,17 @@ def test_deleting_every_listed_key_leaves_a_held_lock(cache):
     with cache.lock("import", ttl=600):
         assert cache.remove_many(list(cache)) == 1
         assert not cache.lock("import", ttl=600).acquire(blocking=False)
+
+
+def test_clears_reach_a_key_that_looks_like_a_record_of_the_library(cache):
+    name = "a:dcc:namespace:b"
+    length = cache.memoize(ttl=600)(len)
+    length.prime(0, f"some text and {name}")
+    users = cache.namespace("users")
+    users.set(name, "old")
+
+    length.cache_clear()
+    users.clear(cache.now())
+
+    assert length(f"some text and {name}") == 31
+    assert users.get_value(name) is None

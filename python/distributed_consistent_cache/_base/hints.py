@@ -44,39 +44,19 @@ _METHOD_HINTS: Final = {
 }
 
 
-class MissingMethod:
-    """Stands for a method of other caches. Reading it from an instance raises an AttributeError that names ours.
-
-    A `__getattr__` would cover every name, but on Python 3.11 it slows each method call by a fifth of a hit's time.
-    """
-
-    def __init__(self, home: type[Any], name: str) -> None:
-        self._home = home
-        self._name = name
-        self.__doc__ = f"{_METHOD_HINTS[name]}."
-
-    def __repr__(self) -> str:
-        return "<not a method>"
-
-    def __get__(self, instance: object, owner: type[Any]) -> Any:
-        # A subclass may inherit this name from a later base class.
-        later_bases = super(self._home, owner if instance is None else instance)
-        found = getattr(later_bases, self._name, self)
-        if found is not self or instance is None:
-            return found
-        raise AttributeError(f"{owner.__name__!r} object has no attribute {self._name!r}. {_METHOD_HINTS[self._name]}")
-
-
 def add_method_hints(cls: Any) -> None:
-    """Give a class its `MissingMethod`s, and leave them out of the `dir` of its instances."""
+    """Make the AttributeError for a method of other caches name the right call."""
 
-    def names(self: object) -> list[str]:
-        return [name for name in object.__dir__(self) if name not in _METHOD_HINTS or hasattr(self, name)]
+    def missing(self: Any, name: str) -> Any:
+        # A subclass may inherit this hook from a later base class.
+        if (inherited := getattr(super(cls, self), "__getattr__", None)) is not None:
+            return inherited(name)
 
-    names.__name__ = "__dir__"
-    cls.__dir__ = names
-    for name in _METHOD_HINTS:
-        setattr(cls, name, MissingMethod(cls, name))
+        hint = f". {_METHOD_HINTS[name]}" if name in _METHOD_HINTS else ""
+        raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}{hint}")
+
+    missing.__name__ = "__getattr__"
+    cls.__getattr__ = missing
 
 
 def warn_of_deprecated_module(name: str) -> None:

@@ -24,7 +24,7 @@ import weakref
 from types import FunctionType
 from typing import Any, Final, NamedTuple
 
-from .._core import _CacheInfo
+from .._core import _CacheInfo, _ScanOps
 from .object_state import is_plain_data, state_of
 from .opaque import UNREADABLE_NAME, is_closure, is_compiled_closure
 from .text import digest
@@ -85,7 +85,7 @@ def remove_plain_results(cache: Any) -> None:
     """Remove the results of each definition's first closure. After a restore, they may be another closure's."""
     if names := list(_registry_of(cache).plain_names):
         is_plain = re.compile(f"(?:{'|'.join(map(re.escape, names))})(?!&)").search
-        cache.remove_many(filter(is_plain, cache))
+        cache.remove_many(filter(is_plain, _ScanOps.unfiltered(cache, "")))
 
 
 def warn_of_common_key(cache: Any, function: Any) -> None:

@@ -34,8 +34,8 @@ class SelfWatcher:
         self.memoized: Callable[[], Any] = lambda: None
         self._calls = 0
         self._changes = 0
-        # By the id of an instance: a weak reference, if its class allows one, and the hash of its latest text.
-        self._latest: dict[int, tuple[weakref.ref[Any] | None, int]] = {}
+        # By the id of an instance: a reference to it, and the hash of its latest text.
+        self._latest: dict[int, tuple[Callable[[], Any], int]] = {}
         # The instances that have their own results, by their text.
         self._named: dict[str, weakref.ref[Any]] = {}
 
@@ -45,6 +45,8 @@ class SelfWatcher:
         if self._calls < _WATCHED_CALLS:
             self._calls += 1
             self._watch(instance, text)
+            if self._calls >= _WATCHED_CALLS:
+                self._latest.clear()
         return text
 
     def _watch(self, instance: Any, text: str) -> None:
@@ -54,13 +56,14 @@ class SelfWatcher:
             self._check(sum(reference() is None for reference in self._named.copy().values()), _IS_SHORT_LIVED)
             return
 
-        cls: Any = type(instance)
-        reference, text_hash = self._latest.get(id(instance), (None, hash(text)))
-        # Without a weak reference, the id may be that of an earlier object. So only a mutable class counts.
-        is_same_object = cls.__hash__ is None if reference is None else reference() is instance
-        self._changes += is_same_object and text_hash != hash(text)
+        # A freed object's id is used again. So the latest instance that has no weak references is kept alive.
+        has_weak_references = bool(type(instance).__weakrefoffset__)
+        slot = id(instance) if has_weak_references else 0
+        if (latest := self._latest.get(slot)) is not None:
+            reference, text_hash = latest
+            self._changes += reference() is instance and text_hash != hash(text)
 
-        self._latest[id(instance)] = (weakref.ref(instance) if cls.__weakrefoffset__ else None, hash(text))
+        self._latest[slot] = (weakref.ref(instance) if has_weak_references else lambda: instance, hash(text))
         self._check(self._changes, _CHANGES)
 
     def _check(self, lost_keys: int, cause: str) -> None:

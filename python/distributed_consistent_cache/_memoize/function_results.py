@@ -13,7 +13,7 @@ import time
 from typing import TYPE_CHECKING, Any, Final
 
 from .._compute.dependencies import invalidate_dependents
-from .._core import Cache, CacheError, _CacheInfo, _FillOps
+from .._core import Cache, CacheError, _CacheInfo, _FillOps, _ScanOps
 from .._operations import generation_keys
 from .._singleflight.queues import counting, singleflight_of
 from .._transactions.state import repeat_at_end, suspended
@@ -120,7 +120,9 @@ class FunctionResults:
         try:
             with suspended():
                 return await driver.in_thread(
-                    lambda: cache.remove_many((key for key in cache if key.startswith(prefix)), before)
+                    lambda: cache.remove_many(
+                        (key for key in _ScanOps.unfiltered(cache, prefix) if key.startswith(prefix)), before
+                    )
                 )
         finally:
             # The scan misses the results that have expired, but others may depend on them.

@@ -140,8 +140,9 @@ impl<R: Runtime> Cluster<R> {
     }
 
     /// The live keys of a batch of partitions starting at `from`, and the next cursor; `None` at the end.
+    /// They include the library's own.
     pub fn some_keys(&self, from: PartitionId) -> Option<(Vec<Keys>, PartitionId)> {
-        self.key_batch(from, |id| self.live_keys(id))
+        self.key_batch(from, |id| self.live_keys_where(id, |_| true))
     }
 
     /// Collects `keys` of partitions from `from` until a batch is full, and returns the next cursor; `None` at the end.
@@ -244,12 +245,16 @@ impl<R: Runtime> Cluster<R> {
 
     /// The live keys of a partition: those that a get would find, except the library's own.
     fn live_keys(&self, id: PartitionId) -> Keys {
+        self.live_keys_where(id, |key| !is_internal(key))
+    }
+
+    fn live_keys_where(&self, id: PartitionId, is_wanted: fn(&[u8]) -> bool) -> Keys {
         let now_ms = self.runtime.now_ms();
         let collect = |scanned: &mut ScannedKeys, node: &mut Node, _| scanned.add(node, id, |known| known.at(now_ms));
         let scanned = self.scan_holders(id, ScanTargets::ReadTargets, ScannedKeys::default, collect);
         // A value on an unsynced node is ignored if a synced node replied. Its markers and expired entries still count.
         let is_counted = |known: Known, is_synced| is_synced || !scanned.has_authority || !known.is_live();
-        scanned.live(|key, known, is_synced| !is_internal(key) && is_counted(known, is_synced))
+        scanned.live(|key, known, is_synced| is_wanted(key) && is_counted(known, is_synced))
     }
 
     /// Every key of a partition that has a value on any holder, authoritative or not, so that none is missed.

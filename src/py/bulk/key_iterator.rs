@@ -19,6 +19,7 @@ use crate::handle::Cache;
 use crate::runners::green::{hub_sleep, wait_and_catch, wait_for};
 use crate::runtime::native::WithoutGil;
 use crate::runtime::unwinding::Run;
+use dcc_core::model::internal_key::is_internal;
 use dcc_core::store::{Keys, Store};
 use dcc_core::system::block_on::block_on;
 use dcc_core::system::fork::generation;
@@ -62,6 +63,8 @@ struct IterState {
     puts: Option<u64>,
     /// How many more keys must be found before the next is returned.
     read_ahead: u64,
+    /// Whether it also returns the keys that look like the library's own.
+    is_unfiltered: bool,
 }
 
 impl IterState {
@@ -75,7 +78,9 @@ impl IterState {
             };
             self.returned += 1;
             self.keys_since_yield += 1;
-            return Some(PyString::from_bytes(py, key));
+            if self.is_unfiltered || !is_internal(key) {
+                return Some(PyString::from_bytes(py, key));
+            }
         }
     }
 
@@ -101,7 +106,13 @@ impl KeyIterator {
     /// Iterates over the keys on servers that match a pattern, including deleted ones.
     pub(crate) fn matching(cache: Bound<'_, Cache>, pattern: &str) -> PyResult<Self> {
         cache.get().on_servers()?;
-        Self::new(cache, KeyScan::matching(pattern.as_bytes()))
+        Self::new(cache, KeyScan::matching(pattern.as_bytes())).map(Self::unfiltered)
+    }
+
+    /// Includes the library's own keys. A user's key can look like one, and a scan that invalidates must not miss it.
+    pub(crate) fn unfiltered(self) -> Self {
+        self.state.lock().is_unfiltered = true;
+        self
     }
 
     fn new(cache: Bound<'_, Cache>, scan: KeyScan) -> PyResult<Self> {

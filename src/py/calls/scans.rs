@@ -28,6 +28,12 @@ impl ScanOps {
         KeyIterator::live(cache, prefix)
     }
 
+    /// Like `narrowed`, with the library's own keys. For scans that invalidate.
+    #[staticmethod]
+    fn unfiltered(cache: Bound<'_, Cache>, prefix: &str) -> PyResult<KeyIterator> {
+        KeyIterator::live(cache, prefix).map(KeyIterator::unfiltered)
+    }
+
     /// Those of the keys that have a value. No value is read.
     #[staticmethod]
     fn live(py: Python<'_>, cache: &Cache, keys: Vec<String>) -> PyResult<Vec<String>> {

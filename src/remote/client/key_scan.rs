@@ -11,9 +11,9 @@ use crate::backend::nested_caches::NestedCaches;
 use crate::backend::scan::Scan;
 use crate::backend::{Backend, Fetch, Lookup, Roster};
 use dcc_core::model::error::Error;
+use dcc_core::model::generation_key;
 use dcc_core::model::hash::KeyFingerprint;
 use dcc_core::model::ids::NodeId;
-use dcc_core::model::internal_key::is_internal;
 use dcc_core::model::key::Key;
 use dcc_core::model::node_set::NodeSet;
 use dcc_core::store::Keys;
@@ -141,7 +141,7 @@ impl Pass {
             self.nested = NestedCaches::default();
         }
 
-        names.retain(|name| !is_internal(name) && !seen.contains(&KeyFingerprint::of(name)));
+        names.retain(|name| !generation_key::is_hidden(name) && !seen.contains(&KeyFingerprint::of(name)));
         self.names = names;
         true
     }

@@ -82,7 +82,7 @@ def test_first_calls_of_lasting_instances_do_not_warn(client_class, caplog):
     assert caplog.messages == []
 
 
-@pytest.mark.parametrize("options", [{}, {"frozen": True, "slots": True}])
+@pytest.mark.parametrize("options", [{}, {"slots": True}, {"frozen": True, "slots": True}])
 def test_different_values_and_arguments_do_not_warn(client_class, options, caplog):
     value_class = dataclasses.dataclass(**options)(client_class)
     lasting = value_class(-1)

@@ -190,7 +190,7 @@ def any_view(request, cache):
 def test_a_method_of_other_caches_is_missing_and_names_ours(any_view, name, advice):
     with pytest.raises(AttributeError, match=f"no attribute '{name}'.*{advice}"):
         getattr(any_view, name)
-    assert name not in dir(any_view)
+    assert name not in dir(type(any_view))
 
 
 def test_a_subclass_can_define_the_methods_of_other_caches():

@@ -42,7 +42,7 @@ def scan(
             yield from _batches(filter(matches, _ScanOps.being_filled_on_nodes(cache)))
 
         is_on_servers = _CacheInfo.is_on_servers(cache)
-        candidates = _matching(shared, stalls, pattern) if is_on_servers else cache
+        candidates = _matching(shared, stalls, pattern) if is_on_servers else _ScanOps.unfiltered(cache, "")
         for batch in _batches(key for key in candidates if matches(key) and key not in deferred):
             if live := _live(shared, stalls, batch, with_fills=with_fills) if is_on_servers else batch:
                 yield live
