@@ -512,7 +512,10 @@ class _AsyncNamespace(_NamespaceBase):
         """See `Namespace.clear`."""
         if timestamp is not None:
             _refuse_pattern(timestamp)
-            return int(await self.remove_many([key async for key in self], timestamp))
+            prefix = (await self._path(Purpose.READ)).prefix
+            batches = _batches_from_thread(_ScanOps.unfiltered(self._root.cache, prefix))
+            keys = [key[len(prefix) :] async for batch in batches for key in batch if key.startswith(prefix)]
+            return int(await self.remove_many(keys, timestamp))
         await generations.clear(self._driver, self._names)
         return None
 

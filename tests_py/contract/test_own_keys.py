@@ -31,7 +31,7 @@ def test_deleting_every_listed_key_leaves_a_held_lock(cache):
         assert not cache.lock("import", ttl=600).acquire(blocking=False)
 
 
-def test_clears_reach_a_key_that_looks_like_a_record_of_the_library(cache):
+def test_clears_reach_a_key_that_looks_like_a_record_of_the_library(cache, style):
     name = "a:dcc:namespace:b"
     length = cache.memoize(ttl=600)(len)
     length.prime(0, f"some text and {name}")
@@ -39,7 +39,7 @@ def test_clears_reach_a_key_that_looks_like_a_record_of_the_library(cache):
     users.set(name, "old")
 
     length.cache_clear()
-    users.clear(cache.now())
+    style.run(style.of(cache).namespace("users").clear(cache.now()))
 
     assert length(f"some text and {name}") == 31
     assert users.get_value(name) is None

@@ -46,6 +46,9 @@ _METHOD_HINTS: Final = {
 
 def add_method_hints(cls: Any) -> None:
     """Make the AttributeError for a method of other caches name the right call."""
+    # Before Python 3.13, a `__getattr__` slows every method call, so only an interactive session gets it.
+    if sys.version_info < (3, 13) and not (hasattr(sys, "ps1") or sys.flags.interactive):
+        return
 
     def missing(self: Any, name: str) -> Any:
         # A subclass may inherit this hook from a later base class.

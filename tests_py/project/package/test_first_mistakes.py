@@ -2,6 +2,9 @@
 
 import asyncio
 import gc
+import re
+import subprocess
+import sys
 import weakref
 from unittest import mock
 
@@ -183,14 +186,17 @@ def any_view(request, cache):
     return root.namespace("users") if "namespace" in request.param else root
 
 
-@pytest.mark.parametrize(
-    ("name", "advice"),
-    [("keys", "Iterate"), ("items", "mapping"), ("delete_many", "remove_many"), ("get_or_set", "get_or_compute")],
-)
-def test_a_method_of_other_caches_is_missing_and_names_ours(any_view, name, advice):
-    with pytest.raises(AttributeError, match=f"no attribute '{name}'.*{advice}"):
-        getattr(any_view, name)
-    assert name not in dir(type(any_view))
+def test_a_method_of_other_caches_names_ours_at_the_prompt():
+    advice = {"keys": "Iterate", "items": "mapping", "delete_many": "remove_many", "get_or_set": "get_or_compute"}
+    views = ["cache", "AsyncCache(cache)", "cache.namespace('a')", "AsyncCache(cache).namespace('a')"]
+    typed = "from distributed_consistent_cache import AsyncCache, Cache\ncache = Cache()\n"
+    typed += "".join(f"{view}.{name}\n" for view in views for name in advice)
+
+    done = subprocess.run([sys.executable, "-i"], input=typed, capture_output=True, text=True, timeout=100, check=True)
+
+    for name, text in advice.items():
+        assert len(re.findall(f"AttributeError: .* no attribute '{name}'.*{text}", done.stderr)) == len(views)
+        assert not hasattr(Cache, name)
 
 
 def test_a_subclass_can_define_the_methods_of_other_caches():
