@@ -258,7 +258,7 @@ fn backends(
         Arc::clone(&shared),
         config,
     );
-    let fleet = Fleet::new(transport(), shared, topology);
+    let fleet = Fleet::new(transport(), shared, Keyspace::new(&options.prefix), topology);
     Ok(SelectedBackend::new(deployment, fleet))
 }
 

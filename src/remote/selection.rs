@@ -227,6 +227,7 @@ impl<T: Transport> Backend for SelectedBackend<T> {
         fn fenced_revisions(&self) -> RangeInclusive<u32>;
         fn last_clear(&self) -> Option<Header>;
         fn is_spreading_clear(&self) -> bool;
+        fn other_generation_key(&self, key: Key<'_>) -> Option<Vec<u8>>;
         fn trust_near(&self, tracked_us: impl Fn(MemberId) -> Option<u64>);
     }
 

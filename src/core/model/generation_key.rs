@@ -29,7 +29,7 @@ const HASH_TAG_BYTES: usize = 6;
 
 /// A generation key contains this much of its key, so that it fits into a stamp. A longer key is truncated, and
 /// followed by its hash.
-const KEY_BYTES_MAX: usize = 200;
+pub const KEY_BYTES_MAX: usize = 200;
 
 /// Only this much of a key decides its group, so that its truncated form has the same group.
 const GROUP_BYTES_MAX: usize = 190;
@@ -99,6 +99,12 @@ pub fn with_parts_of_key<T>(key: &[u8], slot: u16, visit: impl FnOnce([&[u8]; 4]
 #[inline]
 pub fn key_of(generation_key: &[u8]) -> Option<&[u8]> {
     generation_key.strip_prefix(KEY_PREFIX)?.get(HASH_TAG_BYTES..)
+}
+
+/// Whether a generation key is that of a key, and is named for this cluster slot.
+pub fn is_in_slot(generation_key: &[u8], slot: u16) -> bool {
+    let rest = generation_key.strip_prefix(KEY_PREFIX);
+    rest.is_some_and(|rest| rest.starts_with(&hash_tag(slot)))
 }
 
 /// The hash of the key that a generation key stands for. `None` for a tag, function or namespace.

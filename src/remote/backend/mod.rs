@@ -161,6 +161,10 @@ pub trait Backend {
         dependents: &mut PendingDependents,
     ) -> Writes;
 
+    /// The name that the other backend gives a key's generation key, if its clients may use the same server. A write
+    /// removes that one too: see `fleet/generation_keys.rs`.
+    fn other_generation_key(&self, key: Key<'_>) -> Option<Vec<u8>>;
+
     /// Replaces headers without sending the values. Returns for each whether every replica did so.
     async fn renew(&self, renewals: &[Renewal<'_>]) -> Vec<bool>;
 
@@ -250,6 +254,11 @@ pub trait Backend {
             0
         };
         generation_key::of_key(key, slot)
+    }
+
+    /// The generation keys that a write of this key removes.
+    fn generation_keys(&self, key: Key<'_>) -> impl Iterator<Item = Vec<u8>> {
+        std::iter::once(self.generation_key(key)).chain(self.other_generation_key(key))
     }
 
     /// The servers' time, in microseconds since 1970.

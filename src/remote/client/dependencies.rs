@@ -426,7 +426,7 @@ impl<B: Backend> Client<B> {
     /// Invalidates the results that have used these keys: removes the generation keys that exist, or may exist on a
     /// silent server.
     pub async fn invalidate_dependents(&self, keys: &[Key<'_>]) {
-        let names: Vec<_> = keys.iter().map(|&key| self.backend.generation_key(key)).collect();
+        let names: Vec<_> = keys.iter().flat_map(|&key| self.backend.generation_keys(key)).collect();
         let generation_keys = keys_of(&names);
         let may_exist = |replicas: &[Replica]| {
             let mut headers = replicas.iter().filter_map(Replica::header);

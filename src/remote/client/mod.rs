@@ -342,7 +342,9 @@ impl<B: Backend> Client<B> {
             near.invalidate(write.key);
         }
         for write in writes.iter().filter(|write| writes::invalidates(write, options)) {
-            near.invalidate(Key::stored(&self.backend.generation_key(write.key)));
+            for generation_key in self.backend.generation_keys(write.key) {
+                near.invalidate(Key::stored(&generation_key));
+            }
         }
         for extension in &options.extensions {
             // A fleet has only read the others.

@@ -162,8 +162,9 @@ impl<B: Backend> Client<B> {
             && !write.key.bytes().starts_with(generation_key::TAG)
             && !journal.pending_of(write.key.bytes()).is_empty()
         {
-            let generation_key = self.backend.generation_key(write.key);
-            self.retry_later(Key::stored(&generation_key), Invalidation::REMOVE_ANY, None);
+            for generation_key in self.backend.generation_keys(write.key) {
+                self.retry_later(Key::stored(&generation_key), Invalidation::REMOVE_ANY, None);
+            }
         }
 
         if journal.has_work() {

@@ -68,7 +68,9 @@ impl<T: Transport> Deployment<T> {
             .map(|(key, overwrite)| Request::Overwrite(Cow::Borrowed(key), *overwrite));
         requests.extend(borrowed);
         requests.push(generation_key());
-        let replies = self.route(requests, RouteMode::ReadsClear).await;
+        requests.extend(self.other_deletion(remove.key));
+        let mut replies = self.route(requests, RouteMode::ReadsClear).await;
+        replies.truncate(3);
         let [record_reply, reply, deletion] = <[RoutedReply; 3]>::try_from(replies).ok()?;
 
         match reply.response {

@@ -155,7 +155,8 @@ impl<T: Transport> Deployment<T> {
     ) -> Result<Edited, Error> {
         let creates = creates.then_some(self.config.tombstone_ms);
         let request = writes::increment(counter, self.now_ms(), self.last_clear(), creates, verified, None);
-        let requests = vec![request, Request::Delete(self.generation_key(counter.key).into())];
+        let mut requests = vec![request, Request::Delete(self.generation_key(counter.key).into())];
+        requests.extend(self.other_deletion(counter.key));
 
         let RoutedReply { server, response, .. } = self.route(requests, RouteMode::ReadsClear).await.swap_remove(0);
         match response {

@@ -57,6 +57,7 @@ use super::protocol::slot::SLOTS;
 use super::protocol::transport::{Transport, send_request};
 use dcc_core::model::config::Quorum;
 use dcc_core::model::error::Error;
+use dcc_core::model::generation_key;
 use dcc_core::model::ids::{NodeId, PartitionId};
 use dcc_core::model::key::Key;
 use dcc_core::model::lifetime::Lifetime;
@@ -324,6 +325,10 @@ impl<T: Transport> Backend for Deployment<T> {
 
     async fn touch_on_coordinator(&self, _: Key<'_>, _: Lifetime) -> Result<bool, Error> {
         Ok(false)
+    }
+
+    fn other_generation_key(&self, key: Key<'_>) -> Option<Vec<u8>> {
+        (self.layout.load().listed_members > 0).then(|| generation_key::of_key(key, 0))
     }
 
     fn renew(&self, renewals: &[Renewal<'_>]) -> impl Future<Output = Vec<bool>> {

@@ -10,6 +10,7 @@ use crate::protocol::record::{Header, Record};
 use crate::protocol::request::{Request, Response};
 use crate::protocol::transport::Transport;
 use dcc_core::model::error::Error;
+use dcc_core::model::generation_key::{KEY_BYTES_MAX, is_in_slot, key_of};
 use dcc_core::model::key::Key;
 use dcc_core::telemetry::counters::Miss;
 
@@ -69,6 +70,19 @@ impl<T: Transport> Deployment<T> {
         self.read_outcomes(keys, self.fetch(keys, fetch, false).await)
     }
 
+    /// Whether this is a generation key that writes of its key do not remove. It is from a former fleet, or from the
+    /// snapshot of another cache.
+    fn is_misnamed(&self, key: Key<'_>) -> bool {
+        let Some(used) = key_of(key.bytes()) else { return false };
+        let may_have_other_slot = if is_in_slot(key.bytes(), 0) {
+            self.layout.load().listed_members > 0
+        } else {
+            // A shortened key does not show its slot.
+            used.len() > KEY_BYTES_MAX
+        };
+        !may_have_other_slot && !is_in_slot(key.bytes(), self.config.keyspace.slot(used))
+    }
+
     pub(super) fn read_outcomes(&self, keys: &[Key<'_>], replies: Vec<RoutedReply>) -> Vec<Result<ReadOutcome, Error>> {
         let now_ms = self.now_ms();
         let layout = self.layout.load();
@@ -100,6 +114,7 @@ impl<T: Transport> Deployment<T> {
                 }
                 KeyContent::Record(Some(record)) if record.header.is_remove() => Lookup::Miss(Miss::Removed),
                 KeyContent::Record(Some(record)) if record.header.is_miss_at(now_ms) => Lookup::Miss(Miss::Expired),
+                KeyContent::Record(Some(_)) if self.is_misnamed(*key) => Lookup::Miss(Miss::Removed),
                 KeyContent::Record(Some(record)) => Lookup::Hit(record),
             };
             Ok(ReadOutcome { lookup, is_cacheable })

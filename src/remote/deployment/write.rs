@@ -230,6 +230,8 @@ impl<T: Transport> Deployment<T> {
             let due = batch.iter().filter(is_due);
             requests.extend(due.map(|pending| self.generation_key_request(&pending.write)));
             requests.append(&mut follow_ups);
+            let invalidating = writes.iter().filter(|write| writes::invalidates(write, options));
+            requests.extend(invalidating.filter_map(|write| self.other_deletion(write.key)));
 
             let mut replies = self.route(requests, RouteMode::ReadsClear).await;
             if !unread.is_empty() {
@@ -322,6 +324,11 @@ impl<T: Transport> Deployment<T> {
         } else {
             Request::Delete(generation_key)
         }
+    }
+
+    /// The request that deletes [`Backend::other_generation_key`]. It must follow the write.
+    pub(super) fn other_deletion(&self, key: Key<'_>) -> Option<Request<'static>> {
+        Some(Request::Delete(self.other_generation_key(key)?.into()))
     }
 
     /// Repeats the deletions of generation keys, and leaves those that fail to the journal.

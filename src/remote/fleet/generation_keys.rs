@@ -1,12 +1,18 @@
 //! Looks for each written key's generation key in the round trip of the write. A generation key has other owners than
 //! its key, and needs a tombstone and hints like any entry. So the client removes it afterwards, and a key without
 //! dependents costs no second trip.
+//!
+//! A generation key's name has a cluster slot: 0 on a fleet, and that of its key on a single server. A client with one
+//! URL takes a fleet of one for a single server, so both names are in use there (rule 29).
+//!
+//! Invariant: a generation key counts only while every client's writes remove it.
 
 use super::Fleet;
 use super::batch::{FanOut, ReplicaReply};
+use super::repair::SETTLED_MS;
 use super::view::View;
 use crate::backend::{Backend, PendingDependents, WriteKind, WriteOptions, writes};
-use crate::protocol::member::State;
+use crate::protocol::member::{RebalanceRole, State};
 use crate::protocol::record::Header;
 use crate::protocol::request::{Request, Response};
 use crate::protocol::transport::Transport;
@@ -81,13 +87,40 @@ impl GenerationKeySearch {
     }
 }
 
+impl View {
+    /// Whether the present or the next ring has only one server.
+    pub(super) fn has_ring_of_one(&self) -> bool {
+        self.has_one_member_besides(RebalanceRole::Joins) || self.has_one_member_besides(RebalanceRole::Leaves)
+    }
+
+    fn has_one_member_besides(&self, role: RebalanceRole) -> bool {
+        let members = self.topology.members.iter();
+        members.filter(|member| member.role != role).count() == 1
+    }
+
+    /// Whether this is a generation key with a single server's name, on a fleet of several.
+    pub(super) fn is_obsolete(&self, key: &[u8]) -> bool {
+        self.members().len() > 1 && generation_key::key_of(key).is_some() && !generation_key::is_in_slot(key, 0)
+    }
+}
+
 impl<T: Transport> Fleet<T> {
+    /// Whether a single server has only just become a fleet, or begun to grow. Its clients may not know that yet.
+    fn may_have_unaware_clients(&self, view: &View) -> bool {
+        match view.members() {
+            [only] => only.state == State::Cold || only.since_ms.abs_diff(self.time_us() / 1000) < SETTLED_MS,
+            _ => view.has_one_member_besides(RebalanceRole::Joins) && self.ms_until_known(view) > 0,
+        }
+    }
+
     /// Whether this is a key's generation key that proves nothing until the handoff (rule 14). Its own replicas may have
-    /// missed its removal. Or those of its key may have confirmed a value that a stand-in has replaced.
+    /// missed its removal. Or those of its key may have confirmed a value that a stand-in has replaced. One that
+    /// some client's writes do not remove proves nothing either (rule 29).
     pub(super) fn is_doubted_generation_key(&self, key: Key<'_>) -> bool {
         generation_key::key_hash_of(key.bytes()).is_some_and(|used| {
             let view = self.view();
-            view.has_only_lagging_owners(key.hash()) || view.has_only_lagging_owners(used)
+            let is_lagging = view.has_only_lagging_owners(key.hash()) || view.has_only_lagging_owners(used);
+            is_lagging || view.is_obsolete(key.bytes()) || self.may_have_unaware_clients(&view)
         })
     }
 
@@ -105,28 +138,29 @@ impl<T: Transport> Fleet<T> {
                 continue;
             }
 
-            let generation_key = self.generation_key(write.key);
-            let hash = Key::stored(&generation_key).hash();
-            for server in view.owners(hash).filter(|&server| view.state(server) > State::Down) {
-                fan_out.add(
-                    server,
-                    writes.len() + lookups.len(),
-                    Request::Head(generation_key.clone().into()),
-                );
-            }
+            for generation_key in self.generation_keys(write.key) {
+                let hash = Key::stored(&generation_key).hash();
+                for server in view.owners(hash).filter(|&server| view.state(server) > State::Down) {
+                    fan_out.add(
+                        server,
+                        writes.len() + lookups.len(),
+                        Request::Head(generation_key.clone().into()),
+                    );
+                }
 
-            let is_remove = write.value.is_none();
-            let unanswered = view.owners(hash).count();
-            lookups.push(GenerationKeyLookup {
-                write_index: index,
-                generation_key,
-                is_remove,
-                is_increment: options.kind == WriteKind::Increment,
-                is_found: false,
-                present: view.present_owners(hash).collect(),
-                has_live_answer: false,
-                unanswered,
-            });
+                let is_remove = write.value.is_none();
+                let unanswered = view.owners(hash).count();
+                lookups.push(GenerationKeyLookup {
+                    write_index: index,
+                    generation_key,
+                    is_remove,
+                    is_increment: options.kind == WriteKind::Increment,
+                    is_found: false,
+                    present: view.present_owners(hash).collect(),
+                    has_live_answer: false,
+                    unanswered,
+                });
+            }
         }
         GenerationKeySearch(lookups)
     }

@@ -62,6 +62,7 @@ use super::backend::{
     Backend, Fetch, NativeDelete, PendingDependents, Reads, RepairReport, Replica, Roster, Shared, WriteOptions, Writes,
 };
 use super::protocol::edit::Edited;
+use super::protocol::keyspace::Keyspace;
 use super::protocol::mandate::Mandate;
 use super::protocol::member::{MemberId, State};
 use super::protocol::record::{Header, Record};
@@ -70,6 +71,7 @@ use super::protocol::transport::Transport;
 use contention::Contention;
 use dcc_core::model::config::Quorum;
 use dcc_core::model::error::Error;
+use dcc_core::model::generation_key;
 use dcc_core::model::hash::KeyHash;
 use dcc_core::model::ids::{NodeId, PartitionId};
 use dcc_core::model::key::Key;
@@ -88,6 +90,7 @@ use view::View;
 pub struct Fleet<T> {
     transport: T,
     shared: Arc<Shared>,
+    keyspace: Keyspace,
     view: ArcSwap<View>,
     /// Identifies this process as the holder of the repair lease.
     ticket: AtomicU64,
@@ -109,7 +112,7 @@ pub struct Fleet<T> {
 impl<T: Transport> Fleet<T> {
     /// A fleet that has not been contacted yet. Its heartbeats adopt the membership record that the servers in
     /// `initial` hold. If none has one, `initial` becomes the fleet.
-    pub fn new(transport: T, shared: Arc<Shared>, initial: Topology) -> Self {
+    pub fn new(transport: T, shared: Arc<Shared>, keyspace: Keyspace, initial: Topology) -> Self {
         let given = Topology {
             number: 1,
             ..initial.clone()
@@ -124,6 +127,7 @@ impl<T: Transport> Fleet<T> {
             view: ArcSwap::from_pointee(view),
             transport,
             shared,
+            keyspace,
             foreign: ArcSwapOption::empty(),
             given,
             unused: ArcSwapOption::empty(),
@@ -282,6 +286,11 @@ impl<T: Transport> Backend for Fleet<T> {
     ) -> impl Future<Output = Writes> {
         self.turnover.note_used(writes.len());
         self.write_replicas(writes, options, Some(dependents))
+    }
+
+    fn other_generation_key(&self, key: Key<'_>) -> Option<Vec<u8>> {
+        let is_shared = self.view.load().has_ring_of_one();
+        is_shared.then(|| generation_key::of_key(key, self.keyspace.slot(key.bytes())))
     }
 
     fn renew(&self, renewals: &[Renewal<'_>]) -> impl Future<Output = Vec<bool>> {

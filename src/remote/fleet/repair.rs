@@ -263,6 +263,7 @@ impl<T: Transport> Fleet<T> {
         let has_suspect = |hash| current.owners(hash).any(|owner| suspects.contains(owner));
         let matters = |id, key: &[u8]| {
             full || view.is_moving(key, id)
+                || view.is_obsolete(key)
                 || suspects.contains(id)
                 || has_suspect(KeyHash::of(key))
                 || generation_key::key_hash_of(key).is_some_and(has_suspect)

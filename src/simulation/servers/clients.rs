@@ -66,6 +66,7 @@ fn new_client<T: Transport>(
     list: Topology,
 ) -> Client<SelectedBackend<T>> {
     let shared = Shared::new(settings);
-    let deployment = Deployment::new(transport(), Arc::clone(&shared), config);
-    Client::new(SelectedBackend::new(deployment, Fleet::new(transport(), shared, list)))
+    let fleet = Fleet::new(transport(), Arc::clone(&shared), config.keyspace.clone(), list);
+    let deployment = Deployment::new(transport(), shared, config);
+    Client::new(SelectedBackend::new(deployment, fleet))
 }

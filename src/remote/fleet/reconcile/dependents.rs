@@ -85,7 +85,8 @@ impl<T: Transport> Fleet<T> {
             let was_missed = item.missed.is_some_and(|missed| !missed.is_remove());
             let owners = item.owners.union(view.owners(used).collect());
             let follows_loss = |&(id, state): &(NodeId, HintState)| owners.contains(id) && item.is_created_since(state);
-            return (was_missed || lost.iter().any(follows_loss)).then(|| item.key.clone());
+            let is_doubted = was_missed || lost.iter().any(follows_loss) || view.is_obsolete(&item.key);
+            return is_doubted.then(|| item.key.clone());
         }
         item.may_have_served_older()
             .then(|| self.generation_key(Key::stored(&item.key)))

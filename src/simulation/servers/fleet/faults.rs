@@ -24,7 +24,11 @@ impl Simulator for Nodes {
         settings: Settings,
     ) -> SimulatedClient<Self> {
         let seed_list = network.borrow().nodes.seed_list.clone();
-        clients::of_fleet(transport, settings, seed_list)
+        if network.borrow().nodes.starts_as_single_server {
+            clients::of_servers(transport, settings, seed_list)
+        } else {
+            clients::of_fleet(transport, settings, seed_list)
+        }
     }
 
     fn apply(world: &mut World<Self>, fault: Fault) {
@@ -192,6 +196,7 @@ impl World<Nodes> {
 
         let zone = self.network.borrow().nodes.zones.name_of(joiner);
         self.spawn_change(client, async move {
+            process.backend().convert_to_fleet().await;
             let fleet = &process.backend().fleet;
             let _ = fleet
                 .add_server_with(&address(joiner), 1, zone.as_deref(), None, Consent::Majority)
@@ -205,6 +210,7 @@ impl World<Nodes> {
         self.network.borrow_mut().nodes.zones = zones;
 
         self.spawn_change(client, async move {
+            process.backend().convert_to_fleet().await;
             let members = members(&process.backend().fleet.view().topology);
             let named = |&(_, server): &(NodeId, usize)| (address(server), zones.name_of(server));
             let placement = Placement {

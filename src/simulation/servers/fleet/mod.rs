@@ -6,6 +6,7 @@
 //!   stepwise.rs                 an operator who resizes the fleet, and waits for each repair
 //!   zones.rs                    one who also changes zones and replicas, and lets whole zones fail
 //!   partitions.rs               zones are cut off with their clients, which write to a majority
+//!   outlines.rs                 seeds in which one server grows into a fleet, or a touch is frozen
 //!   oracle/, convergence.rs     the invariants F1 to F10
 //!   scenario.rs                 a run that is planned step by step
 //!   scenarios.rs                tests with scripted calls and faults
@@ -17,6 +18,7 @@ mod fault;
 mod faults;
 mod nodes;
 mod oracle;
+mod outlines;
 mod partitions;
 mod plan;
 mod scenario;

@@ -16,6 +16,8 @@ pub(super) struct Nodes {
     pub(super) all: Vec<Server>,
     /// The servers that a new client is given.
     pub(super) seed_list: Topology,
+    /// Clients take one URL for a single server, until that is part of a larger fleet.
+    pub(super) starts_as_single_server: bool,
     /// The zones in which servers join.
     pub(super) zones: Zones,
     /// A join takes a former member with its data, if there is one.

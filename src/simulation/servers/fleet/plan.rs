@@ -5,6 +5,7 @@
 //! ```
 
 use super::fault::{Fault, RestartData};
+use super::outlines::{CALLERS, Outline, outline_of};
 use super::partitions::{self, ZONES};
 use super::scenario::Scenario;
 use super::stepwise::{ALL_FAILURES, LONG_FAILURES, ONLY_STALLS, Operator, SHORT_FAILURES};
@@ -107,7 +108,9 @@ impl Plan {
     /// Draws the sizes and all events.
     fn new(seed: u64, workload: Workload) -> Result<Self, Violation> {
         let has_operator = workload.is_calm(seed) || workload == Workload::Full && seed.is_multiple_of(10);
-        let plan = if partitions::cuts_zones_off(seed, workload) {
+        let plan = if let Some(outline) = outline_of(seed, workload) {
+            Self::outlined(seed, outline)
+        } else if partitions::cuts_zones_off(seed, workload) {
             Self::partitioned(seed)
         } else if has_operator || severity_of(seed, workload).is_some() {
             Self::stepwise(seed, workload)
@@ -233,6 +236,27 @@ impl Plan {
         plan.add_calls(&mut rng, 3);
         plan.add_quiet_keys();
         plan.add_fills(&mut rng);
+        Ok(plan)
+    }
+
+    /// A calm run with a fixed outline.
+    fn outlined(seed: u64, outline: Outline) -> Result<Self, Error> {
+        let (scenario, ends_us) = outline(seed, &mut Rng::new(seed ^ 0x0071))?;
+        for (at_us, client, call) in draw_decisions(seed, CALLERS, true, 100_000..ends_us) {
+            scenario.call(at_us, client, call);
+        }
+
+        let servers = scenario.0.network.borrow().nodes.all.len();
+        let plan = Self {
+            scenario,
+            servers,
+            clients: CALLERS,
+            keys: 10,
+            ends_us,
+            operator: None,
+            zoning: None,
+        };
+        plan.add_quiet_keys();
         Ok(plan)
     }
 

@@ -42,6 +42,7 @@ impl Scenario {
             Nodes {
                 all: Vec::new(),
                 seed_list,
+                starts_as_single_server: false,
                 zones: Zones::default(),
                 reuses_servers: false,
                 running_changes: 0,
