@@ -175,7 +175,7 @@ pub trait Backend {
     async fn read_and_touch(&self, keys: &[Key<'_>], key: Key<'_>, lifetime: Lifetime) -> (Reads, Option<bool>);
 
     /// Gives a value a new expiry time on the replica that adds to counters, so that no increment outruns the change.
-    /// Returns whether it did. For a backend that replicates by itself.
+    /// Returns whether it did. For a touch that has found a value, and then lost to another write.
     ///
     /// # Errors
     /// Those of a write.

@@ -196,6 +196,8 @@ pub struct WriteOptions {
     /// The write repeats a value that was read after this time of the process. A fleet refuses it if it is late, or if
     /// its replica may have lost the right to decide.
     pub read_us: Option<u64>,
+    /// For a touch: the header that it has read. A deployment writes only over that.
+    pub read_header: Option<Header>,
     /// With `read_us`: the key's mandate from before that read.
     pub mandate: Option<Arc<Mandate>>,
     /// For a fleet's delete of one key: the caller needs [`PendingDependents::removed`].

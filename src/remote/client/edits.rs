@@ -132,6 +132,7 @@ impl<B: Backend> Client<B> {
         let options = WriteOptions {
             since_ms: vec![header.written_ms],
             read_us: Some(read_us),
+            read_header: Some(header),
             mandate,
             ..WriteOptions::of(WriteKind::Rewrite)
         };

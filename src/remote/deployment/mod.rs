@@ -323,8 +323,10 @@ impl<T: Transport> Backend for Deployment<T> {
         self.write_many(writes, options)
     }
 
-    async fn touch_on_coordinator(&self, _: Key<'_>, _: Lifetime) -> Result<bool, Error> {
-        Ok(false)
+    async fn touch_on_coordinator(&self, key: Key<'_>, lifetime: Lifetime) -> Result<bool, Error> {
+        // If no script can decide, the touch counts as made just before the write that has overtaken it.
+        let (_, is_touched) = self.touch_after_reads(&[], key, lifetime).await;
+        Ok(is_touched.unwrap_or(true))
     }
 
     fn other_generation_key(&self, key: Key<'_>) -> Option<Vec<u8>> {

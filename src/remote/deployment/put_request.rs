@@ -76,7 +76,7 @@ impl<T: Transport> Deployment<T> {
             server_ttl_ms,
             only: if is_copy { Condition::Copy } else { write.only },
             needs_record: options.needs_record,
-            fence,
+            fence: fence.or(options.read_header),
             deadline_us: dependency::deadline_us(&write, || self.shared.clock.uncertainty_us()),
             removes_current: rules.removes_current(),
             by_clock: by_clock && !is_owner_slow(),
