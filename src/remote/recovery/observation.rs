@@ -10,6 +10,9 @@ use dcc_core::model::hash::point;
 use dcc_core::model::ids::{NodeId, PartitionId};
 use dcc_core::telemetry::servers::EpochCause;
 
+/// Heartbeats that are sent within this time can overlap. Beyond it, an earlier server time is a step of that clock.
+const OVERLAP_US: u64 = 250_000;
+
 /// A primary's answers to one heartbeat.
 #[derive(Clone, Debug)]
 pub struct Observation {
@@ -114,7 +117,9 @@ impl Observation {
     /// key can also migrate.
     pub(crate) fn is_swapped_since(&self, last: &Self) -> bool {
         let has_lost_id = last.is_decided() == Some(true) && self.is_decided() == Some(false);
-        has_lost_id && self.history_id() == last.history_id() && !self.may_be_successor
+        // Of two heartbeats that overlap, the later one can reach the server first.
+        let has_overtaken = self.server_us < last.server_us && self.sent_us < last.sent_us + OVERLAP_US;
+        has_lost_id && !has_overtaken && self.history_id() == last.history_id() && !self.may_be_successor
     }
 
     /// Whether a server that reports nothing about its history has gone back to older data, or has restarted.

@@ -300,3 +300,30 @@ fn outage_counts_from_the_last_answer_before_its_first_failed_heartbeat() {
         assert_eq!(history.is_suspect(0, None, None, 3 * SECOND), is_quarantined);
     }
 }
+
+#[test]
+fn heartbeat_that_has_overtaken_the_previous_one_shows_no_swap() {
+    let heartbeat = |sent_us, server_us, is_decided: bool| {
+        let base = observation(0, 1, 7, 0, None);
+        let stored = StoredEpoch {
+            history_id: if is_decided { base.history_id() } else { 0 },
+            began_us: 0,
+        };
+        let epoch = EpochReport {
+            stored: Some(stored),
+            ..EpochReport::default()
+        };
+        Observation {
+            sent_us,
+            server_us: Some(server_us),
+            epoch: Some(epoch),
+            ..base
+        }
+    };
+    let history = History::default();
+    history.observe(&heartbeat(100, 900, true), at(1_000), false);
+
+    assert_eq!(history.verdict(&heartbeat(200, 800, false)), LossVerdict::Intact);
+    assert_eq!(history.verdict(&heartbeat(200, 950, false)), LossVerdict::Swapped);
+    assert_eq!(history.verdict(&heartbeat(SECOND, 800, false)), LossVerdict::Swapped);
+}

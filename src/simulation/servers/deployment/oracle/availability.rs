@@ -6,7 +6,20 @@ use crate::servers::network::TIMEOUT_US;
 use crate::servers::process::RECOVERY_US;
 use dcc_remote::protocol::slot::{SLOTS, slot_of};
 
+/// A client remembers a server's clock for up to this long.
+const SPREAD_MEMORY_US: u64 = 20_000_000;
+
 impl Oracle {
+    /// How far the servers' clocks may differ, as the caller sees it. It cannot tell a pause during its first heartbeat
+    /// from a slower clock.
+    pub(super) fn spread_us(&self, call: Span) -> u64 {
+        let client = self.clients[call.client];
+        let is_remembered = client
+            .clock_synced_us
+            .is_some_and(|at_us| call.began_us < at_us + SPREAD_MEMORY_US);
+        self.skew_us + if is_remembered { client.first_error_us } else { 0 }
+    }
+
     /// A client that was frozen, or whose heartbeats waited for another shard, cannot tell a planned failover from an outage.
     fn may_suspect_planned_failover(&self, call: Span, key: &[u8]) -> bool {
         let Some(failover_us) = self.losses.failed_over_us(self.range(key).shards) else {

@@ -58,6 +58,8 @@ struct ClientState {
     fastest_us: Option<i64>,
     /// When it first received a server's time.
     clock_synced_us: Option<u64>,
+    /// How long it had run by then, if it was paused meanwhile. Its first estimate can be that far behind.
+    first_error_us: u64,
     /// When a server last refused it the memory for tombstones.
     over_budget_us: Option<u64>,
 }
@@ -202,12 +204,9 @@ impl Oracle {
 
     /// How much longer a running clear may wait because the servers' clocks differ.
     pub(super) fn clear_wait_us(&self) -> u64 {
-        let is_running = |entry: &Entry| entry.change == Change::Clear && entry.returned_us == u64::MAX;
-        if self.history.iter().any(is_running) {
-            self.skew_us
-        } else {
-            0
-        }
+        let is_running = |entry: &&Entry| entry.change == Change::Clear && entry.returned_us == u64::MAX;
+        let running = self.history.iter().filter(is_running);
+        running.map(|entry| self.spread_us(entry.span)).max().unwrap_or(0)
     }
 
     pub(super) const fn disturb_shard(&mut self, shard: usize) {
@@ -269,6 +268,7 @@ impl Oracle {
             epoch: 0,
             fastest_us: None,
             clock_synced_us: None,
+            first_error_us: 0,
             ..*state
         };
     }
@@ -300,8 +300,13 @@ impl Oracle {
     /// A client has received a server's time.
     pub(super) fn learn_clock(&mut self, client: usize, ahead_us: i64, now_us: u64) {
         self.fastest_seen_us = self.fastest_seen_us.max(ahead_us);
-        self.clients[client].clock_synced_us.get_or_insert(now_us);
-        self.clients[client].fastest_us = self.clients[client].fastest_us.max(Some(ahead_us));
+
+        let state = &mut self.clients[client];
+        if state.clock_synced_us.is_none() && state.frozen_until_us > state.started_us {
+            state.first_error_us = now_us - state.started_us;
+        }
+        state.clock_synced_us.get_or_insert(now_us);
+        state.fastest_us = state.fastest_us.max(Some(ahead_us));
     }
 
     /// A client has reached a node that still acts as the primary of `epoch`. If the Sentinels have not told it better, it
@@ -415,7 +420,7 @@ impl Oracle {
         }
 
         // A clear waits for its date, which is ahead by the clocks' spread and by the error of its client's estimate.
-        let waited_us = if is_clear { self.skew_us + TIMEOUT_US } else { 0 };
+        let waited_us = if is_clear { self.spread_us(span) + TIMEOUT_US } else { 0 };
         let ended_us = span.ended_us.saturating_sub(waited_us).max(span.began_us);
         self.check_duration(Span { ended_us, ..span }, &keys);
     }
