@@ -67,3 +67,23 @@ def test_hints_that_an_earlier_release_has_left_for_a_removed_server_are_deleted
         with Worker(NEW, servers[1:], **OPTIONS) as new:
             wait_until(lambda: not any(server.ask("KEYS", "*~hints*") for server in servers[1:]))
             assert new(READ, keys=KEYS) == dict.fromkeys(KEYS, ("value", 1))
+
+
+def test_both_releases_invalidate_nested_results_from_before_one_server_grew():
+    options = {"signing_key": SIGNING_KEY, "near": None}
+    with (
+        server_dump.running(2) as servers,
+        Worker(OLD, servers[:1], **options) as old,
+        Worker(NEW, servers[:1], **options) as new,
+    ):
+        for worker, key in (old, "a"), (new, "b"):
+            worker("rows.update(a='old', b='old')")
+            assert worker("nested(key)", key=key) == "old"
+            worker("rows.update(a='new', b='new')")
+
+        new("cache.add_server(url)", url=servers[1].url)
+        new.sees(SYNC, True)
+        new("inner.invalidate('a')")
+        old("inner.invalidate('b')")
+
+        assert [old("nested('a')"), new("nested('b')")] == ["new", "new"]

@@ -1,0 +1,149 @@
+"""An invalidation reaches the results that have used its key, while one server becomes a fleet and back."""
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from distributed_consistent_cache import Cache
+from support.connecting import Connect
+from support.helpers import run_background_ticks, wait_until
+from support.servers import Server
+
+StartServer = Callable[..., Server]
+
+# A generation key has only the start of a long key.
+PRODUCTS = ["tea", "rice", "{milk}", "salt", "oil" * 100]
+
+INVALIDATIONS: dict[str, Callable[[Cache[Any], str, int], object]] = {
+    "delete": lambda cache, product, _: cache.namespace("prices").delete(product),
+    "set": lambda cache, product, price: cache.namespace("prices").set(product, price),
+    "tag": lambda cache, product, _: cache.clear_tag(product[:10]),
+    "namespace": lambda cache, *_: cache.namespace("prices").clear(),
+}
+
+
+class Shop:
+    """Each page is a cached result that uses a cached price."""
+
+    def __init__(self) -> None:
+        self.price = 1
+        self.renders = 0
+
+    def page(self, cache: Cache[Any], product: str) -> Any:
+        def render() -> Any:
+            self.renders += 1
+            return cache.namespace("prices").get_or_compute(product, lambda: self.price, ttl=3600, tags=[product[:10]])
+
+        return cache.get_or_compute(f"page:{product}", render, ttl=3600)
+
+    def assert_current(self, cache: Cache[Any]) -> None:
+        assert [self.page(cache, product) for product in PRODUCTS] == [self.price] * len(PRODUCTS)
+
+    def cache_pages(self, cache: Cache[Any]) -> None:
+        def are_hits() -> bool:
+            before = self.renders
+            self.assert_current(cache)
+            return self.renders == before
+
+        wait_until(are_hits)
+
+    def change_prices(self, cache: Cache[Any], how: str = "delete") -> None:
+        self.price += 1
+        for product in PRODUCTS:
+            INVALIDATIONS[how](cache, product, self.price)
+
+    def check_invalidations(self, *, writer: Cache[Any], reader: Cache[Any]) -> None:
+        # A price that was set has no tag, so that comes last.
+        for how in "delete", "tag", "namespace", "set":
+            self.cache_pages(reader)
+            self.change_prices(writer, how)
+            self.assert_current(reader)
+
+
+def test_page_from_a_single_server_is_invalidated_while_it_grows(start_server: StartServer, connect: Connect) -> None:
+    cache = connect(start_server().url, near=None)
+    shop = Shop()
+    shop.cache_pages(cache)
+    cache.get_or_compute("plain", lambda: "kept", ttl=3600)
+
+    cache.add_server(start_server().url)
+    shop.change_prices(cache)
+
+    shop.assert_current(cache)
+    assert cache.get_value("plain") == "kept"
+
+
+@pytest.mark.fault
+def test_pages_are_invalidated_after_growth_and_after_shrinking(start_server: StartServer, connect: Connect) -> None:
+    url = start_server().url
+    cache = connect(url, near=None)
+    shop = Shop()
+    shop.cache_pages(cache)
+
+    added = cache.add_server(start_server().url)
+    wait_until(lambda: cache.sync().converged)
+    shop.change_prices(cache)
+    with connect(url, near=None) as later:
+        shop.check_invalidations(writer=cache, reader=later)
+
+    cache.remove_server(added)
+    wait_until(lambda: cache.sync().converged)
+    single = connect(url, near=None)
+    shop.check_invalidations(writer=single, reader=cache)
+    shop.check_invalidations(writer=cache, reader=single)
+
+
+@pytest.mark.fault
+def test_page_that_was_invalidated_on_a_fleet_does_not_return_when_it_shrinks(
+    start_server: StartServer, connect: Connect
+) -> None:
+    url = start_server().url
+    cache = connect(url, near=None)
+    shop = Shop()
+    shop.cache_pages(cache)
+
+    added = cache.add_server(start_server().url)
+    wait_until(lambda: cache.sync().converged)
+    shop.change_prices(cache)
+    cache.remove_server(added)
+    wait_until(lambda: cache.sync().converged)
+
+    shop.assert_current(connect(url, near=None))
+
+
+@pytest.mark.fault
+def test_fleet_of_one_shares_invalidations_with_a_client_of_its_server(
+    start_server: StartServer, connect: Connect
+) -> None:
+    url = start_server().url
+    single = connect(url, near=None)
+    fleet = connect(url, near=None)
+    shop = Shop()
+
+    # The other client has yet to notice the change.
+    fleet.change_placement(zones={0: "a"})
+    shop.assert_current(fleet)
+    shop.change_prices(single)
+    shop.assert_current(fleet)
+
+    run_background_ticks(single)
+    shop.check_invalidations(writer=single, reader=fleet)
+    shop.check_invalidations(writer=fleet, reader=single)
+
+
+@pytest.mark.parametrize(("saved_on", "restored_on"), [(1, 2), (2, 1)])
+def test_page_from_the_snapshot_of_another_kind_of_cache_is_invalidated(
+    saved_on: int, restored_on: int, start_server: StartServer, connect: Connect, tmp_path: Path
+) -> None:
+    source = connect([start_server().url for _ in range(saved_on)], near=None)
+    target = connect([start_server().url for _ in range(restored_on)], near=None)
+    shop = Shop()
+    shop.cache_pages(source)
+
+    source.save(tmp_path / "snapshot")
+    target.restore(tmp_path / "snapshot")
+    shop.change_prices(target)
+
+    shop.assert_current(target)
