@@ -20,13 +20,14 @@ use super::backend::{
     WriteOptions, Writes,
 };
 use super::deployment::Deployment;
-use super::fleet::Fleet;
+use super::fleet::{Fleet, SETTLED_MS};
 use super::protocol::edit::Edited;
 use super::protocol::mandate::Mandate;
 use super::protocol::member::{MemberId, State};
 use super::protocol::record::{Header, Record};
 use super::protocol::request::{Request, Response};
 use super::protocol::transport::{ServerBatch, Transport};
+use super::recovery::journal::RepeatReason;
 use super::reports::status::ServerStatus;
 use super::transport::RespTransport;
 use dcc_core::model::config::Quorum;
@@ -168,6 +169,10 @@ impl<T: Transport> SelectedBackend<T> {
         self.is_fleet.store(true, Ordering::Release);
         self.shared().flush_near();
         self.deployment.transport().set_members(&[]);
+
+        // The rebalance has not waited for a write that was held up for this long, or that is still on its way.
+        let unawaited_us = self.deployment.alone_us() + SETTLED_MS * 1000;
+        self.shared().journal.replay(unawaited_us, RepeatReason::Lost);
     }
 
     /// Asks the given servers whether they are cluster nodes.

@@ -352,6 +352,9 @@ fn apply_report(layout: &mut Layout, report: &HeartbeatReport, sent_us: u64, rec
         layout.note_clear(cleared);
     }
     layout.listed_members = layout.listed_members.max(report.listed_members);
+    if layout.listed_members <= 1 && report.is_healthy() {
+        layout.alone_us = layout.alone_us.max(sent_us);
+    }
 
     let generation = layout.next_generation();
     let is_cluster = layout.is_cluster;

@@ -122,6 +122,8 @@ pub(super) struct Layout {
     pub(super) cleared: Option<Header>,
     /// How many servers the single server's membership record lists. 0 if it has none.
     pub(super) listed_members: usize,
+    /// When the last heartbeat was sent that found it alone.
+    pub(super) alone_us: u64,
     /// Grows whenever a primary is added or removed.
     pub(super) revision: u32,
     /// The last `since` that was given to a primary.

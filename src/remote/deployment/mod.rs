@@ -167,6 +167,11 @@ impl<T: Transport> Deployment<T> {
         self.layout.load().listed_members > 1
     }
 
+    /// When the single server was last known to be in no such fleet.
+    pub(crate) fn alone_us(&self) -> u64 {
+        self.layout.load().alone_us
+    }
+
     /// The lock that `fork` must hold.
     pub fn lock(&self) -> &RawLock {
         raw(&self.layout_lock)

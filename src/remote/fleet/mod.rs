@@ -83,6 +83,7 @@ use latency::Latencies;
 use rebalance::RebalanceState;
 use recency::Turnover;
 use repair::RepairState;
+pub(crate) use repair::SETTLED_MS;
 use topology::Topology;
 use view::View;
 

@@ -40,7 +40,7 @@ const BACKOFF_FACTOR: u64 = 10;
 
 /// After this long, every client uses a new ring: it sends a heartbeat at least every [`HEARTBEAT_AGE_MAX_MS`], and its
 /// earlier requests have arrived or timed out.
-pub(super) const SETTLED_MS: u64 = 2 * HEARTBEAT_AGE_MAX_MS;
+pub(crate) const SETTLED_MS: u64 = 2 * HEARTBEAT_AGE_MAX_MS;
 
 /// How often a full repair starts again when the topology changes or another client's repair interferes.
 const SYNC_TRIES: u32 = 4;

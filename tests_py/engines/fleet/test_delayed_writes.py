@@ -11,7 +11,7 @@ import pytest
 from distributed_consistent_cache import QuorumError
 from faults.proxy import Proxy, calls_script
 from support.connecting import Connect, wait_until_live
-from support.helpers import wait_until
+from support.helpers import run_background_ticks, wait_until
 from support.servers import Server
 
 StartServer = Callable[..., Server]
@@ -107,3 +107,28 @@ def test_delete_that_overlaps_a_set_returns_true_only_if_the_value_is_gone(
 
         assert setting.result()
         assert deleter.get_value("token") == (None if was_removed else VALUE)
+
+
+@pytest.mark.fault
+def test_delete_that_is_delayed_while_its_server_grows_reaches_the_new_one(
+    start_server: StartServer, connect: Connect
+) -> None:
+    first = start_server()
+    second = start_server()
+    keys = [f"price:{number}" for number in range(20)]
+
+    def grow() -> None:
+        operator.add_server(second.url)
+        wait_until(lambda: operator.sync().converged)
+
+    with Gate(first) as gate:
+        frozen = connect(gate.url, near=None, timeout=60)
+        operator = connect(gate.url, near=None)
+        operator.put_many(dict.fromkeys(keys, "old"))
+
+        gate.steps = [("price:", grow)]
+        frozen.remove_many(keys)
+        run_background_ticks(frozen, 2)
+
+        assert not gate.steps
+        assert operator.get_many(keys) == {}
