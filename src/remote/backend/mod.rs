@@ -64,6 +64,17 @@ pub const HEARTBEAT_MS: u64 = 1_000;
 /// suspended. The extra half interval allows for a late background thread.
 pub const HEARTBEAT_AGE_MAX_MS: u64 = HEARTBEAT_MS + HEARTBEAT_MS / 2;
 
+/// Implements each method as a call of the named method of the same backend, without another future around it.
+macro_rules! delegate {
+    ($(async fn $name:ident(&self $(, $argument:ident: $type:ty)*) $(-> $result:ty)? = $target:ident;)*) => {$(
+        #[allow(unused_parens, reason = "without a result, they are the unit type")]
+        fn $name(&self $(, $argument: $type)*) -> impl Future<Output = ($($result)?)> {
+            self.$target($($argument),*)
+        }
+    )*};
+}
+pub(crate) use delegate;
+
 /// Stores records on a set of servers.
 ///
 /// Call [`Backend::ready`] before each operation on keys. A backend flushes the near cache when any entry may have

@@ -45,7 +45,8 @@ use arc_swap::ArcSwap;
 use super::backend::leases::{LeaseOutcome, LeaseRequest, Renewal};
 use super::backend::nested_caches::NestedSearches;
 use super::backend::{
-    Backend, Fetch, NativeDelete, PendingDependents, Reads, RepairReport, Replica, Roster, Shared, WriteOptions, Writes,
+    Backend, Fetch, NativeDelete, PendingDependents, Reads, RepairReport, Replica, Roster, Shared, WriteOptions,
+    Writes, delegate,
 };
 use super::protocol::edit::Edited;
 use super::protocol::keyspace::Keyspace;
@@ -198,6 +199,22 @@ impl<T: Transport> Deployment<T> {
 impl<T: Transport> Backend for Deployment<T> {
     type Transport = T;
 
+    delegate! {
+        async fn newest_records(&self, keys: &[Key<'_>]) -> Vec<Option<Record<'static>>> = read_records;
+        async fn inspect(&self, keys: &[Key<'_>]) -> Vec<Vec<Replica>> = inspect_keys;
+        async fn inspect_with_stand_ins(&self, keys: &[Key<'_>]) -> Vec<Vec<Replica>> = inspect_keys;
+        async fn renew(&self, renewals: &[Renewal<'_>]) -> Vec<bool> = renew_keys;
+        async fn read_and_claim(&self, keys: &[Key<'_>], lease: LeaseRequest<'_>)
+            -> Option<(Reads, LeaseOutcome)> = claim_after_reads;
+        async fn read_and_touch(&self, keys: &[Key<'_>], key: Key<'_>, lifetime: Lifetime)
+            -> (Reads, Option<bool>) = touch_after_reads;
+        async fn delete_by_arrival(&self, delete: NativeDelete<'_>) -> Option<(Reads, Writes)> = delete_natively;
+        async fn lease(&self, requests: &[LeaseRequest<'_>]) -> Vec<LeaseOutcome> = lease_keys;
+        async fn clear(&self, late_us: u64) -> Result<(), Error> = store_clear;
+        async fn heartbeat(&self) = background_heartbeat;
+        async fn repair_tick(&self) = maintain;
+    }
+
     #[inline]
     fn transport(&self) -> &T {
         &self.transport
@@ -302,18 +319,6 @@ impl<T: Transport> Backend for Deployment<T> {
         self.read_keys(keys, fetch)
     }
 
-    fn newest_records(&self, keys: &[Key<'_>]) -> impl Future<Output = Vec<Option<Record<'static>>>> {
-        self.read_records(keys)
-    }
-
-    fn inspect(&self, keys: &[Key<'_>]) -> impl Future<Output = Vec<Vec<Replica>>> {
-        self.inspect_keys(keys)
-    }
-
-    fn inspect_with_stand_ins(&self, keys: &[Key<'_>]) -> impl Future<Output = Vec<Vec<Replica>>> {
-        self.inspect_keys(keys)
-    }
-
     async fn write_many(&self, writes: &[Write<'_>], options: &WriteOptions) -> Writes {
         let (_, outcomes) = self.write_after_reads(&[], writes, options).await;
         outcomes
@@ -338,18 +343,6 @@ impl<T: Transport> Backend for Deployment<T> {
         (self.layout.load().listed_members > 0).then(|| generation_key::of_key(key, 0))
     }
 
-    fn renew(&self, renewals: &[Renewal<'_>]) -> impl Future<Output = Vec<bool>> {
-        self.renew_keys(renewals)
-    }
-
-    async fn read_and_claim(&self, keys: &[Key<'_>], lease: LeaseRequest<'_>) -> Option<(Reads, LeaseOutcome)> {
-        self.claim_after_reads(keys, lease).await
-    }
-
-    async fn read_and_touch(&self, keys: &[Key<'_>], key: Key<'_>, lifetime: Lifetime) -> (Reads, Option<bool>) {
-        self.touch_after_reads(keys, key, lifetime).await
-    }
-
     fn read_and_write<'a>(
         &self,
         keys: &[Key<'a>],
@@ -357,10 +350,6 @@ impl<T: Transport> Backend for Deployment<T> {
         options: &'a WriteOptions,
     ) -> impl Future<Output = (Reads, Writes)> {
         self.write_after_reads(keys, writes, options)
-    }
-
-    fn delete_by_arrival(&self, delete: NativeDelete<'_>) -> impl Future<Output = Option<(Reads, Writes)>> {
-        self.delete_natively(delete)
     }
 
     async fn increment(
@@ -374,27 +363,11 @@ impl<T: Transport> Backend for Deployment<T> {
         self.add_to_counter(counter, creates, verified).await.map(Some)
     }
 
-    fn lease(&self, requests: &[LeaseRequest<'_>]) -> impl Future<Output = Vec<LeaseOutcome>> {
-        self.lease_keys(requests)
-    }
-
     async fn scan(&self, server: NodeId, cursor: u64, pattern: Option<&[u8]>) -> Option<(Vec<Vec<u8>>, u64)> {
         match send_request(&self.transport, server, Request::Scan(cursor, pattern.map(Box::from))).await? {
             Response::Keys(keys, next) => Some((keys, next)),
             _ => None,
         }
-    }
-
-    fn clear(&self, late_us: u64) -> impl Future<Output = Result<(), Error>> {
-        self.store_clear(late_us)
-    }
-
-    fn heartbeat(&self) -> impl Future<Output = ()> {
-        self.background_heartbeat()
-    }
-
-    fn repair_tick(&self) -> impl Future<Output = ()> {
-        self.maintain()
     }
 
     async fn refresh_replicas(&self) {}

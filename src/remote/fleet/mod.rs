@@ -59,7 +59,8 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 
 use super::backend::leases::{LeaseOutcome, LeaseRequest, Renewal};
 use super::backend::{
-    Backend, Fetch, NativeDelete, PendingDependents, Reads, RepairReport, Replica, Roster, Shared, WriteOptions, Writes,
+    Backend, Fetch, NativeDelete, PendingDependents, Reads, RepairReport, Replica, Roster, Shared, WriteOptions,
+    Writes, delegate,
 };
 use super::protocol::edit::Edited;
 use super::protocol::keyspace::Keyspace;
@@ -174,6 +175,21 @@ impl<T: Transport> Fleet<T> {
 impl<T: Transport> Backend for Fleet<T> {
     type Transport = T;
 
+    delegate! {
+        async fn read_many(&self, keys: &[Key<'_>], fetch: Fetch, quorum: Option<Quorum>) -> Reads = read_replicas;
+        async fn newest_records(&self, keys: &[Key<'_>]) -> Vec<Option<Record<'static>>> = read_newest;
+        async fn inspect(&self, keys: &[Key<'_>]) -> Vec<Vec<Replica>> = inspect_replicas;
+        async fn inspect_with_stand_ins(&self, keys: &[Key<'_>]) -> Vec<Vec<Replica>> = inspect_replicas_and_stand_ins;
+        async fn renew(&self, renewals: &[Renewal<'_>]) -> Vec<bool> = renew_replicas;
+        async fn touch_on_coordinator(&self, key: Key<'_>, lifetime: Lifetime) -> Result<bool, Error> = touch_and_copy;
+        async fn lease(&self, requests: &[LeaseRequest<'_>]) -> Vec<LeaseOutcome> = lease_keys;
+        async fn clear(&self, late_us: u64) -> Result<(), Error> = clear_members;
+        async fn heartbeat(&self) = heartbeat_members;
+        async fn repair_tick(&self) = repair_or_scrub;
+        async fn refresh_replicas(&self) = refresh_used_keys;
+        async fn sync(&self) -> RepairReport = repair_fully;
+    }
+
     #[inline]
     fn transport(&self) -> &T {
         &self.transport
@@ -259,22 +275,6 @@ impl<T: Transport> Backend for Fleet<T> {
         self.refresh_if_stale()
     }
 
-    fn read_many(&self, keys: &[Key<'_>], fetch: Fetch, quorum: Option<Quorum>) -> impl Future<Output = Reads> {
-        self.read_replicas(keys, fetch, quorum)
-    }
-
-    fn newest_records(&self, keys: &[Key<'_>]) -> impl Future<Output = Vec<Option<Record<'static>>>> {
-        self.read_newest(keys)
-    }
-
-    fn inspect(&self, keys: &[Key<'_>]) -> impl Future<Output = Vec<Vec<Replica>>> {
-        self.inspect_replicas(keys)
-    }
-
-    fn inspect_with_stand_ins(&self, keys: &[Key<'_>]) -> impl Future<Output = Vec<Vec<Replica>>> {
-        self.inspect_replicas_and_stand_ins(keys)
-    }
-
     fn write_many(&self, writes: &[Write<'_>], options: &WriteOptions) -> impl Future<Output = Writes> {
         self.write_replicas(writes, options, None)
     }
@@ -292,10 +292,6 @@ impl<T: Transport> Backend for Fleet<T> {
     fn other_generation_key(&self, key: Key<'_>) -> Option<Vec<u8>> {
         let is_shared = self.view.load().has_ring_of_one();
         is_shared.then(|| generation_key::of_key(key, self.keyspace.slot(key.bytes())))
-    }
-
-    fn renew(&self, renewals: &[Renewal<'_>]) -> impl Future<Output = Vec<bool>> {
-        self.renew_replicas(renewals)
     }
 
     async fn read_and_claim(&self, _: &[Key<'_>], _: LeaseRequest<'_>) -> Option<(Reads, LeaseOutcome)> {
@@ -326,14 +322,6 @@ impl<T: Transport> Backend for Fleet<T> {
             .await
     }
 
-    fn touch_on_coordinator(&self, key: Key<'_>, lifetime: Lifetime) -> impl Future<Output = Result<bool, Error>> {
-        self.touch_and_copy(key, lifetime)
-    }
-
-    fn lease(&self, requests: &[LeaseRequest<'_>]) -> impl Future<Output = Vec<LeaseOutcome>> {
-        self.lease_keys(requests)
-    }
-
     async fn scan(&self, server: NodeId, cursor: u64, pattern: Option<&[u8]>) -> Option<(Vec<Vec<u8>>, u64)> {
         match self
             .request(server, Request::Scan(cursor, pattern.map(Box::from)))
@@ -342,26 +330,6 @@ impl<T: Transport> Backend for Fleet<T> {
             Response::Keys(keys, next) => Some((keys, next)),
             _ => None,
         }
-    }
-
-    fn clear(&self, late_us: u64) -> impl Future<Output = Result<(), Error>> {
-        self.clear_members(late_us)
-    }
-
-    fn heartbeat(&self) -> impl Future<Output = ()> {
-        self.heartbeat_members()
-    }
-
-    fn repair_tick(&self) -> impl Future<Output = ()> {
-        self.repair_or_scrub()
-    }
-
-    fn refresh_replicas(&self) -> impl Future<Output = ()> {
-        self.refresh_used_keys()
-    }
-
-    fn sync(&self) -> impl Future<Output = RepairReport> {
-        self.repair_fully()
     }
 
     fn trust_near(&self, tracked_us: impl Fn(MemberId) -> Option<u64>) {
