@@ -186,21 +186,18 @@ fn only_the_engine_chooses_a_backend() {
 #[test]
 fn no_backend_overrides_a_method_that_has_a_body() {
     let block_after = |code: &str, header: &str| Some(code.split_once(header)?.1.split_once("\n}")?.0.to_owned());
-    let methods_with_body = |block: String| -> Vec<String> {
-        let has_body = |method: &&str| method.matches([';', '{']).next() == Some("{");
-        let methods = block.split(" fn ").skip(1).filter(has_body);
-        methods
-            .filter_map(|method| Some(method.split_once(['(', '<'])?.0.to_owned()))
-            .collect()
-    };
+    let methods_of = |block: String| Vec::from_iter(block.split(" fn ").skip(1).map(str::to_owned));
+    let has_body = |method: &String| method.matches([';', '{']).next() == Some("{");
+    let name_of = |method: String| Some(method.split_once(['(', '<'])?.0.to_owned());
 
     let files = files();
     let blocks = |header| files.values().filter_map(move |code| block_after(code, header));
-    let derived: Vec<_> = blocks("pub trait Backend {").flat_map(methods_with_body).collect();
+    let declared = blocks("pub trait Backend {").flat_map(methods_of);
+    let derived: Vec<_> = declared.filter(has_body).filter_map(name_of).collect();
     assert!(derived.iter().any(|name| name == "now_us"));
     assert_eq!(blocks("> Backend for ").count(), 3);
 
-    for name in blocks("> Backend for ").flat_map(methods_with_body) {
+    for name in blocks("> Backend for ").flat_map(methods_of).filter_map(name_of) {
         assert!(
             !derived.contains(&name),
             "a backend overrides {name}: remove its body from the trait"

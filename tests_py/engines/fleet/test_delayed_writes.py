@@ -74,7 +74,7 @@ def test_frozen_touch_of_a_tagged_value_does_not_bring_it_back_on_one_server(
         other = connect(server.url, near=None)
         other.set("price", "first", ttl=600, tags=["prices"])
 
-        # The first script leaves a tagged value to the client. The second finds another header than the client has read.
+        # The first script leaves a tagged value to the client. The second finds a changed header.
         gate.steps = [
             ("dcc:price", lambda: None),
             ("dcc:price", lambda: other.set("price", VALUE, ttl=600, tags=["prices"])),
