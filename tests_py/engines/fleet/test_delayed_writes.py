@@ -120,6 +120,8 @@ def test_delete_that_is_delayed_while_its_server_grows_reaches_the_new_one(
     def grow() -> None:
         operator.add_server(second.url)
         wait_until(lambda: operator.sync().converged)
+        # The scrub would find the tombstones, but only after minutes in a large cache.
+        first.ask("ACL", "SETUSER", "default", "-scan")
 
     with Gate(first) as gate:
         frozen = connect(gate.url, near=None, timeout=60)
