@@ -146,6 +146,18 @@ impl<T: Transport> Deployment<T> {
         (reads, is_touched)
     }
 
+    /// Ends a touch that another write has overtaken. The script leaves a tagged value alone, and the touch then counts as
+    /// made just before that value was stored.
+    pub(super) async fn touch_again(&self, key: Key<'_>, lifetime: Lifetime) -> Result<bool, Error> {
+        let (_, reply) = self.after_reads(&[], self.touch_request(key, lifetime, u64::MAX)).await;
+        match reply.response {
+            Ok(Response::Edited(edited)) => {
+                Ok(edited.is_done || edited.record.is_some_and(|held| held.header.has_tags))
+            }
+            _ => Err(writes::unacknowledged()),
+        }
+    }
+
     /// Adds to a counter: see [`writes::increment`].
     pub(super) async fn add_to_counter(
         &self,

@@ -209,6 +209,7 @@ impl<T: Transport> Backend for Deployment<T> {
         async fn read_and_touch(&self, keys: &[Key<'_>], key: Key<'_>, lifetime: Lifetime)
             -> (Reads, Option<bool>) = touch_after_reads;
         async fn delete_by_arrival(&self, delete: NativeDelete<'_>) -> Option<(Reads, Writes)> = delete_natively;
+        async fn touch_on_coordinator(&self, key: Key<'_>, lifetime: Lifetime) -> Result<bool, Error> = touch_again;
         async fn lease(&self, requests: &[LeaseRequest<'_>]) -> Vec<LeaseOutcome> = lease_keys;
         async fn clear(&self, late_us: u64) -> Result<(), Error> = store_clear;
         async fn heartbeat(&self) = background_heartbeat;
@@ -331,12 +332,6 @@ impl<T: Transport> Backend for Deployment<T> {
         _: &mut PendingDependents,
     ) -> impl Future<Output = Writes> {
         self.write_many(writes, options)
-    }
-
-    async fn touch_on_coordinator(&self, key: Key<'_>, lifetime: Lifetime) -> Result<bool, Error> {
-        // If no script can decide, the touch counts as made just before the write that has overtaken it.
-        let (_, is_touched) = self.touch_after_reads(&[], key, lifetime).await;
-        Ok(is_touched.unwrap_or(true))
     }
 
     fn other_generation_key(&self, key: Key<'_>) -> Option<Vec<u8>> {

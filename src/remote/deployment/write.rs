@@ -230,8 +230,9 @@ impl<T: Transport> Deployment<T> {
             let due = batch.iter().filter(is_due);
             requests.extend(due.map(|pending| self.generation_key_request(&pending.write)));
             requests.append(&mut follow_ups);
-            let invalidating = writes.iter().filter(|write| writes::invalidates(write, options));
-            requests.extend(invalidating.filter_map(|write| self.other_deletion(write.key)));
+            let is_overwrite = |write: &&Write<'_>| !writes::is_add(write) && writes::invalidates(write, options);
+            let overwrites = writes.iter().filter(is_overwrite);
+            requests.extend(overwrites.filter_map(|write| self.other_deletion(write.key)));
 
             let mut replies = self.route(requests, RouteMode::ReadsClear).await;
             if !unread.is_empty() {
@@ -263,6 +264,11 @@ impl<T: Transport> Deployment<T> {
             }
         }
 
+        late_deletions.extend(
+            batch
+                .iter()
+                .filter_map(|pending| self.deletion_after_add(pending, options)),
+        );
         if !late_deletions.is_empty() {
             Box::pin(self.delete_again(late_deletions)).await;
         }
@@ -329,6 +335,13 @@ impl<T: Transport> Deployment<T> {
     /// The request that deletes [`Backend::other_generation_key`]. It must follow the write.
     pub(super) fn other_deletion(&self, key: Key<'_>) -> Option<Request<'static>> {
         Some(Request::Delete(self.other_generation_key(key)?.into()))
+    }
+
+    /// An `add` deletes [`Backend::other_generation_key`] afterwards, because a refused one invalidates nothing.
+    fn deletion_after_add(&self, pending: &PendingWrite<'_>, options: &WriteOptions) -> Option<Request<'static>> {
+        let is_refused = matches!(pending.result, Some(Ok(outcome)) if !outcome.newest);
+        let is_due = writes::is_add(&pending.write) && !is_refused && writes::invalidates(&pending.write, options);
+        is_due.then(|| self.other_deletion(pending.write.key))?
     }
 
     /// Repeats the deletions of generation keys, and leaves those that fail to the journal.

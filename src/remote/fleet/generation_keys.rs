@@ -3,7 +3,7 @@
 //! dependents costs no second trip.
 //!
 //! A generation key's name has a cluster slot: 0 on a fleet, and that of its key on a single server. A client with one
-//! URL takes a fleet of one for a single server, so both names are in use there (rule 29).
+//! URL takes a fleet of one for a single server, so both names are in use there (rule 30).
 //!
 //! Invariant: a generation key counts only while every client's writes remove it.
 
@@ -115,7 +115,7 @@ impl<T: Transport> Fleet<T> {
 
     /// Whether this is a key's generation key that proves nothing until the handoff (rule 14). Its own replicas may have
     /// missed its removal. Or those of its key may have confirmed a value that a stand-in has replaced. One that
-    /// some client's writes do not remove proves nothing either (rule 29).
+    /// some client's writes do not remove proves nothing either (rule 30).
     pub(super) fn is_doubted_generation_key(&self, key: Key<'_>) -> bool {
         generation_key::key_hash_of(key.bytes()).is_some_and(|used| {
             let view = self.view();

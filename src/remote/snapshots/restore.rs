@@ -8,6 +8,7 @@ use crate::backend::{Backend, WriteKind, WriteOptions};
 use crate::engine::Servers;
 use dcc_core::model::dictionary::Dictionary;
 use dcc_core::model::error::Error;
+use dcc_core::model::generation_key::{KEY_BYTES_MAX, key_of};
 use dcc_core::model::value::{Form, Value};
 use dcc_core::model::version::Timestamp;
 use dcc_core::model::write::Write;
@@ -120,7 +121,10 @@ impl Target for RestoreTarget<'_> {
 
         let mut ready = Vec::with_capacity(writes.len());
         for (write, repacked) in writes.iter().zip(&repacked) {
+            // Its name may have the slot of another prefix, and a read cannot check that for a shortened key.
+            let is_shortened = key_of(write.key.bytes()).is_some_and(|used| used.len() > KEY_BYTES_MAX);
             match repacked {
+                _ if is_shortened => report(RestoreOutcome::Superseded),
                 None => ready.push(*write),
                 Some(Some((bytes, form))) => ready.push(Write {
                     value: Some(Value::stored(bytes, *form)),

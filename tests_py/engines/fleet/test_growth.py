@@ -94,6 +94,13 @@ def test_pages_are_invalidated_after_growth_and_after_shrinking(start_server: St
     shop.check_invalidations(writer=single, reader=cache)
     shop.check_invalidations(writer=cache, reader=single)
 
+    shop.change_prices(cache)
+    shop.cache_pages(cache)
+    renders = shop.renders
+    assert not single.namespace("prices").add("tea", 0)
+    shop.assert_current(cache)
+    assert shop.renders == renders
+
 
 @pytest.mark.fault
 def test_page_that_was_invalidated_on_a_fleet_does_not_return_when_it_shrinks(
@@ -133,12 +140,12 @@ def test_fleet_of_one_shares_invalidations_with_a_client_of_its_server(
     shop.check_invalidations(writer=fleet, reader=single)
 
 
-@pytest.mark.parametrize(("saved_on", "restored_on"), [(1, 2), (2, 1)])
+@pytest.mark.parametrize(("saved_on", "restored_on"), [(1, 2), (2, 1), (1, 1)])
 def test_page_from_the_snapshot_of_another_kind_of_cache_is_invalidated(
     saved_on: int, restored_on: int, start_server: StartServer, connect: Connect, tmp_path: Path
 ) -> None:
     source = connect([start_server().url for _ in range(saved_on)], near=None)
-    target = connect([start_server().url for _ in range(restored_on)], near=None)
+    target = connect([start_server().url for _ in range(restored_on)], near=None, prefix="other:")
     shop = Shop()
     shop.cache_pages(source)
 
