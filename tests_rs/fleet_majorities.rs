@@ -224,6 +224,24 @@ fn value_whose_successor_is_gone_is_a_miss_while_all_replicas_lag() {
 }
 
 #[test]
+fn lost_hints_do_not_bring_back_a_value_that_the_majority_has_replaced() {
+    let (servers, client, _) = majorities();
+    for server in servers.servers.borrow_mut().iter_mut() {
+        server.hints_max = 0;
+    }
+    set(&client, "offer", 1);
+    make_lag(&client, &[0, 1]);
+    cut_off(&client, &[2]);
+    set(&client, "offer", 2);
+    evict_on_majority(&servers, "offer");
+
+    block_on(servers.sleep(2_000));
+    cut_off(&client, &[]);
+    block_on(client.sync()).expect("open");
+    assert_eq!(numbers(&servers, "offer"), [None; 3]);
+}
+
+#[test]
 fn retried_put_does_not_bring_back_a_key_whose_later_value_is_gone() {
     let (servers, minority, majority) = majorities();
     set(&majority, "offer", 1);

@@ -25,7 +25,7 @@
 
 use std::sync::Arc;
 
-use super::requirement::{Requirement, may_hold_older, requirement_of};
+use super::requirement::{Requirement, may_hold_older, replaced_by, requirement_of};
 use super::{Client, deliveries};
 use crate::backend::write_kind::Journaled;
 use crate::backend::{
@@ -85,17 +85,11 @@ impl<B: Backend> Client<B> {
         let version = result.as_ref().map_or(write.version, |outcome| outcome.version);
         let timestamp = version.timestamp;
         let kept = || {
-            let value = write
-                .value
-                .filter(|value| !is_fill && value.bytes().len() <= KEPT_BYTES_MAX)?;
-            let header = Header {
-                version,
-                ..writes::header_of(write, self.written_ms())
-            };
-            Some(Arc::new(Record {
-                header,
-                value: value.bytes().to_vec().into(),
-            }))
+            if is_fill {
+                None
+            } else {
+                self.record_to_keep(write, version)
+            }
         };
 
         let put = write.value.map(|_| version);
@@ -148,6 +142,19 @@ impl<B: Backend> Client<B> {
                 journal.note_acknowledged(write.key.bytes(), invalidation, kept(), losses, now_us);
             }
         }
+    }
+
+    /// The record of a put, unless it is too large for the journal.
+    fn record_to_keep(&self, write: &Write<'_>, version: Version) -> KeptRecord {
+        let value = write.value.filter(|value| value.bytes().len() <= KEPT_BYTES_MAX)?;
+        let header = Header {
+            version,
+            ..writes::header_of(write, self.written_ms())
+        };
+        Some(Arc::new(Record {
+            header,
+            value: value.bytes().to_vec().into(),
+        }))
     }
 
     /// Retries what a failed write would have done to other keys, now that this write takes its place.
@@ -553,24 +560,6 @@ impl<B: Backend> Client<B> {
     pub(super) async fn request(&self, server: NodeId, request: Request<'static>) -> Option<Response> {
         send_request(self.backend.transport(), server, request).await
     }
-}
-
-/// The newest record that a pending write has yet to replace. A put that has missed its quorum is on some replicas already.
-fn replaced_by(pending: &PendingInvalidation, replicas: &[Replica]) -> Option<Header> {
-    let is_failed = pending.reason == RepeatReason::Failed;
-    let is_own = |held: &Header| {
-        pending
-            .kept
-            .as_ref()
-            .is_some_and(|kept| kept.header.version == held.version)
-    };
-    let Some(mut own) = Replica::newest(replicas).filter(|held| is_failed && is_own(held)) else {
-        return Replica::newest(replicas);
-    };
-
-    // The others may hold any older value, even those that have not answered.
-    own.version.timestamp = Timestamp::default();
-    Some(own)
 }
 
 /// The write time of a put that is repeated over `held`: that of its call. So a late clear or remove covers it only if it

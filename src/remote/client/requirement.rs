@@ -3,6 +3,7 @@
 use crate::backend::{Replica, ReplicaContent};
 use crate::protocol::record::Header;
 use crate::recovery::invalidation::Invalidation;
+use crate::recovery::journal::{PendingInvalidation, RepeatReason};
 use dcc_core::model::version::{Timestamp, Version};
 
 /// What the replicas of a key need for an invalidation to hold.
@@ -37,6 +38,24 @@ pub(super) fn may_hold_older(invalidation: Invalidation, replicas: &[Replica]) -
         _ => false,
     };
     replicas.is_empty() || !replicas.iter().all(is_clean)
+}
+
+/// The newest record that a pending write has yet to replace. A put that has missed its quorum is on some replicas already.
+pub(super) fn replaced_by(pending: &PendingInvalidation, replicas: &[Replica]) -> Option<Header> {
+    let is_failed = pending.reason == RepeatReason::Failed;
+    let is_own = |held: &Header| {
+        pending
+            .kept
+            .as_ref()
+            .is_some_and(|kept| kept.header.version == held.version)
+    };
+    let Some(mut own) = Replica::newest(replicas).filter(|held| is_failed && is_own(held)) else {
+        return Replica::newest(replicas);
+    };
+
+    // The others may hold any older value, even those that have not answered.
+    own.version.timestamp = Timestamp::default();
+    Some(own)
 }
 
 /// Finds the tombstone that applies an invalidation to these replicas, if one is needed.

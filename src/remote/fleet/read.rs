@@ -297,14 +297,13 @@ impl<T: Transport> Fleet<T> {
         let mut view = self.view();
         let is_head = fetch != Fetch::Value;
         let quorum = quorum.unwrap_or(self.shared.settings.read_quorum);
-        let accepts_stand_in = is_sloppy(quorum);
         // `None` stands for all owners that can be reached.
-        let quorum = replies_required(quorum, view.topology.replicas).map(usize::from);
+        let required = replies_required(quorum, view.topology.replicas).map(usize::from);
 
         // Only scans read the headers of many keys.
         let is_scan = is_head && keys.len() > 1;
         let is_for_add = fetch.is_for_add();
-        let required = quorum.filter(|_| !is_for_add).unwrap_or(usize::MAX);
+        let required = required.filter(|_| !is_for_add).unwrap_or(usize::MAX);
 
         let read_us = self.now_us();
         let mut check = if is_for_add {
@@ -335,48 +334,59 @@ impl<T: Transport> Fleet<T> {
         self.shared.counts.add_retries(failovers as u64);
 
         let now_ms = self.now_ms();
+        let outcome_of = |read| self.outcome_of(read, quorum, now_ms, &view);
+        reads.into_iter().map(outcome_of).collect()
+    }
+
+    /// What a finished read reports.
+    fn outcome_of(
+        &self,
+        mut read: PendingRead<'_>,
+        quorum: Quorum,
+        now_ms: u64,
+        view: &View,
+    ) -> Result<ReadOutcome, Error> {
+        let required = replies_required(quorum, view.topology.replicas).map(usize::from);
+        let is_for_add = read.fetch.is_for_add();
         let is_holder = !is_for_add && Requests::call_holds_lock();
-        let outcomes = reads.into_iter().map(|mut read| {
-            let reached = read.reached();
-            let is_in_sync = !read.live.is_empty();
-            if let Some(server) = read.foreign {
-                return Err(foreign_key(server, read.key));
-            }
-            if let Some(required) = quorum.filter(|&required| required > 1 && reached < required) {
-                return Err(Error::Quorum { required, reached });
-            }
-            let hash = read.key.hash();
-            let awaits = |at_best| !is_in_sync && self.awaits_replica(hash, at_best, &self.view());
-            if is_holder && view.has_majorities() {
-                view.check_quorum(view.write_quorum, hash, self.view().up().collect())?;
-            }
-            if is_holder && reached < 2 && awaits(State::Behind) {
-                return Err(Error::Quorum { required: 2, reached });
-            }
-            if is_for_add && read.has_only_presumed_value(now_ms) {
-                return Err(Error::NoLiveNode);
-            }
+        let reached = read.reached();
+        let is_in_sync = !read.live.is_empty();
+        if let Some(server) = read.foreign {
+            return Err(foreign_key(server, read.key));
+        }
+        if let Some(required) = required.filter(|&required| required > 1 && reached < required) {
+            return Err(Error::Quorum { required, reached });
+        }
+        let hash = read.key.hash();
+        let awaits = |at_best| !is_in_sync && self.awaits_replica(hash, at_best, &self.view());
+        if is_holder && view.has_majorities() {
+            view.check_quorum(view.write_quorum, hash, self.view().up().collect())?;
+        }
+        if is_holder && reached < 2 && awaits(State::Behind) {
+            return Err(Error::Quorum { required: 2, reached });
+        }
+        if is_for_add && read.has_only_presumed_value(now_ms) {
+            return Err(Error::NoLiveNode);
+        }
 
-            // This is no failed read, which a framework's backend would wait for.
-            if !is_head && self.is_doubted_generation_key(read.key) {
-                return Ok(ReadOutcome {
-                    is_cacheable: false,
-                    lookup: Lookup::Miss(Miss::Removed),
-                });
-            }
+        // This is no failed read, which a framework's backend would wait for.
+        if read.fetch == Fetch::Value && self.is_doubted_generation_key(read.key) {
+            return Ok(ReadOutcome {
+                is_cacheable: false,
+                lookup: Lookup::Miss(Miss::Removed),
+            });
+        }
 
-            let is_from_stand_in = (accepts_stand_in || reached > 0) && read.adopt_stand_in();
-            let lookup = match read.finish(now_ms, &view) {
-                Lookup::Miss(Miss::Cold) if awaits(State::Cold) => Lookup::Miss(Miss::ServerDown),
-                lookup => lookup,
-            };
-            // A miss says something about the key only if an in-sync owner answered.
-            Ok(ReadOutcome {
-                is_cacheable: !is_from_stand_in && (is_in_sync || matches!(lookup, Lookup::Hit(_))),
-                lookup,
-            })
-        });
-        outcomes.collect()
+        let is_from_stand_in = (is_sloppy(quorum) || reached > 0) && read.adopt_stand_in();
+        let lookup = match read.finish(now_ms, view) {
+            Lookup::Miss(Miss::Cold) if awaits(State::Cold) => Lookup::Miss(Miss::ServerDown),
+            lookup => lookup,
+        };
+        // A miss says something about the key only if an in-sync owner answered.
+        Ok(ReadOutcome {
+            is_cacheable: !is_from_stand_in && (is_in_sync || matches!(lookup, Lookup::Hit(_))),
+            lookup,
+        })
     }
 
     /// The newest trusted record of each key, including tombstones.

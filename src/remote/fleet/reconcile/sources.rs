@@ -23,6 +23,7 @@ use crate::protocol::member::State;
 use crate::protocol::record::{EXPIRED_GRACE_MIN_MS, Header};
 use crate::protocol::request::{HintState, Request, Response};
 use crate::protocol::transport::Transport;
+use dcc_core::model::hash::KeyHash;
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::node_set::NodeSet;
 
@@ -103,12 +104,17 @@ impl Reconciliation {
             state => state,
         };
 
+        // Hints can be old or lost. A record that all other owners lack was not acknowledged, or has been replaced.
+        let is_sure = |id| self.state_of(id) >= State::Behind && !view.is_evicting(id);
+        let is_in_doubt = view.has_majorities() && evidence.may_have_missed && self.lagging.contains(evidence.server);
+        let is_outvoted = is_in_doubt && self.present.iter().all(is_sure) && self.holders().eq([evidence.server]);
+
         let decides_in = |view: &View| view.coordinator(self.present.iter()) == Some(owner);
         Witness {
             state,
             held,
             is_decider: lacks_it && (decides_in(view) || decides_in(current)),
-            is_hinted: evidence.hinted.contains(owner),
+            is_hinted: evidence.hinted.contains(owner) && !is_outvoted,
             is_stale: lacks_it && view.may_be_stale(owner),
             // During a rebalance, a full owner also lacks the records that it has handed over.
             is_evicting: !view.topology.is_rebalancing() && view.is_evicting(owner),
@@ -235,14 +241,15 @@ impl<T: Transport> Fleet<T> {
         situation: &Situation<'_>,
         deletes: &mut FanOut<'_>,
     ) {
+        // If the owners have lost their hints for each other, only the silent one can tell which record counts.
+        let Situation { view, .. } = *situation;
+        let are_stale = view.has_majorities() && item.present_headers().all(|(id, _)| view.may_be_stale(id));
+        if are_stale && self.awaits_replica(KeyHash::of(&item.key), State::Behind, view) {
+            return item.abandon();
+        }
+
         let standings = item.standings(doubts[0].index, doubts, situation);
-        for &(
-            Evidence {
-                index, server, header, ..
-            },
-            standing,
-        ) in &standings
-        {
+        for &(Evidence { server, header, .. }, standing) in &standings {
             match standing {
                 Standing::Current | Standing::Superseded => {}
                 // The hint stays, because it is the evidence against the record.
@@ -257,7 +264,7 @@ impl<T: Transport> Fleet<T> {
                     if !is_heard(server) || !item.present.contains(server) && !awaited.iter().all(is_heard) {
                         item.abandon();
                     } else if item.owners.contains(server) {
-                        queue_discard(item, index, server, header, situation.view, deletes);
+                        queue_discard(item, doubts[0].index, server, header, view, deletes);
                     }
                 }
             }

@@ -57,8 +57,7 @@ impl PendingWrite<'_> {
     pub(super) fn is_bypassed_by(&self, newer: Header) -> bool {
         let called_ms = self.now_ms.min(self.write.version.timestamp.get() / 1000);
         // A delete takes the timestamp of a later value that it removes.
-        let has_removed_it = newer.is_remove() && newer.version.timestamp == self.write.version.timestamp;
-        self.write.by_clock && newer.written_ms < called_ms && !has_removed_it
+        self.write.by_clock && !newer.is_remove() && newer.written_ms < called_ms
     }
 
     /// Whether a newer record may be from an `add` that the coordinator has granted, because it lacked this put.

@@ -81,4 +81,20 @@ impl PendingWrite<'_> {
             _ => Error::NoLiveNode,
         }
     }
+
+    /// Checks the invariants of a write whose rounds have ended.
+    pub(super) fn assert_finished(&self) {
+        debug_assert!(self.result.is_some(), "every write has a result");
+        if self.is_acknowledged() {
+            debug_assert!(!self.accepted.is_empty(), "a server has an acknowledged write");
+            debug_assert!(
+                self.missed.difference(self.hinted).is_empty(),
+                "each owner that has missed it is in a hint"
+            );
+            debug_assert!(
+                !matches!(self.stage, Stage::Decide | Stage::Confirm | Stage::Undo),
+                "it was sent to all owners"
+            );
+        }
+    }
 }

@@ -112,8 +112,7 @@ local function put(key, record, keep_ms, condition)
     if held and is_cleared(held, cleared) then held = nil end
   end
 
-  -- A newer record may be a decision that is taken back. Its hint would have this write deleted.
-  if condition == 'hint' then return held or '', held and is_same_version(new, held) and held or new end
+  if condition == 'hint' then return held or '', held and not is_newer(new, held) and held or new end
 
   if condition:sub(1, 5) == 'held ' then
     if not held or is_placeholder(held) or has_tags(held) then return 'unmet' end
@@ -190,6 +189,12 @@ for place = #answers + 1, count do
     answer, newest = put(key, ARGV[records_before + place], ARGV[at], condition)
   end
   answers[place] = answer
+  -- A newer record may be a decision that is taken back, so no hint may vouch for it.
+  if newest and members > 0 and (mandate or condition == 'hint') then
+    local record = ARGV[records_before + place]
+    local own = header_in(record)
+    if is_newer(newest, own) then newest = own end
+  end
   for member = 1, newest and members or 0 do
     store_hint(KEYS[1], KEYS[1 + member], ARGV[fixed_arguments + member], key, newest, cleared, writer_ms)
   end

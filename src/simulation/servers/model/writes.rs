@@ -231,8 +231,9 @@ impl Server {
             };
         }
 
+        let is_doubted = put.mandate.is_some() && newest.version > new.version;
         for member_id in put.missed.iter() {
-            self.store_hint(*member_id, &put.key, newest, put.now_ms);
+            self.store_hint(*member_id, &put.key, if is_doubted { new } else { newest }, put.now_ms);
         }
         if is_newer {
             self.overwrite(put, rival, now_us);
