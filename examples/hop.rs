@@ -5,6 +5,8 @@
 //! cargo run --release --example hop valkey://127.0.0.1:7000
 //! ```
 
+#![allow(clippy::disallowed_methods, reason = "only the product must survive a fork")]
+
 use std::io::{Read, Write};
 use std::net::TcpStream;
 #[cfg(unix)]

@@ -1,5 +1,7 @@
 //! Tests of the released API, and tests that cross crates, one file per subject.
 
+#![allow(clippy::disallowed_methods, reason = "only the product must survive a fork")]
+
 #[expect(unsafe_code, reason = "an allocator that counts")]
 mod allocator;
 #[cfg(all(feature = "fleet", unix))]

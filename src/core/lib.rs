@@ -4,6 +4,11 @@
 //! Start at [`model::version`], which decides which write wins. Unsafe code is confined to [`system`] and to two clock
 //! readings in [`model::hybrid_clock`].
 
+#![cfg_attr(
+    test,
+    allow(clippy::disallowed_methods, reason = "only the product must survive a fork")
+)]
+
 pub mod model;
 pub mod observe;
 pub mod ring;

@@ -4,7 +4,6 @@
 //! Invariant: a repair delays heartbeats, retries and renewals by one of its round trips at most.
 
 use std::cell::{Cell, RefCell};
-use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -18,6 +17,7 @@ use super::reports::events::ServerEvents;
 use super::reports::status::log_advice;
 use dcc_core::model::ids::NodeId;
 use dcc_core::system::block_on::{block_on, block_on_while};
+use dcc_core::system::channel::{Receiver, RecvTimeoutError, channel};
 use dcc_core::system::signals::spawn;
 
 const LOG_TARGET: &str = "distributed_consistent_cache::remote::background";
@@ -210,7 +210,7 @@ fn run(weak: &Weak<Servers>, initial: &[(NodeId, State)], woken: &Receiver<()>) 
     let mut last_audit = Instant::now();
     while let Some(servers) = open(weak) {
         // One tick serves all the wake-ups from the time of a repair.
-        woken.try_iter().for_each(drop);
+        while woken.recv_timeout(Duration::ZERO).is_ok() {}
         let turn = servers.tick_turn.lock();
         servers.tick(initial, &mut last_repair_us, &mut last_audit);
         drop(turn);

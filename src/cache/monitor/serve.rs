@@ -29,6 +29,7 @@ use super::routes::Router;
 use super::{Info, Values};
 use dcc_core::observe::Observe;
 use dcc_core::observe::services::Service;
+use dcc_core::system::channel::channel;
 use dcc_core::system::close_on_fork::CloseOnFork;
 use dcc_core::system::lock::Mutex;
 use dcc_core::system::signals::{join, spawn};
@@ -124,14 +125,14 @@ pub fn serve_with(
 
     let (stop_sender, stop_signal) = watch::channel(());
     let is_stopped = Arc::new(AtomicBool::new(false));
-    let (report_failure, failure) = std::sync::mpsc::channel();
+    let (report_failure, failure) = channel();
     let run = {
         let is_stopped = Arc::clone(&is_stopped);
         move || {
             // The runtime needs thread-locals, which an exiting caller no longer has.
             let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
                 Ok(runtime) => runtime,
-                Err(error) => return drop(report_failure.send(error)),
+                Err(error) => return report_failure.send(error),
             };
             drop(report_failure);
 
@@ -143,7 +144,7 @@ pub fn serve_with(
     };
 
     let thread = spawn("cache-server", run)?;
-    if let Ok(error) = failure.recv() {
+    if let Some(error) = failure.recv() {
         join(thread);
         return Err(error);
     }

@@ -5,12 +5,13 @@
 //!   threads    lock: fork-safe locks    workers: the pool for bulk work    block_on: futures without a runtime
 //!              signals: blocked in the cache's threads    stack: a spare stack for small threads    parker: one wait
 //!              stripes: per-thread state    read_mostly: parallel reads of an LRU cache
-//!              short_call: waits of a thread that holds the GIL
+//!              short_call: waits of a thread that holds the GIL    channel: fork-safe messages
 //!   exit       termination: postpones SIGTERM
 //!   fork       fork: the handlers    close_on_fork: sockets that a child must not keep
 //! ```
 
 pub mod block_on;
+pub mod channel;
 pub mod close_on_fork;
 pub mod fork;
 pub mod heap;

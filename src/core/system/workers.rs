@@ -12,13 +12,13 @@ use std::cell::Cell;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use rayon::{ThreadPool, ThreadPoolBuilder};
 
 use crate::model::atomic::UpdateIf;
+use crate::system::channel::{RecvTimeoutError, channel};
 use crate::system::fork;
 use crate::system::signals::block_signals;
 
@@ -77,7 +77,7 @@ pub fn run_parallel_while<T: Send>(
     let result = workers.pool.in_place_scope(|scope| {
         let (sender, receiver) = channel();
         let is_cancelled = &is_cancelled;
-        scope.spawn(move |_| drop(sender.send(run(is_cancelled))));
+        scope.spawn(move |_| sender.send(run(is_cancelled)));
 
         loop {
             match receiver.recv_timeout(POLL_INTERVAL) {
@@ -113,7 +113,9 @@ pub fn each_alone<T: Send>(
 
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let (sender, receiver) = channel();
+    #[expect(clippy::disallowed_methods, reason = "each thread is joined, so it never parks")]
     std::thread::scope(|scope| {
+        let mut threads = Vec::new();
         for _ in 0..cores {
             let sender = sender.clone();
             let claim_number = &claim_number;
@@ -122,15 +124,16 @@ pub fn each_alone<T: Send>(
             let work = move || {
                 IS_SERIAL.set(true);
                 while let Some(number) = claim_number() {
-                    let _ = sender.send(run(number, is_cancelled));
+                    sender.send(run(number, is_cancelled));
                 }
             };
 
             let thread = std::thread::Builder::new().name("cache-simulation".to_owned());
             let _signals = block_signals();
-            if thread.spawn_scoped(scope, work).is_err() {
+            let Ok(thread) = thread.spawn_scoped(scope, work) else {
                 break;
-            }
+            };
+            threads.push(thread);
         }
         drop(sender);
 
@@ -144,6 +147,10 @@ pub fn each_alone<T: Send>(
                 is_cancelled.store(true, Ordering::Relaxed);
                 break;
             }
+        }
+
+        for thread in threads {
+            thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
         }
     });
 

@@ -6,7 +6,6 @@
 //! when the cache is closed or dropped.
 
 use std::sync::atomic::Ordering;
-use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -14,6 +13,7 @@ use std::time::Duration;
 use super::Cluster;
 use crate::runtime::Runtime;
 use dcc_core::model::ids::NodeId;
+use dcc_core::system::channel::{RecvTimeoutError, Sender, channel};
 use dcc_core::system::out_of_memory;
 use dcc_core::system::signals::{join, spawn};
 

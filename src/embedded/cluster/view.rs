@@ -386,7 +386,12 @@ impl View {
 
     /// A live node's gossip partners, each with the partitions that the node owns and shares with it.
     pub fn partners(&self, node: NodeId) -> &[(NodeId, Vec<PartitionId>)] {
-        &self.partners.get_or_init(|| self.all_partners())[usize::from(node)]
+        let partners = self.partners.get().unwrap_or_else(|| {
+            // Computed first, because on macOS the `OnceLock` would park other threads meanwhile.
+            let partners = self.all_partners();
+            self.partners.get_or_init(|| partners)
+        });
+        &partners[usize::from(node)]
     }
 
     /// Computes all partners: other owners first, then former owners. A fallback node that was full has ghosts in place

@@ -1,5 +1,7 @@
 //! Integration tests of this crate, one file per subject.
 
+#![allow(clippy::disallowed_methods, reason = "only the product must survive a fork")]
+
 mod agreement;
 mod convergence;
 mod lattice;

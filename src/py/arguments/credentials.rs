@@ -1,11 +1,10 @@
 //! The `credentials=` callable of `Cache.connect`. A Python daemon thread calls it (`_runtime/credentials.py`) and stores the result
 //! here, where connections read it.
 //!
-//! Invariant: no call runs the callable. There is no lock, so a fork at any moment is safe.
+//! Invariant: no call runs the callable. A fork at any moment is safe.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::thread::Thread;
 use std::time::{Duration, Instant};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
@@ -15,6 +14,7 @@ use crate::arguments::convert;
 use crate::runtime::native::WithoutGil;
 use crate::runtime::package::PackageModule;
 use crate::runtime::unwinding::Run;
+use dcc_core::system::channel::{Sender, channel};
 use dcc_core::system::signals::block_signals;
 use dcc_remote::targets::{CredentialProvider, Credentials};
 
@@ -37,14 +37,15 @@ struct LatestCredentials {
     /// Counts the fetches after a rejection, since a server last accepted a login.
     futile_fetches: AtomicU32,
     is_stopped: AtomicBool,
-    thread: ArcSwapOption<Thread>,
+    /// Ends the wait of the refresh thread.
+    waker: ArcSwapOption<Sender<()>>,
 }
 
 impl LatestCredentials {
     fn wake(&self, flag: &AtomicBool) {
         flag.store(true, Ordering::SeqCst);
-        if let Some(thread) = &*self.thread.load() {
-            thread.unpark();
+        if let Some(waker) = &*self.waker.load() {
+            waker.send(());
         }
     }
 }
@@ -98,7 +99,7 @@ impl Refresher {
             needs_refresh: AtomicBool::new(false),
             futile_fetches: AtomicU32::new(0),
             is_stopped: AtomicBool::new(false),
-            thread: ArcSwapOption::empty(),
+            waker: ArcSwapOption::empty(),
         });
         let slot = CredentialSlot(Arc::clone(&latest));
 
@@ -126,11 +127,6 @@ impl Refresher {
         if let Err(error) = restarted {
             log::warn!(target: LOG_TARGET, "credentials are not refreshed in this process: {}", error.value(py));
         }
-    }
-
-    /// Forgets the parent's thread, in a forked child.
-    pub(crate) fn in_child(&self) {
-        std::mem::forget(self.latest.thread.swap(None));
     }
 
     pub(crate) fn stop(&self) {
@@ -168,7 +164,8 @@ impl CredentialSlot {
         py.without_gil(|| {
             let _signals = block_signals();
             let started_at = Instant::now();
-            latest.thread.store(Some(Arc::new(std::thread::current())));
+            let (waker, woken) = channel();
+            latest.waker.store(Some(Arc::new(waker)));
             latest.fetches.fetch_add(1, Ordering::AcqRel);
 
             while !latest.is_stopped.load(Ordering::SeqCst) {
@@ -187,7 +184,7 @@ impl CredentialSlot {
                     return true;
                 };
 
-                std::thread::park_timeout(remaining);
+                let _ = woken.recv_timeout(remaining);
             }
             false
         })

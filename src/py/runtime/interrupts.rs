@@ -2,7 +2,7 @@
 //! between steps.
 
 use std::sync::Arc;
-use std::sync::mpsc::{self, TryRecvError};
+use std::time::Duration;
 
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
@@ -11,7 +11,8 @@ use super::native::WithoutGil;
 use super::unwinding::Run;
 use crate::runners::green::{hub_sleep, outside, wait_and_catch};
 use dcc_core::store::ShouldContinue;
-use dcc_core::system::{fork, signals, stack};
+use dcc_core::system::channel::{RecvTimeoutError, channel};
+use dcc_core::system::{signals, stack};
 
 /// A greenlet checks this often whether its thread has connected. A connection over loopback takes about as long.
 const CONNECT_POLL_SECONDS: f64 = 0.002;
@@ -64,18 +65,17 @@ pub(crate) fn connect_interruptibly<T: Send + 'static>(
 
     // After an exception in the greenlet, `waiting` is gone. The thread then stops, and drops its result.
     let waiting = Arc::new(());
-    let (sender, receiver) = mpsc::channel();
-    let generation = fork::generation();
+    let (sender, receiver) = channel();
     let waiter = Arc::downgrade(&waiting);
     signals::spawn("cache-connect", move || {
-        drop(sender.send(run(&mut || waiter.strong_count() > 0)))
+        sender.send(run(&mut || waiter.strong_count() > 0));
     })?;
 
-    while fork::generation() == generation {
-        match receiver.try_recv() {
+    loop {
+        match receiver.recv_timeout(Duration::ZERO) {
             Ok(result) => return Ok(result),
-            Err(TryRecvError::Empty) => sleep.run((CONNECT_POLL_SECONDS,))?,
-            Err(TryRecvError::Disconnected) => break,
+            Err(RecvTimeoutError::Timeout) => sleep.run((CONNECT_POLL_SECONDS,))?,
+            Err(RecvTimeoutError::Disconnected) => break,
         };
     }
 

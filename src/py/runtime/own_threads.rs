@@ -56,7 +56,7 @@ mod glibc {
 
     extern "C" fn park_if_shutting_down(_: *mut c_void) {
         while interpreter::is_shutting_down_elsewhere() {
-            std::thread::park();
+            std::thread::sleep(std::time::Duration::MAX);
         }
     }
 

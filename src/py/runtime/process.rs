@@ -302,8 +302,5 @@ unsafe impl Forked for Background {
 
         self.codec.in_child(only_thread);
         self.listeners.in_child();
-        if let Some(refresher) = self.credentials.get() {
-            refresher.in_child();
-        }
     }
 }

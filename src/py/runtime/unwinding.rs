@@ -36,7 +36,7 @@ fn park_on_unwind<R>(call: impl FnOnce() -> R) -> R {
     impl Drop for ParkOnUnwind {
         fn drop(&mut self) {
             loop {
-                std::thread::park();
+                std::thread::sleep(std::time::Duration::MAX);
             }
         }
     }

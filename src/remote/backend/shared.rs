@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::Sender;
 use std::time::Duration;
 
 use super::activity::{Activity, IDLE_AFTER};
@@ -21,6 +20,7 @@ use crate::recovery::quarantine::ClockReading;
 use dcc_core::model::config::Quorum;
 use dcc_core::model::error::Error;
 use dcc_core::model::hybrid_clock::ManualClock;
+use dcc_core::system::channel::Sender;
 use dcc_core::system::lock::Mutex;
 use dcc_core::telemetry::servers::EpochCause;
 
@@ -255,7 +255,7 @@ impl Shared {
     pub(crate) fn request_heartbeat(&self) {
         let was_requested = self.wants_heartbeat.swap(true, Ordering::Relaxed);
         if !was_requested && let Some(background) = &*self.background.lock() {
-            _ = background.send(());
+            background.send(());
         }
     }
 

@@ -6,12 +6,12 @@
 
 use std::net::{IpAddr, Ipv4Addr, ToSocketAddrs};
 use std::path::PathBuf;
-use std::sync::mpsc::{Sender, TryRecvError, channel};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::RespTransport;
 use crate::protocol::member::Alias;
 use crate::protocol::transport::Transport;
+use dcc_core::system::channel::{RecvTimeoutError, Sender, channel};
 use dcc_core::system::signals::spawn;
 use dcc_resp::wire::{Endpoint, Server, Settings};
 
@@ -76,8 +76,7 @@ fn search(given: Endpoints, stored: Endpoints, settings: &Settings, found: &Send
 
     for given in given.into_iter().map(resolve) {
         if let Some(same) = stored.iter().find(|stored| given.is_same_server(stored, settings)) {
-            // The caller may have stopped waiting.
-            let _ = found.send(Alias {
+            found.send(Alias {
                 stored: same.address.clone(),
                 given: given.address,
             });
@@ -104,9 +103,9 @@ impl RespTransport {
 
         let mut aliases = Vec::new();
         loop {
-            match found.try_recv() {
+            match found.recv_timeout(Duration::ZERO) {
                 Ok(alias) => aliases.push(alias),
-                Err(TryRecvError::Empty) if Instant::now() < deadline => self.sleep(1).await,
+                Err(RecvTimeoutError::Timeout) if Instant::now() < deadline => self.sleep(1).await,
                 Err(_) => return aliases,
             }
         }

@@ -6,7 +6,6 @@
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::sync::Arc;
-use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
 
 use socket2::SockAddr;
@@ -15,6 +14,7 @@ use super::connect_deadline::ConnectDeadline;
 use super::connection_error::{CONNECT_SILENT, ConnectionError};
 use super::endpoint::Address;
 use super::progress::OVERTIME_MAX;
+use dcc_core::system::channel::channel;
 use dcc_core::system::signals::spawn;
 
 /// The longest head start of an address before the next one is tried too. RFC 8305 recommends this value.
@@ -36,8 +36,7 @@ pub(super) fn resolve(address: &Address, deadline: ConnectDeadline) -> io::Resul
         drop(starting);
         let addresses = (host.as_str(), port).to_socket_addrs();
         let addresses = addresses.map(|addresses| addresses.map(SockAddr::from).collect());
-        // The caller may have given up.
-        let _ = sender.send(addresses);
+        sender.send(addresses);
     };
     spawn("cache-resolve", look_up)?;
 
@@ -64,8 +63,8 @@ pub(super) fn first_usable<T: Send + 'static>(
     for address in addresses {
         let attempt = Arc::clone(&attempt);
         let sender = sender.clone();
-        // A success that comes too late is dropped, which closes its connection.
-        let connect = move || drop(sender.send(attempt(&address)));
+        // A success that comes too late is dropped with the channel, which closes its connection.
+        let connect = move || sender.send(attempt(&address));
         spawn("cache-connect", connect).map_err(|error| connect_error(&error))?;
 
         match results.recv_timeout(head_start) {
@@ -76,7 +75,7 @@ pub(super) fn first_usable<T: Send + 'static>(
     }
 
     drop(sender);
-    for result in results {
+    while let Some(result) = results.recv() {
         match result {
             Ok(opened) => return Ok(opened),
             Err(error) => errors.push(error),

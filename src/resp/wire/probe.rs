@@ -4,9 +4,9 @@
 
 use std::hash::{BuildHasher, RandomState};
 use std::io;
-use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::time::Duration;
 
+use dcc_core::system::channel::{RecvTimeoutError, Sender, channel};
 use dcc_core::system::signals::spawn;
 
 /// The first pause. Each is twice the one before.

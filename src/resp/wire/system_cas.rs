@@ -12,6 +12,7 @@ use rustls::RootCertStore;
 use rustls::pki_types::CertificateDer;
 
 use dcc_core::system::fork::generation;
+use dcc_core::system::lock::Mutex;
 
 /// Certificates that are trusted, as issuers or as a server's own.
 #[derive(Debug)]
@@ -33,6 +34,8 @@ struct CaLoad {
     environment: [Option<OsString>; 2],
     began: Instant,
     generation: u32,
+    /// Threads wait here, because on macOS a `OnceLock` would park them.
+    loading: Mutex<()>,
     trusted: OnceLock<Arc<TrustStore>>,
 }
 
@@ -54,6 +57,7 @@ pub(super) fn system_cas(age_max: Duration) -> Arc<TrustStore> {
             environment,
             began: Instant::now(),
             generation: generation(),
+            loading: Mutex::new(()),
             trusted,
         });
         // Another thread may have been quicker.
@@ -63,6 +67,7 @@ pub(super) fn system_cas(age_max: Duration) -> Arc<TrustStore> {
             .unwrap_or(new)
     });
 
+    let _loading = ca_load.trusted.get().is_none().then(|| ca_load.loading.lock());
     let load = || Arc::new(TrustStore::new(rustls_native_certs::load_native_certs().certs));
     Arc::clone(ca_load.trusted.get_or_init(load))
 }
