@@ -59,9 +59,9 @@ def test_names_are_escaped_in_errors_and_warnings(call):
     assert_escaped(str(raised.value))
 
 
-def test_path_of_a_new_server_is_escaped_in_errors_and_logs(tmp_path, caplog):
+def test_path_of_a_new_server_is_escaped_in_errors_and_logs(socket_folder, caplog):
     with open_cache([servers.three()[0].url], prefix="escaping:") as cache, pytest.raises(CacheError) as raised:
-        cache.add_server(f"unix://{tmp_path}/{QUOTED_IN_URL}")
+        cache.add_server(f"unix://{socket_folder}/{QUOTED_IN_URL}")
 
     assert_escaped(str(raised.value))
     assert "".join(caplog.messages).isprintable()
