@@ -54,6 +54,11 @@ def pytest_collection() -> Iterator[None]:
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     mark_costly(items)
+    for item in items:
+        # `make test-as-on-macos` selects tests by this word.
+        if "socket_folder" in getattr(item, "fixturenames", ()):
+            item.extra_keyword_matches.add("socket")
+
     items.sort(key=lambda item: not item.nodeid.startswith(START_FIRST))
 
 
@@ -103,6 +108,13 @@ def _private_temporary_folder(tmp_path_factory: pytest.TempPathFactory) -> Itera
 def _no_caches_of_earlier_modules() -> None:
     """A cache in a reference cycle runs until it is collected, and would log into the records of other tests."""
     gc.collect()
+
+
+@pytest.fixture
+def socket_folder() -> Iterator[Path]:
+    """A folder for Unix sockets. On macOS, `tmp_path` is too long for them."""
+    with tempfile.TemporaryDirectory() as folder:
+        yield Path(folder)
 
 
 @pytest.fixture

@@ -174,16 +174,16 @@ def test_reads_succeed_while_a_server_is_killed(run: Any) -> None:
     run(main())
 
 
-def test_closed_connection_is_reopened(run: Any, server: servers.Server, tmp_path: Any) -> None:
+def test_closed_connection_is_reopened(run: Any, server: servers.Server, socket_folder: Any) -> None:
     async def main() -> None:
-        async with await connect(f"unix://{tmp_path}/line") as cache:
+        async with await connect(f"unix://{socket_folder}/line") as cache:
             await cache.put("key", 1, timestamp=1)
             for _ in range(5):
                 server.ask("CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes")
                 found = await asyncio.gather(*(cache.get("key") for _ in range(100)))
                 assert found == [(1, 1)] * 100
 
-    with Proxy(server.socket, str(tmp_path / "line")):
+    with Proxy(server.socket, str(socket_folder / "line")):
         run(main())
 
 

@@ -173,11 +173,13 @@ def test_no_old_value_returns_after_more_writes_than_hints_can_hold(fleet, memor
 
 @pytest.mark.fault
 @pytest.mark.parametrize("reader_is", ["new", "running"])
-def test_no_old_value_returns_after_a_stand_in_has_evicted_its_metadata(start_server, connect, tmp_path, reader_is):
+def test_no_old_value_returns_after_a_stand_in_has_evicted_its_metadata(
+    start_server, connect, socket_folder, reader_is
+):
     # Under this policy, only the test deletes the metadata key and the hints.
     stand_in = start_server("--maxmemory", "4mb", "--maxmemory-policy", "volatile-lru")
-    urls = [f"unix://{tmp_path / 'owner'}", stand_in.url]
-    with Proxy(start_server().socket, str(tmp_path / "owner")) as owner:
+    urls = [f"unix://{socket_folder / 'owner'}", stand_in.url]
+    with Proxy(start_server().socket, str(socket_folder / "owner")) as owner:
         writer = connect(urls, replicas=1, unsigned=True, near=None)
         reader = connect(urls, replicas=1, unsigned=True, near=None)
         assert writer.sync().converged

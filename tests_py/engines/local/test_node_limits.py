@@ -22,9 +22,9 @@ from support.connecting import open_local, open_url
     ],
     ids=["connect", "option", "query", "local", "local fleet", "local option", "local query"],
 )
-def test_servers_refuse_the_limit_with_the_reason(open_cache, tmp_path):
+def test_servers_refuse_the_limit_with_the_reason(open_cache, socket_folder):
     with pytest.raises(ValueError, match=r"node_entries.*a server limits its bytes"):
-        open_cache(f"unix://{tmp_path}/absent.sock")
+        open_cache(f"unix://{socket_folder}/absent.sock")
 
 
 def capacity_warnings(caplog):

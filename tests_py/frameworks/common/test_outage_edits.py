@@ -139,8 +139,8 @@ from distributed_consistent_cache.testing import failing
 
 
 @pytest.mark.parametrize("interface", ["wsgi", "asgi"])
-def test_handlers_of_django_tell_the_method_from_the_first_request_on(tmp_path, run_program, interface):
-    program = SITE.format(url=f"unix://{tmp_path}/absent")
+def test_handlers_of_django_tell_the_method_from_the_first_request_on(socket_folder, run_program, interface):
+    program = SITE.format(url=f"unix://{socket_folder}/absent")
     program += f"""
 from django.core.asgi import get_asgi_application
 from django.http import HttpResponse

@@ -198,15 +198,15 @@ def test_any_spelling_of_a_url_names_its_member(url, position):
         ("repair --watch --port 0 --ready-for 1", "name one server"),
     ],
 )
-def test_wrong_usage_is_refused(arguments, message, tmp_path):
-    done = dccache("fleet", *arguments.split(), DCCACHE_SERVERS=f"unix://{tmp_path}/none")
+def test_wrong_usage_is_refused(arguments, message, socket_folder):
+    done = dccache("fleet", *arguments.split(), DCCACHE_SERVERS=f"unix://{socket_folder}/none")
     assert (done.returncode, message in done.stderr) == (2, True)
 
 
-def test_service_fails_at_once_if_its_port_is_taken(tmp_path):
+def test_service_fails_at_once_if_its_port_is_taken(socket_folder):
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = str(taken.getsockname()[1])
-        done = dccache("fleet", "repair", "--watch", "--port", port, DCCACHE_SERVERS=f"unix://{tmp_path}/none")
+        done = dccache("fleet", "repair", "--watch", "--port", port, DCCACHE_SERVERS=f"unix://{socket_folder}/none")
 
     assert (done.returncode, f"cannot listen at 127.0.0.1, port {port}" in done.stderr) == (1, True)
 
@@ -227,8 +227,8 @@ def service(urls, *arguments):
             process.kill()
 
 
-def test_service_ends_cleanly_while_it_waits_for_its_servers(tmp_path):
-    with service(f"unix://{tmp_path}/none") as ask:
+def test_service_ends_cleanly_while_it_waits_for_its_servers(socket_folder):
+    with service(f"unix://{socket_folder}/none") as ask:
         assert ask("/readyz")[0] == 503
         assert 'dcc_repair_waiting{reason="servers"} 1' in ask("/metrics")[1]
 

@@ -77,9 +77,9 @@ def test_systemd_accepts_the_unit(role):
 
 @pytest.mark.slow
 @outside.needs("docker-compose")
-def test_compose_accepts_its_file(tmp_path):
+def test_compose_accepts_its_file(socket_folder):
     # `config` needs no Docker daemon, and is given none.
-    isolated = {"DOCKER_CONFIG": str(tmp_path), "DOCKER_HOST": f"unix://{tmp_path}/none"}
+    isolated = {"DOCKER_CONFIG": str(socket_folder), "DOCKER_HOST": f"unix://{socket_folder}/none"}
     output = run(outside.DOCKER_COMPOSE, "--env-file", "host.env", "config", "--format", "json", **isolated)
 
     services = json.loads(output)["services"]

@@ -329,9 +329,9 @@ def test_caches_are_listed_without_a_prefix(server, connect, report, dccache, mo
     assert "other:" in dccache("report", "--server", server.url, "--prefix", "other:", "--json", code=1)
 
 
-def test_unreachable_server_is_an_error(dccache, tmp_path):
-    output = dccache("report", "--server", f"unix://{tmp_path}/none", "--json", code=1)
-    assert f"{tmp_path}/none" in json.loads(output)["error"]
+def test_unreachable_server_is_an_error(dccache, socket_folder):
+    output = dccache("report", "--server", f"unix://{socket_folder}/none", "--json", code=1)
+    assert f"{socket_folder}/none" in json.loads(output)["error"]
 
 
 @pytest.mark.parametrize("kind", ["acl", "fleet", "cluster", "sentinel"])
