@@ -27,7 +27,8 @@ def assert_no_breaks(release, found):
 
 
 def test_every_release_is_recorded():
-    assert RELEASES.keys() >= {"2b6655f", "939ab09", "c1dfd77", "1fe3eda", "69f5621", "24a2226", "a7c98dd"}
+    released = {"2b6655f", "939ab09", "c1dfd77", "1fe3eda", "69f5621", "24a2226", "a7c98dd", "ff2f84e"}
+    assert RELEASES.keys() >= released
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Zones lock out workers of 0.5.0, so they are refused while one runs. The documented way back lets them in again."""
+"""The previous release follows changes of zones. They are refused beside 0.5.0, which they would lock out."""
 
 import json
 
@@ -27,7 +27,7 @@ def formats(fleet):
     return {server.ask("GET", "dcc:~ring").split()[1] for server in fleet.servers}
 
 
-def test_a_change_is_refused_while_an_old_worker_runs(start_server):
+def test_a_change_is_refused_while_a_summary_of_0_5_is_on_the_servers(start_server):
     fleet = ZonedServers(start_server, "abc")
 
     with Worker(OLD, fleet.servers) as old:
@@ -35,26 +35,33 @@ def test_a_change_is_refused_while_an_old_worker_runs(start_server):
         old("cache.get('key')")
         wait_until(lambda: any(server.ask("KEYS", "dcc:~report:*") for server in fleet.servers))
 
-        for change in (("zones", *LABELS), ("replicas", "3")):
-            code, fields = run(fleet, *change)
-            assert (code, fields["old_releases"]) == (1, ["0.5.0"])
-            assert "Workers of 0.5.0" in fields["error"]
+    # The summaries of both releases have the same format.
+    for server in fleet.servers:
+        for name in server.ask("KEYS", "dcc:~report:*"):
+            server.ask("SET", name, server.ask("GET", name).replace(b'"0.6.0"', b'"0.5.0"'), "KEEPTTL")
 
-        assert formats(fleet) == {b"1"}
-        assert old("cache.set('key', 1)")
+    for change in (("zones", *LABELS), ("replicas", "3")):
+        code, fields = run(fleet, *change)
+        assert (code, fields["old_releases"]) == (1, ["0.5.0"])
+        assert "Workers of 0.5.0" in fields["error"]
+    assert formats(fleet) == {b"1"}
+
+    assert run(fleet, "zones", *LABELS, "--force")[0] == 0
+    assert formats(fleet) == {b"2"}
 
 
 @pytest.mark.slow
-def test_force_locks_an_old_worker_out_and_the_way_back_keeps_every_key(start_server, connect):
+def test_an_old_worker_follows_new_zones_and_the_way_back_keeps_every_key(start_server, connect):
     fleet = ZonedServers(start_server, "abc")
 
     with Worker(OLD, fleet.servers) as old:
         old.sees("cache.sync().converged", True)
         old("cache.put_many(dict.fromkeys(keys, 1))", keys=KEYS)
 
-        assert run(fleet, "zones", *LABELS, "--force")[0] == 0
+        assert run(fleet, "zones", *LABELS)[0] == 0
         assert formats(fleet) == {b"2"}
-        old.sees("{server.state for server in cache.servers()}", {"down"})
+        old.sees("{server.zone for server in cache.servers()}", set("abc"))
+        old.sees(READ, len(KEYS), keys=KEYS)
 
     assert run(fleet, "replicas", "3")[0] == 0
     for server in fleet.servers:
