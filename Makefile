@@ -38,7 +38,7 @@ endif
 IN_PARALLEL := --no-print-directory --jobs=3 PARALLEL=1 LINT_GO_ON='$(GO_ON)'
 .PHONY: help demo test check test-full test-free-threaded lint bench simulate faults collide \
   mutants fuzz docs wheel release-check constraints clean tools lint-python rustfmt clippy lint-rust develop \
-  test-package test-timing test-left-out cross-check sanitize \
+  test-package test-timing test-left-out cross-check sanitize test-as-on-macos test-platforms \
   test-changed rust-tests test-faults test-no-server previous-release
 
 help:
@@ -95,6 +95,13 @@ test-left-out: target/quick-package/installed $(VENV)/dev-tools ## after an inst
 	@$(RUN_TESTS) left-out
 test-no-server: $(VENV)/installed $(VENV)/dev-tools ## the part of test-full that runs as on a machine without a server
 	@tools/run-tests no-server
+test-as-on-macos: $(VENV)/installed $(VENV)/dev-tools ## the tests of forks, subprocesses and socket paths, under imitated rules of macOS
+	@tools/platforms/as-on-macos $(RUN_TESTS) forks
+test-platforms: $(VENV)/installed ## before a release: Windows under Wine, ARM under QEMU, and linking with musl
+	@$(STAGE) --begin
+	@for platform in windows arm musl; do $(WITH_SERVER) $(STAGE) $$platform tools/platforms/$$platform $(GO_ON); done
+	@$(STAGE) --report
+	@echo "== make test-platforms passed"
 test-free-threaded: target/free-threaded/installed ## the part of test-full that runs without the GIL; needs python3.14t
 	@$(RUN_TESTS) free-threaded
 lint: lint-python rustfmt clippy lint-rust ## formatting, lints and types only
@@ -154,7 +161,7 @@ test-package: $(TEST_BUILD) lint-python
 rust-tests: $(VENV)/made
 	@tools/build tests
 # It copies the dependencies of our builds, so no other build may write to them meanwhile. Most tests can do without it.
-previous-release: target/released/a7c98dd/installed
+previous-release: target/released/ff2f84e/installed
 
 tools:
 	@tools/prerequisites

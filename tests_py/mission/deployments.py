@@ -90,6 +90,13 @@ def _wait_until_in_sync(cache):
     wait_until(lambda: all(node.state == "live" for node in cache.nodes()))
 
 
+def ask(server, *command):
+    """Run a command on one of the cache's servers. An error reply raises."""
+    with servers.dial(server.address) as connection, connection.makefile("rb") as replies:
+        connection.sendall(servers.encode(command))
+        return servers.read_reply(replies)
+
+
 def holders(cache, key):
     """Return the ids of the live nodes that have a value for the key."""
     return {node.id for node in cache.nodes() if node.state == "live" and cache.node(node.id).get(key) != MISS}

@@ -3,28 +3,16 @@
 In the process, a network partition makes them disagree. On servers, the test puts an older record back on one replica.
 """
 
-import socket
-
 import pytest
 
 from distributed_consistent_cache import Cache
-from support import servers
 from support.helpers import wait_until
 
-from .deployments import MISS
+from .deployments import MISS, ask
 
 
 def replicas_of(cache, key):
     return [cache.node(node).get(key) for node in cache.owners(key)]
-
-
-def ask(server, *command):
-    """Run a command on one of the cache's servers. An error reply raises."""
-    with socket.socket(socket.AF_UNIX) as connection, connection.makefile("rb") as replies:
-        connection.settimeout(60)
-        connection.connect(server.address.removeprefix("unix://"))
-        connection.sendall(servers.encode(command))
-        servers.read_reply(replies)
 
 
 def write_past_one_replica(deployment, cache, write):

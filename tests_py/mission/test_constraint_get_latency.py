@@ -6,8 +6,8 @@ the near cache.
 
 import contextlib
 import re
-import socket
 
+from support import servers
 from support.helpers import functions_called, wait_until
 
 KEYS = [f"key:{number}" for number in range(50)]
@@ -31,17 +31,14 @@ def monitor(url):
     """Give a function that counts the reads of KEYS that a server has received since."""
 
     def connect():
-        connection = stack.enter_context(socket.socket(socket.AF_UNIX))
-        connection.settimeout(60)
-        connection.connect(url.removeprefix("unix://"))
-        return connection
+        return stack.enter_context(servers.dial(url))
 
     def count_reads():
         connect().sendall(b"ECHO end-of-test\r\n")
         count = 0
         while b"end-of-test" not in (line := lines.readline()):
             assert line, "the server hung up"
-            count += bool(re.search(rb'unix:\S+\] "M?GET" "dcc:key:', line))
+            count += bool(re.search(rb'(unix|127\.0\.0\.1):\S+\] "M?GET" "dcc:key:', line))
         return count
 
     with contextlib.ExitStack() as stack:

@@ -6,12 +6,10 @@ replicas in the background.
 
 import json
 import urllib.request
-from pathlib import Path
 
-from distributed_consistent_cache._local.control import send_command
 from support.helpers import wait_until
 
-from .deployments import holders
+from .deployments import ask, holders
 
 
 def test_replica_that_lacks_a_write_gets_it_in_the_background(deployment):
@@ -19,8 +17,7 @@ def test_replica_that_lacks_a_write_gets_it_in_the_background(deployment):
 
     if deployment.is_on_servers:
         cache.put("key", "value", 1)
-        socket = Path(cache.servers()[1].address.removeprefix("unix://"))
-        assert send_command(socket, "DEL dcc:key", seconds=60) == ":1"
+        assert ask(cache.servers()[1], "DEL", "dcc:key") == 1
     else:
         cache.cut([0], [1])
         cache.node(0).put("key", "value", 1)

@@ -63,6 +63,18 @@ def listens(path: object) -> bool:
         return probe.connect_ex(str(path)) == 0
 
 
+@contextlib.contextmanager
+def dial(url: str, seconds: float = 60.0) -> Iterator[socket.socket]:
+    """A plain connection to a server's Unix socket, or to its port on loopback."""
+    is_unix = url.startswith("unix://")
+    address = url.removeprefix("unix://") if is_unix else ("127.0.0.1", int(url.rpartition(":")[2]))
+
+    with socket.socket(socket.AF_UNIX if is_unix else socket.AF_INET) as connection:
+        connection.settimeout(seconds)
+        connection.connect(address)
+        yield connection
+
+
 class Server:
     """A server process that runs until `kill`, or until this process ends."""
 
@@ -104,9 +116,7 @@ class Server:
 
     def ask(self, *command: str | bytes | int, seconds: float = 10.0) -> Any:
         """What it answers to a command: bytes, a number, a list or None. An error is raised."""
-        with socket.socket(socket.AF_UNIX) as line:
-            line.settimeout(seconds)
-            line.connect(self.socket)
+        with dial(f"unix://{self.socket}", seconds) as line:
             line.sendall(encode(command))
             with line.makefile("rb") as answer:
                 return read_reply(answer)

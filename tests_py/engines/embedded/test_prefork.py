@@ -31,6 +31,8 @@ from distributed_consistent_cache import Cache
 MADE_BY = os.getpid()
 cache = Cache(gossip_interval=0.01)
 cache.put("made by", MADE_BY, 1)
+shared = Cache.from_url(os.environ["SHARED_URL"], signing_key="a key for these workers", timeout=20)
+shared.get("calls")
 
 def application(environ, start_response):
     served = cache.get("served")[0]
@@ -42,10 +44,19 @@ def application(environ, start_response):
     said = {
         "pid": os.getpid(), "made by": cache.get("made by")[0], "count": count, "length": len(cache),
         "converged": cache.sync().converged, "closed": cache.closed, "served": served,
+        "calls": shared.incr("calls", ttl=600),
     }
     start_response("200 OK", [("Content-Type", "application/json")])
     return [json.dumps(said).encode()]
 """
+
+
+@pytest.fixture
+def _shared_url(start_server, monkeypatch):
+    """A server with a host name, so that the parent and each worker look it up."""
+    port = free_port()
+    start_server("--port", str(port))
+    monkeypatch.setenv("SHARED_URL", f"redis://localhost:{port}")
 
 
 def _until(true: Callable[[], bool], what: str, seconds: float = 60.0) -> None:
@@ -68,6 +79,7 @@ def _end(process: subprocess.Popen[str]) -> str:
 
 
 @needs("gunicorn")
+@pytest.mark.usefixtures("_shared_url")
 @pytest.mark.parametrize("preload", [True, False])
 def test_workers_of_gunicorn_have_a_cache_that_works(preload: bool, tmp_path: Path) -> None:
     (tmp_path / "served.py").write_text(APPLICATION)
@@ -95,6 +107,7 @@ def test_workers_of_gunicorn_have_a_cache_that_works(preload: bool, tmp_path: Pa
 
     try:
         _until(ask, f"two workers do not answer: {said}")
+        assert [one["calls"] for one in said] == list(range(1, len(said) + 1))
         for pid in {one["pid"] for one in said}:
             own = [one for one in said if one["pid"] == pid]
             assert all(one["converged"] and not one["closed"] and one["length"] >= 2 for one in own)
@@ -125,9 +138,12 @@ app.conf.broker_transport_options = {
 }
 cache = Cache(gossip_interval=0.01)
 cache.put("made by", os.getpid(), 1)
+shared = Cache.from_url(os.environ["SHARED_URL"], signing_key="a key for these workers", timeout=20)
+shared.get("calls")
 
 @app.task
 def work(number):
+    shared.incr("calls", ttl=600)
     count = cache.get("count", 0)[0] + 1
     cache.put("count", count)
     return [os.getpid(), cache.get("made by")[0], count, len(cache), cache.sync().converged]
@@ -135,6 +151,7 @@ def work(number):
 
 
 @needs("celery")
+@pytest.mark.usefixtures("_shared_url")
 def test_tasks_of_celery_have_a_cache_that_works(tmp_path: Path) -> None:
     (tmp_path / "tasks.py").write_text(TASKS)
     folders = {name: tmp_path / name.lower() for name in ("RESULTS", "QUEUE", "CONTROL")}
@@ -154,6 +171,7 @@ def test_tasks_of_celery_have_a_cache_that_works(tmp_path: Path) -> None:
 import json, os, tasks
 asked = [tasks.work.delay(number) for number in range(12)]
 print(json.dumps([one.get(timeout=100) for one in asked]))
+assert tasks.shared.incr("calls") == 13
 """
     try:
         asked = subprocess.run(
