@@ -1,6 +1,6 @@
 """Counts the instructions that a fleet's servers spend on each kind of write, for several builds.
 
-    python benches/decision_costs.py target/released/a7c98dd/site .venv/lib/python3.11/site-packages
+    python benches/decision_costs.py target/released/ff2f84e/site .venv/lib/python3.11/site-packages
 
 Each build is a folder with an unpacked wheel, and is compared with the first. Three servers run under callgrind, which
 writes a count at each `ECHO`. The kernel's instructions are not counted, and they are much the same for all builds.
