@@ -5,8 +5,8 @@ operations that explains every result and respects real time. It is that of Wing
 twice (Lowe, 2017).
 
 The cache may differ from Redis in two documented ways, which each operation states for itself: a `get` may be as old as
-its request, and a guarded `set` or `add` may be rejected. If the same request then calls `incr`, the backend first adds
-the rejected number. The `add` of 1 is never rejected, so that one attempt counts once.
+its request, and a guarded write may be rejected. The `add` of an int is never guarded. A rejected `set` may still take
+effect when its request goes on with an `incr`, which then gives the sum that Redis gives.
 """
 
 import math
@@ -27,14 +27,14 @@ class Operation(NamedTuple):
     # None for a clear.
     key: str | None
     # The value to store, or a lock's token.
-    argument: int | str | None
+    argument: float | str | None
     # None for a miss, also of an `incr`.
-    result: int | str | bool | None
+    result: float | str | bool | None
     began: float
     ended: float
     # When the request of a `get` began, if it may be that old.
     request_began: float | None = None
-    # For a guarded `set`, `add` or `incr`: the start of its request, if that request has missed the key.
+    # When the request of a `set`, `add` or `incr` began, if that has missed the key and is guarded.
     missed_at: float | None = None
 
     @property
@@ -67,8 +67,6 @@ class _State(NamedTuple):
     # How many operations of each client have taken effect.
     positions: tuple[int, ...]
     value: Value
-    # The clients whose last `look` has found no value.
-    repeating: frozenset[int] = frozenset()
 
 
 def violations(history: Iterable[Operation], *, may_evict: bool = False) -> list[Violation]:
@@ -121,7 +119,7 @@ def _rejectable(operations: list[Operation]) -> set[Operation]:
         for write in operations
         for delete in deletes
         if write.missed_at is not None
-        and (write.name, write.argument) != ("add", 1)
+        and (write.name, type(write.argument)) != ("add", int)
         and delete.client != write.client
         and write.missed_at <= delete.ended
         and delete.began <= write.ended
@@ -129,21 +127,16 @@ def _rejectable(operations: list[Operation]) -> set[Operation]:
 
 
 def _with_repeats(queue: list[Operation], rejectable: set[Operation]) -> Iterator[Operation]:
-    """One client's operations, with two more steps where an `incr` follows a write that may have been rejected.
-
-    The write ends with a `look` at its key. If that has found no value, the `incr` begins with a `repeat` of the write.
-    """
+    """One client's operations, with a `repeat` between a `set` that may have been rejected and its `incr`."""
     rejected = None
     for operation in queue:
         if rejected and operation.name == "incr" and operation.missed_at == rejected.missed_at:
             yield operation._replace(name="repeat", argument=rejected.argument, result=None)
         yield operation
 
-        if operation.result is False and operation in rejectable:
-            rejected = operation
-            yield operation._replace(name="look", argument=None, result=None)
-        elif (operation.name, operation.result) != ("touch", False):
-            rejected = None
+        if (operation.name, operation.result) != ("touch", False):
+            is_refused_set = operation.name == "set" and operation.result is False
+            rejected = operation if is_refused_set and operation in rejectable else None
 
 
 def _successors(
@@ -163,31 +156,19 @@ def _successors(
         positions = tuple(at + (other == client) for other, at in enumerate(state.positions))
 
         for before in {state.value, None} if may_evict else {state.value}:
-            unchanged = _State(positions, before, state.repeating)
-            if operation.name in {"look", "repeat"}:
-                yield from _after_step(operation, client, unchanged)
-                continue
+            if operation.name == "repeat":
+                # The repeat loses to a delete since the `set`.
+                yield _State(positions, before)
 
             result, after = _redis(operation, before)
             if result == operation.result:
-                yield unchanged._replace(value=after)
+                yield _State(positions, after)
 
             if operation.result is False and operation in rejectable:
-                yield unchanged
+                yield _State(positions, before)
                 if operation.name == "set":
                     # A rejected `set` deletes a value that differs from its own.
-                    yield unchanged._replace(value=None)
-
-
-def _after_step(step: Operation, client: int, state: _State) -> Iterator[_State]:
-    """The states after a step of `_with_repeats`. Each may do nothing, because an `add` can also fail on a value."""
-    others = state.repeating - {client}
-    yield state._replace(repeating=others)
-
-    if state.value is None and step.name == "look":
-        yield state._replace(repeating=others | {client})
-    elif state.value is None and client in state.repeating:
-        yield state._replace(value=step.argument, repeating=others)
+                    yield _State(positions, None)
 
 
 def _redis(operation: Operation, value: Value) -> tuple[Value | bool, Value]:
@@ -200,6 +181,8 @@ def _redis(operation: Operation, value: Value) -> tuple[Value | bool, Value]:
             return True, operation.argument
         case "add" | "acquire":
             return not exists, value if exists else operation.argument
+        case "repeat":
+            return None, value if exists else operation.argument
         case "incr":
             return (value + 1, value + 1) if exists else (None, None)
         case "touch":

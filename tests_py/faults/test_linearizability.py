@@ -14,7 +14,8 @@ SET = call("a", 0, "set", 1, True)
 OVERWRITE = call("a", 10, "set", 2, True)
 DELETE = call("a", 10, "delete", result=True)
 ACQUIRE = call("a", 0, "acquire", "a", True)
-LOST_ADD = [SET, DELETE, call("b", 20, "add", 30, False, missed_at=5)]
+LOST_SET = [SET, DELETE, call("b", 20, "set", 30, False, missed_at=5)]
+REFUSED_ADD = call("b", 20, "add", 30.0, False, missed_at=5)
 ITS_INCR = call("b", 40, "incr", result=31, missed_at=5)
 
 ACCEPTED = {
@@ -26,8 +27,8 @@ ACCEPTED = {
     "set during a clear is cleared": [call("b", 0, "clear", took=20), OVERWRITE, call("a", 30, "get")],
     "set during a clear stays": [call("b", 0, "clear", took=20), OVERWRITE, call("a", 30, "get", result=2)],
     "guarded set loses to a delete": [SET, DELETE, call("b", 20, "set", 3, False, missed_at=5), call("a", 30, "get")],
-    "guarded add loses to a clear": [call("a", 10, "clear"), call("b", 20, "add", 3, False, missed_at=5)],
-    "incr creates the counter of its rejected add": [*LOST_ADD, call("a", 30, "get"), ITS_INCR],
+    "guarded add loses to a clear": [call("a", 10, "clear"), call("b", 20, "add", 3.0, False, missed_at=5)],
+    "incr creates the counter of its rejected set": [*LOST_SET, call("a", 30, "get"), ITS_INCR],
     "lock is passed on": [ACQUIRE, call("a", 5, "release", "a", True), call("b", 10, "acquire", "b", True)],
     "clear releases a lock": [ACQUIRE, call("b", 5, "clear"), call("a", 10, "release", "a", False)],
 }
@@ -53,19 +54,22 @@ REJECTED = {
     "unguarded set is rejected": [SET, DELETE, call("b", 20, "set", 3, False)],
     "set loses to a delete before its miss": [SET, DELETE, call("b", 20, "set", 3, False, missed_at=15)],
     "set loses to its client's delete": [SET, DELETE, call("a", 20, "set", 3, False, missed_at=5)],
-    "one attempt counts twice": [SET, DELETE, LOST_ADD[-1]._replace(argument=1), ITS_INCR._replace(result=2)],
-    "rejected add is read": [*LOST_ADD, call("a", 30, "get", result=30), ITS_INCR],
-    "another client continues a rejected add": [*LOST_ADD, ITS_INCR._replace(client="a")],
-    "a later request continues a rejected add": [*LOST_ADD, ITS_INCR._replace(missed_at=35)],
-    "rejected add survives its client's delete": [*LOST_ADD, call("b", 30, "delete", result=False), ITS_INCR],
+    "rejected set is read": [*LOST_SET, call("a", 30, "get", result=30), ITS_INCR],
+    "another client continues a rejected set": [*LOST_SET, ITS_INCR._replace(client="a")],
+    "a later request continues a rejected set": [*LOST_SET, ITS_INCR._replace(missed_at=35)],
+    "rejected set survives its client's delete": [*LOST_SET, call("b", 30, "delete", result=False), ITS_INCR],
+    "add of an int is rejected": [SET, DELETE, REFUSED_ADD._replace(argument=30)],
+    "incr counts a rejected add too": [SET, DELETE, REFUSED_ADD, ITS_INCR],
     "incr continues an add that has failed on a value": [
-        *LOST_ADD,
+        SET,
+        DELETE,
+        REFUSED_ADD,
         call("a", 15, "set", 7, True),
         call("a", 30, "delete", result=True),
         ITS_INCR,
     ],
-    "rejected add replaces a value": [*LOST_ADD, call("a", 30, "set", 7, True), ITS_INCR],
-    "incr after a rejected add continues the deleted value": [*LOST_ADD, ITS_INCR._replace(result=2)],
+    "rejected set replaces a value": [*LOST_SET, call("a", 30, "set", 7, True), ITS_INCR],
+    "incr after a rejected set continues the deleted value": [*LOST_SET, ITS_INCR._replace(result=2)],
     "lock has two holders": [ACQUIRE, call("b", 10, "acquire", "b", True)],
     "lock is released by another": [ACQUIRE, call("b", 10, "release", "b", True)],
     "free lock is refused": [ACQUIRE, call("a", 5, "release", "a", True), call("b", 10, "acquire", "b", False)],

@@ -37,11 +37,10 @@ _BATCH_KEYS_PER_MISS: Final = 8
 
 
 class LostCounter(NamedTuple):
-    """A number whose set or add has lost to a delete."""
+    """A number whose set has lost to a delete."""
 
-    number: float
+    number: int
     expires_ms: float
-    is_add: bool
 
 
 class _Miss(NamedTuple):

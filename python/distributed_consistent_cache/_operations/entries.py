@@ -178,23 +178,14 @@ class Entries:
         full_key = prefixed(path.prefix, key)
 
         missed_at = self._missed_at(key)
-        if missed_at is None or guarded_sets.is_first_count(value):
+        if missed_at is None or guarded_sets.may_be_counter(value):
             is_added = await cas.add(driver, full_key, value, ttl, write_quorum, skips_unreadable=self.skips_unreadable)
         else:
             is_added = await guarded_sets.add(
                 driver, path, full_key, value, ttl, write_quorum, missed_at, skips_unreadable=self.skips_unreadable
             )
-            if not is_added and guarded_sets.may_be_counter(value):
-                return await self.after_refused_number(key, value, ttl, path)
 
         return guarded_sets.end_add(driver.cache, self.names, key, value, is_added=is_added, guards=self.guards)
-
-    async def after_refused_number(self, key: str, value: Any, ttl: Any, path: Path = ROOT) -> bool:
-        """End the guarded `add` of a number that was not stored. Returns False."""
-        self._end_miss(key)
-        if not (await cas.read_or_skip(self.driver, path.prefix + key, None)).is_present:
-            guarded_sets.note_lost_set(self.driver.cache, self.names, key, value, ttl, is_add=True)
-        return False
 
     def note_stored(self, path: Path, key: str) -> None:
         """Do the bookkeeping of a successful `set`, for one that raised but has taken effect."""
@@ -225,7 +216,7 @@ class Entries:
         """Add to a number. Returns the sum, or None for an absent key that is not to be created."""
         miss = misses.miss_of(self.driver.cache, key, self.names) if self.guards and isinstance(key, str) else None
         if miss is not None and miss.lost is not None:
-            await self._create_counter(key, miss.lost, miss.timestamp, increment)
+            await self._create_counter(key, miss.lost, miss.timestamp)
 
         if self.names:
             full_key = prefixed((await self.path_for_values(Purpose.WRITE, increment.ttl)).prefix, key)
@@ -237,16 +228,22 @@ class Entries:
             self._end_miss(key)
         return total
 
-    async def _create_counter(self, key: str, lost: misses.LostCounter, set_at: int, increment: cas.Increment) -> None:
-        """Store a rejected number, unless it has expired, or the key was written or deleted since."""
+    async def _create_counter(self, key: str, lost: misses.LostCounter, set_at: int) -> None:
+        """Store the number of a rejected `set`, unless it has expired, or the key was written or deleted since."""
         ttl = (lost.expires_ms - _CacheInfo.ttl_clock_ms(self.driver.cache)) / 1000
-        if ttl <= 0 or (increment.only_ints and type(lost.number) is not int):
+        if ttl <= 0:
             return
 
-        start = 0 if lost.is_add and lost.number == increment.by else lost.number
         path = await self.path_for_values(Purpose.WRITE, ttl)
         await guarded_sets.add(
-            self.driver, path, path.prefix + key, start, ttl, None, set_at, skips_unreadable=self.skips_unreadable
+            self.driver,
+            path,
+            path.prefix + key,
+            lost.number,
+            ttl,
+            None,
+            set_at,
+            skips_unreadable=self.skips_unreadable,
         )
 
     async def touch(self, key: str, ttl: Any) -> bool:

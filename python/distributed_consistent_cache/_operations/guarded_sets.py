@@ -7,9 +7,9 @@ A lock is taken with `add` too, and must not look taken because another holder h
 to a release. That is a delete by the process that has added the key without a miss, or by the context that has added a
 token after one. Any other `add` has cached a row.
 
-A rejected number without tags may have been the start of a counter, so the caller's next `incr` continues from it.
-But `add(key, n) or incr(key, n)` counts one event, so that `incr` starts from 0. Both uses are common with 1, and the
-calls do not tell them apart. So the `add` of 1 is not guarded.
+An int may begin a counter. If its `add` were refused, no `incr` could give the sum of plain Redis: some callers
+increment only after False, and others always. So that `add` is not guarded. A `set` is, and the caller's next `incr`
+continues from its number.
 """
 
 from __future__ import annotations
@@ -55,12 +55,7 @@ _MIXED_KEYS_MAX: Final = 256
 
 def may_be_counter(value: Any) -> bool:
     """Return whether the caller may go on to increment this value."""
-    return type(original(value)) in (int, float)
-
-
-def is_first_count(value: Any) -> bool:
-    """Return whether a value is the int 1, whose `add` is not guarded."""
-    return type(number := original(value)) is int and number == 1
+    return type(original(value)) is int
 
 
 async def add(
@@ -97,13 +92,11 @@ def _stores_by_itself(cache: Cache[Any]) -> bool:
     return bool(open_for(cache)) or overrides(cache, "put")
 
 
-def note_lost_set(
-    cache: Cache[Any], names: misses.Names, key: str, value: Any, ttl: Any, *, is_add: bool = False
-) -> None:
+def note_lost_set(cache: Cache[Any], names: misses.Names, key: str, value: Any, ttl: Any) -> None:
     """If a counter was not created, keep its number for the `incr` that may follow."""
     if may_be_counter(value):
         expires_ms = view.expiry_ms(cache, None if ttl is None else _seconds("ttl", ttl))
-        misses.note_misses(cache, names, [key], misses.LostCounter(original(value), expires_ms, is_add))
+        misses.note_misses(cache, names, [key], misses.LostCounter(original(value), expires_ms))
 
 
 def end_add(cache: Cache[Any], names: misses.Names, key: str, value: Any, *, is_added: bool, guards: bool) -> bool:

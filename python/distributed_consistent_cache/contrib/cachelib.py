@@ -34,7 +34,7 @@ class Cache(BaseCache):
     or any other name for an in-process cache of 64 MiB. default_timeout: seconds; 0 for no expiry.
     ignore_delete_many_errors: if False, `delete_many` raises RuntimeError when the cache is unavailable. key_prefix:
     each prefix has its own keys, and `clear` affects only those. guard_sets: a `set` or `add` after a miss stores
-    nothing if another request has deleted the key since that miss, except for the `add` of 1. options: arguments
+    nothing if another request has deleted the key since that miss, except for the `add` of an int. options: arguments
     of `Cache.connect`, `Cache.local` or `Cache`; use a signing_key for servers on a network.
 
     In a Flask app, each request sees every earlier write: see `Cache.fresh`. `fresh_requests=False` turns that off.

@@ -70,6 +70,9 @@ class DjangoCalls(Workload):
             self._record("clear", None, None, self._clear)
         elif name == "update":
             self._update(suffix)
+        elif name == "add" and not self._is_strict and chance.random() < 0.5:
+            # The add of an int is not guarded.
+            self._call(name, f"key:{suffix}", float(next(self._values)))
         else:
             self._call(name, f"key:{suffix}", next(self._values) if name in {"set", "add"} else None)
 
@@ -99,7 +102,7 @@ class DjangoCalls(Workload):
         else:
             self._call("delete", lock_key)
 
-    def _call(self, name: str, key: str, value: int | None = None) -> Any:
+    def _call(self, name: str, key: str, value: float | None = None) -> Any:
         calls = {
             "get": lambda: cache.get(key),
             "set": lambda: bool(cache.set(key, value, TTL)),
@@ -116,7 +119,7 @@ class DjangoCalls(Workload):
             self._missed_at.pop(key, None)
         return result
 
-    def _record(self, name: str, key: str | None, argument: int | None, call: Callable[[], Any]) -> Any:
+    def _record(self, name: str, key: str | None, argument: float | None, call: Callable[[], Any]) -> Any:
         began = time.monotonic()
         result = call()
         operation = Operation(self.name, name, key, argument, result, began, time.monotonic())

@@ -266,7 +266,7 @@ def test_counter_that_is_reset_during_its_creation_still_counts(site, method):
     request = site.request()
     assert request.get("attempts") is None
     site.request().delete("attempts")
-    assert (getattr(request, method)("attempts", 0, 1000), request.incr("attempts")) == (False, 1)
+    assert (getattr(request, method)("attempts", 0, 1000), request.incr("attempts")) == (method == "add", 1)
     assert 900 < site.target.ttl("attempts") <= 1000
     site.request().delete("attempts")
     with pytest.raises(ValueError, match="not found"):
@@ -287,42 +287,30 @@ def count(site, request, key, delta):
     return request.decr(key, -delta) if delta < 0 and "django" in site.api else request.incr(key, delta)
 
 
-@everywhere()
-def test_attempt_after_a_reset_counts_once(site):
-    for cost in (1, 5, -1):
-        key = f"add-or-count:{cost}"
-        request = request_after_reset(site, key)
-        if not request.add(key, cost, 600):
-            count(site, request, key, cost)
-        assert site.request().get(key) == cost, key
-
-    for start, delta in [(0, 1), (1, 1), (0, 5), (10, -1)]:
-        for method in ("add", "set"):
-            key = f"{method}-and-count:{start}:{delta}"
-            request = request_after_reset(site, key)
-            getattr(request, method)(key, start, 600)
-            assert count(site, request, key, delta) == start + delta, key
-
-
-@on_one_server()
-def test_add_of_a_stale_number_loses_to_a_delete(site):
-    for number in (0, 100, 1.0, True):
-        key = f"price:{number}"
-        assert (request_after_reset(site, key).add(key, number), site.request().get(key)) == (False, None)
-
-
-@on_one_server("django")
-def test_rejected_float_still_counts(site):
-    request = request_after_reset(site, "cost")
-    assert (request.add("cost", 0.5, None), request.incr("cost")) == (False, 1.5)
-
-
 @on_one_server("Cache")
 def test_rejected_counter_does_not_outlive_its_ttl(site):
     request = request_after_reset(site, "attempts")
     assert not request.set("attempts", 100, 0.01)
     time.sleep(0.05)
     assert request.incr("attempts") == 1
+
+
+@everywhere()
+def test_attempt_after_a_reset_counts_once_in_every_idiom(site):
+    for start, delta in [(0, 1), (1, 1), (0, 5), (5, 5), (10, -1)]:
+        total = start + delta
+
+        key = f"add-or-count:{start}:{delta}"
+        request = request_after_reset(site, key)
+        if not request.add(key, total, 600):
+            count(site, request, key, delta)
+        assert site.request().get(key) == total, key
+
+        for method in ("add", "set"):
+            key = f"{method}-and-count:{start}:{delta}"
+            request = request_after_reset(site, key)
+            getattr(request, method)(key, start, 600)
+            assert count(site, request, key, delta) == total, key
 
 
 @on_one_server("django", "cachelib")
@@ -351,7 +339,7 @@ def test_rejected_counter_is_not_created_after_its_caller_has_deleted_it(site, m
     request = site.request()
     assert request.get("attempts") is None
     site.request().delete("attempts")
-    assert not request.add("attempts", 5)
+    assert not request.set("attempts", 5)
 
     getattr(request, method)(*args)
     with pytest.raises(ValueError, match="not found"):

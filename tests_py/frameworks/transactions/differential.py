@@ -24,7 +24,7 @@ from django.db import connection, transaction
 
 from support import servers
 
-from .guarded_reference import Guarded
+from .guarded_reference import Guarded, Row
 from .reference import RESULTS, Reference
 
 CONTEXTS, STEPS = 3, 150
@@ -55,7 +55,7 @@ def draw_call(rng, may_clear):
         ("get_many", keys),
         ("set_many", dict.fromkeys(keys, value), timeout),
         ("delete_many", keys),
-        ("add", key, value, timeout),
+        ("add", key, Row(1000 + value) if value % 2 else value, timeout),
         ("get_or_set", key, value, timeout),
         ("get_or_set", key, lambda: value, timeout),
         ("incr", key, 2),
@@ -108,6 +108,7 @@ def compare(seed, alias, contexts, reference):
         context.run(caches[alias].close)
 
     def call_theirs(number, name, *args):
+        args = [int(arg) if isinstance(arg, Row) else arg for arg in args]
         return getattr(reference, name)(number, *args) if is_tracked else getattr(reference.cache, name)(*args)
 
     run_theirs = call_theirs if alias == "unguarded" else Guarded(reference, call_theirs).run

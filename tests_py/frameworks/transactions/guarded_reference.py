@@ -8,6 +8,10 @@ import collections
 RACED = "Set after a miss"
 
 
+class Row(int):
+    """A number that is no plain int, so that its `add` is guarded. Redis gets the int."""
+
+
 class Guarded:
     """Takes the calls of several contexts. `call(context, name, *args)` makes those that have not lost."""
 
@@ -46,7 +50,7 @@ class Guarded:
     def _loses(self, context, key, value, *, is_add=False):
         missed, deletes = self._missed[context].get(key), self._invalidated if is_add else self._deleted
         self._forget(context, key)
-        is_guarded = missed is not None and not (is_add and value == 1)
+        is_guarded = missed is not None and (not is_add or isinstance(value, Row))
         if not is_guarded or max(deletes.get(key, -1), deletes.get(None, -1)) < missed:
             return False
         transaction = None if is_add else self._reference.open.get(context)
@@ -61,15 +65,14 @@ class Guarded:
             self._reference.reject(key, value)
         return True
 
-    def _lose_counter(self, context, key, value, timeout, *, is_add=False):
-        if not (is_add and self._call(context, "has_key", key)):
-            self._lost[context][key] = value, timeout, next(self._reference.ticks), is_add
+    def _lose_counter(self, context, key, value, timeout):
+        self._lost[context][key] = value, timeout, next(self._reference.ticks)
         return False
 
-    def _create_counter(self, context, key, delta):
-        value, timeout, set_at, is_add = self._lost[context][key]
+    def _create_counter(self, context, key):
+        value, timeout, set_at = self._lost[context][key]
         if max(self._invalidated.get(key, -1), self._invalidated.get(None, -1)) < set_at:
-            self._call(context, "add", key, 0 if is_add and value == delta else value, timeout)
+            self._call(context, "add", key, value, timeout)
 
     def run(self, context, name, *args):
         """Return the result of a call."""
@@ -87,7 +90,7 @@ class Guarded:
                 self._locks.pop(None, None)
             case ("set" | "add", key, value, timeout) if timeout != 0:
                 if self._loses(context, key, value, is_add=name == "add"):
-                    return self._lose_counter(context, key, value, timeout, is_add=name == "add")
+                    return name == "set" and self._lose_counter(context, key, value, timeout)
             case ("set_many", values, timeout):
                 lost = [key for key in values if self._loses(context, key, values[key])]
                 for key in lost:
@@ -95,8 +98,8 @@ class Guarded:
                 return lost + self._call(context, name, {k: v for k, v in values.items() if k not in lost}, timeout)
             case ("get_or_set", key, *_):
                 self._forget(context, key)
-            case ("incr" | "decr", key, delta) if key in self._lost[context]:
-                self._create_counter(context, key, delta if name == "incr" else -delta)
+            case ("incr" | "decr", key, _) if key in self._lost[context]:
+                self._create_counter(context, key)
         result = self._call(context, name, *args)
         if name == "add" and result and args[2] != 0:
             for holder in (context,) if follows_miss else (context, None):

@@ -66,21 +66,16 @@ def _finish_put(reply: bool | list[_Verdict], cache: Cache[Any], _guards: bool, 
     return verdict == _Verdict.STORED or UNTRIED
 
 
-def _guard_of_add(cache: Cache[Any], key: str, value: Any) -> int | None:
-    missed_at = misses.missed_at(cache, (), key)
-    return None if missed_at is None or guarded_sets.is_first_count(value) else missed_at
-
-
 def _send_add(request: Request, cache: Cache[Any], guards: bool, args: Args) -> Any:
     key, value, ttl = args
-    missed_at = _guard_of_add(cache, key, value) if guards else None
+    missed_at = misses.missed_at(cache, (), key) if guards else None
+    if missed_at is not None and guarded_sets.may_be_counter(value):
+        missed_at = None
     return request(_EditOps.add, cache, key, value, ttl, None, missed_at, True) if ttl > 0 else UNTRIED
 
 
 def _finish_add(reply: bool | int | None, cache: Cache[Any], guards: bool, args: Args) -> Any:
     key, value, _ = args
-    if reply is False and guards and _guard_of_add(cache, key, value) and guarded_sets.may_be_counter(value):
-        return Call(Operations.after_refused_number, args)
     if isinstance(reply, bool):
         return guarded_sets.end_add(cache, (), key, value, is_added=reply, guards=guards)
     return UNTRIED if reply is None else Call(Operations.add_over_unreadable, (*args, reply))
