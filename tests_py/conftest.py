@@ -33,6 +33,14 @@ settings.load_profile("tests")
 # Tests send SIGINT. A shell makes its background jobs ignore that signal, and their subprocesses would inherit this.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
+# Some tests run 50 event loops, each with its own connections. A shell on macOS begins with a limit of 256 files.
+OPEN_FILES = 4096
+if sys.platform != "win32":
+    import resource
+
+    soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft_limit, min(OPEN_FILES, hard_limit)), hard_limit))
+
 # These files take a minute or more each. In alphabetical order they would come last, and run while other workers idle.
 START_FIRST = (
     "tests_py/frameworks/transactions/",
