@@ -27,7 +27,7 @@ _PROTOCOL_METHOD = re.compile(
 )
 _ROUTES = ("/", "/healthz", "/metrics", "/api/stats.json", "/api/ring.json", "/api/explain.json?key=key")
 # Labels whose values depend on the deployment. Dashboards and alerts select by the values of the others.
-_FREE_LABELS = {"node", "version", "le"}
+_FREE_LABELS = {"node", "version", "le", "cache"}
 
 
 def record():
