@@ -406,8 +406,8 @@ class Computation:
             return
         except BaseException:
             # A caller that survives the cancellation, as with a timeout, depends on what has caused it.
-            for stamps in fills.stamps_so_far([item.key for item in computing]):
-                self._pass_on(stamps)
+            for used in fills.stamps_so_far([item.key for item in computing]):
+                self._pass_on(used)
             raise
         finally:
             each_us = round((time.perf_counter() - began) * 1e6 / len(computing))
