@@ -17,6 +17,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from distributed_consistent_cache import _local
+from distributed_consistent_cache._operations import locks
 from support import outside, servers
 from support.connecting import Connect, open_cache
 from support.costly import mark_costly
@@ -116,6 +117,12 @@ def _private_temporary_folder(tmp_path_factory: pytest.TempPathFactory) -> Itera
 def _no_caches_of_earlier_modules() -> None:
     """A cache in a reference cycle runs until it is collected, and would log into the records of other tests."""
     gc.collect()
+
+
+@pytest.fixture(autouse=True)
+def _no_locks_of_earlier_tests() -> None:
+    """Some tests never release a lock. While this thread holds it, a read in an outage raises instead of missing."""
+    locks._held_locks.set(None)
 
 
 @pytest.fixture

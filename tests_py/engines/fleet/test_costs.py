@@ -43,9 +43,9 @@ def test_heartbeat_takes_no_more_commands_in_a_larger_fleet(start_server, connec
 
 @pytest.mark.slow
 @pytest.mark.parametrize("quorum", ["one", "majority"])
-def test_hits_and_misses_leave_a_slow_replica_and_return_to_it(start_server, connect, tmp_path, quorum):
+def test_hits_and_misses_leave_a_slow_replica_and_return_to_it(start_server, connect, socket_folder, quorum):
     servers = [start_server() for _ in range(3)]
-    path = str(tmp_path / "slow")
+    path = str(socket_folder / "slow")
     with Proxy(servers[0].socket, path) as proxy:
         cache = connect([f"unix://{path}", servers[1].url, servers[2].url], replicas=3, unsigned=True, near=None)
         assert cache.sync().converged
@@ -66,9 +66,9 @@ def test_hits_and_misses_leave_a_slow_replica_and_return_to_it(start_server, con
 
 
 @pytest.mark.slow
-def test_fresh_requests_do_not_wait_for_a_slow_replica(start_server, connect, tmp_path):
+def test_fresh_requests_do_not_wait_for_a_slow_replica(start_server, connect, socket_folder):
     servers = [start_server() for _ in range(3)]
-    path = str(tmp_path / "slow")
+    path = str(socket_folder / "slow")
     with Proxy(servers[0].socket, path) as proxy:
         urls = [f"unix://{path}", servers[1].url, servers[2].url]
         cache = connect(urls, replicas=3, unsigned=True, timeout=60)

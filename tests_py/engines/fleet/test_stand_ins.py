@@ -14,12 +14,12 @@ KEYS = [f"row:{number}" for number in range(120)]
 
 
 @pytest.fixture
-def fleet(start_server, connect, tmp_path):
+def fleet(start_server, connect, socket_folder):
     """Return a function that starts servers behind proxies, and returns the proxies and a function that connects."""
     with contextlib.ExitStack() as stack:
 
         def start(count, replicas, *options):
-            paths = [str(tmp_path / str(number)) for number in range(count)]
+            paths = [str(socket_folder / str(number)) for number in range(count)]
             proxies = [stack.enter_context(Proxy(start_server(*options).socket, path)) for path in paths]
             urls = [f"unix://{path}" for path in paths]
 

@@ -39,8 +39,8 @@ def check_recovery(reader):
     wait_until(lambda: reader.get_or_compute("price", lambda: "new", ttl=600) == "new" == reader.get_value("price"))
 
 
-def test_new_client_notices_a_snapshot_on_a_server_without_a_run_id(start, tmp_path_factory, connect):
-    site, path = start(1), str(tmp_path_factory.mktemp("p") / "s")
+def test_new_client_notices_a_snapshot_on_a_server_without_a_run_id(start, socket_folder, connect):
+    site, path = start(1), str(socket_folder / "s")
     with WithoutRunId(site.servers[0].socket, path):
         lose_a_remove(site, lambda: connect(f"unix://{path}"))
         restart(site)

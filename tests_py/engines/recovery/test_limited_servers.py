@@ -87,9 +87,9 @@ def test_removed_values_stay_away_when_the_user_is_created_late_after_a_restart(
 
 
 @pytest.mark.parametrize("newcomer", ["event loop", "write connection"])
-def test_all_connections_follow_one_that_reaches_a_new_server(start, connect, tmp_path_factory, newcomer):
+def test_all_connections_follow_one_that_reaches_a_new_server(start, connect, socket_folder, newcomer):
     old, new = start(2).servers
-    path = str(tmp_path_factory.mktemp("p") / "s")
+    path = str(socket_folder / "s")
     connect(new.url).put("server", "new")
 
     with Proxy(old.socket, path) as proxy, connect(f"unix://{path}", near=None) as cache:
@@ -118,8 +118,8 @@ def test_write_names_the_reason_when_scripts_load_but_cannot_run(start, command)
 
 
 @pytest.mark.skipif(not shutil.which("kvrocks"), reason="needs kvrocks")
-def test_kvrocks_is_refused_because_of_its_scripts(connect, tmp_path_factory):
-    folder = tmp_path_factory.mktemp("k")
+def test_kvrocks_is_refused_because_of_its_scripts(connect, socket_folder):
+    folder = socket_folder
     options = ["--bind", "127.0.0.1", "--port", str(free_port()), "--dir", folder, "--unixsocket", folder / "s"]
 
     with subprocess.Popen([shutil.which("kvrocks"), *options], stdout=subprocess.DEVNULL) as server:
