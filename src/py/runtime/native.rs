@@ -10,8 +10,8 @@ use super::once::{Once, intern};
 use dcc_core::system::{short_call, stack};
 
 /// The stack that one miss needs for its own Python and native frames, outside the spare stack.
-/// Much more would refuse a nested miss on a stack of 32 KiB. The frames of an unoptimised build are far larger.
-const MISS_BYTES: usize = if cfg!(debug_assertions) { 80 * 1024 } else { 12 * 1024 };
+/// Much more would refuse a nested miss on a stack of 32 KiB. Unoptimised, each level takes up to 28 KiB.
+const MISS_BYTES: usize = if cfg!(debug_assertions) { 60 * 1024 } else { 12 * 1024 };
 
 /// The replacement for pyo3's `detach`.
 pub(crate) trait WithoutGil {
