@@ -294,10 +294,10 @@ impl<T: Transport> Backend for SelectedBackend<T> {
             .iter()
             .filter_map(|server| self.status(&roster, server).cause())
             .collect();
-        let causes = if causes.is_empty() {
-            "the key's server did not answer".to_owned()
-        } else {
-            causes.join("; ")
+        let causes = match (&causes[..], &roster.servers[..]) {
+            ([], [only]) => format!("{}: the server did not answer", self.status(&roster, only).url),
+            ([], _) => "the key's server did not answer".to_owned(),
+            _ => causes.join("; "),
         };
         Error::Unreachable {
             why: format!("{causes}; {NOT_WRITTEN}"),
