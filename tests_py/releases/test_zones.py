@@ -38,7 +38,8 @@ def test_a_change_is_refused_while_a_summary_of_0_5_is_on_the_servers(start_serv
     # The summaries of both releases have the same format.
     for server in fleet.servers:
         for name in server.ask("KEYS", "dcc:~report:*"):
-            server.ask("SET", name, server.ask("GET", name).replace(b'"0.6.0"', b'"0.5.0"'), "KEEPTTL")
+            words = server.ask("HGETALL", name)
+            server.ask("HSET", name, *(word.replace(b'"0.6.0"', b'"0.5.0"') for word in words))
 
     for change in (("zones", *LABELS), ("replicas", "3")):
         code, fields = run(fleet, *change)
