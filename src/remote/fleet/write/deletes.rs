@@ -26,9 +26,6 @@ use dcc_core::model::node_set::NodeSet;
 use dcc_core::model::write::Condition;
 use dcc_core::values::counter::may_be_sum;
 
-/// A live coordinator that lacks an older value has evicted it.
-const IN_FLIGHT_MS: u64 = 1_000;
-
 impl<'a> PendingWrite<'a> {
     /// Whether the decider is to remove whatever it holds in this round.
     pub(super) const fn is_removing_current(&self) -> bool {
@@ -104,16 +101,6 @@ impl<'a> PendingWrite<'a> {
 
         let decider = view.decider(self.write.key.hash());
         decider.is_some_and(|id| !self.accepted.contains(id) && !self.missed.contains(id))
-    }
-
-    /// Whether the value that this delete has removed from another owner may not have reached the coordinator yet. That
-    /// rejects the put, whose caller repeats it after the delete.
-    pub(super) fn has_removed_put_in_flight(&self) -> bool {
-        let is_in_flight = |before: Header| {
-            let is_recent = before.written_ms + IN_FLIGHT_MS > self.now_ms;
-            !before.has_version_number() && (is_recent || self.seen.inspected.is_none() && self.write.by_clock)
-        };
-        self.write.value.is_none() && self.seen.has_live_coordinator && self.seen.before.is_some_and(is_in_flight)
     }
 
     /// Sends the delete again, first to the decider.

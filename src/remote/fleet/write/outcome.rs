@@ -54,7 +54,7 @@ impl PendingWrite<'_> {
         WriteOutcome {
             version: self.write.version,
             newest: true,
-            was_live: was_live && !self.has_removed_put_in_flight() || self.seen.before_on_coordinator.is_some(),
+            was_live: was_live || self.seen.before_on_coordinator.is_some(),
             was_numbered,
             reached: self.accepted.len() as u8,
             is_on_stand_in: self.stage == Stage::StandIn,

@@ -61,12 +61,7 @@ impl PendingWrite<'_> {
         let may_have_evicted =
             self.seen.empty.contains(coordinator) && (view.is_evicting(coordinator) || is_from_faster_clock);
         let is_informed = view.state(coordinator) == State::Live && !may_have_evicted;
-        // Of two deletes, only the one that has removed the coordinator's value reports it.
-        let is_first_delete = self.write.value.is_none()
-            && self.seen.before_on_coordinator.is_some()
-            && self.seen.newer.is_some_and(|newer| newer.is_remove());
-        let may_count = is_informed && (self.is_undated_put() || is_first_delete);
-        let is_latest = |held: Header| held.version == self.write.version && may_count;
+        let is_latest = |held: Header| held.version == self.write.version && is_informed && self.is_undated_put();
         headers
             .on(coordinator)
             .filter(|&held| self.is_followed_by(held) || is_latest(held))
