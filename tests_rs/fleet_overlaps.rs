@@ -78,7 +78,7 @@ fn put_that_the_decider_has_applied_is_not_repeated() {
 }
 
 #[test]
-fn put_of_a_new_key_is_repeated_only_if_the_decider_may_have_evicted_a_later_one() {
+fn put_of_a_new_key_that_the_decider_has_applied_is_not_repeated() {
     for is_evicting in [false, true] {
         let (servers, writer, other) = fleet(2, 2);
         servers.servers.borrow_mut()[DECIDER].is_evicting = is_evicting;
@@ -88,7 +88,7 @@ fn put_of_a_new_key_is_repeated_only_if_the_decider_may_have_evicted_a_later_one
         plant(&servers, DECIDER, None);
         tick(&writer);
 
-        assert_eq!(send(&writer, called, 100, Condition::Always), Ok(!is_evicting));
+        assert_eq!(send(&writer, called, 100, Condition::Always), Ok(true));
     }
 }
 

@@ -139,6 +139,8 @@ struct Sightings {
     removed: Option<Record<'static>>,
     /// The header that the write has replaced on the coordinator.
     before_on_coordinator: Option<Header>,
+    /// The coordinator has compared the write with its record, and was in sync.
+    has_live_coordinator: bool,
     /// The owners that had a newer version.
     overtaken_on: NodeSet,
     /// The owners that had no record, or only the placeholder of a fill.
@@ -453,6 +455,7 @@ impl<'a> PendingWrite<'a> {
             Some(Response::Record(record)) => self.seen.removed = record,
             Some(Response::Put(PutResult::Before(before))) => {
                 self.on_compared(reply.from, before);
+                self.seen.has_live_coordinator |= self.coordinator == Some(reply.from) && reply.state == State::Live;
                 if self.is_deciding() && reply.state < view.state(reply.from) {
                     self.doubt_if_restarted(reply.state, view);
                 }

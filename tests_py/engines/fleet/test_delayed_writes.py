@@ -1,8 +1,10 @@
 """A write is held up on its way to one server, as when its process is frozen, while another client changes the key."""
 
 import contextlib
+import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -82,6 +84,29 @@ def test_frozen_touch_of_a_tagged_value_does_not_bring_it_back_on_one_server(
 
         assert not gate.steps
         assert other.get_value("price") is None
+
+
+@pytest.mark.parametrize("delayed", [0, 1])
+def test_delete_that_overlaps_a_set_returns_true_only_if_the_value_is_gone(
+    delayed: int, start_server: StartServer, connect: Connect
+) -> None:
+    servers = sorted((start_server() for _ in range(2)), key=lambda server: server.url)
+    may_arrive = threading.Event()
+
+    with Gate(servers[0]) as first, Gate(servers[1]) as second, ThreadPoolExecutor() as threads:
+        setter, deleter = (connect([first.url, second.url], near=None) for _ in range(2))
+        wait_until_live(setter)
+        wait_until_live(deleter)
+
+        gate = (first, second)[delayed]
+        gate.steps = [(VALUE, lambda: may_arrive.wait(60))]
+        setting = threads.submit(setter.set, "token", VALUE)
+        wait_until(lambda: not gate.steps and servers[1 - delayed].ask("EXISTS", "dcc:token"))
+        was_removed = deleter.delete("token")
+        may_arrive.set()
+
+        assert setting.result()
+        assert deleter.get_value("token") == (None if was_removed else VALUE)
 
 
 @pytest.mark.fault

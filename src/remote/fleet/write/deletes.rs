@@ -26,6 +26,9 @@ use dcc_core::model::node_set::NodeSet;
 use dcc_core::model::write::Condition;
 use dcc_core::values::counter::may_be_sum;
 
+/// A live coordinator that lacks an older value has evicted it.
+const IN_FLIGHT_MS: u64 = 1_000;
+
 impl<'a> PendingWrite<'a> {
     /// Whether the decider is to remove whatever it holds in this round.
     pub(super) const fn is_removing_current(&self) -> bool {
@@ -103,6 +106,17 @@ impl<'a> PendingWrite<'a> {
         decider.is_some_and(|id| !self.accepted.contains(id) && !self.missed.contains(id))
     }
 
+    /// The value that this delete has removed from another owner, if it may not have reached the coordinator yet.
+    fn removed_in_flight(&self) -> Option<Header> {
+        let is_in_flight = |before: &Header| {
+            let is_recent = before.written_ms + IN_FLIGHT_MS > self.now_ms;
+            !before.has_version_number() && (is_recent || self.seen.inspected.is_none() && self.write.by_clock)
+        };
+        let has_removed = self.write.value.is_none() && self.is_acknowledged() && self.acknowledged().was_live;
+        let is_elsewhere = has_removed && self.seen.has_live_coordinator && self.seen.before_on_coordinator.is_none();
+        self.seen.before.filter(|before| is_elsewhere && is_in_flight(before))
+    }
+
     /// Sends the delete again, first to the decider.
     pub(super) fn remove_on_decider(&mut self) {
         self.begin_again();
@@ -129,6 +143,29 @@ impl<T: Transport> Fleet<T> {
         let reports = self.ask_stand_ins(&asked, Fetch::Header, asked.len() > 1, view).await;
         for (pending, report) in batch.iter_mut().zip(reports) {
             pending.seen.inspected = report.newest.map(|(_, record)| record.header);
+        }
+    }
+
+    /// Keeps these deletes from reporting a put in flight. The coordinator rejects it, so its caller repeats it.
+    pub(super) async fn ignore_puts_in_flight(&self, batch: &mut [PendingWrite<'_>]) {
+        let mut is_checked = false;
+        for delete in batch {
+            let key = delete.write.key;
+            let Some(put) = delete.removed_in_flight() else {
+                continue;
+            };
+            let since_us = self.now_us().saturating_sub(2 * IN_FLIGHT_MS * 1000);
+            if self.shared.journal.has_stored(key.bytes(), put.version, since_us) {
+                continue;
+            }
+
+            // The coordinator may have missed a finished put, in a stall that this client has not noticed.
+            if !std::mem::replace(&mut is_checked, true) {
+                Box::pin(self.check_view()).await;
+            }
+            if let Some(Ok(outcome)) = &mut delete.result {
+                outcome.was_live = self.view().decider(key.hash()) != delete.coordinator;
+            }
         }
     }
 

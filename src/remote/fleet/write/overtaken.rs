@@ -40,7 +40,7 @@ impl PendingWrite<'_> {
     /// Whether a repair has brought this put of a new key to the coordinator first, where an update has continued it. The
     /// other replicas show that no earlier value has its write time.
     fn was_copied_ahead(&self, view: &View) -> bool {
-        let is_informed = |id| view.state(id) == State::Live && !view.is_evicting(id);
+        let is_informed = |id| view.state(id) == State::Live;
         let is_new_key = self.seen.before.is_none() && self.accepted.iter().all(is_informed);
         let continues_it = |newer: Header| self.may_be_continued_by(newer) && !newer.may_be_added();
         self.is_undated_put() && is_new_key && self.seen.newer.is_some_and(continues_it)
@@ -53,15 +53,19 @@ impl PendingWrite<'_> {
 
     /// The record with which `coordinator`, which has accepted the write, confirms that it has taken effect.
     fn confirmation(&self, coordinator: NodeId, headers: &Headers, view: &View, time_us: u64) -> Option<Header> {
-        // A coordinator that had no record may have evicted the newer one if it is full, or if that is dated ahead.
+        // A newer record that is dated ahead may be from before this call, and the coordinator may have evicted it.
         let is_from_faster_clock = self
             .seen
             .newer
             .is_some_and(|newer| newer.version.timestamp.get() > time_us);
-        let may_have_evicted =
-            self.seen.empty.contains(coordinator) && (view.is_evicting(coordinator) || is_from_faster_clock);
+        let may_have_evicted = self.seen.empty.contains(coordinator) && is_from_faster_clock;
         let is_informed = view.state(coordinator) == State::Live && !may_have_evicted;
-        let is_latest = |held: Header| held.version == self.write.version && is_informed && self.is_undated_put();
+        // Of two deletes, only the one that has removed the coordinator's value reports it.
+        let is_first_delete = self.write.value.is_none()
+            && self.seen.before_on_coordinator.is_some()
+            && self.seen.newer.is_some_and(|newer| newer.is_remove());
+        let may_count = is_informed && (self.is_undated_put() || is_first_delete);
+        let is_latest = |held: Header| held.version == self.write.version && may_count;
         headers
             .on(coordinator)
             .filter(|&held| self.is_followed_by(held) || is_latest(held))

@@ -100,6 +100,7 @@ impl<T: Transport> Fleet<T> {
         if options.allowance != Allowance::Full {
             Box::pin(self.keep_needed_tombstones(&mut batch, options)).await;
         }
+        self.ignore_puts_in_flight(&mut batch).await;
         batch.iter().for_each(PendingWrite::assert_finished);
 
         let retries =

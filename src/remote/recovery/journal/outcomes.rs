@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use super::{ENTRY_BYTES, Journal, RepeatReason};
 use crate::recovery::delivery::{Delivery, FailedCall, OwnWrites};
 use crate::recovery::failed_puts::Finding;
+use crate::recovery::invalidation::Invalidation;
 use dcc_core::model::key::Key;
-use dcc_core::model::version::Timestamp;
+use dcc_core::model::version::{Timestamp, Version};
 
 impl Journal {
     /// Records a put that a backend may ask about. Call it before [`Journal::note_failed`].
@@ -56,6 +57,13 @@ impl Journal {
 
         let delivery_of = |key: &Key<'_>| found[key.bytes()].unwrap_or(Delivery::Dropped);
         Some(keys.iter().map(delivery_of).collect())
+    }
+
+    /// Whether this client's put of this version was acknowledged from `since_us` on.
+    pub(crate) fn has_stored(&self, key: &[u8], version: Version, since_us: u64) -> bool {
+        let entries = self.entries.lock();
+        let mut writes = entries.recent.iter().rev().take_while(|write| write.at_us >= since_us);
+        writes.any(|write| write.invalidation == Invalidation::Put(version) && *write.key == *key)
     }
 
     /// This client's writes to the keys of a call.

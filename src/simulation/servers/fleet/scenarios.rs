@@ -1,8 +1,13 @@
-//! Runs with scripted calls and faults that end without an acknowledged value. The oracle must tell which break a guarantee.
+//! Runs with scripted calls and faults: races under many message delays, and losses that the oracle must judge.
 
+use std::cell::RefCell;
+use std::rc::Rc;
+
+use super::outlines::calm_scenario;
 use super::{Fault, Scenario};
 use crate::servers::call::{Call, GENERATION_KEY, GENERATION_TTL_MS};
 use crate::servers::{Decision, Subject};
+use dcc_core::model::key::Key;
 use dcc_core::model::version::Timestamp;
 use dcc_remote::backend::Backend;
 use dcc_remote::protocol::record::Header;
@@ -88,4 +93,56 @@ fn oracle_notices_at_once_that_the_last_copy_of_a_value_is_deleted() {
             "{key}"
         );
     }
+}
+
+/// Races one put of each of many new keys with two deletes. Returns the keys whose results have no order.
+fn race_puts_with_deletes(replicas: u8, is_evicting: bool) -> Vec<String> {
+    let mut scenario = calm_scenario(1, replicas).expect("valid");
+    for server in 0..replicas {
+        scenario.fault(1_000_000, Fault::Evicting(server.into(), is_evicting));
+    }
+
+    // Keys that differ only in their ids would become contended, and take another path.
+    let letters = || 'g'..='z';
+    let names: Vec<_> = letters()
+        .flat_map(|one| letters().map(move |other| format!("{one}{other}")))
+        .collect();
+    let removed = Rc::new(RefCell::new(Vec::new()));
+    for (turn, name) in (0..).zip(&names) {
+        scenario.run_until(3_000_000 + turn * 30_000);
+        let put_us = scenario.now_us() + 500 + turn % 20 * 200;
+        scenario.call(put_us, 0, Call::put(name.as_bytes(), None, false));
+
+        for client in 1..=1 + usize::from(turn % 3 == 0) {
+            let process = scenario.0.process(client).expect("connected");
+            let name = name.clone();
+            let removed = Rc::clone(&removed);
+            scenario.0.spawn(client, async move {
+                process.backend().transport().sleep(2).await;
+                let outcome = process.client.remove_by_clock(Key::stored(name.as_bytes()), None).await;
+                if outcome.is_ok_and(|outcome| outcome.newest && outcome.was_live) {
+                    removed.borrow_mut().push(name);
+                }
+            });
+        }
+    }
+    scenario.run_until(scenario.now_us() + 1_000_000);
+    assert_eq!(scenario.0.result().err(), None);
+
+    let kept = scenario.values(&names.iter().cloned().collect());
+    let removed = removed.take();
+    assert!(!kept.is_empty() && !removed.is_empty(), "both orders occur");
+    let problem = |name: &String| {
+        let removals = removed.iter().filter(|&other| other == name).count();
+        let is_kept = kept.contains_key(name);
+        (removals + usize::from(is_kept) != 1).then(|| format!("{name}: removed {removals} times, kept: {is_kept}"))
+    };
+    names.iter().filter_map(problem).collect()
+}
+
+#[test]
+fn value_that_races_with_deletes_either_stays_or_is_reported_by_one_of_them() {
+    let problems =
+        [2, 3].map(|replicas| [false, true].map(|is_evicting| race_puts_with_deletes(replicas, is_evicting)));
+    assert!(problems.iter().flatten().all(Vec::is_empty), "{problems:?}");
 }
