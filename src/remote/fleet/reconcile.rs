@@ -79,7 +79,7 @@ pub(super) struct ReconcileOutcome {
     pub(super) lacking: NodeSet,
     /// Owners that answered, and refused the record.
     pub(super) refusing: NodeSet,
-    /// A server has refused a step's mandate, so another try may succeed.
+    /// Another try may succeed, as after a server has refused a step's mandate.
     is_outdated: bool,
 }
 
@@ -418,7 +418,11 @@ impl<T: Transport> Fleet<T> {
             }
         }
 
-        for reply in self.execute(fan_out).await {
+        for mut reply in self.execute(fan_out).await {
+            // An owner in an unknown state could not outvote a minority's record, and would be sent it.
+            reply
+                .response
+                .take_if(|_| view.has_majorities() && reply.state <= State::Unheard);
             items[reply.index].on_head_reply(&reply);
         }
         for index in indexes {

@@ -23,7 +23,6 @@ use crate::protocol::member::State;
 use crate::protocol::record::{EXPIRED_GRACE_MIN_MS, Header};
 use crate::protocol::request::{HintState, Request, Response};
 use crate::protocol::transport::Transport;
-use dcc_core::model::hash::KeyHash;
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::node_set::NodeSet;
 
@@ -36,6 +35,8 @@ struct Evidence {
     header: Header,
     /// The owners for which its server has a hint.
     hinted: NodeSet,
+    /// One of those hints is lost, or is for an earlier write.
+    is_presumed: bool,
     /// Its server may have missed a write of the key.
     may_have_missed: bool,
     /// It was there before a wait.
@@ -50,6 +51,7 @@ impl Evidence {
             server,
             header,
             hinted: NodeSet::new(),
+            is_presumed: false,
             may_have_missed: true,
             is_watched: false,
         }
@@ -105,7 +107,8 @@ impl Reconciliation {
         };
 
         // Hints can be old or lost. A record that all other owners lack was not acknowledged, or has been replaced.
-        let is_sure = |id| self.state_of(id) >= State::Behind && !view.is_evicting(id);
+        let may_have_evicted = |id| view.is_evicting(id) && self.headers.contains(&(id, None));
+        let is_sure = |id| self.state_of(id) >= State::Behind && !may_have_evicted(id);
         let is_in_doubt = view.has_majorities() && evidence.may_have_missed && self.lagging.contains(evidence.server);
         let is_outvoted = is_in_doubt && self.present.iter().all(is_sure) && self.holders().eq([evidence.server]);
 
@@ -241,14 +244,16 @@ impl<T: Transport> Fleet<T> {
         situation: &Situation<'_>,
         deletes: &mut FanOut<'_>,
     ) {
-        // If the owners have lost their hints for each other, only the silent one can tell which record counts.
+        // If no hint confirms the record of a lagging owner, only the silent one can tell whether it counts.
         let Situation { view, .. } = *situation;
-        let are_stale = view.has_majorities() && item.present_headers().all(|(id, _)| view.may_be_stale(id));
-        if are_stale && self.awaits_replica(KeyHash::of(&item.key), State::Behind, view) {
+        let is_in_doubt = |doubt: &Evidence| doubt.is_presumed && item.lagging.contains(doubt.server);
+        let is_awaited = |id| item.state_of(id) == State::Down && self.transport.may_resume(id);
+        if view.has_majorities() && doubts.iter().any(is_in_doubt) && item.present.iter().any(is_awaited) {
             return item.abandon();
         }
 
         let standings = item.standings(doubts[0].index, doubts, situation);
+        let mut has_discarded = false;
         for &(Evidence { server, header, .. }, standing) in &standings {
             match standing {
                 Standing::Current | Standing::Superseded => {}
@@ -265,9 +270,16 @@ impl<T: Transport> Fleet<T> {
                         item.abandon();
                     } else if item.owners.contains(server) {
                         queue_discard(item, doubts[0].index, server, header, view, deletes);
+                        has_discarded = true;
                     }
                 }
             }
+        }
+
+        // A lagging owner's leftover may have vouched for an older record, so that is judged again.
+        if has_discarded && view.has_majorities() && item.records().any(|(id, _)| !item.live.contains(id)) {
+            item.result.is_outdated = true;
+            return item.abandon();
         }
 
         let is_superseded = |id| {
@@ -357,7 +369,11 @@ impl<T: Transport> Fleet<T> {
             match reply.response {
                 Some(Response::Hint(HintState::Absent)) => {}
                 _ if subject == doubt.server => doubt.may_have_missed = true,
-                Some(Response::Hint(state)) if has_missed(state, doubt.header) => _ = doubt.hinted.insert(subject),
+                Some(Response::Hint(state)) if has_missed(state, doubt.header) => {
+                    doubt.hinted.insert(subject);
+                    let is_exact = matches!(state, HintState::Missed(missed) if missed.version == doubt.header.version);
+                    doubt.is_presumed |= !is_exact && view.state(subject) > State::Down;
+                }
                 Some(Response::Hint(_)) => {}
                 _ => _ = items[doubt.index].result.lacking.insert(doubt.server),
             }

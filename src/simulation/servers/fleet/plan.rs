@@ -236,6 +236,12 @@ impl Plan {
         plan.add_calls(&mut rng, 3);
         plan.add_quiet_keys();
         plan.add_fills(&mut rng);
+        // Repair has less evidence on servers that report no room.
+        if rng.permille(250) {
+            for server in 0..servers {
+                plan.scenario.fault(500_000, Fault::Evicting(server, true));
+            }
+        }
         Ok(plan)
     }
 
