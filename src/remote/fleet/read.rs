@@ -258,6 +258,7 @@ impl<'k> PendingRead<'k> {
     /// The result after the last round.
     fn finish(self, now_ms: u64, view: &View) -> Lookup {
         let is_trusted = self.is_trusted();
+        let is_unanswered = self.is_unanswered();
         let is_minority = view.has_majorities() && self.holders.len() <= self.present.len() / 2;
         // The newest record may be a decision that will be taken back, so the replica that decides must judge the `add`.
         let is_unconfirmed = is_minority && self.live.len() <= self.holders.len();
@@ -276,7 +277,7 @@ impl<'k> PendingRead<'k> {
                 let states = self.owners.iter().map(|&id| view.state(id));
                 let worst = states.filter(|&state| state > State::Down).min();
                 Lookup::Miss(match worst {
-                    _ if self.others.is_empty() => Miss::ServerDown,
+                    _ if is_unanswered => Miss::ServerDown,
                     Some(State::Behind) => Miss::Behind,
                     _ => Miss::Cold,
                 })
