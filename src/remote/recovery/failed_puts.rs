@@ -75,6 +75,8 @@ impl FailedPuts {
             tombstone: None,
         };
         if let Some(earlier) = earlier {
+            // A put that was dated earlier can fail later.
+            put.timestamp = put.timestamp.max(earlier.timestamp);
             put.effect_us = put.effect_us.max(earlier.effect_us);
             put.stored_us = earlier.stored_us;
             put.tombstone = earlier.tombstone;
@@ -134,6 +136,16 @@ impl FailedPuts {
 mod tests {
     use super::*;
     use crate::recovery::delivery::CallKind;
+
+    #[test]
+    fn older_put_that_fails_later_does_not_pass_for_the_newer_one() {
+        let [older, newer] = [5, 7].map(|number| Timestamp::new(number).expect("small"));
+        let mut puts = FailedPuts::default();
+        puts.note_failure(b"key", newer, false, 1);
+        puts.note_failure(b"key", older, false, 2);
+
+        assert_eq!(puts.last(b"key", 0), Some(newer));
+    }
 
     #[test]
     fn stored_put_has_had_an_effect_although_an_overlapping_retry_has_not_found_it() {
