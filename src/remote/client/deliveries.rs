@@ -101,6 +101,9 @@ impl<B: Backend> Client<B> {
     /// its way. Sends nothing.
     pub fn deliveries(&self, keys: &[Key<'_>], since_us: u64) -> Option<Vec<Delivery>> {
         self.require_replicas(keys, State::Live).ok()?;
+        if keys.iter().any(|&key| self.has_stale_dependents(key)) {
+            return None;
+        }
         self.backend.shared().journal.deliveries(keys, since_us)
     }
 

@@ -16,10 +16,11 @@ use std::time::Duration;
 use super::Client;
 use super::counting::{HitSource, usage};
 use super::edits::EditOp;
-use crate::backend::{Backend, Lookup, Replica, WriteOptions};
+use crate::backend::{Backend, Lookup, Replica, WriteOptions, replies_required};
 use crate::near;
 use crate::protocol::dependency::DEADLINE_US;
 use crate::protocol::transport::Transport;
+use crate::recovery::journal::RepeatReason;
 use dcc_core::model::config::Quorum;
 use dcc_core::model::error::Error;
 use dcc_core::model::generation_key::{self, Dependency};
@@ -443,6 +444,22 @@ impl<B: Backend> Client<B> {
         for generation_key in generation_keys {
             self.invalidate(generation_key);
         }
+    }
+
+    /// Whether this client was cut off before it could remove a key's generation key. Its write must then raise.
+    pub(super) fn has_stale_dependents(&self, key: Key<'_>) -> bool {
+        let shared = self.backend.shared();
+        // A quorum of all replicas fails with any one of them, and that must not fail the writes of unrelated keys.
+        let replicas = self.backend.replicas();
+        let quorum = shared.settings.write_quorum;
+        let needs_all = quorum != Quorum::One && replies_required(quorum, replicas) == Some(replicas);
+        if needs_all || self.backend.decides_on_server() || !shared.journal.has_work() {
+            return false;
+        }
+
+        let names = self.backend.generation_keys(key);
+        let mut pending = names.flat_map(|name| shared.journal.pending_of(&name));
+        pending.any(|pending| pending.reason == RepeatReason::Failed)
     }
 
     /// Removes generation keys. The journal repeats a remove that fails.

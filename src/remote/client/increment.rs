@@ -7,6 +7,7 @@ use std::pin::pin;
 
 use super::edits::NoDictionaries;
 use super::{Client, single};
+use crate::backend::writes::unacknowledged;
 use crate::backend::{Backend, Lookup, PendingDependents, WriteKind, WriteOptions, WriteOutcome};
 use crate::protocol::edit::Edited;
 use crate::protocol::record::{Header, Record};
@@ -100,6 +101,9 @@ impl<B: Backend> Client<B> {
                     .shared()
                     .journal
                     .note_sum(key.bytes(), Record { header, value }, backend.now_us());
+                if quorum.is_none() && !dependents.generation_keys.is_empty() && self.has_stale_dependents(key) {
+                    return Err(unacknowledged());
+                }
                 return Ok(sum.map_or(IncrementOutcome::Undecided, IncrementOutcome::Sum));
             }
 

@@ -261,7 +261,7 @@ impl<B: Backend> Client<B> {
         }
         let options = limited.as_ref().unwrap_or(options);
 
-        let outcomes = {
+        let mut outcomes = {
             let send = pin!(self.backend.write_and_find_dependents(writes, options, dependents));
             self.write_through(writes, options, send).await
         };
@@ -274,6 +274,13 @@ impl<B: Backend> Client<B> {
                 .map(|&index| writes[index].key)
                 .collect();
             Box::pin(self.invalidate_dependents(&keys)).await;
+        }
+        if options.quorum.is_none() && !dependents.generation_keys.is_empty() {
+            for (write, outcome) in writes.iter().zip(&mut outcomes) {
+                if outcome.as_ref().is_ok_and(|outcome| outcome.newest) && self.has_stale_dependents(write.key) {
+                    *outcome = Err(writes::unacknowledged());
+                }
+            }
         }
         if !dependents.extensions.is_empty() {
             Box::pin(self.extend_ttls(std::mem::take(&mut dependents.extensions))).await;
