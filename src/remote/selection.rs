@@ -225,6 +225,7 @@ impl<T: Transport> Backend for SelectedBackend<T> {
         fn decides_on_server(&self) -> bool;
         fn mandate_for(&self, key: Key<'_>) -> Option<Arc<Mandate>>;
         fn partition_of(&self, key: Key<'_>) -> PartitionId;
+        fn slot_of(&self, key: Key<'_>) -> PartitionId;
         fn owners_of(&self, partition: PartitionId) -> Vec<NodeId>;
         fn read_owners(&self, key: Key<'_>) -> NodeSet;
         fn first_owner(&self, key: Key<'_>) -> NodeId;

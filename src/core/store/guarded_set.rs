@@ -146,6 +146,11 @@ pub trait GuardedStore {
         record_name(key, deletion)
     }
 
+    /// Another key that the record may have.
+    fn other_record_key(&self, _key: Key<'_>, _deletion: Deletion) -> Option<Vec<u8>> {
+        None
+    }
+
     /// Applies each write once.
     fn write_each(&self, writes: &[Write<'_>]) -> impl Future<Output = Vec<Result<Outcome, Error>>>;
 
@@ -205,28 +210,39 @@ async fn read_histories(
     keys: &[Key<'_>],
     counts_overflow: bool,
 ) -> Result<Vec<History>, Error> {
-    let records_per_key = if counts_overflow { 4 } else { 2 };
-    let mut names = Vec::with_capacity(records_per_key * keys.len());
-    for &key in keys {
-        names.extend([Deletion::Release, Deletion::Invalidation].map(|deletion| engine.record_key(key, deletion)));
+    // Each record, with the index of its key and the deletion that it stands for.
+    let mut names = Vec::with_capacity(2 * keys.len());
+    for (index, &key) in keys.iter().enumerate() {
+        for deletion in [Deletion::Release, Deletion::Invalidation] {
+            names.push((engine.record_key(key, deletion), index, deletion));
+            names.extend(
+                engine
+                    .other_record_key(key, deletion)
+                    .map(|name| (name, index, deletion)),
+            );
+        }
         if counts_overflow {
-            names.extend(overflow_names(key));
+            names.extend(overflow_names(key).map(|name| (name, index, Deletion::Invalidation)));
         }
     }
-    let records = names.iter().map(|name| Key::new(name)).collect::<Result<Vec<_>, _>>()?;
-    let (versions, cleared) = engine.versions(keys, &records).await?;
+    let records = names.iter().map(|(name, ..)| Key::new(name));
+    let (versions, cleared) = engine.versions(keys, &records.collect::<Result<Vec<_>, _>>()?).await?;
 
     let (lasts, records) = versions.split_at(keys.len());
-    let history = |(&last, records): (&Option<Version>, &[Option<Version>])| {
-        let mut times = records.iter().map(|record| record.map(|record| record.timestamp));
-        let released = times.next().flatten();
-        History {
-            last,
-            invalidated: times.max().flatten().max(cleared),
-            released,
-        }
+    let unrecorded = |&last| History {
+        last,
+        invalidated: cleared,
+        released: None,
     };
-    Ok(lasts.iter().zip(records.chunks(records_per_key)).map(history).collect())
+    let mut histories: Vec<_> = lasts.iter().map(unrecorded).collect();
+    for (&(_, index, deletion), record) in names.iter().zip(records) {
+        let latest = match deletion {
+            Deletion::Release => &mut histories[index].released,
+            Deletion::Invalidation => &mut histories[index].invalidated,
+        };
+        *latest = record.map(|record| record.timestamp).max(*latest);
+    }
+    Ok(histories)
 }
 
 /// Takes the tombstone that would reject an add for a release, if deletes have exceeded their budget since its miss. They

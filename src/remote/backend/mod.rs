@@ -111,6 +111,9 @@ pub trait Backend {
     /// The partition that a key belongs to.
     fn partition_of(&self, key: Key<'_>) -> PartitionId;
 
+    /// A key's cluster slot. On a deployment, that is its partition.
+    fn slot_of(&self, key: Key<'_>) -> PartitionId;
+
     /// The servers that hold a partition, in the order in which reads try them.
     fn owners_of(&self, partition: PartitionId) -> Vec<NodeId>;
 

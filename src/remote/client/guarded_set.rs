@@ -23,23 +23,18 @@ impl<B: Backend> GuardedStore for Client<B> {
 
     /// On a deployment, the record is in its key's slot. So both go through one connection in order, and fail together.
     fn record_key(&self, key: Key<'_>, deletion: Deletion) -> Vec<u8> {
-        let mut name = record_name(key, deletion);
-        if !self.backend.decides_on_server() {
-            return name;
+        if self.backend.decides_on_server() {
+            self.record_key_in_slot(key, deletion)
+        } else {
+            record_name(key, deletion)
         }
+    }
 
-        let end = name.len();
-        name.extend([0; 4]);
-        let difference = self.backend.partition_of(key) ^ self.backend.partition_of(Key::stored(&name));
-        name.truncate(end);
-
-        // A prefix with a hash tag puts all keys in one slot, even these two.
-        let has_one_slot =
-            || self.backend.partition_of(Key::stored(b"a")) == self.backend.partition_of(Key::stored(b"b"));
-        if difference != 0 || !has_one_slot() {
-            name.extend(suffix_for(difference).into_iter().flatten());
-        }
-        name
+    /// A fleet may have grown from a single server, or still have its clients (rule 30).
+    fn other_record_key(&self, key: Key<'_>, deletion: Deletion) -> Option<Vec<u8>> {
+        let backend = &self.backend;
+        let may_have_grown = || *backend.fenced_revisions().start() > 1 || backend.other_generation_key(key).is_some();
+        (!backend.decides_on_server() && may_have_grown()).then(|| self.record_key_in_slot(key, deletion))
     }
 
     async fn write_each(&self, writes: &[Write<'_>]) -> Vec<Result<Outcome, Error>> {
@@ -76,6 +71,21 @@ impl<B: Backend> GuardedStore for Client<B> {
 }
 
 impl<B: Backend> Client<B> {
+    fn record_key_in_slot(&self, key: Key<'_>, deletion: Deletion) -> Vec<u8> {
+        let mut name = record_name(key, deletion);
+        let end = name.len();
+        name.extend([0; 4]);
+        let difference = self.backend.slot_of(key) ^ self.backend.slot_of(Key::stored(&name));
+        name.truncate(end);
+
+        // A prefix with a hash tag puts all keys in one slot, even these two.
+        let has_one_slot = || self.backend.slot_of(Key::stored(b"a")) == self.backend.slot_of(Key::stored(b"b"));
+        if difference != 0 || !has_one_slot() {
+            name.extend(suffix_for(difference).into_iter().flatten());
+        }
+        name
+    }
+
     async fn versions_now(&self, keys: &[Key<'_>], records: &[Key<'_>]) -> Result<Versions, Error> {
         if self.backend.decides_on_server() {
             let (mut versions, cleared) = self.newest_versions(&[keys, records].concat()).await?;
@@ -110,8 +120,14 @@ impl<B: Backend> Client<B> {
     /// # Errors
     /// [`Error::Closed`].
     pub async fn record_deletes(&self, keys: &[Key<'_>], deletions: &[Deletion]) -> Result<(), Error> {
-        let names = self.record_keys(keys, deletions);
         self.backend.ready().await?;
+        let mut names = self.record_keys(keys, deletions);
+        for (&key, &deletion) in keys.iter().zip(deletions) {
+            // Some clients may still take this fleet for a single server.
+            if self.backend.other_generation_key(key).is_some() {
+                names.extend(self.other_record_key(key, deletion));
+            }
+        }
 
         let writes = record_writes(&names, self.backend.next_timestamp())?;
         let began_us = self.backend.now_us();

@@ -267,6 +267,10 @@ impl<T: Transport> Backend for Deployment<T> {
     }
 
     fn partition_of(&self, key: Key<'_>) -> PartitionId {
+        self.slot_of(key)
+    }
+
+    fn slot_of(&self, key: Key<'_>) -> PartitionId {
         self.config.keyspace.slot(key.bytes())
     }
 

@@ -233,6 +233,10 @@ impl<T: Transport> Backend for Fleet<T> {
         key.hash().partition(self.view().topology.partitions)
     }
 
+    fn slot_of(&self, key: Key<'_>) -> PartitionId {
+        self.keyspace.slot(key.bytes())
+    }
+
     fn owners_of(&self, partition: PartitionId) -> Vec<NodeId> {
         self.view().owners_of(partition).collect()
     }
@@ -291,7 +295,7 @@ impl<T: Transport> Backend for Fleet<T> {
 
     fn other_generation_key(&self, key: Key<'_>) -> Option<Vec<u8>> {
         let is_shared = self.view.load().has_ring_of_one();
-        is_shared.then(|| generation_key::of_key(key, self.keyspace.slot(key.bytes())))
+        is_shared.then(|| generation_key::of_key(key, self.slot_of(key)))
     }
 
     async fn read_and_claim(&self, _: &[Key<'_>], _: LeaseRequest<'_>) -> Option<(Reads, LeaseOutcome)> {
