@@ -6,7 +6,8 @@ twice (Lowe, 2017).
 
 The cache may differ from Redis in two documented ways, which each operation states for itself: a `get` may be as old as
 its request, and a guarded write may be rejected. The `add` of an int is never guarded. A rejected `set` may still take
-effect when its request goes on with an `incr`, which then gives the sum that Redis gives.
+effect when its request goes on with an `incr`, which then gives the sum that Redis gives. No delete may
+lie between the two.
 """
 
 import math
@@ -91,8 +92,9 @@ def _search(operations: list[Operation], may_evict: bool) -> list[Operation]:
     by_client = defaultdict(list)
     for operation in sorted(operations, key=lambda operation: operation.began):
         by_client[operation.client].append(operation)
-    rejectable = _rejectable(operations)
-    queues = [list(_with_repeats(queue, rejectable)) for queue in by_client.values()]
+    deletes = [operation for operation in operations if operation.name in {"delete", "clear"}]
+    rejectable = _rejectable(operations, deletes)
+    queues = [list(_with_repeats(queue, rejectable, deletes)) for queue in by_client.values()]
     end = tuple(map(len, queues))
 
     start = _State((0,) * len(queues), None)
@@ -111,9 +113,8 @@ def _search(operations: list[Operation], may_evict: bool) -> list[Operation]:
     return sorted((operation for part in around for operation in part), key=lambda operation: operation.began)
 
 
-def _rejectable(operations: list[Operation]) -> set[Operation]:
+def _rejectable(operations: list[Operation], deletes: list[Operation]) -> set[Operation]:
     """The guarded writes whose key another client may have deleted since their miss."""
-    deletes = [operation for operation in operations if operation.name in {"delete", "clear"}]
     return {
         write
         for write in operations
@@ -126,10 +127,12 @@ def _rejectable(operations: list[Operation]) -> set[Operation]:
     }
 
 
-def _with_repeats(queue: list[Operation], rejectable: set[Operation]) -> Iterator[Operation]:
+def _with_repeats(queue: list[Operation], rejectable: set[Operation], deletes: list[Operation]) -> Iterator[Operation]:
     """One client's operations, with a `repeat` between a `set` that may have been rejected and its `incr`."""
     rejected = None
     for operation in queue:
+        if rejected and any(rejected.ended < delete.began and delete.ended < operation.began for delete in deletes):
+            rejected = None
         if rejected and operation.name == "incr" and operation.missed_at == rejected.missed_at:
             yield operation._replace(name="repeat", argument=rejected.argument, result=None)
         yield operation
@@ -157,7 +160,7 @@ def _successors(
 
         for before in {state.value, None} if may_evict else {state.value}:
             if operation.name == "repeat":
-                # The repeat loses to a delete since the `set`.
+                # The repeat loses to a delete that overlaps the `set` or the `incr`.
                 yield _State(positions, before)
 
             result, after = _redis(operation, before)

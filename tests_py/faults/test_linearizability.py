@@ -58,6 +58,7 @@ REJECTED = {
     "another client continues a rejected set": [*LOST_SET, ITS_INCR._replace(client="a")],
     "a later request continues a rejected set": [*LOST_SET, ITS_INCR._replace(missed_at=35)],
     "rejected set survives its client's delete": [*LOST_SET, call("b", 30, "delete", result=False), ITS_INCR],
+    "rejected set survives a later delete": [*LOST_SET, call("a", 30, "delete", result=False), ITS_INCR],
     "add of an int is rejected": [SET, DELETE, REFUSED_ADD._replace(argument=30)],
     "incr counts a rejected add too": [SET, DELETE, REFUSED_ADD, ITS_INCR],
     "incr continues an add that has failed on a value": [
