@@ -49,8 +49,13 @@ pub(super) fn replaced_by(pending: &PendingInvalidation, replicas: &[Replica]) -
             .as_ref()
             .is_some_and(|kept| kept.header.version == held.version)
     };
-    let Some(mut own) = Replica::newest(replicas).filter(|held| is_failed && is_own(held)) else {
-        return Replica::newest(replicas);
+    let newest = Replica::newest(replicas);
+    let Some(mut own) = newest.filter(|held| is_failed && is_own(held)) else {
+        // A later value may be a decision that is taken back. A tombstone on the other replicas would then be all that is left.
+        let older = replicas.iter().filter_map(Replica::header);
+        let older = older.filter(|&held| pending.overwrite_of(held, None).is_some());
+        let has_value = is_failed && newest.is_some_and(|newest| !newest.is_remove());
+        return older.max_by_key(|held| held.version).filter(|_| has_value).or(newest);
     };
 
     // The others may hold any older value, even those that have not answered.
