@@ -138,6 +138,9 @@ pub fn group_of_stamp(generation_key: &[u8]) -> Option<&[u8]> {
         .then(|| group_of(key_of(generation_key).unwrap_or(generation_key)))
 }
 
+/// The group that every key and tag belongs to as well. Its name is reserved.
+pub const UNIVERSAL_GROUP: &[u8] = b"dcc:all(";
+
 /// The key that stands for all keys of a group.
 pub fn wildcard(group: &[u8]) -> SmallVec<[u8; 64]> {
     let mut key = SmallVec::from_slice(group);

@@ -9,6 +9,7 @@
 //! Invariant: in these orders, either the computation sees the write, or the write invalidates the widened stamp.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering::SeqCst;
 
 use super::Cluster;
 use crate::runtime::Runtime;
@@ -81,9 +82,24 @@ impl<R: Runtime> Cluster<R> {
             });
         }
 
+        let is_recursion = dependencies.limit() < STAMPS_MAX;
+        if is_recursion && dependencies.stamps().len() > STAMPS_MAX {
+            self.widen_to_all(dependencies);
+        }
         if dependencies.stamps().len() > STAMPS_MAX {
             dependencies.give_up(false);
         }
+    }
+
+    /// Replaces the stamps of all keys and tags by one, because their names have too little in common.
+    fn widen_to_all(&self, dependencies: &mut Dependencies) {
+        self.generation_keys.has_universal_group.store(true, SeqCst);
+        let stamps = dependencies.take_stamps();
+        let has_group = |(name, _): &&Stamp| generation_key::group_of_stamp(name).is_some();
+        let (members, namespaces): (Vec<_>, Vec<_>) = stamps.iter().partition(has_group);
+
+        let stamp = self.stamp_group(generation_key::UNIVERSAL_GROUP, &members);
+        dependencies.add(stamp.map(|stamp| namespaces.into_iter().cloned().chain([stamp]).collect()));
     }
 
     /// The stamp that replaces these stamps of a group. `None` if one of them has changed.

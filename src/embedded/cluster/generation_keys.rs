@@ -57,6 +57,7 @@ pub struct GenerationKeys {
     is_used: AtomicBool,
     /// Lets writes skip the generation key of their group in a program without recursions.
     has_groups: AtomicBool,
+    pub(super) has_universal_group: AtomicBool,
     /// A table has grown to its share, so writes keep `borrowed_bytes` current.
     is_borrowing: AtomicBool,
     /// The free capacity that the tables may take.
@@ -74,6 +75,7 @@ impl GenerationKeys {
             shards: (0..shards.next_power_of_two()).map(|_| Mutex::default()).collect(),
             is_used: AtomicBool::new(false),
             has_groups: AtomicBool::new(false),
+            has_universal_group: AtomicBool::new(false),
             is_borrowing: AtomicBool::new(false),
             borrowed_bytes: AtomicU64::new(0),
             written_bytes: AtomicU64::new(0),
@@ -108,10 +110,12 @@ impl GenerationKeys {
     }
 
     fn invalidate_group_of(&self, key: Key<'_>) {
+        let remove_group = |group| self.remove(KeyHash::of(&generation_key::wildcard(group)));
         if self.has_groups.load(SeqCst) {
-            self.remove(KeyHash::of(&generation_key::wildcard(generation_key::group_of(
-                key.bytes(),
-            ))));
+            remove_group(generation_key::group_of(key.bytes()));
+        }
+        if self.has_universal_group.load(SeqCst) {
+            remove_group(generation_key::UNIVERSAL_GROUP);
         }
     }
 

@@ -149,6 +149,21 @@ def test_result_that_uses_3000_others_is_stored_and_invalidated(cache, kinds):
     assert graph.total(0) == 3002
 
 
+def test_recursion_with_3000_unlike_tags_is_stored_and_invalidated(cache):
+    children = tree(300)
+    stock = [1] * len(children)
+
+    @cache.memoize(ttl=600, tags=lambda node: [f"{node}.{part}x:stock" for part in range(10)], ignore=["stock"])
+    def total(node):
+        return stock[node] + sum(map(total, children[node]))
+
+    assert total(0) == 300
+    stock[299] = 2
+    assert total(0) == 300
+    cache.clear_tag("299.9x:stock")
+    assert total(0) == 301
+
+
 def test_change_of_a_leaf_reaches_the_top_of_a_recursive_coroutine(cache):
     children = tree(341)
     stock = [1] * 341
