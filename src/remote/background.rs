@@ -65,6 +65,7 @@ impl Servers {
 
         let _turn = self.tick_turn.lock();
         self.backend().note_call();
+        self.backend().shared().activity.request_checks();
         let states: Vec<_> = self.status().iter().map(|server| (server.id, server.state)).collect();
         self.tick(&states, &mut None, &mut Instant::now());
         block_on(self.audit());
@@ -179,10 +180,6 @@ fn heartbeat_period(backend: &impl Backend) -> Duration {
 pub fn heartbeat_pause(backend: &impl Backend) -> Duration {
     let shared = backend.shared();
     let period = heartbeat_period(backend);
-    if !shared.activity.is_idle() {
-        return period;
-    }
-
     let period_us = u64::try_from(period.as_micros()).unwrap_or(u64::MAX);
     let pause_us = shared.activity.until_group_heartbeat_us(backend.time_us(), period_us);
     Duration::from_micros(pause_us).max(EARLY_HEARTBEAT).min(period)

@@ -236,6 +236,9 @@ impl Listener {
                 std::thread::sleep(RETRY_PAUSE);
                 continue;
             };
+            // Tracking may be on already, and a server refuses to turn it on twice on one connection.
+            self.server.reconnect();
+
             // The main connection reports a server that is loading, has become a replica or rejects the password.
             if error.kind.effect() == ErrorEffect::Transient || error.kind.is_authentication() {
                 std::thread::sleep(RETRY_PAUSE);
@@ -320,24 +323,23 @@ impl Listener {
                 return Ok(());
             }
             self.server.listen(Instant::now() + pause)?;
-            self.listen_while_idle(connection, sent_us, pause)?;
+            self.listen_until_overdue(connection, pause)?;
         }
     }
 
-    /// Receives invalidations until the next `PING` is due. The last was sent at `sent_us`.
-    fn listen_while_idle(
-        &self,
-        connection: &Arc<ServerInfo>,
-        sent_us: u64,
-        step: Duration,
-    ) -> Result<(), ConnectionError> {
-        let silent_us = || steady_now_us().saturating_sub(sent_us);
-        let skips_ping = || self.activity.skips_ping(silent_us()) && silent_us() < self.silence_max_us.get();
+    /// Receives invalidations for as long as the `PING`s of heartbeats and calls are answered, or the client is idle.
+    fn listen_until_overdue(&self, connection: &Arc<ServerInfo>, step: Duration) -> Result<(), ConnectionError> {
+        let staleness = self.near.settings().staleness;
+        let silent_us = || steady_now_us().saturating_sub(self.tracker.tracked_us.load(Ordering::Acquire));
+        let skips_ping = || self.activity.skips_ping(silent_us(), staleness) && silent_us() < self.silence_max_us.get();
         let is_same_connection = || self.server.facts().is_some_and(|facts| Arc::ptr_eq(&facts, connection));
 
         while skips_ping() && is_same_connection() && self.report_progress() {
             if let Err(error) = self.server.listen(Instant::now() + step) {
-                self.silence_max_us.set(silent_us() / 2);
+                // A server's `timeout` counts whole seconds.
+                if self.activity.is_idle() && silent_us() > 1_000_000 {
+                    self.silence_max_us.set(silent_us() / 2);
+                }
                 return Err(error);
             }
         }
@@ -349,7 +351,7 @@ impl Listener {
         (self.on_progress)() && !self.tracker.is_stopped.load(Ordering::Relaxed)
     }
 
-    /// Lets calls send their own `PING` on this connection, while it tracks the near cache's scope.
+    /// Lets heartbeats and calls send their own `PING` on this connection, while it tracks the near cache's scope.
     fn offer_barrier(&self, connection: &Arc<ServerInfo>, pause: Duration) -> Option<Registration<'_>> {
         let tracker = Arc::clone(&self.tracker);
         let is_current = move || !tracker.is_stopped.load(Ordering::Relaxed);
@@ -358,7 +360,7 @@ impl Listener {
         let tracker = Arc::clone(&self.tracker);
         let on_progress = Arc::clone(&self.on_progress);
         let on_pass = move |sent_us: u64| {
-            let is_overdue = |tracked_us| Duration::from_micros(sent_us.saturating_sub(tracked_us)) > pause;
+            let is_overdue = |tracked_us| Duration::from_micros(sent_us.saturating_sub(tracked_us)) > pause / 2;
             let advance = |tracked_us| (tracked_us > 0 && is_overdue(tracked_us)).then_some(sent_us);
             let advanced = tracker
                 .tracked_us

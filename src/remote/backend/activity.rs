@@ -1,10 +1,10 @@
-//! Idle clients: a client without calls sends each server one message a second, its heartbeat.
+//! The background schedule of a client, which is *active* or, after a time without calls, *idle*.
 //!
-//! | | active | idle |
-//! |---|---|---|
-//! | heartbeat | every second | every second, at the same moment as a group of other clients |
-//! | a listener's `PING` | twice a second | every 20 s |
-//! | routine checks: memory, the write probe, the audit, a fleet's repair lease | every 1 to 3 s | every 20 s |
+//! | | |
+//! |---|---|
+//! | heartbeat | every second, at the same moment as a group of other clients |
+//! | a listener's `PING` | with each heartbeat; every 20 s while the client is idle |
+//! | routine checks: the write probe, the audit, a fleet's repair lease | in the first seconds, then every 20 s |
 //!
 //! Without `PING`s the near cache stops serving after `staleness`, but keeps its entries and applies invalidations. The
 //! next call goes to the server and sends the `PING`s, whose replies make the entries valid again. It does not wait for
@@ -13,16 +13,20 @@
 //! Invariant: an idle client's heartbeats are never further apart than an active one's. Other clients, also those of
 //! earlier releases, wait only 1.5 s for its replay after a failover, and rely on it to have seen a replica's lag.
 
-use std::sync::atomic::{AtomicU8, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
+use super::HEARTBEAT_MS;
 use dcc_core::model::hash::point;
 
 /// A client is idle after this time without a call. Waking costs it about one read from a server.
 pub(crate) const IDLE_AFTER: Duration = Duration::from_secs(3);
 
 /// Keeps an idle client's connections open: servers and proxies rarely close one within 30 s.
-const IDLE_CHECK_US: u64 = 20_000_000;
+const CHECK_EVERY_US: u64 = 20_000_000;
+
+/// A new client makes the routine checks in every tick for this long, so that it soon reports a wrong setting.
+const FIRST_CHECKS_US: u64 = 5_000_000;
 
 /// Waking up costs a server more than a heartbeat's commands, so the clients of this many consecutive connections send
 /// together. Such a group takes the server about a millisecond, however many clients there are.
@@ -32,8 +36,6 @@ const GROUP_CONNECTIONS: u64 = 128;
 const CALLED: u8 = 0;
 const ACTIVE: u8 = 1;
 const IDLE: u8 = 2;
-/// Idle, in a tick that makes the routine checks.
-const CHECKING: u8 = 3;
 
 /// Whether the application uses a client. Takes no lock. Times are by this process's clock.
 #[derive(Default)]
@@ -43,8 +45,11 @@ pub struct Activity {
     served: AtomicU64,
     /// The last tick that followed a call.
     called_us: AtomicU64,
-    /// The last tick that did not skip the routine checks.
-    checked_us: AtomicU64,
+    /// Every tick until then makes the routine checks. 0 before the first tick.
+    first_checks_until_us: AtomicU64,
+    /// When they are due again.
+    next_checks_us: AtomicU64,
+    skips_checks: AtomicBool,
     /// The id of its connection to the server with metadata key 0. In a fleet, that is the last one.
     connection_id: AtomicU64,
 }
@@ -53,7 +58,7 @@ impl Activity {
     /// Records a call, and returns whether the client was idle. Usually it writes nothing.
     #[inline]
     pub(crate) fn note_call(&self) -> bool {
-        self.state.load(Relaxed) != CALLED && self.state.swap(CALLED, Relaxed) >= IDLE
+        self.state.load(Relaxed) != CALLED && self.state.swap(CALLED, Relaxed) == IDLE
     }
 
     /// Records the near cache's count of served reads, and returns whether it has changed. So a hit records nothing.
@@ -65,49 +70,54 @@ impl Activity {
         self.connection_id.store(connection_id, Relaxed);
     }
 
-    /// Decides whether the client is idle. Call it at the start of each tick.
+    /// Decides whether the client is idle, and whether the routine checks are due. Call it at the start of each tick.
     pub(crate) fn review(&self, now_us: u64, idle_after: Duration) {
-        let elapsed_us = |since_us: &AtomicU64| now_us.saturating_sub(since_us.load(Relaxed));
         let before = self.state.load(Relaxed);
         if before == CALLED {
             self.called_us.store(now_us, Relaxed);
         }
-
-        let state = if Duration::from_micros(elapsed_us(&self.called_us)) <= idle_after {
-            ACTIVE
-        } else if elapsed_us(&self.checked_us) >= IDLE_CHECK_US {
-            CHECKING
-        } else {
-            IDLE
-        };
-        if state != IDLE {
-            self.checked_us.store(now_us, Relaxed);
-        }
-
+        let unused_for = Duration::from_micros(now_us.saturating_sub(self.called_us.load(Relaxed)));
+        let state = if unused_for <= idle_after { ACTIVE } else { IDLE };
         // A call that has begun meanwhile wins.
         _ = self.state.compare_exchange(before, state, Relaxed, Relaxed);
+
+        let until_us = &self.first_checks_until_us;
+        _ = until_us.compare_exchange(0, now_us + FIRST_CHECKS_US, Relaxed, Relaxed);
+        let is_new = state == ACTIVE && now_us <= until_us.load(Relaxed);
+        let is_due = is_new || now_us >= self.next_checks_us.load(Relaxed);
+        if is_due {
+            self.next_checks_us.store(now_us + CHECK_EVERY_US, Relaxed);
+        }
+        self.skips_checks.store(!is_due, Relaxed);
+    }
+
+    /// Has the next tick make the routine checks.
+    pub(crate) fn request_checks(&self) {
+        self.next_checks_us.store(0, Relaxed);
     }
 
     /// Whether the client has had no call for a while.
     pub fn is_idle(&self) -> bool {
-        self.state.load(Relaxed) >= IDLE
+        self.state.load(Relaxed) == IDLE
     }
 
     /// Whether this tick leaves out the routine checks.
     pub(crate) fn skips_checks(&self) -> bool {
-        self.state.load(Relaxed) == IDLE
+        self.skips_checks.load(Relaxed)
     }
 
-    /// Whether a listener leaves out a `PING`, after its connection has carried none for this long.
-    pub fn skips_ping(&self, silent_us: u64) -> bool {
-        self.is_idle() && silent_us < IDLE_CHECK_US
+    /// Whether a listener needs no `PING` of its own, this long after the last one that was answered. An active client
+    /// sends one with each heartbeat, so the listener waits for five quarters of their period.
+    pub fn skips_ping(&self, silent_us: u64, staleness: Duration) -> bool {
+        let period = Duration::from_millis(HEARTBEAT_MS).min(staleness / 2);
+        Duration::from_micros(silent_us) < period * 5 / 4 || self.is_idle() && silent_us < CHECK_EVERY_US
     }
 
     /// The time from `server_us`, by the servers' clock, to its group's next heartbeat. At most `period_us`.
     pub(crate) fn until_group_heartbeat_us(&self, server_us: u64, period_us: u64) -> u64 {
         let group = match self.connection_id.load(Relaxed) {
             // A proxy may report such an id for every connection. The client then is a group of its own.
-            0 | 1 => self.called_us.load(Relaxed),
+            0 | 1 => self.first_checks_until_us.load(Relaxed),
             connection_id => connection_id / GROUP_CONNECTIONS,
         };
         let shifted_us = server_us.wrapping_add(point(&[group]));
@@ -122,16 +132,20 @@ mod tests {
     const SECOND: u64 = 1_000_000;
 
     #[test]
-    fn idle_client_makes_its_checks_rarely_until_the_next_call() {
-        let activity = Activity::default();
-        let makes_checks = |second: &u64| {
-            activity.review(second * SECOND, IDLE_AFTER);
-            !activity.skips_checks()
-        };
+    fn active_and_idle_clients_make_their_checks_rarely_after_the_first_seconds() {
+        for (is_active, expected) in [(false, &[0, 1, 2, 3, 23, 43][..]), (true, &[0, 1, 2, 3, 4, 5, 25, 45])] {
+            let activity = Activity::default();
+            let makes_checks = |second: &u64| {
+                if is_active {
+                    activity.note_call();
+                }
+                activity.review(second * SECOND, IDLE_AFTER);
+                !activity.skips_checks()
+            };
 
-        assert_eq!((0..50).filter(makes_checks).collect::<Vec<_>>(), [0, 1, 2, 3, 23, 43]);
-        assert_eq!([activity.note_call(), activity.note_call()], [true, false]);
-        assert_eq!((50..60).filter(makes_checks).collect::<Vec<_>>(), [50, 51, 52, 53]);
+            assert_eq!((0..50).filter(makes_checks).collect::<Vec<_>>(), expected);
+            assert_eq!([activity.note_call(), activity.note_call()], [!is_active, false]);
+        }
     }
 
     #[test]

@@ -28,9 +28,10 @@ impl<B: Backend> Client<B> {
         let is_recovering = !is_fleet && shared.history.has_suspects(now_us);
         report();
 
-        // An idle client's ticks come a little less than a second after each other's end.
-        let repair_pause_us = HEARTBEAT_MS * 1000 / if shared.activity.is_idle() { 2 } else { 1 };
-        if is_recovering || last_repair_us.is_none_or(|at_us| now_us >= at_us + repair_pause_us) {
+        // Ticks come a little less than a second after each other's end.
+        let repair_pause_us = HEARTBEAT_MS * 1000 / 2;
+        let is_due = last_repair_us.is_none_or(|at_us| now_us >= at_us + repair_pause_us);
+        if is_recovering || is_due || !shared.activity.skips_checks() {
             backend.repair_tick().await;
             self.measure_near().await;
             *last_repair_us = Some(backend.now_us());
@@ -48,6 +49,9 @@ impl<B: Backend> Client<B> {
 
         self.review_activity();
         shared.take_heartbeat_request();
+        if !shared.activity.is_idle() {
+            backend.ping_listeners();
+        }
         self.contact_servers().await;
         self.review_near();
         listen();

@@ -148,11 +148,7 @@ impl<T: Transport> Deployment<T> {
         let layout = self.layout.load_full();
         let mut requests = Vec::new();
         let mut sweeps = Vec::new();
-        let is_probing = if self.shared.activity.is_idle() {
-            !self.shared.activity.skips_checks()
-        } else {
-            self.ticks.fetch_add(1, Ordering::Relaxed) % 2 == 1
-        };
+        let is_probing = !self.shared.activity.skips_checks();
         let is_serving =
             |primary: &&Primary| primary.state == State::Live && primary.info.is_none_or(|info| info.is_ok);
 

@@ -125,9 +125,8 @@ pub struct Deployment<T> {
     layout_lock: Mutex<()>,
     /// Identifies this process as the holder of the sweep lease.
     ticket: AtomicU64,
-    /// How many heartbeats and maintenance ticks have run. Some requests are sent only in every second one.
+    /// How many heartbeats have run. Some requests are sent only in every second one.
     heartbeats: AtomicU64,
-    ticks: AtomicU64,
     native_deletes: delete::NativeDeletes,
     /// The caches whose keys the sweep leaves alone.
     nested: NestedSearches,
@@ -144,7 +143,6 @@ impl<T: Transport> Deployment<T> {
             layout: ArcSwap::default(),
             layout_lock: Mutex::new(()),
             heartbeats: AtomicU64::new(0),
-            ticks: AtomicU64::new(0),
             native_deletes: delete::NativeDeletes::default(),
             nested: NestedSearches::default(),
         };

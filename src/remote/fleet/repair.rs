@@ -480,7 +480,7 @@ impl<T: Transport> Fleet<T> {
         has_lease
     }
 
-    /// While only the scrub is due, an idle client rarely asks for a lease that another one holds.
+    /// While only the scrub is due, a client rarely asks for a lease that another one holds.
     fn wants_repair_lease(&self) -> bool {
         let view = self.view();
         if self.yields_repair_lease(&view) {

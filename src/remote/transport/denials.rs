@@ -19,8 +19,8 @@ const OPTIONAL_PAUSES: (Duration, Duration) = (Duration::from_secs(30), Duration
 /// allowed it.
 const REQUIRED_PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
 
-/// A periodic request is sent again within this time after its pause has ended.
-const RESENT_WITHIN: Duration = Duration::from_secs(10);
+/// A periodic request is sent again within this time after its pause has ended: see `backend/activity.rs`.
+const RESENT_WITHIN: Duration = Duration::from_secs(25);
 
 /// The requests that one permission covers.
 #[derive(Clone, Copy, PartialEq, Eq)]

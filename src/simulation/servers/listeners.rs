@@ -4,6 +4,7 @@
 
 use std::cell::RefCell;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::fresh_oracle::push_delay_us;
 use super::network::{Event, Network, ServerSet};
@@ -95,7 +96,8 @@ impl<S: ServerSet> Network<S> {
         let silent_us = listener
             .tracked_us
             .map(|tracked_us| client_us.saturating_sub(tracked_us));
-        let skips_ping = silent_us.is_some_and(|silent_us| activity.skips_ping(silent_us));
+        let skips_ping =
+            silent_us.is_some_and(|silent_us| activity.skips_ping(silent_us, Duration::from_micros(staleness_us)));
         if let Some(stream) = listener.stream.as_mut().filter(|_| skips_ping) {
             // No reply is due, so a silent connection goes unnoticed.
             stream.received_us = now_us;
