@@ -107,7 +107,7 @@ impl<T: Transport> SelectedBackend<T> {
 
     /// The state of a server of `roster`, without what only the audit knows.
     pub(super) fn status(&self, roster: &Roster, server: &ServerState) -> ServerStatus {
-        let mut earlier = roster.up().take_while(|other| other.id() < server.id());
+        let mut earlier = roster.servers.iter().take_while(|other| other.id() < server.id());
         let same = earlier.find(|other| server.run != 0 && other.run == server.run);
         let is_quarantined = self.shared().history.is_suspect(server.id(), None, None, self.now_us());
         let health = self.transport().health(server.id());
@@ -321,6 +321,8 @@ impl<T: Transport> Backend for SelectedBackend<T> {
         chosen!(self, heartbeat().await);
         if !self.is_fleet() && self.deployment.is_fleet_member() {
             self.switch_to_fleet().await;
+        } else if !self.is_fleet() && self.deployment.is_single_server() && self.deployment.alone_us() > 0 {
+            self.transport().expect_members(&self.fleet.view().topology.members);
         }
     }
 

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
+use crate::protocol::member::WrongServer;
 use dcc_core::model::escape::Escaped;
 use dcc_resp::wire::ServerError;
 
@@ -32,6 +33,8 @@ pub enum Problem {
     UnconfirmedMember(Vec<String>),
     /// A server of its fleet holds a membership record in the format of a later release.
     LaterFormat,
+    /// Its address leads to another server than the fleet's member.
+    WrongServer(WrongServer),
 }
 
 impl Problem {
@@ -50,6 +53,7 @@ impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Unavailable(error) => write!(f, "it serves no requests at the moment ({})", Escaped(&error.said)),
+            Self::WrongServer(wrong) => write!(f, "{}", Escaped(&wrong.to_string())),
             Self::NoSlots => f.write_str("it is a cluster node without any slots: create the cluster, or set cluster-enabled no"),
             Self::NoPrimary(answers) => write!(f, "no Sentinel names a primary ({answers})"),
             Self::ForeignNode => f.write_str(

@@ -28,7 +28,7 @@ pub(super) struct ForeignRecord {
 }
 
 /// The request for the record whose rank a heartbeat reports.
-fn record_request(heartbeat: &Heartbeat) -> Request<'static> {
+pub(super) fn record_request(heartbeat: &Heartbeat) -> Request<'static> {
     if heartbeat.has_evicted_topology() {
         Request::TopologyCopy
     } else {
@@ -36,7 +36,7 @@ fn record_request(heartbeat: &Heartbeat) -> Request<'static> {
     }
 }
 
-fn parse_record(response: Response) -> Option<Topology> {
+pub(super) fn parse_record(response: Response) -> Option<Topology> {
     match response {
         Response::Topology(text) => Topology::parse(&text?),
         _ => None,
@@ -135,7 +135,7 @@ impl<T: Transport> Fleet<T> {
         let ours = Arc::clone(&self.view().topology);
         if ours.number > 0 {
             // All of our servers may have been replaced while this process was frozen. One that got in sync in its
-            // current run holds no backup, so its record is our fleet's.
+            // current run holds no backup, and `identity.rs` has dropped the servers of other fleets.
             let has_own_record = heartbeats(replies).any(|(_, heartbeat)| {
                 heartbeat.known_topology() == topology.rank() && heartbeat.synced_member_id().is_some()
             });

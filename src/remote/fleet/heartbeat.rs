@@ -82,6 +82,7 @@ impl<T: Transport> Fleet<T> {
             .iter()
             .map(|batch| (batch.server, heartbeat_of(batch, received_us)))
             .collect();
+        Box::pin(self.drop_wrong_servers(&view, &mut replies)).await;
 
         let members = view.members().iter().zip(&replies);
         let samples = members
@@ -239,6 +240,7 @@ impl<T: Transport> Fleet<T> {
             return;
         }
 
+        self.transport.expect_members(&topology.members);
         self.transport.set_members(&topology.members);
         let now_us = self.transport.now_us();
         let before = self.view.rcu(|view| {

@@ -11,7 +11,7 @@
 //!   quorums.rs       a minority writes nothing, and a replica that may lack a write decides nothing
 //!   fills.rs         what goes along with a computed result
 //!   handoff.rs       delivers hints
-//!   founding.rs      the first membership record
+//!   founding.rs      the first membership record; identity.rs finds addresses that lead to a wrong server
 //!   placement.rs     changes of the zones and of the number of replicas; spread.rs places replicas in different zones
 //!   recency.rs       keeps keys in use on all replicas; eviction_order.rs keeps their order through a repair
 //!   stand_ins.rs     other servers take the place of unreachable owners; latency.rs finds the slow ones
@@ -31,6 +31,7 @@ mod generation_keys;
 mod handoff;
 mod heartbeat;
 mod history;
+mod identity;
 mod latency;
 mod lock_holders;
 mod mandates;
@@ -51,6 +52,7 @@ pub mod topology;
 pub mod view;
 mod write;
 
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -59,13 +61,13 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 
 use super::backend::leases::{LeaseOutcome, LeaseRequest, Renewal};
 use super::backend::{
-    Backend, Fetch, NativeDelete, PendingDependents, Reads, RepairReport, Replica, Roster, Shared, WriteOptions,
-    Writes, delegate,
+    Backend, Fetch, NativeDelete, PendingDependents, Problem, Reads, RepairReport, Replica, Roster, Shared,
+    WriteOptions, Writes, delegate,
 };
 use super::protocol::edit::Edited;
 use super::protocol::keyspace::Keyspace;
 use super::protocol::mandate::Mandate;
-use super::protocol::member::{MemberId, State};
+use super::protocol::member::{MemberId, State, WrongServer};
 use super::protocol::record::{Header, Record};
 use super::protocol::request::{Request, Response};
 use super::protocol::transport::Transport;
@@ -98,6 +100,8 @@ pub struct Fleet<T> {
     ticket: AtomicU64,
     /// A record that the last heartbeat found and did not follow.
     foreign: ArcSwapOption<ForeignRecord>,
+    /// The addresses that led elsewhere in the last heartbeat.
+    wrong_servers: ArcSwap<BTreeMap<NodeId, WrongServer>>,
     /// The record that this client stores if the servers have none.
     given: Topology,
     /// The given addresses that are not members, until they have been reported.
@@ -131,6 +135,7 @@ impl<T: Transport> Fleet<T> {
             shared,
             keyspace,
             foreign: ArcSwapOption::empty(),
+            wrong_servers: ArcSwap::default(),
             given,
             unused: ArcSwapOption::empty(),
             repair: RepairState::default(),
@@ -202,6 +207,10 @@ impl<T: Transport> Backend for Fleet<T> {
 
     fn roster(&self) -> Roster {
         let mut roster = self.view().roster();
+        let wrong_servers = self.wrong_servers.load();
+        for server in &mut roster.servers {
+            server.problem = wrong_servers.get(&server.id()).cloned().map(Problem::WrongServer);
+        }
         if let Some(foreign) = &*self.foreign.load() {
             for server in &mut roster.servers {
                 if foreign.holders.contains(server.id()) {

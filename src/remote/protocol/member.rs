@@ -31,6 +31,38 @@ pub(crate) fn format_of(text: &[u8]) -> u8 {
     })
 }
 
+/// The addresses in a membership record. Two lines of settings come first, then one line per member.
+pub(crate) fn listed_addresses(record: &str) -> Vec<String> {
+    let addresses = record.lines().skip(2).filter_map(|line| line.split(' ').nth(3));
+    addresses.map(str::to_owned).collect()
+}
+
+/// Where a member's address has led instead.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum WrongServer {
+    /// To a server of the fleet with these addresses.
+    OtherFleet(Vec<String>),
+    /// To the member with this address.
+    OtherMember(String),
+}
+
+impl fmt::Display for WrongServer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::OtherFleet(addresses) => write!(
+                f,
+                "its address leads to a server of another fleet, which has {}. That server is not used: check DNS, and \
+                 give each fleet its own password. If the cache has moved on purpose, restart this process",
+                addresses.join(", ")
+            ),
+            Self::OtherMember(address) => write!(
+                f,
+                "it is the same server as {address}, so it is not used: check DNS, and name each server once"
+            ),
+        }
+    }
+}
+
 /// Two addresses of one server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Alias {

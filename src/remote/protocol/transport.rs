@@ -145,6 +145,14 @@ pub trait Transport {
     /// Closes the connections to a server. The next request resolves its name again.
     fn reconnect(&self, _server: NodeId) {}
 
+    /// From now on, a new connection to one of these addresses is refused if it has led to another fleet or member.
+    fn expect_members(&self, _members: &[Member]) {}
+
+    /// Closes the connections to a server that is not the expected member.
+    fn distrust(&self, server: NodeId) {
+        self.reconnect(server);
+    }
+
     /// From now on, writes to this server go only to the process with this run. Others get
     /// [`ServerError::other_process`]. 0 allows any process.
     fn restrict_writes(&self, _server: NodeId, _run: u64) {}

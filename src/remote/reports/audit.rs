@@ -11,6 +11,7 @@ use crate::protocol::transport::{ServerBatch, Transport};
 use crate::transport::balancers::BALANCER_ADVICE;
 use dcc_core::model::ids::NodeId;
 use dcc_core::system::block_on::block_on;
+use dcc_resp::wire::ErrorEffect;
 
 /// A cache's own keys have no TTL either: its metadata, its member list and its hints.
 const OWN_KEYS_MAX: u64 = 10;
@@ -93,6 +94,8 @@ impl Servers {
 
             for answered in batch.requests.iter().zip(reply.responses) {
                 match answered {
+                    (_, Response::Retry(_)) => {}
+                    (_, Response::Failed(error)) if error.kind.effect() == ErrorEffect::Transient => {}
                     (Request::ClientLimit, limit) => {
                         audit.lacks_client_limit = Some(matches!(limit, Response::Number(Some(0))))
                     }

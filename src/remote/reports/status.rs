@@ -95,10 +95,13 @@ impl ServerStatus {
 
     /// What is wrong with its configuration, and what to do about it.
     pub fn advice(&self) -> Vec<String> {
-        let errors = self
-            .errors()
-            .filter(|error| needs_operator(error.kind))
-            .map(ServerError::advice);
+        let errors = self.errors().filter(|error| needs_operator(error.kind)).map(|error| {
+            if error.is_other_process() {
+                error.to_string()
+            } else {
+                error.advice()
+            }
+        });
         let problem = self.problem.as_ref().map(Problem::to_string);
         let same = self.same_as.as_deref().map(same_as);
         let memory = self.memory.as_ref().and_then(memory_advice);

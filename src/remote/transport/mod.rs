@@ -8,6 +8,7 @@
 //!   large_keys.rs the sizes of large values            read_limits.rs         bounds the replies in flight
 //!   read_load.rs  a server's budget for replies        read_queue.rs          where large reads wait, and merge
 //!   aliases.rs    two addresses of one server          balancers.rs           one address of several servers
+//!   admission.rs  an address that leads to another fleet or member
 //! ```
 //!
 //! Invariant: missing connections open in parallel, and all batches are sent before any reply is awaited. Each server's
@@ -15,6 +16,7 @@
 //! once. Only a write that waits for its first reply takes longer: see `stalls.rs`. A read of large values may first wait
 //! for its turn.
 
+mod admission;
 mod aliases;
 pub(crate) mod balancers;
 pub(crate) mod barriers;
@@ -109,7 +111,7 @@ impl RespTransport {
         Self {
             keyspace: Keyspace::new(prefix),
             timeout,
-            peers: Peers::new(given, Settings { scripts, ..settings }),
+            peers: Peers::new(given, Keyspace::new(prefix), Settings { scripts, ..settings }),
             barriers: Barriers::new(timeout),
             is_cut_off: AtomicBool::new(false),
             last_repeat_us: AtomicU64::new(0),
@@ -137,7 +139,7 @@ impl RespTransport {
         self
     }
 
-    /// Starts the checks for load balancers that are due, and returns their threads.
+    /// Dials the doubtful addresses again. Starts the checks for load balancers that are due, and returns their threads.
     pub(crate) fn check_addresses(&self) -> Vec<JoinHandle<()>> {
         // The nodes of a Cluster are identified by their ids, and a sharding proxy has several servers on purpose.
         if self.enforces_slots() {
@@ -145,6 +147,12 @@ impl RespTransport {
         }
 
         let peers = self.peers.all();
+        let has_outage = peers.values().any(|peer| peer.main.is_down());
+        for peer in peers.values() {
+            if self.peers.admission.take_shared(&peer.main.endpoint().to_string()) && has_outage {
+                peer.main.reconnect();
+            }
+        }
         peers
             .values()
             .filter_map(|peer| peer.balancer.review(&peer.main, &self.peers.settings))
@@ -315,6 +323,17 @@ impl Transport for RespTransport {
 
     fn reconnect(&self, server: NodeId) {
         if let Some(peer) = self.peers.get(server) {
+            peer.main.reconnect();
+        }
+    }
+
+    fn expect_members(&self, members: &[Member]) {
+        self.peers.expect(members);
+    }
+
+    fn distrust(&self, server: NodeId) {
+        if let Some(peer) = self.peers.get(server) {
+            self.peers.admission.distrust(&peer.main.endpoint().to_string());
             peer.main.reconnect();
         }
     }

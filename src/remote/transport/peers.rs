@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption, Guard};
 
+use super::admission::Admission;
 use super::balancers::BalancerCheck;
 use super::denials::Denials;
 use super::large_keys::LargeKeys;
@@ -17,6 +18,7 @@ use super::plan::PeerProfile;
 use super::read_load::ProcessLoad;
 use super::run_of;
 use super::silence::{Availability, STALL_MAX, Silence, may_be_stall};
+use crate::protocol::keyspace::Keyspace;
 use crate::protocol::member::Member;
 use crate::protocol::request::Request;
 use crate::protocol::transport::ServerBatch;
@@ -202,11 +204,12 @@ pub(super) struct Peers {
     pub(super) deployment: Option<Discovery>,
     pub(super) only_local: bool,
     pub(super) large_keys: LargeKeys,
+    pub(super) admission: Arc<Admission>,
     peers: ArcSwap<BTreeMap<NodeId, Arc<Peer>>>,
 }
 
 impl Peers {
-    pub(super) fn new(given: Vec<Endpoint>, settings: Settings) -> Self {
+    pub(super) fn new(given: Vec<Endpoint>, keyspace: Keyspace, settings: Settings) -> Self {
         let given = given
             .into_iter()
             .map(|endpoint| (endpoint.to_string(), endpoint))
@@ -219,6 +222,7 @@ impl Peers {
             deployment: None,
             only_local: false,
             large_keys: LargeKeys::new(),
+            admission: Admission::new(keyspace),
             peers,
         }
     }
@@ -308,6 +312,11 @@ impl Peers {
         self.peers.store(Arc::new(peers));
     }
 
+    pub(super) fn expect(&self, members: &[Member]) {
+        let as_dialled = |member: &Member| Some((self.endpoint(&member.address)?.0.to_string(), member.clone()));
+        self.admission.expect(members.iter().filter_map(as_dialled).collect());
+    }
+
     pub(super) fn set_alias(&self, stored: &str, given: &str) {
         let endpoints = self.given.load();
         if let Some((_, endpoint)) = endpoints.iter().find(|(address, _)| address == given) {
@@ -389,6 +398,8 @@ impl Peers {
         if is_sentinel {
             settings.accepts = Accepts::Sentinel;
             settings.scripts = Vec::new();
+        } else {
+            settings.admit = Some(self.admission.check_for(&endpoint.to_string()));
         }
 
         // The main connection logs what happens to the server.

@@ -282,9 +282,10 @@ impl Plan {
         let held = match reply {
             Reply::Error(error) if error.starts_with(b"MOVED ") || error.starts_with(b"ASK ") => return false,
             Reply::Error(error) => {
-                let effect = ServerError::of(error).kind.effect();
+                let kind = ServerError::of(error).kind;
                 let codes = [&b"WRONGTYPE"[..], b"CLUSTERDOWN", b"TRYAGAIN"];
-                let is_transient = matches!(effect, ErrorEffect::Writes | ErrorEffect::Transient)
+                let is_transient = matches!(kind.effect(), ErrorEffect::Writes | ErrorEffect::Transient)
+                    || kind.is_authentication()
                     || codes.iter().any(|code| error.starts_with(code));
                 if !is_transient {
                     pause(&profile.native_paused_us);

@@ -9,7 +9,7 @@ use crate::protocol::request::Request;
 use crate::protocol::slot::slot_of;
 use crate::protocol::transport::Transport;
 use dcc_resp::codec::{Commands, Reply};
-use dcc_resp::wire::{Mode, ServerError, ServerInfo};
+use dcc_resp::wire::{ErrorEffect, Mode, ServerError, ServerInfo};
 
 /// Sent with two keys of different slots, it shows whether a server that looks standalone is a proxy that enforces
 /// slots. The flag lets it run while writes pause.
@@ -50,14 +50,15 @@ impl RespTransport {
 
     /// Reads the reply to [`SLOT_CHECK`]. Any other error says nothing about slots.
     pub(super) fn note_slot_check(&self, reply: Reply<'_>, peer: &Peer, info: &ServerInfo) {
-        peer.slots_checked.store(peer.main.era(), Ordering::Relaxed);
         match reply {
             Reply::Error(error) if ServerError::of(error).said.contains("CROSSSLOT") => self.note_cross_slot(info),
+            Reply::Error(error) if ServerError::of(error).kind.effect() == ErrorEffect::Transient => return,
             Reply::Error(_) => {}
             _ => {
                 self.is_single_key.store(false, Ordering::Relaxed);
                 self.is_proxy.store(false, Ordering::Relaxed);
             }
         }
+        peer.slots_checked.store(peer.main.era(), Ordering::Relaxed);
     }
 }

@@ -1,51 +1,20 @@
-//! Resolves a host name, and tries its addresses until one leads to a usable server. Every new connection resolves the name again.
+//! Tries the addresses of a host until one leads to a usable server.
 //!
 //! An address counts only once its handshake has succeeded. So a name still works if its first address hangs, is a replica, or
 //! now belongs to another service. Attempts overlap as in RFC 8305 (Happy Eyeballs), so a silent address costs little time.
 
 use std::io::{self, ErrorKind};
-use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use socket2::SockAddr;
 
-use super::connect_deadline::ConnectDeadline;
 use super::connection_error::{CONNECT_SILENT, ConnectionError};
-use super::endpoint::Address;
-use super::progress::OVERTIME_MAX;
 use dcc_core::system::channel::channel;
 use dcc_core::system::signals::spawn;
 
 /// The longest head start of an address before the next one is tried too. RFC 8305 recommends this value.
 const HEAD_START_MAX: Duration = Duration::from_millis(250);
-
-/// The socket addresses of a server, in the resolver's order. The system's resolver has no timeout, so it runs on a thread.
-pub(super) fn resolve(address: &Address, deadline: ConnectDeadline) -> io::Result<Vec<SockAddr>> {
-    let (host, port) = match address {
-        Address::Unix(path) => return Ok(vec![SockAddr::unix(path)?]),
-        Address::Tcp { host, port } => (host.clone(), *port),
-    };
-    if let Ok(address) = host.parse::<IpAddr>() {
-        return Ok(vec![SocketAddr::new(address, port).into()]);
-    }
-
-    let (sender, resolved) = channel();
-    let (starting, started) = channel::<()>();
-    let look_up = move || {
-        drop(starting);
-        let addresses = (host.as_str(), port).to_socket_addrs();
-        let addresses = addresses.map(|addresses| addresses.map(SockAddr::from).collect());
-        sender.send(addresses);
-    };
-    spawn("cache-resolve", look_up)?;
-
-    // The time until the thread runs is not the resolver's.
-    let _ = started.recv_timeout(OVERTIME_MAX);
-    resolved
-        .recv_timeout(deadline.step_timeout())
-        .map_err(|_| io::Error::other("its name was not resolved in time"))?
-}
 
 /// The first success of `attempt`, which must end by `deadline`. If all fail, a server's refusal is preferred as the error,
 /// because it says more than an address at which nothing answers.

@@ -6,13 +6,14 @@ use std::time::{Duration, Instant};
 
 use socket2::SockAddr;
 
-use super::addresses::{connect_error, first_usable, resolve};
+use super::addresses::{connect_error, first_usable};
 use super::certificates::{configure, explain_tls_error};
 use super::connect_deadline::ConnectDeadline;
 use super::connection_error::{ConnectionError, TLS_SILENT};
 use super::endpoint::Endpoint;
 use super::handshake::Handshake;
 use super::inbox::Inbox;
+use super::lookup::resolve;
 use super::permissions::Permissions;
 use super::server_error::ServerErrorKind;
 use super::settings::{ServerInfo, Settings};
@@ -85,16 +86,19 @@ fn open_any_address(
     deadline: ConnectDeadline,
 ) -> Result<NewConnection, ConnectionError> {
     let addresses = resolve(&endpoint.address, deadline).map_err(|error| connect_error(&error))?;
-    if let [only] = &addresses[..] {
-        return open_at(only, endpoint, settings, permissions, deadline);
-    }
+    let mut opened = if let [only] = &addresses[..] {
+        open_at(only, endpoint, settings, permissions, deadline)?
+    } else {
+        let endpoint = endpoint.clone();
+        let settings = settings.clone();
+        let permissions = Arc::clone(permissions);
+        first_usable(addresses.to_vec(), deadline.at, move |address| {
+            open_at(address, &endpoint, &settings, &permissions, deadline)
+        })?
+    };
 
-    let endpoint = endpoint.clone();
-    let settings = settings.clone();
-    let permissions = Arc::clone(permissions);
-    first_usable(addresses, deadline.at, move |address| {
-        open_at(address, &endpoint, &settings, &permissions, deadline)
-    })
+    opened.stream.addresses = Some(addresses);
+    Ok(opened)
 }
 
 fn open_at(
@@ -155,6 +159,7 @@ fn open_stream(address: &SockAddr, endpoint: &Endpoint, deadline: ConnectDeadlin
         return Ok(Stream {
             socket: connect()?,
             session: None,
+            addresses: None,
         });
     };
 
@@ -168,5 +173,6 @@ fn open_stream(address: &SockAddr, endpoint: &Endpoint, deadline: ConnectDeadlin
     Ok(Stream {
         socket,
         session: Some(session),
+        addresses: None,
     })
 }

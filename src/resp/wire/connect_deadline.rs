@@ -10,7 +10,7 @@ const STEP_DIVISOR: u32 = 4;
 #[derive(Clone, Copy)]
 pub(super) struct ConnectDeadline {
     pub(super) at: Instant,
-    step_min: Duration,
+    pub(super) step_min: Duration,
 }
 
 impl ConnectDeadline {

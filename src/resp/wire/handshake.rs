@@ -97,11 +97,7 @@ impl Handshake<'_> {
         let began_us = steady_now_us();
         let mut info = ServerInfo::default();
         let mut exchange = |Pipeline { commands, steps }, deadline: ConnectDeadline| {
-            stream
-                .write(commands.bytes(), deadline.step_timeout())
-                .map_err(|partial| ConnectionError::from_io(&partial.error))?;
-
-            let reply_deadline = deadline.for_reply();
+            let reply_deadline = send(&commands, stream, deadline)?;
             for step in steps {
                 let reply = next_reply(stream, inbox, self.login, reply_deadline)?;
                 self.record_permission(step, reply);
@@ -129,8 +125,27 @@ impl Handshake<'_> {
         if self.settings.run != 0 && info.run() != 0 && info.run() != self.settings.run {
             return Err(ServerError::other_process().into());
         }
+        if let Some(admit) = &self.settings.admit {
+            let deadline = deadline.at_least(self.settings.connect_timeout / 2);
+            admit(info.run(), &mut |commands| self.ask(commands, stream, inbox, deadline))?;
+        }
         info.denies_cluster_info = self.permissions.denies_cluster_info();
         Ok(info)
+    }
+
+    fn ask(
+        &self,
+        commands: &Commands,
+        stream: &Stream,
+        inbox: &mut Inbox,
+        deadline: ConnectDeadline,
+    ) -> Result<Vec<String>, ConnectionError> {
+        let reply_deadline = send(commands, stream, deadline)?;
+        let read = |_| match next_reply(stream, inbox, self.login, reply_deadline)? {
+            Reply::Error(error) if is_blocked(ServerError::of(error).kind) => Err(ServerError::of(error).into()),
+            reply => Ok(text(reply)),
+        };
+        (0..commands.len()).map(read).collect()
     }
 
     fn first_pipeline(&self) -> Pipeline {
@@ -257,6 +272,19 @@ impl Handshake<'_> {
     }
 }
 
+/// Returns the deadline for the replies.
+fn send(commands: &Commands, stream: &Stream, deadline: ConnectDeadline) -> Result<Instant, ConnectionError> {
+    stream
+        .write(commands.bytes(), deadline.step_timeout())
+        .map_err(|partial| ConnectionError::from_io(&partial.error))?;
+    Ok(deadline.for_reply())
+}
+
+/// Whether a server has left a command out that it will soon run again. The connection would lack the answer for good.
+const fn is_blocked(kind: ServerErrorKind) -> bool {
+    matches!(kind, ServerErrorKind::Busy | ServerErrorKind::Loading)
+}
+
 /// The `AUTH` command for an open connection. If it fails, the connection stays authenticated as before, so credentials
 /// with two forms are sent in both.
 pub(super) fn auth_commands(login: &Credentials) -> Commands {
@@ -308,6 +336,7 @@ fn apply_reply(
             (Step::Hello | Step::Select | Step::Script, kind) => kind,
             // A server that refuses only writes, or only PING, can still be read.
             (Step::Ping, kind) if kind.effect() == ErrorEffect::Transient => kind,
+            (_, kind) if is_blocked(kind) => kind,
             _ => return Ok(()),
         };
         return Err(ServerError { kind, ..error });

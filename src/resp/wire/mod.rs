@@ -35,6 +35,7 @@ mod handshake;
 mod inbox;
 mod inherited;
 mod link;
+mod lookup;
 mod loop_connection;
 mod pending;
 mod permissions;
@@ -63,7 +64,7 @@ pub use endpoint::{Endpoint, Target, TlsOptions, Verification};
 pub use event_loop::{EventLoop, QueuedRequest};
 pub use server::{Sent, Server};
 pub use server_error::{ACL_RULE, ErrorEffect, ServerError, ServerErrorKind};
-pub use settings::{Accepts, HandshakeTime, Health, Mode, OnPush, STEP_BYTES, ServerInfo, Settings};
+pub use settings::{Accepts, Admit, Ask, HandshakeTime, Health, Mode, OnPush, STEP_BYTES, ServerInfo, Settings};
 pub use url::{WrongUrl, mask_urls, parse_urls, split_urls};
 
 // Released names.

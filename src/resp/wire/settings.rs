@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::connection_error::ConnectionError;
 use super::server_error::ServerError;
-use crate::codec::{List, REPLY_BYTES_MAX};
+use crate::codec::{Commands, List, REPLY_BYTES_MAX};
 use dcc_core::model::hash::digest;
 
 /// A long request or reply is transferred in steps of this many bytes, each with a deadline of its own. So a large value may take
@@ -25,6 +25,12 @@ pub(super) fn extra_timeouts(request_bytes: usize) -> u32 {
 
 /// Receives push messages, on the thread that reads them. It must be quick and must not use the server: other calls wait for it.
 pub type OnPush = Arc<dyn Fn(List<'_>) + Send + Sync>;
+
+/// Sends commands on a connection that is being opened, and returns their replies as text. That of an error is empty.
+pub type Ask<'a> = &'a mut dyn FnMut(&Commands) -> Result<Vec<String>, ConnectionError>;
+
+/// Decides whether a new connection may be used. It gets the server's [`ServerInfo::run`].
+pub type Admit = Arc<dyn Fn(u64, Ask<'_>) -> Result<(), ConnectionError> + Send + Sync>;
 
 /// The kinds of server that a handshake accepts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -69,6 +75,8 @@ pub struct Settings {
     pub accepts: Accepts,
     /// Unless this is 0, a server process with another [`ServerInfo::run`] is refused.
     pub run: u64,
+    /// The last step of each handshake.
+    pub admit: Option<Admit>,
 }
 
 impl Default for Settings {
@@ -82,6 +90,7 @@ impl Default for Settings {
             is_quiet: false,
             accepts: Accepts::default(),
             run: 0,
+            admit: None,
         }
     }
 }

@@ -3,6 +3,7 @@
 use std::io;
 use std::time::{Duration, Instant};
 
+use super::lookup::Addresses;
 use super::socket::{PartialWrite, Socket};
 use super::tls::Session;
 
@@ -10,6 +11,8 @@ use super::tls::Session;
 pub(super) struct Stream {
     pub(super) socket: Socket,
     pub(super) session: Option<Session>,
+    /// Keeps the answer of its name lookup usable.
+    pub(super) addresses: Option<Addresses>,
 }
 
 impl Stream {

@@ -36,18 +36,51 @@ with Cache.connect(sys.argv[1], unsigned=True, timeout=20, connect_timeout=60) a
 """
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="it needs LD_PRELOAD and several loopback addresses")
-@pytest.mark.skipif(shutil.which("cc") is None, reason=f"{outside.LEFT_OUT} there is no C compiler")
-def test_every_address_of_a_name_is_tried_and_the_name_is_resolved_again(stack, start_server, tmp_path):
-    resolver, hosts, port = tmp_path / "resolver.so", tmp_path / "hosts", servers.free_port()
+SLOW_CLIENT = """
+import asyncio, sys
+from distributed_consistent_cache import AsyncCache, Cache
+from support.helpers import wait_until
+with Cache.connect(sys.argv[1], unsigned=True, timeout=0.75, connect_timeout=30) as cache:
+    assert cache.set("price", 1) and cache.incr("visits") == 1
+    assert asyncio.run(AsyncCache(cache).get_value("price")) == 1
+    wait_until(lambda: cache.stats().near.hears_all)
+"""
+
+
+@pytest.fixture
+def environment(tmp_path):
+    """For a process in which the file `hosts` has the addresses of `cache.test`."""
+    if sys.platform != "linux":
+        pytest.skip("it needs LD_PRELOAD and several loopback addresses")
+    if shutil.which("cc") is None:
+        pytest.skip(f"{outside.LEFT_OUT} there is no C compiler")
+
+    resolver = tmp_path / "resolver.so"
     source = Path(__file__).with_name("resolver.c")
     subprocess.run(["cc", "-shared", "-fPIC", "-o", resolver, source, "-ldl"], check=True)
+    return os.environ | {"LD_PRELOAD": str(resolver), "DCC_TEST_HOSTS": str(tmp_path / "hosts")}
+
+
+@pytest.mark.fault
+def test_every_kind_of_connection_opens_although_lookups_outlast_an_attempt(start_server, tmp_path, environment):
+    port = servers.free_port()
+    server = start_server("--port", str(port), "--bind", HOST)
+    (tmp_path / "hosts").write_text(HOST)
+
+    command = [sys.executable, "-c", SLOW_CLIENT, f"redis://cache.test:{port}"]
+    slow = environment | {"DCC_TEST_LOOKUP_MS": "3500"}
+    subprocess.run(command, env=slow, cwd=Path(__file__).parents[2], check=True)
+    assert server.ask("EXISTS", "dcc:price") == 1
+
+
+def test_every_address_of_a_name_is_tried_and_the_name_is_resolved_again(stack, start_server, tmp_path, environment):
+    hosts = tmp_path / "hosts"
+    port = servers.free_port()
     refusing, silent, of_replica, of_first, of_second = (f"127.0.0.{number}" for number in range(2, 7))
     stack.enter_context(socket.create_server((silent, port)))
     start_server("--port", str(port), "--bind", of_replica, "--replicaof", of_first, str(port))
     first, second = (start_server("--port", str(port), "--bind", address) for address in (of_first, of_second))
     hosts.write_text(f"{refusing} {silent} {of_replica} {of_first}")
-    environment = os.environ | {"LD_PRELOAD": str(resolver), "DCC_TEST_HOSTS": str(hosts)}
     command = [sys.executable, "-c", CLIENT, f"redis://cache.test:{port}"]
     with subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as client:
 

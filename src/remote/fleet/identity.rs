@@ -1,0 +1,122 @@
+//! Finds the addresses that lead to a server of another fleet, or to another member of ours (rule 31). That happens when an
+//! IP address is reused and DNS lags. `transport/admission.rs` refuses new connections to such a server.
+//!
+//! Invariant: its heartbeat is dropped before anything is learned from it. So it counts as down, and is dialled again.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::sync::Arc;
+
+use super::Fleet;
+use super::discovery::{parse_record, record_request};
+use super::history::{HeartbeatReply, heartbeats};
+use super::topology::Topology;
+use super::view::View;
+use crate::protocol::member::{LATER_FORMAT, Rank, WrongServer};
+use crate::protocol::request::Heartbeat;
+use crate::protocol::transport::{Transport, send_request};
+use dcc_core::model::ids::NodeId;
+
+/// Whether a server may be a running member of another fleet. A restored backup is left to `discovery.rs`.
+fn may_be_stranger(id: NodeId, heartbeat: &Heartbeat, view: &View) -> bool {
+    let rank = heartbeat.known_topology();
+    let is_backup = heartbeat.synced_as.is_some() && heartbeat.synced_member_id().is_none();
+
+    // To join another fleet, one of our members would have needed another resync.
+    let sync_state = |heartbeat: &Heartbeat| (heartbeat.synced_as, heartbeat.synced_since_s);
+    let is_unchanged = view.member(id).is_some_and(|before| {
+        let was_ours = before.heartbeat.known_topology() == view.topology.rank();
+        was_ours && heartbeat.synced_as.is_some() && sync_state(&before.heartbeat) == sync_state(heartbeat)
+    });
+    ![Rank::default(), view.topology.rank(), LATER_FORMAT].contains(&rank) && !is_backup && !is_unchanged
+}
+
+impl<T: Transport> Fleet<T> {
+    /// Drops the replies of the servers that are not the members which they were asked as.
+    pub(super) async fn drop_wrong_servers(&self, view: &View, replies: &mut [HeartbeatReply]) {
+        let mut wrong = self.find_strangers(view, replies).await;
+        wrong.extend(self.find_twins(view, replies));
+
+        for (id, reply) in replies.iter_mut().filter(|(id, _)| wrong.contains_key(id)) {
+            *reply = None;
+            self.transport.distrust(*id);
+        }
+        self.wrong_servers.store(Arc::new(wrong));
+    }
+
+    /// The members whose address has led to a server that is in sync as another member. If it is not in sync, either
+    /// address may be the wrong one, so both are dialled again.
+    fn find_twins(&self, view: &View, replies: &[HeartbeatReply]) -> Vec<(NodeId, WrongServer)> {
+        let mut twins = Vec::new();
+        for (id, heartbeat) in heartbeats(replies) {
+            // Two databases of one server are in sync as different members.
+            let synced_as = heartbeat.synced_member_id();
+            if synced_as == view.topology.member_id(id) {
+                continue;
+            }
+
+            let is_new_run = view
+                .member(id)
+                .is_some_and(|known| known.heartbeat.run != heartbeat.run);
+            for (other, _) in heartbeats(replies).filter(|&(other, theirs)| other != id && theirs.run == heartbeat.run)
+            {
+                if synced_as == view.topology.member_id(other)
+                    && heartbeat.known_topology() == view.topology.rank()
+                    && let Some(address) = view.topology.address(other)
+                {
+                    twins.push((id, WrongServer::OtherMember(self.transport.url_of(address))));
+                } else if is_new_run {
+                    self.transport.reconnect(id);
+                    self.transport.reconnect(other);
+                    self.shared.request_heartbeat();
+                }
+            }
+        }
+        twins
+    }
+
+    /// The servers whose record shares no address with ours, nor with one that most of our servers hold.
+    async fn find_strangers(&self, view: &View, replies: &mut [HeartbeatReply]) -> BTreeMap<NodeId, WrongServer> {
+        let suspects = heartbeats(replies).filter(|&(id, heartbeat)| may_be_stranger(id, heartbeat, view));
+        let suspects: Vec<_> = suspects
+            .map(|(id, heartbeat)| (id, heartbeat.known_topology(), record_request(heartbeat)))
+            .collect();
+        let holders_of = |rank| suspects.iter().filter(|(_, held, _)| *held == rank).count();
+        let is_common = |rank| holders_of(rank) > view.members().len() / 2;
+        if suspects.iter().all(|&(_, rank, _)| is_common(rank)) {
+            return BTreeMap::new();
+        }
+
+        let mut records = BTreeMap::new();
+        for (id, rank, request) in &suspects {
+            let Entry::Vacant(record) = records.entry(*rank) else {
+                continue;
+            };
+            if let Some(response) = send_request(&self.transport, *id, request.clone()).await {
+                record.insert(parse_record(response));
+            } else if let Some((_, reply)) = replies.iter_mut().find(|(server, _)| server == id) {
+                *reply = None;
+            }
+        }
+
+        let is_ours = |record: &&Topology| self.shares_a_member(record) || is_common(record.rank());
+        let ours: Vec<_> = records.values().flatten().filter(is_ours).collect();
+        // A new client's URLs may be other routes to the members.
+        if view.topology.number == 0 && ours.is_empty() {
+            return BTreeMap::new();
+        }
+
+        let mut strangers = BTreeMap::new();
+        for (id, rank, _) in &suspects {
+            let Some(Some(record)) = records.get(rank) else {
+                continue;
+            };
+            let addresses = || record.members.iter().map(|member| &member.address);
+            if !addresses().any(|address| ours.iter().any(|ours| ours.lists(address))) {
+                let urls = addresses().map(|address| self.transport.url_of(address));
+                strangers.insert(*id, WrongServer::OtherFleet(urls.collect()));
+            }
+        }
+        strangers
+    }
+}

@@ -1,0 +1,126 @@
+"""For a while, a server's name leads to another server, as when an IP address is reused and DNS lags."""
+
+import asyncio
+import contextlib
+from pathlib import Path
+
+import pytest
+
+from distributed_consistent_cache import AsyncCache, CacheError
+from support.connecting import wait_until_live
+from support.helpers import run_background_ticks, wait_until
+
+KEYS = [f"key:{number}" for number in range(30)]
+
+
+class Site:
+    """Servers behind names that can be pointed elsewhere, and a client that has stored the site's name in each key."""
+
+    def __init__(self, name, servers, connect):
+        self.name = name
+        self.servers = sorted(servers, key=lambda server: server.url)
+        self.urls = [f"{server.url}-name" for server in self.servers]
+        for index, server in enumerate(self.servers):
+            self.point(index, server)
+
+        self.connect = lambda: connect(self.urls, near=None, prefix="dcc:")
+        self.cache = self.connect()
+        wait_until_live(self.cache)
+        self.cache.clear()
+        self.cache.put_many(dict.fromkeys(KEYS, name))
+
+    def point(self, index, server):
+        """Changes where a name leads. Open connections stay."""
+        new = Path(f"{self.servers[index].socket}-new")
+        new.symlink_to(server.socket)
+        new.replace(f"{self.servers[index].socket}-name")
+
+    def mislead(self, server):
+        self.point(0, server)
+        self.servers[0].ask("CLIENT", "KILL", "TYPE", "normal")
+
+    def assert_recovers(self, cache):
+        self.point(0, self.servers[0])
+        wait_until(lambda: run_background_ticks(cache) or {server.state for server in cache.servers()} == {"live"})
+        assert [server.address for server in cache.servers()] == self.urls
+        assert {cache.get_value(key) for key in KEYS} == {self.name}
+
+        cache.put_many({f"later:{key}": 1 for key in KEYS})
+        assert self.servers[0].ask("KEYS", "dcc:later:*")
+
+
+@pytest.fixture
+def site(start_server, connect):
+    return lambda name, count=3: Site(name, [start_server() for _ in range(count)], connect)
+
+
+def contents(server):
+    names = [name for name in server.ask("KEYS", "*") if name.startswith((b"dcc:key", b"dcc:~ring"))]
+    return {name: server.ask("GET", name) for name in names}, server.ask("HMGET", "dcc:~ledger", "cleared", "filled")
+
+
+@pytest.mark.parametrize("client", ["running", "async", "new"])
+def test_client_neither_takes_from_another_fleet_nor_gives_to_it(site, client, caplog):
+    sites = [site("production"), site("staging")]
+
+    # One of the two has the higher member list, and one the later clear and values.
+    for ours, theirs in (sites, sites[::-1]):
+        before = contents(theirs.servers[1])
+        ours.mislead(theirs.servers[1])
+        cache = ours.connect() if client == "new" else ours.cache
+
+        written = dict.fromkeys(KEYS[::2], ours.name)
+        if client == "async":
+            asyncio.run(AsyncCache(cache).put_many(written))
+        else:
+            cache.put_many(written)
+        assert {cache.get_value(key) for key in KEYS} == {ours.name}
+        run_background_ticks(cache)
+
+        assert cache.servers()[0].state == "down"
+        assert contents(theirs.servers[1]) == before
+        ours.assert_recovers(cache)
+    wait_until(lambda: "leads to a server of another fleet" in caplog.text)
+
+
+@pytest.mark.fault
+def test_client_of_a_single_server_does_not_move_to_a_fleet(site):
+    theirs = site("production")
+    ours = site("staging", 1)
+    before = contents(theirs.servers[0])
+
+    ours.mislead(theirs.servers[0])
+    with contextlib.suppress(CacheError):
+        ours.cache.set(KEYS[0], ours.name)
+    run_background_ticks(ours.cache)
+
+    assert "another fleet" in ours.cache.servers()[0].trouble
+    assert contents(theirs.servers[0]) == before
+    ours.assert_recovers(ours.cache)
+
+
+@pytest.mark.parametrize("client", ["running", "new"])
+def test_writes_reach_a_member_whose_name_has_led_to_another_member(site, client):
+    ours = site("production")
+    ours.mislead(ours.servers[1])
+    cache = ours.connect() if client == "new" else ours.cache
+
+    ours.name = "changed"
+    cache.put_many(dict.fromkeys(KEYS, ours.name))
+    run_background_ticks(cache)
+
+    assert "it is the same server as" in cache.servers()[0].trouble
+    ours.assert_recovers(cache)
+
+
+@pytest.mark.fault
+def test_two_names_of_a_restarted_server_are_dialled_again(site):
+    ours = site("production")
+    ours.servers[1].kill()
+    ours.mislead(ours.servers[1])
+    ours.servers[1].start()
+    wait_until(lambda: any("same server" in line for server in ours.cache.servers() for line in server.advice))
+
+    ours.point(0, ours.servers[0])
+    ours.cache.put_many(dict.fromkeys(KEYS, ours.name))
+    ours.assert_recovers(ours.cache)
