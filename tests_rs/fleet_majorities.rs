@@ -270,6 +270,43 @@ fn replica_with_hints_for_another_does_not_decide_on_an_outdated_view() {
 }
 
 #[test]
+fn repair_waits_for_the_silent_replica_if_only_lost_hints_confirm_a_record() {
+    let (servers, minority, majority) = majorities();
+    set(&majority, "visits", 1);
+    cut_off(&majority, &[2]);
+    assert_eq!([(); 2].map(|()| incr(&majority, "visits")), [2, 3].map(Ok));
+    isolate(&minority);
+    assert!(incr(&minority, "visits").is_err());
+
+    // Server 2 loses its hints for server 0, and server 1 falls silent.
+    servers.servers.borrow_mut()[2].hints_max = 1;
+    cut_off(&majority, &[0]);
+    (0..3).for_each(|page| set(&majority, &format!("page {page}"), 0));
+    cut_off(&majority, &[1]);
+    (0..3).for_each(|_| second(&majority));
+    assert_eq!(numbers(&servers, "visits")[0], Some(3));
+
+    cut_off(&majority, &[]);
+    (0..8).for_each(|_| second(&majority));
+    assert_eq!(numbers(&servers, "visits"), [Some(3); 3]);
+}
+
+#[test]
+fn put_raises_if_its_client_is_cut_off_before_it_removes_the_generation_key() {
+    let (servers, writer, _) = majorities();
+    let generation_key = String::from_utf8(writer.backend.generation_key(key("price"))).expect("text");
+    assert!(add(&writer, &generation_key));
+
+    let isolated = Rc::clone(&writer);
+    servers.after_round_trip(move |_| isolate(&isolated));
+    assert!(matches!(
+        try_write(&writer, "price", 2, Condition::Always),
+        Err(Error::Quorum { .. })
+    ));
+    assert_eq!(numbers(&servers, "price"), [Some(2); 3]);
+}
+
+#[test]
 fn partitions_of_a_few_seeds_violate_no_invariant() {
     for seed in 60..64 {
         assert_eq!(fleet::run(seed, Workload::Full).err(), None, "seed {seed}");

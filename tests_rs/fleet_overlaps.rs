@@ -8,14 +8,15 @@ use distributed_consistent_cache::model::key::Key;
 use distributed_consistent_cache::model::value::Value;
 use distributed_consistent_cache::model::version::Timestamp;
 use distributed_consistent_cache::model::write::{Condition, Write};
-use distributed_consistent_cache::remote::backend::{Backend, WriteOptions};
+use distributed_consistent_cache::remote::backend::{Backend, Lookup, WriteOptions};
 use distributed_consistent_cache::remote::protocol::record::Record;
 use distributed_consistent_cache::remote::protocol::request::{PutRequest, Request};
 use distributed_consistent_cache::remote::protocol::transport::Transport;
 use distributed_consistent_cache::simulation::servers::direct::Direct;
 use distributed_consistent_cache::system::block_on::block_on;
+use distributed_consistent_cache::telemetry::counters::Miss;
 
-use crate::fleet::{at, key, remove, second};
+use crate::fleet::{at, interrupt_after, key, remove, second};
 use crate::fleet_decisions::{
     DECIDER, FOLLOWER, FleetClient, abandon_sum, add, codec, cut_off, fleet, held, incr, number, numbers, set, tick,
 };
@@ -118,6 +119,69 @@ fn put_that_the_new_decider_has_rejected_after_an_add_is_not_acknowledged() {
 
     servers.after_round_trip(|servers| plant(servers, DECIDER, held(servers, FOLLOWER, KEY)));
     assert_eq!(send(&unaware, called, 100, Condition::Always), Ok(false));
+}
+
+#[test]
+fn delete_reports_a_value_that_the_decider_has_missed_in_an_unnoticed_stall() {
+    let (_, unaware, noticing) = fleet(2, 2);
+    cut_off(&noticing, &[DECIDER]);
+    set(&noticing, KEY, 1);
+    tick(&unaware);
+
+    assert!(
+        block_on(unaware.remove_by_clock(key(KEY), None))
+            .expect("removed")
+            .was_live
+    );
+}
+
+#[test]
+fn swap_fails_on_a_value_that_another_client_has_just_cleared() {
+    let (servers, unaware, other) = fleet(2, 2);
+    set(&unaware, KEY, 1);
+    let seen = held(&servers, DECIDER, KEY).expect("stored").header.version.timestamp;
+    block_on(other.clear()).expect("cleared");
+
+    let put = Write::put(key(KEY), begin_call(&unaware), Value::new(b"2").expect("valid"));
+    let swapped = block_on(unaware.swap(&codec(), put.only(Condition::IfNothingSince(seen)), None));
+    assert!(!swapped.expect("answered").0.outcome.newest);
+}
+
+#[test]
+fn retry_of_a_failed_put_leaves_no_tombstone_beside_a_later_value() {
+    let (servers, writer, other) = fleet(2, 2);
+    set(&other, KEY, 1);
+    cut_off(&writer, &[0, 1]);
+    assert!(send(&writer, begin_call(&writer), 100, Condition::Always).is_err());
+    block_on(servers.sleep(100));
+    abandon_sum(&servers, &other, KEY);
+
+    cut_off(&writer, &[]);
+    let retried = Rc::new(Cell::new(None));
+    let found = Rc::clone(&retried);
+    // After the inspection and the write.
+    interrupt_after(&servers, 1, move |servers| found.set(numbers(servers, KEY)[FOLLOWER]));
+    block_on(writer.recover());
+    assert_eq!(retried.get(), Some(100));
+}
+
+#[test]
+fn read_that_only_the_receiver_of_a_rebalance_answers_is_unanswered() {
+    let (servers, client, _) = fleet(1, 1);
+    servers.add();
+    block_on(client.backend.fleet.add_server("sim:1", 1)).expect("a majority");
+    let is_moving = |name: &String| client.backend.fleet.view().owners(key(name).hash()).count() == 2;
+    let name = (0..100)
+        .map(|number| format!("stock:{number}"))
+        .find(is_moving)
+        .expect("half of them move");
+    set(&client, &name, 1);
+
+    cut_off(&client, &[0]);
+    assert!(matches!(
+        block_on(client.read(key(&name))),
+        Ok(Lookup::Miss(Miss::ServerDown))
+    ));
 }
 
 /// Sends a put that cannot reach [`DECIDER`]. Before its hint, another client calls `prepare` and adds the key.

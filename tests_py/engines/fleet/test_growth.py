@@ -1,5 +1,6 @@
 """An invalidation reaches the results that have used its key, while one server becomes a fleet and back."""
 
+import contextvars
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -154,3 +155,15 @@ def test_page_from_the_snapshot_of_another_kind_of_cache_is_invalidated(
     shop.change_prices(target)
 
     shop.assert_current(target)
+
+
+def test_set_after_a_miss_loses_to_a_delete_from_before_the_growth(start_server: StartServer, connect: Connect) -> None:
+    url = start_server().url
+    slow, other = (connect(url, guard_sets=True, near=None) for _ in range(2))
+    assert slow.get_value("price") is None
+    contextvars.Context().run(other.delete, "price")
+    contextvars.Context().run(other.set, "price", "new")
+
+    slow.add_server(start_server().url)
+    assert not slow.set("price", "old")
+    assert slow.get_value("price") != "old"
