@@ -280,6 +280,7 @@ fn repair_waits_for_the_silent_replica_if_only_lost_hints_confirm_a_record() {
 
     // Server 2 loses its hints for server 0, and server 1 falls silent.
     servers.servers.borrow_mut()[2].hints_max = 1;
+    servers.has_stalls.set(true);
     cut_off(&majority, &[0]);
     (0..3).for_each(|page| set(&majority, &format!("page {page}"), 0));
     cut_off(&majority, &[1]);
@@ -304,6 +305,18 @@ fn put_raises_if_its_client_is_cut_off_before_it_removes_the_generation_key() {
         Err(Error::Quorum { .. })
     ));
     assert_eq!(numbers(&servers, "price"), [Some(2); 3]);
+}
+
+#[test]
+fn minority_trusts_no_generation_key() {
+    let (_servers, minority, _) = majorities();
+    let generation_key = String::from_utf8(minority.backend.generation_key(key("price"))).expect("text");
+    assert!(add(&minority, &generation_key));
+
+    cut_off(&minority, &[0]);
+    assert_eq!(number(&minority, &generation_key), Some(1));
+    cut_off(&minority, &[0, 1]);
+    assert_eq!(number(&minority, &generation_key), None);
 }
 
 #[test]

@@ -7,7 +7,7 @@ A lock is taken with `add` too, and must not look taken because another holder h
 to a release. That is a delete by the process that has added the key without a miss, or by the context that has added a
 token after one. Any other `add` has cached a row.
 
-An int may begin a counter. If its `add` were refused, no `incr` could give the sum of plain Redis: some callers
+An int or 0.0 may begin a counter. If its `add` were refused, no `incr` could give the sum of plain Redis: some callers
 increment only after False, and others always. So that `add` is not guarded. A `set` is, and the caller's next `incr`
 continues from its number.
 """
@@ -55,7 +55,8 @@ _MIXED_KEYS_MAX: Final = 256
 
 def may_be_counter(value: Any) -> bool:
     """Return whether the caller may go on to increment this value."""
-    return type(original(value)) is int
+    number = original(value)
+    return type(number) is int or (type(number) is float and number == 0)
 
 
 async def add(

@@ -253,6 +253,8 @@ pub struct PendingDependents {
     pub removed: Option<Record<'static>>,
     /// The generation keys to remove.
     pub generation_keys: Vec<Vec<u8>>,
+    /// The indexes of the writes for which that is more than a precaution.
+    pub with_dependents: Vec<usize>,
     /// The indexes of the writes that replaced a computed result and found no generation key. One may have been created
     /// meanwhile. Also those of the fills that replaced a value without reaching every replica.
     pub replaced_results: Vec<usize>,

@@ -101,7 +101,7 @@ impl<B: Backend> Client<B> {
                     .shared()
                     .journal
                     .note_sum(key.bytes(), Record { header, value }, backend.now_us());
-                if quorum.is_none() && !dependents.generation_keys.is_empty() && self.has_stale_dependents(key) {
+                if quorum.is_none() && !dependents.with_dependents.is_empty() && self.has_stale_dependents(key) {
                     return Err(unacknowledged());
                 }
                 return Ok(sum.map_or(IncrementOutcome::Undecided, IncrementOutcome::Sum));

@@ -275,11 +275,10 @@ impl<B: Backend> Client<B> {
                 .collect();
             Box::pin(self.invalidate_dependents(&keys)).await;
         }
-        if options.quorum.is_none() && !dependents.generation_keys.is_empty() {
-            for (write, outcome) in writes.iter().zip(&mut outcomes) {
-                if outcome.as_ref().is_ok_and(|outcome| outcome.newest) && self.has_stale_dependents(write.key) {
-                    *outcome = Err(writes::unacknowledged());
-                }
+        for &index in &dependents.with_dependents {
+            let is_applied = outcomes[index].as_ref().is_ok_and(|outcome| outcome.newest);
+            if is_applied && options.quorum.is_none() && self.has_stale_dependents(writes[index].key) {
+                outcomes[index] = Err(writes::unacknowledged());
             }
         }
         if !dependents.extensions.is_empty() {

@@ -494,7 +494,8 @@ impl<B: Backend> Client<B> {
 
         for ((key, pending), replicas) in keys.iter().zip(batch).zip(backend.inspect(&keys).await) {
             let is_still_older = |held| self.replacement_of(pending, held).is_some();
-            if Replica::newest(&replicas).is_none_or(is_still_older) {
+            let mut held = replicas.iter().filter_map(Replica::header).peekable();
+            if held.peek().is_none() || held.any(is_still_older) {
                 journal.drop_value(key.bytes(), pending);
             }
         }

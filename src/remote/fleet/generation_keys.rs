@@ -79,6 +79,9 @@ impl GenerationKeySearch {
             // So a put trusts a live owner, and the handoff removes a generation key which that owner has missed.
             if lookup.is_found || lookup.unanswered > 0 && (lookup.is_remove || was_result || !lookup.has_live_answer) {
                 dependents.generation_keys.push(lookup.generation_key);
+                if lookup.is_found || !lookup.has_live_answer {
+                    dependents.with_dependents.push(lookup.write_index);
+                }
             } else if was_result {
                 dependents.replaced_results.push(lookup.write_index);
             }
@@ -114,13 +117,17 @@ impl<T: Transport> Fleet<T> {
     }
 
     /// Whether this is a key's generation key that proves nothing until the handoff (rule 14). Its own replicas may have
-    /// missed its removal. Or those of its key may have confirmed a value that a stand-in has replaced. One that
-    /// some client's writes do not remove proves nothing either (rule 30).
+    /// missed its removal, as a minority does. Or those of its key may have confirmed a value that a stand-in has
+    /// replaced. One that some client's writes do not remove proves nothing either (rule 30).
     pub(super) fn is_doubted_generation_key(&self, key: Key<'_>) -> bool {
         generation_key::key_hash_of(key.bytes()).is_some_and(|used| {
             let view = self.view();
             let is_lagging = view.has_only_lagging_owners(key.hash()) || view.has_only_lagging_owners(used);
-            is_lagging || view.is_obsolete(key.bytes()) || self.may_have_unaware_clients(&view)
+            let is_cut_off = view.has_majorities()
+                && view
+                    .check_quorum(view.write_quorum, key.hash(), view.up().collect())
+                    .is_err();
+            is_lagging || is_cut_off || view.is_obsolete(key.bytes()) || self.may_have_unaware_clients(&view)
         })
     }
 

@@ -79,7 +79,7 @@ pub(super) struct ReconcileOutcome {
     pub(super) lacking: NodeSet,
     /// Owners that answered, and refused the record.
     pub(super) refusing: NodeSet,
-    /// Another try may succeed, as after a server has refused a step's mandate.
+    /// A server has refused a step's mandate, so another try may succeed.
     is_outdated: bool,
 }
 

@@ -26,6 +26,8 @@ pub struct Direct {
     pub now_us: Rc<Cell<u64>>,
     /// The servers that this client cannot reach.
     pub cut_off_from: Rc<RefCell<Vec<usize>>>,
+    /// Clients take an unreachable server for stalled, not for dead.
+    pub has_stalls: Rc<Cell<bool>>,
     last_ticket: Rc<Cell<u64>>,
     /// The server that will go down, and after how many more messages.
     failing: Rc<Cell<Option<(usize, u64)>>>,
@@ -146,6 +148,10 @@ impl Transport for Direct {
     fn set_members(&self, members: &[Member]) {
         let index = |member: &Member| Some((member.member_id.id, member.address.strip_prefix("sim:")?.parse().ok()?));
         *self.members.borrow_mut() = members.iter().filter_map(index).collect();
+    }
+
+    fn may_resume(&self, _: NodeId) -> bool {
+        self.has_stalls.get()
     }
 
     fn sleep(&self, ms: u64) -> impl Future<Output = ()> {

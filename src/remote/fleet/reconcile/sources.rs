@@ -100,6 +100,12 @@ impl Reconciliation {
         let lacks_it = held.is_none_or(|held| held.version < evidence.header.version);
         let all_lag = view.has_majorities() && self.present.iter().all(|id| current.state(id) < State::Live);
         let state = match self.state_of(owner) {
+            // Its later record may be a leftover itself, so it vouches for nothing.
+            State::Live | State::Behind
+                if all_lag && held.is_some_and(|held| held.version > evidence.header.version) =>
+            {
+                State::Behind
+            }
             // Each holder of a majority's write has its hints, so those for this key suffice.
             state if all_lag && state >= State::Behind && current.state(owner) == State::Behind => State::Live,
             State::Live if lacks_it => current.state(owner).max(State::Cold),
@@ -253,7 +259,6 @@ impl<T: Transport> Fleet<T> {
         }
 
         let standings = item.standings(doubts[0].index, doubts, situation);
-        let mut has_discarded = false;
         for &(Evidence { server, header, .. }, standing) in &standings {
             match standing {
                 Standing::Current | Standing::Superseded => {}
@@ -270,16 +275,9 @@ impl<T: Transport> Fleet<T> {
                         item.abandon();
                     } else if item.owners.contains(server) {
                         queue_discard(item, doubts[0].index, server, header, view, deletes);
-                        has_discarded = true;
                     }
                 }
             }
-        }
-
-        // A lagging owner's leftover may have vouched for an older record, so that is judged again.
-        if has_discarded && view.has_majorities() && item.records().any(|(id, _)| !item.live.contains(id)) {
-            item.result.is_outdated = true;
-            return item.abandon();
         }
 
         let is_superseded = |id| {

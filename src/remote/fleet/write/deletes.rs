@@ -19,15 +19,12 @@ use crate::fleet::Fleet;
 use crate::fleet::batch::{FanOut, ReplicaReply, newest};
 use crate::fleet::view::View;
 use crate::protocol::member::State;
-use crate::protocol::record::Header;
+use crate::protocol::record::{EXPIRED_GRACE_MIN_MS, Header};
 use crate::protocol::request::{Request, Response};
 use crate::protocol::transport::Transport;
 use dcc_core::model::node_set::NodeSet;
 use dcc_core::model::write::Condition;
 use dcc_core::values::counter::may_be_sum;
-
-/// A live coordinator that lacks an older value has evicted it.
-const IN_FLIGHT_MS: u64 = 1_000;
 
 impl<'a> PendingWrite<'a> {
     /// Whether the decider is to remove whatever it holds in this round.
@@ -109,7 +106,7 @@ impl<'a> PendingWrite<'a> {
     /// The value that this delete has removed from another owner, if it may not have reached the coordinator yet.
     fn removed_in_flight(&self) -> Option<Header> {
         let is_in_flight = |before: &Header| {
-            let is_recent = before.written_ms + IN_FLIGHT_MS > self.now_ms;
+            let is_recent = before.written_ms + EXPIRED_GRACE_MIN_MS > self.now_ms;
             !before.has_version_number() && (is_recent || self.seen.inspected.is_none() && self.write.by_clock)
         };
         let has_removed = self.write.value.is_none() && self.is_acknowledged() && self.acknowledged().was_live;
@@ -154,7 +151,7 @@ impl<T: Transport> Fleet<T> {
             let Some(put) = delete.removed_in_flight() else {
                 continue;
             };
-            let since_us = self.now_us().saturating_sub(2 * IN_FLIGHT_MS * 1000);
+            let since_us = self.now_us().saturating_sub(2 * EXPIRED_GRACE_MIN_MS * 1000);
             if self.shared.journal.has_stored(key.bytes(), put.version, since_us) {
                 continue;
             }

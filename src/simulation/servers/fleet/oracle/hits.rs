@@ -91,9 +91,7 @@ impl Oracle {
             .is_none_or(|&ended_us| ended_us > write.began_us);
         let is_sent_later = is_put_later || self.was_on_its_way(read.key, version, write);
         let is_complete = write.complete_us.is_some_and(|complete_us| complete_us < read.due_us());
-        // In a minority, a nested result can outlive the expired value that it contains.
-        let is_in_minority = self.has_minorities && version.lifetime.expires() && !self.is_in_majority(read);
-        if is_complete && !is_in_minority && !is_sent_later && write.owners == read.owners {
+        if is_complete && !is_sent_later && write.owners == read.owners {
             return false;
         }
 
