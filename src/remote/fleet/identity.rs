@@ -17,18 +17,18 @@ use crate::protocol::request::Heartbeat;
 use crate::protocol::transport::{Transport, send_request};
 use dcc_core::model::ids::NodeId;
 
-/// Whether a server may be a running member of another fleet. A restored backup is left to `discovery.rs`.
-fn may_be_stranger(id: NodeId, heartbeat: &Heartbeat, view: &View) -> bool {
-    let rank = heartbeat.known_topology();
-    let is_backup = heartbeat.synced_as.is_some() && heartbeat.synced_member_id().is_none();
+/// Whether two heartbeats are from one server process, which has had no resync in between.
+fn is_same_sync(one: &Heartbeat, other: &Heartbeat) -> bool {
+    (one.run, one.synced_as, one.synced_since_s) == (other.run, other.synced_as, other.synced_since_s)
+}
 
-    // To join another fleet, one of our members would have needed another resync.
-    let sync_state = |heartbeat: &Heartbeat| (heartbeat.synced_as, heartbeat.synced_since_s);
+/// Whether a server may hold the record of another fleet. To join one, a member of ours would have needed a resync.
+fn may_be_stranger(id: NodeId, heartbeat: &Heartbeat, view: &View) -> bool {
     let is_unchanged = view.member(id).is_some_and(|before| {
         let was_ours = before.heartbeat.known_topology() == view.topology.rank();
-        was_ours && heartbeat.synced_as.is_some() && sync_state(&before.heartbeat) == sync_state(heartbeat)
+        was_ours && heartbeat.synced_member_id().is_some() && is_same_sync(&before.heartbeat, heartbeat)
     });
-    ![Rank::default(), view.topology.rank(), LATER_FORMAT].contains(&rank) && !is_backup && !is_unchanged
+    ![Rank::default(), view.topology.rank(), LATER_FORMAT].contains(&heartbeat.known_topology()) && !is_unchanged
 }
 
 impl<T: Transport> Fleet<T> {
@@ -55,17 +55,25 @@ impl<T: Transport> Fleet<T> {
                 continue;
             }
 
-            let is_new_run = view
+            let is_news = view
                 .member(id)
-                .is_some_and(|known| known.heartbeat.run != heartbeat.run);
+                .is_some_and(|known| !is_same_sync(&known.heartbeat, heartbeat));
+            let has_our_record = heartbeat.known_topology() == view.topology.rank();
+            if is_news
+                && has_our_record
+                && synced_as.is_some_and(|other| view.topology.member_id(other.id) == Some(other))
+            {
+                // Two addresses may be swapped.
+                self.transport.reconnect(id);
+            }
             for (other, _) in heartbeats(replies).filter(|&(other, theirs)| other != id && theirs.run == heartbeat.run)
             {
                 if synced_as == view.topology.member_id(other)
-                    && heartbeat.known_topology() == view.topology.rank()
+                    && has_our_record
                     && let Some(address) = view.topology.address(other)
                 {
                     twins.push((id, WrongServer::OtherMember(self.transport.url_of(address))));
-                } else if is_new_run {
+                } else if is_news {
                     self.transport.reconnect(id);
                     self.transport.reconnect(other);
                     self.shared.request_heartbeat();

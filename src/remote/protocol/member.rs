@@ -42,6 +42,8 @@ pub(crate) fn listed_addresses(record: &str) -> Vec<String> {
 pub enum WrongServer {
     /// To a server of the fleet with these addresses.
     OtherFleet(Vec<String>),
+    /// To the single server of another cache.
+    SingleServer,
     /// To the member with this address.
     OtherMember(String),
 }
@@ -51,9 +53,14 @@ impl fmt::Display for WrongServer {
         match self {
             Self::OtherFleet(addresses) => write!(
                 f,
-                "its address leads to a server of another fleet, which has {}. That server is not used: check DNS, and \
-                 give each fleet its own password. If the cache has moved on purpose, restart this process",
+                "its address leads to a server with the member list of a fleet that it does not belong to ({}), so it is \
+                 not used: check DNS, and give each fleet its own password. If the address is right, as after restoring \
+                 a backup, empty that server. If the cache has moved on purpose, restart this process",
                 addresses.join(", ")
+            ),
+            Self::SingleServer => f.write_str(
+                "its address leads to the server of another cache, so it is not used: check DNS. If the address is right, \
+                 empty that server",
             ),
             Self::OtherMember(address) => write!(
                 f,

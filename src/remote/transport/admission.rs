@@ -10,10 +10,18 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 
+use super::silence::Silence;
 use crate::protocol::keyspace::Keyspace;
 use crate::protocol::member::{Member, MemberId, WrongServer, listed_addresses};
+use dcc_core::model::hybrid_clock::steady_now_us;
 use dcc_resp::codec::Commands;
-use dcc_resp::wire::{Admit, Ask, ConnectionError, ServerError, ServerErrorKind};
+use dcc_resp::wire::{Admit, Ask, ConnectionError, ServerError, ServerErrorKind, ServerInfo};
+
+/// What an address has led to counts for this long. DNS has caught up by then, so a lasting change is on purpose.
+const SIGHTING_US: u64 = 20_000_000;
+
+/// A server reports its uptime in whole seconds.
+const UPTIME_ERROR_US: u64 = 2_000_000;
 
 /// What the handshakes at one address have found.
 #[derive(Clone, Default)]
@@ -22,6 +30,10 @@ struct Found {
     run: u64,
     /// The addresses in the last membership record, if none of them is ours.
     strangers: Vec<String>,
+    /// When that record was read.
+    read_us: u64,
+    /// Knows when the admitted process last answered.
+    silence: Arc<Silence>,
     /// Another member's address has led to the same process.
     is_shared: bool,
 }
@@ -63,10 +75,11 @@ impl Admission {
     }
 
     /// The check for the handshakes at an address.
-    pub(super) fn check_for(self: &Arc<Self>, address: &str) -> Admit {
+    pub(super) fn check_for(self: &Arc<Self>, address: &str, silence: &Arc<Silence>) -> Admit {
+        self.update(address, |found| found.silence = Arc::clone(silence));
         let admission = Arc::clone(self);
         let address = address.to_owned();
-        Arc::new(move |run: u64, ask: Ask<'_>| admission.check(&address, run, ask))
+        Arc::new(move |info: &ServerInfo, ask: Ask<'_>| admission.check(&address, info, ask))
     }
 
     fn update(&self, address: &str, change: impl Fn(&mut Found)) {
@@ -81,13 +94,18 @@ impl Admission {
         self.found.load().get(address).cloned().unwrap_or_default()
     }
 
-    fn check(&self, address: &str, run: u64, ask: Ask<'_>) -> Result<(), ConnectionError> {
-        if run == 0 || run == self.found_at(address).run {
+    fn check(&self, address: &str, info: &ServerInfo, ask: Ask<'_>) -> Result<(), ConnectionError> {
+        let run = info.run();
+        let before = self.found_at(address);
+        if run == before.run {
+            if !before.strangers.is_empty() {
+                self.update(address, |found| found.strangers.clear());
+            }
             return Ok(());
         }
 
         let is_member = self.members.load().contains_key(address);
-        if is_member && let Some(wrong) = self.objection(address, run, &ask(&self.questions())?) {
+        if is_member && let Some(wrong) = self.objection(address, info, &ask(&self.questions())?) {
             return Err(ConnectionError::from(ServerError {
                 kind: ServerErrorKind::OtherProcess,
                 said: wrong.to_string(),
@@ -97,11 +115,11 @@ impl Admission {
         Ok(())
     }
 
-    /// Reads the membership record, its copy and the sync state.
+    /// Reads the membership record, its copy, the sync state, and the field that only a single server's clients store.
     fn questions(&self) -> Commands {
         let mut commands = Commands::default();
         commands.command(b"GET", 1).argument(&self.keyspace.membership_record());
-        for field in [&b"ring"[..], b"filled"] {
+        for field in [&b"ring"[..], b"filled", b"swept"] {
             commands
                 .command(b"HGET", 2)
                 .argument(&self.keyspace.metadata(0))
@@ -110,39 +128,56 @@ impl Admission {
         commands
     }
 
-    fn objection(&self, address: &str, run: u64, answers: &[String]) -> Option<WrongServer> {
-        let [record, copy, sync_state] = answers else {
+    fn objection(&self, address: &str, info: &ServerInfo, answers: &[String]) -> Option<WrongServer> {
+        let [record, copy, sync_state, sweep] = answers else {
             return None;
         };
         let mut words = sync_state.split(' ');
-        let is_in_sync = words.next()?.parse() == Ok(run);
-        // A restored backup has the sync state of another run. `fleet/discovery.rs` judges its record.
-        if !is_in_sync && !sync_state.is_empty() {
+        let is_in_sync = words.next()?.parse() == Ok(info.run());
+        let listed = listed_addresses(if record.is_empty() && is_in_sync { copy } else { record });
+
+        let members = self.members.load();
+        let is_ours = members.values().any(|member| listed.contains(&member.address));
+        self.update(address, |found| {
+            found.strangers = if is_ours { Vec::new() } else { listed.clone() };
+            found.read_us = steady_now_us();
+        });
+
+        if is_ours {
+            let synced_as = words.next().filter(|_| is_in_sync)?.parse().ok()?;
+            self.other_member(address, info.run(), synced_as)
+        } else if listed.is_empty() {
+            // A client with one URL may take our restarted member for a single server. But this one ran beside it.
+            let has_run_beside = info.started_us + UPTIME_ERROR_US < self.found_at(address).silence.answered_us();
+            (members.len() > 1 && !sweep.is_empty() && has_run_beside).then_some(WrongServer::SingleServer)
+        } else {
+            (!self.has_moved_to(&listed)).then_some(WrongServer::OtherFleet(listed))
+        }
+    }
+
+    /// The objection to a process that is in sync as this member, if that member's own address leads to it.
+    fn other_member(&self, address: &str, run: u64, synced_as: MemberId) -> Option<WrongServer> {
+        let members = self.members.load();
+        let (other, _) = members.iter().find(|(_, member)| member.member_id == synced_as)?;
+        let found = self.found_at(other);
+        if other == address || found.run != run || !is_recent(found.silence.answered_us()) {
             return None;
         }
 
-        let members = self.members.load();
-        let mut strangers = listed_addresses(if record.is_empty() && is_in_sync { copy } else { record });
-        if members.values().any(|member| strangers.contains(&member.address)) {
-            strangers.clear();
-        }
-        self.update(address, |found| found.strangers.clone_from(&strangers));
-
-        if strangers.is_empty() {
-            let synced_as: MemberId = words.next()?.parse().ok()?;
-            let (other, _) = members.iter().find(|(_, member)| member.member_id == synced_as)?;
-            if other == address || self.found_at(other).run != run {
-                return None;
-            }
-            self.update(other, |found| found.is_shared = true);
-            return Some(WrongServer::OtherMember(other.clone()));
-        }
-
-        // A single server is no majority for a fleet. Its own record may spell its address differently.
-        let holders = members
-            .keys()
-            .filter(|address| self.found_at(address).strangers == strangers);
-        let has_moved = holders.count() > members.len() / 2 && (members.len() > 1 || strangers.len() == 1);
-        (!has_moved).then_some(WrongServer::OtherFleet(strangers))
+        self.update(other, |found| found.is_shared = true);
+        Some(WrongServer::OtherMember(other.clone()))
     }
+
+    /// Whether most of our addresses lead to the fleet that has these. A single server is no majority for a fleet, but its
+    /// own record may spell its address differently.
+    fn has_moved_to(&self, listed: &[String]) -> bool {
+        let members = self.members.load();
+        let sightings = members.keys().map(|address| self.found_at(address));
+        let holders = sightings.filter(|found| found.strangers == listed && is_recent(found.read_us));
+        holders.count() > members.len() / 2 && (members.len() > 1 || listed.len() == 1)
+    }
+}
+
+fn is_recent(at_us: u64) -> bool {
+    steady_now_us() < at_us + SIGHTING_US
 }

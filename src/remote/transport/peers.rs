@@ -60,7 +60,7 @@ pub(super) struct Peer {
     pub(super) load: ProcessLoad,
     /// The era of `main` in which it was last asked whether it enforces hash slots.
     pub(super) slots_checked: AtomicU64,
-    pub(super) silence: Silence,
+    pub(super) silence: Arc<Silence>,
     pub(super) balancer: Arc<BalancerCheck>,
     /// Whether writes have a separate connection. With one, reads do not queue behind a paused or very long write.
     separates_writes: bool,
@@ -394,12 +394,13 @@ impl Peers {
     }
 
     fn peer(&self, endpoint: Endpoint, is_sentinel: bool) -> Peer {
+        let silence = Arc::default();
         let mut settings = self.settings.clone();
         if is_sentinel {
             settings.accepts = Accepts::Sentinel;
             settings.scripts = Vec::new();
         } else {
-            settings.admit = Some(self.admission.check_for(&endpoint.to_string()));
+            settings.admit = Some(self.admission.check_for(&endpoint.to_string(), &silence));
         }
 
         // The main connection logs what happens to the server.
@@ -419,7 +420,7 @@ impl Peers {
             profile: PeerProfile::new(),
             load: ProcessLoad::new(),
             slots_checked: AtomicU64::new(u64::MAX),
-            silence: Silence::default(),
+            silence,
             balancer: Arc::default(),
             separates_writes: self.deployment.is_some(),
             write_settings,

@@ -85,19 +85,19 @@ fn open_any_address(
     permissions: &Arc<Permissions>,
     deadline: ConnectDeadline,
 ) -> Result<NewConnection, ConnectionError> {
-    let addresses = resolve(&endpoint.address, deadline).map_err(|error| connect_error(&error))?;
-    let mut opened = if let [only] = &addresses[..] {
+    let resolved = resolve(&endpoint.address, deadline).map_err(|error| connect_error(&error))?;
+    let mut opened = if let [only] = &resolved.addresses[..] {
         open_at(only, endpoint, settings, permissions, deadline)?
     } else {
         let endpoint = endpoint.clone();
         let settings = settings.clone();
         let permissions = Arc::clone(permissions);
-        first_usable(addresses.to_vec(), deadline.at, move |address| {
+        first_usable(resolved.addresses.to_vec(), deadline.at, move |address| {
             open_at(address, &endpoint, &settings, &permissions, deadline)
         })?
     };
 
-    opened.stream.addresses = Some(addresses);
+    opened.stream.resolved = Some(resolved);
     Ok(opened)
 }
 
@@ -159,7 +159,7 @@ fn open_stream(address: &SockAddr, endpoint: &Endpoint, deadline: ConnectDeadlin
         return Ok(Stream {
             socket: connect()?,
             session: None,
-            addresses: None,
+            resolved: None,
         });
     };
 
@@ -173,6 +173,6 @@ fn open_stream(address: &SockAddr, endpoint: &Endpoint, deadline: ConnectDeadlin
     Ok(Stream {
         socket,
         session: Some(session),
-        addresses: None,
+        resolved: None,
     })
 }

@@ -127,7 +127,7 @@ impl Handshake<'_> {
         }
         if let Some(admit) = &self.settings.admit {
             let deadline = deadline.at_least(self.settings.connect_timeout / 2);
-            admit(info.run(), &mut |commands| self.ask(commands, stream, inbox, deadline))?;
+            admit(&info, &mut |commands| self.ask(commands, stream, inbox, deadline))?;
         }
         info.denies_cluster_info = self.permissions.denies_cluster_info();
         Ok(info)

@@ -4,6 +4,7 @@
 //! that if its own lookup is slow.
 //!
 //! Invariant: an earlier answer is used only while it is recent, or a connection that was opened with it is still there.
+//! A connection ends if its own lookup then names only other addresses.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -25,6 +26,29 @@ const RECENT: Duration = Duration::from_secs(5);
 
 /// The socket addresses of a server, in the resolver's order.
 pub(super) type Addresses = Arc<[SockAddr]>;
+
+/// The addresses that one attempt uses. Its connection keeps them usable for other attempts.
+pub(super) struct Resolved {
+    pub(super) addresses: Addresses,
+    /// If they are from an earlier answer: that of its own lookup, once it has come.
+    late_answer: Option<Arc<ArcSwapOption<Addresses>>>,
+}
+
+impl Resolved {
+    const fn current(addresses: Addresses) -> Self {
+        Self {
+            addresses,
+            late_answer: None,
+        }
+    }
+
+    /// Whether the name has turned out to lead elsewhere.
+    #[inline]
+    pub(super) fn is_refuted(&self) -> bool {
+        let late = self.late_answer.as_ref().and_then(|late| late.load_full());
+        late.is_some_and(|late| !late.iter().any(|address| self.addresses.contains(address)))
+    }
+}
 
 /// A host and a port.
 type Name = (String, u16);
@@ -69,13 +93,15 @@ fn remember(name: &Name, found: Addresses) -> Addresses {
     addresses
 }
 
-pub(super) fn resolve(address: &Address, deadline: ConnectDeadline) -> io::Result<Addresses> {
+pub(super) fn resolve(address: &Address, deadline: ConnectDeadline) -> io::Result<Resolved> {
     let (host, port) = match address {
-        Address::Unix(path) => return Ok(Arc::new([SockAddr::unix(path)?])),
+        Address::Unix(path) => return Ok(Resolved::current(Arc::new([SockAddr::unix(path)?]))),
         Address::Tcp { host, port } => (host, *port),
     };
     if let Ok(address) = host.parse::<IpAddr>() {
-        return Ok(Arc::new([SockAddr::from(SocketAddr::new(address, port))]));
+        return Ok(Resolved::current(Arc::new([SockAddr::from(SocketAddr::new(
+            address, port,
+        ))])));
     }
 
     resolve_with(&(host.clone(), port), deadline, |name| {
@@ -87,21 +113,30 @@ fn resolve_with(
     name: &Name,
     deadline: ConnectDeadline,
     look_up: impl FnOnce(&Name) -> io::Result<Addresses> + Send + 'static,
-) -> io::Result<Addresses> {
+) -> io::Result<Resolved> {
     let (sender, resolved) = channel();
     let (starting, started) = channel::<()>();
     let asked = name.clone();
+    let late_answer = Arc::new(ArcSwapOption::<Addresses>::empty());
+    let answered = Arc::clone(&late_answer);
     spawn("cache-resolve", move || {
         drop(starting);
-        sender.send(look_up(&asked).map(|found| remember(&asked, found)));
+        let found = look_up(&asked);
+        answered.store(found.as_ref().ok().cloned().map(Arc::new));
+        sender.send(found.map(|found| remember(&asked, found)));
     })?;
 
     // The time until the thread runs is not the resolver's.
     let _ = started.recv_timeout(OVERTIME_MAX);
     let timeout = last_answer(name).map_or_else(|| deadline.step_timeout(), |_| deadline.step_min);
-    resolved
-        .recv_timeout(timeout)
-        .unwrap_or_else(|_| last_answer(name).ok_or_else(|| io::Error::other("its name was not resolved in time")))
+    if let Ok(found) = resolved.recv_timeout(timeout) {
+        return found.map(Resolved::current);
+    }
+
+    Ok(Resolved {
+        addresses: last_answer(name).ok_or_else(|| io::Error::other("its name was not resolved in time"))?,
+        late_answer: Some(late_answer),
+    })
 }
 
 #[cfg(test)]
@@ -113,7 +148,7 @@ mod tests {
     }
 
     /// One attempt, whose lookup answers only after it has ended.
-    fn attempt_with_late_answer(name: &Name, answer: Addresses) -> Option<Addresses> {
+    fn attempt_with_late_answer(name: &Name, answer: Addresses) -> Option<Resolved> {
         let (release, released) = channel();
         let deadline = ConnectDeadline::after(Duration::from_millis(4));
         let result = resolve_with(name, deadline, move |_| Ok(released.recv().expect("sent")));
@@ -131,14 +166,13 @@ mod tests {
     fn late_answer_serves_the_next_attempt_and_a_timely_one_wins() {
         let name = ("slow.test".to_owned(), 1);
         let held = [loopback(1), loopback(2)];
-        assert_eq!(attempt_with_late_answer(&name, Arc::clone(&held[0])), None);
-        assert_eq!(attempt_with_late_answer(&name, Arc::clone(&held[1])), Some(loopback(1)));
+        assert!(attempt_with_late_answer(&name, Arc::clone(&held[0])).is_none());
+        let second = attempt_with_late_answer(&name, Arc::clone(&held[1])).expect("the first answer");
+        assert_eq!((&second.addresses, second.is_refuted()), (&loopback(1), true));
 
         let deadline = ConnectDeadline::after(Duration::from_secs(240));
-        assert_eq!(
-            resolve_with(&name, deadline, |_| Ok(loopback(3))).ok(),
-            Some(loopback(3))
-        );
+        let timely = resolve_with(&name, deadline, |_| Ok(loopback(3))).expect("answered");
+        assert_eq!((&timely.addresses, timely.is_refuted()), (&loopback(3), false));
     }
 
     #[test]

@@ -29,8 +29,8 @@ pub type OnPush = Arc<dyn Fn(List<'_>) + Send + Sync>;
 /// Sends commands on a connection that is being opened, and returns their replies as text. That of an error is empty.
 pub type Ask<'a> = &'a mut dyn FnMut(&Commands) -> Result<Vec<String>, ConnectionError>;
 
-/// Decides whether a new connection may be used. It gets the server's [`ServerInfo::run`].
-pub type Admit = Arc<dyn Fn(u64, Ask<'_>) -> Result<(), ConnectionError> + Send + Sync>;
+/// Decides whether a new connection may be used.
+pub type Admit = Arc<dyn Fn(&ServerInfo, Ask<'_>) -> Result<(), ConnectionError> + Send + Sync>;
 
 /// The kinds of server that a handshake accepts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -3,7 +3,7 @@
 use std::io;
 use std::time::{Duration, Instant};
 
-use super::lookup::Addresses;
+use super::lookup::Resolved;
 use super::socket::{PartialWrite, Socket};
 use super::tls::Session;
 
@@ -11,8 +11,8 @@ use super::tls::Session;
 pub(super) struct Stream {
     pub(super) socket: Socket,
     pub(super) session: Option<Session>,
-    /// Keeps the answer of its name lookup usable.
-    pub(super) addresses: Option<Addresses>,
+    /// Set once its handshake has succeeded.
+    pub(super) resolved: Option<Resolved>,
 }
 
 impl Stream {
@@ -25,6 +25,11 @@ impl Stream {
     }
 
     pub(super) fn write(&self, bytes: &[u8], timeout: Duration) -> Result<(), PartialWrite> {
+        if self.resolved.as_ref().is_some_and(Resolved::is_refuted) {
+            let error = io::Error::other("its name has a new address");
+            return Err(PartialWrite { written: 0, error });
+        }
+
         match &self.session {
             Some(session) => session.write(&self.socket, bytes, timeout),
             None => self.socket.write(bytes, timeout),

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import re
 from pathlib import Path
 
 import pytest
@@ -35,9 +36,9 @@ class Site:
         new.symlink_to(server.socket)
         new.replace(f"{self.servers[index].socket}-name")
 
-    def mislead(self, server):
-        self.point(0, server)
-        self.servers[0].ask("CLIENT", "KILL", "TYPE", "normal")
+    def mislead(self, server, index=0):
+        self.point(index, server)
+        self.servers[index].ask("CLIENT", "KILL", "TYPE", "normal")
 
     def assert_recovers(self, cache):
         self.point(0, self.servers[0])
@@ -80,7 +81,43 @@ def test_client_neither_takes_from_another_fleet_nor_gives_to_it(site, client, c
         assert cache.servers()[0].state == "down"
         assert contents(theirs.servers[1]) == before
         ours.assert_recovers(cache)
-    wait_until(lambda: "leads to a server of another fleet" in caplog.text)
+    wait_until(lambda: "check DNS" in caplog.text)
+
+
+def test_two_wrong_names_in_turn_are_no_majority(site):
+    theirs = site("production")
+    ours = site("staging")
+    before = contents(theirs.servers[1])
+
+    for index in 0, 1:
+        ours.mislead(theirs.servers[1], index)
+        ours.cache.put_many(dict.fromkeys(KEYS, ours.name))
+        ours.point(index, ours.servers[index])
+        ours.assert_recovers(ours.cache)
+    assert contents(theirs.servers[1]) == before
+
+
+@pytest.mark.fault
+@pytest.mark.parametrize("count", [1, 2], ids=["single server", "restarted member"])
+def test_fleet_does_not_take_over_a_server_of_another_cache_that_is_not_in_sync(site, count):
+    theirs = site("production", count)
+    ours = site("staging")
+    target = theirs.servers[0]
+    theirs.cache.close()
+    if count == 1:
+        wait_until(lambda: not re.search(rb"uptime_in_seconds:[0-2]\r", target.ask("INFO", "server")))
+        run_background_ticks(ours.cache)
+    else:
+        target.ask("SAVE")
+        target.kill()
+        target.start(saved=True)
+    before = contents(target)
+
+    ours.mislead(target)
+    ours.cache.put_many(dict.fromkeys(KEYS, ours.name))
+    run_background_ticks(ours.cache)
+    assert contents(target) == before
+    ours.assert_recovers(ours.cache)
 
 
 @pytest.mark.fault
@@ -94,7 +131,7 @@ def test_client_of_a_single_server_does_not_move_to_a_fleet(site):
         ours.cache.set(KEYS[0], ours.name)
     run_background_ticks(ours.cache)
 
-    assert "another fleet" in ours.cache.servers()[0].trouble
+    assert "does not belong to" in ours.cache.servers()[0].trouble
     assert contents(theirs.servers[0]) == before
     ours.assert_recovers(ours.cache)
 
