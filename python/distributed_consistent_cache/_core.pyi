@@ -94,6 +94,7 @@ __all__ = [
     "_FillOps",
     "_GenerationKeyHold",
     "_GuardOps",
+    "_HttpServer",
     "_IncrementResult",
     "_LastWrite",
     "_LeasedRead",
@@ -133,8 +134,10 @@ __all__ = [
     "_hidden_keys",
     "_is_stack_low",
     "_label",
+    "_list_databases",
     "_park_at_exit",
     "_parse_setting",
+    "_review_settings",
     "_run_background_tick",
     "_seconds",
     "_set_callbacks",
@@ -1253,6 +1256,14 @@ class _ServerOps:
         the rebalance waits for.
         """
     @staticmethod
+    def step_back(cache: Cache[Any], server: int) -> bool:
+        """Makes the other replicas decide in place of this server. Returns whether
+        it has stored that.
+        """
+    @staticmethod
+    def shortfalls(cache: Cache[Any]) -> list[str]:
+        """Returns what this client gets less of than its settings say."""
+    @staticmethod
     def mark_provisional(cache: Cache[Any]) -> None:
         """Lets a client with more URLs add its other servers to this new cache."""
     @staticmethod
@@ -1546,6 +1557,27 @@ class _HiddenKeys(TypedDict):
     kind: Literal["generation_keys", "deletes", "other"]
     keys: int
     bytes: int
+
+@final
+class _HttpServer:
+    """An HTTP server whose requests Python threads answer."""
+    def __new__(cls, host: str, port: int, paths: list[str], is_local: bool) -> Self: ...
+    def port(self) -> int:
+        """Returns the port at which it listens."""
+    def answer(self, path: str, route: Callable[[], tuple[int, dict[str, str], bytes]]) -> None:
+        """Answers the requests to a path until the server is closed. `route`
+        returns the status, the headers and the body.
+        """
+    def close(self) -> None:
+        """Stops listening."""
+
+def _list_databases(urls: str | Iterable[str]) -> list[int]:
+    """Returns the databases in which a server that answers has keys."""
+
+def _review_settings(urls: str | Iterable[str], options: dict[str, Any]) -> int | None:
+    """Warns if these arguments of `Cache.connect` give less than they say, and
+    returns the replicas that they ask for. Makes no connection.
+    """
 
 def _hidden_keys(cache: Cache[Any]) -> list[_HiddenKeys] | None:
     """Estimates the hidden keys on the servers, by kind. Returns None if a server
@@ -2878,6 +2910,7 @@ class Cache(Generic[_Value]):
         write_quorum, read_quorum: how many replicas of a fleet must answer.
         "all" means every reachable replica, even if only one is left. An int
         requires that many, or all if a fleet has fewer replicas.
+        One URL's query may set replicas and write_quorum instead.
 
         default_ttl, serializer, decode, compression, signing_key, clock, copy,
         guard_sets: see the class; "zstd-dict" means "zstd" here.

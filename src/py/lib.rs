@@ -77,6 +77,7 @@ fn _core(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<admin::snapshot::SnapshotInfo>()?;
     module.add_class::<views::advice::Advice>()?;
     module.add_class::<views::advice::SizeAdvice>()?;
+    module.add_class::<admin::http::HttpServer>()?;
     module.add_class::<admin::events::Event>()?;
     module.add_class::<admin::events::Feed>()?;
     module.add_class::<views::explanation::Explanation>()?;
@@ -110,6 +111,8 @@ fn add_functions(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(admin::snapshot::verify_snapshot, module)?)?;
     module.add_function(wrap_pyfunction!(admin::servers::look_at_servers, module)?)?;
     module.add_function(wrap_pyfunction!(admin::servers::list_caches, module)?)?;
+    module.add_function(wrap_pyfunction!(admin::servers::_list_databases, module)?)?;
+    module.add_function(wrap_pyfunction!(admin::servers::_review_settings, module)?)?;
     module.add_function(wrap_pyfunction!(admin::servers::survey_servers, module)?)?;
     module.add_function(wrap_pyfunction!(admin::servers::_hidden_keys, module)?)?;
     module.add_function(wrap_pyfunction!(admin::servers::check_servers, module)?)?;

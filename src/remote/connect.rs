@@ -84,6 +84,35 @@ impl Default for Options {
     }
 }
 
+impl Options {
+    /// Takes `replicas` and `write_quorum` from the URLs that have them. `has_quorum`: the caller has chosen one too.
+    ///
+    /// # Errors
+    /// [`Error::Url`] if the URLs contradict each other or these options.
+    pub fn merge_urls(&mut self, targets: &[Target], purpose: Purpose, has_quorum: bool) -> Result<(), Error> {
+        let endpoints = || targets.iter().map(Target::data_node);
+        let quorums = endpoints().filter_map(Endpoint::write_quorum);
+        let quorum = only_value("write_quorum", quorums.chain(has_quorum.then_some(self.write_quorum)))?;
+        self.write_quorum = quorum.unwrap_or(self.write_quorum);
+
+        // A tool founds no fleet, and may be given only one of its URLs.
+        let replicas = only_value("replicas", endpoints().filter_map(Endpoint::replicas))?;
+        if purpose == Purpose::Application {
+            self.replicas = only_value("replicas", replicas.into_iter().chain(self.replicas))?;
+        }
+        Ok(())
+    }
+}
+
+fn only_value<T: Copy + PartialEq>(name: &str, mut values: impl Iterator<Item = T>) -> Result<Option<T>, Error> {
+    let first = values.next();
+    if values.any(|other| Some(other) != first) {
+        let why = format!("the URLs and options have conflicting values for {name}: give it only once");
+        return Err(Error::Url { why });
+    }
+    Ok(first)
+}
+
 /// One attempt to connect, with TLS and the handshake, may take four timeouts but at least this long, unless
 /// `connect_timeout` is shorter. It is enough for a TLS server 200 ms away.
 const ATTEMPT_MIN: Duration = Duration::from_secs(1);
@@ -349,10 +378,11 @@ impl Servers {
         purpose: Purpose,
         targets: Vec<Target>,
         ids: Option<&[NodeId]>,
-        options: Options,
+        mut options: Options,
         near_adaptive: bool,
         should_continue: ShouldContinue<'_>,
     ) -> Result<Arc<Self>, Error> {
+        options.merge_urls(&targets, purpose, options.write_quorum != Quorum::One)?;
         let count = u8::try_from(targets.len()).unwrap_or(u8::MAX);
         let replicas = options.replicas.unwrap_or(count.clamp(1, 2));
         if ids.is_none() && !(1..=count).contains(&replicas) {
@@ -432,6 +462,18 @@ impl Servers {
     /// [`Error::Url`], [`Error::Unreachable`] if no server can be scanned, and [`Error::Closed`] if `should_continue`
     /// stopped it.
     pub fn list_caches(targets: &[Target], should_continue: ShouldContinue<'_>) -> Result<Vec<String>, Error> {
+        Self::without_cache(targets)?.find_prefixes(should_continue)
+    }
+
+    /// The databases in which a server that answers has keys.
+    ///
+    /// # Errors
+    /// [`Error::Url`].
+    pub fn list_databases(targets: &[Target]) -> Result<Vec<u32>, Error> {
+        Ok(Self::without_cache(targets)?.find_databases())
+    }
+
+    fn without_cache(targets: &[Target]) -> Result<Self, Error> {
         let options = Options {
             only_looks: true,
             timeout: ATTEMPT_MIN,
@@ -440,7 +482,7 @@ impl Servers {
         let backend = backends(targets, None, 1, &options, false, Purpose::Monitoring)?;
         let servers = Self::new(backend, targets.to_vec(), None, None);
         block_on(servers.backend().heartbeat());
-        servers.find_prefixes(should_continue)
+        Ok(servers)
     }
 
     /// Sends heartbeats until a server answers.

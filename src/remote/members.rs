@@ -114,6 +114,12 @@ impl Servers {
         Ok(loses_keys)
     }
 
+    /// Before a planned stop: makes the other replicas decide locks and counters in place of this server. Clients follow
+    /// within two seconds. Returns whether the server has stored that.
+    pub fn step_back(&self, server: NodeId) -> bool {
+        self.is_fleet() && block_on(self.backend().fleet.step_back(server)).is_some()
+    }
+
     /// The leaving servers that a rebalance waits for: they are down, and no other server has some of their keys.
     pub fn awaited_leavers(&self) -> Vec<NodeId> {
         let (_, mut leaving) = self.rebalancing();

@@ -19,6 +19,8 @@ mod hosts;
 mod in_memory;
 pub mod metrics;
 mod process;
+#[doc(hidden)]
+pub mod relay;
 mod report;
 mod routes;
 pub mod serve;

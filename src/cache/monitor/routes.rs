@@ -32,7 +32,12 @@ const STATS_GAUGES_TIMEOUT: Duration = Duration::from_millis(500);
 /// `LABEL_PAIRS` is replaced by [`LABELS`] as JSON.
 const PAGE: &str = include_str!("page.html");
 
-type HttpResponse = Response<Full<Bytes>>;
+pub(super) type HttpResponse = Response<Full<Bytes>>;
+
+/// What a server answers with.
+pub(super) trait Routes: Send + 'static {
+    async fn respond(&self, request: &Request<Incoming>) -> HttpResponse;
+}
 
 /// Answers the requests about one cache.
 pub(super) struct Router {
@@ -59,21 +64,44 @@ impl Router {
         }
     }
 
-    pub(super) async fn respond(&self, request: &Request<Incoming>) -> HttpResponse {
-        if !self.is_host_allowed(request) {
-            let why = "This server accepts only its own machine's names in the Host header. Use metrics_only or allow_remote to accept others.\n";
-            return text(StatusCode::FORBIDDEN, why);
-        }
+    /// The gauges. If they are due, another thread computes them, because that scans every key. One thread computes at
+    /// a time. If no thread can be started, this one computes.
+    async fn gauges(&self, engine: &Arc<dyn Observe>, wait_max: Duration) -> Option<(Gauges, Duration)> {
+        let fresh = || engine.recent().last().filter(|(_, _, is_due)| !is_due);
+        let refresh = async {
+            let permit = Arc::clone(&self.gauges_lock).acquire_owned().await;
+            if fresh().is_some() {
+                return;
+            }
 
-        if !matches!(*request.method(), Method::GET | Method::HEAD) {
-            let mut response = text(
-                StatusCode::METHOD_NOT_ALLOWED,
-                "Only GET and HEAD are allowed: this server is read-only.\n",
-            );
-            response
-                .headers_mut()
-                .insert(header::ALLOW, HeaderValue::from_static("GET, HEAD"));
-            return response;
+            let (sender, receiver) = oneshot::channel();
+            let compute = {
+                let engine = Arc::clone(engine);
+                move || {
+                    let _ = engine.recent_gauges(&mut || true);
+                    drop((engine, permit));
+                    let _ = sender.send(());
+                }
+            };
+
+            match spawn("cache-gauges", compute) {
+                // The panic hook has already reported a panic.
+                Ok(_) => drop(receiver.await),
+                Err(_) => drop(engine.recent_gauges(&mut || true)),
+            }
+        };
+
+        if fresh().is_none() {
+            let _ = timeout(wait_max, refresh).await;
+        }
+        engine.recent().last().map(|(gauges, ago, _)| (gauges, ago))
+    }
+}
+
+impl Routes for Router {
+    async fn respond(&self, request: &Request<Incoming>) -> HttpResponse {
+        if let Some(refusal) = refusal(request, self.listening_at) {
+            return refusal;
         }
 
         let Some(engine) = self.engine.upgrade().filter(|engine| !engine.is_closed()) else {
@@ -111,55 +139,42 @@ impl Router {
             ),
         }
     }
+}
 
-    /// Whether a request is meant for this server, and not sent here under another name.
-    fn is_host_allowed(&self, request: &Request<Incoming>) -> bool {
-        let Some(listening_at) = self.listening_at else {
-            return true;
-        };
-
-        let is_allowed = |name: &str| hosts::is_local(name, listening_at);
-        let mut host_headers = request.headers().get_all(header::HOST).iter();
-        let (Some(host), None) = (host_headers.next(), host_headers.next()) else {
-            return false;
-        };
-
-        let authority = request.uri().authority();
-        authority.is_none_or(|authority| is_allowed(authority.as_str())) && host.to_str().is_ok_and(is_allowed)
+/// The response to a request for another host, or with a method that writes.
+pub(super) fn refusal(request: &Request<Incoming>, listening_at: Option<IpAddr>) -> Option<HttpResponse> {
+    if !is_host_allowed(request, listening_at) {
+        let why = "This server accepts only its own machine's names in the Host header. Use metrics_only or allow_remote to accept others.\n";
+        return Some(text(StatusCode::FORBIDDEN, why));
     }
 
-    /// The gauges. If they are due, another thread computes them, because that scans every key. One thread computes at
-    /// a time. If no thread can be started, this one computes.
-    async fn gauges(&self, engine: &Arc<dyn Observe>, wait_max: Duration) -> Option<(Gauges, Duration)> {
-        let fresh = || engine.recent().last().filter(|(_, _, is_due)| !is_due);
-        let refresh = async {
-            let permit = Arc::clone(&self.gauges_lock).acquire_owned().await;
-            if fresh().is_some() {
-                return;
-            }
-
-            let (sender, receiver) = oneshot::channel();
-            let compute = {
-                let engine = Arc::clone(engine);
-                move || {
-                    let _ = engine.recent_gauges(&mut || true);
-                    drop((engine, permit));
-                    let _ = sender.send(());
-                }
-            };
-
-            match spawn("cache-gauges", compute) {
-                // The panic hook has already reported a panic.
-                Ok(_) => drop(receiver.await),
-                Err(_) => drop(engine.recent_gauges(&mut || true)),
-            }
-        };
-
-        if fresh().is_none() {
-            let _ = timeout(wait_max, refresh).await;
-        }
-        engine.recent().last().map(|(gauges, ago, _)| (gauges, ago))
+    if !matches!(*request.method(), Method::GET | Method::HEAD) {
+        let mut response = text(
+            StatusCode::METHOD_NOT_ALLOWED,
+            "Only GET and HEAD are allowed: this server is read-only.\n",
+        );
+        response
+            .headers_mut()
+            .insert(header::ALLOW, HeaderValue::from_static("GET, HEAD"));
+        return Some(response);
     }
+    None
+}
+
+/// Whether a request is meant for this server, and not sent here under another name.
+fn is_host_allowed(request: &Request<Incoming>, listening_at: Option<IpAddr>) -> bool {
+    let Some(listening_at) = listening_at else {
+        return true;
+    };
+
+    let is_allowed = |name: &str| hosts::is_local(name, listening_at);
+    let mut host_headers = request.headers().get_all(header::HOST).iter();
+    let (Some(host), None) = (host_headers.next(), host_headers.next()) else {
+        return false;
+    };
+
+    let authority = request.uri().authority();
+    authority.is_none_or(|authority| is_allowed(authority.as_str())) && host.to_str().is_ok_and(is_allowed)
 }
 
 fn explain(engine: &dyn Observe, query: &str) -> HttpResponse {
@@ -223,7 +238,7 @@ fn build_response(status: StatusCode, content_type: &'static str, body: impl Int
     response
 }
 
-fn text(status: StatusCode, text: &'static str) -> HttpResponse {
+pub(super) fn text(status: StatusCode, text: impl Into<Bytes>) -> HttpResponse {
     build_response(status, "text/plain; charset=utf-8", text)
 }
 

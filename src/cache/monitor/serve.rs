@@ -25,7 +25,7 @@ use tokio::time::{sleep, sleep_until, timeout};
 
 use super::connection_limit::{ConnectionLimiter, ConnectionSlot};
 use super::in_memory::MemoryStream;
-use super::routes::Router;
+use super::routes::{Router, Routes};
 use super::{Info, Values};
 use dcc_core::observe::Observe;
 use dcc_core::observe::services::Service;
@@ -116,12 +116,21 @@ pub fn serve_with(
     access: Access,
 ) -> io::Result<Arc<Server>> {
     let listener = CloseOnFork::new(TcpListener::bind(addresses)?);
-    listener.set_nonblocking(true)?;
     let address = listener.local_addr()?;
 
     let mut router = Router::new(engine, values, (access == Access::Local).then(|| address.ip()));
     router.info = info;
     router.is_metrics_only = access == Access::MetricsOnly;
+
+    let server = start(listener, router)?;
+    engine.attach(Arc::clone(&server) as Arc<dyn Service>);
+    Ok(server)
+}
+
+/// Starts the server's thread.
+pub(super) fn start(listener: CloseOnFork<TcpListener>, router: impl Routes) -> io::Result<Arc<Server>> {
+    listener.set_nonblocking(true)?;
+    let address = listener.local_addr()?;
 
     let (stop_sender, stop_signal) = watch::channel(());
     let is_stopped = Arc::new(AtomicBool::new(false));
@@ -149,17 +158,15 @@ pub fn serve_with(
         return Err(error);
     }
 
-    let server = Arc::new(Server {
+    Ok(Arc::new(Server {
         address,
         running: Mutex::new(Some((stop_sender, thread))),
         is_stopped,
-    });
-    engine.attach(Arc::clone(&server) as Arc<dyn Service>);
-    Ok(server)
+    }))
 }
 
 /// Accepts connections until the server stops.
-async fn accept(listener: CloseOnFork<TcpListener>, router: Rc<Router>, stop_signal: watch::Receiver<()>) {
+async fn accept(listener: CloseOnFork<TcpListener>, router: Rc<impl Routes>, stop_signal: watch::Receiver<()>) {
     let Ok(listener) = listener.try_convert(tokio::net::TcpListener::from_std) else {
         return;
     };
@@ -213,7 +220,7 @@ async fn accept(listener: CloseOnFork<TcpListener>, router: Rc<Router>, stop_sig
 /// Serves one connection until it ends.
 async fn serve_connection(
     mut stream: CloseOnFork<TcpStream>,
-    router: Rc<Router>,
+    router: Rc<impl Routes>,
     slot: Rc<ConnectionSlot>,
     mut stop_signal: watch::Receiver<()>,
 ) {

@@ -176,7 +176,7 @@ fn parse_ports(port: &Bound<'_, PyAny>) -> PyResult<RangeInclusive<u16>> {
         return Err(convert::out_of_range(
             "port",
             port,
-            "a range of ports that goes up by 1, such as range(9100, 9110)",
+            "a range of ports that goes up by 1, such as range(9130, 9140)",
         ));
     }
 
@@ -197,7 +197,7 @@ fn inherited_server_error() -> PyErr {
     )
 }
 
-fn resolve(host: &str) -> std::io::Result<Vec<SocketAddr>> {
+pub(super) fn resolve(host: &str) -> std::io::Result<Vec<SocketAddr>> {
     let unknown = |reason: &str| std::io::Error::new(std::io::ErrorKind::AddrNotAvailable, reason.to_owned());
     let bare = host
         .strip_prefix('[')
@@ -220,7 +220,7 @@ fn resolve(host: &str) -> std::io::Result<Vec<SocketAddr>> {
     }
 }
 
-fn os_error(error: &std::io::Error, host: &str, ports: &RangeInclusive<u16>) -> PyErr {
+pub(super) fn os_error(error: &std::io::Error, host: &str, ports: &RangeInclusive<u16>) -> PyErr {
     let first = ports.start();
     let last = ports.end();
     let ports = if first == last {

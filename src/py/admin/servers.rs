@@ -5,7 +5,7 @@
 use pyo3::prelude::*;
 use pyo3::types::{IntoPyDict, PyDict};
 
-use crate::arguments::connect::{Arguments, connect, parse_url_texts};
+use crate::arguments::connect::{Arguments, connect, parse_options, parse_url_texts};
 use crate::arguments::convert::{self, Given};
 use crate::errors::{raise, raise_with_message};
 use crate::handle::Cache;
@@ -22,7 +22,8 @@ use dcc_remote::connect::Purpose;
 use dcc_remote::engine::Servers;
 use dcc_remote::protocol::member::Consent;
 use dcc_remote::reports::hidden_keys::HiddenKind;
-use dcc_remote::targets::parse_urls;
+use dcc_remote::reports::shortfalls::warn_of_settings;
+use dcc_remote::targets::{Target, parse_urls};
 
 /// No caller waits for a repair, so it can be patient with a busy server. It stays well below the repair lease.
 const REPAIR_TIMEOUT_SECONDS: f64 = 1.0;
@@ -36,7 +37,11 @@ const REPAIR_TIMEOUT_SECONDS: f64 = 1.0;
 #[pyo3(signature = (urls, *, prefix))]
 pub(crate) fn look_at_servers(py: Python<'_>, urls: &Bound<'_, PyAny>, prefix: &Bound<'_, PyAny>) -> PyResult<Cache> {
     let plain = "plain".into_pyobject(py)?.into_any();
-    connect(py, urls, tool_arguments(prefix, &plain, Purpose::Monitoring))
+    connect(
+        py,
+        urls,
+        default_arguments(Some(prefix), Some(&plain), Purpose::Monitoring),
+    )
 }
 
 /// A client without a near cache or a report, whose connections do not keep the servers of a local cache running.
@@ -55,7 +60,7 @@ pub(crate) fn connect_for_repair(
         timeout: Some(&timeout),
         near: none(),
         report_interval: none(),
-        ..tool_arguments(prefix, &plain, Purpose::Repair)
+        ..default_arguments(Some(prefix), Some(&plain), Purpose::Repair)
     };
     connect(py, urls, arguments)
 }
@@ -76,15 +81,14 @@ pub(crate) fn change_members<T: Send>(
     })
 }
 
-/// The arguments of a client that reads no values.
-fn tool_arguments<'a, 'py>(
-    prefix: &'a Bound<'py, PyAny>,
-    decode: &'a Bound<'py, PyAny>,
+fn default_arguments<'a, 'py>(
+    prefix: Option<&'a Bound<'py, PyAny>>,
+    decode: Option<&'a Bound<'py, PyAny>>,
     purpose: Purpose,
 ) -> Arguments<'a, 'py> {
     Arguments {
         replicas: None,
-        prefix: Some(prefix),
+        prefix,
         near: Given(None),
         staleness: None,
         near_ttl: None,
@@ -96,7 +100,7 @@ fn tool_arguments<'a, 'py>(
         remember_removes: None,
         default_ttl: None,
         serializer: None,
-        decode: Some(decode),
+        decode,
         compression: Given(None),
         signing_key: Given(None),
         unsigned: None,
@@ -117,14 +121,44 @@ fn tool_arguments<'a, 'py>(
 /// NoLiveNodeError if no server can be scanned.
 #[pyfunction]
 pub(crate) fn list_caches(py: Python<'_>, urls: &Bound<'_, PyAny>) -> PyResult<Vec<String>> {
-    let targets = parse_url_texts(urls)?
-        .iter()
-        .map(|url| parse_urls(url))
-        .collect::<Result<Vec<_>, _>>();
-    let targets = targets
-        .map_err(|why| raise(Error::Url { why: why.to_string() }))?
-        .concat();
+    let targets = parse_targets(urls)?;
     interruptible(py, |should_continue| Servers::list_caches(&targets, should_continue))?.map_err(raise)
+}
+
+/// Returns the databases in which a server that answers has keys.
+#[pyfunction]
+pub(crate) fn _list_databases(py: Python<'_>, urls: &Bound<'_, PyAny>) -> PyResult<Vec<u32>> {
+    let targets = parse_targets(urls)?;
+    interruptible(py, |_| Servers::list_databases(&targets))?.map_err(raise)
+}
+
+/// Warns if these arguments of `Cache.connect` give less than they say, and
+/// returns the replicas that they ask for. Makes no connection.
+#[pyfunction]
+pub(crate) fn _review_settings(urls: &Bound<'_, PyAny>, options: &Bound<'_, PyDict>) -> PyResult<Option<u8>> {
+    let given = |name| PyResult::Ok(options.get_item(name)?.filter(|value| !value.is_none()));
+    let prefix = given("prefix")?;
+    let replicas = given("replicas")?;
+    let write_quorum = given("write_quorum")?;
+    let read_quorum = given("read_quorum")?;
+    let arguments = Arguments {
+        replicas: replicas.as_ref(),
+        write_quorum: write_quorum.as_ref(),
+        read_quorum: read_quorum.as_ref(),
+        near: Given(options.get_item("near")?),
+        ..default_arguments(prefix.as_ref(), None, Purpose::Application)
+    };
+
+    let targets = parse_targets(urls)?;
+    let options = parse_options(targets.len(), &targets, arguments)?;
+    warn_of_settings(&targets, &options);
+    Ok(options.replicas)
+}
+
+fn parse_targets(urls: &Bound<'_, PyAny>) -> PyResult<Vec<Target>> {
+    let lists: Result<Vec<_>, _> = parse_url_texts(urls)?.iter().map(|url| parse_urls(url)).collect();
+    let lists = lists.map_err(|why| raise(Error::Url { why: why.to_string() }))?;
+    Ok(lists.concat())
 }
 
 /// A summary as a process has published it.

@@ -266,7 +266,7 @@ fn check_unpickling_is_safe(
     ))
 }
 
-fn parse_options(servers: usize, targets: &[Target], arguments: Arguments<'_, '_>) -> PyResult<Options> {
+pub(crate) fn parse_options(servers: usize, targets: &[Target], arguments: Arguments<'_, '_>) -> PyResult<Options> {
     let clock = timestamps::parse_clock(arguments.clock)?;
     let near = parse_near_settings(&arguments)?;
     let reporting = parse_reporting(&arguments)?;
@@ -296,7 +296,8 @@ fn parse_options(servers: usize, targets: &[Target], arguments: Arguments<'_, '_
         options.replicas = Some(count as u8);
     }
 
-    let replicas = options.replicas.unwrap_or(servers.min(2) as u8);
+    let in_urls = targets.iter().find_map(|target| target.data_node().replicas());
+    let replicas = options.replicas.or(in_urls).unwrap_or(servers.min(2) as u8);
     if let Some(prefix) = arguments.prefix {
         let Ok(text) = prefix.cast::<PyString>() else {
             return Err(convert::wrong_type("prefix", "str", prefix));
@@ -328,6 +329,19 @@ fn parse_options(servers: usize, targets: &[Target], arguments: Arguments<'_, '_
     };
     options.write_quorum = quorum("write_quorum", arguments.write_quorum)?;
     options.read_quorum = quorum("read_quorum", arguments.read_quorum)?;
+    options
+        .merge_urls(targets, arguments.purpose, arguments.write_quorum.is_some())
+        .map_err(raise)?;
+    if let Quorum::Count(count) = options.write_quorum
+        && count > replicas
+        && arguments.purpose == Purpose::Application
+    {
+        return Err(raise(Error::Invalid {
+            argument: "write_quorum",
+            value: count.to_string(),
+            expected: format!("from 1 to {replicas}"),
+        }));
+    }
 
     if let Some(ttl) = arguments.default_ttl
         && let Ttl::For(ttl) = convert::explicit_ttl("default_ttl", ttl)?

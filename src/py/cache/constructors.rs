@@ -213,6 +213,7 @@ impl Cache {
     /// write_quorum, read_quorum: how many replicas of a fleet must answer.
     /// "all" means every reachable replica, even if only one is left. An int
     /// requires that many, or all if a fleet has fewer replicas.
+    /// One URL's query may set replicas and write_quorum instead.
     ///
     /// default_ttl, serializer, decode, compression, signing_key, clock, copy,
     /// guard_sets: see the class; "zstd-dict" means "zstd" here.

@@ -123,6 +123,20 @@ impl ServerOps {
             .collect())
     }
 
+    /// Makes the other replicas decide in place of this server. Returns whether
+    /// it has stored that.
+    #[staticmethod]
+    fn step_back(cache: &Cache, py: Python<'_>, server: NodeId) -> PyResult<bool> {
+        let servers = cache.on_servers()?;
+        Ok(py.without_gil(|| servers.step_back(server)))
+    }
+
+    /// Returns what this client gets less of than its settings say.
+    #[staticmethod]
+    fn shortfalls(cache: &Cache) -> PyResult<Vec<String>> {
+        Ok(cache.on_servers()?.shortfalls())
+    }
+
     /// Lets a client with more URLs add its other servers to this new cache.
     #[staticmethod]
     fn mark_provisional(cache: &Cache, py: Python<'_>) -> PyResult<()> {

@@ -46,6 +46,7 @@ mod repair;
 mod spread;
 mod stand_ins;
 mod standing;
+mod step_back;
 mod sweep;
 pub mod topology;
 pub mod view;

@@ -13,6 +13,7 @@
 //! under a mandate, so it is refused once its source has lost its role, or once a later write may have expired.
 
 mod dependents;
+mod parts;
 mod sources;
 mod tombstones;
 mod usage;
@@ -38,13 +39,8 @@ use dcc_core::model::ids::NodeId;
 use dcc_core::model::key::Key;
 use dcc_core::model::node_set::NodeSet;
 
-/// Limits of one batch, in keys and (approximately) in value bytes. The values pass through this process, and other
-/// clients of the servers wait behind them.
+/// The most keys in one batch.
 const BATCH_KEYS_MAX: usize = 1_000;
-const BATCH_BYTES: u64 = 4 << 20;
-
-/// A batch takes at most one part in this many of a server's memory. A full server evicts entries to buffer it.
-const BATCH_MEMORY_PART: u64 = 256;
 
 /// A longer value counts as just used after a copy. Setting its usage would block the server for milliseconds.
 const RANKED_BYTES_MAX: usize = 1 << 20;
@@ -108,6 +104,8 @@ struct Reconciliation {
     /// The newest value may have been invalidated by a write that has since expired or been evicted.
     is_superseded: bool,
     record: Option<Record<'static>>,
+    /// The size of the record that is to be copied, if a server has told it.
+    bytes: Option<u64>,
     /// The server from which `record` was read.
     read_from: Option<NodeId>,
     /// The record's place in the eviction order, on the holder that ranks it highest.
@@ -365,6 +363,7 @@ impl<T: Transport> Fleet<T> {
                 stand_ins: StandInReport::default(),
                 is_superseded: false,
                 record: None,
+                bytes: None,
                 read_from: None,
                 usage: None,
                 result: ReconcileOutcome::default(),
@@ -377,17 +376,10 @@ impl<T: Transport> Fleet<T> {
         Box::pin(self.judge_records(&mut items, &view)).await;
 
         // Headers are small, but the values are copied in parts.
+        Box::pin(self.read_sizes(&mut items, &view)).await;
         let mut rest = &mut items[..];
         while !rest.is_empty() {
-            let now_ms = self.now_ms();
-            let mut copies = rest
-                .iter()
-                .enumerate()
-                .filter(|(_, item)| item.source(&view, now_ms).is_some());
-            let end = copies
-                .nth(self.values_per_copy.load(Ordering::Relaxed))
-                .map_or(rest.len(), |(index, _)| index);
-
+            let end = self.next_part(rest, &view);
             let (part, later) = rest.split_at_mut(end);
             self.copy(part, &view, tries).await;
             rest = later;
@@ -457,7 +449,6 @@ impl<T: Transport> Fleet<T> {
     async fn copy(&self, items: &mut [Reconciliation], view: &View, tries: u32) {
         let limit = copy_limit(self.now_us()).after(tries);
         self.fetch(items, view).await;
-        self.adapt_copy_size(items, view);
 
         let now_ms = self.now_ms();
         let mut fan_out = FanOut::new(true);
@@ -472,28 +463,6 @@ impl<T: Transport> Fleet<T> {
         }
 
         self.rank_copies(items, &replies, view).await;
-    }
-
-    /// Sets how many values the next copy takes, by the size of those that were just read.
-    fn adapt_copy_size(&self, items: &[Reconciliation], view: &View) {
-        let sizes = items
-            .iter()
-            .filter_map(|item| Some(item.record.as_ref()?.value.len()))
-            .filter(|&bytes| bytes > 0);
-        let Some(average_bytes) = sizes.clone().sum::<usize>().checked_div(sizes.count()) else {
-            return;
-        };
-
-        let limits = view
-            .up()
-            .filter_map(|id| Some(view.memory(id)?.bytes_max))
-            .filter(|&limit| limit > 0);
-        let bytes_max = limits
-            .map(|limit| limit / BATCH_MEMORY_PART)
-            .fold(BATCH_BYTES, u64::min) as usize;
-        let next = (bytes_max / average_bytes).min(2 * self.values_per_copy.load(Ordering::Relaxed));
-        self.values_per_copy
-            .store(next.clamp(1, BATCH_KEYS_MAX), Ordering::Relaxed);
     }
 
     /// Reads the newest record of each key that is to be sent to a server. A tombstone is rebuilt from its header.

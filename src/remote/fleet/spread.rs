@@ -20,14 +20,18 @@ use dcc_core::model::node_set::NodeSet;
 const GAPS: [u64; 8] = [256, 128, 64, 32, 16, 8, 4, 2];
 
 /// What is known about each server, by its id.
-struct Loads {
+struct Loads<'a> {
+    members: &'a [(NodeId, u64)],
+    zones: &'a [NodeSet],
     zone: [usize; NodeSet::IDS],
     weight: [u64; NodeSet::IDS],
     /// The partitions that it owns.
     held: [u64; NodeSet::IDS],
+    /// The servers that are emptier by this round's gap. Most donors have none, so their lists need no search.
+    emptier: [NodeSet; NodeSet::IDS],
 }
 
-impl Loads {
+impl Loads<'_> {
     fn zone_of(&self, server: NodeId) -> usize {
         self.zone[usize::from(server)]
     }
@@ -51,12 +55,34 @@ impl Loads {
             >= (self.held[taker] + gap / 2) * self.weight[donor]
     }
 
-    /// Whether the owners are spread as widely with `taker` in the place of `donor`.
-    fn keeps_spread(&self, owners: &[NodeId], donor: NodeId, taker: NodeId) -> bool {
+    /// Updates `emptier` for each pair that includes this server.
+    fn compare(&mut self, server: NodeId, gap: u64) {
+        for &(other, _) in self.members {
+            self.compare_pair(server, other, gap);
+            self.compare_pair(other, server, gap);
+        }
+    }
+
+    fn compare_pair(&mut self, donor: NodeId, taker: NodeId, gap: u64) {
+        if self.is_fuller(donor, taker, gap) {
+            self.emptier[usize::from(donor)].insert(taker);
+        } else {
+            self.emptier[usize::from(donor)].remove(taker);
+        }
+    }
+
+    /// The emptier servers with which the owners are spread as widely as with `donor`.
+    fn takers(&self, owners: &[NodeId], donor: NodeId) -> NodeSet {
         let owners_in = |zone| owners.iter().filter(|&&owner| self.zone_of(owner) == zone).count();
         let from = self.zone_of(donor);
-        let to = self.zone_of(taker);
-        from == to || owners_in(to) < owners_in(from)
+        let mut takers = self.emptier[usize::from(donor)];
+        for &owner in owners {
+            let to = self.zone_of(owner);
+            if !takers.is_empty() && to != from && owners_in(to) >= owners_in(from) {
+                takers = takers.difference(self.zones[to]);
+            }
+        }
+        takers
     }
 
     /// Gives the places of a partition's fuller owners to its first fallbacks that are emptier. Returns whether it did.
@@ -66,10 +92,14 @@ impl Loads {
 
         for position in (0..owner_count).rev() {
             let donor = owners[position];
-            let may_take = |taker| self.is_fuller(donor, taker, gap) && self.keeps_spread(owners, donor, taker);
-            if let Some(taker) = fallbacks.iter_mut().find(|taker| may_take(**taker)) {
+            let takers = self.takers(owners, donor);
+            if !takers.is_empty()
+                && let Some(taker) = fallbacks.iter_mut().find(|taker| takers.contains(**taker))
+            {
                 self.held[usize::from(donor)] -= 1;
                 self.held[usize::from(*taker)] += 1;
+                self.compare(donor, gap);
+                self.compare(*taker, gap);
                 std::mem::swap(&mut owners[position], taker);
                 has_changed = true;
             }
@@ -86,6 +116,10 @@ impl Loads {
 
         // Each transfer lowers the sum of the squared loads, so every round ends.
         for gap in GAPS {
+            for &(server, _) in self.members {
+                self.compare(server, gap);
+            }
+
             let mut has_changed = true;
             while has_changed {
                 has_changed = false;
@@ -107,9 +141,12 @@ pub(super) fn spread(lists: &mut [NodeId], replicas: u8, members: &[(NodeId, u64
     }
 
     let mut loads = Loads {
+        members,
+        zones,
         zone: [0; NodeSet::IDS],
         weight: [0; NodeSet::IDS],
         held: [0; NodeSet::IDS],
+        emptier: [NodeSet::new(); NodeSet::IDS],
     };
     for &(server, weight) in members {
         loads.weight[usize::from(server)] = weight;

@@ -1,6 +1,7 @@
 //! Warns if a client's URLs or `replicas` disagree with the fleet. The fleet's record wins, but only until all its servers
 //! restart empty: the first client then founds it again, with its own settings.
 
+use super::shortfalls;
 use crate::backend::{Backend, Roster};
 use crate::engine::Servers;
 use crate::protocol::member::RebalanceRole;
@@ -30,9 +31,17 @@ impl Servers {
 
         let warnings = [self.zones_warning(&roster), self.replicas_warning(&roster)];
         let warnings: Vec<_> = warnings.into_iter().flatten().collect();
-        let before = self.disagreements.swap(warnings.clone().into());
+        let found = self.shortfalls();
+        let before = self.disagreements.swap([&warnings[..], &found].concat().into());
+
         for warning in warnings.iter().filter(|warning| !before.contains(warning)) {
             log::warn!(target: LOG_TARGET, "{warning}");
+        }
+        if self.expectations.is_application {
+            let prefix = String::from_utf8_lossy(self.backend().transport().keyspace().prefix());
+            for shortfall in found.iter().filter(|shortfall| !before.contains(shortfall)) {
+                shortfalls::warn(&prefix, self.targets(), shortfall);
+            }
         }
     }
 

@@ -10,6 +10,7 @@ pub mod identity;
 mod observe;
 pub mod publisher;
 pub(crate) mod shared_hosts;
+pub mod shortfalls;
 pub(crate) mod status;
 mod summaries;
 pub mod survey;

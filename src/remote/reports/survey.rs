@@ -121,6 +121,22 @@ impl Servers {
         Ok(survey)
     }
 
+    /// The databases in the servers' `INFO keyspace`.
+    pub(crate) fn find_databases(&self) -> Vec<u32> {
+        let roster = self.backend().roster();
+        let requests = roster
+            .servers
+            .iter()
+            .map(|server| (server.id(), Monitoring::Info("keyspace")));
+        let database = |line: &str| line.strip_prefix("db")?.split_once(':')?.0.parse::<u32>().ok();
+
+        let mut databases = BTreeSet::new();
+        for words in block_on(self.monitor(requests.collect(), false)).into_iter().flatten() {
+            databases.extend(String::from_utf8_lossy(&words.concat()).lines().filter_map(database));
+        }
+        databases.into_iter().collect()
+    }
+
     /// Scans the servers for the metadata keys of caches, and returns their prefixes.
     ///
     /// # Errors
@@ -137,10 +153,10 @@ impl Servers {
                 prefixes.extend(found.map(str::to_owned));
 
                 cursor = next;
-                is_scanned = true;
                 if !should_continue() {
                     return Err(Error::Closed);
                 } else if cursor == 0 || prefixes.len() >= PREFIXES_MAX {
+                    is_scanned = true;
                     break;
                 }
             }

@@ -90,7 +90,7 @@ impl Decoder<'_> {
             return Ok(Response::ForeignData);
         }
 
-        let error = ServerError::of(text);
+        let error = ServerError::of(text).under_prefix(self.transport.keyspace().prefix());
         let is_deployment = self.transport.peers.deployment.is_some();
         let mut words = error.said.split(' ');
         let is_denied = error.kind == ServerErrorKind::NoPermission;

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::credentials::{CredentialProvider, Credentials, Provider};
+use dcc_core::model::config::Quorum;
 
 /// What one URL names.
 #[derive(Clone, Debug)]
@@ -80,20 +81,24 @@ pub struct Endpoint {
     pub(super) timeout: Option<Duration>,
     pub(super) connect_timeout: Option<Duration>,
     pub(super) spelling: Spelling,
-    pub(super) zone: Zone,
+    pub(super) fleet: FleetOptions,
 }
 
-/// The URL's `zone`. It does not affect connections, so all zones are equal.
-#[derive(Clone)]
-pub(super) struct Zone(pub(super) Option<String>);
+/// What a URL says about its fleet. That does not affect connections, so all values are equal.
+#[derive(Clone, Default)]
+pub(super) struct FleetOptions {
+    pub(super) zone: Option<String>,
+    pub(super) replicas: Option<u8>,
+    pub(super) write_quorum: Option<Quorum>,
+}
 
-impl PartialEq for Zone {
+impl PartialEq for FleetOptions {
     fn eq(&self, _other: &Self) -> bool {
         true
     }
 }
 
-impl Eq for Zone {}
+impl Eq for FleetOptions {}
 
 /// How the user has written the scheme. It only affects messages, so all spellings are equal.
 #[derive(Clone, Copy)]
@@ -201,7 +206,17 @@ impl Endpoint {
 
     /// The URL's `zone`: the name that a server of a fleet shares with those that can fail with it.
     pub fn zone(&self) -> Option<&str> {
-        self.zone.0.as_deref()
+        self.fleet.zone.as_deref()
+    }
+
+    /// The URL's `replicas`.
+    pub const fn replicas(&self) -> Option<u8> {
+        self.fleet.replicas
+    }
+
+    /// The URL's `write_quorum`.
+    pub const fn write_quorum(&self) -> Option<Quorum> {
+        self.fleet.write_quorum
     }
 
     /// Its TLS options, if it uses TLS.
@@ -277,7 +292,7 @@ impl Endpoint {
         Self {
             address: self.address.clone(),
             database: self.database,
-            zone: self.zone.clone(),
+            fleet: self.fleet.clone(),
             tls,
             ..other.clone()
         }

@@ -8,7 +8,7 @@ use dcc_core::model::tokens;
 /// The ACL rule that allows every command a cache needs. Order matters: `-@dangerous` removes `FLUSHALL`, `KEYS`, `CLIENT KILL`
 /// and the like from the categories before it. Redis 6 has the commands after it in other categories than later versions.
 pub const ACL_RULE: &str = "+@read +@write +@scripting +@connection -@dangerous +info +time +select +asking +wait \
-                            +client|setname +client|tracking +cluster|slots +cluster|info +cluster|myid";
+                            +client|setname +client|tracking +cluster|slots +cluster|info +cluster|myid +restore";
 
 /// The ACL rule for a Sentinel's user.
 const SENTINEL_ACL_RULE: &str = "+ping +info +sentinel|master +sentinel|get-master-addr-by-name";
@@ -226,6 +226,9 @@ pub struct ServerError {
     pub said: String,
 }
 
+/// What precedes the prefix in [`ServerError::under_prefix`].
+const UNDER_PREFIX: &str = ", under the prefix ";
+
 /// What stands between the two numbers of [`ServerError::over_limit`].
 const OVER_LIMIT: &str = " bytes, and the limit is ";
 
@@ -296,13 +299,30 @@ impl ServerError {
         }
     }
 
+    /// Adds the cache's prefix to the denial of a key, so that the advice names the missing rule.
+    #[must_use]
+    pub fn under_prefix(mut self, prefix: &[u8]) -> Self {
+        if self.denies_key() {
+            self.said = format!("{}{UNDER_PREFIX}{}", self.said, String::from_utf8_lossy(prefix));
+        }
+        self
+    }
+
+    fn denies_key(&self) -> bool {
+        self.kind == ServerErrorKind::NoPermission && !self.said.contains("run the '") && self.said.contains("key")
+    }
+
     /// The rule is never built from the command in the error: on Redis 6, `+client` would also allow `CLIENT KILL`.
     fn missing_permission(&self) -> String {
         let mentions = |text| self.said.contains(text);
-        if mentions("'sentinel") || mentions("'subscribe'") || mentions("channel") {
+        if mentions("'sentinel") || mentions("'subscribe'") || mentions("channel") && !mentions(UNDER_PREFIX) {
             format!("the rule {SENTINEL_ACL_RULE}")
-        } else if !mentions("run the '") && mentions("key") {
-            "the rule ~<prefix>* (~dcc:* with the default prefix)".to_owned()
+        } else if self.denies_key() {
+            let prefix = self
+                .said
+                .split_once(UNDER_PREFIX)
+                .map_or("<prefix>", |(_, prefix)| prefix);
+            format!("the rule ~{}*", Escaped(prefix))
         } else if !mentions("run the '") && mentions("database") {
             "access to the database in the URL".to_owned()
         } else {

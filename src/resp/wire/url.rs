@@ -14,7 +14,7 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use super::credentials::Credentials;
-use super::endpoint::{Address, Endpoint, Spelling, Target, Zone};
+use super::endpoint::{Address, Endpoint, Spelling, Target};
 use super::url_query::{Query, database, decode, has_option, is_secret};
 use dcc_core::model::text::BYTE_ORDER_MARK;
 
@@ -280,7 +280,7 @@ fn parse_target(scheme: Scheme, login: &str, location: &str) -> Result<Target, S
             spelling: Spelling {
                 is_redis: scheme.name.starts_with("redis"),
             },
-            zone: Zone(query.zone.clone()),
+            fleet: query.fleet.clone(),
         })
     };
 

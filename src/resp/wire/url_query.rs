@@ -7,12 +7,13 @@ use std::time::Duration;
 
 use percent_encoding::percent_decode_str;
 
-use super::endpoint::{Address, TlsOptions, Verification};
-use dcc_core::model::config::NO_ENTRY_LIMIT_ON_SERVERS;
+use super::endpoint::{Address, FleetOptions, TlsOptions, Verification};
+use dcc_core::model::config::{NO_ENTRY_LIMIT_ON_SERVERS, Quorum};
+use dcc_core::model::ids::NODES_MAX;
 use dcc_core::model::text::{ZONE_NAME_RULE, is_zone_name, parse_bool, trim};
 
 /// Options that have an effect.
-const SUPPORTED: [&str; 19] = [
+const SUPPORTED: [&str; 21] = [
     "db",
     "virtual_host",
     "username",
@@ -32,6 +33,8 @@ const SUPPORTED: [&str; 19] = [
     "cert",
     "key",
     "zone",
+    "replicas",
+    "write_quorum",
 ];
 
 /// Options of redis-py's connection pool, retries and decoding. A URL that is shared with redis-py may have them.
@@ -81,7 +84,7 @@ pub(super) struct Query {
     pub(super) sentinel_password: Option<String>,
     pub(super) timeout: Option<Duration>,
     pub(super) connect_timeout: Option<Duration>,
-    pub(super) zone: Option<String>,
+    pub(super) fleet: FleetOptions,
     ssl: Option<bool>,
     verifies: Option<bool>,
     checks_hostname: Option<bool>,
@@ -143,7 +146,12 @@ impl Query {
                 return Err("zones are for a fleet, and Sentinel has its own replicas: remove zone=".to_owned());
             }
             "zone" if !is_zone_name(&value) => return Err(format!("zone must be {ZONE_NAME_RULE}")),
-            "zone" => self.zone = Some(value),
+            "zone" => self.fleet.zone = Some(value),
+            "replicas" => {
+                let replicas = parse_count(&value).ok_or("replicas must be a number from 1 to 100")?;
+                set_once(name, &mut self.fleet.replicas, replicas)?;
+            }
+            "write_quorum" => set_once(name, &mut self.fleet.write_quorum, parse_quorum(&value)?)?,
             "socket_timeout" => self.timeout = parse_seconds(name, &value)?,
             "socket_connect_timeout" => self.connect_timeout = parse_seconds(name, &value)?,
             "ssl" if self.ssl == Some(true) && !parse_boolean(name, &value)? => {
@@ -268,6 +276,28 @@ pub(super) fn database(text: &str) -> Result<Option<u32>, String> {
         .parse()
         .map_err(|_| "the database must be a number, as in redis://host/1")?;
     Ok(Some(number))
+}
+
+fn set_once<T: Copy + PartialEq>(name: &str, option: &mut Option<T>, value: T) -> Result<(), String> {
+    if *option.get_or_insert(value) != value {
+        return Err(format!("it has two values for {name}: remove one"));
+    }
+    Ok(())
+}
+
+fn parse_count(value: &str) -> Option<u8> {
+    value.parse().ok().filter(|count| (1..=NODES_MAX).contains(count))
+}
+
+fn parse_quorum(value: &str) -> Result<Quorum, &'static str> {
+    match &*value.to_ascii_lowercase() {
+        "one" => Ok(Quorum::One),
+        "majority" => Ok(Quorum::Majority),
+        "all" => Ok(Quorum::All),
+        count => parse_count(count)
+            .map(Quorum::Count)
+            .ok_or("write_quorum must be one, majority, all or a number of replicas"),
+    }
 }
 
 fn parse_seconds(name: &str, value: &str) -> Result<Option<Duration>, String> {

@@ -24,7 +24,8 @@ use dcc_remote::protocol::budget::Term;
 use dcc_remote::protocol::durability::{EpochReport, Persistence, Promotion, Replication};
 use dcc_remote::protocol::mandate::KeyGroup;
 use dcc_remote::protocol::member::{MemberId, Rank};
-use dcc_remote::protocol::record::{Header, Record};
+use dcc_remote::protocol::monitoring::Monitoring;
+use dcc_remote::protocol::record::{HEADER_BYTES, Header, Record};
 use dcc_remote::protocol::request::{
     ClearState, Heartbeat, Hello, LeaseKind, MetadataKey, MissedWrites, Request, Response, Sweep,
 };
@@ -365,6 +366,12 @@ impl Server {
             }
             Request::Evictions => return Response::Number(Some(self.evictions)),
             Request::KeyCount => return Response::Number(Some(self.memory.records.len() as u64)),
+            Request::Monitor(Monitoring::RecordBytes(key)) => {
+                let bytes = self
+                    .held(&key, now_us)
+                    .map_or(0, |record| HEADER_BYTES + record.value.len());
+                return Response::Strings(vec![bytes.to_string().into_bytes()]);
+            }
             Request::SetHistory(number, id) => self.memory.metadata_mut(number).history = Some(id),
             Request::Delete(key) => self.purge(&key, Header::clear(Timestamp::MAX, u64::MAX), now_us),
             Request::Purge(key, cleared) => {
