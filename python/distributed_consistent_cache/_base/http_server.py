@@ -1,56 +1,58 @@
-"""The HTTP server of the commands that listen on a port. Import it late: `http.server` is slow to import."""
+"""The HTTP server of the commands that listen on a port. The native server limits its clients' number, time and bytes.
 
-import socket
-import socketserver
-import sys
-from collections.abc import Mapping
+Each route has one thread, so a slow route delays no other.
+"""
+
+import contextlib
+import functools
+import os
+import threading
+import traceback
+from collections.abc import Callable, Iterator, Mapping
 from http import HTTPStatus
-from http.server import BaseHTTPRequestHandler
-from typing import Any, Final
+from typing import NamedTuple
 
-TEXT: Final = "text/plain; charset=utf-8"
-
-
-class HttpServer(socketserver.ThreadingTCPServer):
-    """Listens from its creation, and answers during `serve_forever`. Raises OSError if it cannot listen."""
-
-    daemon_threads = True
-    # On Windows this would allow two servers on one port.
-    allow_reuse_address = sys.platform != "win32"
-
-    def __init__(self, host: str, port: int, handler: type["HttpHandler"]) -> None:
-        self.address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        super().__init__((host, port), handler)
-        self.url = f"http://{f'[{host}]' if ':' in host else host}:{self.server_address[1]}/"
-
-    def handle_error(self, request: Any, client_address: Any) -> None:
-        # A client that disconnects is not an error.
-        if not isinstance(sys.exception(), OSError):
-            super().handle_error(request, client_address)
+from .._core import CacheError, _HttpServer
+from .text import escape_text
 
 
-class HttpHandler(BaseHTTPRequestHandler):
-    """Answers one request."""
+class Response(NamedTuple):
+    """What a route returns."""
 
-    timeout = 10
+    text: str
+    content_type: str = "text/plain; charset=utf-8"
+    status: HTTPStatus = HTTPStatus.OK
+    headers: Mapping[str, str] = {}
 
-    def respond(self, status: HTTPStatus, content_type: str, text: str, extra: Mapping[str, str] | None = None) -> None:
-        """Send a response that is never cached. extra: further headers."""
-        body = text.encode(errors="backslashreplace")
-        headers = {
-            "Content-Type": content_type,
-            "Content-Length": str(len(body)),
-            "Cache-Control": "no-store",
-            "X-Content-Type-Options": "nosniff",
-            **(extra or {}),
-        }
 
-        self.send_response(status)
-        for name, value in headers.items():
-            self.send_header(name, value)
-        self.end_headers()
-        if self.command != "HEAD":
-            self.wfile.write(body)
+@contextlib.contextmanager
+def serve(host: str, port: int, routes: Mapping[str, Callable[[], Response]], *, is_local: bool) -> Iterator[str]:
+    """Answer in the background until the block ends, and yield the URL. Raises OSError if it cannot listen.
 
-    def log_message(self, format: str, *args: Any) -> None:  # noqa: A002 - the base class names it
-        """Log no requests."""
+    is_local: accept only this machine's names in the Host header.
+    """
+    try:
+        server = _HttpServer(host or "0.0.0.0", port, list(routes), is_local)
+    except OSError as error:
+        reason = os.strerror(error.errno) if error.errno else "the host is unknown"
+        raise OSError(f"cannot listen at {host}, port {port}: {reason}; nothing was started") from None
+
+    with contextlib.closing(server):
+        for path, route in routes.items():
+            threading.Thread(target=server.answer, args=(path, functools.partial(_call, route)), daemon=True).start()
+        yield f"http://{f'[{host}]' if ':' in host else host}:{server.port()}/"
+
+
+def _call(route: Callable[[], Response]) -> tuple[int, dict[str, str], bytes]:
+    try:
+        response = route()
+    except CacheError as error:
+        response = Response(f"{escape_text(str(error))}\n", status=HTTPStatus.SERVICE_UNAVAILABLE)
+    except Exception:  # noqa: BLE001 - the route's thread must answer the next request
+        traceback.print_exc()
+        response = Response(
+            "the request has failed: see the command's output\n", status=HTTPStatus.INTERNAL_SERVER_ERROR
+        )
+
+    headers = {"Content-Type": response.content_type, **response.headers}
+    return response.status, headers, response.text.encode(errors="backslashreplace")

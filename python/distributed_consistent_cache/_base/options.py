@@ -70,3 +70,9 @@ def local_name(location: str) -> str:
     if not name:
         raise ValueError('local:// needs a name, as in "local://shop"; no cache was opened')
     return name
+
+
+def url_option(urls: str, name: str) -> str | None:
+    """Return the first value of a query option in a list of server URLs."""
+    found = re.search(rf"[?&]{name}=([^&,;\s]+)", urls, re.IGNORECASE)
+    return found[1] if found else None

@@ -18,6 +18,7 @@ _ARGUMENTS: Final[Mapping[str, tuple[str, ...]]] = {
     "fleet repair": (f"--watch {_SERVER}",),
     "fleet check": (_SERVER,),
     "fleet ready": (f"redis://cache-2:6379 {_SERVER}", "--wait 600 --server redis://one --server redis://two"),
+    "fleet step-back": ("redis://two --all --server redis://one",),
     "explain": (f"user:1 {_SERVER} --prefix shop:", f"user:1 {_PROCESS}"),
     "top": (_PROCESS,),
     "metrics": (_PROCESS,),

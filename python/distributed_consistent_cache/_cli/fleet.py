@@ -7,6 +7,7 @@
     check        compare the replicas of all keys
     repair       reconcile the replicas; with --watch, keep doing so
     ready        whether a rolling restart may go on
+    step-back    let the other replicas decide, before a server stops
 
 On a single server, Sentinel or a Cluster, the client writes each entry to one primary. There, `status` lists the
 primaries, and `check` and `repair` have no replicas to work on.
@@ -15,6 +16,7 @@ Invariant: no password is printed, and text from servers is escaped. Ctrl-C is s
 """
 
 import argparse
+import functools
 import json
 import logging
 import os
@@ -41,8 +43,9 @@ from .._base.text import (
     wrapped,
 )
 from .._base.zones import tolerance_lines, zone_rows
-from . import placement, readiness, watch
+from . import every_cache, placement, readiness, step_back, watch
 from .absence import explain_absence, is_no_such_cache
+from .caches import as_entry_points, review_coverage
 from .progress import Progress
 from .server_options import PREFIX_VARIABLE, SERVERS_VARIABLE, add_prefix, add_server
 
@@ -64,6 +67,7 @@ WAITS_FOR: Final = (
     "keys up with `dccache fleet remove {server} --force`."
 )
 
+_ALL_HELP: Final = "cover every cache on the servers, in any database; ids are those of the cache with --prefix"
 _NEW_SERVER_HELP: Final = "the new server, with ?zone=NAME if the fleet has zones; it uses the same login as the others"
 _FORCE_HELP: Final[Mapping[str, str]] = {
     "add": "treat down servers as gone for good, and go on without a majority. As in `zones`, also accept an uneven "
@@ -86,6 +90,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         ("repair", "copy missing and outdated entries to every replica in a fleet"),
         ("check", "compare the replicas of all keys in a fleet; changes nothing"),
         ("ready", "exit with 0 if a server is live or the fleet is new, so that a rolling restart may go on"),
+        ("step-back", "before a server stops: let the other replicas decide its locks and counters"),
     ):
         subparser = actions.add_parser(action, help=description, description=description)
         if action == "add":
@@ -100,9 +105,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
             watch.add_arguments(subparser)
         if action == "ready":
             readiness.add_arguments(subparser)
+        if action == "step-back":
+            subparser.add_argument("url", metavar="URL", help="the server that is about to stop")
 
         add_server(subparser)
         add_prefix(subparser)
+        subparser.add_argument("--all", action="store_true", help=_ALL_HELP)
         subparser.add_argument("--json", action="store_true", help="print one JSON object and nothing else")
         subparser.set_defaults(parser=subparser)
 
@@ -133,7 +141,8 @@ def server_url(location: str) -> str:
 
 def server_urls(locations: list[str]) -> list[str]:
     """Like `server_url`, for all locations of a command. A resized local cache keeps the numbers of its nodes."""
-    return _urls_at(locations[0]) if len(locations) == 1 else [server_url(location) for location in locations]
+    urls = _urls_at(locations[0]) if len(locations) == 1 else [server_url(location) for location in locations]
+    return as_entry_points(urls)
 
 
 def _urls_at(location: str) -> list[str]:
@@ -169,20 +178,37 @@ def start_server_command(arguments: argparse.Namespace) -> list[str]:
 
 def run(arguments: argparse.Namespace) -> int:
     """Run the action and print its result. Returns 3 if the cache is unhealthy, 1 if the action fails."""
-    if arguments.action == "ready" and arguments.url and not (arguments.servers or os.environ.get(SERVERS_VARIABLE)):
+    has_servers = arguments.servers or os.environ.get(SERVERS_VARIABLE)
+    if arguments.action in {"ready", "step-back"} and arguments.url and not has_servers:
         arguments.servers = [arguments.url]
+    # `dccache status`, and callers of earlier releases, build their own arguments.
+    arguments.all = getattr(arguments, "all", False)
     return run_on_servers(arguments, _run_action)
 
 
 def _run_action(arguments: argparse.Namespace, urls: list[str], prefix: str) -> int:
-    if arguments.action == "ready":
-        return 0 if readiness.run(arguments, urls, prefix) else EXIT_NOT_ALL_WELL
     if arguments.action == "repair":
         watch.check_arguments(arguments)
         if arguments.watch:
             return watch.run(arguments, urls, prefix)
 
-    # For every other action: this fails if a fleet does not exist, where `connect` would create it.
+    # A local cache repairs all its prefixes, and removes a node from all of them.
+    is_local = is_local_url(start_server_command(arguments)[0])
+    if not is_local:
+        review_coverage(urls, prefix, names_others=not arguments.all, is_change=arguments.action in CHANGES)
+
+    if arguments.action == "ready":
+        ask = every_cache.asker(urls, prefix) if arguments.all else functools.partial(readiness.check, urls, prefix)
+        return 0 if readiness.run(arguments, ask) else EXIT_NOT_ALL_WELL
+    if arguments.action == "step-back":
+        return 0 if step_back.run(arguments, urls, prefix) else EXIT_NOT_ALL_WELL
+    if arguments.all and not (is_local and arguments.action == "remove"):
+        return every_cache.run(arguments, urls, prefix, functools.partial(run_on_servers, command=_run_on_one_cache))
+    return _run_on_one_cache(arguments, urls, prefix)
+
+
+def _run_on_one_cache(arguments: argparse.Namespace, urls: list[str], prefix: str) -> int:
+    # This fails if a fleet does not exist, where `connect` would create it.
     with _core.look_at_servers(urls, prefix=prefix) as cache:
         if arguments.action in LOOKS:
             return _report(arguments, *LOOKS[arguments.action](arguments, cache))
@@ -214,6 +240,11 @@ def run_on_servers(arguments: argparse.Namespace, command: Callable[[argparse.Na
             return EXIT_FAILED
 
         absence = explain_absence(error, urls, prefix)
+        if absence.is_new_fleet and getattr(arguments, "action", None) == "status":
+            return _report(
+                arguments, {"well": True, "servers": [], **absence.fields()}, lambda _: wrapped(absence.message)
+            )
+
         may_be_wrong_guess = explicit_prefix is None and not (absence.is_new_fleet or absence.silent)
         hint = f". For another prefix, pass --prefix or set {PREFIX_VARIABLE}" if may_be_wrong_guess else ""
         print_error(CacheError(f"{absence.message}{hint}"), as_json=arguments.json, **absence.fields())
@@ -227,7 +258,8 @@ def _report(arguments: argparse.Namespace, result: dict[str, Any], format_text: 
 
 
 def _status(_: argparse.Namespace, cache: Cache[Any]) -> Said:
-    return watch.fleet_status(cache), status_text
+    result = watch.fleet_status(cache) | {"warnings": _core._ServerOps.shortfalls(cache)}
+    return result, lambda result: _with_warnings(status_text(result), result)
 
 
 # The released name.
@@ -313,6 +345,8 @@ def _placement_warnings(cache: Cache[Any]) -> list[str]:
         warnings.append(
             f"the fleet has only {pluralize(len(servers), 'server')} for {cache.replicas} replicas: add one"
         )
+    else:
+        warnings += _core._ServerOps.shortfalls(cache)
     return warnings + placement.load_warnings(cache)
 
 

@@ -11,6 +11,7 @@ import contextlib
 import json
 import socket
 import time
+from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple, Self
 from urllib.parse import parse_qs, unquote, urlsplit
 
@@ -42,11 +43,14 @@ class Address(NamedTuple):
     @classmethod
     def parse(cls, url: str) -> Self:
         """Raises ValueError unless the URL names one server."""
+        if len(each_url([url])) > 1:
+            raise ValueError("invalid URL: name one server, not a list. The list belongs in --server")
+
         with contextlib.suppress(ValueError):
             # A password may contain any delimiter.
             parts = urlsplit(mask_urls(url.strip()))
             query = parse_qs(parts.query)
-            [database] = query.get("db") or query.get("virtual_host") or [""]
+            *_, database = query.get("db") or query.get("virtual_host") or [""]
 
             if parts.scheme.endswith(("unix", "+socket")) and parts.path:
                 return cls(unquote(parts.path), None, int(database or 0))
@@ -111,6 +115,14 @@ def judge_absence(absence: Absence, urls: list[str], server: Address | None) -> 
     return Readiness(absence.is_new_fleet, absence.message)
 
 
+def combine(answers: Mapping[Any, Readiness]) -> Readiness:
+    """Return the answer for several caches, by their names. Only the unready ones are named, if there are any."""
+    unready = {name: answer for name, answer in answers.items() if not answer.is_ready}
+    return Readiness(
+        not unready, "; ".join(f"{name}: {answer.reason}" for name, answer in (unready or answers).items())
+    )
+
+
 def check(urls: list[str], prefix: str, server: Address | None) -> Readiness:
     """Ask the servers once. Changes nothing."""
     try:
@@ -128,7 +140,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--wait", metavar="SECONDS", type=_seconds, default=0, help="keep asking for this long")
     parser.epilog = (
         "A fleet is new if all its servers answer and hold no cache, so list them all with --server. Changes nothing. "
-        "It judges one prefix: check each cache on the servers. "
         "Exit code: 0 if ready, 3 if not, 2 for wrong usage, 130 if interrupted."
     )
 
@@ -140,12 +151,12 @@ def _seconds(text: str) -> float:
     raise argparse.ArgumentTypeError("must be a number of seconds, such as 600")
 
 
-def run(arguments: argparse.Namespace, urls: list[str], prefix: str) -> bool:
+def run(arguments: argparse.Namespace, ask: Callable[[Address | None], Readiness]) -> bool:
     """Print the answer of `fleet ready`, and return whether it is "ready"."""
     server = None if arguments.url is None else Address.parse(arguments.url)
 
     deadline = time.monotonic() + arguments.wait
-    while not (answer := check(urls, prefix, server)).is_ready and time.monotonic() < deadline:
+    while not (answer := ask(server)).is_ready and time.monotonic() < deadline:
         time.sleep(RETRY_SECONDS)
 
     fields = {"ready": answer.is_ready, "reason": answer.reason}

@@ -11,15 +11,19 @@ import json
 import signal
 import threading
 import time
-from collections.abc import Generator, Iterator
+from collections.abc import Iterator
+from http import HTTPStatus
 from typing import Any, Final
 
+from .._base.http_server import Response, serve
 from .._base.text import escape_text, server_fields
 from .._base.zones import tolerance_fields
 from .._core import Cache, _label, _ServerOps
 from .._report.command import port_number
-from .readiness import Address
-from .watch_service import Service
+from .._report.metrics import CONTENT_TYPE
+from .caches import CacheName, review_coverage
+from .readiness import Address, Readiness
+from .watch_service import AllServices, Service
 
 POLL_SECONDS: Final = 0.1
 DEFAULT_HOST: Final = "127.0.0.1"
@@ -50,39 +54,55 @@ def check_arguments(arguments: argparse.Namespace) -> None:
 
 def run(arguments: argparse.Namespace, urls: list[str], prefix: str) -> int:
     """Repair until SIGTERM. Prints one line at the start, and one for each change."""
-    service = Service(urls, prefix, None if arguments.ready_for is None else Address.parse(arguments.ready_for))
+    server = None if arguments.ready_for is None else Address.parse(arguments.ready_for)
+    service = AllServices(urls, prefix, server) if arguments.all else Service(urls, prefix, server)
 
-    with _until_sigterm(), contextlib.ExitStack() as stack:
+    with _until_sigterm(), contextlib.closing(service), contextlib.ExitStack() as stack:
         if arguments.port is not None:
-            from .watch_server import serve
-
-            url = stack.enter_context(
-                serve(arguments.host or DEFAULT_HOST, arguments.port, service.metrics, service.readiness)
-            )
+            # No route shows a key or a password, so other machines may connect.
+            routes = {
+                "/metrics": lambda: Response(service.metrics(), CONTENT_TYPE),
+                "/readyz": lambda: _as_response(service.readiness()),
+            }
+            url = stack.enter_context(serve(arguments.host or DEFAULT_HOST, arguments.port, routes, is_local=False))
             if not arguments.json:
                 print(f"Serving {url}metrics and {url}readyz", flush=True)
 
-        printed = ""
-        for summary, status in stack.enter_context(contextlib.closing(_observations(service))):
-            if summary != printed:
-                now = time.strftime("%Y-%m-%dT%H:%M:%S%z")
-                print(json.dumps({"time": now, **status}) if arguments.json else f"{now}  {summary}", flush=True)
-                printed = summary
+        review_coverage(urls, prefix, names_others=not arguments.all, is_change=False)
+        _print_changes(service, as_json=arguments.json)
     return 0
 
 
-def _observations(service: Service) -> Generator[tuple[str, dict[str, Any]], None, None]:
-    """Yield the present state again and again, as a line and as JSON fields."""
-    for absence in service.connect():
-        status = {"well": False, "waiting": absence.message, "servers": [], **absence.fields()}
-        yield f"waiting: {escape_text(absence.message)}", status
+def _as_response(answer: Readiness) -> Response:
+    status = HTTPStatus.OK if answer.is_ready else HTTPStatus.SERVICE_UNAVAILABLE
+    return Response(f"{escape_text(str(answer))}\n", status=status)
 
-    assert service.client is not None
-    with service.client as cache:
-        while True:
-            status = fleet_status(cache)
-            yield _summary(status), status
-            time.sleep(POLL_SECONDS)
+
+def _print_changes(services: Service | AllServices, *, as_json: bool) -> None:
+    printed: dict[CacheName | None, str] = {}
+    while True:
+        for name, service in services.poll().items():
+            summary, status = _observe(service)
+            if name is not None:
+                summary = f"{name}: {summary}"
+                status |= name._asdict()
+
+            if summary != printed.get(name):
+                now = time.strftime("%Y-%m-%dT%H:%M:%S%z")
+                print(json.dumps({"time": now, **status}) if as_json else f"{now}  {summary}", flush=True)
+                printed[name] = summary
+        time.sleep(POLL_SECONDS)
+
+
+def _observe(service: Service) -> tuple[str, dict[str, Any]]:
+    """Return the present state, as a line and as JSON fields."""
+    if service.client is not None:
+        status = fleet_status(service.client)
+        return _summary(status), status
+
+    absence = service.absence
+    status = {"well": False, "waiting": absence.message, "servers": [], **absence.fields()}
+    return f"waiting: {escape_text(absence.message)}", status
 
 
 class _Terminated(BaseException):

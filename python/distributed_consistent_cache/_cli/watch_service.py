@@ -4,16 +4,19 @@ Invariant: it never creates a cache, which would fix its replicas before the app
 """
 
 import time
-from collections.abc import Iterator
 from typing import Any, Final
 
 from .._core import Cache, CacheError, _ServerOps, look_at_servers
 from .absence import Absence, each_url, explain_absence, is_no_such_cache
-from .readiness import Address, Readiness, judge_absence, judge_cache
+from .caches import CacheName, find_caches
+from .readiness import Address, Readiness, combine, judge_absence, judge_cache
 
 RETRY_SECONDS: Final = 1.0
 # Finding out why there is no cache scans the servers' keys, so the service spends at most this share of its time on it.
 SCAN_SHARE: Final = 0.1
+# The search for further caches never ends, so it gets less.
+SEARCH_SHARE: Final = 0.01
+SEARCH_PAUSE_SECONDS_MIN: Final = 5.0
 
 _WAITING: Final = """\
 # HELP dcc_repair_waiting 1 while the repair service waits for its servers to answer, or for a cache on them.
@@ -33,23 +36,25 @@ class Service:
         self._server = server
 
         self.client: Cache[Any] | None = None
-        self._absence = Absence("the servers have not answered yet", silent=("all",))
+        self.absence = Absence("the servers have not answered yet", silent=("all",))
+        self._next_attempt = 0.0
+        self._next_scan = 0.0
 
-    def connect(self) -> Iterator[Absence]:
-        """Wait for the cache and set `client`, which starts the repair. Yields the reason after each failed attempt."""
-        next_scan = 0.0
-        while True:
+    def poll(self) -> "dict[CacheName | None, Service]":
+        """Try to set `client`, which starts the repair. Returns this service, as `AllServices.poll` would."""
+        if self.client is None and time.monotonic() >= self._next_attempt:
             try:
                 self.client = self._open()
             except CacheError as error:
-                if time.monotonic() >= next_scan or not is_no_such_cache(error):
-                    self._absence = explain_absence(error, self._urls, self._prefix)
-                    next_scan = time.monotonic() + self._absence.scan_seconds / SCAN_SHARE
-            else:
-                return
+                if time.monotonic() >= self._next_scan or not is_no_such_cache(error):
+                    self.absence = explain_absence(error, self._urls, self._prefix)
+                    self._next_scan = time.monotonic() + self.absence.scan_seconds / SCAN_SHARE
+            self._next_attempt = time.monotonic() + RETRY_SECONDS
+        return {None: self}
 
-            yield self._absence
-            time.sleep(RETRY_SECONDS)
+    def close(self) -> None:
+        if self.client is not None:
+            self.client.close()
 
     def _open(self) -> Cache[Any]:
         with look_at_servers(self._urls, prefix=self._prefix) as observer:
@@ -63,7 +68,7 @@ class Service:
             _ServerOps.refresh(self.client)
             return judge_cache(self.client, self._server)
 
-        absence = self._absence
+        absence = self.absence
         if absence.is_new_fleet:
             try:
                 with look_at_servers(self._urls, prefix=self._prefix) as observer:
@@ -78,5 +83,68 @@ class Service:
         if self.client is not None:
             return _WAITING.format(servers=False, cache=False) + self.client.metrics()
 
-        is_silent = bool(self._absence.silent)
+        is_silent = bool(self.absence.silent)
         return _WAITING.format(servers=is_silent, cache=not is_silent) + "# EOF\n"
+
+
+class AllServices:
+    """A `Service` for every cache on the servers. Only `poll` scans."""
+
+    def __init__(self, urls: list[str], prefix: str, server: Address | None) -> None:
+        self._urls = urls
+        self._server = server
+        self._selected = CacheName.selected(urls, prefix)
+        # Other threads read this, so it is replaced and never changed.
+        self._services: dict[CacheName, Service] = {}
+        self._problem = "the servers have not been searched for caches yet"
+        self._next_search = 0.0
+        self._searched: set[str] = set()
+
+    def poll(self) -> dict[CacheName | None, Service]:
+        """Search if that is due, or a server is back. Returns the service of each cache."""
+        if time.monotonic() >= self._next_search or self._reached() - self._searched:
+            self._search()
+        self._searched = self._reached()
+
+        for service in self._services.values():
+            service.poll()
+        return dict(self._services.items())
+
+    def _reached(self) -> set[str]:
+        clients = [service.client for service in self._services.values() if service.client is not None]
+        return {server.address for client in clients for server in _ServerOps.peek(client) if server.state != "down"}
+
+    def _search(self) -> None:
+        began = time.monotonic()
+        names = {name for name, service in self._services.items() if service.client is not None}
+        try:
+            names.update(find_caches(self._urls))
+        except CacheError as error:
+            problem = str(error)
+            pause = RETRY_SECONDS
+        else:
+            problem = ""
+            pause = max(SEARCH_PAUSE_SECONDS_MIN, (time.monotonic() - began) / SEARCH_SHARE if names else 0)
+
+        self._services = {
+            name: self._services.get(name) or Service(name.urls(self._urls), name.prefix, name.address(self._server))
+            for name in sorted(names) or [self._selected]
+        }
+        self._problem = problem
+        self._next_search = time.monotonic() + pause
+
+    def close(self) -> None:
+        for service in self._services.values():
+            service.close()
+
+    def readiness(self) -> Readiness:
+        """Every cache must be ready."""
+        if problem := self._problem:
+            return Readiness(False, problem)
+        return combine({name: service.readiness() for name, service in self._services.items()})
+
+    def metrics(self) -> str:
+        """Return the metrics of the selected cache, or else of the first. All have the same servers."""
+        services = self._services
+        service = services.get(self._selected) or next(iter(services.values()), None)
+        return (service or Service(self._urls, self._selected.prefix, None)).metrics()

@@ -6,7 +6,7 @@ write each (`src/remote/client/locks.rs`). In the process, `add` takes it, and c
 An exception can come between any two instructions, so only the outermost function of a call sees all of them. It calls
 `Holder.give_up`, which waits for nothing. That leaves the release to the invalidation journal.
 
-On a fleet, a write whose replica fails meanwhile is repeated if a majority is left. The token makes that safe.
+On a fleet, a write whose replica fails meanwhile is repeated if at least half are left. The token makes that safe.
 
 Invariant: no call changes an entry that has another token. A lock ignores transactions and the clears of namespaces.
 """
@@ -152,7 +152,7 @@ class Holder:
         try:
             is_held = await driver.native(operation, self._on_servers, ttl)
         except QuorumError:
-            if not await _has_lost_a_minority(driver, self.key):
+            if not await _may_fail_over(driver, self.key):
                 raise
             is_held = await driver.native(operation, self._on_servers, ttl)
 
@@ -166,7 +166,7 @@ class Holder:
         try:
             return await driver.native(_LockOps.release, on_servers)
         except QuorumError:
-            if not await _has_lost_a_minority(driver, self.key):
+            if not await _may_fail_over(driver, self.key):
                 raise
 
         # The journal retries the release too. If the token is gone before its TTL has ended, that retry removed it.
@@ -190,12 +190,12 @@ class Holder:
         self._may_hold = False
 
 
-async def _has_lost_a_minority(driver: Driver, key: str) -> bool:
-    """Return whether a server is down, and most replicas of the key are not."""
+async def _may_fail_over(driver: Driver, key: str) -> bool:
+    """Return whether a server is down, and at least half the replicas of the key are not."""
     replicas = driver.cache.replicas
-    if replicas < 3 or all(server.state != "down" for server in _ServerOps.peek(driver.cache)):
+    if replicas < 2 or all(server.state != "down" for server in _ServerOps.peek(driver.cache)):
         return False
-    return 2 * len(await driver.forward(driver.target.owners, key)) > replicas
+    return 2 * len(await driver.forward(driver.target.owners, key)) >= replicas
 
 
 async def read(driver: Driver, key: str) -> Entry:

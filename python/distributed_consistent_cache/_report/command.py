@@ -2,12 +2,15 @@
 
 import argparse
 import json
+import time
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
+from .._base.http_server import serve
 from .._base.text import quoted
 from .._core import Cache
 from .build import read_report
+from .server import ReportRoutes, is_local
 from .text import as_text
 
 _PORT_MAX: Final = 65_535
@@ -44,15 +47,14 @@ def show(cache: Cache[Any], options: Mapping[str, Any], write: Callable[[str], o
         write(json.dumps(report | extra) if options["json"] else as_text(report))
         return
 
-    # `http.server` is slow to import, and every other command would pay for it.
-    from .server import ReportServer, is_local
-
     if not (is_local(options["host"]) or options["allow_remote"]):
         raise ValueError(
             f"other machines can reach {quoted(options['host'])}, and could read keys; nothing was started. "
             "Pass --allow-remote if that is intended"
         )
 
-    with ReportServer(cache, options["host"], options["port"]) as server:
-        write(f"Serving the report at {server.url} (Ctrl-C stops it)")
-        server.serve_forever()
+    routes = ReportRoutes(cache).by_path()
+    with serve(options["host"], options["port"], routes, is_local=is_local(options["host"])) as url:
+        write(f"Serving the report at {url} (Ctrl-C stops it)")
+        while True:
+            time.sleep(1)

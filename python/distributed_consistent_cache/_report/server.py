@@ -9,12 +9,11 @@ import json
 import secrets
 import threading
 import time
-from http import HTTPStatus
+from collections.abc import Callable
 from typing import Any, Final
-from urllib.parse import urlsplit
 
-from .._base.http_server import TEXT, HttpHandler, HttpServer
-from .._core import Cache, CacheError
+from .._base.http_server import Response
+from .._core import Cache
 from . import metrics
 from .build import Report, read_report
 from .page import as_page, as_parts
@@ -31,12 +30,10 @@ def is_local(host: str) -> bool:
         return host.lower().removesuffix(".").rpartition(".")[2] == "localhost"
 
 
-class ReportServer(HttpServer):
-    """Serves the report of one cache."""
+class ReportRoutes:
+    """The responses about one cache."""
 
-    def __init__(self, cache: Cache[Any], host: str, port: int) -> None:
-        super().__init__(host, port, _Handler)
-        self.is_local = is_local(host)
+    def __init__(self, cache: Cache[Any]) -> None:
         self._cache = cache
         self._lock = threading.Lock()
         self._report: Report | None = None
@@ -50,42 +47,19 @@ class ReportServer(HttpServer):
                 self._read_at = time.monotonic()
             return self._report
 
+    def by_path(self) -> dict[str, Callable[[], Response]]:
+        return {
+            "/": self._page,
+            "/parts.json": lambda: Response(json.dumps(as_parts(self.report())), _JSON),
+            "/report.json": lambda: Response(json.dumps(self.report()), _JSON),
+            "/metrics": lambda: Response(metrics.as_metrics(self.report()), metrics.CONTENT_TYPE),
+        }
 
-class _Handler(HttpHandler):
-    server: ReportServer
-
-    def do_GET(self) -> None:  # noqa: N802 - `http.server` names it
+    def _page(self) -> Response:
         nonce = secrets.token_urlsafe()
-        try:
-            status, content_type, text = self._route(nonce)
-        except CacheError as error:
-            status = HTTPStatus.SERVICE_UNAVAILABLE
-            content_type = TEXT
-            text = str(error)
-
         policy = (
             f"default-src 'none'; style-src 'nonce-{nonce}'; script-src 'nonce-{nonce}'; "
             "connect-src 'self'; img-src data:; frame-ancestors 'none'"
         )
-        self.respond(status, content_type, text, {"Content-Security-Policy": policy})
-
-    def _route(self, nonce: str) -> tuple[HTTPStatus, str, str]:
-        if self.server.is_local and not self._has_local_host_header():
-            return HTTPStatus.FORBIDDEN, TEXT, "this server answers only to localhost and loopback addresses"
-
-        match self.path.partition("?")[0]:
-            case "/":
-                return HTTPStatus.OK, "text/html; charset=utf-8", as_page(self.server.report(), nonce)
-            case "/parts.json":
-                return HTTPStatus.OK, _JSON, json.dumps(as_parts(self.server.report()))
-            case "/report.json":
-                return HTTPStatus.OK, _JSON, json.dumps(self.server.report())
-            case "/metrics":
-                return HTTPStatus.OK, metrics.CONTENT_TYPE, metrics.as_metrics(self.server.report())
-        return HTTPStatus.NOT_FOUND, TEXT, "not found: try /, /report.json or /metrics"
-
-    def _has_local_host_header(self) -> bool:
-        try:
-            return is_local(urlsplit(f"//{self.headers.get('Host', '')}").hostname or "")
-        except ValueError:
-            return False
+        page = as_page(self.report(), nonce)
+        return Response(page, "text/html; charset=utf-8", headers={"Content-Security-Policy": policy})

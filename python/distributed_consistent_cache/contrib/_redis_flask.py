@@ -10,7 +10,7 @@ import inspect
 import logging
 from typing import TYPE_CHECKING, Any, Final
 
-from .._core import Cache, urls_use_network
+from .._core import Cache, split_urls, urls_use_network
 from ._redis_settings import with_query
 from ._shared import wants_key
 
@@ -83,7 +83,7 @@ def _urls(settings: Mapping[str, Any]) -> list[str]:
         raise ValueError("an address is not a str")
 
     if "URL" in settings:
-        return [with_query(settings["URL"], {"db": settings.get("DB")})]
+        return [with_query(url, {"db": settings.get("DB")}) for url in split_urls(settings["URL"])]
 
     login = {"password": settings.get("PASSWORD")}
     if "CLUSTER" in settings:
@@ -109,7 +109,7 @@ def _address(host: str, port: object) -> str:
 def _check(urls: list[str], options: Mapping[str, Any], *, has_secret_key: bool) -> None:
     """Raise ValueError if servers would refuse what an in-process cache accepts."""
     # With a network URL at the end, the answer is False only for a list that does not parse.
-    if not urls_use_network(" ".join([*urls, "redis://localhost"])):
+    if not urls or not urls_use_network(" ".join([*urls, "redis://localhost"])):
         raise ValueError("they do not make a valid server URL")
     if wants_key(urls, options) and not has_secret_key:
         raise ValueError("the app has no SECRET_KEY to sign values with")

@@ -27,7 +27,7 @@ from kombu.utils.functional import retry_over_time
 
 from .. import _core
 from .._base.foreign import require_private
-from .._base.options import is_local_url, parse_options, trim
+from .._base.options import is_local_url, parse_options, trim, url_option
 from .._core import QuorumError, _StallOps
 from .._drivers.sync_driver import SyncDriver, run_sync
 from .._from_url import local_query
@@ -160,7 +160,9 @@ class Backend(KeyValueStoreBackend):
             # Most results are read once and are worth waiting for. A separate prefix protects them from a clear of the
             # app's own cache.
             timeout = _core.urls_timeout(url) or 5.0
-            options = {"near": None, "timeout": timeout, "write_quorum": "all", "prefix": "celery:", **options}
+            options = {"near": None, "timeout": timeout, "prefix": "celery:", **options}
+            if not url_option(url, "write_quorum"):
+                options.setdefault("write_quorum", "all")
 
         if _core.urls_use_network(url):
             location = " ".join(_with_redis_settings(server_url, app.conf) for server_url in _core.split_urls(url))

@@ -13,7 +13,7 @@ from django.core.exceptions import SynchronousOnlyOperation
 
 from ... import _core
 from ..._base.options import parse_options
-from ..._core import CacheError, SerializationError, _StallOps
+from ..._core import CacheError, QuorumError, SerializationError, _StallOps
 from ..._drivers.async_driver import AsyncDriver
 from ..._drivers.sync_driver import SyncDriver, run_sync
 from .._full_server import did_not_fit
@@ -21,7 +21,7 @@ from .._misses import UNREACHABLE
 from .._shared import TTL_MAX_SECONDS, as_ttl
 from .._stalls import Failure, Stalls, await_marked, call_marked
 from . import _direct as direct
-from ._operations import Call
+from ._operations import Call, Operations
 from ._outages import is_part_of_edit, is_strict, run_call
 
 if TYPE_CHECKING:
@@ -170,6 +170,10 @@ class _CallRunner(BaseCache):
             raise error.__cause__ or error
 
         self._shared.record_failure(error)
+        if call.operation is Operations.incr_number and isinstance(error, QuorumError) and not self._ignores_exceptions:
+            # It may have counted. After the ValueError of an absent key, the caller would start the counter again.
+            raise error
+
         is_unanswered = isinstance(error, UNREACHABLE)
         if self._needs_answer(call, key) if is_unanswered else is_strict(key, by_default=self._is_strict):
             raise error

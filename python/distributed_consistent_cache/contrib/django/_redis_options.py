@@ -14,7 +14,7 @@ from django.conf import settings
 from django.core.cache.backends.redis import RedisSerializer
 from django.utils.module_loading import import_string
 
-from ..._base.options import lower_case, parse_options
+from ..._base.options import lower_case, parse_options, url_option
 from .._redis_classes import is_sentinel_connection, is_standard, path_of, security_word
 from .._redis_settings import (
     credentials_of,
@@ -87,24 +87,41 @@ class Translation:
                 raise ValueError("credential_provider and credentials exclude each other: remove one")
             self.options["credentials"] = credentials_of(provider)
 
-        client = path_of(options.get("client_class") or "")
-        if client.startswith("django_redis.") and not client.endswith(".ShardClient"):
-            # The other URLs are read replicas. The near cache does their job.
-            del self.urls[1:]
-        elif len(self.urls) > 1 and not client and "replicas" not in options:
-            self.warnings.append(
-                "LOCATION has several URLs, which are used as a fleet or as nodes of a cluster. If they are a primary "
-                "and its read replicas, keep only the primary. Otherwise set the option replicas (None is the default)"
-            )
+        if len(self.urls) > 1:
+            self._choose_urls(options, has_sentinels=bool(sentinels))
 
         if sentinels:
-            self.urls = [_sentinel_url(url, sentinels) for url in self.urls[:1]]
+            self.urls = [_sentinel_url(url, sentinels) for url in self.urls]
         if any(map(is_sentinel_url, self.urls)):
             self._query |= sentinel_query(lower_case(sentinel_options or {}), "SENTINEL_KWARGS")
         if sentinels and self.urls and "sentinel_ssl" not in self._query:
             self._choose_tls_of_sentinels(remaining)
 
         self.urls = [with_query(url, self._query) for url in self.urls]
+
+    def _choose_urls(self, options: Mapping[str, Any], *, has_sentinels: bool) -> None:
+        """Decide whether several URLs are a fleet, or a primary and its read replicas."""
+        client = path_of(options.get("client_class") or "")
+        listed = " ".join(self.urls)
+        # No site has run on its first URL alone with one of these.
+        names_fleet = url_option(listed, "(?:replicas|write_quorum)") or options.get("replicas") not in (None, 1)
+
+        if has_sentinels:
+            if len({url.partition("?")[0] for url in self.urls}) > 1:
+                self.warnings.append("with SENTINELS, only the first URL of LOCATION is used. Remove the others")
+            del self.urls[1:]
+        elif client.startswith("django_redis.") and not client.endswith(".ShardClient") and not names_fleet:
+            self.warnings.append(
+                "with this CLIENT_CLASS, only the first URL of LOCATION is used, and its server's failure loses every "
+                "key. If the others are read replicas, remove them. For a fleet, add them with `dccache fleet add`, "
+                "and remove CLIENT_CLASS"
+            )
+            del self.urls[1:]
+        elif not (client or names_fleet or "replicas" in options or url_option(listed, "zone")):
+            self.warnings.append(
+                "LOCATION has several URLs, which are used as a fleet or as nodes of a cluster. If they are a primary "
+                "and its read replicas, keep only the primary. Otherwise set the option replicas (None is the default)"
+            )
 
     def _choose_tls_of_sentinels(self, options: Mapping[str, Any]) -> None:
         """Decide what SENTINEL_KWARGS leaves open. django-redis then reaches the Sentinels without TLS."""

@@ -162,7 +162,8 @@ def _resolve(location: str | list[str], raw_options: Mapping[str, Any], name: st
         if wants_key(location, trusted):
             options["signing_key"] = signing_keys((settings.SECRET_KEY, *settings.SECRET_KEY_FALLBACKS))
         _check_urls(location)
-        _check_options(options, servers=len(location))
+        replicas = _core._review_settings(location, options)
+        _check_options(options | {"replicas": replicas}, servers=len(location))
     elif kind == "host":
         _check_local(str(location), options)
 

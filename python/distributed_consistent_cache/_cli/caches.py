@@ -1,0 +1,108 @@
+"""Finds the caches that share a command's servers. Each database and prefix has its own members and its own repair."""
+
+import contextlib
+import re
+import sys
+from typing import Any, NamedTuple, Self
+
+from .._base.options import url_option
+from .._base.text import escape_text, wrapped
+from .._core import Cache, CacheError, _list_databases, _ServerOps, list_caches, look_at_servers, mask_urls
+from .absence import each_url
+from .readiness import Address
+
+
+class CacheName(NamedTuple):
+    """Identifies a cache on given servers."""
+
+    database: int
+    prefix: str
+
+    @classmethod
+    def selected(cls, urls: list[str], prefix: str) -> Self:
+        """Raises ValueError for Sentinels."""
+        return cls(Address.parse(each_url(urls)[0]).database, prefix)
+
+    def __str__(self) -> str:
+        return f'"{escape_text(self.prefix)}"' + (f" in database {self.database}" if self.database else "")
+
+    def urls(self, urls: list[str]) -> list[str]:
+        """Return these servers' URLs with this cache's database."""
+        urls = each_url(urls)
+        if Address.parse(urls[0]).database == self.database:
+            return urls
+        return [url + ("&" if re.search(r"\?\w+=", url) else "?") + f"db={self.database}" for url in urls]
+
+    def address(self, server: Address | None) -> Address | None:
+        return server and server._replace(database=self.database)
+
+    def observe(self, urls: list[str]) -> Cache[Any]:
+        return look_at_servers(self.urls(urls), prefix=self.prefix)
+
+
+def find_caches(urls: list[str]) -> list[CacheName]:
+    """Scan every server that answers, because a restarted one is empty. Raises CacheError if none can be scanned."""
+    databases = _list_databases(urls) or [CacheName.selected(urls, "").database]
+    return [
+        CacheName(number, prefix) for number in databases for prefix in list_caches(CacheName(number, "").urls(urls))
+    ]
+
+
+def member_ids(cache: Cache[Any]) -> dict[str, int]:
+    """Return the id of each member, by its address."""
+    return {server.address: server.id for server in _ServerOps.peek(cache)}
+
+
+def id_of(url: str, ids: dict[str, int]) -> int | None:
+    """Return the id of the member with this URL, however it is spelled."""
+    position = Address.parse(url).position_in(list(ids))
+    return None if position is None else list(ids.values())[position]
+
+
+def as_entry_points(urls: list[str]) -> list[str]:
+    """Drop `replicas` if these URLs are too few for it. A command needs only one member of a fleet."""
+    replicas = url_option(" ".join(urls), "replicas") or ""
+    if not replicas.isdecimal() or int(replicas) <= len(each_url(urls)):
+        return urls
+    return [re.sub(r"(?i)([?&](?:replicas|write_quorum)=)\d+", r"\1", url) for url in urls]
+
+
+def review_coverage(urls: list[str], prefix: str, *, names_others: bool, is_change: bool) -> None:
+    """Name the URLs and the caches that a command leaves out. Raises CacheError for URLs of two separate fleets."""
+    try:
+        selected = CacheName.selected(urls, prefix)
+    except ValueError:
+        return
+
+    ids, is_fleet = _members(urls, prefix)
+    for url in each_url(urls) if is_fleet and len(each_url(urls)) > 1 else ():
+        if id_of(url, ids) is None:
+            _review_outsider(url, prefix, ids)
+
+    if names_others and (is_fleet or (is_change and ids)):
+        with contextlib.suppress(CacheError):
+            if others := [str(name) for name in find_caches(urls) if name != selected]:
+                _note(
+                    f"these servers also hold {', '.join(others)}. To cover every cache, run `dccache fleet` with --all"
+                )
+
+
+def _members(urls: list[str], prefix: str) -> tuple[dict[str, int], bool]:
+    """Return `member_ids` of the cache if there is one, and whether it is a fleet. Waits for no server to start."""
+    if _list_databases(urls):
+        with contextlib.suppress(CacheError), look_at_servers(urls, prefix=prefix) as cache:
+            return member_ids(cache), _ServerOps.peek(cache)[0].servers_may_fail is not None
+    return {}, False
+
+
+def _review_outsider(url: str, prefix: str, ids: dict[str, int]) -> None:
+    its_ids, _ = _members([url], prefix)
+    if its_ids and its_ids.keys().isdisjoint(ids):
+        raise CacheError(
+            f"{mask_urls(url)} holds a separate cache with this prefix; nothing was done. Run the command once for each"
+        )
+    _note(f"{escape_text(mask_urls(url))} is not a member, and is left out. Add it, or take it out of your URLs")
+
+
+def _note(text: str) -> None:
+    print(wrapped(f"Note: {text}."), file=sys.stderr)

@@ -1,0 +1,47 @@
+"""`dccache fleet step-back`: before a server stops, the other replicas take over its locks and counters.
+
+A call that a stopping server decides has an unknown outcome, and an `incr` cannot be repeated.
+"""
+
+import argparse
+import json
+import time
+from typing import Final
+
+from .._base.text import escape_text, wrapped
+from .._core import CacheError, _ServerOps
+from .caches import CacheName, find_caches, id_of, member_ids
+from .readiness import Address
+
+# Every client follows within two seconds, and its earlier calls then end.
+_HANDOVER_SECONDS: Final = 2.5
+# A busy server can miss a timeout.
+_TRIES: Final = 3
+
+
+def run(arguments: argparse.Namespace, urls: list[str], prefix: str) -> bool:
+    """Hand over in each cache, and wait for the clients. Returns whether all have."""
+    # This refuses a list.
+    Address.parse(arguments.url)
+    names = find_caches(urls) if arguments.all else [CacheName.selected(urls, prefix)]
+    problems = [f"{name}: {problem}" for name in names if (problem := _hand_over(name, urls, arguments.url))]
+    if len(problems) < len(names):
+        time.sleep(_HANDOVER_SECONDS)
+
+    text = f"The server may still decide for {'; '.join(problems)}" if problems else "The other replicas decide now."
+    print(json.dumps({"well": not problems, "problems": problems}) if arguments.json else wrapped(escape_text(text)))
+    return not problems
+
+
+def _hand_over(name: CacheName, urls: list[str], url: str) -> str:
+    """Return what prevents the handover, or "" if it is made."""
+    try:
+        with name.observe(urls) as cache:
+            server = id_of(name.urls([url])[0], member_ids(cache))
+            if server is None:
+                return "no member has this URL"
+            if not any(_ServerOps.step_back(cache, server) for _ in range(_TRIES)):
+                return "it does not answer, or is in no fleet"
+            return "" if _ServerOps.peek(cache)[0].servers_may_fail else "some keys have no second live replica"
+    except CacheError as error:
+        return str(error)
