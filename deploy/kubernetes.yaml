@@ -28,17 +28,16 @@ kind: StatefulSet
 metadata: {name: cache}
 spec:
   serviceName: cache
-  # Run `dccache fleet add` after you raise this, and `dccache fleet remove` before you lower it.
+  # Run `dccache fleet add --all` after you raise this, and `dccache fleet remove --all` before you lower it.
   replicas: 3
   # A new fleet is ready only when all its servers answer.
   podManagementPolicy: Parallel
-  # A new pod has a new address, and DNS caches the old one for 30 s. Clients must find it before the next pod stops.
-  minReadySeconds: 35
   selector: {matchLabels: {app: cache}}
   template:
     metadata: {labels: {app: cache}}
     spec:
       automountServiceAccountToken: false
+      terminationGracePeriodSeconds: 60
       securityContext: {runAsNonRoot: true, runAsUser: 999, seccompProfile: {type: RuntimeDefault}}
       affinity:
         podAntiAffinity:
@@ -52,31 +51,46 @@ spec:
         - {name: configuration, configMap: {name: cache}}
       containers:
         - name: server
-          image: valkey/valkey:9.1.0
+          image: valkey/valkey:9.1.1
           command: [sh, /etc/dccache/start-server.sh, --bind, $(POD_IP)]
           env:
             - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
             - {name: CACHE_PASSWORD, valueFrom: {secretKeyRef: {name: cache, key: password}}}
+            - {name: CACHE_SECOND_PASSWORD, valueFrom: {secretKeyRef: {name: cache, key: second-password, optional: true}}}
+          # Outlasts the repair container's hook, which scans the servers.
+          lifecycle: {preStop: {exec: {command: [sleep, "30"]}}}
           volumeMounts: [{name: configuration, mountPath: /etc/dccache}]
           livenessProbe: {tcpSocket: {port: 6379}, failureThreshold: 6}
-          resources: {requests: {cpu: 500m, memory: 1400Mi}, limits: {memory: 1400Mi}}
+          resources: {requests: {cpu: 500m, memory: 2048Mi}, limits: {memory: 2048Mi}}
           securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
         - name: repair
           image: dccache
-          command: [dccache, fleet, repair, --watch]
-          args: [--host, $(POD_IP), --port, "9120", --ready-for, "valkey://$(POD_NAME).cache.dccache.svc.cluster.local"]
+          command: [dccache, fleet, repair, --watch, --all]
+          args: [--host, $(POD_IP), --port, "9120", --ready-for, $(OWN_SERVER)]
           env:
             - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
             - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+            - {name: POD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
+            - {name: OWN_SERVER, value: "valkey://$(POD_NAME).cache.$(POD_NAMESPACE).svc.cluster.local"}
             - {name: CACHE_PASSWORD, valueFrom: {secretKeyRef: {name: cache, key: password}}}
             - {name: DCCACHE_PREFIX, value: "shop:"}
             # Use these full names in the application too: the servers store them for all clients.
             - name: DCCACHE_SERVERS
               value: >-
-                valkey://app:$(CACHE_PASSWORD)@cache-0.cache.dccache.svc.cluster.local?zone=a
-                valkey://app:$(CACHE_PASSWORD)@cache-1.cache.dccache.svc.cluster.local?zone=b
-                valkey://app:$(CACHE_PASSWORD)@cache-2.cache.dccache.svc.cluster.local?zone=c
+                valkey://app:$(CACHE_PASSWORD)@cache-0.cache.$(POD_NAMESPACE).svc.cluster.local?zone=a
+                valkey://app:$(CACHE_PASSWORD)@cache-1.cache.$(POD_NAMESPACE).svc.cluster.local?zone=b
+                valkey://app:$(CACHE_PASSWORD)@cache-2.cache.$(POD_NAMESPACE).svc.cluster.local?zone=c&replicas=3&write_quorum=majority
           ports: [{name: metrics, containerPort: 9120}]
-          readinessProbe: {httpGet: {path: /readyz, port: 9120}, periodSeconds: 2, timeoutSeconds: 10, failureThreshold: 1}
+          # The other replicas take over this server's locks and counters.
+          lifecycle: {preStop: {exec: {command: [sh, -c, 'dccache fleet step-back "$OWN_SERVER" --all']}}}
+          readinessProbe:
+            httpGet: {path: /readyz, port: 9120}
+            # A new pod has a new address, and DNS caches the old one for 30 s. Clients must find it before the next
+            # pod stops. minReadySeconds would hold back neither a drain, nor a rollout before Kubernetes 1.34.
+            initialDelaySeconds: 35
+            periodSeconds: 2
+            timeoutSeconds: 10
+            successThreshold: 3
+            failureThreshold: 1
           resources: {requests: {cpu: 100m, memory: 400Mi}, limits: {memory: 400Mi}}
           securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}

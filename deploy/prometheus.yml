@@ -11,4 +11,4 @@ scrape_configs:
   # Each worker takes the first free port. List twice as many as there are workers: a reload runs old and new together.
   - job_name: dccache-workers
     static_configs:
-      - targets: ["app-1.example:9100", "app-1.example:9101", "app-1.example:9102", "app-1.example:9103"]
+      - targets: ["app-1.example:9130", "app-1.example:9131", "app-1.example:9132", "app-1.example:9133"]

@@ -12,6 +12,7 @@ from django.conf import settings
 from django.core.cache import cache
 from django.core.signals import request_finished, request_started
 
+from distributed_consistent_cache import QuorumError
 from distributed_consistent_cache.contrib.django.lock import LockNotOwnedError
 from faults.linearizability import Operation
 from faults.workloads import Workload
@@ -135,6 +136,10 @@ class DjangoCalls(Workload):
         try:
             return cache.incr(key)
         except ValueError:
+            return None
+        except QuorumError:
+            if self._is_strict:
+                raise
             return None
 
     def _clear(self) -> None:

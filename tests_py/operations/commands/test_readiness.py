@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import select
 import signal
 import socket
 import subprocess
@@ -68,8 +69,9 @@ def test_new_fleet_is_ready_and_stays_empty(three):
 def test_status_tells_a_new_fleet_from_silent_servers(three):
     def status():
         done = dccache("fleet", "status", "--json", DCCACHE_SERVERS=urls_of(three))
-        assert done.returncode == 1
-        return json.loads(done.stdout)
+        said = json.loads(done.stdout)
+        assert done.returncode == (0 if said.get("new") else 1)
+        return said
 
     wait_until(lambda: status()["new"])
 
@@ -191,6 +193,8 @@ def test_any_spelling_of_a_url_names_its_member(url, position):
     [
         ("ready cache-1", "name one server"),
         ("ready valkey://127.0.0.1:port", "name one server"),
+        ("ready unix:///a?zone=a,unix:///b?zone=b", "not a list"),
+        ("step-back unix:///a,unix:///b", "not a list"),
         ("ready --wait soon", "number of seconds"),
         ("ready --wait nan", "number of seconds"),
         ("repair --port 0", "needs --watch"),
@@ -212,9 +216,9 @@ def test_service_fails_at_once_if_its_port_is_taken(socket_folder):
 
 
 @contextlib.contextmanager
-def service(urls, *arguments):
+def service(urls, *arguments, port=None):
     """Run the service, and yield a function that requests a route. At the end, SIGTERM must stop it cleanly."""
-    port = servers.free_port()
+    port = port or servers.free_port()
     command = [*COMMAND, "repair", "--watch", "--port", str(port), "--server", urls, "--prefix", "dcc:", *arguments]
     with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE) as process:
         try:
@@ -231,6 +235,28 @@ def test_service_ends_cleanly_while_it_waits_for_its_servers(socket_folder):
     with service(f"unix://{socket_folder}/none") as ask:
         assert ask("/readyz")[0] == 503
         assert 'dcc_repair_waiting{reason="servers"} 1' in ask("/metrics")[1]
+
+
+def test_service_drops_clients_that_never_finish_a_request(socket_folder):
+    port = servers.free_port()
+    with service(f"unix://{socket_folder}/none", port=port) as ask, contextlib.ExitStack() as stack:
+        clients = [stack.enter_context(socket.create_connection(("127.0.0.1", port), 60)) for _ in range(70)]
+        assert ask("/metrics")[0] == 200
+        assert select.select(clients, [], [], 0)[0]
+
+
+@pytest.mark.slow
+def test_service_with_all_refills_a_cache_that_appears_later(three):
+    fill(urls_of(three))
+    with service(urls_of(three), "--all") as ask:
+        wait_until(lambda: ask("/readyz")[0] == 200)
+        fill(urls_of(three), prefix="later:", replicas=3)
+        wait_until(lambda: "later:" in ask("/readyz")[1])
+
+        three[0].kill()
+        three[0].start()
+        wait_until(lambda: ask("/readyz")[0] == 200)
+        assert len(three[0].ask("KEYS", "later:private*")) == len(ROWS)
 
 
 @pytest.mark.fault

@@ -13,7 +13,7 @@ ROLES = ("server", "repair")
 def host_env(host, password):
     """The variables of host.env, filled in as its comments say."""
     text = (DEPLOY / "host.env").read_text().replace("CHANGE_ME", password)
-    variables = dict(re.findall(r"^(\w+)=(.*)$", text, re.MULTILINE))
+    variables = dict(re.findall(r"^(\w+)='?(.*?)'?$", text, re.MULTILINE))
     return variables | {"CACHE_HOST": f"{host}.example", "CACHE_ADDRESS": LOOPBACK}
 
 
@@ -23,6 +23,14 @@ def from_systemd(role, variables):
 
     (command,) = re.findall(r"^ExecStart=(.*)$", unit, re.MULTILINE)
     return Program([_expand(word, variables) for word in shlex.split(command)], variables)
+
+
+def stop_command(variables):
+    """The arguments of `dccache` that systemd runs before it stops the server."""
+    (command,) = re.findall(
+        r"^ExecStop=.* dccache (.*)$", (DEPLOY / "dccache-server.service").read_text(), re.MULTILINE
+    )
+    return _expand(command, variables).split()
 
 
 def compose_service(role):
@@ -36,4 +44,4 @@ def from_compose(role, variables):
 
 
 def _expand(text, variables):
-    return re.sub(r"\$\{(\w+)(?::\?)?\}", lambda name: variables[name[1]], text)
+    return re.sub(r"\$\{(\w+)(?::[?-])?\}", lambda name: variables[name[1]], text)

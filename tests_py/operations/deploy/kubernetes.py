@@ -21,6 +21,8 @@ from support.servers import free_port
 
 NAMESPACE = "/api/v1/namespaces/dccache"
 POLL_SECONDS = 0.5
+# No DNS cache has to expire here.
+DELAY_SCALE = 0.25
 # A rollout of three pods takes half a minute on an idle machine.
 WAIT_SECONDS = 180
 
@@ -145,6 +147,7 @@ class Nodes:
         # By the pod's name: its uid, and whether it was last reported as ready.
         self.running = {}
         self.ready = {}
+        self._started_at = {}
         # These pods find no node.
         self.unschedulable = set()
 
@@ -187,24 +190,28 @@ class Nodes:
             words = [_expand(word, variables) for word in container["command"] + container.get("args", [])]
             self._machines.start(name, container["name"], Program(words, variables), files)
         self.running[name] = pod["metadata"]["uid"]
+        self._started_at[name] = time.monotonic()
 
     def _environment(self, name, container):
         variables = {}
         for variable in container["env"]:
             match variable:
                 case {"valueFrom": {"fieldRef": {"fieldPath": path}}}:
-                    value = {"metadata.name": name, "status.podIP": LOOPBACK}[path]
+                    value = {"metadata.name": name, "metadata.namespace": "dccache", "status.podIP": LOOPBACK}[path]
                 case {"valueFrom": {"secretKeyRef": {"name": secret, "key": key}}}:
-                    value = base64.b64decode(self._plane.get(f"{NAMESPACE}/secrets/{secret}")["data"][key]).decode()
+                    stored = self._plane.get(f"{NAMESPACE}/secrets/{secret}")["data"]
+                    assert key in stored or variable["valueFrom"]["secretKeyRef"]["optional"]
+                    value = base64.b64decode(stored.get(key, "")).decode()
                 case _:
                     value = _expand(variable["value"], variables)
             variables[variable["name"]] = value
         return variables
 
     def _probe(self, name, pod):
-        (probe,) = (each["readinessProbe"]["httpGet"] for each in pod["spec"]["containers"] if "readinessProbe" in each)
-        assert probe["port"] == 9120
-        is_ready = self._machines.get(name, probe["path"])[0] == 200
+        (probe,) = (each["readinessProbe"] for each in pod["spec"]["containers"] if "readinessProbe" in each)
+        assert probe["httpGet"]["port"] == 9120
+        is_due = time.monotonic() >= self._started_at[name] + probe["initialDelaySeconds"] * DELAY_SCALE
+        is_ready = is_due and self._machines.get(name, probe["httpGet"]["path"])[0] == 200
         if is_ready == self.ready.get(name):
             return
 

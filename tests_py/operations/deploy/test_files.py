@@ -29,14 +29,14 @@ def containers():
     return {container["name"]: container for container in stateful_set["spec"]["template"]["spec"]["containers"]}
 
 
-def test_every_memory_limit_leaves_the_server_a_quarter():
+def test_every_memory_limit_leaves_the_server_half_for_fragmentation():
     (gigabytes,) = re.findall(r"^maxmemory (\d+)gb$", (DEPLOY / "valkey.conf").read_text(), re.MULTILINE)
     limits = [
         re.findall(r"MemoryMax=(\d+)M", (DEPLOY / "dccache-server.service").read_text())[0],
         compose_service("server")["mem_limit"].removesuffix("m"),
         containers()["server"]["resources"]["limits"]["memory"].removesuffix("Mi"),
     ]
-    assert [0.7 < int(gigabytes) * 1024 / int(limit) <= 0.75 for limit in limits] == [True] * 3
+    assert limits == [str(2 * int(gigabytes) * 1024)] * 3
 
 
 def test_compose_and_kubernetes_pin_the_same_server():
@@ -63,6 +63,17 @@ def test_server_does_not_start_with_the_placeholder_as_its_password(machines, pa
     assert "no server was started" in (machines.folder / "cache-1-server.log").read_text()
 
 
+def test_shell_reads_the_whole_list_of_urls():
+    urls = run("sh", "-c", '. ./host.env && printf %s "$DCCACHE_SERVERS"')
+    assert urls == host_env("any", "CHANGE_ME")["DCCACHE_SERVERS"]
+    assert urls.endswith("zone=c&replicas=3&write_quorum=majority")
+
+
+def test_pod_is_unready_until_dns_has_expired_and_names_no_namespace():
+    assert containers()["repair"]["readinessProbe"]["initialDelaySeconds"] > 30
+    assert ".dccache.svc" not in json.dumps(containers())
+
+
 def test_page_stays_short():
     assert len(page("production").split()) <= 700
 
@@ -83,7 +94,7 @@ def test_compose_accepts_its_file(socket_folder):
     output = run(outside.DOCKER_COMPOSE, "--env-file", "host.env", "config", "--format", "json", **isolated)
 
     services = json.loads(output)["services"]
-    assert int(services["server"]["mem_limit"]) == 1400 * MIB
+    assert int(services["server"]["mem_limit"]) == 2048 * MIB
     assert services["repair"]["command"][-1] == "valkey://cache-1.example"
     assert all((DEPLOY / volume["source"]).is_file() for volume in services["server"]["volumes"])
 

@@ -27,8 +27,6 @@ def nodes(plane, machines):
     apply, create_secret = commands("production", "kubectl", "Start")
     plane.kubectl(*apply, "--validate=strict", "--warnings-as-errors")
     plane.kubectl(*(word.replace("$(openssl rand -hex 24)", machines.password) for word in create_secret))
-    # No DNS cache has to expire here.
-    assert plane.request("PATCH", STATEFUL_SET, {"spec": {"minReadySeconds": 5}})[0] == 200
 
     with contextlib.closing(Nodes(plane, machines)) as started:
         yield started

@@ -1,67 +1,18 @@
 """Follows docs/production.md on hosts that run the command lines and the configuration of deploy/."""
 
 import contextlib
-import json
 import re
 
 import pytest
 
-from operations.deploy.hosts import ROLES, from_compose, from_systemd, host_env
+from operations.deploy.hosts import from_compose, from_systemd
 from operations.deploy.machines import SIGNING_KEY
+from operations.deploy.operator import THREE, Operator
 from support.connecting import TIMEOUT_SECONDS
 from support.helpers import wait_until
-from support.in_process import dccache
 from support.manual import block, commands, page
 
 pytestmark = pytest.mark.slow
-
-THREE = ("cache-1", "cache-2", "cache-3")
-
-
-class Operator:
-    """Starts hosts, and types the page's commands."""
-
-    def __init__(self, machines, read_program=from_systemd):
-        self.machines = machines
-        self._read_program = read_program
-        self.urls = machines.localize(host_env("any", machines.password)["DCCACHE_SERVERS"])
-
-    def start(self, *hosts, roles=ROLES):
-        for host in hosts:
-            for role in roles:
-                self.machines.start(host, role, self._read_program(role, host_env(host, self.machines.password)))
-
-    def run(self, words, urls=None, code=0):
-        words = [self.machines.localize(word) for word in words]
-        done = dccache(*words, DCCACHE_SERVERS=urls or self.urls, DCCACHE_PREFIX="shop:")
-        assert done.returncode == code, (words, done.stdout, done.stderr)
-        return done.stdout
-
-    def follow(self, section, *, urls=None, server_id=None):
-        calls = commands("production", "dccache", section)
-        assert calls
-        return [self.run([server_id if word == "ID" else word for word in call], urls) for call in calls]
-
-    def members(self):
-        """The id of each server, by its URL."""
-        done = dccache("fleet", "status", "--json", DCCACHE_SERVERS=self.urls, DCCACHE_PREFIX="shop:")
-        return {server["address"]: str(server["id"]) for server in json.loads(done.stdout)["servers"]}
-
-    def restart_one_by_one(self):
-        (words,) = commands("production", "dccache", "Restart one by one")
-        wait, restart, _pause = map(str.split, " ".join(words).split("&&"))
-        assert restart == ["systemctl", "restart", "dccache-server"]
-
-        for host in THREE:
-            self.run(wait)
-            self.machines.stop(host, "server")
-            self.start(host, roles=["server"])
-        self.run(wait)
-
-    def wait_until_ready(self, *hosts):
-        for host in hosts:
-            self.run(["fleet", "ready", f"valkey://{host}.example", "--wait", "120"])
-            wait_until(lambda host=host: self.machines.is_ready(host))
 
 
 @pytest.mark.parametrize("read_program", [from_systemd, from_compose])
