@@ -15,7 +15,7 @@ import signal
 import time
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import redis
 from redis.backoff import NoBackoff
@@ -37,7 +37,7 @@ SLOTS: Final = 16384
 
 DATA_NODE: Final = ('save ""', "repl-diskless-sync-delay 0")
 # A repeated INCR could count twice.
-REDIS_PY: Final = {
+REDIS_PY: Final[dict[str, Any]] = {
     "socket_timeout": DETECTION_SECONDS,
     "socket_connect_timeout": DETECTION_SECONDS,
     "retry": Retry(NoBackoff(), 0),
@@ -99,16 +99,17 @@ def start_sentinel(network: Network) -> Connect:
     return functools.partial(connect_to_sentinel, [port.public for port in sentinels])
 
 
-def connect_to_sentinel(ports: list[int]) -> redis.Redis:
+def connect_to_sentinel(ports: list[int]) -> Any:
     """Ask the failing zone's Sentinel last."""
     addresses = [(HOST, port) for port in reversed(ports)]
-    return redis.Sentinel(addresses, sentinel_kwargs=REDIS_PY, **REDIS_PY).master_for("shop")
+    sentinel_class: Any = redis.Sentinel
+    return sentinel_class(addresses, sentinel_kwargs=REDIS_PY, **REDIS_PY).master_for("shop")
 
 
 def start_cluster(network: Network) -> Connect:
     """Start a primary in each zone, and its replica in the next."""
     ports = [network.port(zone) for zone in (0, 1, 2, 1, 2, 0)]
-    nodes: list[redis.Redis] = []
+    nodes: list[Any] = []
     for port in ports:
         bus = network.port(port.zone)
         network.start(
@@ -137,7 +138,7 @@ def start_cluster(network: Network) -> Connect:
 
 def connect_to_cluster(ports: list[int]) -> redis.RedisCluster:
     """Connect with every node as a seed."""
-    seeds = [ClusterNode(HOST, port) for port in ports]
+    seeds = [ClusterNode(HOST, port) for port in ports]  # type: ignore[no-untyped-call]
     return redis.RedisCluster(startup_nodes=seeds, require_full_coverage=False, **REDIS_PY)
 
 

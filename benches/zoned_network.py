@@ -37,7 +37,8 @@ class Network(contextlib.ExitStack):
         self.failing_servers: list[int] = []
         self.failing_clients: list[int] = []
         self._loop = asyncio.new_event_loop()
-        self._links: set[asyncio.Task | None] = set()
+        # The loop itself keeps no task alive.
+        self._links: set[asyncio.Task[None] | None] = set()
         threading.Thread(target=self._loop.run_forever, daemon=True).start()
 
     def port(self, zone: int) -> Port:
@@ -58,7 +59,7 @@ class Network(contextlib.ExitStack):
         folder = self.enter_context(tempfile.TemporaryDirectory())
         file = Path(folder, "server.conf")
         file.write_text("\n".join([f"bind {HOST}", f"port {port.own}", f"dir {folder}", *lines, ""]))
-        command = [program(), file, *(["--sentinel"] if is_sentinel else [])]
+        command = [str(program()), str(file), *(["--sentinel"] if is_sentinel else [])]
         process = self.enter_context(subprocess.Popen(command, stdout=subprocess.DEVNULL))
         self.callback(process.kill)
         if port.zone == 0:

@@ -2746,7 +2746,7 @@ class Cache(Generic[_Value]):
 
         port: 0 to 65535; 0 picks a free one, see `Server.port`. A range
         picks its first free port, so that each of several processes gets
-        one: `serve(port=range(9100, 9120))`. A forked child may start its
+        one: `serve(port=range(9130, 9150))`. A forked child may start its
         own server.
 
         allow_remote: lets other machines read everything, including keys,

@@ -21,6 +21,8 @@ class CacheName(NamedTuple):
     @classmethod
     def selected(cls, urls: list[str], prefix: str) -> Self:
         """Raises ValueError for Sentinels."""
+        if "+sentinel://" in urls[0].lower():
+            raise ValueError("this is for a fleet, and Sentinel manages its own servers; nothing was done")
         return cls(Address.parse(each_url(urls)[0]).database, prefix)
 
     def __str__(self) -> str:
@@ -67,8 +69,10 @@ def as_entry_points(urls: list[str]) -> list[str]:
     return [re.sub(r"(?i)([?&](?:replicas|write_quorum)=)\d+", r"\1", url) for url in urls]
 
 
-def review_coverage(urls: list[str], prefix: str, *, names_others: bool, is_change: bool) -> None:
+def review_coverage(urls: list[str], prefix: str, *, names_others: bool = False, is_change: bool = False) -> None:
     """Name the URLs and the caches that a command leaves out. Raises CacheError for URLs of two separate fleets."""
+    if not names_others and len(each_url(urls)) == 1:
+        return
     try:
         selected = CacheName.selected(urls, prefix)
     except ValueError:
@@ -82,7 +86,7 @@ def review_coverage(urls: list[str], prefix: str, *, names_others: bool, is_chan
     if names_others and (is_fleet or (is_change and ids)):
         with contextlib.suppress(CacheError):
             if others := [str(name) for name in find_caches(urls) if name != selected]:
-                _note(
+                note(
                     f"these servers also hold {', '.join(others)}. To cover every cache, run `dccache fleet` with --all"
                 )
 
@@ -99,10 +103,11 @@ def _review_outsider(url: str, prefix: str, ids: dict[str, int]) -> None:
     its_ids, _ = _members([url], prefix)
     if its_ids and its_ids.keys().isdisjoint(ids):
         raise CacheError(
-            f"{mask_urls(url)} holds a separate cache with this prefix; nothing was done. Run the command once for each"
+            f"{mask_urls(url)} holds a separate cache with this prefix, which is unchanged. Give it its own command"
         )
-    _note(f"{escape_text(mask_urls(url))} is not a member, and is left out. Add it, or take it out of your URLs")
+    note(f"{escape_text(mask_urls(url))} is not a member, and is left out. Add it, or take it out of your URLs")
 
 
-def _note(text: str) -> None:
+def note(text: str) -> None:
+    """Print a remark that is no part of the result."""
     print(wrapped(f"Note: {text}."), file=sys.stderr)

@@ -17,6 +17,7 @@ from .. import Cache, CacheError, NoLiveNodeError, SerializationError, _core
 from .._base.options import is_local_url
 from .._base.text import escape_text, pluralize, print_error, quoted, wrapped
 from .absence import is_no_such_cache
+from .caches import review_coverage
 from .fleet import EXIT_FAILED, server_urls, start_server_command
 from .server_options import PREFIX_VARIABLE, add_prefix, add_server
 from .signing import KEY_VARIABLE, signing_conflict
@@ -102,6 +103,7 @@ def _open(arguments: argparse.Namespace, *, creates_cache: bool) -> Cache[Any]:
     if not creates_cache:
         # This fails if the cache does not exist.
         _core.look_at_servers(urls, prefix=prefix).close()
+        review_coverage(urls, prefix)
 
     signing_key = os.environ.get(KEY_VARIABLE) or None
     is_local = len(locations) == 1 and is_local_url(locations[0])

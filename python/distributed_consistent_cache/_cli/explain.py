@@ -7,6 +7,7 @@ from typing import Any, Final
 from .._base.text import duration, escape_strings, size, tables, wrapped
 from .._core import _label, look_at_servers
 from . import fleet, http_client
+from .caches import review_coverage
 
 HELP: Final = "show why a key is a hit or a miss, and the state of each replica"
 
@@ -38,6 +39,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _explain_on_servers(arguments: argparse.Namespace, urls: list[str], prefix: str) -> int:
+    review_coverage(urls, prefix)
     with look_at_servers(urls, prefix=prefix) as cache:
         explained = cache.explain(arguments.key).as_dict()
 

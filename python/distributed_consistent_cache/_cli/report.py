@@ -11,6 +11,7 @@ from typing import Final
 from .. import CacheError, _core
 from .._base.text import escape_text, print_error
 from .._report.command import add_output_arguments, show
+from .caches import review_coverage
 from .fleet import EXIT_FAILED, server_urls, start_server_command
 from .server_options import PREFIX_VARIABLE, add_prefix, add_server
 
@@ -48,7 +49,9 @@ def run(arguments: argparse.Namespace) -> int:
         if listed and len(listed["caches"]) != 1:
             return _list(arguments, listed["caches"])
 
-        with _core.look_at_servers(urls, prefix=listed["caches"][0] if prefix is None else prefix) as cache:
+        prefix = listed["caches"][0] if prefix is None else prefix
+        review_coverage(urls, prefix)
+        with _core.look_at_servers(urls, prefix=prefix) as cache:
             show(cache, vars(arguments), functools.partial(print, flush=True), **listed)
     except ValueError as error:
         parser.error(str(error))

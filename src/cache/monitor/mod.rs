@@ -8,7 +8,7 @@
 //!        |                 |                   |
 //!        +------------> routes.rs <------------+        hosts.rs: the Host check
 //!                          |
-//!                       serve.rs: HTTP on one thread    connection_limit.rs
+//!                       serve.rs: HTTP on one thread    connection_limit.rs, relay.rs
 //! ```
 //!
 //! Invariant: nothing here changes a cache, affects LRU order, or needs Python's GIL.

@@ -12,6 +12,10 @@
 //! Invariants: a partition's owners are in as many zones as possible. A fleet's keys are stored by this placement, so it
 //! must never change.
 
+use std::sync::Arc;
+
+use arc_swap::ArcSwapOption;
+
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::node_set::NodeSet;
 
@@ -19,19 +23,28 @@ use dcc_core::model::node_set::NodeSet;
 /// so that few partitions pass through a server that is near the mean.
 const GAPS: [u64; 8] = [256, 128, 64, 32, 16, 8, 4, 2];
 
+/// The last results, newest first. A change needs its present and its next ring many times: for the preview, the checks
+/// and each view. With 100 servers, computing them is most of its work.
+static RECENT: [ArcSwapOption<(Inputs, Vec<NodeId>)>; 2] = [const { ArcSwapOption::const_empty() }; 2];
+
+/// All that a result depends on.
+#[derive(PartialEq)]
+struct Inputs {
+    owner_count: usize,
+    members: Vec<(NodeId, u64)>,
+    zones: Vec<NodeSet>,
+    lists: Vec<NodeId>,
+}
+
 /// What is known about each server, by its id.
-struct Loads<'a> {
-    members: &'a [(NodeId, u64)],
-    zones: &'a [NodeSet],
+struct Loads {
     zone: [usize; NodeSet::IDS],
     weight: [u64; NodeSet::IDS],
     /// The partitions that it owns.
     held: [u64; NodeSet::IDS],
-    /// The servers that are emptier by this round's gap. Most donors have none, so their lists need no search.
-    emptier: [NodeSet; NodeSet::IDS],
 }
 
-impl Loads<'_> {
+impl Loads {
     fn zone_of(&self, server: NodeId) -> usize {
         self.zone[usize::from(server)]
     }
@@ -55,34 +68,12 @@ impl Loads<'_> {
             >= (self.held[taker] + gap / 2) * self.weight[donor]
     }
 
-    /// Updates `emptier` for each pair that includes this server.
-    fn compare(&mut self, server: NodeId, gap: u64) {
-        for &(other, _) in self.members {
-            self.compare_pair(server, other, gap);
-            self.compare_pair(other, server, gap);
-        }
-    }
-
-    fn compare_pair(&mut self, donor: NodeId, taker: NodeId, gap: u64) {
-        if self.is_fuller(donor, taker, gap) {
-            self.emptier[usize::from(donor)].insert(taker);
-        } else {
-            self.emptier[usize::from(donor)].remove(taker);
-        }
-    }
-
-    /// The emptier servers with which the owners are spread as widely as with `donor`.
-    fn takers(&self, owners: &[NodeId], donor: NodeId) -> NodeSet {
+    /// Whether the owners are spread as widely with `taker` in the place of `donor`.
+    fn keeps_spread(&self, owners: &[NodeId], donor: NodeId, taker: NodeId) -> bool {
         let owners_in = |zone| owners.iter().filter(|&&owner| self.zone_of(owner) == zone).count();
         let from = self.zone_of(donor);
-        let mut takers = self.emptier[usize::from(donor)];
-        for &owner in owners {
-            let to = self.zone_of(owner);
-            if !takers.is_empty() && to != from && owners_in(to) >= owners_in(from) {
-                takers = takers.difference(self.zones[to]);
-            }
-        }
-        takers
+        let to = self.zone_of(taker);
+        from == to || owners_in(to) < owners_in(from)
     }
 
     /// Gives the places of a partition's fuller owners to its first fallbacks that are emptier. Returns whether it did.
@@ -92,14 +83,10 @@ impl Loads<'_> {
 
         for position in (0..owner_count).rev() {
             let donor = owners[position];
-            let takers = self.takers(owners, donor);
-            if !takers.is_empty()
-                && let Some(taker) = fallbacks.iter_mut().find(|taker| takers.contains(**taker))
-            {
+            let may_take = |taker| self.is_fuller(donor, taker, gap) && self.keeps_spread(owners, donor, taker);
+            if let Some(taker) = fallbacks.iter_mut().find(|taker| may_take(**taker)) {
                 self.held[usize::from(donor)] -= 1;
                 self.held[usize::from(*taker)] += 1;
-                self.compare(donor, gap);
-                self.compare(*taker, gap);
                 std::mem::swap(&mut owners[position], taker);
                 has_changed = true;
             }
@@ -116,10 +103,6 @@ impl Loads<'_> {
 
         // Each transfer lowers the sum of the squared loads, so every round ends.
         for gap in GAPS {
-            for &(server, _) in self.members {
-                self.compare(server, gap);
-            }
-
             let mut has_changed = true;
             while has_changed {
                 has_changed = false;
@@ -140,13 +123,26 @@ pub(super) fn spread(lists: &mut [NodeId], replicas: u8, members: &[(NodeId, u64
         return;
     }
 
+    let inputs = Inputs {
+        owner_count,
+        members: members.to_vec(),
+        zones: zones.to_vec(),
+        lists: lists.to_vec(),
+    };
+    let mut recent = RECENT.iter().filter_map(ArcSwapOption::load_full);
+    if let Some(known) = recent.find(|known| known.0 == inputs) {
+        return lists.copy_from_slice(&known.1);
+    }
+
+    reorder(lists, owner_count, members, zones);
+    RECENT[1].store(RECENT[0].swap(Some(Arc::new((inputs, lists.to_vec())))));
+}
+
+fn reorder(lists: &mut [NodeId], owner_count: usize, members: &[(NodeId, u64)], zones: &[NodeSet]) {
     let mut loads = Loads {
-        members,
-        zones,
         zone: [0; NodeSet::IDS],
         weight: [0; NodeSet::IDS],
         held: [0; NodeSet::IDS],
-        emptier: [NodeSet::new(); NodeSet::IDS],
     };
     for &(server, weight) in members {
         loads.weight[usize::from(server)] = weight;

@@ -7,6 +7,10 @@
 mod assembler;
 mod constants;
 
+use std::sync::Arc;
+
+use arc_swap::ArcSwapOption;
+
 use assembler::Assembler;
 use constants::constants;
 
@@ -56,8 +60,15 @@ pub(crate) enum Script {
 
 /// The text of each script, as it is sent to a server.
 pub(crate) fn texts() -> impl Iterator<Item = String> {
-    let assembler = Assembler::new(&LIBRARY, constants());
-    SOURCES.into_iter().map(move |source| assembler.assemble(source))
+    // A command opens many clients. A `OnceLock` could stay locked in a forked child.
+    static TEXTS: ArcSwapOption<[String; SOURCES.len()]> = ArcSwapOption::const_empty();
+
+    let texts = TEXTS.load_full().unwrap_or_else(|| {
+        let assembler = Assembler::new(&LIBRARY, constants());
+        Arc::new(SOURCES.map(|source| assembler.assemble(source)))
+    });
+    TEXTS.store(Some(Arc::clone(&texts)));
+    Arc::unwrap_or_clone(texts).into_iter()
 }
 
 const SOURCES: [&str; 19] = [

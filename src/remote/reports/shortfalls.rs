@@ -60,6 +60,11 @@ impl Setup<'_> {
     }
 
     fn needs_fleet(&self) -> Option<String> {
+        if matches!(self.targets, [only] if only.data_node().zone().is_some()) {
+            return Some("its URL has a zone, but it is the only server, so its failure loses every key. Add others with `dccache fleet add`, \
+                 and list them all".to_owned());
+        }
+
         let wants_copies = self.replicas > 1 || matches!(self.write_quorum, Quorum::Majority | Quorum::Count(2..));
         // Settings for production also run on `local://`.
         (wants_copies && !self.targets.iter().all(Target::is_local)).then(|| {

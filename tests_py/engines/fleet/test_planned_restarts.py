@@ -94,7 +94,9 @@ def test_refill_reads_few_large_values_at_once_after_many_small_ones(start_serve
         assert cache.sync().converged
         assert restarted.ask("EXISTS", *(f"dcc:{key}" for key in rows)) == len(rows)
         # Whether a read had 30 keys. The log omits further ones.
-        return any(words[0] == b"MGET" and len(words) > 30 for _, _, _, words, *_ in source.ask("SLOWLOG", "GET", 100_000))
+        return any(
+            words[0] == b"MGET" and len(words) > 30 for _, _, _, words, *_ in source.ask("SLOWLOG", "GET", 100_000)
+        )
 
     assert refill({f"small {number}": number for number in range(500)})
     assert not refill({f"large {number}": os.urandom(200_000) for number in range(60)})

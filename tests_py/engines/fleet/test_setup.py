@@ -118,6 +118,11 @@ def test_check_warns_without_connecting(caplog, prefix, location, options, warni
     assert caplog.text.count(warning) == 1
 
 
+def test_zone_on_the_only_server_is_a_shortfall(connect, caplog, prefix):
+    connect(zoned().partition(",")[0], prefix=prefix)
+    wait_until(lambda: "it is the only server" in caplog.text)
+
+
 def test_flask_uses_its_database_on_every_server(start_server):
     fleet = ZonedServers(start_server, "abc")
     config = {

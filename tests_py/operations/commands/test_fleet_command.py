@@ -110,8 +110,10 @@ def test_command_does_not_create_a_missing_cache(three: list[servers.Server], gi
     urls = " ".join(server.url for server in three[::2][:given])
     for action in (["status"], ["check"], ["repair"], ["add", three[1].url], ["remove", "0"]):
         done = run(*action, "--server", urls, "--prefix", "absent:")
-        assert (done.returncode, done.stdout) == (1, "")
-        assert 'prefix "absent:"' in " ".join(done.stderr.split())
+        is_new_fleet = (action, given) == (["status"], 2)
+        said, other = (done.stdout, done.stderr) if is_new_fleet else (done.stderr, done.stdout)
+        assert (done.returncode, other) == (0 if is_new_fleet else 1, "")
+        assert 'prefix "absent:"' in " ".join(said.split())
     assert three[0].ask("DBSIZE") == 0
 
 
