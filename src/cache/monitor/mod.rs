@@ -8,7 +8,7 @@
 //!        |                 |                   |
 //!        +------------> routes.rs <------------+        hosts.rs: the Host check
 //!                          |
-//!                       serve.rs: HTTP on one thread    connection_limit.rs
+//!                       serve.rs: HTTP on one thread    connection_limit.rs, relay.rs
 //! ```
 //!
 //! Invariant: nothing here changes a cache, affects LRU order, or needs Python's GIL.
@@ -19,6 +19,8 @@ mod hosts;
 mod in_memory;
 pub mod metrics;
 mod process;
+#[doc(hidden)]
+pub mod relay;
 mod report;
 mod routes;
 pub mod serve;

@@ -47,6 +47,7 @@ mod repair;
 mod spread;
 mod stand_ins;
 mod standing;
+mod step_back;
 mod sweep;
 pub mod topology;
 pub mod view;

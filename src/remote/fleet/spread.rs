@@ -12,12 +12,29 @@
 //! Invariants: a partition's owners are in as many zones as possible. A fleet's keys are stored by this placement, so it
 //! must never change.
 
+use std::sync::Arc;
+
+use arc_swap::ArcSwapOption;
+
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::node_set::NodeSet;
 
 /// By how many partitions a donor must be fuller than the taker, in successive rounds. The large differences go first,
 /// so that few partitions pass through a server that is near the mean.
 const GAPS: [u64; 8] = [256, 128, 64, 32, 16, 8, 4, 2];
+
+/// The last results, newest first. A change needs its present and its next ring many times: for the preview, the checks
+/// and each view. With 100 servers, computing them is most of its work.
+static RECENT: [ArcSwapOption<(Inputs, Vec<NodeId>)>; 2] = [const { ArcSwapOption::const_empty() }; 2];
+
+/// All that a result depends on.
+#[derive(PartialEq)]
+struct Inputs {
+    owner_count: usize,
+    members: Vec<(NodeId, u64)>,
+    zones: Vec<NodeSet>,
+    lists: Vec<NodeId>,
+}
 
 /// What is known about each server, by its id.
 struct Loads {
@@ -106,6 +123,22 @@ pub(super) fn spread(lists: &mut [NodeId], replicas: u8, members: &[(NodeId, u64
         return;
     }
 
+    let inputs = Inputs {
+        owner_count,
+        members: members.to_vec(),
+        zones: zones.to_vec(),
+        lists: lists.to_vec(),
+    };
+    let mut recent = RECENT.iter().filter_map(ArcSwapOption::load_full);
+    if let Some(known) = recent.find(|known| known.0 == inputs) {
+        return lists.copy_from_slice(&known.1);
+    }
+
+    reorder(lists, owner_count, members, zones);
+    RECENT[1].store(RECENT[0].swap(Some(Arc::new((inputs, lists.to_vec())))));
+}
+
+fn reorder(lists: &mut [NodeId], owner_count: usize, members: &[(NodeId, u64)], zones: &[NodeSet]) {
     let mut loads = Loads {
         zone: [0; NodeSet::IDS],
         weight: [0; NodeSet::IDS],
