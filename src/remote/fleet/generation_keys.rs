@@ -35,6 +35,7 @@ struct GenerationKeyLookup {
     present: NodeSet,
     /// One of those has answered, and is in sync.
     has_live_answer: bool,
+    has_majorities: bool,
     /// How many of the generation key's owners have not answered.
     unanswered: usize,
 }
@@ -79,7 +80,7 @@ impl GenerationKeySearch {
             // So a put trusts a live owner, and the handoff removes a generation key which that owner has missed.
             if lookup.is_found || lookup.unanswered > 0 && (lookup.is_remove || was_result || !lookup.has_live_answer) {
                 dependents.generation_keys.push(lookup.generation_key);
-                if lookup.is_found || !lookup.has_live_answer {
+                if lookup.is_found || lookup.has_majorities && !lookup.has_live_answer {
                     dependents.with_dependents.push(lookup.write_index);
                 }
             } else if was_result {
@@ -165,6 +166,7 @@ impl<T: Transport> Fleet<T> {
                     is_found: false,
                     present: view.present_owners(hash).collect(),
                     has_live_answer: false,
+                    has_majorities: view.has_majorities(),
                     unanswered,
                 });
             }
