@@ -32,6 +32,7 @@ CASES: Final = {
     "cluster": Case("cluster"),
     "cluster-no-near": Case("cluster", has_near=False),
     "fleet": Case("fleet"),
+    "fleet-active": Case("fleet", call_seconds=1.0),
 }
 
 

@@ -287,6 +287,13 @@ def count(site, request, key, delta):
     return request.decr(key, -delta) if delta < 0 and "django" in site.api else request.incr(key, delta)
 
 
+@on_one_server("django")
+def test_float_counter_begins_at_zero_after_a_reset(site):
+    request = request_after_reset(site, "spent")
+    assert request.add("spent", 0.0, 600)
+    assert request.incr("spent", 2.5) == 2.5
+
+
 @on_one_server("Cache")
 def test_rejected_counter_does_not_outlive_its_ttl(site):
     request = request_after_reset(site, "attempts")
