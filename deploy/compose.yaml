@@ -33,4 +33,5 @@ services:
       DCCACHE_PREFIX: ${DCCACHE_PREFIX:?}
     healthcheck:
       test: [CMD, python, -c, "import urllib.request as r; r.urlopen('http://${CACHE_ADDRESS:?}:9120/readyz')"]
-    mem_limit: 400m
+    # A repair holds a few copies of one value, which can have a quarter of maxmemory.
+    mem_limit: 1536m

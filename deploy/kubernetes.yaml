@@ -57,7 +57,7 @@ spec:
             - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
             - {name: CACHE_PASSWORD, valueFrom: {secretKeyRef: {name: cache, key: password}}}
             - {name: CACHE_SECOND_PASSWORD, valueFrom: {secretKeyRef: {name: cache, key: second-password, optional: true}}}
-          # Outlasts the repair container's hook, which scans the servers.
+          # Outlasts the repair container's hook, which scans this server.
           lifecycle: {preStop: {exec: {command: [sleep, "30"]}}}
           volumeMounts: [{name: configuration, mountPath: /etc/dccache}]
           livenessProbe: {tcpSocket: {port: 6379}, failureThreshold: 6}
@@ -92,5 +92,6 @@ spec:
             timeoutSeconds: 10
             successThreshold: 3
             failureThreshold: 1
-          resources: {requests: {cpu: 100m, memory: 400Mi}, limits: {memory: 400Mi}}
+          # A repair holds a few copies of one value, which can have a quarter of maxmemory.
+          resources: {requests: {cpu: 100m, memory: 400Mi}, limits: {memory: 1536Mi}}
           securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}

@@ -291,6 +291,22 @@ fn backends(
     Ok(SelectedBackend::new(deployment, fleet))
 }
 
+/// The replicas with which this client would found a fleet.
+fn checked_replicas(targets: &[Target], ids: Option<&[NodeId]>, options: &Options) -> Result<u8, Error> {
+    let count = u8::try_from(targets.len()).unwrap_or(u8::MAX);
+    let replicas = options.replicas.unwrap_or(count.clamp(1, 2));
+    if ids.is_none() && !(1..=count).contains(&replicas) {
+        let is_in_url = targets.iter().any(|target| target.data_node().replicas().is_some());
+        let advice = if is_in_url {
+            ": list the URLs of all servers"
+        } else {
+            ""
+        };
+        return Err(invalid("replicas", replicas, format!("from 1 to {count}{advice}")));
+    }
+    Ok(replicas)
+}
+
 fn invalid(argument: &'static str, value: impl ToString, expected: impl Into<String>) -> Error {
     Error::Invalid {
         argument,
@@ -383,11 +399,7 @@ impl Servers {
         should_continue: ShouldContinue<'_>,
     ) -> Result<Arc<Self>, Error> {
         options.merge_urls(&targets, purpose, options.write_quorum != Quorum::One)?;
-        let count = u8::try_from(targets.len()).unwrap_or(u8::MAX);
-        let replicas = options.replicas.unwrap_or(count.clamp(1, 2));
-        if ids.is_none() && !(1..=count).contains(&replicas) {
-            return Err(invalid("replicas", replicas, format!("from 1 to {count}")));
-        }
+        let replicas = checked_replicas(&targets, ids, &options)?;
         if options.timeout < Duration::from_millis(1) {
             return Err(invalid(
                 "timeout",

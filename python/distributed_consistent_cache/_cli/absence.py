@@ -56,6 +56,7 @@ def explain_absence(error: CacheError, urls: list[str], prefix: str) -> Absence:
         message = f"{cause} {_quoted(prefix)}: {'; '.join(silent)}"
     elif prefix in prefixes:
         message = f"the cache with the prefix {_quoted(prefix)} has no member list: it is on one server, or is starting"
+        message += ". If that lasts, add the other servers to it, or delete its keys"
     elif prefixes:
         message = f"{finding}. They have {', '.join(map(_quoted, prefixes))}"
     else:

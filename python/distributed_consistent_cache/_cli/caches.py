@@ -3,13 +3,16 @@
 import contextlib
 import re
 import sys
-from typing import Any, NamedTuple, Self
+import threading
+from typing import Any, Final, NamedTuple, Self
 
 from .._base.options import url_option
 from .._base.text import escape_text, wrapped
 from .._core import Cache, CacheError, _list_databases, _ServerOps, list_caches, look_at_servers, mask_urls
 from .absence import each_url
 from .readiness import Address
+
+_PROBE_REVIEW_SECONDS: Final = 2.0
 
 
 class CacheName(NamedTuple):
@@ -86,9 +89,26 @@ def review_coverage(urls: list[str], prefix: str, *, names_others: bool = False,
     if names_others and (is_fleet or (is_change and ids)):
         with contextlib.suppress(CacheError):
             if others := [str(name) for name in find_caches(urls) if name != selected]:
-                note(
+                _note(
                     f"these servers also hold {', '.join(others)}. To cover every cache, run `dccache fleet` with --all"
                 )
+
+
+def review_briefly(urls: list[str], prefix: str, *, names_others: bool) -> None:
+    """`review_coverage` for a probe or a service, which must not wait for a long scan or a silent server."""
+
+    def review() -> None:
+        try:
+            review_coverage(urls, prefix, names_others=names_others)
+        except CacheError as error:
+            _note(escape_text(str(error)))
+        except ValueError:
+            # The command itself reports an invalid URL.
+            return
+
+    thread = threading.Thread(target=review, daemon=True)
+    thread.start()
+    thread.join(_PROBE_REVIEW_SECONDS)
 
 
 def _members(urls: list[str], prefix: str) -> tuple[dict[str, int], bool]:
@@ -105,9 +125,9 @@ def _review_outsider(url: str, prefix: str, ids: dict[str, int]) -> None:
         raise CacheError(
             f"{mask_urls(url)} holds a separate cache with this prefix, which is unchanged. Give it its own command"
         )
-    note(f"{escape_text(mask_urls(url))} is not a member, and is left out. Add it, or take it out of your URLs")
+    _note(f"{escape_text(mask_urls(url))} is not a member, and is left out. Add it, or take it out of your URLs")
 
 
-def note(text: str) -> None:
+def _note(text: str) -> None:
     """Print a remark that is no part of the result."""
     print(wrapped(f"Note: {text}."), file=sys.stderr)

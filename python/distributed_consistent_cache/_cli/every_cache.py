@@ -3,7 +3,7 @@
 Ids are those of the selected cache, and are translated by address. That cache comes last, so a command that has stopped
 halfway can be repeated.
 
-Invariant: nothing is changed unless every cache can be opened.
+Invariant: no member list is changed unless every cache can be opened.
 """
 
 import argparse
@@ -16,6 +16,7 @@ from typing import Any
 
 from .._core import CacheError
 from . import readiness
+from .absence import explain_absence
 from .caches import CacheName, find_caches, id_of, member_ids
 from .readiness import Address, Readiness
 
@@ -47,7 +48,7 @@ def run(
     """Call the command for each cache, and return the worst exit code. A change stops at its first failure."""
     selected = CacheName.selected(urls, prefix)
     names = sorted(find_caches(urls), key=lambda name: name == selected) or [selected]
-    is_change = arguments.action not in {"status", "check"}
+    is_change = arguments.action not in {"status", "check", "repair"}
     ids = {name: _open(name, urls) for name in names} if is_change else {}
     plan = {name: _translate(arguments, name, ids.get(name, {}), ids.get(selected, {})) for name in names}
 
@@ -84,10 +85,8 @@ def _open(name: CacheName, urls: list[str]) -> dict[str, int]:
         with name.observe(urls) as cache:
             return member_ids(cache)
     except CacheError as error:
-        raise CacheError(
-            f"the cache {name} cannot be opened as a fleet ({error}); nothing was changed. Give this login its prefix, "
-            "add these servers to it, or delete its keys"
-        ) from None
+        reason = explain_absence(error, name.urls(urls), name.prefix).message
+        raise CacheError(f"nothing was changed, because {name} cannot be opened: {reason}") from None
 
 
 def _translate(

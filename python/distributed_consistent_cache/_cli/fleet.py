@@ -45,7 +45,7 @@ from .._base.text import (
 from .._base.zones import tolerance_lines, zone_rows
 from . import every_cache, placement, readiness, step_back, watch
 from .absence import explain_absence, is_no_such_cache
-from .caches import as_entry_points, review_coverage
+from .caches import as_entry_points, review_briefly, review_coverage
 from .progress import Progress
 from .server_options import PREFIX_VARIABLE, SERVERS_VARIABLE, add_prefix, add_server
 
@@ -194,7 +194,9 @@ def _run_action(arguments: argparse.Namespace, urls: list[str], prefix: str) -> 
 
     # A local cache repairs all its prefixes, and removes a node from all of them.
     is_local = is_local_url(start_server_command(arguments)[0])
-    if not is_local:
+    if not is_local and arguments.action in {"ready", "step-back"} and arguments.url:
+        review_briefly(urls, prefix, names_others=not arguments.all)
+    elif not is_local:
         review_coverage(urls, prefix, names_others=not arguments.all, is_change=arguments.action in CHANGES)
 
     if arguments.action == "ready":

@@ -127,7 +127,8 @@ def check(urls: list[str], prefix: str, server: Address | None) -> Readiness:
     """Ask the servers once. Changes nothing."""
     try:
         with look_at_servers(urls, prefix=prefix) as observer:
-            return judge_cache(observer, server)
+            is_ready, reason = judge_cache(observer, server)
+            return Readiness(is_ready, ". Warning: ".join([reason, *_ServerOps.shortfalls(observer)]))
     except CacheError as error:
         return judge_absence(explain_absence(error, urls, prefix), urls, server)
 

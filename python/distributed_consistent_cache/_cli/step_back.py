@@ -6,10 +6,13 @@ A call that a stopping server decides has an unknown outcome, and an `incr` cann
 import argparse
 import json
 import time
+from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
+from .._base.options import url_option
 from .._base.text import escape_text, wrapped
 from .._core import CacheError, _ServerOps
+from .absence import each_url
 from .caches import CacheName, find_caches, id_of, member_ids
 from .readiness import Address
 
@@ -21,14 +24,24 @@ _TRIES: Final = 3
 
 def run(arguments: argparse.Namespace, urls: list[str], prefix: str) -> bool:
     """Hand over in each cache, and wait for the clients. Returns whether all have."""
-    # This refuses a list.
-    Address.parse(arguments.url)
-    names = find_caches(urls) if arguments.all else [CacheName.selected(urls, prefix)]
-    problems = [f"{name}: {problem}" for name in names if (problem := _hand_over(name, urls, arguments.url))]
-    if len(problems) < len(names):
+    urls = each_url(urls)
+    position = Address.parse(arguments.url).position_in(urls)
+    # It decides only for caches that it holds, so the others need no scan.
+    scanned = urls if position is None else [urls[position]]
+    names = find_caches(scanned) if arguments.all else [CacheName.selected(urls, prefix)]
+
+    # Each cache would wait for a silent server in turn.
+    with ThreadPoolExecutor() as threads:
+        outcomes = threads.map(lambda name: _hand_over(name, urls, arguments.url), names)
+        problems = [f"{name}: {problem}" for name, problem in zip(names, outcomes, strict=True) if problem]
+    if names:
         time.sleep(_HANDOVER_SECONDS)
 
-    text = f"The server may still decide for {'; '.join(problems)}" if problems else "The other replicas decide now."
+    text = (
+        f"Stopping this server can fail calls of {'; '.join(problems)}"
+        if problems
+        else "The other replicas decide now."
+    )
     print(json.dumps({"well": not problems, "problems": problems}) if arguments.json else wrapped(escape_text(text)))
     return not problems
 
@@ -42,6 +55,10 @@ def _hand_over(name: CacheName, urls: list[str], url: str) -> str:
                 return "no member has this URL"
             if not any(_ServerOps.step_back(cache, server) for _ in range(_TRIES)):
                 return "it does not answer, or is in no fleet"
-            return "" if _ServerOps.peek(cache)[0].servers_may_fail else "some keys have no second live replica"
+
+            quorum = (url_option(" ".join(urls), "write_quorum") or "").lower()
+            needed = int(quorum) if quorum.isdecimal() else {"majority": cache.replicas // 2 + 1}.get(quorum, 1)
+            left = _ServerOps.peek(cache)[0].servers_may_fail or 0
+            return "" if left >= needed else "too few live replicas would be left"
     except CacheError as error:
         return str(error)

@@ -18,10 +18,10 @@ from typing import Any, Final
 from .._base.http_server import Response, serve
 from .._base.text import escape_text, server_fields
 from .._base.zones import tolerance_fields
-from .._core import Cache, CacheError, _label, _ServerOps
+from .._core import Cache, _label, _ServerOps
 from .._report.command import port_number
 from .._report.metrics import CONTENT_TYPE
-from .caches import CacheName, note, review_coverage
+from .caches import CacheName, review_briefly
 from .readiness import Address, Readiness
 from .watch_service import AllServices, Service
 
@@ -68,11 +68,7 @@ def run(arguments: argparse.Namespace, urls: list[str], prefix: str) -> int:
             if not arguments.json:
                 print(f"Serving {url}metrics and {url}readyz", flush=True)
 
-        try:
-            review_coverage(urls, prefix, names_others=not arguments.all)
-        except CacheError as error:
-            # A stale URL must not stop the repair of the others.
-            note(escape_text(str(error)))
+        review_briefly(urls, prefix, names_others=not arguments.all)
         _print_changes(service, as_json=arguments.json)
     return 0
 

@@ -17,12 +17,17 @@ SCAN_SHARE: Final = 0.1
 # The search for further caches never ends, so it gets less.
 SEARCH_SHARE: Final = 0.01
 SEARCH_PAUSE_SECONDS_MIN: Final = 5.0
+SEARCH_PAUSE_SECONDS_MAX: Final = 120.0
 
+_SEARCHING: Final = "the servers are being searched for caches"
 _WAITING: Final = """\
 # HELP dcc_repair_waiting 1 while the repair service waits for its servers to answer, or for a cache on them.
 # TYPE dcc_repair_waiting gauge
 dcc_repair_waiting{{reason="servers"}} {servers:d}
 dcc_repair_waiting{{reason="cache"}} {cache:d}
+# HELP dcc_repair_unready_caches The caches of the repair service with a server that is not live, or with moving keys.
+# TYPE dcc_repair_unready_caches gauge
+dcc_repair_unready_caches {unready}
 """
 
 
@@ -80,11 +85,16 @@ class Service:
 
     def metrics(self) -> str:
         """Return OpenMetrics text."""
-        if self.client is not None:
-            return _WAITING.format(servers=False, cache=False) + self.client.metrics()
+        return _metrics([self])
 
-        is_silent = bool(self.absence.silent)
-        return _WAITING.format(servers=is_silent, cache=not is_silent) + "# EOF\n"
+
+def _metrics(services: list[Service]) -> str:
+    """Return the gauges of all these services, and the metrics of the first cache. All have the same servers."""
+    clients = [service.client for service in services if service.client is not None]
+    are_silent = [bool(service.absence.silent) for service in services if service.client is None]
+    unready = sum(not judge_cache(client, None).is_ready for client in clients)
+    gauges = _WAITING.format(servers=any(are_silent) or not services, cache=not all(are_silent), unready=unready)
+    return gauges + (clients[0].metrics() if clients else "# EOF\n")
 
 
 class AllServices:
@@ -96,15 +106,19 @@ class AllServices:
         self._selected = CacheName.selected(urls, prefix)
         # Other threads read this, so it is replaced and never changed.
         self._services: dict[CacheName, Service] = {}
-        self._problem = "the servers have not been searched for caches yet"
+        self._problem = _SEARCHING
         self._next_search = 0.0
         self._searched: set[str] = set()
 
     def poll(self) -> dict[CacheName | None, Service]:
         """Search if that is due, or a server is back. Returns the service of each cache."""
-        if time.monotonic() >= self._next_search or self._reached() - self._searched:
+        reached = self._reached()
+        returned = list(reached - self._searched)
+        if returned and (self._server is None or self._server.position_in(returned) is not None):
+            self._problem = _SEARCHING
+        if returned or time.monotonic() >= self._next_search:
             self._search()
-        self._searched = self._reached()
+        self._searched = reached
 
         for service in self._services.values():
             service.poll()
@@ -131,7 +145,7 @@ class AllServices:
             for name in sorted(names) or [self._selected]
         }
         self._problem = problem
-        self._next_search = time.monotonic() + pause
+        self._next_search = time.monotonic() + min(pause, SEARCH_PAUSE_SECONDS_MAX)
 
     def close(self) -> None:
         for service in self._services.values():
@@ -144,7 +158,6 @@ class AllServices:
         return combine({name: service.readiness() for name, service in self._services.items()})
 
     def metrics(self) -> str:
-        """Return the metrics of the selected cache, or else of the first. All have the same servers."""
+        """Return OpenMetrics text, with the selected cache's details."""
         services = self._services
-        service = services.get(self._selected) or next(iter(services.values()), None)
-        return (service or Service(self._urls, self._selected.prefix, None)).metrics()
+        return _metrics([services[name] for name in sorted(services, key=lambda name: name != self._selected)])

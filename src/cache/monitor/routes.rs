@@ -144,7 +144,7 @@ impl Routes for Router {
 /// The response to a request for another host, or with a method that writes.
 pub(super) fn refusal(request: &Request<Incoming>, listening_at: Option<IpAddr>) -> Option<HttpResponse> {
     if !is_host_allowed(request, listening_at) {
-        let why = "This server accepts only its own machine's names in the Host header. Use metrics_only or allow_remote to accept others.\n";
+        let why = "This server accepts only its own machine's names in the Host header. Use metrics_only or allow_remote (in a command, --host) to accept others.\n";
         return Some(text(StatusCode::FORBIDDEN, why));
     }
 

@@ -285,19 +285,7 @@ pub(crate) fn parse_options(servers: usize, targets: &[Target], arguments: Argum
         .find_map(Target::connect_timeout)
         .or(options.connect_timeout);
 
-    if let Some(replicas) = arguments.replicas {
-        let replicas_max = servers.min(100) as u64;
-        let count = convert::int_in_range(
-            "replicas",
-            replicas,
-            1..=replicas_max,
-            &format!("from 1 to {replicas_max}"),
-        )?;
-        options.replicas = Some(count as u8);
-    }
-
-    let in_urls = targets.iter().find_map(|target| target.data_node().replicas());
-    let replicas = options.replicas.or(in_urls).unwrap_or(servers.min(2) as u8);
+    parse_replication(&mut options, servers, targets, &arguments)?;
     if let Some(prefix) = arguments.prefix {
         let Ok(text) = prefix.cast::<PyString>() else {
             return Err(convert::wrong_type("prefix", "str", prefix));
@@ -324,6 +312,34 @@ pub(crate) fn parse_options(servers: usize, targets: &[Target], arguments: Argum
         options.remember_removes = parse_duration("remember_removes", time)?;
     }
 
+    if let Some(ttl) = arguments.default_ttl
+        && let Ttl::For(ttl) = convert::explicit_ttl("default_ttl", ttl)?
+    {
+        options.default_ttl = Some(ttl);
+    }
+    Ok(options)
+}
+
+/// Sets the replicas and the quorums, from the arguments and the URLs.
+fn parse_replication(
+    options: &mut Options,
+    servers: usize,
+    targets: &[Target],
+    arguments: &Arguments<'_, '_>,
+) -> PyResult<()> {
+    if let Some(replicas) = arguments.replicas {
+        let replicas_max = servers.min(100) as u64;
+        let count = convert::int_in_range(
+            "replicas",
+            replicas,
+            1..=replicas_max,
+            &format!("from 1 to {replicas_max}"),
+        )?;
+        options.replicas = Some(count as u8);
+    }
+
+    let in_urls = targets.iter().find_map(|target| target.data_node().replicas());
+    let replicas = options.replicas.or(in_urls).unwrap_or(servers.min(2) as u8);
     let quorum = |argument, value: Option<&Bound<'_, PyAny>>| {
         value.map_or(Ok(Quorum::One), |value| convert::quorum(argument, value, replicas))
     };
@@ -343,12 +359,7 @@ pub(crate) fn parse_options(servers: usize, targets: &[Target], arguments: Argum
         }));
     }
 
-    if let Some(ttl) = arguments.default_ttl
-        && let Ttl::For(ttl) = convert::explicit_ttl("default_ttl", ttl)?
-    {
-        options.default_ttl = Some(ttl);
-    }
-    Ok(options)
+    Ok(())
 }
 
 fn parse_flag(argument: &str, value: Option<&Bound<'_, PyAny>>, default: bool) -> PyResult<bool> {

@@ -48,9 +48,13 @@ impl Setup<'_> {
     /// An option at the end of a list belongs to the last URL only.
     fn uneven_urls(&self) -> Vec<String> {
         let on_network = || self.targets.iter().map(Target::data_node).filter(|url| !url.is_local());
+        let tls = on_network().filter_map(Endpoint::tls);
+        let tls = tls.map(|tls| (tls.verification, tls.ca_file.is_some(), tls.identity.is_some()));
         let options = [
             ("database", differ(on_network().map(Endpoint::database))),
             ("use of TLS", differ(on_network().map(Endpoint::has_tls))),
+            ("TLS options", differ(tls)),
+            ("use of a login", differ(on_network().map(Endpoint::has_login))),
             ("socket_timeout", differ(on_network().filter_map(Endpoint::timeout))),
         ];
         let uneven = options.into_iter().filter(|&(_, differs)| differs);
@@ -194,6 +198,20 @@ impl Servers {
             read_quorum: settings.read_quorum,
             has_near: settings.near.is_some(),
         };
-        setup.shortfalls()
+        let mut found = setup.shortfalls();
+
+        let members = roster
+            .servers
+            .iter()
+            .filter_map(|server| server.member.address.parse::<Endpoint>().ok());
+        let given = self.targets().iter().map(|target| target.data_node().database());
+        if differ(members.map(|member| member.database())) && !differ(given) {
+            found.push(
+                "the existing fleet uses different databases on its servers, so it can share entries with another \
+                 cache. Do not add those servers again: choose a new prefix"
+                    .to_owned(),
+            );
+        }
+        found
     }
 }

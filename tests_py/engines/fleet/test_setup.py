@@ -109,6 +109,8 @@ def test_shortfall_is_logged_once_by_the_check_or_the_client(connect, caplog, pr
     [
         ("redis://127.0.0.1:1,redis://127.0.0.1:2/1", {}, "differ in their database"),
         ("redis://127.0.0.1:1,redis://127.0.0.1:2?ssl=true", {}, "differ in their use of TLS"),
+        ("redis://127.0.0.1:1,redis://127.0.0.1:2?password=x", {}, "differ in their use of a login"),
+        ("rediss://127.0.0.1:1,rediss://127.0.0.1:2?ssl_cert_reqs=none", {}, "differ in their TLS options"),
         ("redis+sentinel://127.0.0.1:1/shop?write_quorum=majority", {}, "have no effect"),
         ("unix:///a?zone=a,unix:///b?zone=b", {"CLIENT_CLASS": DEFAULT_CLIENT}, "only the first URL"),
     ],
@@ -121,6 +123,13 @@ def test_check_warns_without_connecting(caplog, prefix, location, options, warni
 def test_zone_on_the_only_server_is_a_shortfall(connect, caplog, prefix):
     connect(zoned().partition(",")[0], prefix=prefix)
     wait_until(lambda: "it is the only server" in caplog.text)
+
+
+def test_fleet_that_was_founded_in_mixed_databases_is_a_shortfall(start_server, connect, caplog):
+    first, second = ZonedServers(start_server, "ab").urls
+    connect([f"{first}&db=2", second])
+    connect([f"{first}&db=2", f"{second}&db=2"])
+    wait_until(lambda: "choose a new prefix" in caplog.text)
 
 
 def test_flask_uses_its_database_on_every_server(start_server):

@@ -69,6 +69,13 @@ def test_one_url_of_the_production_setup_is_enough(fleet):
 
 
 @pytest.mark.slow
+def test_commands_before_a_restart_say_that_it_would_break_the_majority(fleet):
+    urls = [f"{url}&write_quorum=majority" for url in fleet.urls]
+    assert "write_quorum" in run(urls, "ready", "--all").stdout
+    assert [run(given, "step-back", urls[0], "--all").returncode for given in (fleet.urls, urls)] == [0, 3]
+
+
+@pytest.mark.slow
 def test_ids_are_translated_by_address(fleet, start_server):
     # Here, the server of zone b has the id 0.
     fill(fleet.urls[1:], SECOND)

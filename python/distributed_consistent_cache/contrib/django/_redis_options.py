@@ -112,9 +112,8 @@ class Translation:
             del self.urls[1:]
         elif client.startswith("django_redis.") and not client.endswith(".ShardClient") and not names_fleet:
             self.warnings.append(
-                "with this CLIENT_CLASS, only the first URL of LOCATION is used, and its server's failure loses every "
-                "key. If the others are read replicas, remove them. For a fleet, add them with `dccache fleet add`, "
-                "and remove CLIENT_CLASS"
+                "with this CLIENT_CLASS, only the first URL of LOCATION is used. If the others are read replicas, "
+                "remove them. For a fleet, add them with `dccache fleet add`, and remove CLIENT_CLASS"
             )
             del self.urls[1:]
         elif not (client or names_fleet or "replicas" in options or url_option(listed, "zone")):
