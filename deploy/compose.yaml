@@ -34,4 +34,4 @@ services:
     healthcheck:
       test: [CMD, python, -c, "import urllib.request as r; r.urlopen('http://${CACHE_ADDRESS:?}:9120/readyz')"]
     # A repair holds a few copies of one value, which can have a quarter of maxmemory.
-    mem_limit: 1536m
+    mem_limit: 1024m

@@ -93,5 +93,5 @@ spec:
             successThreshold: 3
             failureThreshold: 1
           # A repair holds a few copies of one value, which can have a quarter of maxmemory.
-          resources: {requests: {cpu: 100m, memory: 400Mi}, limits: {memory: 1536Mi}}
+          resources: {requests: {cpu: 100m, memory: 400Mi}, limits: {memory: 1024Mi}}
           securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}

@@ -25,7 +25,7 @@ use dcc_remote::protocol::durability::{EpochReport, Persistence, Promotion, Repl
 use dcc_remote::protocol::mandate::KeyGroup;
 use dcc_remote::protocol::member::{MemberId, Rank};
 use dcc_remote::protocol::monitoring::Monitoring;
-use dcc_remote::protocol::record::{HEADER_BYTES, Header, Record};
+use dcc_remote::protocol::record::{Header, Record};
 use dcc_remote::protocol::request::{
     ClearState, Heartbeat, Hello, LeaseKind, MetadataKey, MissedWrites, Request, Response, Sweep,
 };
@@ -296,6 +296,7 @@ impl Server {
             Request::EndResync(subject, ticket) => self.end_resync(subject, ticket, self.clock_us(now_us) / 1000),
             Request::Touch(keys) => self.count_existing(&keys, now_us),
             Request::Usage(_, key) => self.usage(&key, now_us),
+            Request::Monitor(Monitoring::RecordBytes(key)) => self.record_bytes(&key, now_us),
             Request::SetUsage(_, usages) => self.set_usage(usages, now_us),
             Request::Topology => self.topology(),
             Request::TopologyCopy => self.topology_copy(),
@@ -366,12 +367,6 @@ impl Server {
             }
             Request::Evictions => return Response::Number(Some(self.evictions)),
             Request::KeyCount => return Response::Number(Some(self.memory.records.len() as u64)),
-            Request::Monitor(Monitoring::RecordBytes(key)) => {
-                let bytes = self
-                    .held(&key, now_us)
-                    .map_or(0, |record| HEADER_BYTES + record.value.len());
-                return Response::Strings(vec![bytes.to_string().into_bytes()]);
-            }
             Request::SetHistory(number, id) => self.memory.metadata_mut(number).history = Some(id),
             Request::Delete(key) => self.purge(&key, Header::clear(Timestamp::MAX, u64::MAX), now_us),
             Request::Purge(key, cleared) => {

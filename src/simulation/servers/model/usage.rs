@@ -2,6 +2,7 @@
 
 use super::Server;
 use dcc_remote::protocol::eviction::KeyUsage;
+use dcc_remote::protocol::record::HEADER_BYTES;
 use dcc_remote::protocol::request::{Memory, Response};
 
 impl Server {
@@ -32,6 +33,14 @@ impl Server {
         let now_ms = self.clock_us(now_us) / 1000;
         let record = self.held(key, now_us);
         Response::Number(record.map(|record| now_ms.saturating_sub(record.header.written_ms) / 1000))
+    }
+
+    /// `STRLEN`.
+    pub(super) fn record_bytes(&self, key: &[u8], now_us: u64) -> Response {
+        let bytes = self
+            .held(key, now_us)
+            .map_or(0, |record| HEADER_BYTES + record.value.len());
+        Response::Strings(vec![bytes.to_string().into_bytes()])
     }
 
     /// `RESTORE` leaves a record as it is, but invalidates its key.
