@@ -237,12 +237,16 @@ def test_service_ends_cleanly_while_it_waits_for_its_servers(socket_folder):
         assert 'dcc_repair_waiting{reason="servers"} 1' in ask("/metrics")[1]
 
 
-def test_service_drops_clients_that_never_finish_a_request(socket_folder):
+def test_service_limits_its_clients_and_their_headers(socket_folder):
     port = servers.free_port()
     with service(f"unix://{socket_folder}/none", port=port) as ask, contextlib.ExitStack() as stack:
         clients = [stack.enter_context(socket.create_connection(("127.0.0.1", port), 60)) for _ in range(70)]
         assert ask("/metrics")[0] == 200
         assert select.select(clients, [], [], 0)[0]
+
+        with socket.create_connection(("127.0.0.1", port), 60) as client, contextlib.suppress(ConnectionError):
+            client.sendall(b"GET /metrics HTTP/1.1\r\n" + b"A: %s\r\n" % (b"a" * 60_000) * 10 + b"\r\n")
+            assert b" 200 " not in client.recv(20)
 
 
 @pytest.mark.slow
