@@ -308,6 +308,25 @@ fn put_raises_if_its_client_is_cut_off_before_it_removes_the_generation_key() {
 }
 
 #[test]
+fn retry_that_has_waited_for_a_silent_replica_inspects_its_key_again() {
+    let (servers, minority, majority) = majorities();
+    set(&majority, "price", 1);
+    cut_off(&minority, &[0, 1]);
+    assert!(try_write(&minority, "price", 2, Condition::Always).is_err());
+    cut_off(&minority, &[]);
+
+    // While the inspection waits for server 2, a later value comes and goes.
+    minority.backend.transport().cut_off_from.replace(vec![2]);
+    servers.after_round_trip(move |servers| {
+        set(&majority, "price", 3);
+        evict_on_majority(servers, "price");
+        block_on(servers.sleep(1_100));
+    });
+    block_on(minority.recover());
+    assert_eq!(numbers(&servers, "price"), [None, None, Some(3)]);
+}
+
+#[test]
 fn minority_trusts_no_generation_key() {
     let (_servers, minority, _) = majorities();
     let generation_key = String::from_utf8(minority.backend.generation_key(key("price"))).expect("text");

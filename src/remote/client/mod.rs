@@ -24,6 +24,7 @@ pub mod generation_ttls;
 mod get;
 mod guarded_set;
 pub mod increment;
+mod journaling;
 pub mod key_scan;
 pub mod locks;
 mod operations;

@@ -3,7 +3,7 @@
 //! A *computed result* comes from a fill. It must not be stale, and may always be a miss. Any other entry is a *stored
 //! value*, such as a session, a counter or a lock. For that, a false miss is a fault too.
 //!
-//! 1. Every put and remove enters the journal (`recovery/journal.rs`). One that failed is retried until it arrives,
+//! 1. Every put and remove enters the journal (`journaling.rs`). One that failed is retried until it arrives,
 //!    also at exit (`exit.rs`). So is one that a fleet's stand-in took, except at exit.
 //! 2. Heartbeats show when a server has restarted or failed over (`recovery/history/`). Each client then replays what
 //!    the server may lack: its journal from the replica's offset, the last checkpoint, or the start of an empty server.
@@ -23,34 +23,28 @@
 //! All of those begin an epoch, and a client that saw none of this finds the stored history id outdated.
 //! `docs/reference/limits.md` and `src/limits.md` have the limits.
 
-use std::sync::Arc;
-
 use super::requirement::{Requirement, may_hold_older, replaced_by, requirement_of};
 use super::{Client, deliveries};
-use crate::backend::write_kind::Journaled;
-use crate::backend::{
-    Backend, Replica, ReplicaContent, WriteKind, WriteOptions, WriteOutcome, replies_required, writes,
-};
+use crate::backend::{Backend, Replica, ReplicaContent, WriteKind, WriteOptions, WriteOutcome, replies_required};
 use crate::protocol::member::State;
-use crate::protocol::record::{Header, Record};
+use crate::protocol::record::{EXPIRED_GRACE_MIN_MS, Header, Record};
 use crate::protocol::request::{Request, Response};
 use crate::protocol::transport::send_request;
 use crate::recovery::delivery::Delivery;
 use crate::recovery::failed_puts::Finding;
 use crate::recovery::history::UnverifiedServer;
 use crate::recovery::invalidation::Invalidation;
-use crate::recovery::journal::{KEPT_BYTES_MAX, KeptRecord, PendingInvalidation, RepeatReason, Repeated};
-use dcc_core::model::error::Error;
+use crate::recovery::journal::{PendingInvalidation, RepeatReason, Repeated};
 use dcc_core::model::generation_key;
 use dcc_core::model::hybrid_clock::is_past_clock_timestamp;
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::key::Key;
 use dcc_core::model::node_set::NodeSet;
 use dcc_core::model::value::Value;
-use dcc_core::model::version::{Timestamp, Version};
-use dcc_core::model::write::{Condition, Write};
+use dcc_core::model::version::Timestamp;
+use dcc_core::model::write::Write;
 
-const LOG_TARGET: &str = "distributed_consistent_cache::remote::client::recovery";
+pub(super) const LOG_TARGET: &str = "distributed_consistent_cache::remote::client::recovery";
 
 /// Pending invalidations are repeated in batches of this size.
 const BATCH_KEYS: usize = 1_000;
@@ -68,211 +62,6 @@ struct BatchProgress<'a> {
 }
 
 impl<B: Backend> Client<B> {
-    /// Records the result of a write in the journal. `losses` is the journal's count from before the write.
-    pub(super) fn journal_write(
-        &self,
-        write: &Write<'_>,
-        result: &Result<WriteOutcome, Error>,
-        options: &WriteOptions,
-        losses: u64,
-    ) {
-        let is_fill = match options.rules_of(write).journaled {
-            Journaled::Always => false,
-            Journaled::IfReplacing => true,
-            Journaled::Never => return,
-        };
-
-        let version = result.as_ref().map_or(write.version, |outcome| outcome.version);
-        let timestamp = version.timestamp;
-        let kept = || {
-            if is_fill {
-                None
-            } else {
-                self.record_to_keep(write, version)
-            }
-        };
-
-        let put = write.value.map(|_| version);
-        let invalidation = put.map_or(Invalidation::Remove(timestamp), Invalidation::Put);
-
-        let is_acknowledged = match result {
-            Ok(outcome) => outcome.newest && (!is_fill || outcome.was_live),
-            // `locks.rs` enters a release itself.
-            Err(_) if matches!(write.only, Condition::IfHolder(_)) => false,
-            // A conditional put may not have been meant to happen.
-            Err(Error::NoLiveNode | Error::Quorum { .. } | Error::Server { .. } | Error::ServerFull { .. })
-                if !is_fill && (write.value.is_none() || !write.only.is_conditional()) =>
-            {
-                let may_have_arrived = matches!(result, Err(Error::Quorum { .. }));
-                let lacks_quorum = matches!(result, Err(Error::Quorum { required: 2.., .. }));
-                let invalidation = match write.only.seen() {
-                    Some(seen) => Invalidation::Remove(seen),
-                    // A generation key must change even if the put cannot overwrite it.
-                    None if write.by_clock && generation_key::is_generation_key(write.key.bytes()) => {
-                        self.invalidation_for_unsent_delete(timestamp)
-                    }
-                    // A full server has kept a stored value. A pending put would hide it until there is room.
-                    None if put.is_some() && matches!(result, Err(Error::ServerFull { .. })) => {
-                        Invalidation::RemoveResult
-                    }
-                    // Without its value, the retry would only delete that of the majority.
-                    None if put.is_some() && lacks_quorum && kept().is_none() => Invalidation::RemoveResult,
-                    None if write.by_clock => self.invalidation_by_clock(timestamp, put, may_have_arrived),
-                    None => invalidation,
-                };
-                let is_removed = matches!(
-                    invalidation,
-                    Invalidation::RemoveResult | Invalidation::RemoveCurrent { .. } | Invalidation::RemoveOther { .. }
-                );
-                self.note_if_plain_put(write, options, result);
-                return self.retry_later(write.key, invalidation, kept().filter(|_| !is_removed));
-            }
-            Err(_) => false,
-        };
-
-        if is_acknowledged {
-            self.retry_effects_of_replaced(write, invalidation, options);
-            let journal = &self.backend.shared().journal;
-            let now_us = self.backend.now_us();
-            if result.as_ref().is_ok_and(|outcome| outcome.is_on_stand_in) {
-                journal.note_on_stand_in(write.key.bytes(), invalidation, kept(), now_us);
-            } else if deliveries::is_plain_put(write, options) {
-                journal.note_stored(write.key.bytes(), invalidation, kept(), losses, now_us);
-            } else {
-                journal.note_acknowledged(write.key.bytes(), invalidation, kept(), losses, now_us);
-            }
-        }
-    }
-
-    /// The record of a put, unless it is too large for the journal.
-    fn record_to_keep(&self, write: &Write<'_>, version: Version) -> KeptRecord {
-        let value = write.value.filter(|value| value.bytes().len() <= KEPT_BYTES_MAX)?;
-        let header = Header {
-            version,
-            ..writes::header_of(write, self.written_ms())
-        };
-        Some(Arc::new(Record {
-            header,
-            value: value.bytes().to_vec().into(),
-        }))
-    }
-
-    /// Retries what a failed write would have done to other keys, now that this write takes its place.
-    #[inline]
-    fn retry_effects_of_replaced(&self, write: &Write<'_>, invalidation: Invalidation, options: &WriteOptions) {
-        let journal = &self.backend.shared().journal;
-
-        // A fill can take the place of a failed write, but does not delete the key's generation key as that
-        // would have.
-        if journal.has_work()
-            && !writes::invalidates(write, options)
-            && !write.key.bytes().starts_with(generation_key::TAG)
-            && !journal.pending_of(write.key.bytes()).is_empty()
-        {
-            for generation_key in self.backend.generation_keys(write.key) {
-                self.retry_later(Key::stored(&generation_key), Invalidation::REMOVE_ANY, None);
-            }
-        }
-
-        if journal.has_work() {
-            self.retry_records_of_replaced(write.key, invalidation);
-        }
-    }
-
-    /// The invalidation for a delete with this clock timestamp that no server has received.
-    fn invalidation_for_unsent_delete(&self, timestamp: Timestamp) -> Invalidation {
-        let may_have_arrived = false;
-        self.invalidation_by_clock(timestamp, None, may_have_arrived)
-    }
-
-    /// The invalidation for a failed remove, or a failed put of this version, that the cache's clock has dated.
-    fn invalidation_by_clock(
-        &self,
-        timestamp: Timestamp,
-        put: Option<Version>,
-        may_have_arrived: bool,
-    ) -> Invalidation {
-        let clock = &self.backend.shared().clock;
-        match put {
-            // This process's own clock may be wrong by hours. Its timestamp would remove nothing, or block later puts.
-            _ if !clock.is_plausible(timestamp, self.backend.now_us()) => {
-                put.map_or(Invalidation::REMOVE_ANY, |_| Invalidation::RemoveResult)
-            }
-            Some(put) => Invalidation::PutCurrent {
-                timestamp,
-                digest: put.digest,
-                lifetime: put.lifetime,
-            },
-            // Without a reply, it is unknown which unit the key's timestamps have.
-            None => Invalidation::RemoveCurrent {
-                timestamp,
-                written_ms: self.written_ms_of_call(timestamp),
-                may_have_arrived,
-            },
-        }
-    }
-
-    fn written_ms(&self) -> u64 {
-        writes::written_ms(
-            self.backend.now_ms(),
-            self.backend.last_clear(),
-            &WriteOptions::default(),
-        )
-    }
-
-    /// The write time of a call with this clock timestamp. It can fail a timeout later, when its lock has the next holder.
-    fn written_ms_of_call(&self, timestamp: Timestamp) -> u64 {
-        let backend = &self.backend;
-        let age_ms = backend.time_us().saturating_sub(timestamp.get()) / 1000;
-        let after_clear_ms = backend.last_clear().map_or(0, |cleared| cleared.written_ms + 1);
-        backend.now_ms().saturating_sub(age_ms).max(after_clear_ms)
-    }
-
-    fn note_if_plain_put(&self, failed: &Write<'_>, options: &WriteOptions, result: &Result<WriteOutcome, Error>) {
-        if deliveries::is_plain_put(failed, options) {
-            let may_have_arrived = !matches!(result, Err(Error::NoLiveNode));
-            self.note_failed_put(failed.key, failed.version.timestamp, may_have_arrived);
-        }
-    }
-
-    fn note_failed_put(&self, key: Key<'_>, timestamp: Timestamp, may_have_arrived: bool) {
-        let journal = &self.backend.shared().journal;
-        journal.note_failed_put(key.bytes(), timestamp, may_have_arrived, self.backend.now_us());
-    }
-
-    pub(super) fn retry_later(&self, key: Key<'_>, invalidation: Invalidation, kept: KeptRecord) {
-        let shared = self.backend.shared();
-        if shared.journal.note_failed(key.bytes(), invalidation, kept) {
-            log::warn!(target: LOG_TARGET,
-                "more writes have failed than the invalidation journal can hold; all computed results will be misses when \
-                 the servers are back, and stored values may keep their old contents"
-            );
-        }
-        shared.request_heartbeat();
-    }
-
-    /// Removes a key as soon as its server can be reached, unless it has the timestamp `known` or was written after
-    /// this call.
-    pub fn remove_later_unless(&self, key: Key<'_>, known: Option<Timestamp>) {
-        let written_ms = self.written_ms();
-        self.retry_later(key, Invalidation::RemoveOther { written_ms, known }, None);
-        self.invalidate(key);
-    }
-
-    /// Records a put or remove that a failed bulk call did not send.
-    pub fn invalidate_later(&self, key: Key<'_>, timestamp: Timestamp, by_clock: bool, is_put: bool) {
-        let invalidation = if is_put {
-            self.note_failed_put(key, timestamp, false);
-            Invalidation::RemoveResult
-        } else if by_clock {
-            self.invalidation_for_unsent_delete(timestamp)
-        } else {
-            Invalidation::Remove(timestamp)
-        };
-        self.retry_later(key, invalidation, None);
-        self.invalidate(key);
-    }
-
     /// Repeats what the servers may lack. Call it after each heartbeat. It asks for an early heartbeat while work
     /// remains.
     pub async fn recover(&self) {
@@ -336,6 +125,7 @@ impl<B: Backend> Client<B> {
         let backend = &self.backend;
         let journal = &self.backend.shared().journal;
         let losses = journal.losses();
+        let has_waited = self.watch_for_timeout();
 
         let mut removes = Vec::new();
         let mut puts = Vec::new();
@@ -359,7 +149,7 @@ impl<B: Backend> Client<B> {
 
             let newest = Replica::newest(&replicas);
             let requirement = requirement_of(pending.invalidation, &replicas, backend.shared().clock.uncertainty_us());
-            let replaced = replaced_by(pending, &replicas);
+            let replaced = replaced_by(pending, &replicas, backend.now_ms());
             let overwrite = replaced.and_then(|held| self.replacement_of(pending, held));
             // A replica that is in sync may lack the key because a later write has come and gone.
             let overwrite = overwrite.filter(|_| !replicas.iter().any(Replica::is_trusted_miss));
@@ -400,7 +190,10 @@ impl<B: Backend> Client<B> {
         self.repeat_records(&refilled.chain(removed).collect::<Vec<_>>()).await;
 
         self.send_repeats(removes, None, &mut progress, failing).await;
-        self.send_repeats(puts, Some(since_ms), &mut progress, failing).await;
+        // Otherwise a later write may have come and gone since the inspection. The puts then stay pending.
+        if !has_waited() {
+            self.send_repeats(puts, Some(since_ms), &mut progress, failing).await;
+        }
         if !used.is_empty() {
             Box::pin(self.invalidate_dependents(&used)).await;
         }
@@ -412,6 +205,20 @@ impl<B: Backend> Client<B> {
         if !progress.rejected.is_empty() {
             self.resolve_rejected_puts(progress.rejected).await;
         }
+    }
+
+    /// Returns a test for whether a server has failed since now, after a wait that can outlast an expired value.
+    fn watch_for_timeout(&self) -> impl Fn() -> bool {
+        let up = || {
+            self.backend
+                .roster()
+                .up()
+                .map(|server| server.id())
+                .collect::<NodeSet>()
+        };
+        let were_up = up();
+        let until_us = self.backend.now_us() + EXPIRED_GRACE_MIN_MS * 1000;
+        move || self.backend.now_us() > until_us && !were_up.difference(up()).is_empty()
     }
 
     /// Whether all replicas of a quorum lag, and one lacks the key. It may have missed the key, or have had a later write.

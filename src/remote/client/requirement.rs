@@ -41,7 +41,7 @@ pub(super) fn may_hold_older(invalidation: Invalidation, replicas: &[Replica]) -
 }
 
 /// The newest record that a pending write has yet to replace. A put that has missed its quorum is on some replicas already.
-pub(super) fn replaced_by(pending: &PendingInvalidation, replicas: &[Replica]) -> Option<Header> {
+pub(super) fn replaced_by(pending: &PendingInvalidation, replicas: &[Replica], now_ms: u64) -> Option<Header> {
     let is_failed = pending.reason == RepeatReason::Failed;
     let is_own = |held: &Header| {
         pending
@@ -54,7 +54,7 @@ pub(super) fn replaced_by(pending: &PendingInvalidation, replicas: &[Replica]) -
         // A later value may be a decision that is taken back. A tombstone on the other replicas would then be all that is left.
         let older = replicas.iter().filter_map(Replica::header);
         let older = older.filter(|&held| pending.overwrite_of(held, None).is_some());
-        let has_value = is_failed && newest.is_some_and(|newest| !newest.is_remove());
+        let has_value = is_failed && newest.is_some_and(|newest| !newest.is_miss_at(now_ms));
         return older.max_by_key(|held| held.version).filter(|_| has_value).or(newest);
     };
 
