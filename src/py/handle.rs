@@ -120,7 +120,7 @@ use dcc_remote::engine::Servers;
 /// guard_sets: with True, a `set` or `add` that follows a miss of `get_value`
 /// in the same thread or task stores nothing and returns False if another has
 /// deleted the key since that miss. Give it to the deleting caches too.
-/// The `add` of an int is not guarded, because it may begin a counter.
+/// The `add` of an int or 0.0 is not guarded, as it may begin a counter.
 ///
 /// Here and in every method, an object with __index__ counts as an int and
 /// one with __float__ as a float. A bool is neither.

@@ -53,7 +53,7 @@ impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Unavailable(error) => write!(f, "it serves no requests at the moment ({})", Escaped(&error.said)),
-            Self::WrongServer(wrong) => write!(f, "{}", Escaped(&wrong.to_string())),
+            Self::WrongServer(wrong) => wrong.fmt(f),
             Self::NoSlots => f.write_str("it is a cluster node without any slots: create the cluster, or set cluster-enabled no"),
             Self::NoPrimary(answers) => write!(f, "no Sentinel names a primary ({answers})"),
             Self::ForeignNode => f.write_str(

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
+use dcc_core::model::escape::Escaped;
 use dcc_core::model::ids::{NODES_MAX, NodeId};
 use dcc_core::model::node_set::NodeSet;
 
@@ -56,7 +57,7 @@ impl fmt::Display for WrongServer {
                 "its address leads to a server with the member list of a fleet that it does not belong to ({}), so it is \
                  not used: check DNS, and give each fleet its own password. If the address is right, as after restoring \
                  a backup, empty that server. If the cache has moved on purpose, restart this process",
-                addresses.join(", ")
+                Escaped(&addresses.join(", "))
             ),
             Self::SingleServer => f.write_str(
                 "its address leads to the server of another cache, so it is not used: check DNS. If the address is right, \
@@ -64,7 +65,7 @@ impl fmt::Display for WrongServer {
             ),
             Self::OtherMember(address) => write!(
                 f,
-                "it is the same server as {address}, so it is not used: check DNS, and name each server once"
+                "it is the same server as {}, so it is not used: check DNS, and name each server once", Escaped(address)
             ),
         }
     }

@@ -335,6 +335,8 @@ impl fmt::Display for ServerError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.kind {
             ServerErrorKind::Certificate => f.write_str(&self.advice()),
+            // These words are the client's own, and include advice.
+            ServerErrorKind::OtherProcess => write!(f, "{} ({})", self.advice(), self.said),
             // An ACL error may name the key.
             _ => write!(f, "{} ({})", self.advice(), Escaped(&tokens::mask(&self.said))),
         }

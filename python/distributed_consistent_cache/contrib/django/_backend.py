@@ -56,7 +56,7 @@ class Cache(_GetOrSet, _RedisExtensions):
     `get_or_set` and for all computations on `cache`.
 
     A `set` or `add` after a miss stores nothing if another request has deleted the key since that miss. The option
-    `guard_sets=False` turns that off. The `add` of an int is not guarded, because it may begin a counter.
+    `guard_sets=False` turns that off. The `add` of an int or 0.0 is not guarded, as it may begin a counter.
 
     A call waits while its server has not answered for less than 5 seconds, unless OPTIONS have a timeout or
     IGNORE_EXCEPTIONS=True. Pages and computed results do not wait, and sessions always wait until 8 seconds.
