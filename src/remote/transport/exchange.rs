@@ -212,6 +212,12 @@ impl Exchange {
         };
 
         let server = peer.connection(self.kind);
+        if self.kind == BatchKind::WaitingWrite && Arc::ptr_eq(&server, &peer.main) {
+            // The breaker is open. If it closed just now, another call's timeout could cost this write its reply.
+            let down = server.health().down;
+            return Err(down.map_or(TransportError::Down, |(_, why)| transport_error(why)));
+        }
+
         let mut bytes = COMMANDS.try_with(Cell::take).unwrap_or_default();
         let mut commands = CommandRanges::with_capacity(self.sent.len());
         let checks_slots = transport.check_slots(&batch.requests, &peer, &mut bytes);
