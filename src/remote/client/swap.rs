@@ -68,10 +68,6 @@ impl<B: Backend> Client<B> {
 
         match lookup {
             Ok(Lookup::Hit(record)) if record.header.version.timestamp == seen => {
-                if !record.header.has_tags {
-                    // The server that has just reported no record may know of a clear that this client does not.
-                    self.backend.heartbeat().await;
-                }
                 !self.is_valid(write.key, record).await
             }
             // If it is older, the value that was read may be a decision that a fleet has taken back.

@@ -311,6 +311,30 @@ def test_swap_fails_after_another_process_has_cleared_its_tag(start, count, is_e
         assert other.get_value("roles") is None
 
 
+@pytest.mark.parametrize("count", [1, 2], ids=["server", "fleet"])
+@pytest.mark.parametrize("tags", [[], ["user"]], ids=["plain", "tagged"])
+@pytest.mark.parametrize("is_evicted", [False, True])
+@pytest.mark.parametrize("call", ["compare_and_put", "replace"])
+def test_swap_brings_back_no_value_that_another_process_has_cleared(start, count, tags, is_evicted, call):
+    members = [start() for _ in range(count)]
+    url = " ".join(member.url for member in members)
+    # Without a near cache, only the next heartbeat tells a client of the clear.
+    with open_cache(url, near=None) as cache, open_cache(url, near=None) as other:
+        wait_until_live(cache)
+        wait_until_live(other)
+        cache.set("roles", "old", tags=tags)
+        _, timestamp = cache.get("roles")
+
+        other.clear()
+        for member in members if is_evicted else ():
+            member.ask("DEL", "dcc:roles")
+        if call == "replace":
+            cache.replace("roles", "new")
+        else:
+            cache.compare_and_put("roles", "new", timestamp)
+        assert other.get_value("roles") is None
+
+
 def test_tombstone_beyond_the_budget_lasts_one_second(start):
     server = start()
     with open_cache(server.url) as cache:

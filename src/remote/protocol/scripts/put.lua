@@ -16,6 +16,7 @@
 -- Returns for each record: the previous header or ''; 'room', 'ahead', 'outdated' or 'foreign'; 'unmet' and the stored header;
 -- 'replaced' and the previous header, if that is from before the server's clock stepped back;
 -- or 'cleared' and the clear record, if the record or its clock timestamp is from before the latest clear.
+-- That is also the answer after 'held ', if the key has no record and the client does not know of that clear.
 -- In a short batch, the previous header may be followed by its value.
 -- Without changing a record, it returns 'unstaged' if the staging key is gone, or 'unmoved' if it may not be renamed.
 
@@ -115,6 +116,8 @@ local function put(key, record, keep_ms, condition)
   if condition == 'hint' then return held or '', held and not is_newer(new, held) and held or new end
 
   if condition:sub(1, 5) == 'held ' then
+    -- The client would take the missing record for an evicted one.
+    if not held and cleared and (known_clear == '' or not is_cleared(cleared, known_clear)) then return 'cleared' .. cleared end
     if not held or is_placeholder(held) or has_tags(held) then return 'unmet' end
     condition = condition:sub(6)
   end

@@ -146,7 +146,9 @@ impl Server {
             && put.only.seen().is_some()
             && held.is_none_or(|held| held.is_placeholder() || held.has_tags)
         {
-            return PutResult::ConditionFailed(None);
+            let is_known = |cleared: &Header| put.cleared.is_some_and(|known| known.clears(cleared));
+            let unknown = cleared.filter(|cleared| held.is_none() && !is_known(cleared));
+            return unknown.map_or(PutResult::ConditionFailed(None), PutResult::Cleared);
         }
         if put.needs_record && put.removes_current && held.is_none_or(|held| held.is_placeholder()) {
             return PutResult::ConditionFailed(None);
