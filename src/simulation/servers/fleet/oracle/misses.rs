@@ -70,6 +70,10 @@ impl Oracle {
             return;
         }
 
+        if self.precedes_late_clear(read.network, last) {
+            return;
+        }
+
         let mut current = self.writes_of(read.key).filter(|write| write.version >= last.version);
         // A journal replays an earlier write with a higher timestamp, also after a clear.
         let is_excuse = |write: &AcknowledgedWrite| write.at_us < last.at_us || self.may_be_unavailable(read, write);
@@ -103,6 +107,16 @@ impl Oracle {
         attempts.any(|attempt| {
             attempt.may_follow(write, skew_us) && attempt.may_leave_no_value(network.events.now_us() + skew_us, is_calm)
         })
+    }
+
+    /// Whether a result was computed after a minority's failed clear, and before an epoch. The retry begins one.
+    fn precedes_late_clear(&self, network: &Network, write: &AcknowledgedWrite) -> bool {
+        let mut clears = self.attempts.get(&None).into_iter().flatten();
+        let mut epochs_us = network.nodes.all.iter().filter_map(|server| server.epoch_us());
+        self.has_minorities
+            && write.version.lifetime.is_result()
+            && clears.any(|clear| clear.is_applied.is_none() && clear.ended_us < write.at_us)
+            && epochs_us.any(|epoch_us| epoch_us >= write.written_ms * 1000)
     }
 
     /// The exceptions of F8.
