@@ -23,7 +23,11 @@ use crate::fleet_decisions::{FleetClient, add, codec, cut_off, held, incr, numbe
 
 /// Three replicas, and two clients that write to a majority. Server 2 decides at first.
 fn majorities() -> (Direct, FleetClient, FleetClient) {
-    let servers = Direct::new(3);
+    majorities_of(3)
+}
+
+fn majorities_of(count: usize) -> (Direct, FleetClient, FleetClient) {
+    let servers = Direct::new(count);
     let [one, other] = [(); 2].map(|()| {
         let settings = Settings {
             write_quorum: Quorum::Majority,
@@ -225,20 +229,42 @@ fn value_whose_successor_is_gone_is_a_miss_while_all_replicas_lag() {
 
 #[test]
 fn lost_hints_do_not_bring_back_a_value_that_the_majority_has_replaced() {
-    let (servers, client, _) = majorities();
-    for server in servers.servers.borrow_mut().iter_mut() {
-        server.hints_max = 0;
-    }
-    set(&client, "offer", 1);
-    make_lag(&client, &[0, 1]);
-    cut_off(&client, &[2]);
-    set(&client, "offer", 2);
-    evict_on_majority(&servers, "offer");
+    for is_evicting in [false, true] {
+        let (servers, client, _) = majorities();
+        for server in servers.servers.borrow_mut().iter_mut() {
+            server.hints_max = 0;
+            server.is_evicting = is_evicting;
+        }
+        set(&client, "offer", 1);
+        make_lag(&client, &[0, 1]);
+        cut_off(&client, &[2]);
+        set(&client, "offer", 2);
+        evict_on_majority(&servers, "offer");
 
-    block_on(servers.sleep(2_000));
+        block_on(servers.sleep(2_000));
+        cut_off(&client, &[]);
+        block_on(client.sync()).expect("open");
+        assert_eq!(numbers(&servers, "offer"), [None; 3], "{is_evicting}");
+    }
+}
+
+#[test]
+fn clear_raises_unless_a_majority_of_every_key_has_it() {
+    let (servers, client, other) = majorities_of(6);
+    cut_off(&client, &[0]);
+    assert!(block_on(client.clear()).is_ok());
+
+    cut_off(&client, &[0, 1, 2]);
+    assert!(block_on(client.clear()).is_err());
+
+    // The retries must not move its date past a later write.
+    block_on(servers.sleep(100));
+    set(&other, "later", 1);
+    (0..200).for_each(|_| block_on(client.recover()));
     cut_off(&client, &[]);
-    block_on(client.sync()).expect("open");
-    assert_eq!(numbers(&servers, "offer"), [None; 3]);
+    block_on(client.recover());
+    assert_eq!(number(&client, "later"), Some(1));
+    assert!(!client.has_pending_clear());
 }
 
 #[test]

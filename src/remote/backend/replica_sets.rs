@@ -9,7 +9,7 @@ use dcc_core::ring::Ring;
 /// The distinct sets of owners on a fleet's rings.
 #[derive(Debug)]
 pub struct ReplicaSets {
-    present: Vec<NodeSet>,
+    pub(crate) present: Vec<NodeSet>,
     /// Empty unless a rebalance is in progress.
     next: Vec<NodeSet>,
     /// With fewer failed servers than this, every key has a replica, so the sets need not be searched.
@@ -43,11 +43,14 @@ impl ReplicaSets {
         }
     }
 
+    pub(crate) fn on_both_rings(&self) -> impl Iterator<Item = &NodeSet> {
+        self.present.iter().chain(&self.next)
+    }
+
     /// Whether every key has a replica outside `failed`. Both rings count, because other clients may already write only
     /// to the next one.
     pub(crate) fn covers_every_key(&self, failed: NodeSet) -> bool {
-        let mut sets = self.present.iter().chain(&self.next);
-        failed.len() < self.replicas_min || sets.all(|set| !set.difference(failed).is_empty())
+        failed.len() < self.replicas_min || self.on_both_rings().all(|set| !set.difference(failed).is_empty())
     }
 
     /// The margins of the present ring that are left after the servers in `failed`.

@@ -208,7 +208,7 @@ impl<T: Transport> Fleet<T> {
     pub(super) async fn clear_members(&self, late_us: u64) -> Result<(), Error> {
         for _ in 0..clears::TRIES {
             let view = self.view();
-            if view.is_minority(view.up().collect()) {
+            if view.lacks_a_majority(view.up().collect()) {
                 return Err(Error::NoLiveNode);
             }
 
@@ -218,6 +218,8 @@ impl<T: Transport> Fleet<T> {
                 fan_out.add(server, 0, Request::Clear(0, clear));
             }
             let replies = self.execute(fan_out).await;
+            let answers = replies.iter().filter(|reply| reply.response.is_some());
+            let answered = answers.map(|reply| reply.from).collect();
 
             let stored = replies.into_iter().filter_map(|reply| match reply.response {
                 Some(Response::Cleared(record)) => Some((reply.from, record)),
@@ -233,8 +235,13 @@ impl<T: Transport> Fleet<T> {
 
             // Other clients may have stopped asking a server that is leaving.
             let holders: NodeSet = stored.iter().map(|&(server, _)| server).collect();
-            if !holders.iter().any(|server| view.topology.keeps(server)) || view.is_minority(holders) {
+            if !holders.iter().any(|server| view.topology.keeps(server)) || view.lacks_a_majority(answered) {
                 return Err(writes::unacknowledged());
+            }
+            // Heartbeats offer the record to the servers that have refused it. Each retry would have a later date.
+            if view.lacks_a_majority(holders) {
+                let required = view.required_for(view.write_quorum);
+                return Err(Error::Quorum { required, reached: 1 });
             }
 
             // Otherwise a concurrent clear won, and writes since then must be cleared too.

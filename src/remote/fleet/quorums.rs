@@ -14,6 +14,11 @@ use dcc_core::model::hash::KeyHash;
 use dcc_core::model::key::Key;
 use dcc_core::model::node_set::NodeSet;
 
+/// Whether these servers include at most half of a key's owners.
+fn are_few(servers: NodeSet, owners: NodeSet) -> bool {
+    2 * owners.difference(servers).len() >= owners.len()
+}
+
 impl View {
     /// How many servers must accept a write.
     pub(super) fn required_for(&self, quorum: Quorum) -> usize {
@@ -33,8 +38,16 @@ impl View {
 
     /// Whether writes need a majority, and these servers are none for any key.
     pub(super) fn is_minority(&self, servers: NodeSet) -> bool {
-        let are_few = |owners: &[_]| 2 * owners.iter().filter(|&&id| servers.contains(id)).count() <= owners.len();
-        self.has_majorities() && (0..self.topology.partitions).all(|index| are_few(self.present_owners_of(index)))
+        self.has_majorities() && self.replica_sets.present.iter().all(|&owners| are_few(servers, owners))
+    }
+
+    /// Whether writes need a majority, and these servers are none for some key.
+    pub(super) fn lacks_a_majority(&self, servers: NodeSet) -> bool {
+        self.has_majorities()
+            && self
+                .replica_sets
+                .on_both_rings()
+                .any(|&owners| are_few(servers, owners))
     }
 
     /// Fails if a key's owners among these servers are too few for a write. If one is enough, a stand-in may take it.

@@ -67,7 +67,7 @@ pub struct View {
     distrusts_older: bool,
     present: Arc<Ring>,
     next: Option<Arc<Ring>>,
-    replica_sets: Arc<ReplicaSets>,
+    pub(super) replica_sets: Arc<ReplicaSets>,
     members: Vec<MemberState>,
 }
 

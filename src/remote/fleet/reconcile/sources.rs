@@ -113,7 +113,11 @@ impl Reconciliation {
         };
 
         // Hints can be old or lost. A record that all other owners lack was not acknowledged, or has been replaced.
-        let may_have_evicted = |id| view.is_evicting(id) && self.headers.contains(&(id, None));
+        // Or one of them has evicted it. That matters only if an older value would take its place.
+        let has_other_value = self
+            .records()
+            .any(|(id, held)| id != evidence.server && !held.is_remove());
+        let may_have_evicted = |id| has_other_value && view.is_evicting(id) && self.headers.contains(&(id, None));
         let is_sure = |id| self.state_of(id) >= State::Behind && !may_have_evicted(id);
         let is_in_doubt = view.has_majorities() && evidence.may_have_missed && self.lagging.contains(evidence.server);
         let is_outvoted = is_in_doubt && self.present.iter().all(is_sure) && self.holders().eq([evidence.server]);
