@@ -7,7 +7,7 @@ use std::cell::{Cell, RefCell};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use super::backend::{Backend, HEARTBEAT_MS};
+use super::backend::{Backend, activity};
 use super::engine::Servers;
 use super::near::cpu_us;
 use super::protocol::member::State;
@@ -21,8 +21,6 @@ use dcc_core::system::channel::{Receiver, RecvTimeoutError, channel};
 use dcc_core::system::signals::spawn;
 
 const LOG_TARGET: &str = "distributed_consistent_cache::remote::background";
-
-const HEARTBEAT: Duration = Duration::from_millis(HEARTBEAT_MS);
 
 /// The shortest time between two heartbeats when failing calls ask for early ones.
 pub const EARLY_HEARTBEAT: Duration = Duration::from_millis(200);
@@ -171,9 +169,7 @@ fn open(servers: &Weak<Servers>) -> Option<Arc<Servers>> {
 
 /// The longest pause between two heartbeats.
 fn heartbeat_period(backend: &impl Backend) -> Duration {
-    // A lagging server must be noticed before near-cache entries exceed their staleness bound.
-    let near = backend.shared().settings.near;
-    near.map_or(HEARTBEAT, |near| HEARTBEAT.min(near.staleness / 2))
+    activity::heartbeat_period(backend.shared().settings.near.map(|near| near.staleness))
 }
 
 /// The pause from now until the next heartbeat.

@@ -37,6 +37,12 @@ const CALLED: u8 = 0;
 const ACTIVE: u8 = 1;
 const IDLE: u8 = 2;
 
+/// The longest pause between two heartbeats. A lagging server must be noticed within the near cache's `staleness`.
+pub(crate) fn heartbeat_period(staleness: Option<Duration>) -> Duration {
+    let longest = Duration::from_millis(HEARTBEAT_MS);
+    staleness.map_or(longest, |staleness| longest.min(staleness / 2))
+}
+
 /// Whether the application uses a client. Takes no lock. Times are by this process's clock.
 #[derive(Default)]
 pub struct Activity {
@@ -109,7 +115,7 @@ impl Activity {
     /// Whether a listener needs no `PING` of its own, this long after the last one that was answered. An active client
     /// sends one with each heartbeat, so the listener waits for five quarters of their period.
     pub fn skips_ping(&self, silent_us: u64, staleness: Duration) -> bool {
-        let period = Duration::from_millis(HEARTBEAT_MS).min(staleness / 2);
+        let period = heartbeat_period(Some(staleness));
         Duration::from_micros(silent_us) < period * 5 / 4 || self.is_idle() && silent_us < CHECK_EVERY_US
     }
 

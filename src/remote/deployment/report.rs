@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::backend::Problem;
 use crate::backend::skew::ClockOffset;
 use crate::protocol::durability::{EpochReport, Persistence, Replication};
-use crate::protocol::member::{PLACEMENT_FORMAT, format_of};
+use crate::protocol::member::{PLACEMENT_FORMAT, format_of, listed_addresses};
 use crate::protocol::request::{
     ClearState, ClusterInfo, Hello, Memory, MetadataKey, NodeName, Request, Response, SlotReport,
 };
@@ -73,8 +73,9 @@ impl HeartbeatReport {
                 Response::Topology(Some(text)) if format_of(text.as_bytes()) >= PLACEMENT_FORMAT => {
                     report.listed_members = usize::MAX
                 }
-                // Two lines of settings, then one line per member.
-                Response::Topology(text) => report.listed_members = text.map_or(0, |text| text.lines().skip(2).count()),
+                Response::Topology(text) => {
+                    report.listed_members = text.map_or(0, |text| listed_addresses(&text).len())
+                }
                 Response::Slots(slots) if slots.ranges.is_empty() => report.unavailable = Some(Problem::NoSlots),
                 Response::Slots(slots) => report.slots = Some(slots),
                 // The slot of its metadata key is migrating, which is no outage.

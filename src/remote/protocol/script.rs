@@ -65,9 +65,10 @@ pub(crate) fn texts() -> impl Iterator<Item = String> {
 
     let texts = TEXTS.load_full().unwrap_or_else(|| {
         let assembler = Assembler::new(&LIBRARY, constants());
-        Arc::new(SOURCES.map(|source| assembler.assemble(source)))
+        let texts = Arc::new(SOURCES.map(|source| assembler.assemble(source)));
+        TEXTS.store(Some(Arc::clone(&texts)));
+        texts
     });
-    TEXTS.store(Some(Arc::clone(&texts)));
     Arc::unwrap_or_clone(texts).into_iter()
 }
 
