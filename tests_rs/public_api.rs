@@ -234,6 +234,12 @@ mod on_servers {
         let _: u64 = checked.count(Copies::Agree);
     };
 
+    // A program may list every field, so a new one would break it.
+    const _: fn(Settings) -> Settings = |settings| {
+        let Settings { name, connect_timeout, scripts, reply_bytes_max, on_push, is_quiet, accepts, run } = settings;
+        Settings { name, connect_timeout, scripts, reply_bytes_max, on_push, is_quiet, accepts, run }
+    };
+
     // One connection and its protocol, as in their doc examples.
     const _: fn(Endpoint, Sent, Instant) = |endpoint, sent, deadline| {
         let _: Result<Endpoint, WrongUrl> = endpoint.to_string().parse();

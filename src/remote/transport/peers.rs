@@ -25,7 +25,7 @@ use crate::protocol::transport::ServerBatch;
 use dcc_core::model::hybrid_clock::steady_now_us;
 use dcc_core::model::ids::NodeId;
 use dcc_core::system::warn_once::warn_once;
-use dcc_resp::wire::{Accepts, ConnectionError, Endpoint, OnPush, Server, ServerInfo, Settings};
+use dcc_resp::wire::{Accepts, Admit, ConnectionError, Endpoint, OnPush, Server, ServerInfo, Settings};
 
 /// Why a server on a network is refused while pickles are unsigned.
 pub(super) const NOT_LOCAL: &str = "it is reached over a network, and this cache reads unsigned pickles: pass signing_key=, \
@@ -65,6 +65,7 @@ pub(super) struct Peer {
     /// Whether writes have a separate connection. With one, reads do not queue behind a paused or very long write.
     separates_writes: bool,
     write_settings: Settings,
+    admit: Option<Admit>,
     writes: ArcSwapOption<SideConnection>,
     waiting_writes: ArcSwapOption<SideConnection>,
     large_reads: ArcSwapOption<SideConnection>,
@@ -167,7 +168,11 @@ impl Peer {
             // An event loop that gives up connecting would end the connection on which threads are waiting.
             settings.connect_timeout = settings.connect_timeout.max(STALL_MAX);
         }
-        let server = Arc::new(Server::new(self.main.endpoint().clone(), settings));
+        let server = Arc::new(Server::with_admission(
+            self.main.endpoint().clone(),
+            settings,
+            self.admit.clone(),
+        ));
         let writes = SideConnection {
             server: Arc::clone(&server),
             era,
@@ -399,9 +404,8 @@ impl Peers {
         if is_sentinel {
             settings.accepts = Accepts::Sentinel;
             settings.scripts = Vec::new();
-        } else {
-            settings.admit = Some(self.admission.check_for(&endpoint.to_string(), &silence));
         }
+        let admit = (!is_sentinel).then(|| self.admission.check_for(&endpoint.to_string(), &silence));
 
         // The main connection logs what happens to the server.
         let write_settings = Settings {
@@ -409,7 +413,7 @@ impl Peers {
             ..settings.clone()
         };
 
-        let main = Arc::new(Server::new(endpoint, settings));
+        let main = Arc::new(Server::with_admission(endpoint, settings, admit.clone()));
         // Its first request is a heartbeat, which no write overtakes.
         main.defer_size_limit();
 
@@ -424,6 +428,7 @@ impl Peers {
             balancer: Arc::default(),
             separates_writes: self.deployment.is_some(),
             write_settings,
+            admit,
             writes: ArcSwapOption::empty(),
             waiting_writes: ArcSwapOption::empty(),
             large_reads: ArcSwapOption::empty(),

@@ -125,7 +125,7 @@ impl Handshake<'_> {
         if self.settings.run != 0 && info.run() != 0 && info.run() != self.settings.run {
             return Err(ServerError::other_process().into());
         }
-        if let Some(admit) = &self.settings.admit {
+        if let Some(admit) = &self.permissions.admit {
             let deadline = deadline.at_least(self.settings.connect_timeout / 2);
             admit(&info, &mut |commands| self.ask(commands, stream, inbox, deadline))?;
         }

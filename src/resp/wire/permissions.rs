@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 
 use arc_swap::ArcSwapOption;
 
-use super::settings::HandshakeTime;
+use super::settings::{Admit, HandshakeTime};
 use dcc_core::model::hybrid_clock::steady_now_us;
 
 /// For this long after `INFO` was denied, handshakes leave it out. A program may start an event loop for each request.
@@ -37,9 +37,18 @@ pub(super) struct Permissions {
     defers_size_limit: AtomicBool,
     /// Set only if the user may run `INFO`.
     pub(super) handshake_time: ArcSwapOption<HandshakeTime>,
+    /// See `Server::with_admission`.
+    pub(super) admit: Option<Admit>,
 }
 
 impl Permissions {
+    pub(super) fn new(admit: Option<Admit>) -> Self {
+        Self {
+            admit,
+            ..Self::default()
+        }
+    }
+
     pub(super) fn config(&self) -> ConfigAccess {
         let index = usize::from(self.config.load(Ordering::Relaxed));
         [ConfigAccess::Unknown, ConfigAccess::Allowed, ConfigAccess::Denied][index]

@@ -15,8 +15,9 @@ use super::endpoint::Endpoint;
 use super::inherited;
 use super::link::{Link, LinkStatus, ServerConfig};
 use super::pending::{OnReply, PendingRequest};
+use super::permissions::Permissions;
 use super::server_error::{ServerError, ServerErrorKind};
-use super::settings::{Accepts, HandshakeTime, Health, ServerInfo, Settings};
+use super::settings::{Accepts, Admit, HandshakeTime, Health, ServerInfo, Settings};
 use super::size_limit::SizeTrial;
 use crate::codec::Commands;
 use dcc_core::system::fork::generation;
@@ -103,10 +104,15 @@ impl ProcessState {
 impl Server {
     /// A server that is not connected yet. Does no I/O.
     pub fn new(endpoint: Endpoint, settings: Settings) -> Self {
+        Self::with_admission(endpoint, settings, None)
+    }
+
+    /// A server that is not connected yet, with `admit` as the last step of each handshake.
+    pub fn with_admission(endpoint: Endpoint, settings: Settings, admit: Option<Admit>) -> Self {
         let config = Arc::new(ServerConfig {
             endpoint,
             settings,
-            permissions: Arc::default(),
+            permissions: Arc::new(Permissions::new(admit)),
             era: AtomicU64::new(0),
         });
         Self {

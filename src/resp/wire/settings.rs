@@ -75,8 +75,6 @@ pub struct Settings {
     pub accepts: Accepts,
     /// Unless this is 0, a server process with another [`ServerInfo::run`] is refused.
     pub run: u64,
-    /// The last step of each handshake.
-    pub admit: Option<Admit>,
 }
 
 impl Default for Settings {
@@ -90,7 +88,6 @@ impl Default for Settings {
             is_quiet: false,
             accepts: Accepts::default(),
             run: 0,
-            admit: None,
         }
     }
 }
