@@ -75,6 +75,7 @@ impl Servers {
         let reported = RefCell::new(self.reported.lock().take());
         let last_upkeep = Cell::new(None);
         let listen = || {
+            backend.transport().recheck_addresses();
             self.track_invalidations();
             // Also flushes the near cache periodically where no invalidations arrive.
             self.trust_near();

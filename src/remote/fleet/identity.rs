@@ -13,8 +13,8 @@ use super::history::{HeartbeatReply, heartbeats};
 use super::topology::Topology;
 use super::view::View;
 use crate::protocol::member::{LATER_FORMAT, Rank, WrongServer};
-use crate::protocol::request::Heartbeat;
-use crate::protocol::transport::{Transport, send_request};
+use crate::protocol::request::{Heartbeat, MissedWrites, Request, ResyncTarget};
+use crate::protocol::transport::{ServerBatch, Transport, send_request};
 use dcc_core::model::ids::NodeId;
 
 /// Whether two heartbeats are from one server process, which has had no resync in between.
@@ -42,6 +42,31 @@ impl<T: Transport> Fleet<T> {
             self.transport.distrust(*id);
         }
         self.wrong_servers.store(Arc::new(wrong));
+        self.resync_bypassed(view, replies).await;
+    }
+
+    /// Marks the hints as lost for each member whose writes a wrong server has taken. Those writes have left none, and
+    /// other clients may have brought the member in sync before them.
+    async fn resync_bypassed(&self, view: &View, replies: &mut [HeartbeatReply]) {
+        if self.shared.settings.read_only || heartbeats(replies).count() < 2 {
+            return;
+        }
+
+        let members = view.members().iter().map(|member| member.member_id);
+        let bypassed: Vec<_> = members
+            .filter(|member| self.transport.take_bypassed(member.id))
+            .collect();
+        for member_id in bypassed {
+            let request = Request::BeginResync(ResyncTarget::Other(member_id), self.transport.ticket());
+            let mut batches = Vec::new();
+            for (server, reply) in replies.iter_mut().filter(|(server, _)| *server != member_id.id) {
+                let Some(reply) = reply else { continue };
+                reply.heartbeat.missed.retain(|missed| missed.member_id != member_id);
+                reply.heartbeat.missed.push(MissedWrites { member_id, keys: None });
+                batches.push(ServerBatch::new(*server, vec![request.clone()]));
+            }
+            self.transport.execute(batches).await;
+        }
     }
 
     /// The members whose address has led to a server that is in sync as another member. If it is not in sync, either

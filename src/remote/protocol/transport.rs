@@ -153,6 +153,11 @@ pub trait Transport {
         self.reconnect(server);
     }
 
+    /// Whether it has turned out, since the last call, that another process took this server's writes while it was running.
+    fn take_bypassed(&self, _server: NodeId) -> bool {
+        false
+    }
+
     /// From now on, writes to this server go only to the process with this run. Others get
     /// [`ServerError::other_process`]. 0 allows any process.
     fn restrict_writes(&self, _server: NodeId, _run: u64) {}

@@ -17,8 +17,10 @@ use dcc_core::model::hybrid_clock::steady_now_us;
 use dcc_resp::codec::Commands;
 use dcc_resp::wire::{Admit, Ask, ConnectionError, ServerError, ServerErrorKind, ServerInfo};
 
-/// What an address has led to counts for this long. DNS has caught up by then, so a lasting change is on purpose.
-const SIGHTING_US: u64 = 20_000_000;
+/// What an address has led to counts for this long. Each answer or attempt renews it, so a refusal lasts however long DNS
+/// lags. Only a process that no longer answers at its own address is then taken to have moved. If that was wrong,
+/// `rechecks.rs` leads the client back. The time exceeds Kubernetes' 30 s of DNS caching, which saves those resyncs.
+const SIGHTING_US: u64 = 35_000_000;
 
 /// A server reports its uptime in whole seconds.
 const UPTIME_ERROR_US: u64 = 2_000_000;
@@ -36,6 +38,8 @@ struct Found {
     silence: Arc<Silence>,
     /// Another member's address has led to the same process.
     is_shared: bool,
+    /// The admitted process was running while another one took this client's writes.
+    was_bypassed: bool,
 }
 
 /// The servers that one transport expects. It has no lock, so a fork at any moment is safe.
@@ -57,6 +61,39 @@ impl Admission {
 
     pub(super) fn expect(&self, members: BTreeMap<String, Member>) {
         self.members.store(Arc::new(members));
+    }
+
+    pub(super) fn is_member(&self, address: &str) -> bool {
+        self.members.load().contains_key(address)
+    }
+
+    /// Drops what was found at an address that is no longer dialled.
+    pub(super) fn remove(&self, address: &str) {
+        self.found.rcu(|all| {
+            let mut all = BTreeMap::clone(all);
+            all.remove(address);
+            all
+        });
+    }
+
+    /// Records that an address no longer leads to another fleet.
+    pub(super) fn clear_strangers(&self, address: &str) {
+        if !self.found_at(address).strangers.is_empty() {
+            self.update(address, |found| found.strangers.clear());
+        }
+    }
+
+    pub(super) fn note_bypassed(&self, address: &str) {
+        self.update(address, |found| found.was_bypassed = true);
+    }
+
+    /// See `Transport::take_bypassed`.
+    pub(super) fn take_bypassed(&self, address: &str) -> bool {
+        let was_bypassed = self.found_at(address).was_bypassed;
+        if was_bypassed {
+            self.update(address, |found| found.was_bypassed = false);
+        }
+        was_bypassed
     }
 
     /// Has the next connection to this address checked, whichever process it reaches.
@@ -96,16 +133,14 @@ impl Admission {
 
     fn check(&self, address: &str, info: &ServerInfo, ask: Ask<'_>) -> Result<(), ConnectionError> {
         let run = info.run();
-        let before = self.found_at(address);
-        if run == before.run {
-            if !before.strangers.is_empty() {
-                self.update(address, |found| found.strangers.clear());
-            }
+        if run == self.found_at(address).run {
+            self.clear_strangers(address);
             return Ok(());
         }
 
-        let is_member = self.members.load().contains_key(address);
-        if is_member && let Some(wrong) = self.objection(address, info, &ask(&self.questions())?) {
+        if self.is_member(address)
+            && let Some(wrong) = self.objection(address, info, &ask(&self.questions())?)
+        {
             return Err(ConnectionError::from(ServerError {
                 kind: ServerErrorKind::OtherProcess,
                 said: wrong.to_string(),
@@ -143,12 +178,15 @@ impl Admission {
             found.read_us = steady_now_us();
         });
 
+        let has_run_beside = info.started_us + UPTIME_ERROR_US < self.found_at(address).silence.answered_us();
         if is_ours {
             let synced_as = words.next().filter(|_| is_in_sync)?.parse().ok()?;
+            if has_run_beside && members.get(address)?.member_id == synced_as {
+                self.note_bypassed(address);
+            }
             self.other_member(address, info.run(), synced_as)
         } else if listed.is_empty() {
             // A client with one URL may take our restarted member for a single server. But this one ran beside it.
-            let has_run_beside = info.started_us + UPTIME_ERROR_US < self.found_at(address).silence.answered_us();
             (members.len() > 1 && !sweep.is_empty() && has_run_beside).then_some(WrongServer::SingleServer)
         } else {
             (!self.has_moved_to(&listed)).then_some(WrongServer::OtherFleet(listed))

@@ -8,7 +8,7 @@
 //!   large_keys.rs the sizes of large values            read_limits.rs         bounds the replies in flight
 //!   read_load.rs  a server's budget for replies        read_queue.rs          where large reads wait, and merge
 //!   aliases.rs    two addresses of one server          balancers.rs           one address of several servers
-//!   admission.rs  an address that leads to another fleet or member
+//!   admission.rs  refuses another fleet or member      rechecks.rs            when a name is dialled again
 //! ```
 //!
 //! Invariant: missing connections open in parallel, and all batches are sent before any reply is awaited. Each server's
@@ -37,6 +37,7 @@ mod put_batch;
 mod read_limits;
 mod read_load;
 mod read_queue;
+mod rechecks;
 mod silence;
 mod slot_check;
 mod stalls;
@@ -137,6 +138,16 @@ impl RespTransport {
     pub const fn only_local(mut self, only_local: bool) -> Self {
         self.peers.only_local = only_local;
         self
+    }
+
+    /// Follows the members' names to their current servers. Call it after each heartbeat.
+    pub(crate) fn recheck_addresses(&self) {
+        // A sharding proxy has several servers on purpose.
+        if !self.enforces_slots() {
+            for peer in self.peers.all().values() {
+                peer.recheck_address(&self.peers.admission);
+            }
+        }
     }
 
     /// Dials the doubtful addresses again. Starts the checks for load balancers that are due, and returns their threads.
@@ -336,6 +347,11 @@ impl Transport for RespTransport {
             self.peers.admission.distrust(&peer.main.endpoint().to_string());
             peer.main.reconnect();
         }
+    }
+
+    fn take_bypassed(&self, server: NodeId) -> bool {
+        let peer = self.peers.get(server);
+        peer.is_some_and(|peer| self.peers.admission.take_bypassed(&peer.main.endpoint().to_string()))
     }
 
     fn restrict_writes(&self, server: NodeId, run: u64) {

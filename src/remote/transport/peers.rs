@@ -3,7 +3,7 @@
 //! Invariant: a server that the user named is reached exactly as its URL says. Any other gets the first URL's
 //! credentials, and never less TLS than that URL has.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -16,6 +16,7 @@ use super::denials::Denials;
 use super::large_keys::LargeKeys;
 use super::plan::PeerProfile;
 use super::read_load::ProcessLoad;
+use super::rechecks::Rechecks;
 use super::run_of;
 use super::silence::{Availability, STALL_MAX, Silence, may_be_stall};
 use crate::protocol::keyspace::Keyspace;
@@ -24,8 +25,11 @@ use crate::protocol::request::Request;
 use crate::protocol::transport::ServerBatch;
 use dcc_core::model::hybrid_clock::steady_now_us;
 use dcc_core::model::ids::NodeId;
+use dcc_core::system::signals::spawn;
 use dcc_core::system::warn_once::warn_once;
-use dcc_resp::wire::{Accepts, Admit, ConnectionError, Endpoint, OnPush, Server, ServerInfo, Settings};
+use dcc_resp::wire::{
+    Accepts, Admit, ConnectionError, Endpoint, OnPush, Server, ServerErrorKind, ServerInfo, Settings,
+};
 
 /// Why a server on a network is refused while pickles are unsigned.
 pub(super) const NOT_LOCAL: &str = "it is reached over a network, and this cache reads unsigned pickles: pass signing_key=, \
@@ -66,6 +70,7 @@ pub(super) struct Peer {
     separates_writes: bool,
     write_settings: Settings,
     admit: Option<Admit>,
+    rechecks: Rechecks,
     writes: ArcSwapOption<SideConnection>,
     waiting_writes: ArcSwapOption<SideConnection>,
     large_reads: ArcSwapOption<SideConnection>,
@@ -108,6 +113,42 @@ impl Peer {
             self.balancer.note_mismatch(&self.main, &self.write_settings);
             self.main.reconnect();
         }
+    }
+
+    /// Dials a member's address on another thread if that is due, and moves to the server that is admitted there.
+    pub(super) fn recheck_address(self: &Arc<Self>, admission: &Arc<Admission>) {
+        let endpoint = self.main.endpoint();
+        let address = endpoint.to_string();
+        if let Some((_, why)) = self.main.health().down {
+            if !matches!(why, ConnectionError::Refused(error) if error.kind == ServerErrorKind::OtherProcess) {
+                admission.clear_strangers(&address);
+            }
+            return;
+        }
+
+        let Some(used) = self.main.facts() else { return };
+        let is_due = self.rechecks.take_due(endpoint, &used, steady_now_us());
+        if !is_due || !admission.is_member(&address) || self.balancer.is_balanced() {
+            return;
+        }
+
+        let settings = Settings {
+            name: format!("{}-check", self.write_settings.name),
+            scripts: Vec::new(),
+            ..self.write_settings.clone()
+        };
+        let check = Server::with_admission(endpoint.clone(), settings, self.admit.clone());
+        let peer = Arc::downgrade(self);
+        let admission = Arc::clone(admission);
+        let _ = spawn("cache-address", move || {
+            if let Ok(reached) = check.ensure_connected()
+                && reached.run() != used.run()
+                && let Some(peer) = peer.upgrade()
+            {
+                peer.follow_address(&reached);
+                admission.note_bypassed(&address);
+            }
+        });
     }
 
     /// Whether it is worth waiting for this server.
@@ -314,7 +355,16 @@ impl Peers {
             peers.insert(member.member_id.id, peer);
         }
 
+        let address_of = |peer: &Arc<Peer>| peer.main.endpoint().to_string();
+        let kept: BTreeSet<_> = peers.values().map(address_of).collect();
         self.peers.store(Arc::new(peers));
+        for address in before
+            .values()
+            .map(address_of)
+            .filter(|address| !kept.contains(address))
+        {
+            self.admission.remove(&address);
+        }
     }
 
     pub(super) fn expect(&self, members: &[Member]) {
@@ -429,6 +479,7 @@ impl Peers {
             separates_writes: self.deployment.is_some(),
             write_settings,
             admit,
+            rechecks: Rechecks::default(),
             writes: ArcSwapOption::empty(),
             waiting_writes: ArcSwapOption::empty(),
             large_reads: ArcSwapOption::empty(),

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import functools
 import re
 from pathlib import Path
 
@@ -24,11 +25,12 @@ class Site:
         for index, server in enumerate(self.servers):
             self.point(index, server)
 
-        self.connect = lambda: connect(self.urls, near=None, prefix="dcc:")
+        self.connect = lambda: connect(self.urls, prefix="dcc:")
         self.cache = self.connect()
         wait_until_live(self.cache)
         self.cache.clear()
         self.cache.put_many(dict.fromkeys(KEYS, name))
+        assert values(self.cache) == {name}
 
     def point(self, index, server):
         """Changes where a name leads. Open connections stay."""
@@ -44,15 +46,33 @@ class Site:
         self.point(0, self.servers[0])
         wait_until(lambda: run_background_ticks(cache) or {server.state for server in cache.servers()} == {"live"})
         assert [server.address for server in cache.servers()] == self.urls
-        assert {cache.get_value(key) for key in KEYS} == {self.name}
+        assert values(cache) == {self.name}
 
         cache.put_many({f"later:{key}": 1 for key in KEYS})
         assert self.servers[0].ask("KEYS", "dcc:later:*")
 
 
-@pytest.fixture
-def site(start_server, connect):
-    return lambda name, count=3: Site(name, [start_server() for _ in range(count)], connect)
+@pytest.fixture(params=["plain", pytest.param("near cache and full servers", marks=pytest.mark.timing)])
+def site(request, start_server, connect):
+    def start_full():
+        # It evicts the filler first, so that a test can tell a lost value from an evicted one.
+        server = start_server("--maxmemory", "8mb", "--maxmemory-policy", "volatile-ttl")
+        server.ask("EVAL", "for n = 1, 900 do redis.call('SETEX', n, 600, string.rep('x', 10000)) end", 0)
+        wait_until(lambda: server.ask("DBSIZE") < 900)
+        return server
+
+    is_plain = request.param == "plain"
+    start = start_server if is_plain else start_full
+    connect = functools.partial(connect, near=None) if is_plain else connect
+    return lambda name, count=3: Site(name, [start() for _ in range(count)], connect)
+
+
+def values(cache):
+    return {cache.get_value(key) for key in KEYS}
+
+
+def wait_until_seconds_old(server):
+    wait_until(lambda: not re.search(rb"uptime_in_seconds:[0-2]\r", server.ask("INFO", "server")))
 
 
 def contents(server):
@@ -75,7 +95,7 @@ def test_client_neither_takes_from_another_fleet_nor_gives_to_it(site, client, c
             asyncio.run(AsyncCache(cache).put_many(written))
         else:
             cache.put_many(written)
-        assert {cache.get_value(key) for key in KEYS} == {ours.name}
+        assert values(cache) == {ours.name}
         run_background_ticks(cache)
 
         assert cache.servers()[0].state == "down"
@@ -97,6 +117,57 @@ def test_two_wrong_names_in_turn_are_no_majority(site):
     assert contents(theirs.servers[1]) == before
 
 
+def test_wrong_name_that_now_leads_nowhere_is_no_part_of_a_majority(site):
+    theirs = site("production")
+    ours = site("staging")
+    before = contents(theirs.servers[1])
+
+    def is_refused():
+        run_background_ticks(ours.cache)
+        return "does not belong to" in ours.cache.servers()[0].trouble
+
+    ours.mislead(theirs.servers[1])
+    wait_until(is_refused)
+    Path(f"{ours.servers[0].socket}-name").unlink()
+    wait_until(lambda: not is_refused())
+    run_background_ticks(ours.cache)
+
+    ours.mislead(theirs.servers[1], 1)
+    for key in KEYS:
+        with contextlib.suppress(CacheError):
+            ours.cache.put(key, ours.name)
+    assert contents(theirs.servers[1]) == before
+
+
+@pytest.mark.fault
+@pytest.mark.parametrize("connection", ["stays open", "ends"])
+def test_client_returns_from_an_empty_server_and_its_member_gets_the_missed_writes(site, start_server, connection):
+    ours = site("production")
+    empty = start_server()
+    if connection == "ends":
+        wait_until_seconds_old(ours.servers[0])
+    ours.mislead(empty)
+    wait_until(lambda: run_background_ticks(ours.cache) or empty.ask("HEXISTS", "dcc:~ledger", "filled"))
+    wait_until(lambda: ours.cache.sync().converged)
+
+    # Another repairer holds the lease, so no scrub finds the old values.
+    for server in (empty, *ours.servers):
+        server.ask("SET", "dcc:~repairs", 1)
+    ours.name = "changed"
+    ours.cache.put_many(dict.fromkeys(KEYS, ours.name))
+
+    ours.point(0, ours.servers[0])
+    if connection == "ends":
+        empty.ask("CLIENT", "KILL", "TYPE", "normal")
+    other = ours.connect()
+    wait_until(lambda: other.servers()[0].state == "behind")
+    wait_until(lambda: values(other) == {ours.name})
+
+    for server in ours.servers:
+        server.ask("DEL", "dcc:~repairs")
+    ours.assert_recovers(ours.cache)
+
+
 @pytest.mark.fault
 @pytest.mark.parametrize("count", [1, 2], ids=["single server", "restarted member"])
 def test_fleet_does_not_take_over_a_server_of_another_cache_that_is_not_in_sync(site, count):
@@ -105,7 +176,7 @@ def test_fleet_does_not_take_over_a_server_of_another_cache_that_is_not_in_sync(
     target = theirs.servers[0]
     theirs.cache.close()
     if count == 1:
-        wait_until(lambda: not re.search(rb"uptime_in_seconds:[0-2]\r", target.ask("INFO", "server")))
+        wait_until_seconds_old(target)
         run_background_ticks(ours.cache)
     else:
         target.ask("SAVE")
