@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Never
 
 # Import everything now, not on first use: a fork while another thread imports leaves that module locked in the child.
 from ._base import misses
-from ._base.hints import add_method_hints, hides_unknown, unexpected_keyword
+from ._base.hints import add_method_hints, explains_arguments, hides_unknown, unexpected_keyword
 from ._base.options import parse_values
 from ._compute.bypass import bypassing
 from ._compute.get_or_compute import resolve_many, resume
@@ -165,6 +165,7 @@ def add(
     return run_sync(Entries(SyncDriver(self)).add(key, value, ttl, write_quorum))
 
 
+@explains_arguments
 def replace(
     self: Cache[Any], key: str, value: Any, *, ttl: _Seconds | None = None, write_quorum: _Quorum | None = None
 ) -> bool:
@@ -222,6 +223,7 @@ def pop(self: Cache[Any], key: str, default: Any = None, *, write_quorum: _Quoru
     return run_sync(Entries(SyncDriver(self)).pop(key, default, write_quorum))
 
 
+@explains_arguments
 def get_and_touch(self: Cache[Any], key: str, ttl: _Seconds | None, default: Any = None) -> tuple[Any, int]:
     """Return what `get` returns, and give the entry a new TTL.
 
@@ -403,6 +405,7 @@ def clear_tags(self: Cache[Any], tags: Iterable[str]) -> None:
     run_sync(generation_keys.invalidate_tags(SyncDriver(self), tags))
 
 
+@explains_arguments
 def mapping(self: Cache[Any], *, ttl: _Seconds | None = None) -> CacheMapping[Any]:
     """Return a dict-like view of the cache: a `MutableMapping` from str.
 
@@ -436,6 +439,7 @@ def fresh(self: Cache[Any]) -> FreshBlock:
     return FreshBlock(self)
 
 
+@explains_arguments
 def lock(self: Cache[Any], key: str, ttl: _Seconds, *, timeout: _Seconds | None = None) -> Lock:
     """Return a lock that all users of the cache share, for `with` or
     `async with`. Its holder reads what the previous holder wrote.
@@ -476,6 +480,7 @@ _cache_class.delete = delete
 _cache_class.add = add
 _cache_class.replace = replace
 _cache_class.incr = incr
+_cache_class.touch = explains_arguments(Cache.touch)
 _cache_class.pop = pop
 _cache_class.get_and_touch = get_and_touch
 _cache_class.get_or_compute_many = get_or_compute_many

@@ -27,7 +27,7 @@ from typing import (
 )
 
 from ._base import misses
-from ._base.hints import hides_unknown, unexpected_keyword
+from ._base.hints import explains_arguments, hides_unknown, unexpected_keyword
 from ._base.text import type_name
 from ._compute.get_or_compute import resolve_many, resume
 from ._compute.policy import NEVER_FRESH, Policy, parse_tags
@@ -192,6 +192,7 @@ class AsyncCache(Generic[_Value]):
         """See `Cache.fresh`. Use it with `with` or `async with`, without `await`."""
         return self.cache.fresh()
 
+    @explains_arguments
     def lock(self, key: str, ttl: _Seconds, *, timeout: _Seconds | None = None) -> AsyncLock:
         """See `Cache.lock`. Use it with `async with`, without `await`."""
         return AsyncLock(LockState((), key, ttl, timeout), self._driver())
@@ -221,6 +222,7 @@ class AsyncCache(Generic[_Value]):
             return found
         return await self._drivers.current().call(_CacheOps.get, self.cache, key, default, read_quorum)
 
+    @hides_unknown
     async def put(
         self,
         key: str,
@@ -229,8 +231,11 @@ class AsyncCache(Generic[_Value]):
         *,
         ttl: _Seconds | None = None,
         write_quorum: _Quorum | None = None,
+        **unknown: Never,
     ) -> bool:
         """See `Cache.put`."""
+        if unknown:
+            raise unexpected_keyword("put", unknown, ("timestamp", "ttl"))
         if self._drivers is None:
             return self.cache.put(key, value, timestamp, ttl=ttl, write_quorum=write_quorum)
         return await self._request(hooks.PUT, _CacheOps.put, key, value, timestamp, ttl=ttl, write_quorum=write_quorum)
@@ -290,6 +295,7 @@ class AsyncCache(Generic[_Value]):
             raise unexpected_keyword("add", unknown, ("ttl",))
         return await Entries(self._driver()).add(key, value, ttl, write_quorum)
 
+    @explains_arguments
     async def replace(
         self, key: str, value: _Value, *, ttl: _Seconds | None = None, write_quorum: _Quorum | None = None
     ) -> bool:
@@ -315,10 +321,12 @@ class AsyncCache(Generic[_Value]):
         """See `Cache.pop`."""
         return await Entries(self._driver()).pop(key, default, write_quorum)
 
+    @explains_arguments
     async def get_and_touch(self, key: str, ttl: _Seconds | None, default: Any = None) -> tuple[Any, int]:
         """See `Cache.get_and_touch`."""
         return await Entries(self._driver()).get_and_touch(key, ttl, default)
 
+    @explains_arguments
     async def touch(self, key: str, ttl: _Seconds | None) -> bool:
         """See `Cache.touch`."""
         if self._drivers is None or view.is_hidden(self.cache, key):
@@ -353,6 +361,7 @@ class AsyncCache(Generic[_Value]):
             return self.cache.get_many(keys, on_error=on_error, read_quorum=read_quorum)
         return await self._request(hooks.GET_MANY, _CacheOps.get_many, keys, on_error=on_error, read_quorum=read_quorum)
 
+    @explains_arguments
     async def put_many(
         self,
         items: Mapping[str, _Value] | Iterable[tuple[str, _Value] | tuple[str, _Value, _Int]],

@@ -13,7 +13,7 @@ import inspect
 from typing import TYPE_CHECKING, Any, Generic, Never, Self, TypeVar
 
 from ._base import misses
-from ._base.hints import add_method_hints, hides_unknown, unexpected_keyword
+from ._base.hints import add_method_hints, explains_arguments, hides_unknown, unexpected_keyword
 from ._base.options import parse_values
 from ._base.subclasses import overrides_compound_calls
 from ._base.text import type_name
@@ -235,8 +235,20 @@ class _SyncNamespace(_NamespaceBase):
         """See `Cache.explain`."""
         return run_sync(self._entries.explain(key))
 
-    def put(self, key: str, value: Any, timestamp: Any = None, *, ttl: Any = None, write_quorum: Any = None) -> Any:
+    @hides_unknown
+    def put(
+        self,
+        key: str,
+        value: Any,
+        timestamp: Any = None,
+        *,
+        ttl: Any = None,
+        write_quorum: Any = None,
+        **unknown: Never,
+    ) -> Any:
         """See `Cache.put`."""
+        if unknown:
+            raise unexpected_keyword("put", unknown, ("timestamp", "ttl"))
         return run_sync(self._entries.put(key, value, timestamp, ttl, write_quorum))
 
     def put_many(
@@ -258,6 +270,7 @@ class _SyncNamespace(_NamespaceBase):
             return run_sync(set_tagged(self._driver, self._names, key, value, ttl, names))
         return run_sync(self._entries.set(key, value, ttl))
 
+    @explains_arguments
     def lock(self, key: str, ttl: Any, *, timeout: Any = None) -> Lock:
         """See `Cache.lock`. Clearing the namespace does not release it."""
         return Lock(LockState(self._names, key, ttl, timeout), self._driver, lambda: AsyncCache(self._root)._driver())
@@ -269,6 +282,7 @@ class _SyncNamespace(_NamespaceBase):
             raise unexpected_keyword("add", unknown, ("ttl",))
         return run_sync(self._entries.add(key, value, ttl, write_quorum))
 
+    @explains_arguments
     def replace(self, key: str, value: Any, *, ttl: Any = None, write_quorum: Any = None) -> Any:
         """See `Cache.replace`."""
         return run_sync(self._entries.replace(key, value, ttl, write_quorum))
@@ -280,10 +294,12 @@ class _SyncNamespace(_NamespaceBase):
             raise unexpected_keyword("incr", unknown, ("by", "ttl"))
         return run_sync(self._entries.incr(key, by, ttl, write_quorum))
 
+    @explains_arguments
     def touch(self, key: str, ttl: Any) -> Any:
         """See `Cache.touch`."""
         return run_sync(self._entries.touch(key, ttl))
 
+    @explains_arguments
     def get_and_touch(self, key: str, ttl: Any, default: Any = None) -> Any:
         """See `Cache.get_and_touch`."""
         return run_sync(self._entries.get_and_touch(key, ttl, default))
@@ -343,6 +359,7 @@ class _SyncNamespace(_NamespaceBase):
         """Return the asyncio version of this namespace, on an `AsyncCache`."""
         return functools.reduce(AsyncNamespace, self._names, cache)
 
+    @explains_arguments
     def mapping(self, *, ttl: Any = None) -> Any:
         """See `Cache.mapping`."""
         return CacheMapping(self, ttl)  # type: ignore[arg-type]
@@ -406,10 +423,20 @@ class _AsyncNamespace(_NamespaceBase):
         """See `Cache.explain`."""
         return await self._entries.explain(key)
 
+    @hides_unknown
     async def put(
-        self, key: str, value: Any, timestamp: Any = None, *, ttl: Any = None, write_quorum: Any = None
+        self,
+        key: str,
+        value: Any,
+        timestamp: Any = None,
+        *,
+        ttl: Any = None,
+        write_quorum: Any = None,
+        **unknown: Never,
     ) -> Any:
         """See `Cache.put`."""
+        if unknown:
+            raise unexpected_keyword("put", unknown, ("timestamp", "ttl"))
         return await self._entries.put(key, value, timestamp, ttl, write_quorum)
 
     async def put_many(
@@ -433,6 +460,7 @@ class _AsyncNamespace(_NamespaceBase):
             return await set_tagged(self._driver, self._names, key, value, ttl, names)
         return await self._entries.set(key, value, ttl)
 
+    @explains_arguments
     def lock(self, key: str, ttl: Any, *, timeout: Any = None) -> AsyncLock:
         """See `Namespace.lock`. Use it with `async with`, without `await`."""
         return AsyncLock(LockState(self._names, key, ttl, timeout), self._driver)
@@ -444,6 +472,7 @@ class _AsyncNamespace(_NamespaceBase):
             raise unexpected_keyword("add", unknown, ("ttl",))
         return await self._entries.add(key, value, ttl, write_quorum)
 
+    @explains_arguments
     async def replace(self, key: str, value: Any, *, ttl: Any = None, write_quorum: Any = None) -> Any:
         """See `Cache.replace`."""
         return await self._entries.replace(key, value, ttl, write_quorum)
@@ -455,10 +484,12 @@ class _AsyncNamespace(_NamespaceBase):
             raise unexpected_keyword("incr", unknown, ("by", "ttl"))
         return await self._entries.incr(key, by, ttl, write_quorum)
 
+    @explains_arguments
     async def touch(self, key: str, ttl: Any) -> Any:
         """See `Cache.touch`."""
         return await self._entries.touch(key, ttl)
 
+    @explains_arguments
     async def get_and_touch(self, key: str, ttl: Any, default: Any = None) -> Any:
         """See `Cache.get_and_touch`."""
         return await self._entries.get_and_touch(key, ttl, default)

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import difflib
+import functools
 import inspect
 import sys
 import warnings
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from .text import escape_text
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
+    from collections.abc import Callable, Iterable
 
 _Function = TypeVar("_Function", bound="Callable[..., Any]")
 
@@ -24,6 +25,8 @@ _HINTS: Final = {
     "xx": "To store only if the key has a value, call replace()",
     "timestamp": "For a write with a timestamp, call put()",
     **dict.fromkeys(("delta", "amount"), "For the step of incr, pass by="),
+    "blocking_timeout": "For the longest wait, pass timeout=. A lock's expiry time is ttl=",
+    "blocking": "To try a lock once, pass timeout=0",
     "tags": "To tag a value, call set() or get_or_compute()",
     "maxsize": "The cache bounds its own size: see node_capacity and node_entries",
     **dict.fromkeys(("key_builder", "make_name", "key_prefix"), "To choose the key, pass key= or version= to memoize"),
@@ -34,7 +37,9 @@ _METHOD_HINTS: Final = {
     "keys": "Iterate over the cache itself",
     **dict.fromkeys(("items", "values"), "Use Cache.mapping(), or get_many(keys)"),
     **dict.fromkeys(("exists", "has_key"), "Write `key in cache`, or await contains(key)"),
-    "set_many": "Call put_many(items)",
+    **dict.fromkeys(("set_many", "mset"), "Call put_many(items, ttl=60)"),
+    "mget": "Call get_many(keys)",
+    "setex": "Call set(key, value, ttl)",
     "delete_many": "Call remove_many(keys)",
     "get_or_set": "Call get_or_compute(key, function, ttl=60)",
     "decr": "Call incr(key, -1)",
@@ -85,12 +90,43 @@ def warn_caller(message: str) -> None:
     warnings.warn(escape_text(message), RuntimeWarning, stacklevel=level)
 
 
-def unexpected_keyword(call: str, unknown: Mapping[str, object], known: Iterable[str]) -> TypeError:
+def unexpected_keyword(call: str, unknown: Iterable[str], known: Iterable[str]) -> TypeError:
     """Return the error for keyword arguments that `call` does not take."""
     name = next(iter(unknown))
     advice = _HINTS.get(name) or suggestion(name, known)
     hint = f". {advice}" if advice else ""
     return TypeError(f"{call}() got an unexpected keyword argument {name!r}; nothing was done{hint}")
+
+
+def explains_arguments(method: _Function) -> _Function:
+    """Make a method's error for arguments that do not fit its signature say what to pass.
+
+    Unlike `**unknown`, this also covers missing and surplus arguments. It adds a call, so it is not for hot methods.
+    """
+
+    def call(*args: Any, **kwargs: Any) -> Any:
+        try:
+            return method(*args, **kwargs)
+        except TypeError:
+            _check_arguments(method, args, kwargs)
+            raise
+
+    async def call_async(*args: Any, **kwargs: Any) -> Any:
+        return await call(*args, **kwargs)
+
+    return cast("_Function", functools.wraps(method)(call_async if inspect.iscoroutinefunction(method) else call))
+
+
+def _check_arguments(method: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    """Raise TypeError if the arguments do not fit the signature of a method that takes a `ttl`."""
+    signature = inspect.signature(method)
+    try:
+        signature.bind(*args, **kwargs)
+    except TypeError as error:
+        if unknown := [name for name in kwargs if name not in signature.parameters]:
+            raise unexpected_keyword(method.__name__, unknown, signature.parameters) from None
+        hint = "" if "ttl" in kwargs else f". {_HINTS['expire']}"
+        raise TypeError(f"{method.__name__}(): {error}; nothing was done{hint}") from None
 
 
 def hides_unknown(function: _Function) -> _Function:

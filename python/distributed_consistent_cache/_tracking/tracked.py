@@ -10,6 +10,7 @@ import functools
 import math
 from typing import TYPE_CHECKING, Any, Final
 
+from .._base.hints import explains_arguments
 from .._base.text import escape_text, type_name
 from .._core import Cache, _CacheInfo, _ComputeOps, _GuardOps, _parse_setting, _seconds
 from .._drivers.driver import needs_guard
@@ -127,6 +128,7 @@ class Tracked(_Base):  # type: ignore[misc]
             return float(MISS)
         return None if put.expires_ms == math.inf else max(0.0, put.expires_ms - _CacheInfo.ttl_clock_ms(self)) / 1000
 
+    @explains_arguments
     def touch(self, key: str, ttl: Any) -> Any:
         if not is_hidden(self, key):
             return super().touch(key, ttl)

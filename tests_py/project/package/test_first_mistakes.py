@@ -6,6 +6,7 @@ import re
 import subprocess
 import sys
 import weakref
+from operator import methodcaller
 from unittest import mock
 
 import pytest
@@ -222,3 +223,36 @@ def test_an_argument_of_other_caches_names_ours(any_view, cache, method, argumen
     with pytest.raises(TypeError, match=f"'{argument}'; nothing was done.*{advice}"):
         asyncio.run(getattr(any_view, method)("key", 1, **{argument: 5}))
     assert list(cache) == []
+
+
+@pytest.mark.parametrize(
+    ("call", "advice"),
+    [
+        (methodcaller("put", "key", 2, timeout=5), "ttl="),
+        (methodcaller("replace", "key", 2, timeout=5), "pass ttl="),
+        (methodcaller("replace", "key", 2, 5), "too many positional.*pass ttl="),
+        (methodcaller("replace", "key", 2, tll=5), "Did you mean 'ttl'"),
+        (methodcaller("touch", "key", timeout=5), "'timeout'.*pass ttl="),
+        (methodcaller("touch", "key"), "missing.*pass ttl="),
+        (methodcaller("get_and_touch", "key", expire=5), "pass ttl="),
+        (methodcaller("lock", "key", expire=5), "'expire'.*pass ttl="),
+        (methodcaller("lock", "key", timeout=5), "missing.*pass ttl="),
+        (methodcaller("lock", "key", timeout=5, blocking_timeout=1), "pass timeout=.*ttl="),
+        (methodcaller("lock", "key", 5, blocking=False), "timeout=0"),
+    ],
+    ids=str,
+)
+def test_a_call_in_the_form_of_other_caches_says_what_to_pass(any_view, call, advice):
+    with pytest.raises(TypeError, match=advice) as raised:
+        asyncio.run(call(any_view))
+    assert "nothing was done" in str(raised.value)
+
+
+def test_a_wrong_type_keeps_its_own_error(any_view):
+    with pytest.raises(TypeError, match=r"^key must be str, not int; nothing was done$"):
+        asyncio.run(any_view.touch(1, 5))
+
+
+def test_a_coroutine_method_with_hints_is_mocked_as_one(cache):
+    with mock.patch.object(AsyncCache(cache), "touch") as replaced:
+        assert isinstance(replaced, mock.AsyncMock)
