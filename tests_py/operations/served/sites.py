@@ -101,9 +101,9 @@ def read_through(worker, key):
 
 
 def fill(site):
-    """Writes until every node has evicted."""
+    """Writes until every node has evicted. Batches are not timed, so the latency histograms stay empty."""
     is_shared = site.workers[0].stats().fleet is not None
     for worker in site.workers[:1] if is_shared else site.workers:
         while not all(node.evictions for node in worker.stats().nodes):
             for _ in range(100):
-                worker.set(uuid.uuid4().hex, VALUE)
+                worker.put_many({uuid.uuid4().hex: VALUE})

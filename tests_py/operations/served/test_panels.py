@@ -154,9 +154,11 @@ def test_panels_show_the_true_figures_of_each_cache_and_of_all(tmp_path):
         sites = {kind: stack.of_kind(kind) for kind in KINDS}
         for site in sites.values():
             fill(site)
+            # `rate` extrapolates to the window's start only for buckets above 0. So an earlier slow call would
+            # raise the rates of the upper buckets alone, and move the 99th percentile to its own bucket.
+            assert timed_calls(site).total() == 0
 
         with Prometheus(tmp_path, {"all": [port for site in sites.values() for port in site.ports]}) as prometheus:
-            timed_before = {kind: timed_calls(site) for kind, site in sites.items()}
             before = {kind: own_stats(site, kind) for kind, site in sites.items()}
             repaired_before = repaired_keys(sites["fleet"])
             end = time.time() + WINDOW_SECONDS
@@ -170,7 +172,7 @@ def test_panels_show_the_true_figures_of_each_cache_and_of_all(tmp_path):
             repairs = (repaired_keys(sites["fleet"]) - repaired_before) / WINDOW_SECONDS
             after = {kind: own_stats(site, kind) for kind, site in sites.items()}
 
-            timed = {kind: timed_calls(site) - timed_before[kind] for kind, site in sites.items()}
+            timed = {kind: timed_calls(site) for kind, site in sites.items()}
 
             totals = Counter()
             for kind, site in sites.items():
