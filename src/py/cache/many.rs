@@ -6,6 +6,7 @@ use crate::runners::green::wait_for;
 use crate::runtime::native::WithoutGil;
 
 use pyo3::prelude::*;
+use pyo3::types::PyDict;
 
 use crate::arguments::convert;
 use crate::bulk::key_iterator::KeyIterator;
@@ -13,6 +14,7 @@ use crate::calls::caller::{CacheOps, Reply};
 use crate::engine::Engine;
 use crate::errors::{raise, raise_from};
 use crate::handle::Cache;
+use crate::runtime::package::PackageModule;
 use crate::runtime::unwinding::Run;
 use dcc_core::store::Store;
 
@@ -38,14 +40,22 @@ impl Cache {
     /// An exception from the iterable or a value, and KeyboardInterrupt,
     /// get only the note, in `__notes__`. They are otherwise unchanged.
     /// An exception that is raised again describes only the later call.
-    #[pyo3(signature = (items, timestamp=None, *, ttl=None, write_quorum=None))]
+    #[pyo3(signature = (items, timestamp=None, *, ttl=None, write_quorum=None, **unknown))]
+    #[pyo3(text_signature = "($self, items, timestamp=None, *, ttl=None, write_quorum=None)")]
     fn put_many(
         slf: &Bound<'_, Self>,
         items: &Bound<'_, PyAny>,
         timestamp: Option<&Bound<'_, PyAny>>,
         ttl: Option<&Bound<'_, PyAny>>,
         write_quorum: Option<&Bound<'_, PyAny>>,
+        unknown: Option<&Bound<'_, PyDict>>,
     ) -> Reply {
+        if let Some(unknown) = unknown {
+            let hints = PackageModule::Hints.import(unknown.py())?;
+            let error = hints.run_method("unexpected_keyword", ("put_many", unknown, ("timestamp", "ttl")))?;
+            return Err(PyErr::from_value(error));
+        }
+
         CacheOps::put_many(slf, items, timestamp, ttl, write_quorum, None)
     }
 

@@ -14,6 +14,7 @@ pub(crate) enum PackageModule {
     Exit,
     FromUrl,
     Green,
+    Hints,
     Local,
     Threads,
 }
@@ -25,6 +26,7 @@ impl PackageModule {
             Self::Exit => intern!(py, "distributed_consistent_cache._runtime.exit"),
             Self::FromUrl => intern!(py, "distributed_consistent_cache._from_url"),
             Self::Green => intern!(py, "distributed_consistent_cache._runtime.green"),
+            Self::Hints => intern!(py, "distributed_consistent_cache._base.hints"),
             Self::Local => intern!(py, "distributed_consistent_cache._local"),
             Self::Threads => intern!(py, "distributed_consistent_cache._runtime.threads"),
         }

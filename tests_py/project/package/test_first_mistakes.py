@@ -229,6 +229,8 @@ def test_an_argument_of_other_caches_names_ours(any_view, cache, method, argumen
     ("call", "advice"),
     [
         (methodcaller("put", "key", 2, timeout=5), "ttl="),
+        (methodcaller("put_many", {"key": 2}, timeout=5), "pass ttl="),
+        (methodcaller("put_many", {"key": 2}, tags=["a"]), "call set"),
         (methodcaller("replace", "key", 2, timeout=5), "pass ttl="),
         (methodcaller("replace", "key", 2, 5), "too many positional.*pass ttl="),
         (methodcaller("replace", "key", 2, tll=5), "Did you mean 'ttl'"),
