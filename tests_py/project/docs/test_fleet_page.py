@@ -64,7 +64,7 @@ def test_the_documented_fleet_commands_succeed(connect: Connect) -> None:
     started = [servers.Server() for _ in range(3)]
     where = {"DCCACHE_SERVERS": f"{started[0].url},{started[1].url}", "DCCACHE_PREFIX": "shop:"}
     calls = commands("reference/commands", "dccache", section="Servers")
-    assert [call[1] for call in calls] == ["status", "add", "remove", "check", "repair"]
+    assert [call[1] for call in calls] == ["status", "check", "repair", "add", "remove"]
     with connect([server.url for server in started[:2]], prefix="shop:") as cache:
         cache.put("key", 1)
         for call in calls:
