@@ -20,6 +20,7 @@ from distributed_consistent_cache.contrib import cachelib
 from distributed_consistent_cache.contrib.django import Cache
 from faults.proxy import Proxy
 from frameworks.transactions.differential import draw_call, outcome
+from frameworks.transactions.guarded_reference import Row
 from support.helpers import wait_until
 
 # Background work can fall into one try.
@@ -60,6 +61,9 @@ def test_django_calls_of_the_differential_test(proxy, options, is_in_request, ne
         django.setup()
     rng = random.Random(0)
     calls = [("clear",), *(draw_call(rng, may_clear=True) for _ in range(400))]
+    # Django's backend cannot increment a `Row`. The `add` of an int is not guarded, so one of a text follows.
+    calls = [[int(part) if isinstance(part, Row) else part for part in call] for call in calls]
+    calls += [["get", "row"], ["add", "row", "text", None]]
 
     def count_calls(backend, request):
         counts = []
@@ -68,7 +72,10 @@ def test_django_calls_of_the_differential_test(proxy, options, is_in_request, ne
                 counts.append(proxy.round_trips(getattr(backend, name), *args))
         return counts
 
-    stock = count_calls(RedisCache(f"{proxy.url}/1", {}), contextlib.nullcontext)
+    stock_backend = RedisCache(f"{proxy.url}/1", {})
+    with contextlib.closing(stock_backend._cache.get_client().connection_pool):
+        stock = count_calls(stock_backend, contextlib.nullcontext)
+
     backend = Cache(proxy.url, {"OPTIONS": options | {"near": near}})
     with backend.cache as cache:
         ours = least(lambda: count_calls(backend, cache.fresh if is_in_request else contextlib.nullcontext))
