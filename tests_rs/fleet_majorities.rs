@@ -319,6 +319,28 @@ fn repair_waits_for_the_silent_replica_if_only_lost_hints_confirm_a_record() {
 }
 
 #[test]
+fn lost_hints_confirm_the_sum_of_an_older_counter() {
+    let (servers, client, _) = majorities();
+    servers.has_stalls.set(true);
+    for server in servers.servers.borrow_mut().iter_mut() {
+        server.hints_max = 0;
+    }
+    set(&client, "visits", 1);
+    block_on(servers.sleep(5_000));
+    cut_off(&client, &[0]);
+    assert_eq!(incr(&client, "visits"), Ok(2));
+
+    make_lag(&client, &[1]);
+    cut_off(&client, &[2]);
+    (0..3).for_each(|_| second(&client));
+    assert_eq!(numbers(&servers, "visits")[1], Some(2));
+
+    cut_off(&client, &[]);
+    block_on(client.sync()).expect("open");
+    assert_eq!(numbers(&servers, "visits"), [Some(2); 3]);
+}
+
+#[test]
 fn put_raises_if_its_client_is_cut_off_before_it_removes_the_generation_key() {
     let (servers, writer, _) = majorities();
     let generation_key = String::from_utf8(writer.backend.generation_key(key("price"))).expect("text");

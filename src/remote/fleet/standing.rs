@@ -100,7 +100,7 @@ pub(super) struct Witness {
 }
 
 /// When a record was last changed. The write time of a sum or a result is dated back.
-fn changed_ms(header: Header) -> u64 {
+pub(super) fn changed_ms(header: Header) -> u64 {
     let timestamp = Some(header.version.timestamp).filter(|&timestamp| is_past_clock_timestamp(timestamp));
     header
         .written_ms

@@ -17,7 +17,7 @@ use crate::backend::Backend;
 use crate::fleet::Fleet;
 use crate::fleet::batch::FanOut;
 use crate::fleet::stand_ins::has_missed;
-use crate::fleet::standing::{Age, Holding, Origin, Place, Standing, Witness, is_recent, standing};
+use crate::fleet::standing::{Age, Holding, Origin, Place, Standing, Witness, changed_ms, is_recent, standing};
 use crate::fleet::view::View;
 use crate::protocol::member::State;
 use crate::protocol::record::{EXPIRED_GRACE_MIN_MS, Header};
@@ -368,10 +368,15 @@ impl<T: Transport> Fleet<T> {
         for reply in self.execute(fan_out).await {
             let (position, subject) = asked[reply.index];
             let doubt = &mut doubts[position];
+            // An update has the write time of its first value, which can be from long before the hints were lost.
+            let changed = Header {
+                written_ms: changed_ms(doubt.header),
+                ..doubt.header
+            };
             match reply.response {
                 Some(Response::Hint(HintState::Absent)) => {}
                 _ if subject == doubt.server => doubt.may_have_missed = true,
-                Some(Response::Hint(state)) if has_missed(state, doubt.header) => {
+                Some(Response::Hint(state)) if has_missed(state, changed) => {
                     doubt.hinted.insert(subject);
                     let is_exact = matches!(state, HintState::Missed(missed) if missed.version == doubt.header.version);
                     doubt.is_presumed |= !is_exact && view.state(subject) > State::Down;
