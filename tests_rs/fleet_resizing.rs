@@ -239,7 +239,10 @@ fn sync_ends_a_rebalance_although_another_client_has_restarted_a_resync() {
         let target = ResyncTarget::Other(view.members()[1].member_id);
 
         interrupt_after(&fleet.servers, round_trips, move |servers| {
-            servers.servers.borrow_mut()[0].answer(Request::BeginResync(target, servers.ticket()), servers.now_us());
+            servers.servers.borrow_mut()[0].answer(
+                Request::BeginResync(target, servers.ticket(), servers.now_us() / 1000),
+                servers.now_us(),
+            );
         });
 
         assert!(fleet.sync(), "after {round_trips} round trips");

@@ -251,7 +251,7 @@ fn hints_of_generation_keys_overflow_without_the_others_as_in_the_model() {
         both.send(&Vec::from_iter((0..HINTS_MAX + 5).map(generation).map(hint)));
         assert_eq!(states(), ["missed", "absent", "lost"]);
 
-        both.send(&[Request::BeginResync(ResyncTarget::Other(member), 7)]);
+        both.send(&[Request::BeginResync(ResyncTarget::Other(member), 7, 1)]);
         assert_eq!(states(), ["missed", "absent", "lost"]);
 
         both.send(&[Request::EndResync(ResyncTarget::Other(member), 7)]);

@@ -123,6 +123,7 @@ pub(crate) fn ask(chance: &mut Rng) -> Request<'static> {
                 ResyncTarget::Other(member_id)
             },
             chance.below(2) + 1,
+            header.written_ms,
         ),
         6 => Request::EndResync(
             if chance.permille(500) {

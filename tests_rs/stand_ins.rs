@@ -560,7 +560,7 @@ fn owner_that_has_lost_its_hints_is_not_taken_for_a_stand_in() {
         let target = ResyncTarget::Other(view.members()[owner].member_id);
         server.is_evicting = true;
         server.answer(
-            Request::BeginResync(target, setup.servers.ticket()),
+            Request::BeginResync(target, setup.servers.ticket(), setup.reader.backend.now_ms()),
             setup.servers.now_us(),
         );
     }
@@ -569,6 +569,22 @@ fn owner_that_has_lost_its_hints_is_not_taken_for_a_stand_in() {
 
     assert_eq!(get(&setup.reader, "key").as_deref(), Ok("old"));
     assert_eq!(setup.holders().len(), 2);
+}
+
+#[test]
+fn stand_in_with_a_fast_clock_serves_a_put_after_it_has_lost_its_hints() {
+    let setup = Setup::new(2);
+    setup.set_up(&setup.owners, false);
+    put(&setup.writer, "key", "first", 6).expect("written");
+    let stand_in = setup.stand_in();
+    setup.servers.servers.borrow_mut()[stand_in].ahead_us = 3_000_000;
+    setup.set_up(&setup.owners, false);
+
+    setup.servers.servers.borrow_mut()[stand_in].evict_metadata_and_hints();
+    setup.set_up(&setup.owners, false);
+    put(&setup.writer, "key", "new", 7).expect("written");
+
+    assert_eq!(get(&setup.reader, "key").as_deref(), Ok("new"));
 }
 
 /// A full stand-in has taken a remove and too many other writes, and has evicted the tombstone. Returns that server.

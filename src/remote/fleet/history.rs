@@ -4,6 +4,7 @@
 use super::Fleet;
 use super::repair::SETTLED_MS;
 use super::view::{MemberState, View};
+use crate::backend::Backend;
 use crate::protocol::member::{MemberId, Rank, RebalanceRole, State};
 use crate::protocol::request::{Heartbeat, MissedWrites, Request, Response, ResyncTarget};
 use crate::protocol::transport::{ServerBatch, Transport};
@@ -77,6 +78,7 @@ impl<T: Transport> Fleet<T> {
                 requests.push(Request::BeginResync(
                     ResyncTarget::Other(member_id),
                     self.transport.ticket(),
+                    self.now_ms(),
                 ));
             }
             if !requests.is_empty() {
@@ -199,7 +201,10 @@ impl<T: Transport> Fleet<T> {
 
         let target = ResyncTarget::Own(current.run, before.member_id);
         let ticket = self.transport.ticket();
-        let requests = vec![Request::BeginResync(target, ticket), Request::EndResync(target, ticket)];
+        let requests = vec![
+            Request::BeginResync(target, ticket, self.now_ms()),
+            Request::EndResync(target, ticket),
+        ];
         self.transport
             .send_no_reply(vec![ServerBatch::new(before.member_id.id, requests)]);
 

@@ -12,6 +12,7 @@ use super::discovery::{parse_record, record_request};
 use super::history::{HeartbeatReply, heartbeats};
 use super::topology::Topology;
 use super::view::View;
+use crate::backend::Backend;
 use crate::protocol::member::{LATER_FORMAT, Rank, WrongServer};
 use crate::protocol::request::{Heartbeat, MissedWrites, Request, ResyncTarget};
 use crate::protocol::transport::{ServerBatch, Transport, send_request};
@@ -57,7 +58,7 @@ impl<T: Transport> Fleet<T> {
             .filter(|member| self.transport.take_bypassed(member.id))
             .collect();
         for member_id in bypassed {
-            let request = Request::BeginResync(ResyncTarget::Other(member_id), self.transport.ticket());
+            let request = Request::BeginResync(ResyncTarget::Other(member_id), self.transport.ticket(), self.now_ms());
             let mut batches = Vec::new();
             for (server, reply) in replies.iter_mut().filter(|(server, _)| *server != member_id.id) {
                 let Some(reply) = reply else { continue };

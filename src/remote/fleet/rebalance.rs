@@ -246,7 +246,10 @@ impl<T: Transport> Fleet<T> {
     pub(super) async fn drop_hints(&self, holder: NodeId, member_id: MemberId) -> bool {
         let target = ResyncTarget::Other(member_id);
         let ticket = self.transport.ticket();
-        let resync = [Request::BeginResync(target, ticket), Request::EndResync(target, ticket)];
+        let resync = [
+            Request::BeginResync(target, ticket, self.now_ms()),
+            Request::EndResync(target, ticket),
+        ];
         // A resync that is needed only for generation keys keeps the other hints. The second one deletes them.
         self.run_on(holder, [resync.clone(), resync].concat()).await
     }

@@ -132,8 +132,11 @@ impl Resync {
         }
     }
 
-    fn begin(&self) -> ServerBatch<'static> {
-        ServerBatch::new(self.server, vec![Request::BeginResync(self.target, self.ticket)])
+    fn begin(&self, now_ms: u64) -> ServerBatch<'static> {
+        ServerBatch::new(
+            self.server,
+            vec![Request::BeginResync(self.target, self.ticket, now_ms)],
+        )
     }
 
     fn end(self) -> ServerBatch<'static> {
@@ -321,7 +324,7 @@ impl<T: Transport> Fleet<T> {
             }
         }
 
-        let batches = resyncs.iter().map(Resync::begin).collect();
+        let batches = resyncs.iter().map(|resync| resync.begin(self.now_ms())).collect();
         let replies = self.transport.execute(batches).await;
         resyncs
             .into_iter()

@@ -150,7 +150,8 @@ pub enum Request<'a> {
     /// Fleet: deletes delivered hints, unless they have been replaced by newer ones. [`Response::Done`].
     DeleteHints(MemberId, Vec<Hint>),
     /// Fleet: starts a full resync under a ticket. Writes missed from now on get new hints. [`Response::Done`].
-    BeginResync(ResyncTarget, u64),
+    /// The last field dates a new loss of hints. It is the client's time in milliseconds, as in write times.
+    BeginResync(ResyncTarget, u64, u64),
     /// Fleet: completes the resync with this ticket, unless the server has lost the ticket since. [`Response::Done`].
     EndResync(ResyncTarget, u64),
     /// Fleet: stores a membership record if it is newer. [`Response::Topology`] with the one that is stored afterwards.
@@ -435,7 +436,7 @@ impl Request<'_> {
             Self::Hints(member_id) => Request::Hints(member_id),
             Self::Hint(member_id, key) => Request::Hint(member_id, own(key)),
             Self::DeleteHints(member_id, hints) => Request::DeleteHints(member_id, hints),
-            Self::BeginResync(target, ticket) => Request::BeginResync(target, ticket),
+            Self::BeginResync(target, ticket, now_ms) => Request::BeginResync(target, ticket, now_ms),
             Self::EndResync(target, ticket) => Request::EndResync(target, ticket),
             Self::StoreTopology(text) => Request::StoreTopology(text),
             Self::TopologyCopy => Request::TopologyCopy,

@@ -167,8 +167,8 @@ impl Encoder<'_> {
                         .argument(&header.to_bytes());
                 }
             }
-            Request::BeginResync(target, ticket) => self.resync(b"begin", *target, *ticket),
-            Request::EndResync(target, ticket) => self.resync(b"end", *target, *ticket),
+            Request::BeginResync(target, ticket, now_ms) => self.resync(b"begin", *target, *ticket, *now_ms),
+            Request::EndResync(target, ticket) => self.resync(b"end", *target, *ticket, 0),
             Request::StoreTopology(text) => {
                 let keys = [&keyspace.membership_record()[..], &keyspace.metadata(0)];
                 self.call_script(Script::StoreTopology, &keys, 1)
@@ -258,17 +258,18 @@ impl Encoder<'_> {
         }
     }
 
-    fn resync(&mut self, step: &[u8], target: ResyncTarget, ticket: u64) {
+    fn resync(&mut self, step: &[u8], target: ResyncTarget, ticket: u64, now_ms: u64) {
         let (kind, member_id, sync_state) = match target {
             ResyncTarget::Own(run, member_id) => (&b"own"[..], member_id, format!("{run} {member_id}")),
             ResyncTarget::Other(member_id) => (&b"other"[..], member_id, String::new()),
         };
 
         let keys = [&self.keyspace.metadata(0)[..], &self.keyspace.hints(member_id)];
-        let command = self.call_script(Script::Resync, &keys, 5).argument(step).argument(kind);
+        let command = self.call_script(Script::Resync, &keys, 6).argument(step).argument(kind);
         command
             .argument(member_id.to_string().as_bytes())
             .argument(ticket.to_string().as_bytes())
-            .argument(sync_state.as_bytes());
+            .argument(sync_state.as_bytes())
+            .argument(now_ms.to_string().as_bytes());
     }
 }

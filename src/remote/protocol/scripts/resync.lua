@@ -1,11 +1,12 @@
 -- Begins or ends a full resync of a member.
 --
 --   KEYS  the metadata key, the member's hints
---   ARGV  'begin' or 'end', 'own' or 'other', the member id, a ticket, and the sync state to store at the end
+--   ARGV  'begin' or 'end', 'own' or 'other', the member id, a ticket, the sync state to store at the end,
+--         and the client's time in milliseconds
 --
 -- 'begin' stores the ticket. 'end' counts only if the ticket is still there: a server that lost its data has lost the ticket too.
 
-local step, whose, member, ticket, filled = unpack(ARGV)
+local step, whose, member, ticket, filled, writer_ms = unpack(ARGV)
 local metadata, field = KEYS[1], whose == 'own' and 'life' or 'all ' .. member
 even_if_full(metadata)
 local stored = redis.call('HGET', metadata, field)
@@ -19,7 +20,7 @@ elseif step == 'begin' then
   else
     -- Writes that it misses from now on get new hints.
     redis.call('DEL', KEYS[2])
-    redis.call('HSET', metadata, field, ticket, 'hints ' .. member, 0, 'since ' .. member, since_ms or time_ms())
+    redis.call('HSET', metadata, field, ticket, 'hints ' .. member, 0, 'since ' .. member, since_ms or writer_ms)
   end
 elseif stored == ticket or stored == 'generations ' .. ticket then
   if whose == 'own' then

@@ -292,7 +292,7 @@ impl Server {
             Request::DeleteHints(member_id, hints) => {
                 self.remove_delivered_hints(member_id, hints, self.clock_us(now_us) / 1000)
             }
-            Request::BeginResync(subject, ticket) => self.begin_resync(subject, ticket, self.clock_us(now_us) / 1000),
+            Request::BeginResync(subject, ticket, now_ms) => self.begin_resync(subject, ticket, now_ms),
             Request::EndResync(subject, ticket) => self.end_resync(subject, ticket, self.clock_us(now_us) / 1000),
             Request::Touch(keys) => self.count_existing(&keys, now_us),
             Request::Usage(_, key) => self.usage(&key, now_us),
