@@ -18,7 +18,7 @@ use distributed_consistent_cache::simulation::servers::{Workload, fleet};
 use distributed_consistent_cache::system::block_on::block_on;
 use distributed_consistent_cache::values::counter;
 
-use crate::fleet::{client_of, key, second};
+use crate::fleet::{client_of, interrupt_after, key, second};
 use crate::fleet_decisions::{FleetClient, add, codec, cut_off, held, incr, number, set, tick};
 
 /// Three replicas, and two clients that write to a majority. Server 2 decides at first.
@@ -341,6 +341,36 @@ fn lost_hints_confirm_the_sum_of_an_older_counter() {
 }
 
 #[test]
+fn increment_raises_if_the_replica_that_missed_it_has_decided_before_its_hints() {
+    let (servers, slow, other) = majorities();
+    set(&slow, "visits", 0);
+    assert_eq!(incr(&slow, "visits"), Ok(1));
+
+    slow.backend.transport().cut_off_from.replace(vec![1]);
+    // After the decision and its copy.
+    interrupt_after(&servers, 1, move |_| {
+        cut_off(&other, &[2]);
+        assert_eq!(incr(&other, "visits"), Ok(2));
+    });
+    assert!(matches!(incr(&slow, "visits"), Err(Error::Quorum { .. })));
+}
+
+#[test]
+fn retry_of_a_put_deletes_no_counter_that_only_the_majority_has() {
+    let (servers, minority, majority) = majorities();
+    cut_off(&minority, &[0, 1]);
+    cut_off(&majority, &[2]);
+    set(&majority, "visits", 1);
+    assert!(try_write(&minority, "visits", 7, Condition::Always).is_err());
+
+    // The network heals between the retry's inspection and its write.
+    let healed = Rc::clone(&minority);
+    servers.after_round_trip(move |_| cut_off(&healed, &[]));
+    (0..2).for_each(|_| block_on(minority.recover()));
+    assert_eq!(numbers(&servers, "visits"), [Some(7); 3]);
+}
+
+#[test]
 fn put_raises_if_its_client_is_cut_off_before_it_removes_the_generation_key() {
     let (servers, writer, _) = majorities();
     let generation_key = String::from_utf8(writer.backend.generation_key(key("price"))).expect("text");
@@ -391,4 +421,19 @@ fn partitions_of_a_few_seeds_violate_no_invariant() {
     for seed in 60..64 {
         assert_eq!(fleet::run(seed, Workload::Full).err(), None, "seed {seed}");
     }
+}
+
+#[test]
+fn add_that_has_outwaited_a_tombstone_is_not_deleted_by_its_hint() {
+    assert_eq!(fleet::run(31_000_003_633, Workload::Full).err(), None);
+}
+
+#[test]
+fn lock_is_released_if_its_call_raises_after_an_undo() {
+    assert_eq!(fleet::run(31_000_004_724, Workload::Full).err(), None);
+}
+
+#[test]
+fn handoff_that_ends_during_a_resync_brings_back_no_old_value() {
+    assert_eq!(fleet::run(31_000_004_799, Workload::Full).err(), None);
 }

@@ -148,7 +148,12 @@ impl<B: Backend> Client<B> {
             }
 
             let newest = Replica::newest(&replicas);
-            let requirement = requirement_of(pending.invalidation, &replicas, backend.shared().clock.uncertainty_us());
+            let spread_us = backend.shared().clock.uncertainty_us();
+            let requirement = match requirement_of(pending.invalidation, &replicas, spread_us) {
+                // The others may be back for the write, which would then delete a value that was never inspected.
+                Requirement::Tombstone(_) if self.lacks_quorum(&replicas) => Requirement::Unknown,
+                requirement => requirement,
+            };
             let replaced = replaced_by(pending, &replicas, backend.now_ms());
             let overwrite = replaced.and_then(|held| self.replacement_of(pending, held));
             // A replica that is in sync may lack the key because a later write has come and gone.
@@ -221,12 +226,22 @@ impl<B: Backend> Client<B> {
         move || self.backend.now_us() > until_us && !were_up.difference(up()).is_empty()
     }
 
+    /// How many replicas a write needs, if that is more than one.
+    fn quorum_above_one(&self) -> Option<usize> {
+        let required = replies_required(self.backend.shared().settings.write_quorum, self.backend.replicas());
+        required.map(usize::from).filter(|&required| required > 1)
+    }
+
+    /// Whether too few replicas have answered for a write.
+    fn lacks_quorum(&self, replicas: &[Replica]) -> bool {
+        Some(replicas.iter().filter(|replica| !replica.is_unknown()).count()) < self.quorum_above_one()
+    }
+
     /// Whether all replicas of a quorum lag, and one lacks the key. It may have missed the key, or have had a later write.
     fn awaits_handoff(&self, replicas: &[Replica]) -> bool {
-        let required = replies_required(self.backend.shared().settings.write_quorum, self.backend.replicas());
         let lacks_key = |replica: &Replica| !replica.is_unknown() && replica.header().is_none();
         let best = replicas.iter().map(|replica| replica.state).max();
-        required > Some(1) && best == Some(State::Behind) && replicas.iter().any(lacks_key)
+        self.quorum_above_one().is_some() && best == Some(State::Behind) && replicas.iter().any(lacks_key)
     }
 
     /// Sends the writes that repeat invalidations, and sorts their results into `progress` and `failing`.

@@ -13,7 +13,7 @@ use dcc_core::model::error::Error;
 use dcc_core::model::hybrid_clock;
 use dcc_core::model::key::Key;
 use dcc_core::model::version::{Kind, Timestamp};
-use dcc_core::model::write::Write;
+use dcc_core::model::write::{Condition, Write};
 use dcc_core::store::retry::{Attempt, Written, retry_after_skew};
 use dcc_core::store::{Outcome, RejectReason};
 use dcc_core::values::{Packed, ValueCodec};
@@ -140,7 +140,8 @@ impl<B: Backend> Client<B> {
     /// The record that has won may be gone: a native delete overwrites it with an earlier timestamp, or the server
     /// evicts it. A swap must still fail then, but any other put has no reason to.
     fn reason_for_put(&self, put: &Write<'_>, reason: RejectReason) -> RejectReason {
-        let may_retry = put.by_clock && put.only.seen().is_none() && self.backend.decides_on_server();
+        let is_unapplied = self.backend.decides_on_server() || put.only == Condition::IfAbsent;
+        let may_retry = put.by_clock && put.only.seen().is_none() && is_unapplied;
         if may_retry && matches!(reason, RejectReason::Older) {
             return RejectReason::ByClockAhead(Duration::ZERO);
         }

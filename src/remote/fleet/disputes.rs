@@ -88,10 +88,12 @@ impl Dispute<'_> {
 
     /// Whether a rebalance may have given the role to a replica that lacks the decision and is not live. Other clients may
     /// have reached that replica, and have let it decide meanwhile. A junior gets the role only if the decider loses the key.
-    fn may_be_bypassed(&self, view: &View) -> bool {
+    /// In a partition, any junior can have had the role between the former decider and the present one.
+    fn may_be_bypassed(&self, view: &View, has_moved: bool) -> bool {
         let owners: NodeSet = view.present_owners(self.key.hash()).collect();
+        let may_be_partitioned = has_moved && view.has_majorities();
         let was_junior = |id| self.mandate.juniors.iter().any(|junior| junior.member_id.id == id);
-        let is_outranked = |id| was_junior(id) && owners.contains(self.mandate.source_id());
+        let is_outranked = |id| was_junior(id) && owners.contains(self.mandate.source_id()) && !may_be_partitioned;
         owners
             .difference(self.holders)
             .iter()
@@ -146,7 +148,7 @@ impl<T: Transport> Fleet<T> {
                 break;
             }
             if dispute.has_kept_role(&mandate) || has_moved && dispute.holders.contains(decider) {
-                if dispute.may_be_bypassed(&view) {
+                if dispute.may_be_bypassed(&view, has_moved) {
                     break;
                 }
                 return Verdict::Stands(mandate);

@@ -49,14 +49,12 @@ impl<T: Transport> Fleet<T> {
             }
         }
 
-        // A receiver that has no record may not have got it yet, so it cannot answer in place of the present owners.
+        // A receiver that has no record may not have got it yet. It lags, and cannot answer in place of the present owners.
         for (key, replicas) in keys.iter().zip(&mut replicas_by_key) {
             let (present, receivers) = replicas.split_at_mut(view.present_owners(key.hash()).count());
-            if present.iter().all(Replica::is_unknown) {
-                for receiver in receivers
-                    .iter_mut()
-                    .filter(|replica| replica.content == ReplicaContent::Missing)
-                {
+            for receiver in receivers.iter_mut().filter(|replica| replica.header().is_none()) {
+                receiver.state = receiver.state.min(State::Behind);
+                if receiver.content == ReplicaContent::Missing && present.iter().all(Replica::is_unknown) {
                     receiver.content = ReplicaContent::NoAnswer;
                 }
             }

@@ -98,7 +98,10 @@ impl Reconciliation {
 
         // That an owner lacks the record is evidence only if that owner is still in sync.
         let lacks_it = held.is_none_or(|held| held.version < evidence.header.version);
-        let all_lag = view.has_majorities() && self.present.iter().all(|id| current.state(id) < State::Live);
+        // A handoff may have ended since they sent their headers.
+        let all_lagged = self.present.iter().all(|id| !self.live.contains(id));
+        let all_lag =
+            view.has_majorities() && (all_lagged || self.present.iter().all(|id| current.state(id) < State::Live));
         let state = match self.state_of(owner) {
             // Its later record may be a leftover itself, so it vouches for nothing.
             State::Live | State::Behind
@@ -107,7 +110,7 @@ impl Reconciliation {
                 State::Behind
             }
             // Each holder of a majority's write has its hints, so those for this key suffice.
-            state if all_lag && state >= State::Behind && current.state(owner) == State::Behind => State::Live,
+            state if all_lag && state >= State::Behind && current.state(owner) >= State::Behind => State::Live,
             State::Live if lacks_it => current.state(owner).max(State::Cold),
             state => state,
         };

@@ -24,7 +24,7 @@ use crate::fleet::standing::is_recent;
 use crate::fleet::view::View;
 use crate::protocol::mandate::Mandate;
 use crate::protocol::member::State;
-use crate::protocol::record::{Header, Record};
+use crate::protocol::record::{EXPIRED_GRACE_MIN_MS, Header, Record};
 use crate::protocol::transport::Transport;
 use dcc_core::model::config::Quorum;
 use dcc_core::model::error::Error;
@@ -96,10 +96,19 @@ impl PendingWrite<'_> {
 
     /// Dates an `add` with its latest try, until a replica has granted it. Only a recent record can be taken back and
     /// decided again, and the first try may have waited through a stall.
-    pub(super) fn date_if_new_add(&mut self, now_ms: u64, options: &WriteOptions) {
-        let is_new_add = self.write.by_clock && !options.follows_miss && self.write.only == Condition::IfAbsent;
-        if is_new_add && self.mandate.is_some() {
-            self.written_ms = self.written_ms.max(now_ms);
+    ///
+    /// If it has waited longer than tombstones last, the hint of a later delete would remove it. It then loses as it would
+    /// to that tombstone, and the caller repeats it with a new timestamp.
+    pub(super) fn date_if_new_add(&mut self, now_ms: u64, round: Round<'_>) {
+        let is_new_add = self.write.by_clock && !round.options.follows_miss && self.write.only == Condition::IfAbsent;
+        if !is_new_add || self.mandate.is_none() {
+            return;
+        }
+
+        self.written_ms = self.written_ms.max(now_ms);
+        let waited_ms = now_ms.saturating_sub(self.write.version.timestamp.get() / 1000);
+        if waited_ms > round.view.topology.tombstone_ms.max(EXPIRED_GRACE_MIN_MS) {
+            self.reject(false);
         }
     }
 

@@ -88,19 +88,24 @@ impl<'a> PendingWrite<'a> {
 
     /// Whether this is a delete that has lost on the decider to an update of an earlier value.
     pub(super) fn has_lost_to_update(&self, view: &View, options: &WriteOptions) -> bool {
-        let is_undated = options.kind == WriteKind::Delete || options.kind == WriteKind::Plain && self.write.by_clock;
-        let is_delete = is_undated && self.write.value.is_none() && self.write.only == Condition::Always;
         let may_retry = self.order == Order::Version && self.stage == Stage::Replicate && self.tries < RETRIES_MAX;
-
-        // An update keeps the write time of the value before it.
-        let is_sum = |newer: Header| may_be_sum(newer.version) && newer.written_ms <= self.written_ms;
-        let is_update = |newer: Header| is_sum(newer) || !newer.is_remove() && newer.written_ms < self.written_ms;
-        if !is_delete || !may_retry || !self.seen.newer.is_some_and(is_update) {
+        if !may_retry || !self.has_met_update(options) {
             return false;
         }
 
         let decider = view.decider(self.write.key.hash());
         decider.is_some_and(|id| !self.accepted.contains(id) && !self.missed.contains(id))
+    }
+
+    /// Whether this is an undated delete, and a server had a newer update of the value that it was to remove.
+    pub(super) fn has_met_update(&self, options: &WriteOptions) -> bool {
+        let is_undated = options.kind == WriteKind::Delete || options.kind == WriteKind::Plain && self.write.by_clock;
+        let is_delete = is_undated && self.write.value.is_none() && self.write.only == Condition::Always;
+
+        // An update keeps the write time of the value before it.
+        let is_sum = |newer: Header| may_be_sum(newer.version) && newer.written_ms <= self.written_ms;
+        let is_update = |newer: Header| is_sum(newer) || !newer.is_remove() && newer.written_ms < self.written_ms;
+        is_delete && self.seen.newer.is_some_and(is_update)
     }
 
     /// The value that this delete has removed from another owner, if it may not have reached the coordinator yet.

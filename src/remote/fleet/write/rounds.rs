@@ -18,7 +18,7 @@ use crate::protocol::transport::Transport;
 use dcc_core::model::config::Quorum;
 use dcc_core::model::error::Error;
 use dcc_core::model::node_set::NodeSet;
-use dcc_core::model::write::Write;
+use dcc_core::model::write::{Condition, Write};
 
 impl<T: Transport> Fleet<T> {
     /// Sends each write to all its owners, and leaves hints for those that miss it. With `dependents`, it also looks for
@@ -197,10 +197,13 @@ impl<T: Transport> Fleet<T> {
         for (index, pending) in batch.iter_mut().enumerate() {
             if pending.is_deciding() {
                 pending.decided_us = self.now_us();
-                pending.date_if_new_add(self.now_ms(), round.options);
-                if pending.order == Order::Condition {
-                    let checked = self.check_decider(round.quorum(), pending.write.key, round.view);
-                    pending.result = checked.err().map(Err);
+                pending.date_if_new_add(self.now_ms(), round);
+                if pending.order == Order::Condition
+                    && let Err(error) = self.check_decider(round.quorum(), pending.write.key, round.view)
+                {
+                    // A copy of the first try may remain, so a lock's caller must release it.
+                    let was_undone = pending.write.only == Condition::IfAbsentAgain;
+                    pending.result = Some(Err(if was_undone { writes::unacknowledged() } else { error }));
                 }
             }
             pending.queue_requests(index, round, &mut fan_out);

@@ -70,7 +70,7 @@ impl Oracle {
             return;
         }
 
-        if self.precedes_late_clear(read.network, last) {
+        if self.precedes_late_clear(read.network, last) || self.is_slow_result_in_partition(last) {
             return;
         }
 
@@ -117,6 +117,13 @@ impl Oracle {
             && write.version.lifetime.is_result()
             && clears.any(|clear| clear.is_applied.is_none() && clear.ended_us < write.at_us)
             && epochs_us.any(|epoch_us| epoch_us >= write.written_ms * 1000)
+    }
+
+    /// Whether a replica has missed a result that took over a second to store. It has the date of its computation's start,
+    /// so lost hints do not confirm it, and repair drops it (rule 13).
+    fn is_slow_result_in_partition(&self, write: &AcknowledgedWrite) -> bool {
+        let is_slow = write.began_us + 1_000_000 < write.at_us;
+        self.has_minorities && write.version.lifetime.is_result() && is_slow && write.holders.len() < write.owners.len()
     }
 
     /// The exceptions of F8.
