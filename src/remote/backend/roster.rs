@@ -106,13 +106,13 @@ impl Roster {
     /// Checks that every key has a replica on one of the `scanned` servers.
     ///
     /// # Errors
-    /// [`Error::Server`] with the text `why`, for a server that was not scanned.
+    /// [`Error::Server`] with the text `why` and the address of a server that was not scanned.
     pub(crate) fn check_covered(&self, scanned: NodeSet, why: &str) -> Result<(), Error> {
         let is_missing = |server: &ServerState| !scanned.contains(server.id());
         match self.servers.iter().find(|server| is_missing(server)) {
             Some(server) if !self.covers_every_key(is_missing) => Err(Error::Server {
                 server: server.id(),
-                why: why.to_owned(),
+                why: format!("{}: {why}", server.member.address),
             }),
             _ => Ok(()),
         }

@@ -21,6 +21,9 @@ CALLS = {
     "remove_many": lambda cache: cache.remove_many(["key", "other"]),
     "clear_tag": lambda cache: cache.clear_tag("tag"),
     "clear": lambda cache: cache.clear(),
+    "len": len,
+    # Without `iter`, `list` would call `len` first.
+    "list": lambda cache: list(iter(cache)),
     "async set": lambda cache: asyncio.run(AsyncCache(cache).set("key", 2)),
 }
 
