@@ -23,6 +23,14 @@ use dcc_core::values::layout::tags_of;
 /// Fewer stamps of one group stay exact: widening them would save little, and cost misses.
 const GROUP_STAMPS_MIN: usize = 4;
 
+/// The stamps of one recursion may take a node's capacity divided by this. More could evict results that it still
+/// needs, which would make it exponential.
+const RECURSION_SHARE_DIVISOR: u64 = 16;
+
+/// Beyond that share, a result keeps one stamp for so many bytes of a node, but at least the minimum.
+const CAPACITY_PER_STAMP: u64 = 16 << 10;
+const KEPT_STAMPS_MIN: u64 = 16;
+
 impl<R: Runtime> Cluster<R> {
     /// The stamp of a key. See [`Self::ensure_key_generation`].
     pub fn stamp_key(&self, key: &[u8], seen: Option<Timestamp>) -> Option<Stamp> {
@@ -88,6 +96,19 @@ impl<R: Runtime> Cluster<R> {
         }
         if dependencies.stamps().len() > STAMPS_MAX {
             dependencies.give_up(false);
+        }
+    }
+
+    /// Widens a result's stamps early if those that its recursion has stored, `stamp_bytes`, exceed its share.
+    pub fn widen_beyond_share(&self, dependencies: &mut Dependencies, stamp_bytes: usize) {
+        let capacity = self.config.bytes_of_a_node();
+        if stamp_bytes as u64 <= capacity / RECURSION_SHARE_DIVISOR || dependencies.stamps().len() <= GROUP_STAMPS_MIN {
+            return;
+        }
+
+        self.widen(dependencies, GROUP_STAMPS_MIN);
+        if dependencies.stamps().len() as u64 > KEPT_STAMPS_MIN.max(capacity / CAPACITY_PER_STAMP) {
+            self.widen_to_all(dependencies);
         }
     }
 

@@ -126,6 +126,8 @@ pub(super) struct Scope {
     is_open: AtomicBool,
     /// Of the recursion whose results it keeps.
     spoiled_results: AtomicUsize,
+    /// About what the stamps of that recursion's results take.
+    stamp_bytes: AtomicUsize,
     pub(super) state: Mutex<State>,
 }
 
@@ -167,6 +169,7 @@ impl Scope {
             outer: outer.clone(),
             is_open: AtomicBool::new(false),
             spoiled_results: AtomicUsize::new(0),
+            stamp_bytes: AtomicUsize::new(0),
             state: Mutex::new(state),
         })
     }
@@ -267,6 +270,13 @@ impl Scope {
             // Functions may also call each other in turn.
             dependencies.is_recursive |= self.is_in_recursion && self.kind != Kind::Factory(None);
             cluster.widen(dependencies, dependencies.limit());
+
+            if let Some(keeper) = self.keeper.as_ref().filter(|_| self.is_in_recursion) {
+                cluster.widen_beyond_share(dependencies, keeper.stamp_bytes.load(Relaxed));
+                let size = |(name, timestamp): &Stamp| name.len() + size_of_val(timestamp);
+                let bytes = dependencies.stamps().iter().map(size).sum();
+                keeper.stamp_bytes.fetch_add(bytes, Relaxed);
+            }
         }
         dependencies.settled()
     }

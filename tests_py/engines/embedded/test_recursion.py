@@ -59,6 +59,7 @@ class Graph:
         total.__qualname__ = kind
         options = {
             "tagged": {"tags": lambda node: [f"node:{node}"]},
+            "unlike_tags": {"tags": lambda node: [f"{node}x:stock"]},
             "ttl_function": {"ttl": lambda _: 600},
             "stale": {"stale": 60},
         }
@@ -212,6 +213,23 @@ def test_top_of_a_recursion_that_overflows_the_cache_is_stored_and_invalidated()
         assert graph.total(0) == graph.total(0) == graph.runs == 8000
         graph.functions["plain"].invalidate(7999)
         assert graph.functions["plain"].key_for(0) not in cache
+
+
+@pytest.mark.parametrize("kind", ["plain", "namespace", "tagged", "unlike_tags", "by_key"])
+def test_stamps_do_not_evict_the_results_that_a_recursion_needs_in_a_full_cache(kind):
+    rng = random.Random(13)
+    with Cache(1, node_capacity="128KiB") as cache:
+        graph = Graph(cache, random_graph(rng), [kind])
+        cache.put_many({f"filler:{number}": rng.randbytes(1000) for number in range(300)})
+
+        def check_runs(_):
+            assert graph.runs <= len(graph.stock)
+
+        graph.after_read = check_runs
+        for _ in range(2):
+            graph.runs = 0
+            assert graph.total(0) == graph.total(0) == graph.expected()[0]
+            graph.change(len(graph.stock) - 1, "invalidate")
 
 
 @pytest.mark.parametrize("way", ["invalidate", "invalidate_all"])
