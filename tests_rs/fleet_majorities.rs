@@ -371,6 +371,22 @@ fn retry_of_a_put_deletes_no_counter_that_only_the_majority_has() {
 }
 
 #[test]
+fn lock_is_released_although_its_full_decider_has_evicted_it() {
+    let (servers, client, _) = majorities();
+    let holder = Holder::new(key("job"), Value::new(b"token").expect("valid"));
+    block_on(client.take_lock(&codec(), &holder, Ttl::Forever)).expect("free");
+
+    let eviction = Request::DeleteUpTo(b"job".into(), held(&servers, 2, "job").expect("stored").header);
+    servers.servers.borrow_mut()[2].answer(eviction, servers.now_us());
+    servers.servers.borrow_mut()[2].is_evicting = true;
+    block_on(servers.sleep(2_000));
+    cut_off(&client, &[]);
+
+    assert_eq!(block_on(client.release_lock(&holder)), Ok(true));
+    assert!(add(&client, "job"));
+}
+
+#[test]
 fn put_raises_if_its_client_is_cut_off_before_it_removes_the_generation_key() {
     let (servers, writer, _) = majorities();
     let generation_key = String::from_utf8(writer.backend.generation_key(key("price"))).expect("text");

@@ -148,12 +148,7 @@ impl<B: Backend> Client<B> {
             }
 
             let newest = Replica::newest(&replicas);
-            let spread_us = backend.shared().clock.uncertainty_us();
-            let requirement = match requirement_of(pending.invalidation, &replicas, spread_us) {
-                // The others may be back for the write, which would then delete a value that was never inspected.
-                Requirement::Tombstone(_) if self.lacks_quorum(&replicas) => Requirement::Unknown,
-                requirement => requirement,
-            };
+            let requirement = self.requirement_by_quorum(pending.invalidation, &replicas);
             let replaced = replaced_by(pending, &replicas, backend.now_ms());
             let overwrite = replaced.and_then(|held| self.replacement_of(pending, held));
             // A replica that is in sync may lack the key because a later write has come and gone.
@@ -232,9 +227,14 @@ impl<B: Backend> Client<B> {
         required.map(usize::from).filter(|&required| required > 1)
     }
 
-    /// Whether too few replicas have answered for a write.
-    fn lacks_quorum(&self, replicas: &[Replica]) -> bool {
-        Some(replicas.iter().filter(|replica| !replica.is_unknown()).count()) < self.quorum_above_one()
+    /// What these replicas need. That is unknown if too few have answered for a write: the others may be back by then,
+    /// and it would delete a value that was never inspected.
+    fn requirement_by_quorum(&self, invalidation: Invalidation, replicas: &[Replica]) -> Requirement {
+        let answers = replicas.iter().filter(|replica| !replica.is_unknown()).count();
+        match requirement_of(invalidation, replicas, self.backend.shared().clock.uncertainty_us()) {
+            Requirement::Tombstone(_) if Some(answers) < self.quorum_above_one() => Requirement::Unknown,
+            requirement => requirement,
+        }
     }
 
     /// Whether all replicas of a quorum lag, and one lacks the key. It may have missed the key, or have had a later write.

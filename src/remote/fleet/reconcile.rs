@@ -55,6 +55,8 @@ pub(super) enum Admission {
     /// Like `IfRoom`, plus the records of a resync. They arrive in their order or with their usage, so the server
     /// evicts the right ones.
     Ranked,
+    /// Like `IfRoom`, plus the records that a live server has. A condition has just failed, perhaps for lack of one.
+    Condition,
     /// All, because they were just read. Only servers that are in sync take part.
     InUse,
     /// Only tombstones and missed writes. The records are old, and would displace more recent ones.
@@ -186,6 +188,7 @@ impl Reconciliation {
         let may_displace = match self.admission {
             Admission::IfRoom | Admission::Scrub => is_moved,
             Admission::Ranked => is_moved || makes_room && view.may_be_stale(id),
+            Admission::Condition => is_moved || self.holders().any(|holder| self.live.contains(holder)),
             Admission::InUse => view.is_evicting(id),
             Admission::Idle => is_moved && !makes_room,
         };

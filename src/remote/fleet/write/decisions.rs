@@ -99,15 +99,14 @@ impl PendingWrite<'_> {
     ///
     /// If it has waited longer than tombstones last, the hint of a later delete would remove it. It then loses as it would
     /// to that tombstone, and the caller repeats it with a new timestamp.
-    pub(super) fn date_if_new_add(&mut self, now_ms: u64, round: Round<'_>) {
+    pub(super) fn date_if_new_add(&mut self, now_ms: u64, time_us: u64, round: Round<'_>) {
         let is_new_add = self.write.by_clock && !round.options.follows_miss && self.write.only == Condition::IfAbsent;
-        if !is_new_add || self.mandate.is_none() {
-            return;
+        if is_new_add && self.mandate.is_some() {
+            self.written_ms = self.written_ms.max(now_ms);
         }
 
-        self.written_ms = self.written_ms.max(now_ms);
-        let waited_ms = now_ms.saturating_sub(self.write.version.timestamp.get() / 1000);
-        if waited_ms > round.view.topology.tombstone_ms.max(EXPIRED_GRACE_MIN_MS) {
+        let waited_ms = time_us.saturating_sub(self.write.version.timestamp.get()) / 1000;
+        if waited_ms > round.view.topology.tombstone_ms.max(EXPIRED_GRACE_MIN_MS) && is_new_add {
             self.reject(false);
         }
     }
@@ -387,7 +386,9 @@ impl<T: Transport> Fleet<T> {
             let candidates = indexes
                 .iter()
                 .map(|&index| (batch[index].write.key.bytes().to_vec(), None));
-            let outcomes = self.reconcile(candidates.collect(), stand_in, Admission::IfRoom).await;
+            let outcomes = self
+                .reconcile(candidates.collect(), stand_in, Admission::Condition)
+                .await;
             for (&index, outcome) in indexes.iter().zip(outcomes) {
                 batch[index].after_repair(outcome.newest, options);
             }

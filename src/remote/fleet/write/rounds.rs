@@ -197,7 +197,7 @@ impl<T: Transport> Fleet<T> {
         for (index, pending) in batch.iter_mut().enumerate() {
             if pending.is_deciding() {
                 pending.decided_us = self.now_us();
-                pending.date_if_new_add(self.now_ms(), round);
+                pending.date_if_new_add(self.now_ms(), self.time_us(), round);
                 if pending.order == Order::Condition
                     && let Err(error) = self.check_decider(round.quorum(), pending.write.key, round.view)
                 {
