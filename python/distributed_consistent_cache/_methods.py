@@ -480,7 +480,6 @@ _cache_class.delete = delete
 _cache_class.add = add
 _cache_class.replace = replace
 _cache_class.incr = incr
-_cache_class.touch = explains_arguments(Cache.touch)
 _cache_class.pop = pop
 _cache_class.get_and_touch = get_and_touch
 _cache_class.get_or_compute_many = get_or_compute_many

@@ -125,7 +125,8 @@ def _check_arguments(method: Callable[..., Any], args: tuple[Any, ...], kwargs: 
     except TypeError as error:
         if unknown := [name for name in kwargs if name not in signature.parameters]:
             raise unexpected_keyword(method.__name__, unknown, signature.parameters) from None
-        hint = "" if "ttl" in kwargs else f". {_HINTS['expire']}"
+        is_about_ttl = "ttl" not in kwargs and ("'ttl'" in str(error) or "too many" in str(error))
+        hint = f". {_HINTS['expire']}" if is_about_ttl else ""
         raise TypeError(f"{method.__name__}(): {error}; nothing was done{hint}") from None
 
 

@@ -18,6 +18,15 @@ use crate::runtime::package::PackageModule;
 use crate::runtime::unwinding::Run;
 use dcc_core::store::Store;
 
+/// The error for keyword arguments that a method does not take. It says what to pass.
+pub(super) fn unexpected_keyword(method: &str, unknown: &Bound<'_, PyDict>, known: &[&str]) -> PyErr {
+    let hints = PackageModule::Hints.import(unknown.py());
+    match hints.and_then(|hints| hints.run_method("unexpected_keyword", (method, unknown, known.to_vec()))) {
+        Ok(error) => PyErr::from_value(error),
+        Err(error) => error,
+    }
+}
+
 #[pymethods]
 impl Cache {
     /// Writes many entries; see `put`.
@@ -51,9 +60,7 @@ impl Cache {
         unknown: Option<&Bound<'_, PyDict>>,
     ) -> Reply {
         if let Some(unknown) = unknown {
-            let hints = PackageModule::Hints.import(unknown.py())?;
-            let error = hints.run_method("unexpected_keyword", ("put_many", unknown, ("timestamp", "ttl")))?;
-            return Err(PyErr::from_value(error));
+            return Err(unexpected_keyword("put_many", unknown, &["timestamp", "ttl"]));
         }
 
         CacheOps::put_many(slf, items, timestamp, ttl, write_quorum, None)

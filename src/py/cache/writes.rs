@@ -2,8 +2,11 @@
 
 use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
+use pyo3::types::PyDict;
 
 use super::callbacks::guarded_remove;
+use super::many::unexpected_keyword;
+use crate::arguments::convert::Given;
 use crate::calls::caller::{CacheOps, Reply};
 use crate::handle::Cache;
 
@@ -87,9 +90,22 @@ impl Cache {
     /// True
     /// >>> cache.touch("missing", 3600)
     /// False
-    #[pyo3(signature = (key, ttl))]
-    fn touch(slf: &Bound<'_, Self>, key: &Bound<'_, PyAny>, ttl: Option<&Bound<'_, PyAny>>) -> Reply {
-        CacheOps::touch(slf, key, ttl, None)
+    #[pyo3(signature = (key, ttl=Given(None), **unknown), text_signature = "($self, key, ttl)")]
+    fn touch(
+        slf: &Bound<'_, Self>,
+        key: &Bound<'_, PyAny>,
+        ttl: Given<'_>,
+        unknown: Option<&Bound<'_, PyDict>>,
+    ) -> Reply {
+        if let Some(unknown) = unknown {
+            return Err(unexpected_keyword("touch", unknown, &["ttl"]));
+        }
+        let Given(Some(ttl)) = ttl else {
+            return Err(PyTypeError::new_err(
+                "touch() is missing its expiry time; nothing was done. To set one, pass ttl=",
+            ));
+        };
+        CacheOps::touch(slf, key, Some(&ttl).filter(|ttl| !ttl.is_none()), None)
     }
 
     /// Removes a key unless its timestamp is newer than this one. It leaves
