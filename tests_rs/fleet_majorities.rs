@@ -254,10 +254,15 @@ fn clear_raises_unless_a_majority_of_every_key_has_it() {
     cut_off(&client, &[0]);
     assert!(block_on(client.clear()).is_ok());
 
+    set(&other, "earlier", 1);
     cut_off(&client, &[0, 1, 2]);
     assert!(block_on(client.clear()).is_err());
 
-    // The retries must not move its date past a later write.
+    // It takes effect even if its process ends now.
+    cut_off(&other, &[]);
+    assert_eq!(number(&other, "earlier"), None);
+
+    // No retry may move its date past a later write.
     block_on(servers.sleep(100));
     set(&other, "later", 1);
     (0..200).for_each(|_| block_on(client.recover()));

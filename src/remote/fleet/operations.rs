@@ -206,7 +206,7 @@ impl<T: Transport> Fleet<T> {
     pub(super) async fn clear_members(&self, late_us: u64) -> Result<(), Error> {
         for _ in 0..clears::TRIES {
             let view = self.view();
-            if view.lacks_a_majority(view.up().collect()) {
+            if view.is_minority(view.up().collect()) {
                 return Err(Error::NoLiveNode);
             }
 
@@ -233,10 +233,10 @@ impl<T: Transport> Fleet<T> {
 
             // Other clients may have stopped asking a server that is leaving.
             let holders: NodeSet = stored.iter().map(|&(server, _)| server).collect();
-            if !holders.iter().any(|server| view.topology.keeps(server)) || view.lacks_a_majority(answered) {
+            if !holders.iter().any(|server| view.topology.keeps(server)) || view.is_minority(answered) {
                 return Err(writes::unacknowledged());
             }
-            // Heartbeats offer the record to the servers that have refused it. Each retry would have a later date.
+            // Heartbeats bring the record to the other servers. The journal must not: each retry would have a later date.
             if view.lacks_a_majority(holders) {
                 let required = view.required_for(view.write_quorum);
                 return Err(Error::Quorum { required, reached: 1 });
