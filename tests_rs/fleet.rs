@@ -738,7 +738,7 @@ fn reads_and_removes_honour_the_quorum_and_all_means_all_reachable() {
 }
 
 /// More of the fixed sample. Each once found a fault, but any new message changes a run, so none guards its fix.
-const FURTHER_SEEDS: [u64; 38] = [
+const FURTHER_SEEDS: [u64; 39] = [
     2_691,
     3_026,
     3_383,
@@ -777,6 +777,8 @@ const FURTHER_SEEDS: [u64; 38] = [
     90_052_926,
     104_062_498,
     104_066_864,
+    // A read asks a replica that stays, while three servers with three replicas shrink to two.
+    47_000_003_362,
 ];
 
 #[test]

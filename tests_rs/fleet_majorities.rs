@@ -458,3 +458,13 @@ fn lock_is_released_if_its_call_raises_after_an_undo() {
 fn handoff_that_ends_during_a_resync_brings_back_no_old_value() {
     assert_eq!(fleet::run(31_000_004_799, Workload::Full).err(), None);
 }
+
+#[test]
+fn older_tombstones_on_the_majority_confirm_no_value() {
+    assert_eq!(fleet::run(47_000_004_833, Workload::Full).err(), None);
+}
+
+#[test]
+fn failed_set_is_not_settled_by_a_new_counter_whose_sum_was_swapped() {
+    assert_eq!(fleet::run(47_000_002_846, Workload::Full).err(), None);
+}

@@ -127,7 +127,9 @@ impl<B: Backend> Client<B> {
         let counts = &self.backend.shared().counts;
         let failed_reads = counts.failed_reads();
 
-        let (number, only, ttl) = match (self.read(key).await?, creates) {
+        let lookup = self.read(key).await?;
+        let was_added = lookup.header().is_some_and(|held| held.may_be_added());
+        let (number, only, ttl) = match (lookup, creates) {
             (Lookup::Hit(Record { header, value }), _) => {
                 let remaining = header.version.lifetime.remaining(self.backend.now_ms());
                 let ttl = remaining.map_or(Ttl::Forever, Ttl::For);
@@ -144,7 +146,14 @@ impl<B: Backend> Client<B> {
 
         let pickle = counter::pickle_of(sum);
         let (by_clock, timestamp) = compare::put_timestamp(only, || self.backend.next_timestamp());
-        let put = Write::put_expiring(key, timestamp, Value::new(&pickle)?, self.lifetime_from_now(ttl));
+        // The sum keeps the add mark, as in the script. A failed set would otherwise take it for a later set.
+        let lifetime = self.lifetime_from_now(ttl);
+        let lifetime = if was_added {
+            lifetime.marked_as_added()
+        } else {
+            lifetime
+        };
+        let put = Write::put_expiring(key, timestamp, Value::new(&pickle)?, lifetime);
         let (attempt, _) = self.swap(codec, put.only(only).by_clock(by_clock), quorum).await?;
         if attempt.outcome.newest {
             return Ok(IncrementOutcome::Sum(sum));

@@ -62,8 +62,8 @@ struct PendingRead<'k> {
     has_unheard: bool,
     /// An owner on the present ring has a record. One that only receivers have may be from before they owned the key.
     has_present_record: bool,
-    /// An in-sync or lagging owner has a value.
-    has_synced_value: bool,
+    /// The in-sync and lagging owners that have a value.
+    with_value: NodeSet,
     newest: Option<Record<'static>>,
     /// The owners that have `newest`.
     holders: NodeSet,
@@ -87,7 +87,7 @@ impl<'k> PendingRead<'k> {
             has_lagging_miss: false,
             has_unheard: false,
             has_present_record: false,
-            has_synced_value: false,
+            with_value: NodeSet::new(),
             newest: None,
             holders: NodeSet::new(),
             foreign: None,
@@ -174,7 +174,9 @@ impl<'k> PendingRead<'k> {
             self.has_lagging_miss |= self.lagging.contains(reply.from);
             return;
         };
-        self.has_synced_value |= !record.header.is_remove() && (is_live || self.lagging.contains(reply.from));
+        if !record.header.is_remove() && (is_live || self.lagging.contains(reply.from)) {
+            self.with_value.insert(reply.from);
+        }
         self.has_present_record |= self.present.contains(reply.from);
         if is_live {
             self.live_with_record.insert(reply.from);
@@ -201,7 +203,7 @@ impl<'k> PendingRead<'k> {
     fn trust_receivers(&mut self) {
         self.has_present_record = true;
         if self.only_source().is_some() {
-            self.has_synced_value = true;
+            self.with_value = self.with_value.union(self.holders);
             self.live_with_record = self.live_with_record.union(self.holders);
         }
     }
@@ -209,7 +211,7 @@ impl<'k> PendingRead<'k> {
     /// After the last round: drops a value that only receivers of the key have. It counts only as a stand-in's.
     fn drop_unconfirmed(&mut self) {
         // An older tombstone on an in-sync owner does not confirm a value from a snapshot.
-        if !self.has_synced_value && self.newest.as_ref().is_some_and(|newest| !newest.header.is_remove()) {
+        if self.with_value.is_empty() && self.newest.as_ref().is_some_and(|newest| !newest.header.is_remove()) {
             self.live_with_record = NodeSet::new();
         }
         if !self.has_present_record {
@@ -266,11 +268,16 @@ impl<'k> PendingRead<'k> {
         let is_disputed = self.fetch.is_for_add() && (is_split || is_unconfirmed);
         // If all owners lag, one without a record may have had a later write, which has expired or was evicted.
         let may_be_outlived = is_minority && self.live.is_empty() && self.has_lagging_miss;
+        // Older tombstones confirm no value: retries store them where a later write has come and gone.
+        let is_outvoted = is_minority
+            && self.with_value.difference(self.lagging).is_empty()
+            && self.reached() - self.with_value.len() > self.present.len() / 2;
         match self.newest {
             Some(newest) if newest.header.is_remove() => Lookup::Miss(Miss::Removed),
             Some(_) if !is_trusted || is_disputed => Lookup::Miss(Miss::Superseded),
             Some(newest) if newest.header.is_miss_at(now_ms) => Lookup::Miss(Miss::Expired),
             Some(_) if may_be_outlived => Lookup::Miss(Miss::ServerDown),
+            Some(_) if is_outvoted => Lookup::Miss(Miss::Superseded),
             Some(newest) => Lookup::Hit(newest),
             None if !self.live.is_empty() => Lookup::Miss(Miss::NeverSeen),
             None => {

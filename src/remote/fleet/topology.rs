@@ -186,9 +186,15 @@ impl Topology {
         self.next_replicas != self.replicas || self.members.iter().any(|member| member.zone != member.next_zone)
     }
 
-    /// Whether a rebalance lowers the number of replicas. A key can then lose an owner without gaining one.
-    pub(super) const fn drops_replicas(&self) -> bool {
-        self.next_replicas < self.replicas
+    /// Whether a rebalance lowers the number of replicas, or leaves fewer servers than that. A key can then lose an owner
+    /// without gaining one.
+    pub(super) fn drops_replicas(&self) -> bool {
+        let staying = self
+            .members
+            .iter()
+            .filter(|member| member.role != RebalanceRole::Leaves)
+            .count();
+        self.next_replicas < self.replicas || staying < self.members.len().min(self.replicas.into())
     }
 
     /// The present ring, and during a rebalance the next ring.
