@@ -427,13 +427,18 @@ fn retry_that_has_waited_for_a_silent_replica_inspects_its_key_again() {
 
 #[test]
 fn minority_trusts_no_generation_key() {
-    let (_servers, minority, _) = majorities();
+    let (servers, minority, _) = majorities();
     let generation_key = String::from_utf8(minority.backend.generation_key(key("price"))).expect("text");
     assert!(add(&minority, &generation_key));
 
     cut_off(&minority, &[0]);
     assert_eq!(number(&minority, &generation_key), Some(1));
     cut_off(&minority, &[0, 1]);
+    assert_eq!(number(&minority, &generation_key), None);
+
+    // Nor does it if the network heals during the read.
+    let healed = Rc::clone(&minority);
+    servers.after_round_trip(move |_| cut_off(&healed, &[]));
     assert_eq!(number(&minority, &generation_key), None);
 }
 

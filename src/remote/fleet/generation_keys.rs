@@ -120,15 +120,23 @@ impl<T: Transport> Fleet<T> {
     /// Whether this is a key's generation key that proves nothing until the handoff (rule 14). Its own replicas may have
     /// missed its removal, as a minority does. Or those of its key may have confirmed a value that a stand-in has
     /// replaced. One that some client's writes do not remove proves nothing either (rule 30).
-    pub(super) fn is_doubted_generation_key(&self, key: Key<'_>) -> bool {
+    ///
+    /// `read_view` has chosen the replicas that were asked. A heartbeat since then does not make their answers newer.
+    pub(super) fn is_doubted_generation_key(&self, key: Key<'_>, read_view: &View) -> bool {
         generation_key::key_hash_of(key.bytes()).is_some_and(|used| {
             let view = self.view();
-            let is_lagging = view.has_only_lagging_owners(key.hash()) || view.has_only_lagging_owners(used);
-            let is_cut_off = view.has_majorities()
-                && view
-                    .check_quorum(view.write_quorum, key.hash(), view.up().collect())
-                    .is_err();
-            is_lagging || is_cut_off || view.is_obsolete(key.bytes()) || self.may_have_unaware_clients(&view)
+            let may_be_old = |view: &View| {
+                let is_lagging = view.has_only_lagging_owners(key.hash()) || view.has_only_lagging_owners(used);
+                let is_cut_off = view.has_majorities()
+                    && view
+                        .check_quorum(view.write_quorum, key.hash(), view.up().collect())
+                        .is_err();
+                is_lagging || is_cut_off
+            };
+            may_be_old(read_view)
+                || may_be_old(&view)
+                || view.is_obsolete(key.bytes())
+                || self.may_have_unaware_clients(&view)
         })
     }
 

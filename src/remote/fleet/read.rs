@@ -378,7 +378,7 @@ impl<T: Transport> Fleet<T> {
         }
 
         // This is no failed read, which a framework's backend would wait for.
-        if read.fetch == Fetch::Value && self.is_doubted_generation_key(read.key) {
+        if read.fetch == Fetch::Value && self.is_doubted_generation_key(read.key, view) {
             return Ok(ReadOutcome {
                 is_cacheable: false,
                 lookup: Lookup::Miss(Miss::Removed),
