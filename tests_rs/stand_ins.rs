@@ -16,6 +16,7 @@ use distributed_consistent_cache::remote::protocol::request::{PutRequest, Reques
 use distributed_consistent_cache::remote::protocol::transport::Transport;
 use distributed_consistent_cache::remote::selection::SelectedBackend;
 use distributed_consistent_cache::simulation::servers::direct::Direct;
+use distributed_consistent_cache::simulation::servers::{Workload, fleet};
 use distributed_consistent_cache::system::block_on::block_on;
 use distributed_consistent_cache::telemetry::counters::Miss;
 
@@ -572,19 +573,8 @@ fn owner_that_has_lost_its_hints_is_not_taken_for_a_stand_in() {
 }
 
 #[test]
-fn stand_in_with_a_fast_clock_serves_a_put_after_it_has_lost_its_hints() {
-    let setup = Setup::new(2);
-    setup.set_up(&setup.owners, false);
-    put(&setup.writer, "key", "first", 6).expect("written");
-    let stand_in = setup.stand_in();
-    setup.servers.servers.borrow_mut()[stand_in].ahead_us = 3_000_000;
-    setup.set_up(&setup.owners, false);
-
-    setup.servers.servers.borrow_mut()[stand_in].evict_metadata_and_hints();
-    setup.set_up(&setup.owners, false);
-    put(&setup.writer, "key", "new", 7).expect("written");
-
-    assert_eq!(get(&setup.reader, "key").as_deref(), Ok("new"));
+fn stand_in_with_a_fast_clock_keeps_a_put_after_it_has_lost_its_hints() {
+    assert_eq!(fleet::run(31_000_000_078, Workload::Full).err(), None);
 }
 
 /// A full stand-in has taken a remove and too many other writes, and has evicted the tombstone. Returns that server.
