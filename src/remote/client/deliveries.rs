@@ -19,9 +19,7 @@
 //! whether that is an earlier one. After an `add`, the put has either not arrived in time, or was stored and deleted.
 
 use super::Client;
-use crate::backend::{
-    Backend, Replica, ReplicaContent, WriteKind, WriteOptions, WriteOutcome, clears, replies_required, writes,
-};
+use crate::backend::{Backend, Replica, ReplicaContent, WriteKind, WriteOptions, WriteOutcome, clears, writes};
 use crate::protocol::member::State;
 use crate::protocol::record::{Header, OFFSET_JITTER_US};
 use crate::protocol::transport::Transport;
@@ -247,8 +245,7 @@ impl<B: Backend> Client<B> {
     /// Fails if fewer replicas of a key than the write quorum are in this state, or a better one.
     pub(super) fn require_replicas(&self, keys: &[Key<'_>], state: State) -> Result<(), Error> {
         let backend = &self.backend;
-        let quorum = backend.shared().settings.write_quorum;
-        let Some(required @ 2..) = replies_required(quorum, backend.replicas()).map(usize::from) else {
+        let Some(required) = self.quorum_above_one() else {
             return Ok(());
         };
 

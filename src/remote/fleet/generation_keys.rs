@@ -133,8 +133,9 @@ impl<T: Transport> Fleet<T> {
                         .is_err();
                 is_lagging || is_cut_off
             };
+            let has_changed = !std::ptr::eq(read_view, &raw const *view);
             may_be_old(read_view)
-                || may_be_old(&view)
+                || has_changed && may_be_old(&view)
                 || view.is_obsolete(key.bytes())
                 || self.may_have_unaware_clients(&view)
         })
