@@ -8,11 +8,13 @@ use distributed_consistent_cache::model::lifetime::Ttl;
 use distributed_consistent_cache::model::value::Value;
 use distributed_consistent_cache::model::write::{Condition, Write};
 use distributed_consistent_cache::remote::backend::{Backend, Settings};
+use distributed_consistent_cache::remote::client::failed_calls::Progress;
 use distributed_consistent_cache::remote::client::locks::Holder;
 use distributed_consistent_cache::remote::fleet::topology::Topology;
 use distributed_consistent_cache::remote::protocol::member::State;
 use distributed_consistent_cache::remote::protocol::request::Request;
 use distributed_consistent_cache::remote::protocol::transport::Transport;
+use distributed_consistent_cache::remote::recovery::delivery::{CallKind, FailedCall};
 use distributed_consistent_cache::simulation::servers::direct::Direct;
 use distributed_consistent_cache::simulation::servers::{Workload, fleet};
 use distributed_consistent_cache::system::block_on::block_on;
@@ -258,6 +260,9 @@ fn clear_raises_unless_a_majority_of_every_key_has_it() {
     cut_off(&client, &[0, 1, 2]);
     assert!(block_on(client.clear()).is_err());
 
+    block_on(client.backend.heartbeat());
+    assert!(client.has_pending_clear(), "a backend must go on waiting");
+
     // It takes effect even if its process ends now.
     cut_off(&other, &[]);
     assert_eq!(number(&other, "earlier"), None);
@@ -389,6 +394,48 @@ fn lock_is_released_although_its_full_decider_has_evicted_it() {
 
     assert_eq!(block_on(client.release_lock(&holder)), Ok(true));
     assert!(add(&client, "job"));
+}
+
+#[test]
+fn lock_is_released_although_its_decider_has_lost_it_and_has_no_room() {
+    let (servers, client, _) = majorities();
+    let holder = Holder::new(key("job"), Value::new(b"token").expect("valid"));
+    block_on(client.take_lock(&codec(), &holder, Ttl::Forever)).expect("free");
+
+    let loss = Request::DeleteUpTo(b"job".into(), held(&servers, 2, "job").expect("stored").header);
+    servers.servers.borrow_mut()[2].answer(loss, servers.now_us());
+    servers.servers.borrow_mut()[2].is_full = true;
+    block_on(servers.sleep(2_000));
+    cut_off(&client, &[]);
+
+    let extended = block_on(client.extend_lock(&codec(), &holder, Ttl::Forever));
+    assert!(matches!(extended, Err(Error::ServerFull { .. })), "{extended:?}");
+
+    let stranger = Holder::new(key("job"), Value::new(b"other").expect("valid"));
+    assert_eq!(block_on(client.release_lock(&stranger)), Ok(false));
+    assert_eq!(block_on(client.release_lock(&holder)), Ok(true));
+    servers.servers.borrow_mut()[2].is_full = false;
+    assert!(add(&client, "job"));
+}
+
+#[test]
+fn set_that_a_minority_never_sent_is_not_settled_by_a_later_value() {
+    let (servers, minority, majority) = majorities();
+    cut_off(&minority, &[0, 1]);
+    let mut call = FailedCall {
+        kind: CallKind::Set,
+        since_us: minority.backend.now_us(),
+        may_have_arrived: true,
+    };
+    try_write(&minority, "stock", 1, Condition::Always).expect_err("one of three");
+
+    block_on(servers.sleep(100));
+    set(&majority, "stock", 2);
+    cut_off(&minority, &[]);
+    block_on(minority.recover());
+
+    let progress = block_on(minority.progress_of(&mut call, &[key("stock")]));
+    assert_eq!(progress, Ok(Some(vec![Progress::Undone])));
 }
 
 #[test]

@@ -6,11 +6,13 @@ use distributed_consistent_cache::Error;
 use distributed_consistent_cache::model::value::Value;
 use distributed_consistent_cache::model::write::{Condition, Write};
 use distributed_consistent_cache::remote::backend::{Backend, WriteOptions};
+use distributed_consistent_cache::remote::protocol::request::Request;
+use distributed_consistent_cache::remote::protocol::transport::Transport;
 use distributed_consistent_cache::simulation::servers::direct::Direct;
 use distributed_consistent_cache::system::block_on::block_on;
 
 use crate::fleet::{interrupt_after, key, second};
-use crate::fleet_decisions::{FleetClient, add, codec, cut_off, fleet, incr, number, read, set, tick, write};
+use crate::fleet_decisions::{FleetClient, add, codec, cut_off, fleet, held, incr, number, read, set, tick, write};
 
 /// A fleet in which "visits" is 7, a client that takes its only replica for down, and one that does not.
 fn after_stall() -> (Direct, FleetClient, FleetClient) {
@@ -119,4 +121,29 @@ fn set_on_a_stand_in_counts_before_or_after_an_increment_that_it_overlaps() {
         "{orders:?}"
     );
     assert!(orders.contains(&SET_LAST), "the set has come after the announcement");
+}
+
+#[test]
+fn value_on_a_stand_in_does_not_return_when_its_overwrite_is_gone() {
+    let (servers, noticing, unaware) = after_stall();
+    set(&noticing, "visits", 100);
+    set(&unaware, "visits", 200);
+    block_on(unaware.backend.heartbeat());
+
+    let replica = usize::from(unaware.backend.first_owner(key("visits")));
+    let overwrite = held(&servers, replica, "visits").expect("stored").header;
+    let expiry = Request::DeleteUpTo(b"visits".into(), overwrite);
+    servers.servers.borrow_mut()[replica].answer(expiry, servers.now_us());
+
+    assert_eq!(number(&unaware, "visits"), None);
+    assert_eq!(number_after_handoff(&noticing), None);
+}
+
+#[test]
+fn value_on_a_stand_in_survives_an_earlier_write_to_its_replica() {
+    let (_, noticing, unaware) = after_stall();
+    set(&unaware, "visits", 200);
+    set(&noticing, "visits", 100);
+
+    assert_eq!(number_after_handoff(&unaware), Some(100));
 }

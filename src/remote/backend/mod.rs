@@ -132,7 +132,7 @@ pub trait Backend {
     /// The record of the latest `clear` that this client knows of.
     fn last_clear(&self) -> Option<Header>;
 
-    /// Whether a shard has yet to get that record from the background work.
+    /// Whether a shard, or the majority of some key, has yet to get that record from the background work.
     fn is_spreading_clear(&self) -> bool;
 
     /// Adds to [`Error::NoLiveNode`] which servers are unusable and why, and that the write may be retried.

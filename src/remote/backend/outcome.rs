@@ -258,6 +258,8 @@ pub struct PendingDependents {
     /// The indexes of the writes that replaced a computed result and found no generation key. One may have been created
     /// meanwhile. Also those of the fills that replaced a value without reaching every replica.
     pub replaced_results: Vec<usize>,
+    /// The indexes of the writes that were sent to no server, in order. A quorum error does not tell that.
+    pub unsent: Vec<usize>,
     /// Those of [`WriteOptions::extensions`] that need a read of their generation key.
     pub extensions: Vec<TtlExtension>,
 }

@@ -5,7 +5,6 @@
 //! Nothing has changed then, and the caller reads the key first.
 
 use std::borrow::Cow;
-use std::pin::pin;
 
 use smallvec::SmallVec;
 
@@ -261,15 +260,9 @@ impl<B: Backend> Client<B> {
         writes.extend(packed.iter().map(Packed::write));
         let options = WriteOptions::of(kind);
 
-        let mut reads = Vec::new();
-        let written = {
-            let send = pin!(async {
-                let written;
-                (reads, written) = self.send_edits(to_read, &writes, &options).await;
-                written
-            });
-            self.write_through(&writes, &options, send).await
-        };
+        let losses = self.before_writes(&writes).await;
+        let (reads, mut written) = self.send_edits(to_read, &writes, &options).await;
+        self.after_writes(&writes, &options, &mut written, losses, &[]).await;
 
         let mut applied = Vec::with_capacity(keys.len());
         for (write, written) in writes.iter().zip(written).skip(records.len()) {

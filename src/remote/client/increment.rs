@@ -3,10 +3,8 @@
 //! A script adds to the counter on its server. During recovery, or if no replica of a fleet can be trusted with that, the
 //! client reads the number and swaps it for the sum.
 
-use std::pin::pin;
-
+use super::Client;
 use super::edits::NoDictionaries;
-use super::{Client, single};
 use crate::backend::writes::unacknowledged;
 use crate::backend::{Backend, Lookup, PendingDependents, WriteKind, WriteOptions, WriteOutcome};
 use crate::protocol::edit::Edited;
@@ -66,19 +64,18 @@ impl<B: Backend> Client<B> {
 
             let mut edited = None;
             let mut dependents = PendingDependents::default();
-            let mut send = async || {
-                let result = backend
-                    .increment(&put, creates.is_some(), verified, quorum, &mut dependents)
-                    .await;
-                let outcome = result.map(|result| {
-                    edited = result;
-                    increment_outcome(&put, edited.as_ref())
-                });
-                vec![outcome]
-            };
+            let losses = self.before_writes(&[put]).await;
+            let result = backend
+                .increment(&put, creates.is_some(), verified, quorum, &mut dependents)
+                .await;
+            let mut written = [result.map(|result| {
+                edited = result;
+                increment_outcome(&put, edited.as_ref())
+            })];
 
             let options = WriteOptions::of(WriteKind::Increment);
-            let written = single(self.write_through(&[put], &options, pin!(send())).await);
+            self.after_writes(&[put], &options, &mut written, losses, &[]).await;
+            let [written] = written;
             self.remove_generation_keys(&dependents.generation_keys).await;
 
             let is_rejected = written.as_ref().is_ok_and(|written| !written.newest);

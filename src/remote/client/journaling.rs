@@ -23,6 +23,7 @@ impl<B: Backend> Client<B> {
         result: &Result<WriteOutcome, Error>,
         options: &WriteOptions,
         losses: u64,
+        is_unsent: bool,
     ) {
         let is_fill = match options.rules_of(write).journaled {
             Journaled::Always => false,
@@ -72,7 +73,10 @@ impl<B: Backend> Client<B> {
                     invalidation,
                     Invalidation::RemoveResult | Invalidation::RemoveCurrent { .. } | Invalidation::RemoveOther { .. }
                 );
-                self.note_if_plain_put(write, options, result);
+                if deliveries::is_plain_put(write, options) {
+                    let is_sent = !is_unsent && !matches!(result, Err(Error::NoLiveNode));
+                    self.note_failed_put(write.key, timestamp, is_sent);
+                }
                 return self.retry_later(write.key, invalidation, kept().filter(|_| !is_removed));
             }
             Err(_) => false,
@@ -174,13 +178,6 @@ impl<B: Backend> Client<B> {
         let age_ms = backend.time_us().saturating_sub(timestamp.get()) / 1000;
         let after_clear_ms = backend.last_clear().map_or(0, |cleared| cleared.written_ms + 1);
         backend.now_ms().saturating_sub(age_ms).max(after_clear_ms)
-    }
-
-    fn note_if_plain_put(&self, failed: &Write<'_>, options: &WriteOptions, result: &Result<WriteOutcome, Error>) {
-        if deliveries::is_plain_put(failed, options) {
-            let may_have_arrived = !matches!(result, Err(Error::NoLiveNode));
-            self.note_failed_put(failed.key, failed.version.timestamp, may_have_arrived);
-        }
     }
 
     fn note_failed_put(&self, key: Key<'_>, timestamp: Timestamp, may_have_arrived: bool) {

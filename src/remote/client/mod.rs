@@ -39,7 +39,7 @@ mod tick;
 pub mod used_results;
 mod validate_reads;
 
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
@@ -262,10 +262,13 @@ impl<B: Backend> Client<B> {
         }
         let options = limited.as_ref().unwrap_or(options);
 
-        let mut outcomes = {
-            let send = pin!(self.backend.write_and_find_dependents(writes, options, dependents));
-            self.write_through(writes, options, send).await
-        };
+        let losses = self.before_writes(writes).await;
+        let mut outcomes = self
+            .backend
+            .write_and_find_dependents(writes, options, dependents)
+            .await;
+        self.after_writes(writes, options, &mut outcomes, losses, &dependents.unsent)
+            .await;
 
         self.remove_generation_keys(&dependents.generation_keys).await;
         if !dependents.replaced_results.is_empty() {
@@ -288,14 +291,8 @@ impl<B: Backend> Client<B> {
         Ok(outcomes)
     }
 
-    /// Runs `send`, which applies these writes, and keeps the journal and the near cache in step with its results.
-    /// It is pinned by the caller, because each move would copy several kilobytes.
-    pub(super) async fn write_through(
-        &self,
-        writes: &[Write<'_>],
-        options: &WriteOptions,
-        send: Pin<&mut impl Future<Output = Vec<Result<WriteOutcome, Error>>>>,
-    ) -> Vec<Result<WriteOutcome, Error>> {
+    /// Sends what must precede these writes. Returns the journal's count of losses, for [`Client::after_writes`].
+    async fn before_writes(&self, writes: &[Write<'_>]) -> u64 {
         self.send_due_touches();
 
         let shared = self.backend.shared();
@@ -307,10 +304,20 @@ impl<B: Backend> Client<B> {
             }
         }
 
-        let losses = shared.journal.losses();
-        let mut outcomes = send.await;
+        shared.journal.losses()
+    }
 
-        for (write, outcome) in writes.iter().zip(&mut outcomes) {
+    /// Brings the journal and the near cache in step with the results of writes. See [`PendingDependents::unsent`].
+    async fn after_writes(
+        &self,
+        writes: &[Write<'_>],
+        options: &WriteOptions,
+        outcomes: &mut [Result<WriteOutcome, Error>],
+        losses: u64,
+        unsent: &[usize],
+    ) {
+        let shared = self.backend.shared();
+        for (index, (write, outcome)) in writes.iter().zip(outcomes).enumerate() {
             if write.only.is_conditional()
                 && self.is_recovering()
                 && matches!(outcome, Ok(WriteOutcome { newest: false, .. }))
@@ -329,7 +336,7 @@ impl<B: Backend> Client<B> {
                 self.backend.observe_timestamp(outcome.version.timestamp);
             }
 
-            self.journal_write(write, outcome, options, losses);
+            self.journal_write(write, outcome, options, losses, unsent.binary_search(&index).is_ok());
             if write.value.is_some() && !write.version.lifetime.expires() {
                 shared.note_write_without_ttl();
             }
@@ -337,7 +344,6 @@ impl<B: Backend> Client<B> {
 
         // Also after an error: the write may have been applied.
         self.invalidate_written(writes, options);
-        outcomes
     }
 
     /// Removes the keys that these writes change from the near cache, including generation keys.

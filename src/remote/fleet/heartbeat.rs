@@ -106,6 +106,7 @@ impl<T: Transport> Fleet<T> {
 
         self.after_clear(view.cleared);
         self.propagate_clear(&replies);
+        self.delete_overwritten(view.refreshed_us);
         match newer {
             Some(topology) => self.adopt(topology),
             None => self.propagate_topology(&replies).await,

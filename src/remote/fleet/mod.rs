@@ -277,7 +277,7 @@ impl<T: Transport> Backend for Fleet<T> {
     }
 
     fn is_spreading_clear(&self) -> bool {
-        false
+        self.view().majority_lacks_clear()
     }
 
     fn with_cause(&self, error: Error) -> Error {

@@ -50,6 +50,14 @@ impl View {
                 .any(|&owners| are_few(servers, owners))
     }
 
+    /// Whether writes need a majority, and the heartbeats show none with the latest clear for some key.
+    pub(super) fn majority_lacks_clear(&self) -> bool {
+        let Some(cleared) = self.cleared else { return false };
+        let members = self.members().iter();
+        let holders = members.filter(|member| cleared.is_cleared_by(member.heartbeat.cleared));
+        self.lacks_a_majority(holders.map(|member| member.member_id.id).collect())
+    }
+
     /// Fails if a key's owners among these servers are too few for a write. If one is enough, a stand-in may take it.
     pub(super) fn check_quorum(&self, quorum: Quorum, hash: KeyHash, servers: NodeSet) -> Result<(), Error> {
         let check = |required, owners: NodeSet| match owners.len() - owners.difference(servers).len() {

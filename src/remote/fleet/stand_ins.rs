@@ -23,6 +23,8 @@ use dcc_core::model::hash::KeyHash;
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::key::Key;
 use dcc_core::model::node_set::NodeSet;
+use dcc_core::model::value::Form;
+use dcc_core::model::version::{Timestamp, Version};
 use dcc_core::model::write::{Condition, Write};
 
 /// Concurrent writes reach a stand-in out of order, so one can be dated this long before the first hint.
@@ -203,6 +205,36 @@ impl View {
 }
 
 impl<T: Transport> Fleet<T> {
+    /// Deletes from the stand-ins what this client has overwritten since its heartbeat at `since_us`, which may not have
+    /// shown their hints. Such a value would return if the later write expired or was evicted before the handoff.
+    pub(super) fn delete_overwritten(&self, since_us: u64) {
+        let view = self.view();
+        let out_of_sync = view.members().iter().filter(|member| member.state != State::Live);
+        if view.covers_every_key(out_of_sync.map(|member| member.member_id.id).collect()) {
+            return;
+        }
+
+        // After a clear, a caller's timestamps may start again.
+        let since_clear_ms = self
+            .now_ms()
+            .saturating_sub(view.cleared.map_or(0, |cleared| cleared.written_ms));
+        let since_us = since_us.max(self.now_us().saturating_sub(since_clear_ms * 1000));
+
+        let mut fan_out = FanOut::default();
+        for (key, timestamp) in self.shared.journal.acknowledged_since(since_us) {
+            // The write itself may be on a stand-in.
+            let Some(earlier) = timestamp.get().checked_sub(1).and_then(Timestamp::new) else {
+                continue;
+            };
+            let up_to = Header::new(Version::remove(earlier), self.now_ms(), Form::Raw);
+            let hash = KeyHash::of(&key);
+            for server in view.stand_ins_for(hash, view.present_owners(hash).collect()) {
+                fan_out.add(server, 0, Request::DeleteUpTo(key.to_vec().into(), up_to));
+            }
+        }
+        self.send_no_reply(fan_out);
+    }
+
     /// Asks these stand-ins about each key, in one round trip. Returns a report for each key.
     pub(super) async fn ask_stand_ins(
         &self,

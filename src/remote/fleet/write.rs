@@ -181,6 +181,7 @@ struct PendingWrite<'a> {
     setback: Option<Setback>,
     result: Option<Result<WriteOutcome, Error>>,
     tries: u32,
+    is_sent: bool,
 
     /// Its first timestamp. A delete may take another one from the record that it removes.
     called_at: Timestamp,
@@ -224,6 +225,7 @@ impl<'a> PendingWrite<'a> {
             setback: None,
             result: None,
             tries: 0,
+            is_sent: false,
             called_at: write.version.timestamp,
             now_ms,
             written_ms: if dependency::is_created_by(&write) {
@@ -383,6 +385,7 @@ impl<'a> PendingWrite<'a> {
             NodeSet::new()
         };
         self.written_ms = written_ms;
+        self.is_sent = true;
         self.queue_puts(targets, holders, index, round, fan_out);
     }
 

@@ -16,13 +16,11 @@ use dcc_core::model::error::Error;
 use dcc_core::model::generation_key::is_generation_key;
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::version::Timestamp;
-use dcc_core::model::write::Condition;
 
 impl PendingWrite<'_> {
     /// Whether its condition is about to be decided on a key's only replica. A lock's release may come after any write.
     fn needs_announcement(&self, view: &View) -> bool {
-        let is_release = self.write.value.is_none() && matches!(self.write.only, Condition::IfHolder(_));
-        let is_decision = self.is_deciding() && self.order == Order::Condition && !is_release;
+        let is_decision = self.is_deciding() && self.order == Order::Condition && !self.is_release();
         is_decision && view.sole_owner(self.write.key.hash()).is_some()
     }
 

@@ -19,7 +19,7 @@ use crate::fleet::batch::FanOut;
 use crate::fleet::disputes::{Dispute, Verdict};
 use crate::fleet::lock_holders::ViewCheck;
 use crate::fleet::mandates::copy_limit;
-use crate::fleet::reconcile::Admission;
+use crate::fleet::reconcile::{Admission, ReconcileOutcome};
 use crate::fleet::standing::is_recent;
 use crate::fleet::view::View;
 use crate::protocol::mandate::Mandate;
@@ -171,18 +171,28 @@ impl PendingWrite<'_> {
     }
 
     /// Ends a write whose condition has failed, or has it decided again if that owner had an outdated record.
-    fn after_repair(&mut self, newest: Option<Header>, options: &WriteOptions) {
+    fn after_repair(&mut self, repaired: ReconcileOutcome, options: &WriteOptions) {
         let Some(Setback::Unmet(held)) = self.setback else {
             return;
         };
 
-        let is_outdated = newest.map(|newest| newest.version) != held.map(|held| held.version);
-        if is_outdated && self.is_met_by(newest) && self.tries < RETRIES_MAX {
-            self.seen.has_overlapped = true;
-            self.decide_again();
-        } else {
-            self.advance(options);
+        let is_outdated = repaired.newest.map(|newest| newest.version) != held.map(|held| held.version);
+        if !is_outdated || !self.is_met_by(repaired.newest) || self.tries >= RETRIES_MAX {
+            return self.advance(options);
         }
+
+        // A full decider cannot get the record. A release needs no room there, so it only checks that the lock is free.
+        match self.decider().filter(|&id| repaired.refusing.contains(id)) {
+            Some(_) if self.is_release() => self.write.only = Condition::IfAbsent,
+            Some(decider) => return self.result = Some(Err(writes::no_room(decider, self.write.key))),
+            None => {}
+        }
+        self.seen.has_overlapped = true;
+        self.decide_again();
+    }
+
+    pub(super) const fn is_release(&self) -> bool {
+        self.write.value.is_none() && matches!(self.write.only, Condition::IfHolder(_))
     }
 
     /// Whether the owner that decides would approve the write if it had this record.
@@ -390,7 +400,7 @@ impl<T: Transport> Fleet<T> {
                 .reconcile(candidates.collect(), stand_in, Admission::Condition)
                 .await;
             for (&index, outcome) in indexes.iter().zip(outcomes) {
-                batch[index].after_repair(outcome.newest, options);
+                batch[index].after_repair(outcome, options);
             }
 
             // A decider that lacked the value which a swap has read may have lost its role.

@@ -111,6 +111,7 @@ impl<T: Transport> Fleet<T> {
             let refills = (0..batch.len()).filter(|&index| batch[index].may_hide_invalidation());
             dependents.replaced_results.extend(refills);
             dependents.removed = batch.first_mut().and_then(|pending| pending.seen.removed.take());
+            dependents.unsent = (0..batch.len()).filter(|&index| !batch[index].is_sent).collect();
             dependents.extensions = ending.unfinished();
         }
         self.undo_cancelled(&batch);

@@ -66,6 +66,16 @@ impl Journal {
         writes.any(|write| write.invalidation == Invalidation::Put(version) && *write.key == *key)
     }
 
+    /// The keys and timestamps of the puts and removes that were acknowledged from `since_us` on.
+    pub(crate) fn acknowledged_since(&self, since_us: u64) -> Vec<(Box<[u8]>, Timestamp)> {
+        let entries = self.entries.lock();
+        let writes = entries.recent.iter().rev().take_while(|write| write.at_us >= since_us);
+        let dated = writes.filter(|write| matches!(write.invalidation, Invalidation::Put(_) | Invalidation::Remove(_)));
+        dated
+            .map(|write| (write.key.clone(), write.invalidation.timestamp()))
+            .collect()
+    }
+
     /// This client's writes to the keys of a call.
     pub(crate) fn own_writes(&self, keys: &[Key<'_>], call: FailedCall) -> Vec<OwnWrites> {
         let entries = self.entries.lock();
