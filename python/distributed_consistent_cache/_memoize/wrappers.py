@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Generic, NamedTuple, ParamSp
 from .._base.text import escape_text
 from .._by_name import reduce_function
 from .._compute.bypass import call_uncached, is_bypassed
-from .._compute.dependencies import add_hits, add_misses
+from .._compute.dependencies import add_hits, add_misses, inheriting
 from .._compute.get_or_compute import already_read, read, resolve
 from .._compute.overwrite import prime, recompute
 from .._compute.policy import NEVER_FRESH, Policy, parse_tags
@@ -263,7 +263,7 @@ class Memoized(_Memo, Generic[_Params, _Result]):
         is_hit = timestamp >= 0 and not has_written(self._cache)
         if is_hit and not self._results.is_surely_valid(path, timestamp):
             is_hit = await self._results.is_valid(driver, path, key, timestamp)
-        if is_hit:
+        if is_hit and inheriting(self._cache) is not None:
             may_change = not self._policy.serves_any_hit
             await add_hits(driver, {key: found}, path, self._key_builder.prefix, may_change=may_change)
 

@@ -165,7 +165,16 @@ async def invalidate_tags(driver: Driver, tags: Iterable[str]) -> None:
     keys = list(dict.fromkeys(map(tag_key, tags)))
     for transaction in open_for(driver.cache) if keys else ():
         transaction.changes_of(driver.cache).cleared_tags.update(dict.fromkeys(keys))
-    await _clear_tags(driver, keys)
+
+    try:
+        await _clear_tags(driver, keys)
+    except CacheError as error:
+        # The progress of `put_many` counts records that the caller does not know.
+        cause, progress, _ = str(error).partition("; put_many stopped")
+        if progress:
+            error.args = (f"{cause}; the tags may not be cleared yet, so repeat the call",)
+            error.__notes__ = []
+        raise
 
 
 def steps_to_clear(keys: list[str]) -> list[Step]:

@@ -19,8 +19,13 @@ use crate::runtime::unwinding::Run;
 use dcc_core::store::Store;
 
 /// The error for keyword arguments that a method does not take. It says what to pass.
-pub(super) fn unexpected_keyword(method: &str, unknown: &Bound<'_, PyDict>, known: &[&str]) -> PyErr {
-    let hints = PackageModule::Hints.import(unknown.py());
+pub(super) fn unexpected_keyword<'py>(
+    py: Python<'py>,
+    method: &str,
+    unknown: impl IntoPyObject<'py>,
+    known: &[&str],
+) -> PyErr {
+    let hints = PackageModule::Hints.import(py);
     match hints.and_then(|hints| hints.run_method("unexpected_keyword", (method, unknown, known.to_vec()))) {
         Ok(error) => PyErr::from_value(error),
         Err(error) => error,
@@ -60,7 +65,7 @@ impl Cache {
         unknown: Option<&Bound<'_, PyDict>>,
     ) -> Reply {
         if let Some(unknown) = unknown {
-            return Err(unexpected_keyword("put_many", unknown, &["timestamp", "ttl"]));
+            return Err(unexpected_keyword(slf.py(), "put_many", unknown, &["timestamp", "ttl"]));
         }
 
         CacheOps::put_many(slf, items, timestamp, ttl, write_quorum, None)

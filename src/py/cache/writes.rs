@@ -2,7 +2,6 @@
 
 use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
-use pyo3::types::PyDict;
 
 use super::callbacks::guarded_remove;
 use super::many::unexpected_keyword;
@@ -45,11 +44,11 @@ impl Cache {
     ///
     /// >>> cache.put("user:1", {"name": "Ada"}, timestamp=1)
     /// True
-    #[pyo3(signature = (key, value, timestamp=None, *, ttl=None, write_quorum=None, timeout=None, ex=None, expire=None))]
+    #[pyo3(signature = (key, value, timestamp=None, *, ttl=None, write_quorum=None, timeout=None, ex=None, expire=None, tags=None))]
     #[pyo3(text_signature = "($self, key, value, timestamp=None, *, ttl=None, write_quorum=None)")]
     #[expect(
         clippy::too_many_arguments,
-        reason = "the last three are other caches' names for ttl; `**kwargs` would slow every call"
+        reason = "the last four only raise a helpful error; `**kwargs` would slow every call"
     )]
     fn put(
         slf: &Bound<'_, Self>,
@@ -61,7 +60,11 @@ impl Cache {
         timeout: Option<&Bound<'_, PyAny>>,
         ex: Option<&Bound<'_, PyAny>>,
         expire: Option<&Bound<'_, PyAny>>,
+        tags: Option<&Bound<'_, PyAny>>,
     ) -> Reply {
+        if tags.is_some() {
+            return Err(unexpected_keyword(slf.py(), "put", ["tags"], &[]));
+        }
         if timeout.or(ex).or(expire).is_some() {
             return Err(PyTypeError::new_err(
                 "put() takes an expiry time as ttl=, in seconds; nothing was done",
@@ -90,15 +93,17 @@ impl Cache {
     /// True
     /// >>> cache.touch("missing", 3600)
     /// False
-    #[pyo3(signature = (key, ttl=Given(None), **unknown), text_signature = "($self, key, ttl)")]
+    #[pyo3(signature = (key, ttl=Given(None), *, timeout=None, expire=None))]
+    #[pyo3(text_signature = "($self, key, ttl)")]
     fn touch(
         slf: &Bound<'_, Self>,
         key: &Bound<'_, PyAny>,
         ttl: Given<'_>,
-        unknown: Option<&Bound<'_, PyDict>>,
+        timeout: Option<&Bound<'_, PyAny>>,
+        expire: Option<&Bound<'_, PyAny>>,
     ) -> Reply {
-        if let Some(unknown) = unknown {
-            return Err(unexpected_keyword("touch", unknown, &["ttl"]));
+        if let Some(name) = timeout.and(Some("timeout")).or(expire.and(Some("expire"))) {
+            return Err(unexpected_keyword(slf.py(), "touch", [name], &[]));
         }
         let Given(Some(ttl)) = ttl else {
             return Err(PyTypeError::new_err(

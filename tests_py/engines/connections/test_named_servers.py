@@ -48,6 +48,7 @@ def test_a_stalled_single_server_is_named_and_replicas_are_not(name, start_serve
 
     assert cache.servers()[0].url in message
     assert "replica" not in message
+    assert "put_many" not in message or name == "put_many"
 
 
 @pytest.mark.parametrize(

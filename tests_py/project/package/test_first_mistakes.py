@@ -229,6 +229,7 @@ def test_an_argument_of_other_caches_names_ours(any_view, cache, method, argumen
     ("call", "advice"),
     [
         (methodcaller("put", "key", 2, timeout=5), "ttl="),
+        (methodcaller("put", "key", 2, tags=["a"]), "call set"),
         (methodcaller("put_many", {"key": 2}, timeout=5), "pass ttl="),
         (methodcaller("put_many", {"key": 2}, tags=["a"]), "call set"),
         (methodcaller("replace", "key", 2, timeout=5), "pass ttl="),
