@@ -12,7 +12,7 @@ use distributed_consistent_cache::remote::client::failed_calls::Progress;
 use distributed_consistent_cache::remote::client::locks::Holder;
 use distributed_consistent_cache::remote::fleet::topology::Topology;
 use distributed_consistent_cache::remote::protocol::member::State;
-use distributed_consistent_cache::remote::protocol::request::Request;
+use distributed_consistent_cache::remote::protocol::request::{PutRequest, Request};
 use distributed_consistent_cache::remote::protocol::transport::Transport;
 use distributed_consistent_cache::remote::recovery::delivery::{CallKind, FailedCall};
 use distributed_consistent_cache::simulation::servers::direct::Direct;
@@ -20,7 +20,7 @@ use distributed_consistent_cache::simulation::servers::{Workload, fleet};
 use distributed_consistent_cache::system::block_on::block_on;
 use distributed_consistent_cache::values::counter;
 
-use crate::fleet::{client_of, interrupt_after, key, second};
+use crate::fleet::{at, client_of, interrupt_after, key, second};
 use crate::fleet_decisions::{FleetClient, add, codec, cut_off, held, incr, number, set, tick};
 
 /// Three replicas, and two clients that write to a majority. Server 2 decides at first.
@@ -419,6 +419,53 @@ fn lock_is_released_although_its_decider_has_lost_it_and_has_no_room() {
 }
 
 #[test]
+fn replica_with_the_lock_of_a_former_decider_counts_as_lagging() {
+    let (servers, client, _) = majorities();
+    set(&client, "template", 7);
+    let mut rival = held(&servers, 0, "template").expect("stored");
+    rival.header.version.timestamp = at(client.backend.time_us() + 100_000);
+    rival.header.version.lifetime = rival.header.version.lifetime.marked_as_added();
+    let refused = PutRequest::copy(b"job".into(), rival, None, None);
+    servers.servers.borrow_mut()[0].answer(Request::Put(refused), servers.now_us());
+
+    assert_eq!(try_write(&client, "job", 1, Condition::IfAbsent), Ok(true));
+    assert_eq!(states(&client), [State::Behind, State::Live, State::Live]);
+    (0..5).for_each(|_| second(&client));
+    assert_eq!(numbers(&servers, "job"), [Some(1); 3]);
+}
+
+#[test]
+fn overtaken_heartbeat_marks_no_server_as_down() {
+    let (servers, client, _) = majorities();
+    isolate(&client);
+    let healed = Rc::clone(&client);
+    servers.after_round_trip(move |_| {
+        tick(&healed);
+        cut_off(&healed, &[]);
+    });
+    assert_eq!(states(&client), [State::Live; 3]);
+}
+
+#[test]
+fn pop_reports_a_value_that_only_its_full_decider_has_lost() {
+    let (servers, client, other) = majorities();
+    set(&other, "ticket", 1);
+    let header = held(&servers, 2, "ticket").expect("stored").header;
+    servers.servers.borrow_mut()[2].answer(Request::DeleteUpTo(b"ticket".into(), header), servers.now_us());
+    servers.servers.borrow_mut()[2].is_full = true;
+    block_on(servers.sleep(2_000));
+
+    let reports = [&client, &other].map(|client| {
+        cut_off(client, &[]);
+        let pop = Write::remove(key("ticket"), client.backend.next_timestamp());
+        let pop = pop.only(Condition::IfNothingSince(header.version.timestamp));
+        let outcome = block_on(client.write(pop.by_clock(true), &Default::default())).expect("answered");
+        outcome.newest && outcome.was_live
+    });
+    assert_eq!(reports, [true, false]);
+}
+
+#[test]
 fn set_that_a_minority_never_sent_is_not_settled_by_a_later_value() {
     let (servers, minority, majority) = majorities();
     cut_off(&minority, &[0, 1]);
@@ -519,4 +566,29 @@ fn older_tombstones_on_the_majority_confirm_no_value() {
 #[test]
 fn failed_set_is_not_settled_by_a_new_counter_whose_sum_was_swapped() {
     assert_eq!(fleet::run(47_000_002_846, Workload::Full).err(), None);
+}
+
+#[test]
+fn released_lock_does_not_return_after_all_hints_were_lost() {
+    assert_eq!(fleet::run(53_000_000_454, Workload::Full).err(), None);
+}
+
+#[test]
+fn hint_of_a_delete_is_not_only_on_a_leaving_server() {
+    assert_eq!(fleet::run(53_000_000_781, Workload::Full).err(), None);
+}
+
+#[test]
+fn put_that_has_removed_its_generation_key_does_not_raise() {
+    assert_eq!(fleet::run(53_000_001_338, Workload::Full).err(), None);
+}
+
+#[test]
+fn delete_survives_the_switch_to_a_fleet() {
+    assert_eq!(fleet::run(53_000_001_602, Workload::Full).err(), None);
+}
+
+#[test]
+fn set_is_not_confirmed_by_the_swap_of_an_added_value() {
+    assert_eq!(fleet::run(53_000_004_984, Workload::Full).err(), None);
 }

@@ -258,7 +258,7 @@ impl<T: Transport> Backend for SelectedBackend<T> {
             keys: &[Key<'a>],
             writes: &[Write<'a>],
             options: &'a WriteOptions
-        ) -> (Reads, Writes);
+        ) -> Option<(Reads, Writes)>;
         async fn delete_by_arrival(&self, delete: NativeDelete<'_>) -> Option<(Reads, Writes)>;
         async fn increment(
             &self,

@@ -195,13 +195,13 @@ pub trait Backend {
     /// Those of a write.
     async fn touch_on_coordinator(&self, key: Key<'_>, lifetime: Lifetime) -> Result<bool, Error>;
 
-    /// Reads keys and then applies writes, in one round trip. The writes fail without [`Backend::decides_on_server`].
+    /// Reads keys and then applies writes, in one round trip. `None` without [`Backend::decides_on_server`].
     async fn read_and_write<'a>(
         &self,
         keys: &[Key<'a>],
         writes: &[Write<'a>],
         options: &'a WriteOptions,
-    ) -> (Reads, Writes);
+    ) -> Option<(Reads, Writes)>;
 
     /// [`Backend::read_and_write`] for a framework's delete, without a script. `None` if the key is unchanged, and the
     /// caller must use that method.

@@ -462,12 +462,14 @@ impl<B: Backend> Client<B> {
         pending.any(|pending| pending.reason == RepeatReason::Failed)
     }
 
-    /// Removes generation keys. The journal repeats a remove that fails.
-    pub(super) async fn remove_generation_keys(&self, names: impl IntoIterator<Item = &Vec<u8>>) {
+    /// Removes generation keys, and returns whether that has succeeded. The journal repeats a remove that fails.
+    pub(super) async fn remove_generation_keys(&self, names: impl IntoIterator<Item = &Vec<u8>>) -> bool {
         let generation_keys = keys_of(names);
-        if !generation_keys.is_empty() {
-            let _ = Box::pin(self.remove_many_by_clock(&generation_keys, None)).await;
+        if generation_keys.is_empty() {
+            return true;
         }
+        let results = Box::pin(self.remove_many_by_clock(&generation_keys, None)).await;
+        results.is_ok_and(|results| results.iter().all(Result::is_ok))
     }
 }
 

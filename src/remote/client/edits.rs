@@ -182,7 +182,10 @@ impl<B: Backend> Client<B> {
             let Some(is_touched) = is_touched else { return Ok(None) };
             (reads, vec![is_touched])
         } else {
-            self.add_or_remove(codec, keys, operation, stamp, lifetime).await?
+            match self.add_or_remove(codec, keys, operation, stamp, lifetime).await? {
+                Some(results) => results,
+                None => return Ok(None),
+            }
         };
 
         let is_delete = matches!(operation, EditOp::Delete { .. });
@@ -232,7 +235,7 @@ impl<B: Backend> Client<B> {
         operation: &EditOp<'_>,
         stamp: Timestamp,
         lifetime: Lifetime,
-    ) -> Result<(Reads, Vec<bool>), Error> {
+    ) -> Result<Option<(Reads, Vec<bool>)>, Error> {
         let pack = |&key| match operation {
             EditOp::Add(bytes, form, _) => {
                 let put = Write::put_expiring(key, stamp, Value::stored(bytes, *form), lifetime);
@@ -261,7 +264,9 @@ impl<B: Backend> Client<B> {
         let options = WriteOptions::of(kind);
 
         let losses = self.before_writes(&writes).await;
-        let (reads, mut written) = self.send_edits(to_read, &writes, &options).await;
+        let Some((reads, mut written)) = self.send_edits(to_read, &writes, &options).await else {
+            return Ok(None);
+        };
         self.after_writes(&writes, &options, &mut written, losses, &[]).await;
 
         let mut applied = Vec::with_capacity(keys.len());
@@ -269,16 +274,17 @@ impl<B: Backend> Client<B> {
             let outcome = self.count_write(write, written)?;
             applied.push(outcome.newest && (outcome.was_live || write.value.is_some()));
         }
-        Ok((reads, applied))
+        Ok(Some((reads, applied)))
     }
 
-    /// Reads keys, and then applies adds or removes within the budgets of tombstones.
+    /// Reads keys, and then applies adds or removes within the budgets of tombstones. `None` if the server has become
+    /// a fleet meanwhile, and nothing was sent.
     async fn send_edits(
         &self,
         keys: &[Key<'_>],
         writes: &[Write<'_>],
         options: &WriteOptions,
-    ) -> (Reads, Vec<Result<WriteOutcome, Error>>) {
+    ) -> Option<(Reads, Vec<Result<WriteOutcome, Error>>)> {
         let allowance = self.allowance(writes, options).await;
 
         if let [record, remove] = *writes
@@ -291,7 +297,7 @@ impl<B: Backend> Client<B> {
                 needs_value: !keys.is_empty(),
             };
             if let Some(result) = self.backend.delete_by_arrival(delete).await {
-                return result;
+                return Some(result);
             }
         }
 

@@ -270,7 +270,7 @@ impl<B: Backend> Client<B> {
         self.after_writes(writes, options, &mut outcomes, losses, &dependents.unsent)
             .await;
 
-        self.remove_generation_keys(&dependents.generation_keys).await;
+        let are_removed = self.remove_generation_keys(&dependents.generation_keys).await;
         if !dependents.replaced_results.is_empty() {
             let keys: Vec<_> = dependents
                 .replaced_results
@@ -281,7 +281,7 @@ impl<B: Backend> Client<B> {
         }
         for &index in &dependents.with_dependents {
             let is_applied = outcomes[index].as_ref().is_ok_and(|outcome| outcome.newest);
-            if is_applied && options.quorum.is_none() && self.has_stale_dependents(writes[index].key) {
+            if is_applied && !are_removed && options.quorum.is_none() && self.has_stale_dependents(writes[index].key) {
                 outcomes[index] = Err(writes::unacknowledged());
             }
         }

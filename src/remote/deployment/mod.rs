@@ -340,13 +340,13 @@ impl<T: Transport> Backend for Deployment<T> {
         (self.layout.load().listed_members > 0).then(|| generation_key::of_key(key, 0))
     }
 
-    fn read_and_write<'a>(
+    async fn read_and_write<'a>(
         &self,
         keys: &[Key<'a>],
         writes: &[Write<'a>],
         options: &'a WriteOptions,
-    ) -> impl Future<Output = (Reads, Writes)> {
-        self.write_after_reads(keys, writes, options)
+    ) -> Option<(Reads, Writes)> {
+        Some(self.write_after_reads(keys, writes, options).await)
     }
 
     async fn increment(

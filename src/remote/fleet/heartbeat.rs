@@ -140,15 +140,15 @@ impl<T: Transport> Fleet<T> {
         self.view.rcu(|view| {
             let mut view = View::clone(view);
             for ((from, reply), clock) in replies.iter().zip(clocks) {
-                if !view
-                    .member(*from)
-                    .is_some_and(|member| asked.contains(&member.member_id))
-                {
+                let Some(member) = view.member(*from).filter(|member| asked.contains(&member.member_id)) else {
                     // The membership changed meanwhile, and this id now belongs to another server.
                     continue;
-                }
+                };
                 let Some(reply) = reply else {
-                    view = view.with_lost_link(*from, false);
+                    // The server may have answered a later heartbeat by now.
+                    if member.heartbeat_sent_us <= sent_us {
+                        view = view.with_lost_link(*from, false);
+                    }
                     continue;
                 };
 

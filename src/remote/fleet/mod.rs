@@ -316,8 +316,8 @@ impl<T: Transport> Backend for Fleet<T> {
         (Reads::new(), None)
     }
 
-    async fn read_and_write<'a>(&self, _: &[Key<'a>], writes: &[Write<'a>], _: &'a WriteOptions) -> (Reads, Writes) {
-        (Reads::new(), vec![Err(Error::NoLiveNode); writes.len()])
+    async fn read_and_write<'a>(&self, _: &[Key<'a>], _: &[Write<'a>], _: &'a WriteOptions) -> Option<(Reads, Writes)> {
+        None
     }
 
     async fn delete_by_arrival(&self, _: NativeDelete<'_>) -> Option<(Reads, Writes)> {

@@ -25,6 +25,7 @@ mod deletes;
 mod order;
 mod outcome;
 mod overtaken;
+mod replies;
 mod rounds;
 
 use std::borrow::Cow;
@@ -32,18 +33,18 @@ use std::sync::Arc;
 
 use smallvec::SmallVec;
 
-use super::batch::{FanOut, ReplicaReply, newest};
+use super::batch::FanOut;
 use super::mandates::TimeLimit;
 use super::view::View;
 use crate::backend::leases::Fence;
 use crate::backend::tombstones::TombstoneTtl;
 use crate::backend::writes::{self, RETRIES_MAX};
-use crate::backend::{WriteOptions, WriteOutcome, foreign_key};
+use crate::backend::{WriteOptions, WriteOutcome};
 use crate::protocol::dependency;
 use crate::protocol::mandate::Mandate;
 use crate::protocol::member::{MemberId, State};
 use crate::protocol::record::{Header, Record};
-use crate::protocol::request::{PutRequest, PutResult, Request, Response};
+use crate::protocol::request::{PutRequest, Request};
 use dcc_core::model::config::Quorum;
 use dcc_core::model::error::Error;
 use dcc_core::model::generation_key::is_generation_key;
@@ -143,6 +144,8 @@ struct Sightings {
     has_live_coordinator: bool,
     /// The owners that had a newer version.
     overtaken_on: NodeSet,
+    /// The newer records that the copies of a decision have met, and that are not checked yet.
+    rivals: Vec<(NodeId, Header)>,
     /// The owners that had no record, or only the placeholder of a fill.
     empty: NodeSet,
     /// There was another write of the key at the same time.
@@ -326,7 +329,8 @@ impl<'a> PendingWrite<'a> {
             if holders >= required {
                 self.hinted = self.missed;
             }
-            self.owes_decider_hints = self.stage == Stage::Replicate && self.mandate.is_some() && required > 1;
+            let is_copy = self.stage == Stage::Replicate && self.mandate.is_some();
+            self.owes_decider_hints = is_copy && (required > 1 || self.copies_only_to_leavers(view));
         }
 
         // Each owner that has a plain write needs its hints, or it would accept the decisions of one that lacks it.
@@ -446,68 +450,6 @@ impl<'a> PendingWrite<'a> {
             };
             fan_out.add(server, index, Request::Put(put));
         }
-    }
-
-    /// Records one server's response in a round that was sent with this view.
-    fn on_reply(&mut self, reply: ReplicaReply, view: &View) {
-        if self.is_removing_current() && self.decider() != Some(reply.from) {
-            return self.on_inspected(&reply);
-        }
-
-        match reply.response {
-            Some(Response::Record(record)) => self.seen.removed = record,
-            Some(Response::Put(PutResult::Before(before))) => {
-                self.on_compared(reply.from, before);
-                self.seen.has_live_coordinator |= self.coordinator == Some(reply.from) && reply.state == State::Live;
-                if self.is_deciding() && reply.state < view.state(reply.from) {
-                    self.doubt_if_restarted(reply.state, view);
-                }
-            }
-            Some(Response::Put(PutResult::ConditionFailed(held))) => self.note(Setback::Unmet(held)),
-            Some(Response::Put(PutResult::Cleared(cleared))) => {
-                // A delete that has not been decided takes a new timestamp.
-                if self.written_ms <= cleared.written_ms || self.is_removing_current() {
-                    self.note(Setback::MissedClear);
-                } else {
-                    self.seen.newer = newest(self.seen.newer, cleared);
-                    self.note(Setback::BeforeClear);
-                }
-            }
-            Some(Response::Put(PutResult::Ahead)) => self.note(Setback::Ahead(reply.from)),
-            Some(Response::Outdated) => self.note(Setback::Disputed([reply.from].into_iter().collect())),
-            // A hint delivers the write when the server has room. Until then the server is not trusted.
-            Some(Response::Put(PutResult::NoRoom)) => {
-                self.note_missed(reply.from);
-                self.rejection = Some(writes::no_room(reply.from, self.write.key));
-            }
-            Some(Response::Failed(error)) => {
-                self.note_missed(reply.from);
-                self.rejection = Some(writes::rejected(reply.from, &self.write, &error));
-            }
-            Some(Response::ForeignData) => self.result = Some(Err(foreign_key(reply.from, self.write.key))),
-            _ => {
-                let silence = if reply.is_undelivered {
-                    Silence::Undelivered
-                } else {
-                    Silence::Unanswered
-                };
-                self.silence = self.silence.max(silence);
-                self.note_missed(reply.from);
-            }
-        }
-    }
-
-    fn note_missed(&mut self, server: NodeId) {
-        self.accepted.remove(server);
-        self.missed.insert(server);
-    }
-
-    fn note(&mut self, setback: Setback) {
-        self.setback = Some(match (self.setback, setback) {
-            (Some(Setback::Disputed(known)), Setback::Disputed(servers)) => Setback::Disputed(known.union(servers)),
-            (Some(known), _) if known.rank() > setback.rank() => known,
-            _ => setback,
-        });
     }
 
     /// After a round: finishes the write, or chooses its next stage.

@@ -376,9 +376,16 @@ impl<T: Transport> Fleet<T> {
                 written_ms: changed_ms(doubt.header),
                 ..doubt.header
             };
+            let item = &items[doubt.index];
+            let is_outranked = view.has_majorities() && item.holders().all(|id| id != doubt.server);
+            let may_be_replaced = is_outranked && item.headers.contains(&(subject, None));
+
             match reply.response {
                 Some(Response::Hint(HintState::Absent)) => {}
                 _ if subject == doubt.server => doubt.may_have_missed = true,
+                // Such a record gets no margin for writes that have arrived out of order.
+                Some(Response::Hint(HintState::Lost { since_ms }))
+                    if may_be_replaced && changed.written_ms < since_ms => {}
                 Some(Response::Hint(state)) if has_missed(state, changed) => {
                     doubt.hinted.insert(subject);
                     let is_exact = matches!(state, HintState::Missed(missed) if missed.version == doubt.header.version);

@@ -25,6 +25,7 @@ use crate::fleet::view::View;
 use crate::protocol::mandate::Mandate;
 use crate::protocol::member::State;
 use crate::protocol::record::{EXPIRED_GRACE_MIN_MS, Header, Record};
+use crate::protocol::request::{Request, Response};
 use crate::protocol::transport::Transport;
 use dcc_core::model::config::Quorum;
 use dcc_core::model::error::Error;
@@ -65,6 +66,13 @@ impl PendingWrite<'_> {
 
         let limit = limit.map(|limit| limit.for_bytes(self.write.value_bytes()));
         Some(round.view.limited(Mandate::clone(mandate), server, limit))
+    }
+
+    /// Whether all owners that get a copy now are leaving. Other clients may have stopped reading their hints.
+    pub(super) fn copies_only_to_leavers(&self, view: &View) -> bool {
+        let gets_copy = |&id: &NodeId| view.state(id) > State::Down && !self.accepted.contains(id);
+        let mut targets = view.owners(self.write.key.hash()).filter(gets_copy).peekable();
+        targets.peek().is_some() && !targets.any(|id| view.topology.keeps(id))
     }
 
     /// Whether its value was decided so long ago that a later write may have come and gone.
@@ -281,6 +289,32 @@ impl<T: Transport> Fleet<T> {
             Some(Err(error @ Error::Quorum { .. })) => Err(error),
             // The owner that decides has the sum, so no error may say that nothing was written.
             _ => Err(writes::unacknowledged()),
+        }
+    }
+
+    /// Finds the owners on which a decision's copy has met the decision of a former decider. They count as having missed
+    /// the write. Without that hint, one could regain the role before the undo, and spread its own decision.
+    pub(super) async fn check_rivals(&self, pending: &mut PendingWrite<'_>, view: &View) {
+        // On a healthy fleet, updates often overtake each other.
+        let has_fault = view.members().iter().any(|member| member.state != State::Live);
+        let mut rivals = std::mem::take(&mut pending.seen.rivals);
+        rivals.retain(|&(_, held)| {
+            let is_add = held.may_be_added() && (has_fault || writes::is_add(&pending.write));
+            is_add || has_fault && order::may_be_update(held)
+        });
+        let Some(decider) = pending.decider().filter(|_| !rivals.is_empty()) else {
+            return;
+        };
+
+        let key = pending.write.key.bytes().to_vec();
+        let decided = match self.request(decider, Request::Head(key.into())).await {
+            Some(Response::Head(held)) => held.map(|held| held.version),
+            _ => None,
+        };
+        for (server, held) in rivals {
+            if server != decider && Some(held.version) > decided {
+                pending.note_missed(server);
+            }
         }
     }
 

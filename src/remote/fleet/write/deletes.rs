@@ -112,7 +112,8 @@ impl<'a> PendingWrite<'a> {
     fn removed_in_flight(&self) -> Option<Header> {
         let is_in_flight = |before: &Header| {
             let is_recent = before.written_ms + EXPIRED_GRACE_MIN_MS > self.now_ms;
-            !before.has_version_number() && (is_recent || self.seen.inspected.is_none() && self.write.by_clock)
+            let was_seen = self.seen.inspected.is_some() || self.write.only.seen() == Some(before.version.timestamp);
+            !before.has_version_number() && (is_recent || !was_seen && self.write.by_clock)
         };
         let has_removed = self.write.value.is_none() && self.is_acknowledged() && self.acknowledged().was_live;
         let is_elsewhere = has_removed && self.seen.has_live_coordinator && self.seen.before_on_coordinator.is_none();

@@ -37,6 +37,11 @@ pub(super) fn coordinator_of(write: &Write<'_>, options: &WriteOptions, view: &V
     up.nth(1).and_then(|_| view.decider(hash))
 }
 
+/// Whether a record may be a sum or a swapped value.
+pub(super) fn may_be_update(held: Header) -> bool {
+    !held.is_remove() && (may_be_sum(held.version) || held.version.timestamp.get() / 1000 > held.written_ms)
+}
+
 impl PendingWrite<'_> {
     /// The coordinator, if this write is ordered by its version alone.
     pub(super) fn coordinator_if_plain(&self) -> Option<NodeId> {
@@ -73,8 +78,7 @@ impl PendingWrite<'_> {
 
     /// Whether a newer record may be a sum or a swap of this write, whose write time it would have kept.
     pub(super) fn may_be_continued_by(&self, newer: Header) -> bool {
-        let is_update = may_be_sum(newer.version) || newer.version.timestamp.get() / 1000 > newer.written_ms;
-        is_update && !newer.is_remove() && newer.written_ms == self.written_ms
+        may_be_update(newer) && newer.written_ms == self.written_ms
     }
 
     /// Whether a newer record is from before this conditional put, whose decider had evicted or lost it. The put loses to
@@ -117,6 +121,10 @@ impl PendingWrite<'_> {
                 self.seen.overtaken_on.insert(owner);
                 return;
             }
+        }
+
+        if let Some(newer) = newer.filter(|_| self.is_decided() && self.stage == Stage::Replicate) {
+            self.seen.rivals.push((owner, newer));
         }
 
         // An equal version is this write from an earlier round, unless the write has just taken it over.

@@ -9,17 +9,18 @@
 use smallvec::SmallVec;
 
 use super::{PendingWrite, Stage, order};
-use crate::backend::{Backend, WriteOptions};
+use crate::backend::{Backend, WriteOptions, writes};
 use crate::fleet::Fleet;
 use crate::fleet::batch::FanOut;
 use crate::fleet::lock_holders::{CHECK_INDEX, ViewCheck};
 use crate::fleet::view::View;
 use crate::protocol::member::State;
-use crate::protocol::record::Header;
+use crate::protocol::record::{Header, OFFSET_JITTER_US};
 use crate::protocol::request::{Request, Response};
 use crate::protocol::transport::Transport;
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::node_set::NodeSet;
+use dcc_core::values::counter::may_be_sum;
 
 /// The records that the replicas of one key hold now.
 #[derive(Clone, Default)]
@@ -69,16 +70,24 @@ impl PendingWrite<'_> {
         headers
             .on(coordinator)
             .filter(|&held| self.is_followed_by(held) || is_latest(held))
-            .filter(|&held| !self.may_have_lost_to_add(held, view))
+            .filter(|&held| !(self.may_have_missed_add(held) && self.former_may_have_decided(view)))
     }
 
-    /// Whether a record is from an `add` that the former coordinator has granted, without this put. That holds if it had the
-    /// record before the put, or if no other replica has decided since.
-    fn may_have_lost_to_add(&self, held: Header, view: &View) -> bool {
+    /// Whether a record is the swap of a later value. That drops the add mark, so it may stem from an `add`.
+    fn may_hide_add(&self, held: Header) -> bool {
+        let is_update = held.version.timestamp.get() > held.written_ms * 1000 + OFFSET_JITTER_US;
+        let is_swap = is_update && !held.is_remove() && !may_be_sum(held.version);
+        self.is_undated_put() && is_swap && held.written_ms > self.written_ms
+    }
+
+    /// Whether the former coordinator may have decided on the newer record, without this write. That holds if it had the
+    /// record before the write, or if no other replica has decided since.
+    fn former_may_have_decided(&self, view: &View) -> bool {
         let has_granted = |former| {
             self.seen.overtaken_on.contains(former) || view.last_decider(self.write.key.hash()) == Some(former)
         };
-        self.may_have_missed_add(held) && self.coordinator.is_some_and(has_granted)
+        self.coordinator
+            .is_some_and(|former| !self.accepted.contains(former) && has_granted(former))
     }
 
     /// Goes on with a write that this record has confirmed. A replica that may hold a refused decision counts as having
@@ -130,7 +139,11 @@ impl<T: Transport> Fleet<T> {
                 let accepting =
                     coordinator.filter(|&id| pending.accepted.contains(id) || pending.was_copied_ahead(&view));
                 let confirmation = accepting.and_then(|id| pending.confirmation(id, &headers, &view, self.time_us()));
-                if let Some(confirmation) = confirmation {
+                if confirmation.is_some_and(|held| pending.may_hide_add(held)) && pending.former_may_have_decided(&view)
+                {
+                    pending.stage = Stage::Replicate;
+                    pending.result = Some(Err(writes::unacknowledged()));
+                } else if let Some(confirmation) = confirmation {
                     pending.resume_after(confirmation, &headers, &view);
                     pending.advance(options);
                 } else if is_last_try || accepting.is_none() {

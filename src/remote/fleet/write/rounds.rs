@@ -225,6 +225,10 @@ impl<T: Transport> Fleet<T> {
             .enumerate()
             .filter(|(_, pending)| pending.result.is_none());
         for (index, pending) in unfinished {
+            if !pending.seen.rivals.is_empty() && view.has_majorities() {
+                Box::pin(self.check_rivals(pending, view)).await;
+            }
+
             if let Some(Setback::Disputed(objectors)) = pending.setback {
                 Box::pin(self.after_dispute(pending, objectors, answered_us, options)).await;
             } else if pending.is_removing_current() {

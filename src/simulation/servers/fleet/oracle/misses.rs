@@ -70,7 +70,16 @@ impl Oracle {
             return;
         }
 
-        if self.precedes_late_clear(read.network, last) || self.is_slow_result_in_partition(last) {
+        // A result may have replaced that write.
+        let newest = self
+            .writes_of(read.key)
+            .max_by_key(|write| write.version)
+            .unwrap_or(last);
+        if [last, newest]
+            .iter()
+            .any(|write| self.precedes_late_clear(read.network, write))
+            || self.is_slow_result_in_partition(last)
+        {
             return;
         }
 
