@@ -8,10 +8,11 @@ use distributed_consistent_cache::model::write::{Condition, Write};
 use distributed_consistent_cache::remote::backend::{Backend, WriteOptions};
 use distributed_consistent_cache::remote::protocol::request::Request;
 use distributed_consistent_cache::remote::protocol::transport::Transport;
+use distributed_consistent_cache::remote::recovery::journal::RepeatReason;
 use distributed_consistent_cache::simulation::servers::direct::Direct;
 use distributed_consistent_cache::system::block_on::block_on;
 
-use crate::fleet::{interrupt_after, key, second};
+use crate::fleet::{get, interrupt_after, key, put, second};
 use crate::fleet_decisions::{FleetClient, add, codec, cut_off, fleet, held, incr, number, read, set, tick, write};
 
 /// A fleet in which "visits" is 7, a client that takes its only replica for down, and one that does not.
@@ -146,4 +147,18 @@ fn value_on_a_stand_in_survives_an_earlier_write_to_its_replica() {
     set(&noticing, "visits", 100);
 
     assert_eq!(number_after_handoff(&unaware), Some(100));
+}
+
+#[test]
+fn value_on_a_stand_in_survives_the_replay_of_a_cleared_put() {
+    let (_, noticing, unaware) = after_stall();
+    set(&unaware, "visits", 200);
+    block_on(unaware.clear()).expect("cleared");
+    block_on(noticing.backend.heartbeat());
+    put(&noticing, "visits", "first version", 1).expect("written");
+
+    unaware.backend.shared().journal.replay(0, RepeatReason::Emptied);
+    block_on(unaware.recover());
+    block_on(unaware.backend.heartbeat());
+    assert_eq!(get(&noticing, "visits").as_deref(), Ok("first version"));
 }

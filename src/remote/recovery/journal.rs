@@ -111,6 +111,8 @@ struct AcknowledgedWrite {
     /// When it was acknowledged, by this process's clock.
     at_us: u64,
     delivery: Delivery,
+    /// It was retried or replayed, so its call can be much older.
+    is_repeat: bool,
 }
 
 impl AcknowledgedWrite {
@@ -121,6 +123,7 @@ impl AcknowledgedWrite {
             kept,
             at_us,
             delivery: Delivery::Invalidated,
+            is_repeat: false,
         }
     }
 }
@@ -491,6 +494,7 @@ impl Journal {
             let kept = pending.kept.clone().filter(|_| tombstone.is_none());
             entries.push_recent(AcknowledgedWrite {
                 delivery: repeated.delivery,
+                is_repeat: true,
                 ..AcknowledgedWrite::new(key, invalidation, kept, at_us)
             });
         });

@@ -66,12 +66,12 @@ impl Journal {
         writes.any(|write| write.invalidation == Invalidation::Put(version) && *write.key == *key)
     }
 
-    /// The keys and timestamps of the puts and removes that were acknowledged from `since_us` on.
+    /// The keys and timestamps of the puts and removes that were acknowledged from `since_us` on, without repeats.
     pub(crate) fn acknowledged_since(&self, since_us: u64) -> Vec<(Box<[u8]>, Timestamp)> {
         let entries = self.entries.lock();
         let writes = entries.recent.iter().rev().take_while(|write| write.at_us >= since_us);
-        let dated = writes.filter(|write| matches!(write.invalidation, Invalidation::Put(_) | Invalidation::Remove(_)));
-        dated
+        writes
+            .filter(|write| !write.is_repeat)
             .map(|write| (write.key.clone(), write.invalidation.timestamp()))
             .collect()
     }
