@@ -592,3 +592,8 @@ fn delete_survives_the_switch_to_a_fleet() {
 fn set_is_not_confirmed_by_the_swap_of_an_added_value() {
     assert_eq!(fleet::run(53_000_004_984, Workload::Full).err(), None);
 }
+
+#[test]
+fn leftover_that_was_read_before_a_rebalance_ended_is_a_miss() {
+    assert_eq!(fleet::run(59_000_004_301, Workload::Full).err(), None);
+}

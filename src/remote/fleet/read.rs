@@ -95,6 +95,15 @@ impl<'k> PendingRead<'k> {
         }
     }
 
+    /// Forgets the owners' responses. Those that gave none are not asked again.
+    fn begin_again(&mut self, view: &View) {
+        *self = Self {
+            asked: self.asked.difference(self.live).difference(self.others),
+            stand_ins: self.stand_ins.take(),
+            ..Self::new(self.key, self.fetch, self.slow, view)
+        };
+    }
+
     /// How many responses count for a quorum. A lagging owner has lost no write that it acknowledged, so majorities still
     /// overlap.
     fn reached(&self) -> usize {
@@ -411,7 +420,7 @@ impl<T: Transport> Fleet<T> {
         fetch: Fetch,
         is_scan: bool,
         required: usize,
-        mut check: Option<&mut ViewCheck>,
+        check: Option<&mut ViewCheck>,
         view: &View,
     ) -> Vec<PendingRead<'k>> {
         let new_read = |&key: &Key<'k>| PendingRead::new(key, fetch, self.slow_owners(key.hash(), view), view);
@@ -422,6 +431,38 @@ impl<T: Transport> Fleet<T> {
             Box::pin(self.query_stand_ins(&mut reads, lacks_live_owner, is_scan, view)).await;
         }
 
+        self.ask_owners(&mut reads, is_scan, required, check, view).await;
+
+        if let Some(receiver) = reads.iter().find_map(PendingRead::only_source)
+            && Box::pin(self.has_ended_rebalance(receiver, view)).await
+        {
+            // The rebalance may have deleted or replaced that record after it was read.
+            for read in reads.iter_mut().filter(|read| read.only_source().is_some()) {
+                read.begin_again(view);
+            }
+            Box::pin(self.ask_owners(&mut reads, is_scan, required, None, view)).await;
+
+            // The receivers are the owners by now, and the former ones may have been stopped.
+            reads.iter_mut().for_each(PendingRead::trust_receivers);
+        }
+        reads.iter_mut().for_each(PendingRead::drop_unconfirmed);
+
+        let has_just_failed = |read: &PendingRead<'_>| read.is_unanswered() && read.stand_ins.is_none();
+        if reads.iter().any(has_just_failed) {
+            Box::pin(self.query_stand_ins(&mut reads, has_just_failed, is_scan, &self.view())).await;
+        }
+        reads
+    }
+
+    /// Sends the rounds of these reads.
+    async fn ask_owners(
+        &self,
+        reads: &mut [PendingRead<'_>],
+        is_scan: bool,
+        required: usize,
+        mut check: Option<&mut ViewCheck>,
+        view: &View,
+    ) {
         for round in 0..2 {
             let mut fan_out = FanOut::new(is_scan);
             for (index, read) in reads.iter_mut().enumerate() {
@@ -441,20 +482,6 @@ impl<T: Transport> Fleet<T> {
                 }
             }
         }
-
-        if let Some(receiver) = reads.iter().find_map(PendingRead::only_source)
-            && Box::pin(self.has_ended_rebalance(receiver, view)).await
-        {
-            // The receivers are the owners by now, and the former ones may have been stopped.
-            reads.iter_mut().for_each(PendingRead::trust_receivers);
-        }
-        reads.iter_mut().for_each(PendingRead::drop_unconfirmed);
-
-        let has_just_failed = |read: &PendingRead<'_>| read.is_unanswered() && read.stand_ins.is_none();
-        if reads.iter().any(has_just_failed) {
-            Box::pin(self.query_stand_ins(&mut reads, has_just_failed, is_scan, &self.view())).await;
-        }
-        reads
     }
 
     /// Gives the reads that `is_selected` accepts the report of their stand-ins, if they have any.
