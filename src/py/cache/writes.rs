@@ -93,16 +93,22 @@ impl Cache {
     /// True
     /// >>> cache.touch("missing", 3600)
     /// False
-    #[pyo3(signature = (key, ttl=Given(None), *, timeout=None, expire=None))]
+    #[pyo3(signature = (key, ttl=Given(None), *, timeout=Given(None), expire=Given(None), ex=Given(None)))]
     #[pyo3(text_signature = "($self, key, ttl)")]
     fn touch(
         slf: &Bound<'_, Self>,
         key: &Bound<'_, PyAny>,
         ttl: Given<'_>,
-        timeout: Option<&Bound<'_, PyAny>>,
-        expire: Option<&Bound<'_, PyAny>>,
+        timeout: Given<'_>,
+        expire: Given<'_>,
+        ex: Given<'_>,
     ) -> Reply {
-        if let Some(name) = timeout.and(Some("timeout")).or(expire.and(Some("expire"))) {
+        let others = [
+            ("timeout", timeout.0.is_some()),
+            ("expire", expire.0.is_some()),
+            ("ex", ex.0.is_some()),
+        ];
+        if let Some((name, _)) = others.into_iter().find(|&(_, is_given)| is_given) {
             return Err(unexpected_keyword(slf.py(), "touch", [name], &[]));
         }
         let Given(Some(ttl)) = ttl else {

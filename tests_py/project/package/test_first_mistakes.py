@@ -236,6 +236,7 @@ def test_an_argument_of_other_caches_names_ours(any_view, cache, method, argumen
         (methodcaller("replace", "key", 2, 5), "too many positional.*pass ttl="),
         (methodcaller("replace", "key", 2, tll=5), "Did you mean 'ttl'"),
         (methodcaller("touch", "key", timeout=5), "'timeout'.*pass ttl="),
+        (methodcaller("touch", "key", ex=None), "'ex'.*pass ttl="),
         (methodcaller("touch", "key"), "missing.*pass ttl="),
         (methodcaller("get_and_touch", "key", expire=5), "pass ttl="),
         (methodcaller("lock", "key", expire=5), "'expire'.*pass ttl="),
