@@ -170,9 +170,10 @@ async def invalidate_tags(driver: Driver, tags: Iterable[str]) -> None:
         await _clear_tags(driver, keys)
     except CacheError as error:
         # The progress of `put_many` counts records that the caller does not know.
-        cause, progress, _ = str(error).partition("; put_many stopped")
+        cause, progress, rest = str(error).partition("; put_many stopped")
         if progress:
-            error.args = (f"{cause}; the tags may not be cleared yet, so repeat the call",)
+            _, unchanged, ending = rest.partition("; nothing was ")
+            error.args = (f"{cause}; the tags may not be cleared yet, so repeat the call{unchanged}{ending}",)
             error.__notes__ = []
         raise
 
