@@ -9,8 +9,9 @@ from __future__ import annotations
 import logging
 import math
 import uuid
-from typing import TYPE_CHECKING, Final, Self
+from typing import TYPE_CHECKING, Final, Never, Self
 
+from ._base.hints import hides_unknown, unexpected_keyword
 from ._base.text import quoted, type_name
 from ._compute.policy import seconds_or_zero, system_random
 from ._core import CacheError, _seconds
@@ -173,12 +174,15 @@ class Lock:
         self._driver = driver
         self._async_driver = async_driver
 
-    def acquire(self, blocking: bool = True, timeout: _Seconds | None = None) -> bool:
+    @hides_unknown
+    def acquire(self, blocking: bool = True, timeout: _Seconds | None = None, **unknown: Never) -> bool:
         """Take the lock, and return whether that succeeded.
 
         blocking: with False, it tries once. timeout: the longest wait in
         seconds; None for the lock's own.
         """
+        if unknown:
+            raise unexpected_keyword("acquire", unknown, ("blocking", "timeout"))
         holder = self._state.new_holder(self._driver)
         try:
             return run_sync(self._state.acquire(self._driver, holder, blocking, timeout))
@@ -261,8 +265,11 @@ class AsyncLock:
         self._state = state
         self._driver = driver
 
-    async def acquire(self, blocking: bool = True, timeout: _Seconds | None = None) -> bool:
+    @hides_unknown
+    async def acquire(self, blocking: bool = True, timeout: _Seconds | None = None, **unknown: Never) -> bool:
         """See `Lock.acquire`."""
+        if unknown:
+            raise unexpected_keyword("acquire", unknown, ("blocking", "timeout"))
         holder = self._state.new_holder(self._driver)
         try:
             return await self._state.acquire(self._driver, holder, blocking, timeout)

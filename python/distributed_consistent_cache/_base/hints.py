@@ -46,6 +46,9 @@ _METHOD_HINTS: Final = {
     "expire": "Call touch(key, ttl)",
     "cached": "Write @cache.memoize(ttl=60)",
     "invalidate": "Call delete(key) or clear_tag(tag)",
+    "setdefault": "Call add(key, value), or get_or_compute(key, function, ttl=60)",
+    **dict.fromkeys(("flush", "flushall", "flushdb"), "Call clear()"),
+    "delete_pattern": "Put those keys in a namespace or give them a tag, and clear that",
 }
 
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeAlias, Ty
 from .._base.counting import uncounted
 from .._base.serialized import serialized_once
 from .._base.text import quoted, type_name
-from .._core import CacheError, SerializationError, _EditOps
+from .._core import CacheError, SerializationError, _EditOps, _GuardOps, _StallOps
 from .._singleflight.queues import singleflight_of
 from .._transactions import view, writes
 from .._transactions.state import is_tracking
@@ -143,7 +143,13 @@ async def replace(driver: Driver, key: str, value: Any, ttl: Any, quorum: Any, r
     value = serialized_once(driver, value)
 
     async def attempt() -> bool | None:
+        failed_reads = _StallOps.failed_reads(driver.cache)
         entry = await read(driver, key)
+        if not entry.is_present and _StallOps.failed_reads(driver.cache) != failed_reads:
+            # The miss may be false, and the old value would then stay. This raises if the key's server does not answer.
+            await driver.native(_GuardOps.last_writes, [key])
+            entry = await read(driver, key)
+
         if not entry.is_present:
             return False
         return True if await driver.compare_and_put(key, value, entry.timestamp, ttl, quorum) else None

@@ -170,10 +170,11 @@ async def invalidate_tags(driver: Driver, tags: Iterable[str]) -> None:
         await _clear_tags(driver, keys)
     except CacheError as error:
         # The progress of `put_many` counts records that the caller does not know.
-        cause, progress, rest = str(error).partition("; put_many stopped")
+        cause, progress, _ = str(error).partition("; put_many stopped")
         if progress:
-            _, unchanged, ending = rest.partition("; nothing was ")
-            error.args = (f"{cause}; the tags may not be cleared yet, so repeat the call{unchanged}{ending}",)
+            is_journaled = len(keys) <= _CLEARS_PER_STEP
+            advice = "but that may be retried in the background" if is_journaled else "so repeat the call"
+            error.args = (f"{cause}; the tags may not be cleared yet, {advice}",)
             error.__notes__ = []
         raise
 

@@ -35,8 +35,9 @@ use dcc_resp::wire::{
 pub(super) const NOT_LOCAL: &str = "it is reached over a network, and this cache reads unsigned pickles: pass signing_key=, \
                          decode=\"plain\" or a serializer=, or accept the risk with unsigned=True";
 
-/// An address may lead to several servers in turn. The connections are then replaced at most once in this time.
-const FOLLOW_PAUSE_US: u64 = 1_000_000;
+/// An address may lead to several servers in turn, or `INFO` may stay denied. The connections are then replaced at most
+/// once in this time.
+const RECONNECT_PAUSE_US: u64 = 1_000_000;
 
 /// How a deployment reaches the servers that it discovers.
 pub(super) struct Discovery {
@@ -76,8 +77,8 @@ pub(super) struct Peer {
     large_reads: ArcSwapOption<SideConnection>,
     /// The only server process that may get writes, or 0.
     pub(super) write_run: AtomicU64,
-    /// [`Peer::follow_address`] does nothing before this time.
-    follows_from_us: AtomicU64,
+    /// [`Peer::take_reconnect`] is false before this time.
+    reconnects_from_us: AtomicU64,
 }
 
 /// What a batch does, which decides its connection.
@@ -107,12 +108,28 @@ impl Peer {
             return;
         }
 
-        let now_us = steady_now_us();
-        if self.main.is_connected() && now_us >= self.follows_from_us.load(Ordering::Relaxed) {
-            self.follows_from_us.store(now_us + FOLLOW_PAUSE_US, Ordering::Relaxed);
+        if self.take_reconnect() {
             self.balancer.note_mismatch(&self.main, &self.write_settings);
             self.main.reconnect();
         }
+    }
+
+    /// Repeats a handshake that was denied `INFO`. A fleet needs its `run_id`, and the user may have the permission by now.
+    pub(super) fn ask_run_id_again(&self) {
+        if self.take_reconnect() {
+            self.main.reconnect();
+        }
+    }
+
+    /// Whether the connections may be replaced now. That then counts as done.
+    fn take_reconnect(&self) -> bool {
+        let now_us = steady_now_us();
+        let is_due = self.main.is_connected() && now_us >= self.reconnects_from_us.load(Ordering::Relaxed);
+        if is_due {
+            self.reconnects_from_us
+                .store(now_us + RECONNECT_PAUSE_US, Ordering::Relaxed);
+        }
+        is_due
     }
 
     /// Dials a member's address on another thread if that is due, and moves to the server that is admitted there.
@@ -484,7 +501,7 @@ impl Peers {
             waiting_writes: ArcSwapOption::empty(),
             large_reads: ArcSwapOption::empty(),
             write_run: AtomicU64::new(0),
-            follows_from_us: AtomicU64::new(0),
+            reconnects_from_us: AtomicU64::new(0),
         }
     }
 

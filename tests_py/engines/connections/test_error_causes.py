@@ -30,8 +30,25 @@ def test_a_write_to_dead_servers_names_them_and_says_that_it_may_be_retried(star
         with pytest.raises(NoLiveNodeError, match="may be retried in the background") as raised:
             write()
         assert all(server.socket in str(raised.value) for server in servers)
+        assert "repeat the call" not in str(raised.value)
+
+    # The journal has only the first batch of so many tags.
+    with pytest.raises(NoLiveNodeError, match=r"so repeat the call$"):
+        cache.clear_tags(f"tag:{number}" for number in range(1000))
     for server in servers:
         server.start()
+
+
+@pytest.mark.parametrize("size", [1, 2], ids=["single", "fleet"])
+def test_replace_raises_if_no_replica_can_say_whether_the_key_has_a_value(start_server, connect, size):
+    servers = [start_server() for _ in range(size)]
+    cache = connect([server.url for server in servers], near=None)
+    cache.set("row", 1)
+    for server in servers:
+        server.kill()
+
+    with pytest.raises(NoLiveNodeError):
+        cache.replace("row", 2)
 
 
 @pytest.mark.parametrize(

@@ -82,6 +82,20 @@ def test_single_server_and_fleet_recover_with_their_near_cache(error, start_serv
     assert "CLIENT TRACKING is unavailable" not in caplog.text
 
 
+def test_a_server_is_live_again_once_its_user_may_run_info(start_server, connect):
+    denying = start_server()
+    cache = connect([denying.url, start_server().url])
+    wait_until_live(cache)
+
+    denying.ask("ACL", "SETUSER", "default", "-info")
+    denying.ask("CLIENT", "KILL", "TYPE", "normal")
+    (member,) = (server.id for server in cache.servers() if server.url == denying.url)
+    wait_until(lambda: any("ACL SETUSER" in advice for advice in cache.servers()[member].advice))
+
+    denying.ask("ACL", "SETUSER", "default", "+info")
+    wait_until_live(cache)
+
+
 def test_handshake_in_which_one_command_met_a_busy_server_is_repeated(start_server, connect):
     server_section = rb"(?s)=\d+\r\ntxt:# Server.*?\r\n\r\n"
     with RewritingProxy(start_server(), server_section, b"-BUSY a script is running\r\n") as proxy:

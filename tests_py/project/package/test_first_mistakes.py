@@ -252,6 +252,11 @@ def test_a_call_in_the_form_of_other_caches_says_what_to_pass(any_view, call, ad
     assert "nothing was done" in str(raised.value)
 
 
+def test_redis_pys_argument_of_acquire_names_ours(any_view):
+    with pytest.raises(TypeError, match=r"'blocking_timeout'; nothing was done.*pass timeout="):
+        asyncio.run(any_view.lock("key", 5).acquire(blocking_timeout=1))
+
+
 def test_a_wrong_type_keeps_its_own_error(any_view):
     with pytest.raises(TypeError, match=r"^key must be str, not int; nothing was done$"):
         asyncio.run(any_view.touch(1, 5))

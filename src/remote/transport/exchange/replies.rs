@@ -113,6 +113,10 @@ impl Exchange {
         match summary.refused.take().map(Arc::new) {
             Some(error) => {
                 peer.main.refuse(Arc::clone(&error));
+                let is_heartbeat = |request: &Request<'_>| matches!(request, Request::Heartbeat(_));
+                if info.run_id.is_none() && batch.requests.iter().any(is_heartbeat) {
+                    peer.ask_run_id_again();
+                }
                 Err(Failure::Final(TransportError::Refused(error)))
             }
             None => Ok((info, summary)),
