@@ -597,3 +597,10 @@ fn set_is_not_confirmed_by_the_swap_of_an_added_value() {
 fn leftover_that_was_read_before_a_rebalance_ended_is_a_miss() {
     assert_eq!(fleet::run(59_000_004_301, Workload::Full).err(), None);
 }
+
+#[test]
+fn reply_of_a_former_connection_fails_no_later_read() {
+    for seed in [59_000_004_533, 71_000_003_596] {
+        assert_eq!(fleet::run(seed, Workload::Full).err(), None, "seed {seed}");
+    }
+}

@@ -76,6 +76,7 @@ impl<T: Transport> Fleet<T> {
     /// Sends all batches and returns one reply per request. Marks servers that did not respond as down.
     pub(super) async fn execute<'a>(&'a self, fan_out: FanOut<'a>) -> Vec<ReplicaReply> {
         let FanOut { batches, indexes, .. } = fan_out;
+        let sent_us = self.transport.now_us();
         let batches = if self.shared.freshness.needs_clear_record() {
             Box::pin(self.execute_and_read_clear(batches)).await
         } else {
@@ -93,7 +94,7 @@ impl<T: Transport> Fleet<T> {
                 .reply
                 .ok()
                 .filter(|reply| reply.responses.len() == batch.requests.len());
-            self.note_reply(from, reply.as_ref());
+            self.note_reply(from, reply.as_ref(), sent_us);
 
             let view = self.view();
             let state = reply

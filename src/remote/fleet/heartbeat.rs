@@ -52,8 +52,8 @@ impl<T: Transport> Fleet<T> {
     }
 
     /// Updates the view if a server did not respond (`None`), or responded on a new connection.
-    pub(super) fn note_reply(&self, from: NodeId, reply: Option<&BatchReply>) {
-        if self.view().changes_link(from, reply) {
+    pub(super) fn note_reply(&self, from: NodeId, reply: Option<&BatchReply>, sent_us: u64) {
+        if self.view().changes_link(from, reply, sent_us) {
             self.view.rcu(|view| view.with_lost_link(from, reply.is_some()));
         }
     }

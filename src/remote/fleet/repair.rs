@@ -513,8 +513,9 @@ impl<T: Transport> Fleet<T> {
     /// Sends one request to one server. Returns `None` if it does not respond.
     pub(super) async fn request(&self, id: NodeId, request: Request<'_>) -> Option<Response> {
         let batch = ServerBatch::new(id, vec![request]);
+        let sent_us = self.transport.now_us();
         let reply = self.transport.execute(vec![batch]).await.pop()?.reply.ok();
-        self.note_reply(id, reply.as_ref());
+        self.note_reply(id, reply.as_ref(), sent_us);
         reply?.responses.into_iter().next()
     }
 }

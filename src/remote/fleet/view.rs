@@ -364,8 +364,10 @@ impl View {
     }
 
     /// Whether a reply changes the view: it came on a new connection, or a server that was up did not respond.
-    pub(crate) fn changes_link(&self, id: NodeId, reply: Option<&BatchReply>) -> bool {
+    pub(crate) fn changes_link(&self, id: NodeId, reply: Option<&BatchReply>, sent_us: u64) -> bool {
         self.member(id).is_some_and(|member| match reply {
+            // Its round has waited for another server, so it can be from the connection before the heartbeat's.
+            Some(reply) if sent_us.saturating_add(reply.took_us) < member.heartbeat_sent_us => false,
             Some(reply) => reply.link != member.link && member.state > State::Unheard,
             None => member.is_up,
         })
