@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeAlias, Ty
 from .._base.counting import uncounted
 from .._base.serialized import serialized_once
 from .._base.text import quoted, type_name
-from .._core import CacheError, SerializationError, _EditOps, _GuardOps, _StallOps
+from .._core import CacheError, NoLiveNodeError, SerializationError, _EditOps, _GuardOps, _StallOps
 from .._singleflight.queues import singleflight_of
 from .._transactions import view, writes
 from .._transactions.state import is_tracking
@@ -146,8 +146,8 @@ async def replace(driver: Driver, key: str, value: Any, ttl: Any, quorum: Any, r
         failed_reads = _StallOps.failed_reads(driver.cache)
         entry = await read(driver, key)
         if not entry.is_present and _StallOps.failed_reads(driver.cache) != failed_reads:
-            # The miss may be false, and the old value would then stay. This raises if the key's server does not answer.
-            await driver.native(_GuardOps.last_writes, [key])
+            # The miss may be false, and the old value would then stay.
+            await _require_answer(driver, key)
             entry = await read(driver, key)
 
         if not entry.is_present:
@@ -155,6 +155,18 @@ async def replace(driver: Driver, key: str, value: Any, ttl: Any, quorum: Any, r
         return True if await driver.compare_and_put(key, value, entry.timestamp, ttl, quorum) else None
 
     return await _retry_on_conflict(driver, key, attempt)
+
+
+async def _require_answer(driver: Driver, key: str) -> None:
+    """Raise NoLiveNodeError if no server of a key answers. A read would miss instead."""
+    try:
+        await driver.native(_GuardOps.last_writes, [key])
+    except NoLiveNodeError:
+        silent = ", ".join(server.url for server in driver.cache.servers() if server.state != "live")
+        raise NoLiveNodeError(
+            f"{silent or 'the server'} did not answer, so it is unknown whether the key has a value; nothing was "
+            "written. Try again, or delete the key"
+        ) from None
 
 
 async def incr(driver: Driver, key: str, increment: Increment, read: Read) -> Any:
