@@ -16,11 +16,12 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeAlias, Ty
 from .._base.counting import uncounted
 from .._base.serialized import serialized_once
 from .._base.text import quoted, type_name
-from .._core import CacheError, NoLiveNodeError, SerializationError, _EditOps, _GuardOps, _StallOps
+from .._core import CacheError, SerializationError, _EditOps, _StallOps
 from .._singleflight.queues import singleflight_of
 from .._transactions import view, writes
 from .._transactions.state import is_tracking
 from .._transactions.view import MISS
+from .false_misses import confirm_misses
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -142,31 +143,22 @@ async def replace(driver: Driver, key: str, value: Any, ttl: Any, quorum: Any, r
     """See `Cache.replace`."""
     value = serialized_once(driver, value)
 
+    async def read_again(_: list[str]) -> dict[str, Entry]:
+        entry = await read(driver, key)
+        return {key: entry} if entry.is_present else {}
+
     async def attempt() -> bool | None:
         failed_reads = _StallOps.failed_reads(driver.cache)
         entry = await read(driver, key)
         if not entry.is_present and _StallOps.failed_reads(driver.cache) != failed_reads:
             # The miss may be false, and the old value would then stay.
-            await _require_answer(driver, key)
-            entry = await read(driver, key)
+            entry = (await confirm_misses(driver, [key], read_again)).get(key, entry)
 
         if not entry.is_present:
             return False
         return True if await driver.compare_and_put(key, value, entry.timestamp, ttl, quorum) else None
 
     return await _retry_on_conflict(driver, key, attempt)
-
-
-async def _require_answer(driver: Driver, key: str) -> None:
-    """Raise NoLiveNodeError if no server of a key answers. A read would miss instead."""
-    try:
-        await driver.native(_GuardOps.last_writes, [key])
-    except NoLiveNodeError:
-        silent = ", ".join(server.url for server in driver.cache.servers() if server.state != "live")
-        raise NoLiveNodeError(
-            f"{silent or 'the server'} did not answer, so it is unknown whether the key has a value; nothing was "
-            "written. Try again, or delete the key"
-        ) from None
 
 
 async def incr(driver: Driver, key: str, increment: Increment, read: Read) -> Any:

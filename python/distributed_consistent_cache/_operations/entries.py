@@ -26,7 +26,7 @@ from .._base import misses
 from .._base.counting import uncounted
 from .._base.serialized import serialized_once
 from .._base.subclasses import overrides_removes
-from .._core import SerializationError, _CacheInfo, _EditResult, _seconds, _Verdict
+from .._core import SerializationError, _CacheInfo, _EditResult, _seconds, _StallOps, _Verdict
 from .._drivers.driver import past_guard
 from .._transactions.view import MISS, is_key, note_applied
 from .._transactions.writes import is_timestamp
@@ -199,10 +199,16 @@ class Entries:
         if self.guards:
             misses.forget_miss(self.driver.cache, key, self.names)
 
-    # Changes of an existing value. Without a generation key there is none, so `replace` and `touch` create none.
+    # Changes of an existing value. Without a generation key there is none, so these do not need to create one.
 
     async def replace(self, key: str, value: Any, ttl: Any = None, write_quorum: Any = None) -> bool:
-        full_key = prefixed((await self.path_for_values(Purpose.READ, ttl)).prefix, key)
+        failed_reads = _StallOps.failed_reads(self.driver.cache)
+        path = await self.path_for_values(Purpose.READ, ttl)
+        if not path.is_writable and _StallOps.failed_reads(self.driver.cache) != failed_reads:
+            # The generation key may exist on a silent server. This raises then, so that no old value stays unnoticed.
+            path = await self.path_for_values(Purpose.WRITE, ttl)
+
+        full_key = prefixed(path.prefix, key)
         read = cas.read_or_skip if self.skips_unreadable else cas.read
         if is_replaced := await cas.replace(self.driver, full_key, value, ttl, write_quorum, read):
             self._end_miss(key)

@@ -16,8 +16,8 @@ from .._base.text import quoted
 from .._core import CacheError, NoLiveNodeError, _CallKind, _Remainder, _StallOps
 from .._operations.cas import read_or_skip
 from .._operations.entries import Entries
+from .._operations.false_misses import UNREACHABLE
 from .._operations.generations import Purpose, namespace_key, prefixed
-from ._misses import UNREACHABLE
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from .._base import misses
 from .._core import CacheError, NoLiveNodeError, _StallOps
-from ._misses import UNREACHABLE
+from .._operations.false_misses import UNREACHABLE
 from ._retries import FailedWrite
 
 if TYPE_CHECKING:

@@ -8,9 +8,9 @@ from .._base import misses
 from .._core import CacheError, SerializationError
 from .._drivers.sync_driver import SyncDriver, run_sync
 from .._operations.entries import Entries
+from .._operations.false_misses import UNREACHABLE
 from . import _flask_sessions as sessions
 from ._full_server import did_not_fit
-from ._misses import UNREACHABLE
 from ._near_reads import read_near
 from ._retries import may_be_lost
 from ._stalls import Wait

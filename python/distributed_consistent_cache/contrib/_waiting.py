@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any, Literal
 from .._core import NoLiveNodeError
 from .._drivers.driver import Driver
 from .._drivers.sync_driver import SyncDriver
+from .._operations.false_misses import READS_MAX, confirm_misses
 from .._operations.generations import Purpose, find_path
 from .._transactions.view import MISS
-from ._misses import READS_MAX, confirm_misses
 from ._retries import SETS, Kind, expires_at_once, kind_of
 
 if TYPE_CHECKING:

@@ -32,8 +32,8 @@ from .._core import QuorumError, _StallOps
 from .._drivers.sync_driver import SyncDriver, run_sync
 from .._from_url import local_query
 from .._operations.entries import Entries
+from .._operations.false_misses import UNREACHABLE, confirm_misses
 from ._chord import Chord
-from ._misses import UNREACHABLE, confirm_misses
 from ._polling import polls
 from ._redis_settings import credentials_of, is_sentinel_url, mentions_tls, security_query, sentinel_query, with_query
 from ._retries import FailedWrite

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from distributed_consistent_cache import AsyncCache, NoLiveNodeError
+from distributed_consistent_cache import AsyncCache, CacheError, NoLiveNodeError
 from faults.proxy import Proxy
 from support import topologies
 from support.helpers import wait_until
@@ -49,6 +49,23 @@ def test_replace_raises_if_no_replica_can_say_whether_the_key_has_a_value(start_
 
     with pytest.raises(NoLiveNodeError):
         cache.replace("row", 2)
+
+
+def test_replace_raises_if_only_the_server_of_its_generation_key_is_silent(start_server, connect):
+    servers = [start_server() for _ in range(2)]
+    cache = connect([server.url for server in servers], near=None, replicas=1)
+    users = cache.namespace("users")
+    (owner,) = cache.owners("dcc:namespace:users")
+
+    # Without its generation key, the namespace has the second prefix. Neither name of the key is on the silent server.
+    prefixes = [users.path(), "users:none:"]
+    key = next(key for key in map(str, range(100)) if all(cache.owners(each + key) != [owner] for each in prefixes))
+    users.set(key, 1)
+
+    next(server for server in servers if server.url == cache.servers()[owner].url).kill()
+
+    with pytest.raises(CacheError):
+        users.replace(key, 2)
 
 
 @pytest.mark.parametrize(

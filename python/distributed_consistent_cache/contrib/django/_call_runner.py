@@ -16,8 +16,8 @@ from ..._base.options import parse_options
 from ..._core import CacheError, QuorumError, SerializationError, _StallOps
 from ..._drivers.async_driver import AsyncDriver
 from ..._drivers.sync_driver import SyncDriver, run_sync
+from ..._operations.false_misses import UNREACHABLE
 from .._full_server import did_not_fit
-from .._misses import UNREACHABLE
 from .._shared import TTL_MAX_SECONDS, as_ttl
 from .._stalls import Failure, Stalls, await_marked, call_marked
 from . import _direct as direct

@@ -17,7 +17,7 @@ from django.conf import settings
 
 from ..._base.options import parse_options
 from ..._drivers.async_driver import AsyncDriver
-from .._misses import UNREACHABLE
+from ..._operations.false_misses import UNREACHABLE
 from .._retries import INVALIDATIONS, kind_of, may_be_lost
 from .._stalls import Failure, Stalls, Wait
 from .._waiting import WaitingDriver, WaitingReads, run_waiting

@@ -1,4 +1,4 @@
-"""Tells "absent" from "unreachable", for state that must not be taken for missing: sessions and task results.
+"""Tells "absent" from "unreachable", where a false miss does harm: for sessions, task results and `replace`.
 
 A read reports a miss while its server is down. So a miss is confirmed by a second request, which fails instead.
 """
@@ -13,7 +13,7 @@ from .._core import CacheError, NoLiveNodeError, QuorumError, _GuardOps, _StallO
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from .._core import Cache
+    from .._core import Cache, ServerStatus
     from .._drivers.driver import Driver
 
 # The errors of a call that may succeed when its server answers again.
@@ -51,11 +51,15 @@ async def confirm_misses(
 
 
 def _is_recovering(cache: Cache[Any]) -> bool:
+    return any(server.state not in {"live", "down"} for server in _servers(cache))
+
+
+def _servers(cache: Cache[Any]) -> list[ServerStatus]:
     try:
-        return any(server.state not in {"live", "down"} for server in cache.servers())
+        return cache.servers()
     except CacheError:
         # An in-process cache has no servers.
-        return False
+        return []
 
 
 async def _stored_keys(driver: Driver, keys: list[str]) -> list[str]:
@@ -66,7 +70,9 @@ async def _stored_keys(driver: Driver, keys: list[str]) -> list[str]:
     try:
         history = await driver.native(_GuardOps.last_writes, keys)
     except NoLiveNodeError:
+        silent = ", ".join(server.url for server in _servers(driver.cache) if server.state != "live")
         raise NoLiveNodeError(
-            "the cache server does not answer, so it is unknown whether the key has a value; try again when it is back"
+            f"{silent or 'the cache server'} does not answer, so it is unknown whether the key has a value; "
+            "nothing was written. Try again when it is back"
         ) from None
     return [key for key, last in zip(keys, history.writes, strict=True) if last.timestamp >= 0 and not last.is_remove]
