@@ -36,7 +36,7 @@ _HINTS: Final = {
 _METHOD_HINTS: Final = {
     "keys": "Iterate over the cache itself",
     **dict.fromkeys(("items", "values"), "Use Cache.mapping(), or get_many(keys)"),
-    **dict.fromkeys(("exists", "has_key"), "Write `key in cache`, or await contains(key)"),
+    **dict.fromkeys(("exists", "has", "has_key"), "Write `key in cache`, or await contains(key)"),
     **dict.fromkeys(("set_many", "mset"), "Call put_many(items, ttl=60)"),
     "mget": "Call get_many(keys)",
     "setex": "Call set(key, value, ttl)",
@@ -54,20 +54,46 @@ _METHOD_HINTS: Final = {
 
 def add_method_hints(cls: Any) -> None:
     """Make the AttributeError for a method of other caches name the right call."""
-    # Before Python 3.13, a `__getattr__` slows every method call, so only an interactive session gets it.
-    if sys.version_info < (3, 13) and not (hasattr(sys, "ps1") or sys.flags.interactive):
-        return
 
     def missing(self: Any, name: str) -> Any:
         # A subclass may inherit this hook from a later base class.
         if (inherited := getattr(super(cls, self), "__getattr__", None)) is not None:
             return inherited(name)
+        raise _no_attribute(type(self), name)
 
-        hint = f". {_METHOD_HINTS[name]}" if name in _METHOD_HINTS else ""
-        raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}{hint}")
+    def listed(self: Any) -> list[str]:
+        return [name for name in super(cls, self).__dir__() if name not in _METHOD_HINTS or hasattr(self, name)]
 
-    missing.__name__ = "__getattr__"
-    cls.__getattr__ = missing
+    if sys.version_info >= (3, 13) or hasattr(sys, "ps1") or sys.flags.interactive:
+        missing.__name__ = "__getattr__"
+        cls.__getattr__ = missing
+        return
+
+    # Before Python 3.13, a `__getattr__` slows every method call. Placeholders do not, but `dir(cls)` lists them.
+    for name in _METHOD_HINTS:
+        setattr(cls, name, _MissingMethod(cls, name))
+    listed.__name__ = "__dir__"
+    cls.__dir__ = listed
+
+
+class _MissingMethod:
+    """A placeholder that raises AttributeError, unless a subclass has the attribute from elsewhere."""
+
+    def __init__(self, cls: Any, name: str) -> None:
+        self._cls = cls
+        self._name = name
+        self.__doc__ = f"This method does not exist.\n{_METHOD_HINTS[name]}."
+
+    def __get__(self, instance: object, owner: type) -> Any:
+        try:
+            return getattr(super(self._cls, owner if instance is None else instance), self._name)
+        except AttributeError:
+            raise _no_attribute(owner, self._name) from None
+
+
+def _no_attribute(cls: type, name: str) -> AttributeError:
+    hint = f". {_METHOD_HINTS[name]}" if name in _METHOD_HINTS else ""
+    return AttributeError(f"{cls.__name__!r} object has no attribute {name!r}{hint}")
 
 
 def warn_of_deprecated_module(name: str) -> None:

@@ -40,12 +40,14 @@ impl Removes {
         timestamp: Option<&Bound<'_, PyAny>>,
     ) -> PyResult<Self> {
         engine.store().check_open().map_err(raise)?;
+        // The keys come first: in `remove_many("a", "b")` they are the mistake, and not the timestamp.
+        let iterator = convert::keys(keys)?;
         let timestamp = timestamp.map(convert::timestamp).transpose()?;
         let progress = Progress::begin(&REMOVE_MANY);
         let unreached = Unreached::new(engine, keys, timestamp, false);
 
         Ok(Self {
-            keys: convert::keys(keys)?.unbind(),
+            keys: iterator.unbind(),
             timestamp,
             progress,
             unreached,

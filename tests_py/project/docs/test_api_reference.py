@@ -15,7 +15,7 @@ TEXT = "".join(path.read_text(encoding="utf-8") for path in PAGES)
 
 
 def public(cls):
-    return {name for name in vars(cls) if not name.startswith("_")}
+    return {name for name in vars(cls) if not name.startswith("_") and hasattr(cls, name)}
 
 
 def test_the_pages_agree_with_the_docstrings():

@@ -31,7 +31,7 @@ MEMBERS = [
     (cls, name)
     for cls in (Cache, Node, NodeStatus, RestoreReport, SaveReport, Server, SyncReport)
     for name in sorted(vars(cls))
-    if not name.startswith("_")
+    if not name.startswith("_") and hasattr(cls, name)
 ]  # fmt: skip
 PYTHONS_HELP = {
     line

@@ -187,6 +187,19 @@ def any_view(request, cache):
     return root.namespace("users") if "namespace" in request.param else root
 
 
+@pytest.mark.parametrize(
+    ("name", "advice"),
+    [("keys", "Iterate"), ("items", "mapping"), ("delete_many", "remove_many"), ("get_or_set", "get_or_compute")],
+)
+def test_a_method_of_other_caches_names_ours_in_a_program(any_view, name, advice):
+    with pytest.raises(AttributeError, match=f"no attribute '{name}'.*{advice}"):
+        getattr(any_view, name)
+
+    assert not hasattr(type(any_view), name)
+    assert name not in dir(any_view)
+    assert not hasattr(mock.Mock(spec=any_view), name)
+
+
 def test_a_method_of_other_caches_names_ours_at_the_prompt():
     advice = {"keys": "Iterate", "items": "mapping", "delete_many": "remove_many", "get_or_set": "get_or_compute"}
     views = ["cache", "AsyncCache(cache)", "cache.namespace('a')", "AsyncCache(cache).namespace('a')"]
@@ -250,6 +263,11 @@ def test_a_call_in_the_form_of_other_caches_says_what_to_pass(any_view, call, ad
     with pytest.raises(TypeError, match=advice) as raised:
         asyncio.run(call(any_view))
     assert "nothing was done" in str(raised.value)
+
+
+def test_keys_as_separate_arguments_are_not_taken_for_a_timestamp(any_view):
+    with pytest.raises(TypeError, match=r"^keys must be an iterable of str, not str; nothing was done$"):
+        asyncio.run(any_view.remove_many("a", "b"))
 
 
 def test_redis_pys_argument_of_acquire_names_ours(any_view):
