@@ -70,7 +70,7 @@ class _SubclassEntries(Entries):
         return await self.call("add", path, key, value, ttl=ttl, write_quorum=write_quorum)
 
     async def replace(self, key: str, value: Any, ttl: Any = None, write_quorum: Any = None) -> Any:
-        path = await self.path_for_values(Purpose.READ, ttl)
+        path = await self.path_for_replace(ttl)
         return await self.call("replace", path, key, value, ttl=ttl, write_quorum=write_quorum)
 
     async def incr(self, key: str, by: Any = 1, ttl: Any = None, write_quorum: Any = None) -> Any:

@@ -26,11 +26,12 @@ from .._base import misses
 from .._base.counting import uncounted
 from .._base.serialized import serialized_once
 from .._base.subclasses import overrides_removes
-from .._core import SerializationError, _CacheInfo, _EditResult, _seconds, _StallOps, _Verdict
+from .._core import NoLiveNodeError, SerializationError, _CacheInfo, _EditResult, _seconds, _StallOps, _Verdict
 from .._drivers.driver import past_guard
 from .._transactions.view import MISS, is_key, note_applied
 from .._transactions.writes import is_timestamp
 from . import cas, generation_keys, generations, guarded_sets, single_trip
+from .false_misses import unanswered
 from .generations import ROOT, Guess, Path, Purpose, find_path, prefixed
 
 if TYPE_CHECKING:
@@ -88,6 +89,18 @@ class Entries:
         path = await find_path(self.driver, self.names, purpose)
         await generation_keys.outlast(self.driver, path.generation_keys, None if ttl is None else _seconds("ttl", ttl))
         return path
+
+    async def path_for_replace(self, ttl: Any) -> Path:
+        """Like `path_for_values` for a read, but a silent server is not taken for a missing generation key."""
+        failed_reads = _StallOps.failed_reads(self.driver.cache)
+        path = await self.path_for_values(Purpose.READ, ttl)
+        if path.is_writable or _StallOps.failed_reads(self.driver.cache) == failed_reads:
+            return path
+
+        try:
+            return await self.path_for_values(Purpose.WRITE, ttl)
+        except NoLiveNodeError:
+            raise unanswered(self.driver.cache) from None
 
     async def call(self, method: str, path: Path, key: Any, /, *args: Any, **options: Any) -> Any:
         """Call a public method of the cache with the full key, and with the options that are not None."""
@@ -202,13 +215,7 @@ class Entries:
     # Changes of an existing value. Without a generation key there is none, so these do not need to create one.
 
     async def replace(self, key: str, value: Any, ttl: Any = None, write_quorum: Any = None) -> bool:
-        failed_reads = _StallOps.failed_reads(self.driver.cache)
-        path = await self.path_for_values(Purpose.READ, ttl)
-        if not path.is_writable and _StallOps.failed_reads(self.driver.cache) != failed_reads:
-            # The generation key may exist on a silent server. This raises then, so that no old value stays unnoticed.
-            path = await self.path_for_values(Purpose.WRITE, ttl)
-
-        full_key = prefixed(path.prefix, key)
+        full_key = prefixed((await self.path_for_replace(ttl)).prefix, key)
         read = cas.read_or_skip if self.skips_unreadable else cas.read
         if is_replaced := await cas.replace(self.driver, full_key, value, ttl, write_quorum, read):
             self._end_miss(key)

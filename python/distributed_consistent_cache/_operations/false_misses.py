@@ -50,6 +50,17 @@ async def confirm_misses(
     return found
 
 
+def unanswered(cache: Cache[Any]) -> NoLiveNodeError:
+    """Return the error for a miss that no server has confirmed."""
+    servers = _servers(cache)
+    urls = ", ".join(server.url for server in servers if server.state == "down" or len(servers) == 1)
+    down = f" (down: {urls})" if urls else ""
+    return NoLiveNodeError(
+        f"the key's server does not answer{down}, so it is unknown whether the key has a value; nothing was written. "
+        "Try again when it is back"
+    )
+
+
 def _is_recovering(cache: Cache[Any]) -> bool:
     return any(server.state not in {"live", "down"} for server in _servers(cache))
 
@@ -70,9 +81,5 @@ async def _stored_keys(driver: Driver, keys: list[str]) -> list[str]:
     try:
         history = await driver.native(_GuardOps.last_writes, keys)
     except NoLiveNodeError:
-        silent = ", ".join(server.url for server in _servers(driver.cache) if server.state != "live")
-        raise NoLiveNodeError(
-            f"{silent or 'the cache server'} does not answer, so it is unknown whether the key has a value; "
-            "nothing was written. Try again when it is back"
-        ) from None
+        raise unanswered(driver.cache) from None
     return [key for key, last in zip(keys, history.writes, strict=True) if last.timestamp >= 0 and not last.is_remove]

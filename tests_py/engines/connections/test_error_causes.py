@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from distributed_consistent_cache import AsyncCache, CacheError, NoLiveNodeError
+from distributed_consistent_cache import AsyncCache, NoLiveNodeError
 from faults.proxy import Proxy
 from support import topologies
 from support.helpers import wait_until
@@ -51,7 +51,20 @@ def test_replace_raises_if_no_replica_can_say_whether_the_key_has_a_value(start_
         cache.replace("row", 2)
 
 
-def test_replace_raises_if_only_the_server_of_its_generation_key_is_silent(start_server, connect):
+class OwnDelete(AsyncCache):
+    async def delete(self, key):
+        return await super().delete(key)
+
+
+@pytest.mark.parametrize(
+    "replace",
+    [
+        lambda cache, key: cache.namespace("users").replace(key, 2),
+        lambda cache, key: asyncio.run(OwnDelete(cache).namespace("users").replace(key, 2)),
+    ],
+    ids=["plain", "subclass"],
+)
+def test_replace_raises_if_only_the_server_of_its_generation_key_is_silent(start_server, connect, replace):
     servers = [start_server() for _ in range(2)]
     cache = connect([server.url for server in servers], near=None, replicas=1)
     users = cache.namespace("users")
@@ -64,8 +77,8 @@ def test_replace_raises_if_only_the_server_of_its_generation_key_is_silent(start
 
     next(server for server in servers if server.url == cache.servers()[owner].url).kill()
 
-    with pytest.raises(CacheError):
-        users.replace(key, 2)
+    with pytest.raises(NoLiveNodeError, match=r"nothing was written\. Try again"):
+        replace(cache, key)
 
 
 @pytest.mark.parametrize(
