@@ -195,13 +195,20 @@ def test_a_method_of_other_caches_names_ours_in_a_program(any_view, name, advice
     with pytest.raises(AttributeError, match=f"no attribute '{name}'.*{advice}"):
         getattr(any_view, name)
 
-    assert not hasattr(type(any_view), name)
     assert name not in dir(any_view)
     assert not hasattr(mock.Mock(spec=any_view), name)
 
 
+@pytest.mark.parametrize("cls", [Cache, AsyncCache])
+def test_a_tracer_that_wraps_every_method_finds_none_of_other_caches(cls):
+    methods = {name for name in dir(cls) if not name.startswith("_") and callable(getattr(cls, name))}
+
+    assert "get" in methods
+    assert not methods & {"keys", "items", "delete_many"}
+
+
 def test_a_method_of_other_caches_names_ours_at_the_prompt():
-    advice = {"keys": "Iterate", "items": "mapping", "delete_many": "remove_many", "get_or_set": "get_or_compute"}
+    advice = {"keys": "Iterate", "items": "mapping", "delete_many": "remove_many", "mget": "get_many"}
     views = ["cache", "AsyncCache(cache)", "cache.namespace('a')", "AsyncCache(cache).namespace('a')"]
     typed = "from distributed_consistent_cache import AsyncCache, Cache\ncache = Cache()\n"
     typed += "".join(f"{view}.{name}\n" for view in views for name in advice)
@@ -210,7 +217,7 @@ def test_a_method_of_other_caches_names_ours_at_the_prompt():
 
     for name, text in advice.items():
         assert len(re.findall(f"AttributeError: .* no attribute '{name}'.*{text}", done.stderr)) == len(views)
-        assert not hasattr(Cache, name)
+        assert not hasattr(Cache(nodes=1), name)
 
 
 def test_a_subclass_can_define_the_methods_of_other_caches():
