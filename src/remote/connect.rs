@@ -12,6 +12,7 @@ use super::fleet::topology::Topology;
 use super::protocol::keyspace::Keyspace;
 use super::protocol::member::State;
 use super::reports::publisher::Reporting;
+use super::reports::shared_hosts::servers_at_risk;
 use super::reports::status::log_advice;
 use super::selection::SelectedBackend;
 use super::transport::RespTransport;
@@ -441,7 +442,7 @@ impl Servers {
 
         if !read_only {
             servers.review_given_servers();
-            if servers.audits.load().iter().any(|audit| audit.shares_host) {
+            if !servers_at_risk(servers.backend(), &servers.backend().roster()).is_empty() {
                 log_advice(&servers.status());
             }
             if !servers.backend().is_fleet() && !servers.backend().exists() {

@@ -17,6 +17,7 @@ use super::client::Client;
 use super::client::check::Checked;
 use super::reports::events::ServerEvents;
 use super::reports::publisher::{Publisher, Reporting};
+use super::reports::shared_hosts::servers_at_risk;
 pub use super::reports::status::ServerStatus;
 use super::selection::SelectedBackend;
 use super::tracking::Trackers;
@@ -153,9 +154,10 @@ impl Servers {
         let roster = self.backend().roster();
         let evictions = self.evictions.load();
         let evictions_of = |server| evictions.iter().find(|(id, _)| *id == server).map(|&(_, count)| count);
+        let at_risk = servers_at_risk(self.backend(), &roster);
 
         let status = |server: &ServerState| ServerStatus {
-            findings: self.findings(server),
+            findings: self.findings(server, at_risk.contains(server.id())),
             evictions: evictions_of(server.id()),
             ..self.backend().status(&roster, server)
         };
@@ -272,6 +274,4 @@ pub(super) struct Audit {
     /// Its ACL rule denies `RESTORE`. `Some(false)` also if the check is refused, so that it is not repeated.
     pub(super) lacks_restore: Option<bool>,
     pub(super) keys_without_ttl: u64,
-    /// Some of its keys have all their replicas on its host.
-    pub(super) shares_host: bool,
 }

@@ -1,7 +1,6 @@
 //! Checks the server settings that cause trouble only later, for the advice in `servers()`. Runs in the background. Fleets
 //! and tools also run it when they connect.
 
-use super::shared_hosts::servers_at_risk;
 use super::status::{CLIENT_LIMIT_ADVICE, RESTORE_ADVICE, SHARED_HOST_ADVICE, VOLATILE_POLICY_ADVICE};
 use crate::backend::{Backend, ServerState};
 use crate::engine::{Audit, Servers};
@@ -108,19 +107,14 @@ impl Servers {
             }
         }
 
-        let at_risk = servers_at_risk(self.backend(), &roster);
-        for audit in &mut audits {
-            audit.shares_host = at_risk.contains(audit.server);
-        }
-
         if self.may_evict() || self.backend().shared().settings.read_only {
             self.count_evictions().await;
         }
         self.audits.store(audits.into());
     }
 
-    /// The advice from the last check of a server.
-    pub(crate) fn findings(&self, server: &ServerState) -> Vec<&'static str> {
+    /// The advice from the last check of a server. `shares_host`: some of its keys have all their replicas on its host.
+    pub(crate) fn findings(&self, server: &ServerState, shares_host: bool) -> Vec<&'static str> {
         let audit = self.last_audit(server.id());
         let has_keys_without_ttl =
             audit.keys_without_ttl > OWN_KEYS_MAX || self.backend().shared().has_written_without_ttl();
@@ -130,7 +124,7 @@ impl Servers {
             (is_volatile(server) && has_keys_without_ttl, VOLATILE_POLICY_ADVICE),
             (audit.lacks_client_limit == Some(true), CLIENT_LIMIT_ADVICE),
             (audit.lacks_restore == Some(true), RESTORE_ADVICE),
-            (audit.shares_host, SHARED_HOST_ADVICE),
+            (shares_host, SHARED_HOST_ADVICE),
         ];
         findings
             .into_iter()

@@ -10,7 +10,7 @@ use dcc_core::model::node_set::NodeSet;
 
 /// The servers that hold keys whose replicas are all on one host. None if the whole fleet runs on one host, which is
 /// no accident.
-pub(super) fn servers_at_risk(backend: &impl Backend, roster: &Roster) -> NodeSet {
+pub(crate) fn servers_at_risk(backend: &impl Backend, roster: &Roster) -> NodeSet {
     let mut at_risk = NodeSet::new();
     if roster.replicas < 2 {
         return at_risk;

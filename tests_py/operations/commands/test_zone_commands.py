@@ -228,14 +228,34 @@ def test_the_first_server_of_a_new_zone_needs_force_if_it_gets_every_key(start_s
     assert {tuple(fleet.zones_holding(key)) for key in KEYS} == {("a", "b")}
 
 
-@pytest.mark.slow
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has the loopback address 127.0.0.2")
-def test_by_host_cures_the_warning_about_shared_hosts(start_server, connect):
+@pytest.fixture
+def urls_on_two_hosts(start_server):
+    if sys.platform != "linux":
+        pytest.skip("only Linux has the loopback address 127.0.0.2")
+
     ports = [servers.free_port() for _ in range(4)]
     hosts = ["127.0.0.1", "127.0.0.1", "127.0.0.2", "127.0.0.2"]
     for host, port in zip(hosts, ports, strict=True):
         start_server("--port", str(port), "--bind", host)
-    urls = [f"valkey://{host}:{port}" for host, port in zip(hosts, ports, strict=True)]
+    return [f"valkey://{host}:{port}" for host, port in zip(hosts, ports, strict=True)]
+
+
+@pytest.mark.slow
+def test_the_advice_about_shared_hosts_ends_as_soon_as_the_zones_are_set(urls_on_two_hosts, connect):
+    cache = connect(urls_on_two_hosts, unsigned=True)
+    wait_until_live(cache)
+
+    def is_advised():
+        return any("--by-host" in advice for server in cache.servers() for advice in server.advice)
+
+    assert is_advised()
+    cache.change_placement(zones="by-host")
+    assert not is_advised()
+
+
+@pytest.mark.slow
+def test_by_host_cures_the_warning_about_shared_hosts(urls_on_two_hosts, connect):
+    urls = urls_on_two_hosts
     wait_until_live(connect(urls, unsigned=True))
     assert "dccache fleet zones --by-host" in words(dccache("fleet", "status", "--server", urls[0]).stdout)
 
