@@ -90,7 +90,7 @@ def _scan(url: str) -> _Scan:
     try:
         prefixes = list_caches([url])
     except CacheError as error:
-        return _Scan([], failure=str(error).removeprefix("no server can be used for this call: "))
+        return _Scan([], failure=str(error).removeprefix("no server can be used: "))
     return _Scan(prefixes, time.monotonic() - began)
 
 

@@ -278,7 +278,7 @@ impl fmt::Display for Error {
                 )
             }
             Self::Url { why } => write!(f, "{why}; nothing was connected"),
-            Self::Unreachable { why } => write!(f, "no server can be used for this call: {why}"),
+            Self::Unreachable { why } => write!(f, "no server can be used: {why}"),
             Self::Server { server, why } => write!(f, "server {server}: {why}; nothing was changed there"),
             Self::ServerFull { .. } => self.clone().generalized().fmt(f),
             Self::Closed => write!(f, "the cache is closed; nothing was done"),
