@@ -28,6 +28,9 @@ const CHECK_EVERY_US: u64 = 20_000_000;
 /// A new client makes the routine checks in every tick for this long, so that it soon reports a wrong setting.
 const FIRST_CHECKS_US: u64 = 5_000_000;
 
+/// The `PING`s of a client that wakes are answered within this time, unless a server fails.
+const WAKING_US: u64 = 1_000_000;
+
 /// Waking up costs a server more than a heartbeat's commands, so the clients of this many consecutive connections send
 /// together. Such a group takes the server about a millisecond, however many clients there are.
 const GROUP_CONNECTIONS: u64 = 128;
@@ -51,6 +54,8 @@ pub struct Activity {
     served: AtomicU64,
     /// The last tick that followed a call.
     called_us: AtomicU64,
+    /// The `PING`s of the call that ended the last idle time may be unanswered until then.
+    waking_until_us: AtomicU64,
     /// Every tick until then makes the routine checks. 0 before the first tick.
     first_checks_until_us: AtomicU64,
     /// When they are due again.
@@ -70,6 +75,11 @@ impl Activity {
     /// Records the near cache's count of served reads, and returns whether it has changed. So a hit records nothing.
     pub(crate) fn note_served(&self, served: u64) -> bool {
         self.served.swap(served, Relaxed) != served
+    }
+
+    /// Records that a call has ended an idle time.
+    pub(super) fn note_wake(&self, now_us: u64) {
+        self.waking_until_us.store(now_us + WAKING_US, Relaxed);
     }
 
     pub(super) fn note_connection(&self, connection_id: u64) {
@@ -105,6 +115,11 @@ impl Activity {
     /// Whether the client has had no call for a while.
     pub fn is_idle(&self) -> bool {
         self.state.load(Relaxed) == IDLE
+    }
+
+    /// Whether the client is idle, or was so recently that its first `PING`s may be unanswered.
+    pub(crate) fn is_idle_or_waking(&self, now_us: u64) -> bool {
+        self.is_idle() || now_us < self.waking_until_us.load(Relaxed)
     }
 
     /// Whether this tick leaves out the routine checks.
@@ -166,5 +181,19 @@ mod tests {
 
         assert_eq!(moment_us(128, 5), moment_us(255, 7_654_321));
         assert_ne!(moment_us(255, 5), moment_us(256, 5));
+    }
+
+    #[test]
+    fn a_client_counts_as_waking_for_a_second_after_its_idle_time() {
+        let activity = Activity::default();
+        activity.review(0, IDLE_AFTER);
+        assert!(!activity.is_idle_or_waking(0));
+
+        activity.review(10_000_000, IDLE_AFTER);
+        assert!(activity.note_call());
+        activity.note_wake(10_000_000);
+
+        assert!(activity.is_idle_or_waking(10_999_999));
+        assert!(!activity.is_idle_or_waking(11_000_000));
     }
 }

@@ -339,6 +339,7 @@ pub trait Backend {
     #[inline]
     fn note_call(&self) {
         if self.shared().activity.note_call() {
+            self.shared().activity.note_wake(self.now_us());
             self.ping_listeners();
         }
     }

@@ -129,10 +129,12 @@ impl Observe for Servers {
             report.holds.add_contents(&node.holds);
         }
 
-        report.near = self.client.near().map(|near| near.report(self.backend().now_us()));
+        let now_us = self.backend().now_us();
+        report.near = self.client.near().map(|near| near.report(now_us));
         if let Some(near) = &mut report.near {
             // An idle client's near cache serves again from its next call on, which is no reason for an alert.
-            near.trusted |= near.hears_all && self.backend().shared().activity.is_idle();
+            // Counting the keys for these statistics is such a call.
+            near.trusted |= near.hears_all && shared.activity.is_idle_or_waking(now_us);
         }
         report.near_scope = self.near().and_then(|near| near.scope_report(self.now_us()));
         // Near-cache hits belong to no server.
