@@ -87,8 +87,8 @@ fn waiting_caller_gets_its_reply_while_the_reader_is_delayed() {
 
             let set = commands(&[&[b"SET", b"late", b"1"]]);
             let sent = server.send_with_timeout(&set, SHORT).expect("sent");
-            let waiter = scope.spawn(|| wait(server, sent));
             wait_until_set(&real.url(), b"late");
+            let waiter = scope.spawn(|| wait(server, sent));
             sleep(3 * SHORT);
             resume.send(()).expect("the reader waits");
 

@@ -12,7 +12,7 @@ use distributed_consistent_cache::wire::{
 
 use crate::event_loop::{answer, echo, run};
 use crate::servers::{RealServer, free_port, programs, with_each};
-use crate::wire::{LONG, ask, commands, refused, server};
+use crate::wire::{LONG, ask, commands, refused, server, settings};
 
 fn accepting(url: &str, accepts: Accepts) -> Server {
     let scripts = vec!["return 1".to_owned()];
@@ -21,8 +21,7 @@ fn accepting(url: &str, accepts: Accepts) -> Server {
         Settings {
             accepts,
             scripts,
-            connect_timeout: LONG,
-            ..Settings::default()
+            ..settings()
         },
     )
 }
@@ -100,7 +99,12 @@ fn a_sentinel_is_accepted_only_where_one_is_expected() {
             "#!/bin/sh\n: > s.conf\nexec '{}' s.conf --sentinel --unixsocket socket --logfile log --bind 127.0.0.1 --port {port}\n",
             program.display()
         );
-        std::fs::write(&wrapper, script).expect("a script");
+        // Another test's fork would inherit a file that this process is writing, and running it would give ETXTBSY.
+        let written = std::process::Command::new("sh")
+            .args(["-c", r#"printf %s "$0" > "$1""#, script.as_str()])
+            .arg(&wrapper)
+            .status();
+        assert!(written.expect("a shell").success());
         std::fs::set_permissions(&wrapper, std::fs::Permissions::from_mode(0o700)).expect("a mode");
         let real = RealServer::start(&wrapper, &[]);
         std::fs::remove_file(&wrapper).expect("it exists");
@@ -260,7 +264,7 @@ fn connections_follow_a_credential_provider_without_failing_a_call() {
         let Target::Server(endpoint) = target else {
             panic!("one server")
         };
-        let server = Arc::new(Server::new(endpoint, Settings::default()));
+        let server = Arc::new(Server::new(endpoint, settings()));
         let event_loop = EventLoop::new().expect("a loop");
         let both = || [say(&server, "ACL WHOAMI"), say_on(&event_loop, &server, "ACL WHOAMI")];
         assert_eq!(both(), ["one", "one"], "rejected credentials are refreshed at once");

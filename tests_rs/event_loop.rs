@@ -6,16 +6,16 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use distributed_consistent_cache::resp::Reply;
-use distributed_consistent_cache::wire::{ConnectionError, EventLoop, QueuedRequest, Server, Settings};
+use distributed_consistent_cache::wire::{ConnectionError, EventLoop, QueuedRequest, Server};
 
 use crate::servers::with_each;
 use crate::wire::{LONG, ask, ask_until_there, commands};
 
-/// How long a server may take to reply.
+/// The timeout of a connection whose server is paused.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 fn server(url: &str) -> Arc<Server> {
-    Arc::new(Server::new(url.parse().expect("a URL"), Settings::default()))
+    Arc::new(crate::wire::server(url))
 }
 
 /// Runs the loop until `task` completes.
@@ -42,7 +42,7 @@ fn run_with<T>(event_loop: &Arc<EventLoop>, task: impl Future<Output = T>, turn:
 
 pub(crate) fn echo(event_loop: &Arc<EventLoop>, server: &Arc<Server>, word: &[u8]) -> QueuedRequest {
     event_loop
-        .send(server, &commands(&[&[b"ECHO", word]]), TIMEOUT)
+        .send(server, &commands(&[&[b"ECHO", word]]), LONG)
         .expect("it is up")
 }
 
@@ -84,7 +84,9 @@ fn unresponsive_server_times_out_all_requests_and_is_reconnected() {
     with_each(&[], |real| {
         let event_loop = EventLoop::new().expect("a loop");
         let server = server(&real.url());
-        answer(&event_loop, &echo(&event_loop, &server, b"there")).expect("an answer");
+        // A connection keeps the timeout of its first request.
+        let first = event_loop.send(&server, &commands(&[&[b"PING"]]), TIMEOUT);
+        answer(&event_loop, &first.expect("it is up")).expect("an answer");
         real.signal(libc::SIGSTOP);
         let one = echo(&event_loop, &server, b"one");
         let other = echo(&event_loop, &server, b"other");

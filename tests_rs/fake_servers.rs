@@ -122,7 +122,6 @@ fn unusable_server_gives_a_specific_error_with_advice() {
         ("ERROR\r\n", Some(ServerErrorKind::Foreign), "neither Valkey nor Redis"),
         ("\u{15}\u{3}\u{1}", Some(ServerErrorKind::Foreign), "speaks TLS"),
         ("+OK\r\n", Some(ServerErrorKind::Foreign), "reply to HELLO"),
-        ("", None, "does not reply"),
         (
             "-DENIED Redis is running in protected mode\r\n",
             Some(ServerErrorKind::Protected),
@@ -165,6 +164,16 @@ fn unusable_server_gives_a_specific_error_with_advice() {
             "{said:?}: {found:?}: {words}"
         );
     }
+
+    // Only this case waits for the connect timeout, so it has the short default.
+    let url = fake(|_, _stream| std::thread::sleep(2 * LONG)).replace("//", "//app:sesame@");
+    let silent = Server::new(url.parse().expect("a URL"), Settings::default());
+    let why = match ask(&silent, &[b"PING"], LONG) {
+        Err(ConnectionError::Down(why)) => why.to_string(),
+        other => panic!("{other:?}"),
+    };
+    assert!(why.contains("does not reply") && !why.contains("sesame"), "{why}");
+
     let (kind, why) = refused(&format!("valkey://127.0.0.1:{}", free_port()));
     assert_eq!(
         (kind, why.as_str()),
@@ -251,7 +260,9 @@ fn panicking_caller_does_not_lose_the_replies_of_other_callers() {
     let url = fake(|_, mut stream| {
         receive(&mut stream);
         send(&mut stream, GREETING.as_bytes());
-        receive(&mut stream);
+        // A reply that arrives before its request is sent would close the connection.
+        let mut requests = vec![0; 3 * b"*2\r\n$3\r\nGET\r\n$1\r\na\r\n".len()];
+        stream.read_exact(&mut requests).expect("three requests");
         send(&mut stream, b":1\r\n:2\r\n:3\r\n");
         std::thread::sleep(2 * LONG);
     });

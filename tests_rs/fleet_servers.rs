@@ -31,7 +31,7 @@ use distributed_consistent_cache::remote::transport::RespTransport;
 use distributed_consistent_cache::simulation::servers::direct::Direct;
 use distributed_consistent_cache::system::block_on::block_on;
 use distributed_consistent_cache::values::ValueCodec;
-use distributed_consistent_cache::{Cache, Config, wire};
+use distributed_consistent_cache::{Cache, Config};
 
 use crate::fleet::client_of;
 use crate::servers::{RealServer, programs, with_each};
@@ -40,7 +40,7 @@ const TIMEOUT: Duration = crate::wire::LONG;
 
 fn transport(urls: &[String]) -> RespTransport {
     let named = urls.iter().map(|url| url.parse().expect("a URL")).collect();
-    RespTransport::new(named, "shop:", TIMEOUT, wire::Settings::default())
+    RespTransport::new(named, "shop:", TIMEOUT, crate::wire::settings())
 }
 
 /// Versions that nearly tie, near the numbers at which Lua's arithmetic would lose precision.
@@ -532,7 +532,7 @@ fn scripts_match_their_model_even_with_large_numbers() {
 fn foreign_key_under_the_prefix_is_an_error_and_is_not_overwritten() {
     with_each(&[], |server| {
         let client = connect(&[server.url()], 1);
-        let plain = wire::Server::new(server.url().parse().expect("a URL"), wire::Settings::default());
+        let plain = crate::wire::server(&server.url());
         let mut commands = distributed_consistent_cache::resp::Commands::default();
         commands
             .command(b"SET", 2)

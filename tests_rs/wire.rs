@@ -17,8 +17,16 @@ use crate::servers::{RealServer, free_port, programs, with_each};
 pub(crate) const LONG: Duration = Duration::from_secs(20);
 pub(crate) const SHORT: Duration = Duration::from_millis(200);
 
+/// Settings with a connect timeout that a busy machine does not reach.
+pub(crate) fn settings() -> Settings {
+    Settings {
+        connect_timeout: LONG,
+        ..Settings::default()
+    }
+}
+
 pub(crate) fn server(url: &str) -> Server {
-    Server::new(url.parse().expect("a URL"), Settings::default())
+    Server::new(url.parse().expect("a URL"), settings())
 }
 
 pub(crate) fn commands(all: &[&[&[u8]]]) -> Commands {
@@ -289,7 +297,7 @@ fn scripts_are_loaded_on_each_connection() {
     with_each(&[], |real| {
         let settings = Settings {
             scripts: vec!["return ARGV[1]".to_owned()],
-            ..Settings::default()
+            ..settings()
         };
         let server = Server::new(real.url().parse().expect("a URL"), settings);
         let facts = server.connect(Instant::now() + LONG).expect("it is up");
@@ -318,7 +326,7 @@ fn push_messages_reach_the_callback() {
             Arc::new(move |said| tell.lock().expect("a lock").push(format!("{:?}", said.last())));
         let settings = Settings {
             on_push: Some(on_push),
-            ..Settings::default()
+            ..settings()
         };
         let (server, other) = (
             Server::new(real.url().parse().expect("a URL"), settings),

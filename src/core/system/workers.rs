@@ -223,16 +223,18 @@ mod tests {
 
     #[test]
     fn run_parallel_while_polls_the_caller_and_can_be_cancelled() {
+        let has_started = AtomicBool::new(false);
         let mut polls = 0;
         let mut should_continue = || {
             polls += 1;
-            polls < 3
+            polls < 3 || !has_started.load(Ordering::Relaxed)
         };
         let steps = run_parallel_while(&mut should_continue, |is_cancelled| {
             let mut steps = 0_u64;
             while !is_cancelled.load(Ordering::Relaxed) {
                 std::thread::sleep(Duration::from_millis(1));
                 steps += 1;
+                has_started.store(true, Ordering::Relaxed);
             }
             steps
         });
