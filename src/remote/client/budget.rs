@@ -175,7 +175,9 @@ impl<B: Backend> Client<B> {
 
         let debt_bytes = account.debt_bytes.swap(0, Relaxed).max(bytes);
         let reservation = Reservation::new(term, debt_bytes, budget_bytes, self.backend.time_us());
-        let is_granted = Box::pin(self.reserve(reservation, key)).await;
+        let answer = Box::pin(self.reserve(reservation, key)).await;
+        // No server grants more than the whole budget. If this one has failed, the others would still get the tombstones.
+        let is_granted = if debt_bytes > budget_bytes { Some(false) } else { answer };
         if is_granted != Some(true) {
             // The next delete must ask again, instead of running up a new debt.
             account.debt_bytes.store(debt_bytes_max, Relaxed);

@@ -186,6 +186,7 @@ def test_result_from_a_snapshot_loses_to_a_fleets_delete_beyond_the_budget(start
 
     urls = [member.url for member in members]
     with open_cache(urls) as cache, open_cache(urls) as job:
+        wait_until_live(cache)
         wait_until_live(job)
         track_transactions(cache, engine, lag=30)
         job.remove_many([*LONG_KEYS, "deleted"])
@@ -367,16 +368,21 @@ def test_generation_keys_keep_the_budget_while_a_replica_is_down(start):
     with open_cache([live.url, down.url]) as cache:
         wait_until_live(cache)
         down.kill()
+        wait_until(lambda: "down" in [server.state for server in cache.servers()])
         cache.remove_many([f"{number:0100}" for number in range(6000)])
 
     assert len(live.ask("KEYS", "dcc:dcc:tag:*")) < 4000
 
 
-def test_delete_of_an_absent_key_beyond_the_budget_leaves_only_a_hint(start):
-    live = start()
-    down = start()
-    with open_cache([live.url, down.url]) as cache:
+@pytest.mark.parametrize("replica", [0, 1], ids=["the server that is asked for the budget", "the other server"])
+def test_delete_of_an_absent_key_beyond_the_budget_leaves_only_a_hint(start, replica):
+    members = {member.url: member for member in (start(), start())}
+    # Without a near cache, only the delete or the next heartbeat finds the failure.
+    with open_cache(list(members), near=None) as cache:
         wait_until_live(cache)
+        by_id = {server.id: members[server.url] for server in cache.servers()}
+        down = by_id.pop(cache.owners("absent")[replica])
+        (live,) = by_id.values()
         down.kill()
         cache.remove_many(["absent", *LONG_KEYS])
 
