@@ -11,6 +11,9 @@ from faults.proxy import Proxy, calls_script
 from support.connecting import open_cache, wait_until_live
 from support.helpers import wait_until
 
+# How far two clients' estimates of the servers' time may differ: `OFFSET_JITTER_US` in `protocol/record.rs`.
+CLOCK_JITTER_US = 10_000
+
 
 class Gate(Proxy):
     """Delays the next script call that names a key."""
@@ -84,6 +87,10 @@ class Fleet:
         sent_at = self.cache.now()
         wait_until(lambda: self.other.now() > sent_at)
 
+    def wait(self, microseconds):
+        until = self.cache.now() + microseconds
+        wait_until(lambda: self.cache.now() > until)
+
     def contend(self):
         with self.follower.delaying(self.cache.incr, self.key):
             self.other.set(self.key, 100)
@@ -110,9 +117,20 @@ def test_set_does_not_undo_the_delete_of_its_value(fleet):
 
 def test_set_beats_a_faster_clocks_value_that_the_coordinator_has_evicted(fleet):
     fleet.other.put(fleet.key, "earlier", fleet.other.now() + 3_000_000)
+    # A newer record from the set's own millisecond may be a swap of its value, so the set would raise.
+    fleet.wait(2 * CLOCK_JITTER_US)
     fleet.coordinator.server.ask("DEL", f"dcc:{fleet.key}")
     assert fleet.cache.set(fleet.key, "later")
     assert fleet.other.get_value(fleet.key) == "later"
+
+
+@pytest.mark.fault
+def test_slow_delete_reports_its_clients_value_that_the_coordinator_has_evicted(fleet):
+    fleet.coordinator.server.ask("DEL", f"dcc:{fleet.key}")
+    with fleet.follower.delaying(fleet.cache.delete, fleet.key) as is_deleted:
+        # Over twice the time for which a put may be in flight.
+        fleet.wait(2_100_000)
+    assert is_deleted.result()
 
 
 @pytest.mark.parametrize("late", ["follower", "coordinator"])

@@ -157,7 +157,10 @@ impl<T: Transport> Fleet<T> {
             let Some(put) = delete.removed_in_flight() else {
                 continue;
             };
-            let since_us = self.now_us().saturating_sub(2 * EXPIRED_GRACE_MIN_MS * 1000);
+
+            // The put was recent when the delete began, however long that has taken.
+            let age_max_ms = self.now_ms().saturating_sub(delete.now_ms) + 2 * EXPIRED_GRACE_MIN_MS;
+            let since_us = self.now_us().saturating_sub(age_max_ms * 1000);
             if self.shared.journal.has_stored(key.bytes(), put.version, since_us) {
                 continue;
             }
