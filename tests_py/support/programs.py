@@ -22,7 +22,8 @@ class RunProgram(Protocol):
         """Run Python source in a new interpreter, with warnings off, and return what it printed. It can import what
         tests can.
 
-        The test fails if it is not done after so many seconds, exits with anything but 0, or writes to stderr.
+        The test fails if it is not done after so many seconds, exits with anything but 0, or writes to stderr. So a
+        program that starts a server must close its caches: they would log that the server is killed at exit.
         """
         ...
 

@@ -279,6 +279,8 @@ def test_forked_child_works_in_its_own_event_loop(run_program: RunProgram) -> No
             assert await asyncio.to_thread(os.waitpid, child, 0) == (child, 0)
             print(await cache.get("child"), await use("parent"), flush=True)
 
-        asyncio.run(parent())
+        # The server is killed at exit, which an open cache would log.
+        with cache.cache:
+            asyncio.run(parent())
     """)
     assert output.splitlines() == ["('parent', 1)", "('child', 1)", "('child', 1) ('parent', 1)"]
