@@ -7,6 +7,7 @@ import asyncio
 import contextlib
 import multiprocessing
 import os
+import re
 import socket
 import threading
 import time
@@ -16,11 +17,12 @@ from types import SimpleNamespace
 import pytest
 
 from distributed_consistent_cache import AsyncCache, Cache, CacheError, NoLiveNodeError, QuorumError
+from distributed_consistent_cache._operations import lock_queue
 from distributed_consistent_cache.testing import failing
 from faults.proxy import Proxy, calls_script
 from support.connecting import TIMEOUT_SECONDS, open_cache, wait_until_live
 from support.counting import CountingProxy
-from support.helpers import wait_until
+from support.helpers import wait_until, wait_until_async
 
 PROCESSES = 4
 UPDATES = int(os.environ.get("DCC_LOCKED_UPDATES", "1000"))
@@ -93,14 +95,25 @@ def test_lock_and_release_take_two_round_trips(start_server):
         assert proxy.round_trips(take_and_release) == proxy.round_trips(take_and_release, take_and_release) == 2
 
 
-def test_only_the_first_waiter_of_a_process_asks(start_server):
+def test_only_the_first_waiter_of_a_process_asks(start_server, monkeypatch):
+    # A waiter asks for itself if its time ends before any attempt has, or if the first waiter is overdue.
+    clock = SimpleNamespace(monotonic=lambda: 0.0)
+    monkeypatch.setattr(lock_queue, "time", clock)
+
+    def tokens():
+        """The waiter's token in each attempt."""
+        return re.findall(rb" ([0-9a-f]{32})\x94", b"".join(proxy.messages))
+
     async def wait_in_vain(cache):
-        return await asyncio.gather(*(AsyncCache(cache).lock("job", 600).acquire(timeout=0.2) for _ in range(200)))
+        waiters = asyncio.gather(*(AsyncCache(cache).lock("job", 600).acquire(timeout=300) for _ in range(200)))
+        await wait_until_async(lambda: len(tokens()) >= 5)
+        clock.monotonic = lambda: 300.0
+        return await waiters
 
     with CountingProxy(start_server()) as proxy, open_cache(proxy.url) as cache, cache.lock("job", 600):
+        proxy.messages.clear()
         assert not any(asyncio.run(wait_in_vain(cache)))
-        # Each attempt names the lock and its generation key. On a busy machine, a waiter may see none and make its own.
-        assert sum(message.count(b"dcc:lock::job") for message in proxy.messages) < 200
+        assert len(set(tokens())) == 1
 
 
 def test_busy_process_lets_another_have_the_lock(start_server):
