@@ -85,24 +85,31 @@ class Lockstep(contextlib.AbstractContextManager):
         while (caller := self._caller) is not None and not _is_asleep(caller):
             time.sleep(0.0005)
 
-        replies = {client: self._exchange(client) for client in _readable(list(self._servers), 0)}
+        # A step waits for the servers once. With a wait for each connection, it would take so long on a busy machine
+        # that all heartbeats are due again in the next step.
+        requests = {client: self._forward(client) for client in _readable(list(self._servers), 0)}
+        replies = {client: self._replies_to(client, sent) if sent else b"" for client, sent in requests.items()}
         # The call may have begun during this step.
         self.count += self._caller is not None
         for client, data in replies.items():
             self._deliver(client, data)
 
-    def _exchange(self, client: socket.socket) -> bytes:
-        """Forwards a client's requests and returns their replies, or nothing if a connection has ended."""
+    def _forward(self, client: socket.socket) -> bytes:
+        """Forwards a client's requests and returns them. The result is empty if the client has left."""
         requests = b""
         while _readable([client], 0) or not _is_complete(requests):
             if not (chunk := _receive(client)):
                 break
             requests += chunk
-        if not requests:
+        if not requests or not _is_complete(requests):
             return b""
 
+        self._servers[client].sendall(requests + LAST_COMMAND)
+        return requests
+
+    def _replies_to(self, client: socket.socket, requests: bytes) -> bytes:
+        """Waits for the replies to forwarded requests. The result is empty if the server has closed the connection."""
         server = self._servers[client]
-        server.sendall(requests + LAST_COMMAND)
         replies = b""
         while LAST_REPLY not in replies:
             if not (chunk := _receive(server)):

@@ -1,5 +1,6 @@
 """Each call takes the round trips that the manual lists, however many keys or tags it has."""
 
+import contextlib
 import functools
 import itertools
 
@@ -24,16 +25,15 @@ def setups(*everyday):
 
 @pytest.fixture(scope="module")
 def caller_for():
-    callers = []
+    """One caller is open at a time, because the proxies of idle ones would compete for the GIL."""
 
-    @functools.cache
+    @functools.lru_cache(maxsize=1)
     def caller(kind, style, near):
-        callers.append(Caller(kind, style, near))
-        return callers[-1]
+        stack.close()
+        return stack.enter_context(Caller(kind, style, near))
 
-    yield caller
-    for opened in callers:
-        opened.close()
+    with contextlib.ExitStack() as stack:
+        yield caller
 
 
 def test_manual_lists_each_call():
