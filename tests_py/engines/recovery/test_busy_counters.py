@@ -80,37 +80,69 @@ def test_set_after_a_miss_replaces_a_sum_that_overtakes_it(start):
     assert other.get_value("visits") == "replacement"
 
 
-@pytest.mark.parametrize("is_added_again", [False, True], ids=["incremented", "added again"])
-def test_overtaken_delete_on_a_fleet_removes_a_sum_but_no_new_value(start, is_added_again):
-    site = start(2)
-    waiting = set()
+def add_one(cache):
+    cache.incr("visits")
 
-    def overtake():
+
+def add_again(cache):
+    cache.incr("visits")
+    cache.delete("visits")
+    assert cache.add("visits", "next holder")
+
+
+def overtaken_delete(site, overtake, held, **options):
+    """Delete a counter on two servers. Returns the result, and the value that is left.
+
+    held: the delete's script calls that wait until another client has run `overtake`.
+    """
+    calls = []
+
+    def run_later():
+        calls.clear()
         sent_at = cache.now()
         wait_until(lambda: other.now() > sent_at)
-        other.incr("visits")
-        if is_added_again:
-            other.delete("visits")
-            other.add("visits", "next holder")
+        overtake(other)
+        has_overtaken.set()
 
-    both_have_arrived = threading.Barrier(2, overtake, timeout=60)
+    has_overtaken = threading.Event()
+    all_have_arrived = threading.Barrier(len(held), run_later, timeout=60)
 
     class Overtaking(Proxy):
         def forward(self, piece):
-            if self.target in waiting and calls_script(piece, b"visits"):
-                waiting.remove(self.target)
-                both_have_arrived.wait()
+            if calls and calls_script(piece, b"visits") and calls.pop(0) in held:
+                all_have_arrived.wait()
             return piece
 
-    with proxied(site, Overtaking) as urls, open_cache(urls, near=None) as cache, open_cache(urls, near=None) as other:
+    with (
+        proxied(site, Overtaking) as urls,
+        open_cache(urls, near=None, **options) as cache,
+        open_cache(urls, near=None) as other,
+    ):
         wait_until_live(cache)
         wait_until_live(other)
+        # A third client seems to be repairing, so only the delete calls scripts.
+        site.ask("SET", "dcc:~repairs", "another client", "EX", 600)
         cache.set("visits", 100)
-        waiting.update(server.socket for server in site.servers)
+        calls += ["decision", "copy"]
 
-        assert cache.delete("visits") is not is_added_again
-        assert not waiting
-        assert other.get("visits", read_quorum="all")[0] == ("next holder" if is_added_again else None)
+        is_deleted = cache.delete("visits")
+        assert has_overtaken.is_set()
+        return is_deleted, other.get("visits", read_quorum="all")[0]
+
+
+@pytest.mark.parametrize("overtake", [add_one, add_again])
+def test_delete_on_a_fleet_removes_what_reaches_the_decider_before_it(start, overtake):
+    assert overtaken_delete(start(2), overtake, ["decision"]) == (True, None)
+
+
+def test_delete_on_a_fleet_spares_a_value_that_overtakes_its_copy(start):
+    assert overtaken_delete(start(2), add_again, ["copy"]) == (True, "next holder")
+
+
+@pytest.mark.fault
+@pytest.mark.parametrize(("overtake", "expected"), [(add_one, (True, None)), (add_again, (False, "next holder"))])
+def test_delete_whose_decider_times_out_removes_a_sum_but_no_new_value(start, overtake, expected):
+    assert overtaken_delete(start(2), overtake, ["decision", "copy"], timeout=5) == expected
 
 
 def test_touch_changes_the_ttl_of_a_busy_counter(start, size):
