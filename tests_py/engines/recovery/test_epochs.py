@@ -1,12 +1,12 @@
 """Losses that no journal can repair make computed results misses, however little the server says about them."""
 
 import re
-import socket
 
 import pytest
 
 from faults.proxy import Proxy
 from support.helpers import wait_until
+from support.servers import free_port
 
 METADATA = "dcc:~ledger"
 WITHOUT_INFO = ("--user", "default", "on", "nopass", "~*", "&*", "+@all", "-info")
@@ -72,8 +72,7 @@ def test_watermark_shows_a_rollback_that_no_connection_reveals(start):
 
 
 def start_with_replica(start):
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
+    port = free_port()
     site = start(1, "--port", str(port), "--repl-diskless-sync-delay", "0")
     replica = start(1, "--replicaof", "127.0.0.1", str(port))
     wait_until(lambda: b"state=online" in site.ask("INFO", "replication")[0])

@@ -1,7 +1,6 @@
 """A process that ends normally delivers its pending invalidations, or logs that it could not."""
 
 import signal
-import socket
 import subprocess
 import sys
 
@@ -9,6 +8,7 @@ import pytest
 
 from distributed_consistent_cache import CacheError
 from support.helpers import wait_until
+from support.servers import free_port
 
 # The server refuses the remove. It takes writes again afterwards, but the next retry is a heartbeat away.
 PROGRAM = """
@@ -62,8 +62,7 @@ def test_close_logs_an_error_if_the_servers_stay_away(start, caplog):
 
 
 def test_close_waits_for_the_replicas_and_logs_one_that_lags(start, caplog):
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
+    port = free_port()
     site = start(1, "--port", str(port), "--repl-diskless-sync-delay", "0")
     replica = start(1, "--replicaof", "127.0.0.1", str(port)).servers[0]
     wait_until(lambda: b"state=online" in site.ask("INFO", "replication")[0])
