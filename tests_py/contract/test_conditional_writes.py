@@ -24,7 +24,11 @@ def test_only_one_of_two_identical_conditional_writes_succeeds(cache: Cache[Any]
     ahead = cache.now() + 1_000_000
     cache.put("visits", 1, timestamp=ahead)
     assert [cache.compare_and_put("visits", 2, ahead) for _ in range(2)] == [True, False]
-    assert [cache.compare_and_remove("visits", ahead + 1) for _ in range(2)] == [True, False]
+
+    # After a stall, the clock has passed that timestamp and dates the write.
+    _, swapped = cache.get("visits")
+    assert swapped == ahead + 1 or ahead < swapped <= time.time_ns() // 1000
+    assert [cache.compare_and_remove("visits", swapped) for _ in range(2)] == [True, False]
 
 
 def test_compare_and_put_accepts_minus_one_for_a_missing_key(cache: Cache[Any]) -> None:

@@ -90,7 +90,7 @@ def test_the_same_value_put_again_has_its_new_ttl(cache: Cache) -> None:
 
 
 def test_default_ttl_applies_when_no_ttl_is_given(make_cache: MakeCache) -> None:
-    with make_cache(default_ttl=100) as cache:
+    with make_cache(default_ttl=100, clock=ManualClock()) as cache:
         cache.put("default", 1)
         cache.put("own", 1, ttl=10)
         cache.put("none", 1, ttl=math.inf)

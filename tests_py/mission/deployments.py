@@ -45,7 +45,9 @@ class Local(InProcess):
         name = uuid.uuid4().hex
         # The servers then end at once, and not ten seconds later.
         self.stack.callback(shutil.rmtree, _local.folder_of(name), ignore_errors=True)
-        return self.stack.enter_context(open_url(f"local://{name}?nodes={nodes}&replicas={replicas}", **options))
+        cache = self.stack.enter_context(open_url(f"local://{name}?nodes={nodes}&replicas={replicas}", **options))
+        _wait_until_in_sync(cache)
+        return cache
 
 
 class Fleet:

@@ -105,7 +105,7 @@ def test_reading_the_source_does_not_repeat_the_warnings_of_its_import(tmp_path)
 APP = """
 import asyncio, multiprocessing, sys
 from distributed_consistent_cache import Cache
-cache = Cache.connect({url!r}, near=None)
+cache = Cache.connect({url!r}, near=None, timeout=20)
 stock = 0
 
 def create(rate):

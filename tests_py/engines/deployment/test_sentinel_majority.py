@@ -121,4 +121,5 @@ def test_single_sentinel_is_dialled_less_and_less_often(connect, start, sentinel
 def test_error_says_that_a_sentinel_announced_an_unreachable_address(connect, sentinel):
     port = servers.free_port()
     with pytest.raises(NoLiveNodeError, match=f"{HOST}:{port}: .*a Sentinel announced this address"):
-        connect(url_of(sentinel(port)), connect_timeout=0.3)
+        # The Sentinel must answer within this time, and the error comes at its end.
+        connect(url_of(sentinel(port)), connect_timeout=3)

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from distributed_consistent_cache import QuorumError
+from distributed_consistent_cache import ManualClock, QuorumError
 from faults.proxy import Proxy, calls_script
 from support.connecting import Connect, wait_until_live
 from support.helpers import run_background_ticks, wait_until
@@ -94,7 +94,9 @@ def test_delete_that_overlaps_a_set_returns_true_only_if_the_value_is_gone(
     may_arrive = threading.Event()
 
     with Gate(servers[0]) as first, Gate(servers[1]) as second, ThreadPoolExecutor() as threads:
-        setter, deleter = (connect([first.url, second.url], near=None) for _ in range(2))
+        # A value counts as in flight for a second by this clock.
+        clock = ManualClock()
+        setter, deleter = (connect([first.url, second.url], near=None, clock=clock) for _ in range(2))
         wait_until_live(setter)
         wait_until_live(deleter)
 

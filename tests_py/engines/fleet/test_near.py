@@ -13,7 +13,7 @@ import pytest
 
 from distributed_consistent_cache import Cache, NearStats
 from support import servers
-from support.connecting import Connect
+from support.connecting import Connect, wait_until_live
 from support.helpers import wait_until
 from support.programs import RunProgram
 from support.shifted_clock import NEEDS_A_SHIM, run_shifted
@@ -39,6 +39,17 @@ def near(cache: Cache[Any]) -> NearStats:
 def hears_all(cache: Cache[Any]) -> None:
     """Waits until it is told of all changes."""
     wait_until(lambda: near(cache).hears_all and near(cache).trusted)
+
+
+def steady_reader(connect: Connect, entries: dict[str, Any]) -> Cache[Any]:
+    """A client whose near cache stays trusted if a heartbeat is late. No invalidation of the entries is under way."""
+    writer = connect(near=None)
+    wait_until_live(writer)
+    writer.put_many(entries, 1)
+
+    cache = connect(staleness=60)
+    hears_all(cache)
+    return cache
 
 
 def test_near_cache_serves_repeated_reads_until_another_client_writes(connect: Connect) -> None:
@@ -75,9 +86,7 @@ def test_a_client_reads_its_own_writes_at_once(connect: Connect) -> None:
 
 
 def test_get_many_requests_only_keys_that_the_near_cache_lacks(connect: Connect) -> None:
-    cache = connect()
-    cache.put_many({f"key {number}": number for number in range(100)}, 1)
-    hears_all(cache)
+    cache = steady_reader(connect, {f"key {number}": number for number in range(100)})
     half = [f"key {number}" for number in range(50)]
     wait_until(lambda: len(cache.get_many(half)) == 50 and near(cache).keys >= 50)
     before = near(cache).hits
@@ -87,9 +96,7 @@ def test_get_many_requests_only_keys_that_the_near_cache_lacks(connect: Connect)
 
 
 def test_each_get_counts_once_with_or_without_a_near_hit(connect: Connect) -> None:
-    cache = connect()
-    cache.put("key", 1, 1)
-    hears_all(cache)
+    cache = steady_reader(connect, {"key": 1})
     before = cache.stats()
     for _ in range(100):
         cache.get("key")
@@ -128,9 +135,7 @@ def test_explain_does_not_promise_a_near_value_whose_tag_was_cleared(connect: Co
 
 
 def test_explain_describes_the_near_cache_entry(connect: Connect) -> None:
-    cache = connect()
-    cache.put("key", 1, 1)
-    hears_all(cache)
+    cache = steady_reader(connect, {"key": 1})
     assert cache.explain("key").near == "no entry, so a get asks the servers"
     wait_until(
         lambda: (
@@ -201,8 +206,10 @@ def test_without_tracking_near_cache_entries_expire_early(connect: Connect) -> N
 
 def test_the_near_cache_answers_for_a_while_when_the_only_server_dies(connect: Connect) -> None:
     server = servers.Server()
+    # A late invalidation of the cache's own put would drop the entry.
+    with connect(server.url, near=None) as writer:
+        writer.put("key", 1, 1)
     cache = connect(server.url, staleness=30.0)
-    cache.put("key", 1, 1)
     hears_all(cache)
     wait_until(lambda: cache.get("key") == (1, 1) and near(cache).hits > 0)
     server.kill()

@@ -16,7 +16,7 @@ from distributed_consistent_cache import AsyncCache, Cache, CacheError, NodeDown
 from distributed_consistent_cache._cli.local import look
 from distributed_consistent_cache._local import control
 from support import outside
-from support.connecting import TIMEOUT_SECONDS, open_local, open_url
+from support.connecting import TIMEOUT_SECONDS, open_local, open_url, wait_until_live
 from support.helpers import wait_until
 from support.in_process import dccache
 
@@ -32,6 +32,7 @@ ROWS = {f"row:{number}": number for number in range(100)}
 @pytest.fixture
 def cache():
     with Cache.from_url(URL) as opened:
+        wait_until_live(opened)
         opened.put_many(ROWS, 1)
         yield opened
 
@@ -51,6 +52,8 @@ def run_worker(url, code, **variables):
 @pytest.mark.parametrize("location", ["memory://", "local://shop"])
 def test_program_for_nodes_runs_unchanged(location, lose_memory):
     with open_url(f"{location}?nodes=5&replicas=3", node_capacity="1MB") as cache:
+        # `owners` lists the nodes that are in sync first.
+        wait_until(lambda: all(node.state == "live" for node in cache.nodes()))
         cache.put_many(ROWS, 2)
         assert not cache.put("row:1", "outdated", 1)
         owners = cache.owners("row:1")

@@ -4,6 +4,7 @@ import compileall
 import os
 import re
 import resource
+import shlex
 import shutil
 import signal
 import sys
@@ -61,7 +62,7 @@ def test_server_starts_with_a_locale_that_is_not_installed(variable, monkeypatch
 
 def test_server_inherits_no_locale_preloaded_library_or_soft_limit(tmp_path):
     report = f'echo "$LC_ALL,$LD_PRELOAD,$(ulimit -t)" >{tmp_path}/seen'
-    write_script(tmp_path / "valkey-server", f'{report}; exec {_local.program()} "$@"')
+    write_script(tmp_path / "valkey-server", f'{report}; exec {shlex.quote(_local.program())} "$@"')
     _, hard = resource.getrlimit(resource.RLIMIT_CPU)
     setup = (
         f"import resource; resource.setrlimit(resource.RLIMIT_CPU, (50, {hard})); "
@@ -75,7 +76,7 @@ def test_server_inherits_no_locale_preloaded_library_or_soft_limit(tmp_path):
 
 @pytest.mark.parametrize("sigchld", ["SIG_DFL", "SIG_IGN"])
 def test_error_has_the_last_output_of_a_server_that_does_not_start(sigchld, tmp_path):
-    write_script(tmp_path / "valkey-server", f"exec {_local.program()} --port 0 --maxmemory much")
+    write_script(tmp_path / "valkey-server", f"exec {shlex.quote(_local.program())} --port 0 --maxmemory much")
 
     error = run_worker("pass", setup=f"import signal; signal.signal(signal.SIGCHLD, signal.{sigchld})", PATH=tmp_path)
 
@@ -175,7 +176,7 @@ def test_cache_that_grows_after_its_starting_release_is_deleted_is_repaired(tmp_
 @pytest.mark.slow
 def test_failing_restart_is_in_the_log_the_workers_log_and_the_status(tmp_path, monkeypatch, caplog):
     broken = Path(tmp_path, "broken")
-    body = f'[ -e {broken} ] && echo "libssl is missing" && exit 127\nexec {_local.program()} "$@"'
+    body = f'[ -e {broken} ] && echo "libssl is missing" && exit 127\nexec {shlex.quote(_local.program())} "$@"'
     program = write_script(tmp_path / "valkey-server", body)
     monkeypatch.setattr(_local, "program", lambda: program)
     reason = "libssl is missing (exit code 127)"

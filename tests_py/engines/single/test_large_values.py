@@ -84,8 +84,10 @@ def test_scripts_read_only_the_header_of_a_large_record(start, connect):
         assert (cache.touch("c", 60), cache.add("c", 1), cache.remove("d"), cache.put("e", 1)) == (1, 0, 1, 1)
     commands = [[word.lower() for word in entry[3]] for entry in server.ask("SLOWLOG", "GET", 10_000)]
     assert {words[3] for words in commands if words[0] == b"getrange"} == {b"30"}
+    heartbeat = [b"get", b"dcc:~ring"]
     # The `add` reads the value that it has met, outside a script.
-    assert [words for words in commands if words[0] in (b"get", b"mget")] == [[b"get", b"dcc:c"]]
+    reads = [words for words in commands if words[0] in (b"get", b"mget") and words != heartbeat]
+    assert reads == [[b"get", b"dcc:c"]]
 
 
 def test_full_server_refuses_a_large_value_and_keeps_the_old_one(start, connect):

@@ -77,8 +77,8 @@ def test_session_is_read_during_a_stall(server, style, wait):
 
 
 def test_session_that_cannot_be_read_raises_and_keeps_its_key(server, style, wait):
-    wait(0.1)
     key = log_in()
+    wait(0.1)
     session = SessionStore(key)
     server.stop()
     with pytest.raises(CacheError):

@@ -3,7 +3,20 @@
 import json
 import time
 
+import pytest
+
 from support.topologies import poll
+
+# `PERIOD_MS` of the native module.
+_PERIOD_SECONDS = 120
+_TEST_SECONDS_MAX = 6
+
+
+@pytest.fixture(name="server")
+def server_fixture(server):
+    """A server, once the test fits into the current period. The end of a period publishes a summary of its own."""
+    poll(lambda: time.time() % _PERIOD_SECONDS < _PERIOD_SECONDS - _TEST_SECONDS_MAX, "the next period")
+    return server
 
 
 def stored(server):

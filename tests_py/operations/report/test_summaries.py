@@ -10,7 +10,7 @@ import pytest
 from distributed_consistent_cache import Cache, __version__
 from distributed_consistent_cache._report import metrics
 from distributed_consistent_cache._report.tables import headline
-from operations.report.summaries import close, stored
+from operations.report.summaries import close, server_fixture, stored  # noqa: F401 - a fixture
 from support import topologies
 from support.connecting import open_local
 from support.helpers import run_background_ticks

@@ -14,7 +14,7 @@ import pytest
 from distributed_consistent_cache import Cache, CacheError, SerializationError, ValueTooLargeError
 from distributed_consistent_cache._base.text import quoted
 from distributed_consistent_cache._core import mask_tokens
-from operations.report.summaries import close, stored
+from operations.report.summaries import close, server_fixture, stored  # noqa: F401 - a fixture
 
 SESSION_ID = "8kq0x3n5v7b2m9c4z1l6j8h3g5f7d2s0"
 PREFIX = ":1:django.contrib.sessions.cache"

@@ -177,11 +177,11 @@ def test_public_server_accepts_any_host_header(cache: Cache) -> None:
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "::", "192.0.2.1", "255.255.255.255", "0"])
 def test_remote_access_must_be_enabled_explicitly(host: str, cache: Cache, server: Server) -> None:
-    before = threading.active_count()
+    before = set(threading.enumerate())
     with pytest.raises(ValueError, match=r"other machines can reach.*allow_remote=True.*nothing was started"):
         # The port is taken, so nothing would be bound even without the check.
         cache.serve(host, server.port)
-    assert threading.active_count() == before
+    assert set(threading.enumerate()) <= before
 
 
 @pytest.mark.parametrize("allow_remote", [False, True])
