@@ -72,5 +72,10 @@ def test_hints_have_the_released_names_and_versions(released):
     assert hints(sample_records.write_on_a_stand_in()) == hints(released["stand_in"]) | of_puts
 
 
-def test_members_of_a_local_cache_have_the_released_fields(released):
-    assert sample_records.write_local_members() == released["local"]
+@pytest.fixture(scope="module")
+def local_members():
+    return sample_records.write_local_members()
+
+
+def test_members_of_a_local_cache_have_the_released_fields(released, local_members):
+    assert local_members == released["local"]

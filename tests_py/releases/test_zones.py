@@ -39,7 +39,7 @@ def test_a_change_is_refused_while_a_summary_of_0_5_is_on_the_servers(start_serv
     for server in fleet.servers:
         for name in server.ask("KEYS", "dcc:~report:*"):
             words = server.ask("HGETALL", name)
-            server.ask("HSET", name, *(word.replace(b'"0.6.0"', b'"0.5.0"') for word in words))
+            server.ask("HSET", name, *(word.replace(b'"0.7.0"', b'"0.5.0"') for word in words))
 
     for change in (("zones", *LABELS), ("replicas", "3")):
         code, fields = run(fleet, *change)
