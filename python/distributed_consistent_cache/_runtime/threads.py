@@ -1,4 +1,4 @@
-"""Python code for background threads: event callbacks and error logging. Rust imports this module by name.
+"""Python code for background threads: event callbacks and logging. Rust imports this module by name.
 
 At exit, Python may end any daemon thread at any point, which aborts the process if it has Rust frames on its stack.
 So callbacks are called from Python, and each of our threads begins with `run_as_daemon`.
@@ -12,7 +12,7 @@ import sys
 import threading
 import traceback
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from .._base.text import escape_text
 from .._core import _park_at_exit
@@ -71,6 +71,29 @@ def log_raised(message: str, error: BaseException | None = None) -> None:
     # A formatter uses `exc_text` instead of formatting the exception itself.
     record.exc_text = escape_text("".join(traceback.format_exception(*exc_info)).rstrip("\n"), keep="\n")
     logger.handle(record)
+
+
+def log_queued(name: str, level_name: str, message: str) -> None:
+    """Log a record of a native thread. The main thread calls this between any two of its instructions.
+
+    It may be iterating over all loggers then, as `Logger.setLevel` does. So a missing logger is not registered: the
+    record goes to the handlers that it would inherit.
+    """
+    loggers = logging.root.manager.loggerDict
+    ancestor = name
+    while ancestor and not isinstance(loggers.get(ancestor), logging.Logger):
+        ancestor = ancestor.rpartition(".")[0]
+
+    logger = cast("logging.Logger", loggers.get(ancestor, logging.root))
+    if ancestor != name:
+        unregistered = logging.getLoggerClass()(name)
+        unregistered.parent = logger
+        logger = unregistered
+
+    # `isEnabledFor` would take logging's global lock, which a signal handler's exception can leave held.
+    level = getattr(logging, level_name)
+    if level > logging.root.manager.disable and level >= logger.getEffectiveLevel():
+        logger.handle(logger.makeRecord(name, level, __file__, 0, message, (), None))
 
 
 def is_of_signal(error: BaseException, raised_in: "TracebackType | None") -> bool:

@@ -56,6 +56,18 @@ struct QueuedRecord {
     text: String,
 }
 
+impl QueuedRecord {
+    /// Bypasses pyo3-log, which would register a new logger in the middle of the main thread's code.
+    fn log(&self, py: Python<'_>) -> PyResult<()> {
+        let name = self.target.replace("::", ".");
+        let text = EscapedInFull(&self.text).to_string();
+
+        let threads = PackageModule::Threads.get(py)?;
+        threads.run_method("log_queued", (name, self.level.as_str(), text))?;
+        Ok(())
+    }
+}
+
 /// Starts forwarding. Levels and handlers can change at any time, so only the loggers are cached. Looking one up takes
 /// logging's global lock, which Python never releases if a signal handler raises at the wrong moment.
 pub(crate) fn start(py: Python<'_>) {
@@ -136,16 +148,14 @@ impl log::Log for PythonLogger {
             return;
         }
 
-        // A log handler could switch to another greenlet, and must not run on the spare stack.
-        if interpreter::is_python_thread() && !has_scheduler() && !stack::is_on_spare() {
-            LOGGING_THREADS.fetch_add(1, Ordering::SeqCst);
-            if !interpreter::is_shutting_down_elsewhere() {
-                self.log_escaped(record);
-                Python::attach(handle_exception);
-            }
-            LOGGING_THREADS.fetch_sub(1, Ordering::SeqCst);
+        if may_run_handlers() {
+            run_handlers(|_| self.log_escaped(record));
         } else {
-            enqueue(record);
+            enqueue(QueuedRecord {
+                level: record.level(),
+                target: record.target().to_owned(),
+                text: record.args().to_string(),
+            });
         }
     }
 
@@ -154,14 +164,25 @@ impl log::Log for PythonLogger {
     }
 }
 
-#[cold]
-fn enqueue(record: &log::Record<'_>) {
-    let queued = QueuedRecord {
-        level: record.level(),
-        target: record.target().to_owned(),
-        text: record.args().to_string(),
-    };
+/// A log handler could switch to another greenlet, and must not run on the spare stack.
+fn may_run_handlers() -> bool {
+    interpreter::is_python_thread() && !has_scheduler() && !stack::is_on_spare()
+}
 
+/// Calls Python's logging, unless another thread has begun the shutdown. `log` may leave an exception set.
+fn run_handlers(log: impl FnOnce(Python<'_>)) {
+    LOGGING_THREADS.fetch_add(1, Ordering::SeqCst);
+    if !interpreter::is_shutting_down_elsewhere() {
+        Python::attach(|py| {
+            log(py);
+            handle_exception(py);
+        });
+    }
+    LOGGING_THREADS.fetch_sub(1, Ordering::SeqCst);
+}
+
+#[cold]
+fn enqueue(queued: QueuedRecord) {
     let mut queue = QUEUE.lock();
     if queue.len() == QUEUE_MAX {
         queue.pop_front();
@@ -177,7 +198,11 @@ pub(crate) fn flush_queue() {
     // Do not hold the lock while Python code runs.
     let queued = std::mem::take(&mut *QUEUE.lock());
     for record in queued {
-        log::log!(target: &record.target, record.level, "{}", record.text);
+        if may_run_handlers() {
+            run_handlers(|py| record.log(py).unwrap_or_else(|error| error.restore(py)));
+        } else {
+            enqueue(record);
+        }
     }
 }
 

@@ -240,6 +240,28 @@ def test_a_disabled_record_takes_no_lock_of_logging(run_program: RunProgram) -> 
     assert run_program(program) == "True\n"
 
 
+def test_record_of_a_background_thread_does_not_break_an_iteration_over_the_loggers(run_program, start_server):
+    server = start_server()
+    program = f"""
+        import logging, logging.handlers, os, signal
+        from support.connecting import open_cache
+        from support.helpers import wait_until
+
+        handler = logging.handlers.BufferingHandler(1000)
+        logging.getLogger({NAME!r}).addHandler(handler)
+        cache = open_cache({server.url!r})
+
+        def records():
+            return [record for record in handler.buffer if "the server is down" in record.getMessage()]
+
+        for _ in logging.root.manager.loggerDict:
+            os.kill({server.process.pid}, signal.SIGKILL)
+            wait_until(records)
+        print(records()[0].levelname, records()[0].name)
+    """
+    assert run_program(program) == f"WARNING {NAME}.wire.link\n"
+
+
 @pytest.mark.fault
 @outside.needs("server")
 def test_a_process_logs_what_the_background_thread_queued_during_its_exit_and_ends(run_program: RunProgram) -> None:
