@@ -4,11 +4,10 @@ import ast
 import inspect
 import pickle
 import pydoc
-import re
 from collections.abc import MutableMapping
 from pathlib import Path
 from types import ModuleType
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, get_origin
 
 import pytest
 
@@ -78,17 +77,19 @@ def test_stub_docstrings_match_the_native_ones() -> None:
     [*((package, name) for name in PUBLIC), *((simulation, name) for name in simulation.__all__)],
     ids=lambda given: given if isinstance(given, str) else given.__name__.rpartition(".")[2],
 )
+@pytest.mark.extended
 def test_help_fits_80_columns(home: ModuleType, subject: str) -> None:
-    shown = pydoc.plain(pydoc.render_doc(getattr(home, subject)))
+    """The lines of our docstrings fit, as pydoc indents them. Its own lines differ in each Python."""
+    documented = getattr(home, subject)
+    members = inspect.getmembers_static(documented) if inspect.isclass(documented) else []
+    docstrings = [pydoc.getdoc(documented), *(pydoc.getdoc(member) for _, member in members)]
+    written = {line.strip(" |") for docstring in docstrings for line in docstring.splitlines() if line}
+
+    shown = pydoc.plain(pydoc.render_doc(documented)).splitlines()
     # Python documents what a TypedDict, a NamedTuple or a mapping inherits.
-    lines = [line for line in shown.splitlines()[2:] if line not in PYTHONS_HELP]
-    # Python writes signatures in one line up to 3.12, and says of its own where one cannot be had.
-    signature = re.compile(
-        r"[ |]*(async )?\w+\(.*\)( -> .*| from .*)?$|.*See help\(type\) for accurate signature\.$"
-        # So do later ones with some arguments, and with what is inherited.
-        r"|[ |]+\w+: .*,$|[ |]+\w+ = .* from .*$"
-    )
-    assert [line for line in lines if len(line) > 80 and not signature.match(line)] == []
+    ours = [line for line in shown if line.strip(" |") in written and line not in PYTHONS_HELP]
+    assert ours or get_origin(documented), "only a type alias has no docstring"
+    assert [line for line in ours if len(line) > 80] == []
 
 
 def test_dunder_all_lists_exactly_the_public_names() -> None:

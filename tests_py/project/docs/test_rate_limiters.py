@@ -58,6 +58,7 @@ def slowapi_client():
     return lambda path: asyncio.run(client.get(path))
 
 
+@pytest.mark.filterwarnings("ignore:'asyncio.iscoroutinefunction' is deprecated:DeprecationWarning:slowapi")
 @pytest.mark.parametrize("new_client", [flask_client, slowapi_client])
 def test_a_limit_stays_exact_when_a_zone_dies(new_client, fleet, recipe):
     get = new_client()
