@@ -2,7 +2,6 @@
 
 import contextlib
 import gc
-import logging
 import os
 import random
 import signal
@@ -18,9 +17,9 @@ from hypothesis import HealthCheck, settings
 
 from distributed_consistent_cache import _local
 from distributed_consistent_cache._operations import locks
-from support import outside, servers
+from support import isolation, outside, own_process, servers
 from support.connecting import Connect, open_cache
-from support.costly import mark_costly
+from support.costly import mark_costly, mark_extended
 from support.programs import RunProgram, run_in_new_interpreter
 from support.reporting import Reporter
 from support.threads import RunThreads, run_in_threads
@@ -63,11 +62,13 @@ def pytest_collection() -> Iterator[None]:
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     mark_costly(items)
+    mark_extended(items)
     for item in items:
         # `make test-as-on-macos` selects tests by this word.
         if "socket_folder" in getattr(item, "fixturenames", ()):
             item.extra_keyword_matches.add("socket")
 
+    items[:] = map(own_process.isolated, items)
     items.sort(key=lambda item: not item.nodeid.startswith(START_FIRST))
 
 
@@ -78,6 +79,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    config.pluginmanager.register(isolation)
     if not hasattr(config, "workerinput"):
         config.pluginmanager.register(Reporter(config))
 
@@ -109,14 +111,6 @@ def _private_temporary_folder(tmp_path_factory: pytest.TempPathFactory) -> Itera
         patch.setenv("TMPDIR", folder)
         patch.setattr(tempfile, "tempdir", None)
         yield
-        # Caches that tests left open now lose their servers. Their warnings would bury the summary of the run.
-        logging.disable()
-
-
-@pytest.fixture(scope="module", autouse=True)
-def _no_caches_of_earlier_modules() -> None:
-    """A cache in a reference cycle runs until it is collected, and would log into the records of other tests."""
-    gc.collect()
 
 
 @pytest.fixture(autouse=True)
@@ -158,6 +152,7 @@ def connect() -> Iterator[Connect]:
 @pytest.fixture
 def ctrl_c() -> Iterator[Callable[[float], threading.Timer]]:
     """Sends this process SIGINT after so many seconds."""
+    assert own_process.has_own_process(), "mark this test `own_process`"
     timers: list[threading.Timer] = []
 
     def press(seconds: float) -> threading.Timer:

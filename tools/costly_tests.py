@@ -1,4 +1,4 @@
-"""Prints the lines of tests_py/costly.txt, from the JUnit report of an everyday run made with that list empty.
+"""Prints the lines of tests_py/costly.txt, from the JUnit report of an everyday run with it and heavy.txt empty.
 
     python tools/costly_tests.py REPORT.xml SECONDS >tests_py/costly.txt
 
@@ -8,7 +8,9 @@ A test keeps its first cases while they fit in SECONDS. Each file keeps at least
 import collections
 import itertools
 import sys
+from collections.abc import Iterator
 from pathlib import Path
+from typing import NamedTuple
 from xml.etree import ElementTree
 
 HEADER = "# How many cases of each test `make test` runs. `make test-full` runs the others. See tools/costly_tests.py."
@@ -19,19 +21,31 @@ ALWAYS_ONE = {
     "test_locks_counters_and_strict_quorums_need_a_replica",
     "test_native_key_equals_the_python_key",
     "test_puts_and_removes_during_an_outage_are_served_and_handed_back",
+    "test_the_first_example_of_the_readme_runs_unchanged_without_a_server",
 }
 
 
-def durations(report: Path) -> dict[str, dict[str, list[float]]]:
-    """The seconds of each case, by file and test."""
-    files: dict[str, dict[str, list[float]]] = collections.defaultdict(lambda: collections.defaultdict(list))
+class Case(NamedTuple):
+    file: str
+    name: str
+    seconds: float
+
+
+def cases(report: Path) -> Iterator[Case]:
     for case in ElementTree.parse(report).iter("testcase"):
         parts = case.attrib["classname"].split(".")[1:]
         folders_and_module = [part for part in parts if not part[0].isupper()]
         classes = parts[len(folders_and_module) :]
         if folders_and_module:
-            test = "::".join([*classes, case.attrib["name"].partition("[")[0]])
-            files["/".join(folders_and_module) + ".py"][test].append(float(case.attrib["time"]))
+            name = "::".join([*classes, case.attrib["name"]])
+            yield Case("/".join(folders_and_module) + ".py", name, float(case.attrib["time"]))
+
+
+def durations(report: Path) -> dict[str, dict[str, list[float]]]:
+    """The seconds of each case, by file and test."""
+    files: dict[str, dict[str, list[float]]] = collections.defaultdict(lambda: collections.defaultdict(list))
+    for file, name, seconds in cases(report):
+        files[file][name.partition("[")[0]].append(seconds)
     return files
 
 

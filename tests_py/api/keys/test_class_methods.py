@@ -18,6 +18,10 @@ from support.styles import style_fixture  # noqa: F401 - a fixture
 CACHE = Cache(nodes=1, gossip_interval=None)
 
 
+def teardown_module():
+    CACHE.close()
+
+
 def cached(function):
     return CACHE.memoize(ttl=3600)(function)
 

@@ -20,6 +20,10 @@ CACHE = Cache(nodes=1, gossip_interval=None)
 SENTINEL = object()
 
 
+def teardown_module():
+    CACHE.close()
+
+
 class Color(enum.Enum):
     RED = 1
 

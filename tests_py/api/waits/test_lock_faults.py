@@ -151,6 +151,7 @@ def interrupt(cache, rival, count):
 
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 @pytest.mark.parametrize("count", [1, 5], ids=["server", "fleet"])
+@pytest.mark.own_process
 def test_interrupts_leave_no_lock_behind_unless_they_precede_the_exit(start_server, alarm, count):
     urls = [start_server().url for _ in range(count)]
     with open_cache(urls, **OPTIONS) as cache, open_cache(urls, **OPTIONS) as rival:

@@ -197,6 +197,7 @@ def interrupt_at(step, call):
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 @pytest.mark.parametrize("place", ["process", "server"])
 @pytest.mark.parametrize("api", ["cache", "django"])
+@pytest.mark.own_process
 def test_interrupt_leaves_the_lock_free_unless_it_precedes_the_exit(api, place):
     location = f"interrupts-{api}" if place == "process" else servers.three()[0].url
     options = {"signing_key": "a key for these tests", "prefix": f"interrupts-{api}:", "timeout": TIMEOUT_SECONDS}

@@ -122,6 +122,7 @@ def test_loop_that_adds_several_keys_for_each_key_ends(is_on_server, start_serve
     assert found >= set(KEYS)
 
 
+@pytest.mark.own_process
 def test_signal_stops_an_iteration_that_finds_no_key(start_server, connect):
     server = start_server()
     connect(server.url, prefix="other:").put_many(dict.fromkeys(KEYS, 1))

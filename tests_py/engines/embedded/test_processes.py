@@ -558,6 +558,7 @@ ENDLESS: dict[str, tuple[str, Callable[[], Iterator[Any]]]] = {
 
 @pytest.mark.skipif(sys.platform == "win32", reason="signals are sent another way there")
 @pytest.mark.parametrize("name", ENDLESS)
+@pytest.mark.own_process
 def test_ctrl_c_ends_a_bulk_call_and_the_cache_still_works(name: str, ctrl_c: Callable[[float], object]) -> None:
     cache, (method, make_items) = Cache(3, 2, "64KiB", gossip_interval=0.01), ENDLESS[name]
     cache.put("before", 1, 1)

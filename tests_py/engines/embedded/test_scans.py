@@ -56,6 +56,7 @@ def is_ended_by_ctrl_c(call: Callable[[], Any]) -> KeyboardInterrupt | None:
 
 @pytest.mark.timing
 @pytest.mark.parametrize("name", CALLS)
+@pytest.mark.own_process
 def test_a_call_that_scans_every_key_can_be_interrupted(filled: Cache, tmp_path: Path, name: str) -> None:
     for _ in range(20):
         filled.put_many((f"key {number}", number) for number in range(KEYS))

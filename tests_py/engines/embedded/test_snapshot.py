@@ -639,6 +639,7 @@ def test_a_forked_child_saves_and_restores_its_own_copy(path: Path, run_program:
 @pytest.mark.slow
 @pytest.mark.timing
 @pytest.mark.skipif(sys.platform == "win32", reason="signals are sent another way there")
+@pytest.mark.own_process
 def test_ctrl_c_ends_a_save_and_leaves_the_old_file(path: Path, ctrl_c: Callable[[float], threading.Timer]) -> None:
     cache = filled(200_000, node_capacity="64MiB")
     cache.save(path)
@@ -659,6 +660,7 @@ def test_ctrl_c_ends_a_save_and_leaves_the_old_file(path: Path, ctrl_c: Callable
 
 @pytest.mark.timing
 @pytest.mark.skipif(sys.platform == "win32", reason="signals are sent another way there")
+@pytest.mark.own_process
 def test_ctrl_c_stops_a_restore_and_reports_the_progress(
     path: Path, ctrl_c: Callable[[float], threading.Timer]
 ) -> None:

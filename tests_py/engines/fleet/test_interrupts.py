@@ -11,7 +11,7 @@ from distributed_consistent_cache import Cache
 from support import servers
 from support.connecting import open_cache
 
-pytestmark = pytest.mark.timing(alone=True)
+pytestmark = [pytest.mark.timing(alone=True), pytest.mark.own_process]
 
 
 class PressedError(Exception):

@@ -22,6 +22,7 @@ from distributed_consistent_cache.contrib.django import Cache as Backend
 from support import servers, topologies
 from support.connecting import TIMEOUT_SECONDS, open_cache, wait_until_live
 from support.helpers import wait_until
+from support.isolation import own_backends
 from support.lockstep import Lockstep
 
 KINDS = ("server", "Cluster", "fleet")
@@ -65,8 +66,9 @@ class Caller(contextlib.ExitStack):
         if not settings.configured:
             settings.configure(SECRET_KEY="of tests")
             django.setup()
-        self.backend = Backend(" ".join(urls), {"OPTIONS": options | {"timeout": TIMEOUT_SECONDS}})
-        self._ready(self.backend.cache)
+        with own_backends(self):
+            self.backend = Backend(" ".join(urls), {"OPTIONS": options | {"timeout": TIMEOUT_SECONDS}})
+            self._ready(self.backend.cache)
 
     def _ready(self, cache):
         self.enter_context(cache)

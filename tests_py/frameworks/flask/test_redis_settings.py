@@ -9,7 +9,6 @@ import redis
 from flask import Flask
 from flask_caching import Cache
 
-from distributed_consistent_cache.contrib._shared import Shared
 from support import servers, topologies
 from support.connecting import TIMEOUT_SECONDS
 
@@ -17,10 +16,7 @@ PASSWORD = "p@ssw/rd?x=1&%+"
 
 
 @pytest.fixture
-def backend(monkeypatch):
-    # Backends share the cache of a location, and an earlier test may have closed it.
-    monkeypatch.setattr(Shared, "_all", [])
-
+def backend():
     def make(**config):
         app = Flask(__name__)
         app.config.update({"SECRET_KEY": "of tests", **config})

@@ -74,3 +74,5 @@ def test_a_memoized_coroutine_function_is_a_dependency_like_any_other() -> None:
     cache.clear_tag("product:7")
     asyncio.run(ask("/7"))
     assert calls == [7, 7]
+    # FastAPI keeps its dependencies.
+    cache.close()

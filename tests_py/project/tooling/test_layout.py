@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from support.costly import everyday_cases
+from support.costly import everyday_cases, heavy_cases
 from support.paths import ROOT, TESTS
 
 MODULES = sorted(TESTS.rglob("*.py"))
@@ -62,8 +62,8 @@ def test_every_folder_is_a_package() -> None:
 
 
 def test_costly_tests_exist_and_none_is_of_the_mission() -> None:
-    for test in everyday_cases():
-        file, *_, function = test.split("::")
+    for test in [*everyday_cases(), *heavy_cases()]:
+        file, *_, function = test.partition("[")[0].split("::")
         assert f"def {function}(" in (ROOT / file).read_text(encoding="utf-8"), test
         assert not file.startswith("tests_py/mission/"), test
 

@@ -1,0 +1,36 @@
+"""Prints the lines of tests_py/heavy.txt, from the JUnit report of an everyday run made with that list empty.
+
+    python tools/heavy_tests.py REPORT.xml >tests_py/heavy.txt
+
+It lists the slowest 5 % of the cases, except those that `make test` must run. Each file keeps at least one case.
+"""
+
+import collections
+import sys
+from pathlib import Path
+
+from costly_tests import ALWAYS_ONE, ALWAYS_WHOLE, cases
+
+HEADER = "# The cases that `make test-extended` runs instead of `make test`. See tools/heavy_tests.py."
+SHARE = 0.05
+
+
+def must_stay(file: str, name: str) -> bool:
+    return file.startswith((*ALWAYS_WHOLE, "contract/")) or "threads" in file or name.partition("[")[0] in ALWAYS_ONE
+
+
+def main(report: Path) -> None:
+    slowest_first = sorted(cases(report), key=lambda case: -case.seconds)
+    remaining = collections.Counter(case.file for case in slowest_first)
+
+    heavy = []
+    for file, name, _ in slowest_first[: round(SHARE * len(slowest_first))]:
+        if remaining[file] > 1 and not must_stay(file, name):
+            remaining[file] -= 1
+            heavy.append(f"{file}::{name}")
+
+    print(HEADER, *sorted(heavy), sep="\n")
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]))
