@@ -4,6 +4,7 @@
 export PYTHON ?= python3
 export PYTHON_FREE_THREADED ?= python3.14t
 export PYTHON_NEWEST ?= python3.15
+PREVIOUS_RELEASE := 75a1cc3
 VENV := .venv
 BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip --quiet --disable-pip-version-check
@@ -39,10 +40,13 @@ IN_PARALLEL := --no-print-directory --jobs=3 PARALLEL=1 LINT_GO_ON='$(GO_ON)'
 .PHONY: help demo test check test-full test-free-threaded lint bench simulate faults collide \
   mutants fuzz docs wheel release-check constraints clean tools lint-python rustfmt clippy lint-rust develop \
   test-package test-timing test-left-out cross-check sanitize test-as-on-macos test-platforms \
-  test-changed rust-tests test-faults test-no-server previous-release
+  test-changed rust-tests test-faults test-no-server previous-release test-extended test-pythons release \
+  full-builds hot-path help-all
 
-help:
-	@sed -n -E 's/^([a-z-]+):.* ## (.*)/\1|\2/p' Makefile | awk -F '|' '{ printf "make %-19s %s\n", $$1, $$2 }'
+# `make help` lists the targets with two hash signs, and `make help-all` also those with three.
+help help-all:
+	@sed -n -E 's/^([a-z-]+):.* ##$(if $(filter help-all,$@),+) (.*)/\1|\2/p' Makefile | awk -F '|' '{ printf "make %-19s %s\n", $$1, $$2 }'
+	@echo "To list the targets for single checks:  make help-all"
 	@echo "To use another Python than python3:  make clean demo PYTHON=python3.12"
 
 demo: $(VENV)/installed ## build the package, install it into .venv and run it on real input
@@ -53,7 +57,7 @@ test: | tools ## the everyday check: lints, types and the deterministic tests
 	@$(MAKE) $(IN_PARALLEL) EXTENSION=$(EXTENSION) test-package lint-python rustfmt
 	@EXTENSION=$(EXTENSION) $(RUN_TESTS) rust python $(GO_ON)
 	@$(STAGE) --report
-	@echo "== make test passed; make test-faults, test-full and test-timing run the remaining tests"
+	@echo "== make test passed; .ci/run and make release run the remaining tests"
 
 check: test
 
@@ -64,7 +68,18 @@ develop: $(VENV)/dev-tools ## install the package into .venv as editable; run it
 	@rm -f $(VENV)/installed
 	@VIRTUAL_ENV=$(abspath $(VENV)) $(BIN)/maturin develop --target-dir target/develop
 
-test-faults: | tools ## scripted faults on real servers, tests that wait, and the previous release beside this one
+test-extended: | tools ### the tests of our tooling, and the heavy ones that `make test` leaves out
+	@$(STAGE) --begin
+	@$(MAKE) --no-print-directory $(TEST_BUILD) $(VENV)/dev-tools
+	@EXTENSION=$(EXTENSION) $(RUN_TESTS) extended-rust extended $(GO_ON)
+	@$(STAGE) --report
+	@echo "== make test-extended passed"
+
+VERSIONS := 3.11 3.12 3.13 3.14
+test-pythons: $(VENV)/installed $(VENV)/dev-tools ### the everyday Python tests with one wheel, on each supported Python or on VERSIONS=
+	@$(RUN_TESTS) $(VERSIONS:%=python-%)
+
+test-faults: | tools ### scripted faults on real servers, tests that wait, and the previous release beside this one
 	@$(STAGE) --begin
 	@$(MAKE) --no-print-directory $(VENV)/installed $(VENV)/dev-tools
 	@$(MAKE) --no-print-directory previous-release $(GO_ON)
@@ -72,40 +87,47 @@ test-faults: | tools ## scripted faults on real servers, tests that wait, and th
 	@$(STAGE) --report
 	@echo "== make test-faults passed"
 
-test-full: | tools ## before a release: the slow deterministic tests, such as the browser, foreign suites and other Pythons
+FULL_GROUPS := slow-rust slow no-server lowest-versions newest-python free-threaded
+TIMING_GROUPS := timing-rust timing-alone timing simulators
+PLATFORMS := windows arm musl
+
+# .ci/run tests the oldest and the newest Python.
+release: | tools ## every check of a release that .ci/run does not make; a second run resumes; PLATFORMS= leaves those out
+	@tools/release full-builds clippy lint-rust cross-check hot-path \
+	  $(addprefix group-,previous-tests python-3.12 python-3.13 $(FULL_GROUPS) $(TIMING_GROUPS)) \
+	  release-check $(PLATFORMS:%=platform-%)
+
+test-full: | tools ### the slow deterministic tests, such as the browser, foreign suites and other Pythons
 	@$(STAGE) --begin
-	@$(MAKE) $(IN_PARALLEL) dist/.built clippy lint-rust cross-check target/free-threaded/installed $(VENV)/uwsgi
-	@$(MAKE) --no-print-directory rust-tests
-	@$(MAKE) --no-print-directory previous-release $(GO_ON)
-	@$(MAKE) --no-print-directory $(VENV)/docs-tools $(VENV)/installed
-	@$(STAGE) "the hot path uses no code of the simulators" tools/check-hot-path $(GO_ON)
-	@$(RUN_TESTS) slow-rust slow no-server lowest-versions newest-python free-threaded $(GO_ON)
+	@$(MAKE) --no-print-directory full-builds
+	@$(MAKE) $(IN_PARALLEL) clippy lint-rust cross-check hot-path
+	@$(RUN_TESTS) $(FULL_GROUPS) $(GO_ON)
 	@$(STAGE) --report
 	@echo "== make test-full passed"
 
-test-timing: | tools ## bounds on time, random faults and fresh simulator seeds; needs an idle machine
+test-timing: | tools ### bounds on time, random faults and fresh simulator seeds; needs an idle machine
 	@$(STAGE) --begin
 	@$(MAKE) $(IN_PARALLEL) dist/.built rust-tests $(VENV)/dev-tools
 	@$(MAKE) --no-print-directory $(VENV)/installed
-	@$(RUN_TESTS) timing-rust timing-alone timing simulators $(GO_ON)
+	@$(RUN_TESTS) $(TIMING_GROUPS) $(GO_ON)
 	@$(STAGE) --report
 	@echo "== make test-timing passed"
 
-test-left-out: target/quick-package/installed $(VENV)/dev-tools ## after an installation, run what `make test` left out
+test-left-out: target/quick-package/installed $(VENV)/dev-tools ### after an installation, run what `make test` left out
 	@$(RUN_TESTS) left-out
-test-no-server: $(VENV)/installed $(VENV)/dev-tools ## the part of test-full that runs as on a machine without a server
+test-no-server: $(VENV)/installed $(VENV)/dev-tools ### the part of test-full that runs as on a machine without a server
 	@tools/run-tests no-server
-test-as-on-macos: $(VENV)/installed $(VENV)/dev-tools ## the tests of forks, subprocesses and socket paths, under imitated rules of macOS
+test-as-on-macos: $(VENV)/installed $(VENV)/dev-tools ### the tests of forks, subprocesses and socket paths, under imitated rules of macOS
 	@tools/platforms/as-on-macos $(RUN_TESTS) forks
-test-platforms: $(VENV)/installed ## before a release: Windows under Wine, ARM under QEMU, and linking with musl
+test-platforms: $(VENV)/installed ### Windows under Wine, ARM under QEMU, and linking with musl
 	@$(STAGE) --begin
-	@for platform in windows arm musl; do $(WITH_SERVER) $(STAGE) $$platform tools/platforms/$$platform $(GO_ON); done
+	@$(MAKE) --no-print-directory --keep-going $(PLATFORMS:%=platform-%) $(GO_ON)
 	@$(STAGE) --report
 	@echo "== make test-platforms passed"
-test-free-threaded: target/free-threaded/installed ## the part of test-full that runs without the GIL; needs python3.14t
+test-free-threaded: target/free-threaded/installed ### the part of test-full that runs without the GIL; needs python3.14t
 	@$(RUN_TESTS) free-threaded
 lint: lint-python rustfmt clippy lint-rust ## formatting, lints and types only
-cross-check: | tools ## type-check the extension for macOS and Windows
+cross-check: | tools ### type-check the extension for macOS and Windows
 	@tools/cross-check aarch64-apple-darwin x86_64-pc-windows-msvc
 
 SUITE := peers
@@ -114,17 +136,17 @@ BENCH_NEEDS_celery := $(VENV)/dev-tools
 bench: $(VENV)/installed $(BENCH_NEEDS_$(SUITE)) ## compare the speed with peers; benches/README.md lists each SUITE=, and BENCH= passes options
 	@$(WITH_SERVER) tools/bench $(SUITE) $(BENCH)
 
-simulate: $(VENV)/installed ## run the seeded fault simulation; SEEDS=1000000 for a long run
+simulate: $(VENV)/installed ### run the seeded fault simulation; SEEDS=1000000 for a long run
 	@$(BIN)/python -m distributed_consistent_cache simulate --seeds $(or $(SEEDS),10000) --first-seed $(or $(FIRST_SEED),0)
-faults: $(VENV)/installed $(VENV)/dev-tools ## inject faults into real servers (kill, pause, flush, partition); MINUTES=30
+faults: $(VENV)/installed $(VENV)/dev-tools ### inject faults into real servers (kill, pause, flush, partition); MINUTES=30
 	@PYTHONPATH=tests_py $(WITH_SERVER) $(BIN)/python -m faults $(or $(SCENARIOS),fleet-random) --long --minutes $(or $(MINUTES),30) --seed $(or $(SEED),1)
-collide: tools ## run Rust tests and the simulator with 3-bit key hashes, so that keys collide
+collide: tools ### run Rust tests and the simulator with 3-bit key hashes, so that keys collide
 	@tools/collide $(or $(FIRST_SEED),0) $(or $(SEEDS),1000)
-mutants: $(VENV)/dev-tools ## mutation testing: break one rule at a time and expect a failure; most mutants share one build
+mutants: $(VENV)/dev-tools ### mutation testing: break one rule at a time and expect a failure; most mutants share one build
 	@$(WITH_SERVER) $(BIN)/python tests_rs/mutants.py $(MUTANTS)
-sanitize: ## run the tests of the heap under AddressSanitizer; needs nightly Rust
+sanitize: ### run the tests of the heap under AddressSanitizer; needs nightly Rust
 	@tools/sanitize
-fuzz: ## fuzz the nodes and the decoders; needs nightly Rust and cargo-fuzz
+fuzz: ### fuzz the nodes and the decoders; needs nightly Rust and cargo-fuzz
 	@tools/fuzz
 
 docs: $(VENV)/docs-tools ## build the documentation site into target/site; it can be read offline
@@ -132,9 +154,10 @@ docs: $(VENV)/docs-tools ## build the documentation site into target/site; it ca
 	@NO_MKDOCS_2_WARNING=1 $(BIN)/python -m mkdocs build --quiet
 wheel: dist/.built ## build the release wheel into dist
 	@ls dist/*.whl
-release-check: $(VENV)/build-tools ## build the release files and test them on every CPython found
-	@$(INSTALL) --group release && $(BIN)/python tools/release_check.py
-constraints: $(VENV)/made ## pin the newest versions of the test, lint and docs tools in constraints.txt
+release-check: dist/.built ### build the release files and test them on every CPython found
+	@$(INSTALL) --group release
+	@$(WITH_SERVER) $(STAGE) "the release files" bash -c 'source tools/cargo-settings && $(BIN)/python tools/release_check.py'
+constraints: $(VENV)/made ### pin the newest versions of the test, lint and docs tools in constraints.txt
 	@tools/constraints
 clean: ## remove everything that was built, including .venv
 	rm -rf python/*/*.so target fuzz/target dist $(VENV) .hypothesis .mypy_cache .pytest_cache .ruff_cache
@@ -155,13 +178,22 @@ lint-rust: | tools
 	@$(STAGE) "cargo check: each feature alone" tools/check-features
 	@$(STAGE) "cargo check: the fuzz targets" \
 	  cargo check --quiet --manifest-path fuzz/Cargo.toml --no-default-features --target-dir target
+hot-path: dist/.built
+	@$(STAGE) "the hot path uses no code of the simulators" tools/check-hot-path $(LINT_GO_ON)
+group-%:
+	@$(RUN_TESTS) $*
+platform-%:
+	@$(WITH_SERVER) $(STAGE) $* tools/platforms/$*
+full-builds:
+	@$(MAKE) $(IN_PARALLEL) dist/.built target/free-threaded/installed $(VENV)/uwsgi
+	@$(MAKE) --no-print-directory rust-tests previous-release $(VENV)/docs-tools $(VENV)/installed
 # After the lints, because stubtest and mypy share a cache.
 test-package: $(TEST_BUILD) lint-python
 	@EXTENSION=$(EXTENSION) tools/run-tests package $(LINT_GO_ON)
 rust-tests: $(VENV)/made
 	@tools/build tests
 # It copies the dependencies of our builds, so no other build may write to them meanwhile. Most tests can do without it.
-previous-release: target/released/ff2f84e/installed
+previous-release: target/released/$(PREVIOUS_RELEASE)/installed
 
 tools:
 	@tools/prerequisites

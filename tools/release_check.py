@@ -7,7 +7,7 @@
     crates ----> licences, third-party notices, security advisories
 
 The summary has a line for each check: passed, failed, or left out because a tool or the network is unavailable.
-With wheels as arguments, it checks those and builds none.
+It reuses the wheels that `make` has built. With wheels as arguments, it checks only those.
 """
 
 import os
@@ -32,9 +32,9 @@ PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
 NOTICES = ROOT / "THIRD-PARTY.txt"
 
 OUT = ROOT / "target/release-check"
-DIST, REBUILT, UNPACKED, WITHOUT_GIL = (OUT / name for name in ("dist", "rebuilt", "unpacked", "without-gil"))
+DIST, REBUILT, UNPACKED = (OUT / name for name in ("dist", "rebuilt", "unpacked"))
 
-# These run on every CPython. The test targets of `make` run the whole suite on one.
+# These run on every CPython. The test targets of `make` run the other tests.
 SMOKE_TESTS = [
     "tests_py/contract/test_newest_wins.py",
     "tests_py/contract/test_values.py",
@@ -47,6 +47,7 @@ SMOKE_TESTS = [
     "tests_py/runtime/interpreter/test_gil.py",
     "tests_py/runtime/interpreter/test_parallel_reads.py",
 ]
+EVERYDAY = "not slow and not fault and not timing"
 TEST_TOOLS = [
     needed for needed in PROJECT["dependency-groups"]["test"] if str(needed).startswith(("hypothesis", "pytest"))
 ]
@@ -58,7 +59,6 @@ SHT_SYMTAB = 2
 CARGO_DENY_VERSION = "0.19.0"
 
 PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check")
-MATURIN = ("maturin", "build", "--quiet", "--locked")
 
 
 class FailedError(Exception):
@@ -142,9 +142,9 @@ def sdist() -> str:
 
 
 def wheel() -> str:
-    """Build the wheel as `make wheel` does."""
-    run(*MATURIN, "--release", "--out", DIST, "--interpreter", sys.executable)
-    (built,) = DIST.glob("*.whl")
+    """Take the wheel of `make wheel`, which the other checks have tested."""
+    (built,) = ROOT.glob("dist/*.whl")
+    shutil.copy(built, DIST)
     return f"{built.name}, {built.stat().st_size / 1e6:.1f} MB"
 
 
@@ -222,16 +222,18 @@ def installed(built: Path, version: str, python: Path | None) -> str:
 
     fetch(*pip, "--constraint", ROOT / "constraints.txt", *TEST_TOOLS)
     (sources,) = UNPACKED.iterdir()
-    return f"the demo, and {last_line(run(environment / 'bin/python', '-m', 'pytest', *SMOKE_TESTS, cwd=sources))}"
+    output = run(environment / "bin/python", "-m", "pytest", "-n", 4, "-m", EVERYDAY, *SMOKE_TESTS, cwd=sources)
+    return f"the demo, and {last_line(output)}"
 
 
 def without_gil(built: Path | None = None) -> str:
-    """Test a cp314t wheel on free-threaded Python. By default, build an unoptimised one."""
+    """Test a cp314t wheel on free-threaded Python. By default, it is the unoptimised one of `make test-full`."""
     found = (python for version, python in pythons(without_gil=True).items() if version.startswith("3.14."))
-    python = next(found, None) or conda("python-freethreading=3.14") / "python"
+    python = shutil.which(os.environ.get("PYTHON_FREE_THREADED", "")) or next(found, None)
+    python = Path(python or conda("python-freethreading=3.14") / "python")
     if built is None:
-        run(*MATURIN, "--profile", "unoptimised", "--out", WITHOUT_GIL, "--interpreter", python)
-        (built,) = WITHOUT_GIL.glob("*.whl")
+        run("make", "target/free-threaded/installed", f"PYTHON_FREE_THREADED={python}")
+        (built,) = ROOT.glob("target/free-threaded/wheel/*.whl")
     return f"{built.name}: {installed(built, 'without-gil', python)}"
 
 
@@ -248,6 +250,8 @@ def check(name: str, work: Callable[..., str], *args: object) -> None:
         outcome, detail = "passed", work(*args)
     except LeftOutError as error:
         outcome, detail = "left out", str(error)
+        with Path(os.environ.get("LEFT_OUT") or os.devnull).open("a", encoding="utf-8") as file:
+            print(f"== left out: {name}: {detail}", file=file)
     except FailedError as error:
         print(error, flush=True)
         outcome, detail = "FAILED", last_line(error)
@@ -260,9 +264,7 @@ def main() -> int:
     # maturin and the checkers are in this Python's environment. pip's build reuses the compiled crates.
     os.environ["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     os.environ.setdefault("CARGO_TARGET_DIR", str(ROOT / "target"))
-    # It would override the interpreter of each build, and give the free-threaded wheel the wrong ABI.
-    os.environ.pop("PYO3_CONFIG_FILE", None)
-    for folder in (DIST, REBUILT, UNPACKED, WITHOUT_GIL):
+    for folder in (DIST, REBUILT, UNPACKED):
         shutil.rmtree(folder, ignore_errors=True)
 
     wheels = [Path(name).resolve() for name in sys.argv[1:]]

@@ -48,6 +48,7 @@ jobs:
       - if: runner.os == 'macOS'
         run: brew install valkey
       - run: make test-left-out PYTHON=python
+      - run: make test-extended PYTHON=python
       - run: make clippy PYTHON=python
       - run: make test-faults PYTHON=python
       - run: make docs PYTHON=python

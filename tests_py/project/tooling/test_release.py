@@ -1,0 +1,89 @@
+"""`make release` checks one commit, and resumes after a failure."""
+
+import os
+import re
+import shutil
+import subprocess
+
+import pytest
+
+from support.paths import ROOT
+
+pytestmark = pytest.mark.skipif(not shutil.which("git"), reason="it needs git")
+
+MAKEFILE = """
+builds first second third:
+\t@echo ran $@
+\t@test ! -e target/break-$@
+partial:
+\t@echo "== left out: the browser" >>target/stages/left-out
+editing:
+\t@echo >>Makefile
+"""
+
+
+class Clone:
+    def __init__(self, folder):
+        self.folder = folder
+        (folder / "target").mkdir()
+        (folder / "tools").symlink_to(ROOT / "tools")
+        (folder / "Makefile").write_text(MAKEFILE)
+        (folder / ".gitignore").write_text("target\n")
+
+        self.run("git", "init")
+        self.commit()
+
+    def run(self, *command):
+        environment = os.environ | {"MAKEFLAGS": "", "GIT_CONFIG_GLOBAL": os.devnull}
+        return subprocess.run(
+            command, cwd=self.folder, env=environment, capture_output=True, text=True, timeout=60, check=False
+        )
+
+    def commit(self):
+        self.run("git", "add", ".")
+        self.run(
+            "git", "-c", "user.name=test", "-c", "user.email=", "commit", "--allow-empty", "-mx"
+        ).check_returncode()
+
+    def release(self, checks="first second third"):
+        """The exit code, and the targets that ran."""
+        done = self.run("tools/release", "builds", *checks.split())
+        return done.returncode, re.findall(r"(?m)^ran (.*)", done.stdout)
+
+
+@pytest.fixture
+def clone(tmp_path):
+    return Clone(tmp_path)
+
+
+def test_second_run_repeats_only_the_failed_check(clone):
+    (clone.folder / "target/break-second").touch()
+    assert clone.release() == (1, ["builds", "first", "second", "third"])
+
+    (clone.folder / "target/break-second").unlink()
+    assert clone.release() == (0, ["builds", "second"])
+
+
+def test_new_commit_gets_every_check(clone):
+    clone.release()
+    clone.commit()
+
+    assert clone.release() == (0, ["builds", "first", "second", "third"])
+
+
+def test_failed_build_stops_the_run(clone):
+    (clone.folder / "target/break-builds").touch()
+
+    assert clone.release() == (2, ["builds"])
+
+
+def test_edit_stops_the_run_and_voids_the_running_check(clone):
+    assert clone.release("editing first") == (1, ["builds"])
+    assert clone.release() == (1, [])
+    assert not list(clone.folder.glob("target/**/passed"))
+
+
+def test_resumed_run_still_lists_what_was_left_out(clone):
+    clone.release("partial")
+
+    assert "left out: the browser" in clone.run("tools/release", "builds", "partial").stdout
