@@ -29,7 +29,7 @@ from support.styles import style_fixture  # noqa: F401 - a fixture
 
 
 class Engine(ABC):
-    """Makes caches for one test, with three places for entries, each of which is in two unless `replicas` says more.
+    """Makes caches for one test, with three places for entries, each of which is in at least two.
 
     Arguments are those that every engine has: replicas, write_quorum, read_quorum, default_ttl, serializer, decode,
     compression, signing_key, clock.
@@ -127,6 +127,18 @@ class Fleet(Remote):
         return servers.three()
 
 
+class RecommendedFleet(Fleet):
+    """The fleet of docs/production.md: three zones, three replicas, and writes to a majority."""
+
+    name = "recommended-fleet"
+
+    def connect(self, **arguments: Any) -> Cache[Any]:
+        urls = ",".join(f"{server.url}?zone={zone}" for server, zone in zip(self.primaries(), "abc", strict=True))
+        recommended = {"replicas": 3, "write_quorum": "majority"}
+        query = "".join(f"&{name}={value}" for name, value in recommended.items() if name not in arguments)
+        return Cache.connect(urls + query, **arguments)
+
+
 class Deployment(Remote):
     """Servers that replicate by themselves. The client writes one replica, so a test's `replicas` is left out."""
 
@@ -206,7 +218,7 @@ class AwaitingCluster(Awaiting):
     name, of = "cluster-awaited", Cluster
 
 
-ENGINES: list[Any] = [Embedded, Fleet]
+ENGINES: list[Any] = [Embedded, Fleet, RecommendedFleet]
 
 # The tests of what methods do, and not of what else a `Cache` is to Python, or of what becomes of its values.
 AWAITED: list[Any] = [AwaitingEmbedded, AwaitingFleet]

@@ -16,7 +16,7 @@ LAST = 2**63 - 1
 
 @pytest.fixture
 def cache(make_cache: MakeCache) -> Cache:
-    """Two copies, two entries and the memory of a third."""
+    """Two entries, and the tombstone of a third."""
     cache = make_cache()
     cache.put_many({"a": 1, "b": "two"}, 10)
     cache.remove("gone", 10)
@@ -131,9 +131,10 @@ def test_a_float_timestamp_is_a_type_error_that_shows_the_conversion(cache: Cach
     check_refused(cache, state, WITH_A_TIMESTAMP, 1.0, TypeError, message)
 
 
-@pytest.mark.parametrize("quorum", [0, 3, 256, 2**70, -1])
-def test_a_quorum_beyond_the_replicas_is_a_value_error(quorum: int, cache: Cache, state: State) -> None:
-    message = rf"^(read|write)_quorum is {quorum}, but must be from 1 to 2; nothing was done$"
+@pytest.mark.parametrize("quorum", [0, "one more", 256, 2**70, -1])
+def test_a_quorum_beyond_the_replicas_is_a_value_error(quorum: int | str, cache: Cache, state: State) -> None:
+    quorum = cache.replicas + 1 if quorum == "one more" else quorum
+    message = rf"^(read|write)_quorum is {quorum}, but must be from 1 to {cache.replicas}; nothing was done$"
     check_refused(cache, state, WITH_A_QUORUM, quorum, ValueError, message)
 
 
