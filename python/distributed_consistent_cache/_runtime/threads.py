@@ -73,10 +73,10 @@ def log_raised(message: str, error: BaseException | None = None) -> None:
     logger.handle(record)
 
 
-def log_queued(name: str, level_name: str, message: str) -> None:
-    """Log a record of a native thread. The main thread calls this between any two of its instructions.
+def log_background(name: str, level_name: str, message: str) -> None:
+    """Log a record of a background thread. This runs between any two instructions of the program's threads.
 
-    It may be iterating over all loggers then, as `Logger.setLevel` does. So a missing logger is not registered: the
+    One of them may be iterating over all loggers, as `Logger.setLevel` does. So a missing logger is not registered: the
     record goes to the handlers that it would inherit.
     """
     loggers = logging.root.manager.loggerDict

@@ -11,9 +11,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use pyo3::exceptions::PyKeyboardInterrupt;
 use pyo3::prelude::*;
 
-use super::interpreter;
 use super::package::PackageModule;
 use super::unwinding::Run;
+use super::{interpreter, own_threads};
 use crate::simulation::seeds;
 use dcc_core::model::escape::EscapedInFull;
 use dcc_core::system::block_on::has_scheduler;
@@ -23,7 +23,7 @@ use dcc_core::system::stack;
 /// The queue's limit. Non-Python threads log little.
 const QUEUE_MAX: usize = 256;
 
-static QUEUE: Mutex<VecDeque<QueuedRecord>> = Mutex::new(VecDeque::new());
+static QUEUE: Mutex<VecDeque<BackgroundRecord>> = Mutex::new(VecDeque::new());
 /// Exceptions that signal handlers raised during logging.
 static RAISED: Mutex<Vec<PyErr>> = Mutex::new(Vec::new());
 
@@ -49,22 +49,30 @@ pub(crate) fn in_child(is_consistent: bool) {
     LOGGING_THREADS.store(0, Ordering::SeqCst);
 }
 
-/// A record queued for the main thread.
-struct QueuedRecord {
+/// A record of one of our threads, or one that waits for the main thread.
+struct BackgroundRecord {
     level: log::Level,
     target: String,
     text: String,
 }
 
-impl QueuedRecord {
+impl BackgroundRecord {
     /// Bypasses pyo3-log, which would register a new logger in the middle of the main thread's code.
     fn log(&self, py: Python<'_>) -> PyResult<()> {
         let name = self.target.replace("::", ".");
         let text = EscapedInFull(&self.text).to_string();
 
         let threads = PackageModule::Threads.get(py)?;
-        threads.run_method("log_queued", (name, self.level.as_str(), text))?;
+        threads.run_method("log_background", (name, self.level.as_str(), text))?;
         Ok(())
+    }
+
+    fn log_or_enqueue(self) {
+        if may_run_handlers() {
+            run_handlers(|py| self.log(py).unwrap_or_else(|error| error.restore(py)));
+        } else {
+            enqueue(self);
+        }
     }
 }
 
@@ -148,15 +156,16 @@ impl log::Log for PythonLogger {
             return;
         }
 
-        if may_run_handlers() {
-            run_handlers(|_| self.log_escaped(record));
-        } else {
-            enqueue(QueuedRecord {
-                level: record.level(),
-                target: record.target().to_owned(),
-                text: record.args().to_string(),
-            });
+        if may_run_handlers() && !own_threads::is_own() {
+            return run_handlers(|_| self.log_escaped(record));
         }
+
+        let background = BackgroundRecord {
+            level: record.level(),
+            target: record.target().to_owned(),
+            text: record.args().to_string(),
+        };
+        background.log_or_enqueue();
     }
 
     fn flush(&self) {
@@ -182,7 +191,7 @@ fn run_handlers(log: impl FnOnce(Python<'_>)) {
 }
 
 #[cold]
-fn enqueue(queued: QueuedRecord) {
+fn enqueue(queued: BackgroundRecord) {
     let mut queue = QUEUE.lock();
     if queue.len() == QUEUE_MAX {
         queue.pop_front();
@@ -198,11 +207,7 @@ pub(crate) fn flush_queue() {
     // Do not hold the lock while Python code runs.
     let queued = std::mem::take(&mut *QUEUE.lock());
     for record in queued {
-        if may_run_handlers() {
-            run_handlers(|py| record.log(py).unwrap_or_else(|error| error.restore(py)));
-        } else {
-            enqueue(record);
-        }
+        record.log_or_enqueue();
     }
 }
 

@@ -6,11 +6,24 @@
 //!
 //! Other threads get no handler, because their program may join them after Python has ended.
 
+use std::cell::Cell;
+
 use pyo3::prelude::*;
 
-/// Makes this thread wait for ever if Python ends it at exit.
+thread_local! {
+    static IS_OWN: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Whether this is one of our Python threads.
+pub(crate) fn is_own() -> bool {
+    IS_OWN.get()
+}
+
+/// Marks this thread as ours, and makes it wait for ever if Python ends it at exit.
 #[pyfunction(name = "_park_at_exit")]
 pub(crate) fn park_at_exit() {
+    IS_OWN.set(true);
+
     // musl, macOS and Windows end a thread without unwinding.
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     glibc::register();

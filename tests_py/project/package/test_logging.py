@@ -262,6 +262,29 @@ def test_record_of_a_background_thread_does_not_break_an_iteration_over_the_logg
     assert run_program(program) == f"WARNING {NAME}.wire.link\n"
 
 
+def test_record_of_a_callback_does_not_break_an_iteration_over_the_loggers(run_program):
+    program = f"""
+        import logging, logging.handlers, threading
+        from distributed_consistent_cache import Cache
+        from support.helpers import wait_until
+
+        handler = logging.handlers.BufferingHandler(1000)
+        logging.getLogger({NAME!r}).addHandler(handler)
+        logging.getLogger({NAME!r}).setLevel("INFO")
+        cache = Cache(3, gossip_interval=None)
+        is_iterating = threading.Event()
+        cache.on_event(lambda _: is_iterating.wait(60) and cache.sync())
+        cache.fail_node(0)
+        handler.flush()
+
+        for _ in logging.root.manager.loggerDict:
+            is_iterating.set()
+            wait_until(lambda: handler.buffer)
+        print(handler.buffer[0].name)
+    """
+    assert run_program(program) == f"{NAME}.embedded.cluster.rounds\n"
+
+
 @pytest.mark.fault
 @outside.needs("server")
 def test_a_process_logs_what_the_background_thread_queued_during_its_exit_and_ends(run_program: RunProgram) -> None:
