@@ -1,7 +1,8 @@
 """A pytest plugin that keeps tests from disturbing each other. An open cache has threads that log and use servers.
 
 Invariant: no cache outlives its module, and no earlier test's cache is open while a test reads the log. Dropping a
-cache closes it, so only one that is still referred to needs a `close()`.
+cache closes it, so only one that is still referred to needs a `close()`. A cache that is made on import must be a
+global of its test module, and idle until that runs.
 """
 
 import contextlib
@@ -21,12 +22,26 @@ from distributed_consistent_cache.contrib._shared import Shared
 # A hang guard: a thread that is about to end, such as a background refresh, still refers to its cache.
 WAIT_SECONDS = 20.0
 
+# Made on import, and no global of a test module.
+_ownerless: list[Cache[Any]] = []
+
+
+def _open_among(objects: Iterable[Any]) -> list[Cache[Any]]:
+    # `isinstance` would evaluate lazy objects, such as Django's settings.
+    return [found for found in objects if issubclass(type(found), Cache) and not found.closed]
+
 
 def open_caches(others: Iterable[object] = ()) -> list[Cache[Any]]:
     """The open caches that were made after the tests were collected, and those among `others`."""
     gc.collect()
-    # `isinstance` would evaluate lazy objects, such as Django's settings.
-    return [found for found in (*gc.get_objects(), *others) if issubclass(type(found), Cache) and not found.closed]
+    return _open_among((*gc.get_objects(), *others))
+
+
+def pytest_collection_finish() -> None:
+    """The `gc.freeze()` in conftest.py follows, which hides every object from later searches."""
+    modules = [module for name, module in sys.modules.copy().items() if name.rpartition(".")[2].startswith("test_")]
+    owned = {id(value) for module in modules for value in vars(module).values()}
+    _ownerless[:] = [cache for cache in _open_among(gc.get_objects()) if id(cache) not in owned]
 
 
 def _drop_logged_exceptions() -> None:
@@ -76,6 +91,12 @@ def pytest_runtest_teardown(item: pytest.Item) -> None:
     getattr(item, "funcargs", {}).clear()
     for name in ("last_exc", "last_type", "last_value", "last_traceback"):
         vars(sys).pop(name, None)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _imports_open_no_caches() -> None:
+    if _ownerless:
+        pytest.fail(f"an import opened these caches; make each a fixture: {_ownerless}", pytrace=False)
 
 
 @pytest.fixture(scope="module", autouse=True)

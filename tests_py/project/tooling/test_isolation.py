@@ -46,6 +46,13 @@ def test_only_the_module_that_leaves_a_cache_open_fails(run_modules, source):
     assert "2 passed, 1 error" in output
 
 
+def test_cache_that_an_import_keeps_in_another_object_is_refused(run_modules):
+    output = run_modules("kept.append(Cache())\ndef test_a(): pass")
+
+    assert "an import opened these caches; make each a fixture: [<Cache" in output
+    assert "1 error" in output
+
+
 def test_log_is_not_read_while_an_earlier_cache_is_open(run_modules):
     output = run_modules("def test_a(): kept.append(Cache())\ndef test_b(caplog): pass")
 
