@@ -21,9 +21,11 @@ pytestmark = [outside.needs("server"), pytest.mark.slow]
 
 # SIGTERM has it begin anew, unless it is told to end. It has two workers, and both have answered by then: one that is
 # told while it imports the program goes on without it.
+PYTHON = shlex.quote(sys.executable)
 UWSGI = (
-    f"{Path(sys.executable).with_name('uwsgi')} --home {sys.prefix} --master --processes 2 --enable-threads "
-    "--die-on-term --http-socket 127.0.0.1:{} --module gunicorn_app:application"
+    f"{shlex.quote(str(Path(sys.executable).with_name('uwsgi')))} --home {shlex.quote(sys.prefix)} "
+    "--master --processes 2 --enable-threads --die-on-term --http-socket 127.0.0.1:{} "
+    "--module gunicorn_app:application"
 )
 
 
@@ -36,15 +38,15 @@ def _examples_on_path(monkeypatch: pytest.MonkeyPatch) -> None:
     "command",
     [
         pytest.param(
-            f"{sys.executable} -m gunicorn --workers 3 --bind 127.0.0.1:{{}} gunicorn_app:application",
+            f"{PYTHON} -m gunicorn --workers 3 --bind 127.0.0.1:{{}} gunicorn_app:application",
             marks=outside.needs("gunicorn"),
         ),
         pytest.param(
-            f"{sys.executable} -m gunicorn --preload --workers 3 --bind 127.0.0.1:{{}} gunicorn_app:application",
+            f"{PYTHON} -m gunicorn --preload --workers 3 --bind 127.0.0.1:{{}} gunicorn_app:application",
             marks=outside.needs("gunicorn"),
         ),
         pytest.param(
-            f"{sys.executable} -m uvicorn --workers 3 --port {{}} uvicorn_app:application",
+            f"{PYTHON} -m uvicorn --workers 3 --port {{}} uvicorn_app:application",
             marks=outside.needs("uvicorn"),
         ),
         pytest.param(UWSGI, marks=outside.needs("uwsgi"), id="uwsgi"),

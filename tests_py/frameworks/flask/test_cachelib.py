@@ -137,8 +137,8 @@ def test_the_workers_of_the_example_share_reports_and_sessions(tmp_path: Path) -
             answers.append(json.load(answer))
         return len({answer["answered_by"] for answer in answers}) > 1
 
-    command = f"-m gunicorn --workers 4 --pythonpath {EXAMPLE} --bind 127.0.0.1:{port} app:app"
-    with runs([sys.executable, *command.split()], tmp_path) as output:
+    command = f"-m gunicorn --workers 4 --bind 127.0.0.1:{port} app:app"
+    with runs([sys.executable, *command.split(), "--pythonpath", str(EXAMPLE)], tmp_path) as output:
         wait_until(several_have_answered, seconds=60)
         assert len({answer["report"]["made_by"] for answer in answers}) == 1, output.read_text()
         assert [answer["visits"] for answer in answers] == list(range(1, len(answers) + 1))

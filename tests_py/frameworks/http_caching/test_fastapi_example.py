@@ -25,8 +25,8 @@ EXAMPLE = EXAMPLES / "fastapi"
 @outside.needs("server")
 def test_workers_share_a_result_until_it_is_invalidated(tmp_path: Path) -> None:
     port = free_port()
-    command = f"{sys.executable} -m uvicorn --workers 4 --port {port} --app-dir {EXAMPLE} app:app"
-    with runs(command.split(), tmp_path) as output:
+    command = f"-m uvicorn --workers 4 --port {port} app:app"
+    with runs([sys.executable, *command.split(), "--app-dir", str(EXAMPLE)], tmp_path) as output:
         wait_until(lambda: ask(port, "products/7") is not None, seconds=60)
         pages: list[dict[str, Any]] = []
 
