@@ -17,7 +17,10 @@ HEADER = "# How many cases of each test `make test` runs. `make test-full` runs 
 ALWAYS_WHOLE = ("mission/", "compat/")
 # The main tests of their features, which keep a case whatever it costs.
 ALWAYS_ONE = {
+    "test_a_limit_stays_exact_when_a_zone_dies",
+    "test_django_keeps_sessions_and_undoes_a_set_with_its_transaction",
     "test_each_kind_of_lock_makes_reads_current",
+    "test_flask_site_caches_views_and_functions_and_keeps_sessions",
     "test_locks_counters_and_strict_quorums_need_a_replica",
     "test_native_key_equals_the_python_key",
     "test_puts_and_removes_during_an_outage_are_served_and_handed_back",
@@ -36,7 +39,7 @@ def cases(report: Path) -> Iterator[Case]:
         parts = case.attrib["classname"].split(".")[1:]
         folders_and_module = [part for part in parts if not part[0].isupper()]
         classes = parts[len(folders_and_module) :]
-        if folders_and_module:
+        if folders_and_module and case.find("skipped") is None:
             name = "::".join([*classes, case.attrib["name"]])
             yield Case("/".join(folders_and_module) + ".py", name, float(case.attrib["time"]))
 

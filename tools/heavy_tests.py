@@ -16,7 +16,9 @@ SHARE = 0.05
 
 
 def must_stay(file: str, name: str) -> bool:
-    return file.startswith((*ALWAYS_WHOLE, "contract/")) or "threads" in file or name.partition("[")[0] in ALWAYS_ONE
+    test = name.partition("[")[0]
+    is_of_threads = any(word in f"{file}::{test}" for word in ("threads", "parallel_read"))
+    return file.startswith((*ALWAYS_WHOLE, "contract/")) or is_of_threads or test in ALWAYS_ONE
 
 
 def main(report: Path) -> None:
