@@ -17,6 +17,11 @@ EXPECTED = tomllib.loads((TESTS / "releases/expected_failures.toml").read_text(e
 own_backends = runpy.run_path(str(TESTS / "support/isolation.py"))["own_backends"]
 
 
+def pytest_configure(config: pytest.Config) -> None:
+    # The selection names this mark, which 0.7.0 lacks.
+    config.addinivalue_line("markers", "extended: not an everyday test")
+
+
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         case = item.nodeid.removeprefix("tests_py/")

@@ -15,8 +15,14 @@ MAKEFILE = """
 builds first second third:
 \t@echo ran $@
 \t@test ! -e target/break-$@
-partial:
+partial: missing
+\t@tools/stage others true
+missing:
+\t@echo ran $@
 \t@echo "== left out: the browser" >>target/stages/left-out
+seeds:
+\t@echo ran $$FIRST_SEED
+\t@false
 editing:
 \t@echo >>Makefile
 """
@@ -34,7 +40,7 @@ class Clone:
         self.commit()
 
     def run(self, *command):
-        environment = os.environ | {"MAKEFLAGS": "", "GIT_CONFIG_GLOBAL": os.devnull}
+        environment = os.environ | {"MAKEFLAGS": "", "FIRST_SEED": "", "GIT_CONFIG_GLOBAL": os.devnull}
         return subprocess.run(
             command, cwd=self.folder, env=environment, capture_output=True, text=True, timeout=60, check=False
         )
@@ -84,6 +90,20 @@ def test_edit_stops_the_run_and_voids_the_running_check(clone):
 
 
 def test_resumed_run_still_lists_what_was_left_out(clone):
-    clone.release("partial")
+    assert clone.release("partial") == (0, ["builds", "missing"])
 
     assert "left out: the browser" in clone.run("tools/release", "builds", "partial").stdout
+
+
+def test_check_that_was_left_out_whole_fails_and_is_repeated(clone):
+    assert clone.release("missing first") == (1, ["builds", "missing", "first"])
+    assert clone.release("missing first") == (1, ["builds", "missing"])
+
+
+def test_seeds_change_only_with_the_commit(clone):
+    _, (_, seed) = clone.release("seeds")
+    assert clone.release("seeds") == (1, ["builds", seed])
+
+    clone.commit()
+    _, (_, next_seed) = clone.release("seeds")
+    assert int(next_seed) != int(seed)
