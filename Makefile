@@ -23,7 +23,8 @@ SOURCES := Cargo.toml .cargo/config.toml $(wildcard Cargo.lock) pyproject.toml $
 
 # After `make demo`, the Python tests use its wheel. Otherwise they use the test build, which has assertions on.
 EXTENSION := $(if $(shell find $(SOURCES) -newer $(VENV)/installed 2>&1),assertions,wheel)
-TEST_BUILD := $(if $(filter wheel,$(EXTENSION)),$(VENV)/installed rust-tests,target/quick-package/installed)
+PACKAGE := $(if $(filter wheel,$(EXTENSION)),$(VENV),target/quick-package)/installed
+TEST_BUILD := $(PACKAGE) $(if $(filter wheel,$(EXTENSION)),rust-tests)
 
 # cargo asks this interpreter what to link against.
 export PYO3_PYTHON := $(abspath $(BIN)/python)
@@ -46,7 +47,7 @@ IN_PARALLEL := --no-print-directory --jobs=3 PARALLEL=1 LINT_GO_ON='$(GO_ON)'
 # `make help` lists the targets with two hash signs, and `make help-all` also those with three.
 help help-all:
 	@sed -n -E 's/^([a-z-]+):.* ##$(if $(filter help-all,$@),+) (.*)/\1|\2/p' Makefile | awk -F '|' '{ printf "make %-19s %s\n", $$1, $$2 }'
-	@echo "To list the targets for single checks:  make help-all"
+	@$(if $(filter help,$@),echo "To list the targets for single checks:  make help-all")
 	@echo "To use another Python than python3:  make clean demo PYTHON=python3.12"
 
 demo: $(VENV)/installed ## build the package, install it into .venv and run it on real input
@@ -54,7 +55,7 @@ demo: $(VENV)/installed ## build the package, install it into .venv and run it o
 
 test: | tools ## the everyday check: lints, types and the deterministic tests
 	@$(STAGE) --begin
-	@$(MAKE) $(IN_PARALLEL) EXTENSION=$(EXTENSION) test-package lint-python rustfmt
+	@$(MAKE) $(IN_PARALLEL) EXTENSION=$(EXTENSION) $(TEST_BUILD) test-package $(VENV)/bytecode rustfmt
 	@EXTENSION=$(EXTENSION) $(RUN_TESTS) rust python $(GO_ON)
 	@$(STAGE) --report
 	@echo "== make test passed; .ci/run and make release run the remaining tests"
@@ -91,10 +92,10 @@ FULL_GROUPS := slow-rust slow no-server lowest-versions newest-python free-threa
 TIMING_GROUPS := timing-rust timing-alone timing simulators
 PLATFORMS := windows arm musl
 
-# .ci/run tests the oldest and the newest Python.
+# .ci/run tests the wheel on the oldest and the newest Python. Here, the group `python` uses the test build.
 release: | tools ## every check of a release that .ci/run does not make; a second run resumes; PLATFORMS= leaves those out
-	@tools/release full-builds clippy lint-rust cross-check hot-path \
-	  $(addprefix group-,previous-tests python-3.12 python-3.13 $(FULL_GROUPS) $(TIMING_GROUPS)) \
+	@tools/release full-builds lint-rust cross-check hot-path \
+	  $(addprefix group-,previous-tests python python-3.12 python-3.13 extended-3.14 $(FULL_GROUPS) $(TIMING_GROUPS)) \
 	  release-check $(PLATFORMS:%=platform-%)
 
 test-full: | tools ### the slow deterministic tests, such as the browser, foreign suites and other Pythons
@@ -113,8 +114,8 @@ test-timing: | tools ### bounds on time, random faults and fresh simulator seeds
 	@$(STAGE) --report
 	@echo "== make test-timing passed"
 
-test-left-out: target/quick-package/installed $(VENV)/dev-tools ### after an installation, run what `make test` left out
-	@$(RUN_TESTS) left-out
+test-left-out: $(TEST_BUILD) $(VENV)/dev-tools ### after an installation, run what `make test` left out
+	@EXTENSION=$(EXTENSION) $(RUN_TESTS) left-out
 test-no-server: $(VENV)/installed $(VENV)/dev-tools ### the part of test-full that runs as on a machine without a server
 	@tools/run-tests no-server
 test-as-on-macos: $(VENV)/installed $(VENV)/dev-tools ### the tests of forks, subprocesses and socket paths, under imitated rules of macOS
@@ -186,10 +187,13 @@ platform-%:
 	@$(WITH_SERVER) $(STAGE) $* tools/platforms/$*
 full-builds:
 	@$(MAKE) $(IN_PARALLEL) dist/.built target/free-threaded/installed $(VENV)/uwsgi
-	@$(MAKE) --no-print-directory rust-tests previous-release $(VENV)/docs-tools $(VENV)/installed
+	@$(MAKE) --no-print-directory target/quick-package/installed previous-release $(VENV)/docs-tools $(VENV)/installed
 # After the lints, because stubtest and mypy share a cache.
-test-package: $(TEST_BUILD) lint-python
+test-package: $(PACKAGE) lint-python
 	@EXTENSION=$(EXTENSION) tools/run-tests package $(LINT_GO_ON)
+$(VENV)/bytecode: $(VENV)/dev-tools | $(PACKAGE)
+	@EXTENSION=$(EXTENSION) $(STAGE) ".venv: bytecode for the tests" tools/run-tests bytecode
+	@touch $@
 rust-tests: $(VENV)/made
 	@tools/build tests
 # It copies the dependencies of our builds, so no other build may write to them meanwhile. Most tests can do without it.
