@@ -303,7 +303,7 @@ def _is_stack_low() -> bool:
     """Whether this thread's stack is too small for code that recurses in C."""
 
 def _park_at_exit() -> None:
-    """Makes this thread wait for ever if Python ends it at exit."""
+    """Marks this thread as ours, and makes it wait for ever if Python ends it at exit."""
 
 def _break_down(detached: bool) -> None:
     """Raises InternalError, as a bug in this package would. For tests."""
