@@ -1,5 +1,7 @@
 """A framework's delete runs no script, and leaves what the script would have left."""
 
+import re
+
 import pytest
 
 from distributed_consistent_cache import Cache
@@ -103,5 +105,7 @@ def test_delete_works_on_a_server_without_the_option_get(server):
             assert (backend.delete("first"), backend.delete("second")) == (True, True)
             assert backend.get_many(["first", "second"]) == {}
 
-    # Only the two commands of the first delete have failed.
-    assert b"errorstat_ERR:count=2\r" in server.ask("INFO", "errorstats")
+    # Only the two commands of the first delete have failed. Before 7.2, Redis also refuses a `CLIENT` option whenever a
+    # background thread connects.
+    failed = re.findall(rb"cmdstat_(?!client)(\S+):\S*failed_calls=([1-9]\d*)", server.ask("INFO", "commandstats"))
+    assert failed == [(b"set", b"2")]
