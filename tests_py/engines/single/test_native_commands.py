@@ -1,12 +1,16 @@
 """Adds and fills use `SET NX` and `SET IFEQ` where those decide, and the script everywhere else."""
 
 import re
+import time
 
 import pytest
 
 from distributed_consistent_cache import CacheError
 from support.counting import CountingProxy, calls
 from support.helpers import wait_until
+
+# A fill that lasts this long renews its lease, with one more script.
+RENEWAL_SECONDS = 2.5
 
 
 def has_set_if_equal(cache):
@@ -50,8 +54,11 @@ def test_add_replaces_a_cleared_value_and_leaves_a_foreign_key(start, connect):
 
 def test_fill_of_a_new_key_releases_no_lease(each_release, connect):
     with connect(each_release.url) as cache:
+        began = time.monotonic()
         assert [cache.get_or_compute(f"key {number}", lambda: 7, ttl=600) for number in range(10)] == [7] * 10
-        assert calls(each_release, "evalsha") == (10 if has_set_if_equal(cache) else 20)
+        renewals_max = (time.monotonic() - began) // RENEWAL_SECONDS
+
+        assert 0 <= calls(each_release, "evalsha") - (10 if has_set_if_equal(cache) else 20) <= renewals_max
         assert cache.get_value("key 9") == 7
         assert each_release.ask("TTL", "dcc:key 9") in range(500, 611)
 

@@ -107,5 +107,6 @@ def test_delete_works_on_a_server_without_the_option_get(server):
 
     # Only the two commands of the first delete have failed. Before 7.2, Redis also refuses a `CLIENT` option whenever a
     # background thread connects.
-    failed = re.findall(rb"cmdstat_(?!client)(\S+):\S*failed_calls=([1-9]\d*)", server.ask("INFO", "commandstats"))
-    assert failed == [(b"set", b"2")]
+    stats = server.ask("INFO", "commandstats")
+    errors = re.findall(rb"cmdstat_(?!client)(\S+):\S*rejected_calls=(\d+),failed_calls=(\d+)", stats)
+    assert [row for row in errors if row[1:] != (b"0", b"0")] == [(b"set", b"0", b"2")]

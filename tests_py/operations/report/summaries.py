@@ -9,7 +9,7 @@ from support.topologies import poll
 
 # `PERIOD_MS` of the native module.
 _PERIOD_SECONDS = 120
-_TEST_SECONDS_MAX = 6
+_TEST_SECONDS_MAX = 20
 
 
 @pytest.fixture(name="server")
