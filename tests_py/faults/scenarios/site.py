@@ -75,7 +75,8 @@ def run(set_up: Callable[[Load], Any], settings: Settings) -> Report:
     with Load(settings.seed) as load, set_up(load) as (url, their_settings, faults):
         add = partial(load.add, workload="site:Site", workers=4, rate=1000 if settings.is_long else 100)
         add("ours", url=url, BACKEND=OURS)
-        add("django-redis", BACKEND=THEIRS, **their_settings)
+        # Its bulk load is a command for each row, in pure Python. On a busy machine, that takes over a minute.
+        add("django-redis", BACKEND=THEIRS, hang_seconds=240, **their_settings)
         load.start()
         load.wait_for_calls(100, "the first requests")
         losses = {}
