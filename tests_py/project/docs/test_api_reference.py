@@ -7,7 +7,6 @@ import pytest
 
 import distributed_consistent_cache as package
 from distributed_consistent_cache import simulation, testing
-from distributed_consistent_cache._base.hints import MissingMethod
 from support.manual import page
 from support.paths import DOCS, ROOT
 
@@ -16,7 +15,7 @@ TEXT = "".join(path.read_text(encoding="utf-8") for path in PAGES)
 
 
 def public(cls):
-    return {name for name in vars(cls) if not name.startswith("_") and not isinstance(vars(cls)[name], MissingMethod)}
+    return {name for name in vars(cls) if not name.startswith("_")}
 
 
 def test_the_pages_agree_with_the_docstrings():

@@ -23,7 +23,6 @@ from distributed_consistent_cache import (
     SyncReport,
     simulation,
 )
-from distributed_consistent_cache._base.hints import MissingMethod
 from support import stub_docstrings
 
 PUBLIC = [name for name in package.__all__ if name != "__version__"]
@@ -31,7 +30,7 @@ MEMBERS = [
     (cls, name)
     for cls in (Cache, Node, NodeStatus, RestoreReport, SaveReport, Server, SyncReport)
     for name in sorted(vars(cls))
-    if not name.startswith("_") and not isinstance(vars(cls)[name], MissingMethod)
+    if not name.startswith("_")
 ]  # fmt: skip
 PYTHONS_HELP = {
     line

@@ -5,6 +5,7 @@ import gc
 import re
 import subprocess
 import sys
+import typing
 import weakref
 from operator import methodcaller
 from unittest import mock
@@ -191,12 +192,37 @@ def any_view(request, cache):
     ("name", "advice"),
     [("keys", "Iterate"), ("items", "mapping"), ("delete_many", "remove_many"), ("get_or_set", "get_or_compute")],
 )
-def test_a_method_of_other_caches_names_ours_in_a_program(any_view, name, advice):
-    with pytest.raises(AttributeError, match=f"no attribute '{name}'.*{advice}"):
+def test_a_method_of_other_caches_is_missing_and_names_ours_where_that_is_cheap(any_view, name, advice):
+    hint = f".*{advice}" if sys.version_info >= (3, 13) else ""
+    with pytest.raises(AttributeError, match=f"no attribute '{name}'{hint}"):
         getattr(any_view, name)
 
+    assert not hasattr(type(any_view), name)
     assert name not in dir(any_view)
     assert not hasattr(mock.Mock(spec=any_view), name)
+    assert not hasattr(mock.Mock(spec=type(any_view)), name)
+
+
+def test_a_protocol_finds_no_method_of_other_caches(any_view):
+    @typing.runtime_checkable
+    class Bulk(typing.Protocol):
+        def set_many(self, items): ...
+
+    assert not isinstance(any_view, Bulk)
+    assert not issubclass(type(any_view), Bulk)
+
+
+def test_a_property_of_a_later_base_class_keeps_its_setter():
+    assigned = []
+
+    class Listing:
+        items = property(fset=lambda _, value: assigned.append(value))
+
+    class Own(Cache, Listing):
+        pass
+
+    Own(nodes=1).items = 7
+    assert assigned == [7]
 
 
 @pytest.mark.parametrize("cls", [Cache, AsyncCache])
