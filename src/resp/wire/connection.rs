@@ -49,6 +49,8 @@ pub(super) struct Connection {
     opened_at: Instant,
     /// The time of the last request, in milliseconds since `opened_at`.
     last_used_ms: AtomicU64,
+    /// Held while the connection is checked after an idle time.
+    idle_check: Mutex<()>,
     progress: Progress,
     /// The version of the credentials that were sent last.
     credentials_version: AtomicU64,
@@ -73,6 +75,7 @@ impl Connection {
             writer_available: Condvar::default(),
             opened_at,
             last_used_ms: AtomicU64::new(0),
+            idle_check: Mutex::default(),
             progress: Progress::new(opened_at),
             credentials_version: AtomicU64::new(credentials_version),
             last_resume: suspension::last_resume(),
@@ -93,10 +96,20 @@ impl Connection {
     pub(super) fn check_if_idle(&self, now: Instant) {
         let now_ms = u64::try_from(now.saturating_duration_since(self.opened_at).as_millis()).unwrap_or(u64::MAX);
         let idle_ms = now_ms.saturating_sub(self.last_used_ms.load(Ordering::Relaxed));
+        if u128::from(idle_ms) >= IDLE_CHECK_AFTER.as_millis() {
+            // A second thread must wait for the result. What it sent on a closed connection could not be retried.
+            let _checking = self.idle_check.lock();
+            self.close_if_ended(now);
+        }
+
         if idle_ms > 0 {
             self.last_used_ms.store(now_ms, Ordering::Relaxed);
         }
-        if u128::from(idle_ms) < IDLE_CHECK_AFTER.as_millis() || self.stream.socket.has_no_input() {
+    }
+
+    /// Reads what has arrived, without waiting. Does nothing if another thread is reading.
+    fn close_if_ended(&self, now: Instant) {
+        if self.stream.socket.has_no_input() {
             return;
         }
 

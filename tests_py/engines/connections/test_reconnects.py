@@ -1,6 +1,7 @@
 """What calls see while a connection is opened again."""
 
 import asyncio
+import contextlib
 import logging
 import threading
 import time
@@ -8,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from distributed_consistent_cache import AsyncCache
+from distributed_consistent_cache import AsyncCache, QuorumError
 from faults.proxy import Proxy
 from support.helpers import wait_until
 from support.topologies import HOST
@@ -56,6 +57,29 @@ def test_threads_that_meet_a_closed_connection_together_all_hit(start_server, co
 
     with ThreadPoolExecutor(barrier.parties) as pool:
         assert set(pool.map(read, range(1000 * barrier.parties))) == {"signed in"}
+
+
+@pytest.mark.fault
+def test_first_increments_of_threads_work_after_an_idle_connection_was_closed(start_server, connect):
+    """An increment cannot be retried, so each thread must find out before it sends."""
+    server = start_server()
+    cache = connect(server.url, near=None)
+    rounds = 150
+
+    def close_connections():
+        server.ask("CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes")
+        time.sleep(0.02)
+
+    barrier = threading.Barrier(8, close_connections, timeout=60)
+
+    def count(_):
+        barrier.wait()
+        with contextlib.suppress(QuorumError):
+            cache.incr("counter")
+
+    with ThreadPoolExecutor(barrier.parties) as pool:
+        list(pool.map(count, range(rounds * barrier.parties)))
+    assert cache.get_value("counter") == rounds * barrier.parties
 
 
 @pytest.mark.fault
