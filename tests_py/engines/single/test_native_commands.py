@@ -1,7 +1,9 @@
 """Adds and fills use `SET NX` and `SET IFEQ` where those decide, and the script everywhere else."""
 
 import re
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -84,6 +86,30 @@ def test_fill_loses_to_a_change_and_leaves_no_lease(start, before, meanwhile, co
         assert cache.get_or_compute("key", compute, ttl=60) == ("new" if meanwhile == "put" else "old")
         assert cache.get_value("key") == ("new" if meanwhile == "put" else None)
         assert server.ask("KEYS", "*~fills*") == []
+
+
+@pytest.mark.parametrize("meanwhile", ["clear", "eviction"])
+def test_fill_leaves_no_lease_if_another_has_begun_on_its_key(start, meanwhile, connect):
+    server = start()
+    is_running = threading.Event()
+    may_end = threading.Event()
+
+    with connect(server.url, near=None) as cache, connect(server.url) as other, ThreadPoolExecutor(1) as pool:
+
+        def compute_slowly():
+            is_running.set()
+            may_end.wait(60)
+
+        def compute():
+            other.clear() if meanwhile == "clear" else server.ask("DEL", "dcc:key")
+            pool.submit(other.get_or_compute, "key", compute_slowly, ttl=60)
+            assert is_running.wait(60)
+
+        cache.remove("key")
+        cache.get_or_compute("key", compute, ttl=60)
+        leases = server.ask("KEYS", "*~fills*")
+        may_end.set()
+    assert leases == []
 
 
 def test_fills_that_learn_of_a_clear_when_they_begin_leave_no_lease(start, connect):

@@ -18,7 +18,11 @@ if held and now_ms and not is_over(held, now_ms) then return '0' .. held end
 
 if not held or is_fill_placeholder(held) then
   local other = held and read_value(key) or ''
-  if other ~= '' and other ~= holder and redis.call('PTTL', key) > $PLACEHOLDER_MS - $FILL_LEASE_MS then return '0' .. held end
+  if other ~= '' and other ~= holder and redis.call('PTTL', key) > $PLACEHOLDER_MS - $FILL_LEASE_MS then
+    -- The caller may have begun on a record that is gone.
+    if lease and ms == '0' and redis.call('GET', lease) == holder then redis.call('DEL', lease) end
+    return '0' .. held
+  end
   if placeholder ~= '' or other == holder then
     local header = held or placeholder
     -- After its holder has ended, it only fences other fills, which renew it.

@@ -89,6 +89,9 @@ impl Server {
             let (holder, until_us) = stored.map_or((&[][..], None), |(record, until_us)| (&record.value, *until_us));
             let is_renewed = until_us > Some(now_us + (PLACEHOLDER_MS - FILL_LEASE_MS) * 1000);
             if !holder.is_empty() && holder != ticket && is_renewed {
+                if claim.ms == 0 {
+                    self.claim_separate_lease(claim, now_us);
+                }
                 return (false, held);
             }
 
@@ -111,13 +114,18 @@ impl Server {
             self.fence(key, placeholder, None, now_us);
         }
 
-        let Some(slot) = claim.slot else { return (true, held) };
+        (self.claim_separate_lease(claim, now_us), held)
+    }
+
+    /// Returns false if another client holds it.
+    fn claim_separate_lease(&mut self, claim: Claim, now_us: u64) -> bool {
+        let Some(slot) = claim.slot else { return true };
         let lease = Request::Lease {
             kind: LeaseKind::FillInSlot(claim.print, slot),
             holder: claim.holder,
             ms: claim.ms,
         };
-        (matches!(self.answer(lease, now_us), Response::Lease(true)), held)
+        matches!(self.answer(lease, now_us), Response::Lease(true))
     }
 }
 
