@@ -44,7 +44,7 @@ def run(variation: Variation, settings: Settings) -> Findings:
 
         load = stack.enter_context(Load(settings.seed))
         history = record(load, urls, variation, settings)
-        findings = judge(history, variation)
+        findings = judge(history, sum(load.ask("raised")), variation)
         findings.output = load.output
 
         if variation.is_full:
@@ -70,7 +70,7 @@ def record(load: Load, urls: list[str], variation: Variation, settings: Settings
     return [Operation(*fields) for history in load.ask("history") for fields in history]
 
 
-def judge(history: list[Operation], variation: Variation) -> Findings:
+def judge(history: list[Operation], raised: int, variation: Variation) -> Findings:
     found = violations(history, may_evict=variation.is_full)
     updates = Counter(
         (call.key, call.argument) for call in history if call.name == "set" and call.key.startswith("row:")
@@ -79,10 +79,12 @@ def judge(history: list[Operation], variation: Variation) -> Findings:
         {
             "calls": dict(Counter(call.name for call in history)),
             "keys with a violation": len(found),
+            "increments that raised": raised,
             "updates under a lock": updates.total(),
         }
     )
     findings.problems += map(str, found[:PROBLEMS_SHOWN])
+    findings.expect(raised == 0, f"{raised} increments raised")
     findings.expect(updates, "no client got a lock")
 
     # On Redis too, a clear or an eviction releases locks and resets rows.

@@ -38,6 +38,7 @@ class DjangoCalls(Workload):
         # No two writes store the same value, also after increments.
         self._values = itertools.count(options.pop("number") * 1000, 10_000)
         self._history: list[Operation] = []
+        self._raised = 0
         self._request_began = 0.0
         self._missed_at: dict[str, float] = {}
 
@@ -47,6 +48,10 @@ class DjangoCalls(Workload):
 
     def count(self) -> int:
         return len(self._history)
+
+    def raised(self) -> int:
+        """How many increments have raised QuorumError. The history has them as misses."""
+        return self._raised
 
     def history(self) -> list[Operation]:
         return self._history
@@ -138,8 +143,7 @@ class DjangoCalls(Workload):
         except ValueError:
             return None
         except QuorumError:
-            if self._is_strict:
-                raise
+            self._raised += 1
             return None
 
     def _clear(self) -> None:
