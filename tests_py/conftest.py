@@ -16,7 +16,6 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from distributed_consistent_cache import _local
-from distributed_consistent_cache._operations import locks
 from support import isolation, outside, own_process, servers
 from support.connecting import Connect, open_cache
 from support.costly import mark_costly, mark_extended
@@ -111,12 +110,6 @@ def _private_temporary_folder(tmp_path_factory: pytest.TempPathFactory) -> Itera
         patch.setenv("TMPDIR", folder)
         patch.setattr(tempfile, "tempdir", None)
         yield
-
-
-@pytest.fixture(autouse=True)
-def _no_locks_of_earlier_tests() -> None:
-    """Some tests never release a lock. While this thread holds it, a read in an outage raises instead of missing."""
-    locks._held_locks.set(None)
 
 
 @pytest.fixture

@@ -18,7 +18,6 @@ import math
 import os
 import time
 import weakref
-from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
 
@@ -38,6 +37,7 @@ from .._transactions.state import suspended
 from .._transactions.view import MISS
 from .cas import Entry
 from .entries import Entries
+from .fresh import held_locks
 from .lock_queue import Turn
 
 if TYPE_CHECKING:
@@ -49,8 +49,6 @@ if TYPE_CHECKING:
 
 # Nodes in the process have no journal. These are the keys and tokens that the next call on their lock releases first.
 _unreleased: Final[weakref.WeakKeyDictionary[Cache[Any], set[tuple[str, str]]]] = weakref.WeakKeyDictionary()
-# The native module keeps the locks of a thread or task here.
-_held_locks: Final[ContextVar[object]] = ContextVar("dcc_held_locks", default=None)
 
 
 def lock_key(names: tuple[str, ...], key: str) -> str:
@@ -112,9 +110,9 @@ class Holder:
         return self._may_hold
 
     def guard_reads(self) -> None:
-        """Make the caller's reads raise instead of missing if their server does not answer, until the lock ends."""
+        """Make the caller's unanswered reads of this cache raise instead of missing, until the lock or request ends."""
         if self._on_servers is not None:
-            _LockOps.guard_reads(_held_locks, self._on_servers)
+            _LockOps.guard_reads(held_locks, self._cache, self._on_servers, self.has_block)
 
     async def is_owner(self, driver: Driver) -> bool:
         """Return whether the lock has this token."""

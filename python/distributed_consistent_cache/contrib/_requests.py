@@ -10,7 +10,7 @@ import functools
 import threading
 from typing import TYPE_CHECKING, Any, Final
 
-from .._operations.fresh import begin_request
+from .._operations.fresh import begin_request, end_request
 from ._flask_sessions import wrap_session_interface
 
 if TYPE_CHECKING:
@@ -62,6 +62,7 @@ def _install_in_flask(begin: Callable[[], None]) -> None:
 
     @functools.wraps(original)
     def request_context(app: Flask, /, *args: Any, **kwargs: Any) -> Any:
+        end_request()
         begin()
         if type(app.session_interface) is not SecureCookieSessionInterface:
             wrap_session_interface(app.session_interface)

@@ -10,7 +10,8 @@ use crate::arguments::{convert, timestamps};
 use crate::engine::Engine;
 use crate::handle::Cache;
 use crate::runners::asyncio::executor::LoopExecutor;
-use crate::runtime::{process, requests};
+use crate::runtime::process;
+use crate::runtime::requests::{self, HeldLock};
 use dcc_remote::client::locks::Holder;
 
 /// One acquisition of a lock on servers. Its token is serialized once, because
@@ -65,10 +66,25 @@ impl LockOps {
         })
     }
 
-    /// Makes the caller's unanswered reads raise while it holds this lock.
+    /// Makes the caller's unanswered reads of this cache raise while it holds
+    /// this lock.
     #[staticmethod]
-    fn guard_reads(variable: &Bound<'_, PyAny>, holder: &LockHolder) -> PyResult<()> {
-        requests::add_held_lock(variable, Arc::clone(&holder.0))
+    fn guard_reads(variable: &Bound<'_, PyAny>, cache: &Cache, holder: &LockHolder, has_block: bool) -> PyResult<()> {
+        let Some(Engine::Servers(servers)) = &cache.engine else {
+            return Ok(());
+        };
+        let lock = HeldLock {
+            holder: Arc::clone(&holder.0),
+            client: Arc::clone(servers.freshness()),
+            has_block,
+        };
+        requests::add_held_lock(variable, lock)
+    }
+
+    /// Ends `guard_reads` for the caller's locks that have no block.
+    #[staticmethod]
+    fn end_guards(variable: &Bound<'_, PyAny>) -> PyResult<()> {
+        requests::forget_held_locks(variable)
     }
 
     /// Gives the lock a new TTL, if it has the holder's token.

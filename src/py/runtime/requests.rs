@@ -36,33 +36,54 @@ struct TakenLock {
 #[pyclass(frozen, name = "_Requests", module = "distributed_consistent_cache")]
 pub(crate) struct ContextRequests(pub(crate) Requests);
 
-/// The locks that a thread, task or greenlet has taken, the latest first.
-#[pyclass(frozen, name = "_HeldLocks", module = "distributed_consistent_cache")]
-struct HeldLocks(Vec<Arc<Holder>>);
-
-impl HeldLocks {
-    fn still_held(&self) -> impl Iterator<Item = &Arc<Holder>> {
-        self.0.iter().filter(|holder| holder.is_held(steady_now_us()))
-    }
+/// A lock that guards the reads of its cache.
+#[derive(Clone)]
+pub(crate) struct HeldLock {
+    pub(crate) holder: Arc<Holder>,
+    /// Stands for the client of its cache.
+    pub(crate) client: Arc<Freshness>,
+    /// A `with` statement will release it, so it outlasts a request within that block.
+    pub(crate) has_block: bool,
 }
 
+/// The locks that a thread, task or greenlet has taken, the latest first.
+#[pyclass(frozen, name = "_HeldLocks", module = "distributed_consistent_cache")]
+struct HeldLocks(Vec<HeldLock>);
+
+/// The caller's locks that have neither expired nor been released.
 #[inline]
-fn held_locks(py: Python<'_>) -> Option<Bound<'_, HeldLocks>> {
-    call(GET_LOCKS.get()?.bind(py), None).ok()?.cast_into().ok()
+fn held_locks(py: Python<'_>) -> Vec<HeldLock> {
+    let value = GET_LOCKS.get().and_then(|get| call(get.bind(py), None).ok());
+    let Some(locks) = value.and_then(|value| value.cast_into::<HeldLocks>().ok()) else {
+        return Vec::new();
+    };
+    let is_held = |lock: &&HeldLock| lock.holder.is_held(steady_now_us());
+    locks.get().0.iter().filter(is_held).cloned().collect()
+}
+
+fn set_held_locks(variable: &Bound<'_, PyAny>, locks: Vec<HeldLock>) -> PyResult<()> {
+    let py = variable.py();
+    let locks = Bound::new(py, HeldLocks(locks))?;
+    call(&variable.getattr(intern!(py, "set"))?, Some(locks.as_any()))?;
+    Ok(())
 }
 
 /// Adds a lock to those of the caller, which this `ContextVar` holds.
-pub(crate) fn add_held_lock(variable: &Bound<'_, PyAny>, holder: Arc<Holder>) -> PyResult<()> {
+pub(crate) fn add_held_lock(variable: &Bound<'_, PyAny>, lock: HeldLock) -> PyResult<()> {
     let py = variable.py();
     GET_LOCKS.get_or_try_init(|| variable.getattr(intern!(py, "get")).map(Bound::unbind))?;
 
-    let mut holders = vec![holder];
-    if let Some(earlier) = held_locks(py) {
-        holders.extend(earlier.get().still_held().take(HELD_LOCKS_MAX - 1).cloned());
-    }
-    let locks = Bound::new(py, HeldLocks(holders))?;
-    call(&variable.getattr(intern!(py, "set"))?, Some(locks.as_any()))?;
-    Ok(())
+    let mut locks = held_locks(py);
+    locks.truncate(HELD_LOCKS_MAX - 1);
+    locks.insert(0, lock);
+    set_held_locks(variable, locks)
+}
+
+/// Forgets the caller's locks, except those of its running `with` statements.
+pub(crate) fn forget_held_locks(variable: &Bound<'_, PyAny>) -> PyResult<()> {
+    let mut locks = held_locks(variable.py());
+    locks.retain(|lock| lock.has_block);
+    set_held_locks(variable, locks)
 }
 
 /// Makes calls look for their requests in this `ContextVar`.
@@ -85,7 +106,11 @@ pub(crate) fn current(py: Python<'_>) -> Requests {
         .map(|requests| requests.get().0.clone())
         .unwrap_or_default();
     own.is_uncounted = !uncounted::is_counted(py);
-    own.holds_lock = held_locks(py).is_some_and(|locks| locks.get().still_held().next().is_some());
+
+    let locks = held_locks(py);
+    if !locks.is_empty() {
+        own.locked = Some(locks.into_iter().map(|lock| lock.client).collect());
+    }
 
     match &*LATEST_LOCK.load() {
         Some(lock) => own.with_lock(&lock.requests),

@@ -54,6 +54,15 @@ impl Freshness {
         self.checked_locks.fetch_max(lock, Ordering::AcqRel);
     }
 
+    /// Whether this client is among the [`Requests::locked`] of the running call.
+    pub(crate) fn call_holds_lock(&self) -> bool {
+        CURRENT.with(|current| {
+            let current = current.borrow();
+            let locked = current.locked.as_deref().unwrap_or_default();
+            locked.iter().any(|client| std::ptr::eq(&raw const **client, self))
+        })
+    }
+
     /// Whether any request, in any thread, is not in sync.
     #[inline]
     pub fn has_unsynced(&self) -> bool {
@@ -87,8 +96,8 @@ pub struct Requests {
     pub fails_fast: bool,
     /// The call's reads are the library's own, and are left out of the statistics.
     pub is_uncounted: bool,
-    /// The caller holds a lock, so a read that gets no answer fails instead of missing.
-    pub holds_lock: bool,
+    /// The clients on which the caller holds a lock. There, a read that gets no answer fails instead of missing.
+    pub locked: Option<Arc<[Arc<Freshness>]>>,
 }
 
 impl Requests {
@@ -97,7 +106,7 @@ impl Requests {
         after_lock: None,
         fails_fast: false,
         is_uncounted: false,
-        holds_lock: false,
+        locked: None,
     };
 
     /// Sets [`Requests::fails_fast`] for the rest of the enclosing [`Requests::enter`].
@@ -116,11 +125,6 @@ impl Requests {
     #[inline]
     pub(crate) fn is_call_uncounted() -> bool {
         CURRENT.with(|current| current.borrow().is_uncounted)
-    }
-
-    /// The [`Requests::holds_lock`] of the running call.
-    pub(crate) fn call_holds_lock() -> bool {
-        CURRENT.with(|current| current.borrow().holds_lock)
     }
 
     /// These requests, with a new one for this client. Without `began_us`, it begins at its first read.

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use super::counting::HitSource;
 use super::dependencies::TaggedValue;
 use super::{Client, single};
-use crate::backend::fresh::Requests;
 use crate::backend::{Backend, Lookup};
 use crate::protocol::record::{Header, Record};
 use dcc_core::model::config::Quorum;
@@ -177,7 +176,8 @@ impl<B: Backend> Client<B> {
         let is_unanswered = matches!(read, Ok(Lookup::Miss(Miss::ServerDown)));
         let found = self.count_read(key, promote, read, visit)?;
 
-        if is_unanswered && found.is_none() && Requests::call_holds_lock() && !key.bytes().starts_with(LOCK_PREFIX) {
+        let is_holder = || self.backend.shared().freshness.call_holds_lock();
+        if is_unanswered && found.is_none() && is_holder() && !key.bytes().starts_with(LOCK_PREFIX) {
             return Err(Error::Quorum {
                 required: 1,
                 reached: 0,

@@ -27,7 +27,6 @@ use super::mandates::copy_limit;
 use super::stand_ins::{StandInReport, is_sloppy};
 use super::standing::is_recent;
 use super::view::View;
-use crate::backend::fresh::Requests;
 use crate::backend::{Backend, Fetch, Lookup, ReadOutcome, foreign_key, replies_required};
 use crate::protocol::member::State;
 use crate::protocol::record::Record;
@@ -365,7 +364,7 @@ impl<T: Transport> Fleet<T> {
     ) -> Result<ReadOutcome, Error> {
         let required = replies_required(quorum, view.topology.replicas).map(usize::from);
         let is_for_add = read.fetch.is_for_add();
-        let is_holder = !is_for_add && Requests::call_holds_lock();
+        let is_holder = !is_for_add && self.shared.freshness.call_holds_lock();
         let reached = read.reached();
         let is_in_sync = !read.live.is_empty();
         if let Some(server) = read.foreign {

@@ -11,7 +11,7 @@ from django.core.handlers.base import BaseHandler
 from django.core.signals import request_finished, request_started
 from django.http import HttpRequest
 
-from ..._operations.fresh import begin_request
+from ..._operations.fresh import begin_request, end_request
 from .._requests import RequestHooks
 from .._web_request import DJANGO_REQUEST, DjangoRequest
 
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
 def _install(begin: Callable[[], None]) -> None:
     def on_started(environ: Mapping[str, Any] | None = None, **_: Any) -> None:
+        end_request()
         begin()
         if environ is not None:
             DJANGO_REQUEST.set(DjangoRequest(environ.get("REQUEST_METHOD", "GET")))
@@ -70,6 +71,7 @@ def begin_session_read() -> None:
 
 def expect_next_request(shared: Shared) -> None:
     """Let the caller's next read begin a request. Celery sends no signal, but closes the caches after a task."""
+    end_request()
     if shared.has_fresh_requests and shared.open_cache is not None:
         begin_request(shared.open_cache, at_first_read=True)
 

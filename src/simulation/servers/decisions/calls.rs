@@ -208,7 +208,7 @@ impl<S: CallObserver> Caller<'_, S> {
         let began_us = process.now_us();
         backend.shared().freshness.note_lock();
         let mut requests = Requests::default().with_new(&backend.shared().freshness, Some(backend.now_us()));
-        requests.holds_lock = true;
+        requests.locked = Some([backend.shared().freshness.clone()].into());
 
         let read = pin!(process.client.get::<OwnedValue>(key, true, None));
         let Ok(found) = requests.run(read).await else { return };
