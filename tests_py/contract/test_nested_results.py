@@ -15,6 +15,7 @@ from support.helpers import wait_until
 
 # One more than a result can inherit. No two have the same prefix, so nodes cannot replace them by a group.
 TOO_MANY_TAGS = [f"{number}row:" for number in range(2501)]
+TOO_MANY_NAMES = [f"shop{number}" for number in range(2501)]
 
 
 class Shop:
@@ -336,22 +337,28 @@ def test_explain_names_the_dependency(cache, way, named):
     assert named in explained.sentence
 
 
-def test_own_tags_do_not_count_against_the_limit_of_dependencies(cache):
+def test_own_tags_do_not_count_against_the_limit_of_dependencies(cache, engine):
     tags = TOO_MANY_TAGS
 
     def inner():
         return cache.get_or_compute("inner", int, ttl=60, tags=tags)
 
     cache.get_or_compute("outer", inner, ttl=60)
-    assert list(cache.get_many(["inner", "outer"])) == ["inner"]
+    assert list(cache.get_many(["inner", "outer"])) == (["inner", "outer"] if "embedded" in engine.name else ["inner"])
     cache.clear_tag(tags[-1])
-    assert "inner" not in cache
+    assert not cache.get_many(["inner", "outer"])
 
 
-def test_result_with_too_many_dependencies_is_not_stored_and_is_logged_once(cache, caplog):
+def test_result_with_too_many_dependencies_is_not_stored_and_is_logged_once(cache, engine, caplog):
+
+    def row(number):
+        if "embedded" not in engine.name:
+            return cache.get_or_compute(f"row:{number}", int, ttl=60, tags=TOO_MANY_TAGS[number::11])
+        # In the process, only namespaces count.
+        return max(cache.namespace(name).get_or_compute("row", int, ttl=60) for name in TOO_MANY_NAMES[number::11])
 
     def page():
-        return [cache.get_or_compute(f"row:{row}", int, ttl=60, tags=TOO_MANY_TAGS[row::11]) for row in range(11)]
+        return [row(number) for number in range(11)]
 
     with caplog.at_level(logging.WARNING):
         for key in "ab":

@@ -1,4 +1,4 @@
-"""In the process, an invalidation reaches the top of a recursion of any size, and does not make it exponential."""
+"""In the process, an invalidation reaches exactly the results that used the key, and makes no recursion exponential."""
 
 import asyncio
 import logging
@@ -180,6 +180,84 @@ def test_change_of_a_leaf_reaches_the_top_of_a_recursive_coroutine(cache):
     assert asyncio.run(total(0)) == 342
 
 
+def users_of(children, node):
+    """The node, and all that have used it."""
+    users = {node}
+    for parent in reversed(range(node)):
+        if users.intersection(children[parent]):
+            users.add(parent)
+    return users
+
+
+@pytest.mark.parametrize("seed", seeds(20, everyday=3))
+def test_invalidation_reaches_exactly_the_results_that_used_the_key(cache, seed):
+    rng = random.Random(seed)
+    graph = Graph(cache, random_graph(rng), random_kinds(rng))
+    nodes = range(len(graph.stock))
+    computed = []
+    graph.after_read = computed.append
+    for node in reversed(nodes):
+        graph.total(node)
+
+    for changed in rng.sample(nodes, 3):
+        computed.clear()
+        graph.change(changed, "clear_tag" if "tag" in graph.kind_of(changed) else "invalidate")
+        assert [graph.total(node) for node in reversed(nodes)] == graph.expected()[::-1]
+        assert sorted(computed) == sorted(users_of(graph.children, changed))
+
+
+def test_invalidating_the_end_of_a_long_chain_computes_one_result(cache):
+    graph = Graph(cache, [[day - 1] if day else [] for day in range(730)])
+    for day in range(730):
+        graph.total(day)
+
+    graph.change(729, "invalidate")
+    assert (graph.total(729), graph.runs) == (731, 731)
+
+
+@pytest.mark.parametrize("kinds", [["plain"], ["plain", "stale"], ["by_key"]], ids=str)
+def test_edit_of_one_tree_leaves_the_others_alone(cache, kinds):
+    trees = [[[341 * number + child for child in children] for children in tree(341)] for number in range(3)]
+    graph = Graph(cache, [children for nodes in trees for children in nodes], kinds)
+    assert [graph.total(341 * number) for number in range(3)] == [341] * 3
+
+    graph.runs = 0
+    graph.change(340, "invalidate")
+    assert [graph.total(341 * number) for number in range(3)] == [342, 341, 341]
+    assert graph.runs == 5
+
+
+def test_results_beyond_the_memory_for_edges_hit_and_are_not_stale():
+    with Cache(1, node_capacity="1MiB") as cache:
+        graph = Graph(cache, [[day - 1] if day else [] for day in range(6000)])
+        for day in range(6000):
+            assert graph.total(day) == day + 1
+        assert graph.runs == 6000
+
+        graph.change(0, "invalidate")
+        assert graph.functions["plain"].key_for(5999) not in cache
+
+
+def test_restored_clear_of_a_tag_reaches_the_top_of_a_large_recursion(cache, tmp_path):
+    graph = Graph(cache, tree(341), ["tagged"])
+    graph.total(0)
+    graph.stock[340] += 1
+    with Cache(1) as other:
+        other.clear_tag("node:340")
+        other.save(tmp_path / "snapshot")
+
+    cache.restore(tmp_path / "snapshot")
+    assert graph.total(0) == 342
+
+
+def test_longer_ttl_of_a_tag_invalidates_no_recursion(cache):
+    graph = Graph(cache, tree(341), ["tagged"])
+    graph.total(0)
+    cache.set("lasting", 1, ttl=10**7, tags=["node:340"])
+    cache.get_or_compute("forever", int, ttl=None, tags=["node:339"])
+    assert (graph.total(0), graph.runs) == (341, 341)
+
+
 def test_large_recursion_survives_writes_to_other_keys_and_tags(cache):
     graph = Graph(cache, tree(341), ["tagged"])
     graph.total(0)
@@ -200,7 +278,7 @@ def test_refreshed_top_of_a_large_recursion_is_stored_and_still_depends_on_its_l
 
 
 @pytest.mark.parametrize(("kind", "way"), [("plain", "invalidate"), ("by_key", "delete"), ("tagged", "clear_tag")])
-def test_invalidation_before_the_stamps_are_widened_is_not_lost(cache, kind, way):
+def test_invalidation_before_the_stamps_are_bundled_is_not_lost(cache, kind, way):
     nodes = 2600 if kind == "by_key" else 200
     graph = Graph(cache, [range(1, nodes), *[()] * (nodes - 1)], [kind])
     graph.after_read = lambda node: node == 50 and graph.change(1, way)
