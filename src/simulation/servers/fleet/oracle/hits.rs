@@ -75,12 +75,20 @@ impl Oracle {
     /// A write that has replaced this value, and that the reader must know.
     fn missed_write(&self, read: &Read<'_>, version: Version, value: &[u8]) -> Option<&AcknowledgedWrite> {
         let mut newer = self.due_writes(read).filter(|write| write.version > version);
-        // A put that has waited through a partition may come after an overlapping write with a later timestamp.
-        let overlaps = |write: &AcknowledgedWrite| {
-            let mut calls = self.attempts.get(&Some(read.key.to_vec())).into_iter().flatten();
-            self.has_minorities && calls.any(|call| call.started.value == value && call.ended_us > write.began_us)
-        };
-        newer.rfind(|write| read.is_calm && !overlaps(write) || !self.may_miss(read, write, version, value))
+        let is_binding = |write| read.is_calm && !self.has_outlasted(read, write, version, value);
+        newer.rfind(|write| is_binding(write) || !self.may_miss(read, write, version, value))
+    }
+
+    /// Whether the put of this value has waited through a partition until this write's record, or a later one, was gone.
+    /// The two calls overlap, so the put may take effect last, as on one server.
+    fn has_outlasted(&self, read: &Read<'_>, write: &AcknowledgedWrite, version: Version, value: &[u8]) -> bool {
+        let mut calls = self.attempts.get(&Some(read.key.to_vec())).into_iter().flatten();
+        let was_waiting = calls.any(|call| call.started.value == value && call.ended_us > write.at_us);
+        let is_stored_later = self
+            .arrivals_of(read.key, version)
+            .any(|arrival| arrival.at_us > write.at_us);
+        let is_gone = evicted(read.network, read.key) >= Some(write.version);
+        self.has_minorities && was_waiting && is_stored_later && is_gone
     }
 
     /// The exceptions of F2: whether a read may return this older value in spite of a write.
