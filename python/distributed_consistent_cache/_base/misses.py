@@ -2,19 +2,18 @@
 
 Keys are those of the caller, so each call also names the cache, and the namespace in it.
 
-Invariant: a context changes only its own records. A task starts with those of its creator, and copies them before its
+Invariant: a context changes only its own records. A task starts with those of its creator, and inherits them at its
 first change.
 """
 
 from __future__ import annotations
 
-import contextlib
 import weakref
-from collections import OrderedDict
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 from .._core import CacheError
 from .context import Ownership, context_variable
+from .layered import LayeredTable
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
@@ -50,21 +49,12 @@ class _Miss(NamedTuple):
 
 
 class _Records(Ownership):
-    """Both tables have the oldest entry first."""
-
     __slots__ = ("locks", "misses")
 
     def __init__(self, inherited: _Records | None) -> None:
         super().__init__()
-        self.misses: OrderedDict[_Entry, _Miss] = _copy(inherited.misses) if inherited else OrderedDict()
-        self.locks: OrderedDict[_Entry, bool] = _copy(inherited.locks) if inherited else OrderedDict()
-
-
-def _copy(table: OrderedDict[_Entry, Any]) -> OrderedDict[_Entry, Any]:
-    while True:
-        # Its owner may be changing it in another thread.
-        with contextlib.suppress(RuntimeError):
-            return OrderedDict(list(dict.items(table)))
+        self.misses: LayeredTable[_Entry, _Miss] = LayeredTable(_MISSES_MAX, inherited.misses if inherited else None)
+        self.locks: LayeredTable[_Entry, bool] = LayeredTable(_LOCKS_MAX, inherited.locks if inherited else None)
 
 
 _records: Final[ContextVar[_Records | None]] = context_variable("dcc_recent", default=None)
@@ -85,7 +75,7 @@ def _own_records() -> _Records:
 
 def has_misses() -> bool:
     """Return whether the caller has any miss to forget."""
-    return (records := _records.get()) is not None and bool(records.misses)
+    return (records := _records.get()) is not None and records.misses.size > 0
 
 
 def note_misses(cache: Cache[Any], names: Names, keys: Iterable[str], lost: LostCounter | None = None) -> None:
@@ -98,12 +88,10 @@ def note_misses(cache: Cache[Any], names: Names, keys: Iterable[str], lost: Lost
     cache_id = id(cache)
     misses = _own_records().misses
     for key in keys:
-        misses.pop((cache_id, names, key), None)
-        misses[cache_id, names, key] = miss
+        misses.set((cache_id, names, key), miss)
 
     oldest = miss.timestamp - _AGE_MAX_US
-    while misses and (len(misses) > _MISSES_MAX or next(iter(misses.values())).timestamp < oldest):
-        misses.popitem(last=False)
+    misses.drop_oldest(lambda miss: miss.timestamp < oldest)
 
 
 def note_read(cache: Cache[Any], names: Names, key: str, *, is_found: bool) -> None:
@@ -123,12 +111,12 @@ def note_reads(cache: Cache[Any], names: Names, keys: Collection[str], found: Co
 
 
 def _find_misses(cache: Cache[Any], names: Names, keys: Iterable[Any]) -> dict[str, _Miss]:
-    if (records := _records.get()) is None or not records.misses:
+    if (records := _records.get()) is None or not records.misses.size:
         return {}
 
     # A large batch usually has none of the caller's few misses.
-    is_large_batch = type(keys) is dict and len(keys) > _BATCH_KEYS_PER_MISS * len(records.misses)
-    if is_large_batch and not any(key in keys for _, _, key in _copy(records.misses)):
+    is_large_batch = type(keys) is dict and len(keys) > _BATCH_KEYS_PER_MISS * records.misses.size
+    if is_large_batch and not any(key in keys for _, _, key in records.misses.entries()):
         return {}
 
     cache_id = id(cache)
@@ -156,13 +144,13 @@ def lost_counters(cache: Cache[Any]) -> list[str]:
     """Return the keys whose counter the caller's next `incr` would create."""
     if (records := _records.get()) is None:
         return []
-    return [key for (cache_id, _, key), miss in _copy(records.misses).items() if cache_id == id(cache) and miss.lost]
+    return [key for (cache_id, _, key), miss in records.misses.entries().items() if cache_id == id(cache) and miss.lost]
 
 
 def forget_miss(cache: Cache[Any], key: str, names: Names = ()) -> None:
     """`forget_misses` for one key."""
-    if (records := _records.get()) is not None and (entry := (id(cache), names, key)) in records.misses:
-        _own_records().misses.pop(entry, None)
+    if (records := _records.get()) is not None and records.misses.get(entry := (id(cache), names, key)):
+        _own_records().misses.pop(entry)
 
 
 def forget_misses(cache: Cache[Any], names: Names, keys: Iterable[str]) -> None:
@@ -170,29 +158,29 @@ def forget_misses(cache: Cache[Any], names: Names, keys: Iterable[str]) -> None:
     if found := _find_misses(cache, names, keys):
         misses = _own_records().misses
         for key in found:
-            misses.pop((id(cache), names, key), None)
+            misses.pop((id(cache), names, key))
 
 
 def forget_all(cache: Cache[Any], names: Names = ()) -> None:
     """Record that the caller has cleared a cache or a namespace."""
-    own_tables: list[dict[_Entry, Any]] = (
-        [] if _records.get() is None else [_own_records().misses, _own_records().locks]
-    )
-    for table in (*own_tables, *_shared_locks):
-        for entry in table.copy():
-            cache_id, entry_names, _ = entry
-            if cache_id == id(cache) and entry_names[: len(names)] == names:
-                table.pop(entry, None)
+
+    def cleared(entries: Iterable[_Entry]) -> list[_Entry]:
+        return [entry for entry in entries if entry[0] == id(cache) and entry[1][: len(names)] == names]
+
+    if _records.get() is not None:
+        for table in _own_records().misses, _own_records().locks:
+            for entry in cleared(table.entries()):
+                table.pop(entry)
+
+    for shared in _shared_locks:
+        for entry in cleared(shared.copy()):
+            shared.pop(entry, None)
 
 
 def note_lock(cache: Cache[Any], names: Names, key: str, *, is_shared: bool) -> None:
     """Record that an `add` of the caller may have taken a lock. is_shared: any delete in this process releases it."""
-    locks = _own_records().locks
     entry = (id(cache), names, key)
-    locks.pop(entry, None)
-    locks[entry] = True
-    if len(locks) > _LOCKS_MAX:
-        locks.popitem(last=False)
+    _own_records().locks.set(entry, True)
 
     if is_shared:
         _shared_locks[0][entry] = weakref.ref(cache)
@@ -204,10 +192,10 @@ def note_delete(cache: Cache[Any], names: Names, key: str) -> bool:
     """Record that the caller deletes a key. Returns whether that releases a lock."""
     entry = (id(cache), names, key)
     is_release = False
-    if (records := _records.get()) is not None and (entry in records.misses or entry in records.locks):
+    if (records := _records.get()) is not None and (records.misses.get(entry) or records.locks.get(entry)):
         records = _own_records()
-        records.misses.pop(entry, None)
-        is_release = records.locks.pop(entry, False)
+        records.misses.pop(entry)
+        is_release = records.locks.pop(entry) is not None
 
     for table in _shared_locks:
         if (owner := table.pop(entry, None)) is not None:
