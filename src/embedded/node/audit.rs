@@ -31,8 +31,11 @@ use dcc_core::model::node_set::NodeSet;
 /// The number of keys hashed for one message, exceeded by at most one partition: a few milliseconds of work.
 const BATCH_KEYS_MAX: usize = 8192;
 
+/// Each page hashes its whole partition. More pages would take quadratic time, and would hardly shorten a step.
+const PAGES_MAX: usize = 4;
+
 /// Identifies a key by 128 bits, so that keys with the same 64-bit hash stay distinct.
-fn key_hashes(key: &[u8]) -> KeyHashes {
+pub(super) fn key_hashes(key: &[u8]) -> KeyHashes {
     KeyHashes {
         hash: KeyHash::of(key),
         digest: digest(key),
@@ -99,7 +102,7 @@ impl Node {
     /// One page of a partition's key hashes and versions.
     pub(super) fn list(&self, id: PartitionId, page: u32) -> Option<Box<Listing>> {
         let partition = &self.partitions[self.index_of(id)?];
-        let pages = (partition.table.len() / BATCH_KEYS_MAX + 1) as u32;
+        let pages = PAGES_MAX.min(partition.table.len() / BATCH_KEYS_MAX + 1) as u32;
         let list_slot = |&slot_id: &SlotId| (key_hashes(self.memory.key(slot_id)), self.memory.version(slot_id));
         let all = partition.table.iter().map(list_slot);
         let versions = all.filter(|(key, _)| key.hash.0 as u32 % pages == page).collect();
@@ -198,7 +201,7 @@ impl Node {
         partition.table.iter().map(hash_slot).fold(0, u64::wrapping_add)
     }
 
-    fn find_by_hashes(&self, index: PartitionIndex, key: KeyHashes) -> Option<SlotId> {
+    pub(super) fn find_by_hashes(&self, index: PartitionIndex, key: KeyHashes) -> Option<SlotId> {
         let table = &self.partitions[index].table;
         self.memory
             .find_hash_where(table, key.hash, |bytes| digest(bytes) == key.digest)

@@ -11,7 +11,7 @@
 use super::slot::{SlotId, State};
 use super::{Node, Tally};
 use crate::protocol::recency::UseTime;
-use crate::protocol::version_vector::Dot;
+use crate::protocol::version_vector::{Dot, VersionVector};
 use dcc_core::model::hash::{KeyFingerprint, KeyHash};
 use dcc_core::model::ids::PartitionId;
 use dcc_core::model::key::Key;
@@ -117,6 +117,14 @@ pub struct KeyDescription {
     pub last_use: Option<UseTime>,
 }
 
+/// Some of a partition's entries and markers.
+pub(crate) struct PartitionSample {
+    pub(crate) entries: Vec<(Vec<u8>, Known, Dot)>,
+    /// How many it has in all.
+    pub(crate) total: usize,
+    pub(crate) vector: VersionVector,
+}
+
 /// With more expired but unreclaimed entries than this, `tally` gives up instead of checking their partitions.
 const EXPIRED_MAX: usize = 256;
 
@@ -132,6 +140,21 @@ impl Node {
             let dot = partition.decode_dot(self.memory.dot(slot_id));
             each(self.memory.key(slot_id), self.known(slot_id), dot);
         }
+    }
+
+    /// The first keys in a partition's hash table, which are a random sample. `None` when the partition is not held.
+    pub(crate) fn sample_partition(&self, id: PartitionId, len: usize) -> Option<PartitionSample> {
+        let partition = &self.partitions[self.index_of(id)?];
+        let entry = |&slot_id: &SlotId| {
+            let dot = partition.decode_dot(self.memory.dot(slot_id));
+            (self.memory.key(slot_id).to_vec(), self.known(slot_id), dot)
+        };
+
+        Some(PartitionSample {
+            entries: partition.table.iter().take(len).map(entry).collect(),
+            total: partition.table.len(),
+            vector: partition.vector.clone(),
+        })
     }
 
     /// Visits the fingerprint of every key of a partition with its state and dot, in no order.

@@ -84,6 +84,8 @@ impl Node {
     /// Applies a membership change.
     pub(super) fn set_membership(&mut self, incarnations: &[Peer], view_number: u64) -> Reply {
         self.view_number = view_number;
+        // Their requesters may be gone.
+        self.pull_lists.clear();
         for &peer in incarnations {
             self.record_incarnation(peer);
         }

@@ -57,6 +57,7 @@ use slot::{SlotId, State};
 use touches::TouchProgress;
 
 pub use eviction::{entry_bytes, entry_bytes_max};
+pub(crate) use inventory::PartitionSample;
 pub use partition::partition_bytes;
 pub use tally::Tally;
 
@@ -91,6 +92,9 @@ pub struct Node {
     last_audit_trigger: u64,
     /// The id of the latest pull.
     last_pull_id: u64,
+    /// The pulls of other nodes that are between two chunks, and the number of the latest list.
+    pull_lists: Vec<pull::PullList>,
+    last_pull_list: u32,
     /// The number of known holders, summed over all held partitions.
     holder_count: usize,
     /// The size limit of one entry, in bytes.
@@ -130,6 +134,8 @@ impl Node {
             view_number: 0,
             last_audit_trigger: 0,
             last_pull_id: 0,
+            pull_lists: Vec::new(),
+            last_pull_list: 0,
             holder_count: 0,
             entry_bytes_limit: 0,
             last_clear: Timestamp::default(),

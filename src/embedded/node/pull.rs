@@ -12,19 +12,64 @@ use std::cmp::Reverse;
 
 use super::Node;
 use super::admission::Admission;
+use super::audit::key_hashes;
 use super::partition::PartitionIndex;
 use super::replicate::{Sender, Source};
 use super::slot::{SlotId, State};
-use crate::protocol::anti_entropy::{Delta, LossReport, PullStart};
+use crate::protocol::anti_entropy::{Delta, KeyHashes, LossReport, PullStart};
 use crate::protocol::item::{Item, Items};
+use crate::protocol::recency::UseTime;
 use crate::protocol::version_vector::{Dot, VersionVector};
 use dcc_core::model::error::Error;
-use dcc_core::model::hash::{KeyFingerprint, KeyHash};
-use dcc_core::model::ids::PartitionId;
+use dcc_core::model::hash::KeyFingerprint;
+use dcc_core::model::ids::{NodeId, PartitionId};
 use dcc_core::model::key::Key;
 
+/// The keys that a pull of several chunks has to send. Listing them for each chunk would take quadratic time.
+///
+/// The most recently used come first. So the requester merges each chunk into one stretch of its LRU list, and a full one
+/// leaves out the least used.
+pub(super) struct PullList {
+    requester: NodeId,
+    partition: PartitionId,
+    /// A cursor is this number, and an index of `keys`.
+    number: u32,
+    keys: Vec<(UseTime, KeyHashes)>,
+}
+
 impl Node {
-    /// The writes missing from `vector`, in key hash order, starting after the hash `after`.
+    /// The list that a cursor refers to, and its index. Without that list, the pull begins again with a new one.
+    fn take_pull_list(
+        &mut self,
+        requester: NodeId,
+        index: PartitionIndex,
+        vector: &VersionVector,
+        cursor: Option<u64>,
+    ) -> (PullList, usize) {
+        let partition = &self.partitions[index];
+        let is_for_pull = |list: &mut PullList| (list.requester, list.partition) == (requester, partition.id);
+        if let Some(list) = self.pull_lists.extract_if(.., is_for_pull).next()
+            && let Some(cursor) = cursor.filter(|cursor| cursor >> 32 == u64::from(list.number))
+        {
+            return (list, cursor as u32 as usize);
+        }
+
+        let is_missing = |&&slot_id: &&SlotId| !vector.contains(partition.decode_dot(self.memory.dot(slot_id)));
+        let list_slot = |&slot_id: &SlotId| (self.memory.last_use(slot_id), key_hashes(self.memory.key(slot_id)));
+        let mut keys: Vec<_> = partition.table.iter().filter(is_missing).map(list_slot).collect();
+        keys.sort_unstable_by_key(|&(last_use, key)| (Reverse(last_use), key.hash));
+
+        self.last_pull_list = self.last_pull_list.wrapping_add(1);
+        let list = PullList {
+            requester,
+            partition: partition.id,
+            number: self.last_pull_list,
+            keys,
+        };
+        (list, 0)
+    }
+
+    /// A chunk of the writes missing from `vector`. `after` is the cursor of the previous chunk.
     pub(super) fn delta(
         &mut self,
         sender: Sender,
@@ -53,28 +98,24 @@ impl Node {
         self.record_peer_vector(index, sender, vector);
         self.add_stored_dots(id);
 
-        let partition = &self.partitions[index];
-        let mut missing: Vec<_> = partition
-            .table
-            .iter()
-            .filter(|&&slot_id| !vector.contains(partition.decode_dot(self.memory.dot(slot_id))))
-            .map(|&slot_id| (KeyHash::of(self.memory.key(slot_id)), slot_id))
-            .filter(|&(hash, _)| after.is_none_or(|after| hash.0 > after))
-            .collect();
-        missing.sort_unstable();
-
-        let mut last = None;
-        for (hash, slot_id) in missing {
-            // End a chunk only between two hashes, because the cursor is a hash and not a key.
-            if delta.items.message_bytes() > chunk_bytes && last != Some(hash) {
-                delta.next = last.map(|last: KeyHash| last.0);
+        let (list, start) = self.take_pull_list(sender.peer.node, index, vector, after);
+        for (position, &(_, key)) in list.keys.iter().enumerate().skip(start) {
+            if position > start && delta.items.message_bytes() > chunk_bytes {
+                delta.next = Some(u64::from(list.number) << 32 | position as u64);
                 break;
             }
-            // Fail rather than send an incomplete chunk. The requester retries in the next round.
+
+            // The key may have changed since it was listed.
+            let Some(slot_id) = self.find_by_hashes(index, key) else {
+                continue;
+            };
             let item = self.item_at(index, slot_id);
-            delta.items.try_push(item, self.memory.last_use(slot_id))?;
-            last = Some(hash);
+            if !vector.contains(item.dot) {
+                // Fail rather than send an incomplete chunk. The requester retries in the next round.
+                delta.items.try_push(item, self.memory.last_use(slot_id))?;
+            }
         }
+        self.pull_lists.extend(delta.next.map(|_| list));
 
         let partition = &self.partitions[index];
         delta.vector = partition.vector.clone();

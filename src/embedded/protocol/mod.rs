@@ -202,7 +202,7 @@ pub enum Request<'a> {
         vector: Cow<'a, VersionVector>,
         /// The requester's view number at the start of the pull.
         view_number: u64,
-        /// The cursor: the last key hash of the previous chunk. Keys with the same hash are never split across chunks.
+        /// The cursor that came with the previous chunk.
         after: Option<u64>,
         /// End the chunk when it is longer than this many bytes.
         chunk_bytes: usize,
