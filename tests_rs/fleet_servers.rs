@@ -20,6 +20,7 @@ use distributed_consistent_cache::remote::protocol::budget::{Reservation, Term};
 use distributed_consistent_cache::remote::protocol::durability::{Checkpoint, EpochReport, StoredEpoch};
 use distributed_consistent_cache::remote::protocol::edit::{Change, Claim, Edit, IfMissing};
 use distributed_consistent_cache::remote::protocol::member::{MemberId, State};
+use distributed_consistent_cache::remote::protocol::progress::ScanProgress;
 use distributed_consistent_cache::remote::protocol::put::Overwrite;
 use distributed_consistent_cache::remote::protocol::record::{Header, Record};
 use distributed_consistent_cache::remote::protocol::request::{
@@ -116,6 +117,13 @@ pub(crate) fn ask(chance: &mut Rng) -> Request<'static> {
         2 => Request::DeleteUpTo(key.into(), header),
         3 => Request::Heartbeat(Arc::new([MemberId { id: 1, since: 1 }, MemberId { id: 2, since: 1 }])),
         4 => Request::DeleteHints(member_id, vec![(key, header)]),
+        5 if chance.permille(200) => Request::CheckResync(ResyncTarget::Own(1, member_id), chance.below(2) + 1),
+        5 if chance.permille(200) => Request::CheckResync(ResyncTarget::Other(member_id), chance.below(2) + 1),
+        6 if chance.permille(200) => Request::ReadProgress,
+        6 if chance.permille(200) => Request::StoreProgress(Box::new(ScanProgress {
+            ticket: chance.bits(),
+            ..ScanProgress::default()
+        })),
         5 => Request::BeginResync(
             if chance.permille(500) {
                 ResyncTarget::Own(1, member_id)

@@ -4,6 +4,7 @@
 
 use super::nested_caches::NestedCaches;
 use super::{Backend, Roster, ServerState};
+use crate::protocol::progress::ScanPosition;
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::node_set::NodeSet;
 
@@ -63,36 +64,69 @@ impl Scan {
         (self.index as f64 + cursor_progress(self.cursor)) / self.servers.len().max(1) as f64
     }
 
-    /// The next page and the server that it is from. A server that stops answering is skipped.
-    pub(crate) async fn next_page(&mut self, backend: &impl Backend) -> Option<(NodeId, Vec<Vec<u8>>)> {
-        while let Some(&server) = self.servers.get(self.index) {
-            if let Some(nested) = self.nested.as_mut().filter(|nested| !nested.is_complete()) {
-                if nested.search_page(backend, server).await.is_some() {
-                    return Some((server, Vec::new()));
-                }
-                self.next_server();
-                continue;
-            }
+    /// Leaves out what an earlier scan has covered. The servers must not have restarted since.
+    pub(crate) fn resumed_at(mut self, position: ScanPosition) -> Self {
+        let (server, cursor) = position.cursor.unzip();
+        self.servers
+            .sort_by_key(|&id| (!position.scanned.contains(id), Some(id) != server));
 
-            let Some((mut keys, next)) = backend.scan(server, self.cursor, self.pattern.as_deref()).await else {
-                self.next_server();
-                continue;
-            };
-            if let Some(nested) = &self.nested {
-                keys.retain(|key| !nested.owns(key));
-            }
-
-            self.cursor = next;
-            if next == 0 {
-                self.scanned.insert(server);
-                self.next_server();
-            }
-            return Some((server, keys));
-        }
-        None
+        self.scanned = self
+            .servers
+            .iter()
+            .copied()
+            .filter(|&id| position.scanned.contains(id))
+            .collect();
+        self.index = self.scanned.len();
+        self.cursor = cursor.filter(|_| self.server() == server).unwrap_or(0);
+        self
     }
 
-    fn next_server(&mut self) {
+    /// The argument of [`Scan::resumed_at`] with which the next page comes first.
+    pub(crate) fn position(&self) -> ScanPosition {
+        ScanPosition {
+            scanned: self.scanned,
+            cursor: self.server().map(|server| (server, self.cursor)),
+        }
+    }
+
+    /// The server of the next page. `None` at the end.
+    pub(crate) fn server(&self) -> Option<NodeId> {
+        self.servers.get(self.index).copied()
+    }
+
+    /// The next page and the server that it is from. A server that stops answering is skipped.
+    pub(crate) async fn next_page(&mut self, backend: &impl Backend) -> Option<(NodeId, Vec<Vec<u8>>)> {
+        loop {
+            let server = self.server()?;
+            match self.try_page(backend).await {
+                Some(keys) => return Some((server, keys)),
+                None => self.next_server(),
+            }
+        }
+    }
+
+    /// The next page of [`Scan::server`]. If that does not answer, the position stays.
+    pub(crate) async fn try_page(&mut self, backend: &impl Backend) -> Option<Vec<Vec<u8>>> {
+        let server = self.server()?;
+        if let Some(nested) = self.nested.as_mut().filter(|nested| !nested.is_complete()) {
+            return nested.search_page(backend, server).await.map(|()| Vec::new());
+        }
+
+        let (mut keys, next) = backend.scan(server, self.cursor, self.pattern.as_deref()).await?;
+        if let Some(nested) = &self.nested {
+            keys.retain(|key| !nested.owns(key));
+        }
+
+        self.cursor = next;
+        if next == 0 {
+            self.scanned.insert(server);
+            self.next_server();
+        }
+        Some(keys)
+    }
+
+    /// Skips the rest of a server.
+    pub(crate) fn next_server(&mut self) {
         self.index += 1;
         self.cursor = 0;
         if let Some(nested) = &mut self.nested {

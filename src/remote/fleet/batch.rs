@@ -138,6 +138,15 @@ impl<T: Transport> Fleet<T> {
         batches
     }
 
+    /// Sends one request to one server. Returns `None` if it does not respond.
+    pub(super) async fn request(&self, id: NodeId, request: Request<'_>) -> Option<Response> {
+        let batch = ServerBatch::new(id, vec![request]);
+        let sent_us = self.transport.now_us();
+        let reply = self.transport.execute(vec![batch]).await.pop()?.reply.ok();
+        self.note_reply(id, reply.as_ref(), sent_us);
+        reply?.responses.into_iter().next()
+    }
+
     /// Sends all batches without waiting for responses.
     pub(super) fn send_no_reply(&self, fan_out: FanOut<'_>) {
         if !fan_out.is_empty() {

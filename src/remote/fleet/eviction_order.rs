@@ -1,4 +1,4 @@
-//! Keeps the servers' eviction order through a resync or a rebalance (rule 24). Used by `repair.rs`.
+//! Keeps the servers' eviction order through a resync or a rebalance (rule 24). Used by `full_scan.rs`.
 //!
 //! A server takes a copied record for one that was just used. Where it allows `RESTORE`, reconciliation corrects that,
 //! and keys can be copied in any order. Otherwise only the time of a request can rank a key. The keys then wait in a

@@ -4,8 +4,7 @@
 
 use super::Fleet;
 use super::reconcile::Admission;
-use super::repair::is_up;
-use super::view::View;
+use super::view::{View, is_up};
 use crate::backend::RepairReport;
 use crate::protocol::member::MemberId;
 use crate::protocol::request::{HINTS_MAX, Request, Response};

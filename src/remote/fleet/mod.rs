@@ -27,6 +27,7 @@ mod disputes;
 mod eviction_order;
 mod fills;
 mod founding;
+mod full_scan;
 mod generation_keys;
 mod handoff;
 mod heartbeat;
@@ -44,6 +45,8 @@ mod rebalance;
 mod recency;
 mod reconcile;
 mod repair;
+mod repair_lease;
+mod resyncs;
 mod spread;
 mod stand_ins;
 mod standing;
@@ -88,6 +91,7 @@ use rebalance::RebalanceState;
 use recency::Turnover;
 use repair::RepairState;
 pub(crate) use repair::SETTLED_MS;
+use repair_lease::LeaseState;
 use topology::Topology;
 use view::View;
 
@@ -108,6 +112,7 @@ pub struct Fleet<T> {
     /// The given addresses that are not members, until they have been reported.
     unused: ArcSwapOption<Vec<String>>,
     repair: RepairState,
+    lease: LeaseState,
     rebalance: RebalanceState,
     turnover: Turnover,
     latencies: Latencies,
@@ -140,6 +145,7 @@ impl<T: Transport> Fleet<T> {
             given,
             unused: ArcSwapOption::empty(),
             repair: RepairState::default(),
+            lease: LeaseState::default(),
             rebalance: RebalanceState::default(),
             turnover: Turnover::default(),
             latencies: Latencies::default(),

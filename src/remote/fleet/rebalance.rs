@@ -217,13 +217,19 @@ impl<T: Transport> Fleet<T> {
         let view = self.view();
         let mut is_known = self.ms_until_known(&view) == 0;
         let mut repaired = RepairReport::default();
+        let mut failed = NodeSet::new();
 
         let mut scan = Scan::new(&view.roster()).without_nested_caches();
         while let Some((id, mut keys)) = scan.next_page(self).await {
-            self.renew_repair_lease().await;
+            if self.renew_repair_lease().await {
+                self.deliver_hints(&mut repaired).await;
+            }
             keys.retain(|key| view.is_stray(key, id));
             if is_known {
-                self.reconcile_page(id, keys, Admission::IfRoom, &mut repaired).await;
+                let strays = keys.into_iter().map(|key| (key, None)).collect();
+                for outcome in self.reconcile(strays, Some(id), Admission::IfRoom).await {
+                    failed = failed.union(outcome.lacking).union(outcome.refusing);
+                }
             } else if !keys.is_empty() {
                 // Clients may write more of them during the wait.
                 self.wait_until_known(&view).await;
@@ -237,9 +243,7 @@ impl<T: Transport> Fleet<T> {
             // Clients with the previous record have stored more of these hints.
             self.drop_hints_for_departed(&mut repaired).await;
         }
-        scan.scanned.len() == view.members().len()
-            && repaired.lacking.union(repaired.refusing).is_empty()
-            && self.view().topology == view.topology
+        scan.scanned.len() == view.members().len() && failed.is_empty() && self.view().topology == view.topology
     }
 
     /// Deletes all hints that the server `holder` has for a member. Returns whether it has answered.

@@ -48,6 +48,11 @@ pub struct MemberState {
     is_up: bool,
 }
 
+/// Whether a server is not known to be down.
+pub(super) fn is_up(member: &MemberState) -> bool {
+    member.state > State::Down
+}
+
 /// What this client knows about the fleet.
 #[derive(Clone, Debug)]
 pub struct View {

@@ -12,6 +12,7 @@ pub mod keyspace;
 pub mod mandate;
 pub mod member;
 pub mod monitoring;
+pub mod progress;
 pub mod put;
 pub mod record;
 mod reports;

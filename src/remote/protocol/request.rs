@@ -13,6 +13,7 @@ use super::eviction::{KeyUsage, UsageMetric};
 use super::mandate::{Mandate, StandInRequest};
 use super::member::MemberId;
 use super::monitoring::Monitoring;
+use super::progress::ScanProgress;
 use super::put::Overwrite;
 pub use super::put::{PutRequest, PutResult, REPLACING_TOMBSTONE_MS};
 pub use super::record::AHEAD_MAX_MS;
@@ -154,6 +155,12 @@ pub enum Request<'a> {
     BeginResync(ResyncTarget, u64, u64),
     /// Fleet: completes the resync with this ticket, unless the server has lost the ticket since. [`Response::Done`].
     EndResync(ResyncTarget, u64),
+    /// Fleet: whether [`Request::EndResync`] would find this ticket. [`Response::Lease`].
+    CheckResync(ResyncTarget, u64),
+    /// Fleet: reads the progress of the latest scan. [`Response::Progress`].
+    ReadProgress,
+    /// Fleet: stores the progress of a scan, if the server has a metadata key. [`Response::Done`].
+    StoreProgress(Box<ScanProgress>),
     /// Fleet: stores a membership record if it is newer. [`Response::Topology`] with the one that is stored afterwards.
     StoreTopology(Arc<str>),
     /// Fleet: reads the copy of the membership record in the metadata key. [`Response::Topology`].
@@ -264,8 +271,10 @@ pub enum Response {
     Cleared(Header),
     /// Whether the header was replaced.
     Renewed(bool),
-    /// Whether the client holds the lease.
+    /// Whether the client holds the lease, or the resync has its ticket.
     Lease(bool),
+    /// The progress of the latest scan, if there is one.
+    Progress(Option<Box<ScanProgress>>),
     /// The server's mode and role.
     Hello(Hello),
     /// The server's clock, in microseconds since 1970.
@@ -364,6 +373,8 @@ impl Request<'_> {
                 | Self::Scan(..)
                 | Self::Topology
                 | Self::TopologyCopy
+                | Self::CheckResync(..)
+                | Self::ReadProgress
                 | Self::Heartbeat(_)
                 | Self::Lags(_)
                 | Self::StandIn(StandInRequest::Announced(_))
@@ -438,6 +449,9 @@ impl Request<'_> {
             Self::DeleteHints(member_id, hints) => Request::DeleteHints(member_id, hints),
             Self::BeginResync(target, ticket, now_ms) => Request::BeginResync(target, ticket, now_ms),
             Self::EndResync(target, ticket) => Request::EndResync(target, ticket),
+            Self::CheckResync(target, ticket) => Request::CheckResync(target, ticket),
+            Self::ReadProgress => Request::ReadProgress,
+            Self::StoreProgress(progress) => Request::StoreProgress(progress),
             Self::StoreTopology(text) => Request::StoreTopology(text),
             Self::TopologyCopy => Request::TopologyCopy,
             Self::KeyCount => Request::KeyCount,

@@ -14,6 +14,7 @@ use super::{RespTransport, run_of};
 use crate::protocol::durability::{EpochReport, StoredEpoch};
 use crate::protocol::edit::Edited;
 use crate::protocol::keyspace::Keyspace;
+use crate::protocol::progress::ScanProgress;
 use crate::protocol::record::{HEADER_BYTES, Header, Record};
 use crate::protocol::request::{
     ClearState, ClusterNode, Hello, HintState, PutResult, Request, Response, SlotReport, Sweep,
@@ -163,7 +164,8 @@ impl Decoder<'_> {
                 | Request::Discard(..)
                 | Request::DeleteHints(..)
                 | Request::BeginResync(..)
-                | Request::EndResync(..),
+                | Request::EndResync(..)
+                | Request::StoreProgress(_),
                 _,
             )
             | (Request::Purge(..) | Request::SetSweep(..) | Request::ProbeWrite(_) | Request::SetHistory(..), _)
@@ -184,7 +186,10 @@ impl Decoder<'_> {
                 Response::Topology(reply.bytes().map(|bytes| String::from_utf8_lossy(bytes).into()))
             }
             (Request::Renew { .. }, Reply::Number(flag)) => Response::Renewed(flag == 1),
-            (Request::Lease { .. }, Reply::Number(flag)) => Response::Lease(flag == 1),
+            (Request::Lease { .. } | Request::CheckResync(..), Reply::Number(flag)) => Response::Lease(flag == 1),
+            (Request::ReadProgress, reply) => {
+                Response::Progress(text(&reply).and_then(ScanProgress::parse).map(Box::new))
+            }
             (Request::Hello, reply) => Response::Hello(self.hello(reply)),
             (Request::Time, Reply::List(mut time)) => Response::Time(time_us(&mut time)?),
             (Request::Memory, reply) => Response::Memory(text(&reply).and_then(info::memory)),

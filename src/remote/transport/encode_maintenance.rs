@@ -169,6 +169,16 @@ impl Encoder<'_> {
             }
             Request::BeginResync(target, ticket, now_ms) => self.resync(b"begin", *target, *ticket, *now_ms),
             Request::EndResync(target, ticket) => self.resync(b"end", *target, *ticket, 0),
+            Request::CheckResync(target, ticket) => self.resync(b"check", *target, *ticket, 0),
+            Request::ReadProgress => {
+                let command = self.out.command(b"HGET", 2).argument(&keyspace.metadata(0));
+                command.argument(b"scan");
+            }
+            Request::StoreProgress(progress) => {
+                self.call_script(Script::Resync, &[&keyspace.metadata(0)], 2)
+                    .argument(b"progress")
+                    .argument(progress.to_string().as_bytes());
+            }
             Request::StoreTopology(text) => {
                 let keys = [&keyspace.membership_record()[..], &keyspace.metadata(0)];
                 self.call_script(Script::StoreTopology, &keys, 1)

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use super::{KEYS_MAX, Server};
 use dcc_core::model::generation_key;
 use dcc_remote::protocol::member::MemberId;
+use dcc_remote::protocol::progress::ScanProgress;
 use dcc_remote::protocol::record::Header;
 use dcc_remote::protocol::request::{Hint, HintState, Response, ResyncTarget};
 
@@ -80,6 +81,21 @@ impl Server {
                 metadata.hinted_since_ms.entry(member_id).or_insert(now_ms);
                 self.memory.hints.remove(&member_id);
             }
+        }
+        Response::Done
+    }
+
+    pub(super) fn has_ticket(&self, subject: ResyncTarget, ticket: u64) -> bool {
+        let stored = self.memory.metadata(0).and_then(|metadata| match subject {
+            ResyncTarget::Own(..) => metadata.resync_ticket,
+            ResyncTarget::Other(member_id) => metadata.missed.get(&member_id)?.1,
+        });
+        stored == Some(ticket)
+    }
+
+    pub(super) fn store_progress(&mut self, progress: Box<ScanProgress>) -> Response {
+        if let Some(metadata) = &mut self.memory.metadata {
+            metadata.progress = Some(progress);
         }
         Response::Done
     }

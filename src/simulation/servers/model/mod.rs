@@ -25,6 +25,7 @@ use dcc_remote::protocol::durability::{EpochReport, Persistence, Promotion, Repl
 use dcc_remote::protocol::mandate::KeyGroup;
 use dcc_remote::protocol::member::{MemberId, Rank};
 use dcc_remote::protocol::monitoring::Monitoring;
+use dcc_remote::protocol::progress::ScanProgress;
 use dcc_remote::protocol::record::{Header, Record};
 use dcc_remote::protocol::request::{
     ClearState, Heartbeat, Hello, LeaseKind, MetadataKey, MissedWrites, Request, Response, Sweep,
@@ -40,6 +41,7 @@ const LOST: u64 = 0;
 #[derive(Clone, Debug, Default)]
 struct Metadata {
     resync_ticket: Option<u64>,
+    progress: Option<Box<ScanProgress>>,
     filled: Option<(u64, MemberId)>,
     in_sync_since_s: u64,
     topology_copy: Option<(Rank, Arc<str>)>,
@@ -294,6 +296,9 @@ impl Server {
             }
             Request::BeginResync(subject, ticket, now_ms) => self.begin_resync(subject, ticket, now_ms),
             Request::EndResync(subject, ticket) => self.end_resync(subject, ticket, self.clock_us(now_us) / 1000),
+            Request::CheckResync(subject, ticket) => Response::Lease(self.has_ticket(subject, ticket)),
+            Request::ReadProgress => Response::Progress(self.memory.metadata(0).and_then(|held| held.progress.clone())),
+            Request::StoreProgress(progress) => self.store_progress(progress),
             Request::Touch(keys) => self.count_existing(&keys, now_us),
             Request::Usage(_, key) => self.usage(&key, now_us),
             Request::Monitor(Monitoring::RecordBytes(key)) => self.record_bytes(&key, now_us),
