@@ -64,14 +64,13 @@ class _CachedStats:
 
     def stats(self) -> Stats | None:
         """Return the statistics, or None once the cache is closed or collected."""
-        now = time.monotonic()
-        if now >= self._fresh_until:
+        if time.monotonic() >= self._fresh_until:
             cache = self._cache()
             try:
                 self._stats = None if cache is None else cache.stats()
             except CacheError:
                 self._stats = None
-            self._fresh_until = now + _STATS_CACHE_SECONDS
+            self._fresh_until = time.monotonic() + _STATS_CACHE_SECONDS
         return self._stats
 
 
@@ -109,7 +108,7 @@ def _create_instruments(meter: metrics.Meter, caches: list[_CachedStats]) -> Non
         return observe(lambda _, stats: [(getattr(stats, counter), {})])
 
     meter.create_observable_counter("cache.evictions", total("evictions"), "{entry}", "Entries that were evicted")
-    meter.create_observable_up_down_counter("cache.entry.count", total("keys"), "{entry}", "Live keys")
+    meter.create_observable_up_down_counter("cache.entry.count", total("_estimated_keys"), "{entry}", "Live keys")
     meter.create_observable_up_down_counter("cache.memory.usage", total("bytes_used"), "By", "Memory in use")
     meter.create_observable_up_down_counter("cache.memory.limit", total("bytes_max"), "By", "Memory limit")
 
@@ -129,7 +128,8 @@ def instrument(
     tracer_provider: None for the global ones.
 
     The metrics are cache.requests (by `cache.operation` and `cache.result`), cache.fills (by `cache.result`),
-    cache.evictions, cache.entry.count, and cache.memory.usage and cache.memory.limit in bytes.
+    cache.evictions, cache.entry.count, and cache.memory.usage and cache.memory.limit in bytes. In a large cache, the
+    count of entries is an estimate from a sample.
     """
     spans = _parse_setting("spans", spans, default=False)
 

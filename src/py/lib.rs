@@ -111,6 +111,7 @@ fn add_functions(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(admin::snapshot::verify_snapshot, module)?)?;
     module.add_function(wrap_pyfunction!(admin::servers::look_at_servers, module)?)?;
     module.add_function(wrap_pyfunction!(admin::servers::list_caches, module)?)?;
+    module.add_function(wrap_pyfunction!(admin::servers::_sample_caches, module)?)?;
     module.add_function(wrap_pyfunction!(admin::servers::_list_databases, module)?)?;
     module.add_function(wrap_pyfunction!(admin::servers::_review_settings, module)?)?;
     module.add_function(wrap_pyfunction!(admin::servers::survey_servers, module)?)?;

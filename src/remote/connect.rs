@@ -475,7 +475,15 @@ impl Servers {
     /// [`Error::Url`], [`Error::Unreachable`] if no server can be scanned, and [`Error::Closed`] if `should_continue`
     /// stopped it.
     pub fn list_caches(targets: &[Target], should_continue: ShouldContinue<'_>) -> Result<Vec<String>, Error> {
-        Self::without_cache(targets)?.find_prefixes(should_continue)
+        Self::without_cache(targets)?.find_prefixes(usize::MAX, should_continue)
+    }
+
+    /// [`Servers::list_caches`] among the first 20,000 keys of each server.
+    ///
+    /// # Errors
+    /// Those of [`Servers::list_caches`].
+    pub fn sample_caches(targets: &[Target], should_continue: ShouldContinue<'_>) -> Result<Vec<String>, Error> {
+        Self::without_cache(targets)?.find_prefixes(20, should_continue)
     }
 
     /// The databases in which a server that answers has keys.

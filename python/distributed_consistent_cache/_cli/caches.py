@@ -4,11 +4,21 @@ import contextlib
 import re
 import sys
 import threading
+from collections.abc import Callable
 from typing import Any, Final, NamedTuple, Self
 
 from .._base.options import url_option
 from .._base.text import escape_text, wrapped
-from .._core import Cache, CacheError, _list_databases, _ServerOps, list_caches, look_at_servers, mask_urls
+from .._core import (
+    Cache,
+    CacheError,
+    _list_databases,
+    _sample_caches,
+    _ServerOps,
+    list_caches,
+    look_at_servers,
+    mask_urls,
+)
 from .absence import each_url
 from .readiness import Address
 
@@ -45,12 +55,10 @@ class CacheName(NamedTuple):
         return look_at_servers(self.urls(urls), prefix=self.prefix)
 
 
-def find_caches(urls: list[str]) -> list[CacheName]:
+def find_caches(urls: list[str], search: Callable[[list[str]], list[str]] = list_caches) -> list[CacheName]:
     """Scan every server that answers, because a restarted one is empty. Raises CacheError if none can be scanned."""
     databases = _list_databases(urls) or [CacheName.selected(urls, "").database]
-    return [
-        CacheName(number, prefix) for number in databases for prefix in list_caches(CacheName(number, "").urls(urls))
-    ]
+    return [CacheName(number, prefix) for number in databases for prefix in search(CacheName(number, "").urls(urls))]
 
 
 def member_ids(cache: Cache[Any]) -> dict[str, int]:
@@ -88,7 +96,9 @@ def review_coverage(urls: list[str], prefix: str, *, names_others: bool = False,
 
     if names_others and (is_fleet or (is_change and ids)):
         with contextlib.suppress(CacheError):
-            if others := [str(name) for name in find_caches(urls) if name != selected]:
+            # A change visits every key anyway. A probe must not, so it can overlook a cache.
+            found = find_caches(urls, list_caches if is_change else _sample_caches)
+            if others := [str(name) for name in found if name != selected]:
                 _note(
                     f"these servers also hold {', '.join(others)}. To cover every cache, run `dccache fleet` with --all"
                 )

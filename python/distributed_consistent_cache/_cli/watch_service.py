@@ -17,7 +17,6 @@ SCAN_SHARE: Final = 0.1
 # The search for further caches never ends, so it gets less.
 SEARCH_SHARE: Final = 0.01
 SEARCH_PAUSE_SECONDS_MIN: Final = 5.0
-SEARCH_PAUSE_SECONDS_MAX: Final = 120.0
 
 _SEARCHING: Final = "the servers are being searched for caches"
 _WAITING: Final = """\
@@ -138,14 +137,14 @@ class AllServices:
             pause = RETRY_SECONDS
         else:
             problem = ""
-            pause = max(SEARCH_PAUSE_SECONDS_MIN, (time.monotonic() - began) / SEARCH_SHARE if names else 0)
+            pause = max(SEARCH_PAUSE_SECONDS_MIN, (time.monotonic() - began) / (SEARCH_SHARE if names else SCAN_SHARE))
 
         self._services = {
             name: self._services.get(name) or Service(name.urls(self._urls), name.prefix, name.address(self._server))
             for name in sorted(names) or [self._selected]
         }
         self._problem = problem
-        self._next_search = time.monotonic() + min(pause, SEARCH_PAUSE_SECONDS_MAX)
+        self._next_search = time.monotonic() + pause
 
     def close(self) -> None:
         for service in self._services.values():

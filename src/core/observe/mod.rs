@@ -46,6 +46,14 @@ pub trait Observe: Store {
     /// [`Error::Closed`].
     fn gauges(&self, should_continue: ShouldContinue<'_>) -> Result<Option<Gauges>, Error>;
 
+    /// The gauges at a cost that does not grow with the number of keys. `None` if the caller cancelled it.
+    ///
+    /// # Errors
+    /// [`Error::Closed`].
+    fn quick_gauges(&self, should_continue: ShouldContinue<'_>) -> Result<Option<Count>, Error> {
+        Ok(self.gauges(should_continue)?.map(Count::Exact))
+    }
+
     /// The last computed gauges.
     fn recent(&self) -> &GaugeCache;
 
@@ -55,7 +63,8 @@ pub trait Observe: Store {
     /// [`Error::Closed`].
     fn recent_gauges(&self, should_continue: ShouldContinue<'_>) -> Result<Option<(Gauges, Duration)>, Error> {
         self.check_open()?;
-        self.recent().get_or_compute(|| self.gauges(should_continue))
+        let compute = || Ok(self.quick_gauges(should_continue)?.map(Count::gauges));
+        self.recent().get_or_compute(compute)
     }
 
     /// The services that stop with the engine.
@@ -68,6 +77,23 @@ pub trait Observe: Store {
         if self.is_closed() {
             self.services().stop();
         }
+    }
+}
+
+/// Gauges, and how they were counted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Count {
+    /// They cover every key.
+    Exact(Gauges),
+    /// They are extrapolated from a sample.
+    Estimate(Gauges),
+}
+
+impl Count {
+    /// The gauges, exact or not.
+    pub const fn gauges(self) -> Gauges {
+        let (Self::Exact(gauges) | Self::Estimate(gauges)) = self;
+        gauges
     }
 }
 

@@ -2,7 +2,7 @@
 //! vectors, not from the state that nodes keep about their peers.
 //! ```text
 //!   for each partition:  equal tallies and version vectors  ->  that many keys, fully replicated, no lag
-//!                        otherwise: scan every key          ->  keys, replicas, unseen writes
+//!                        otherwise: scan or sample the keys ->  keys, replicas, unseen writes
 //! ```
 
 use std::collections::HashMap;
@@ -10,7 +10,7 @@ use std::collections::HashMap;
 use super::Cluster;
 use super::scan::{ScanTargets, TallyComparison};
 use super::view::View;
-use crate::node::Node;
+use crate::node::{Node, PartitionSample};
 use crate::protocol::version_vector::{Dot, VersionVector};
 use crate::runtime::{Runtime, Wait};
 use dcc_core::model::error::Error;
@@ -20,11 +20,15 @@ use dcc_core::model::internal_key::is_internal;
 use dcc_core::model::key::Key;
 use dcc_core::model::known::Known;
 use dcc_core::model::version::{Timestamp, Version};
+use dcc_core::observe::Count;
 use dcc_core::store::ShouldContinue;
 use dcc_core::telemetry::gauges::{Gauges, ReplicaSample};
 
 /// The sample of keys in use, over all nodes. Each key costs about two visits to a node.
 const SAMPLED_KEYS_MAX: usize = 2048;
+
+/// An estimate looks at about so many keys, over all partitions and owners. That is within a few percent.
+const ESTIMATE_KEYS_MAX: usize = 8192;
 
 /// One node's contents and version vector of a partition.
 struct ReplicaState {
@@ -51,12 +55,30 @@ impl<R: Runtime> Cluster<R> {
     /// # Errors
     /// [`Error::Closed`].
     pub fn gauges_while(&self, should_continue: ShouldContinue<'_>) -> Result<Option<Gauges>, Error> {
+        Ok(self.count_gauges(false, should_continue)?.map(Count::gauges))
+    }
+
+    /// With `may_sample`, it estimates the partitions in which nodes differ.
+    pub(super) fn count_gauges(
+        &self,
+        may_sample: bool,
+        should_continue: ShouldContinue<'_>,
+    ) -> Result<Option<Count>, Error> {
         self.check_open()?;
 
         let now_ms = self.runtime.now_ms();
+        let count = |id| match self.gauges_from_tallies(id, now_ms) {
+            Some(gauges) => Count::Exact(gauges),
+            None if may_sample => Count::Estimate(self.gauges_from_sample(id, now_ms)),
+            None => Count::Exact(self.gauges_by_key(id, now_ms)),
+        };
         let mut gauges = Gauges::default();
-        let add = |partial: Gauges| gauges = gauges.and(partial);
-        let is_finished = self.scan_in_steps(should_continue, |id| self.gauges_of(id, now_ms), add);
+        let mut is_exact = true;
+        let add = |partial: Count| {
+            gauges = gauges.and(partial.gauges());
+            is_exact &= matches!(partial, Count::Exact(_));
+        };
+        let is_finished = self.scan_in_steps(should_continue, count, add);
         self.check_open()?;
 
         gauges.unstable_markers = self.with_stable_view(|view| {
@@ -70,7 +92,12 @@ impl<R: Runtime> Cluster<R> {
         });
 
         gauges.in_use = self.sample_in_use(now_ms);
-        Ok(is_finished.then_some(gauges))
+        let count = if is_exact {
+            Count::Exact(gauges)
+        } else {
+            Count::Estimate(gauges)
+        };
+        Ok(is_finished.then_some(count))
     }
 
     /// Counts the replicas of a sample of each node's most recently used keys.
@@ -119,9 +146,42 @@ impl<R: Runtime> Cluster<R> {
             .then(|| entries.iter().filter(|&known| known == newest).count())
     }
 
-    fn gauges_of(&self, id: PartitionId, now_ms: u64) -> Gauges {
-        self.gauges_from_tallies(id, now_ms)
-            .unwrap_or_else(|| self.gauges_by_key(id, now_ms))
+    /// Extrapolates from some keys of each owner. A key or a write is counted at the first owner that has it.
+    fn gauges_from_sample(&self, id: PartitionId, now_ms: u64) -> Gauges {
+        let view = self.view();
+        let sample_len = ESTIMATE_KEYS_MAX.div_ceil(usize::from(view.partitions()) * usize::from(view.replicas()));
+        let sample_of = |&owner: &NodeId| {
+            let sample = self.with_node(view.peer(owner), |node| node.sample_partition(id, sample_len));
+            Some((owner, sample.ok()??))
+        };
+        let samples: Vec<_> = view.owners(id).iter().filter_map(sample_of).collect();
+
+        let mut gauges = Gauges::default();
+        for (position, (owner, sample)) in samples.iter().enumerate() {
+            let mut keys = ReplicaSample::default();
+            let mut unseen_writes = 0;
+
+            for (key, known, dot) in &sample.entries {
+                if !is_internal(key)
+                    && let Some(copies) = self.copies_if_read_from(*owner, Key::stored(key), &view, now_ms)
+                {
+                    keys.add_key(copies);
+                }
+
+                let has_seen = |(_, other): &(NodeId, PartitionSample)| other.vector.contains(*dot);
+                if !samples.iter().all(has_seen) && !samples[..position].iter().any(has_seen) {
+                    unseen_writes += 1;
+                    let timestamp = known.version().map(|version| version.timestamp);
+                    gauges.oldest_unseen = gauges.oldest_unseen.into_iter().chain(timestamp).min();
+                }
+            }
+
+            let scaled = |count: u64| count * sample.total as u64 / sample.entries.len().max(1) as u64;
+            gauges.keys += scaled(keys.keys);
+            gauges.copies += scaled(keys.copies);
+            gauges.unseen_writes += scaled(unseen_writes);
+        }
+        gauges
     }
 
     /// The gauges of a partition without scanning its keys. `None` unless all queried nodes have the same live entries

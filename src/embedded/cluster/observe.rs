@@ -8,9 +8,12 @@ use dcc_core::model::key::Key;
 use dcc_core::observe::explained::Explanation;
 use dcc_core::observe::gauge_cache::GaugeCache;
 use dcc_core::observe::services::Services;
-use dcc_core::observe::{Observe, RingMember, RingReport};
+use dcc_core::observe::{Count, Observe, RingMember, RingReport};
 use dcc_core::store::ShouldContinue;
 use dcc_core::telemetry::stats::{Gauges, Statistics};
+
+/// Up to so many entries and markers, quick gauges are exact. Comparing them takes about a tenth of a second.
+const COUNTED_ENTRIES_MAX: u64 = 100_000;
 
 impl<R: Runtime> Observe for Cluster<R> {
     fn is_up(&self) -> bool {
@@ -53,6 +56,15 @@ impl<R: Runtime> Observe for Cluster<R> {
 
     fn gauges(&self, should_continue: ShouldContinue<'_>) -> Result<Option<Gauges>, Error> {
         self.gauges_while(should_continue)
+    }
+
+    fn quick_gauges(&self, should_continue: ShouldContinue<'_>) -> Result<Option<Count>, Error> {
+        let entries: u64 = self
+            .nodes()
+            .iter()
+            .map(|(_, holds)| holds.entries + holds.markers)
+            .sum();
+        self.count_gauges(entries > COUNTED_ENTRIES_MAX, should_continue)
     }
 
     fn recent(&self) -> &GaugeCache {

@@ -125,6 +125,13 @@ pub(crate) fn list_caches(py: Python<'_>, urls: &Bound<'_, PyAny>) -> PyResult<V
     interruptible(py, |should_continue| Servers::list_caches(&targets, should_continue))?.map_err(raise)
 }
 
+/// Like `list_caches`, but looks only at the first keys of a large server.
+#[pyfunction]
+pub(crate) fn _sample_caches(py: Python<'_>, urls: &Bound<'_, PyAny>) -> PyResult<Vec<String>> {
+    let targets = parse_targets(urls)?;
+    interruptible(py, |should_continue| Servers::sample_caches(&targets, should_continue))?.map_err(raise)
+}
+
 /// Returns the databases in which a server that answers has keys.
 #[pyfunction]
 pub(crate) fn _list_databases(py: Python<'_>, urls: &Bound<'_, PyAny>) -> PyResult<Vec<u32>> {

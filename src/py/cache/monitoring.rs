@@ -12,6 +12,7 @@ use crate::runners::green::wait_for;
 use crate::runtime::interrupts::interruptible;
 use crate::runtime::native::WithoutGil;
 use crate::views::advice::Advice;
+use crate::views::counts::{Contents, Counts};
 use crate::views::explanation::Explanation;
 use crate::views::reports::{Gauges, ValueStats};
 use crate::views::statistics::Stats;
@@ -45,6 +46,16 @@ fn measure_gauges(py: Python<'_>, engine: &dyn Observe) -> PyResult<EngineGauges
         .ok_or_else(|| raise(Error::Closed))
 }
 
+/// The count behind the fields of `Stats`.
+fn count_all(cache: &Bound<'_, PyAny>) -> PyResult<Option<Contents>> {
+    let py = cache.py();
+    let engine = cache.cast::<Cache>()?.get().engine()?.observed();
+    let Ok(Some(gauges)) = interruptible(py, |should_continue| engine.gauges(should_continue))? else {
+        return Ok(None);
+    };
+    Ok(Some(Contents::new(gauges, &py.without_gil(|| engine.statistics()))))
+}
+
 #[pymethods]
 impl Cache {
     /// Returns the current replication health: the replicas that exist, the
@@ -59,16 +70,28 @@ impl Cache {
     /// Returns the counters since the cache was created and its current
     /// contents: hits, misses by reason, writes, evictions, bytes by kind,
     /// gossip and latencies, in total and per node. Print it to see tables.
-    /// Counting replicas costs as much as `len`. The GIL is released.
+    /// The GIL is released.
+    ///
+    /// Reading a counter costs the same at any size. In a large cache, the
+    /// keys are counted when you first read `keys`, `effective_copies`,
+    /// `copies_in_use`, `unseen_writes`, `oldest_unseen`, or a server's
+    /// `entries`, or call `as_dict`. That costs as much as `len`. Until then,
+    /// or if the cache is closed by then, they are estimates from a sample.
     ///
     /// >>> cache.get("missing")
     /// (None, -1)
     /// >>> cache.stats().misses_by_reason["never_seen"] > 0
     /// True
-    fn stats(&self, py: Python<'_>) -> PyResult<Stats> {
-        let engine = self.engine()?.observed();
-        let gauges = measure_gauges(py, &*engine)?;
-        Stats::new(py, &py.without_gil(|| engine.statistics()), &gauges, self.codec.stats())
+    fn stats(slf: &Bound<'_, Self>) -> PyResult<Stats> {
+        let py = slf.py();
+        let engine = slf.get().engine()?.observed();
+        let count = interruptible(py, |should_continue| engine.quick_gauges(should_continue))?
+            .map_err(raise)?
+            .ok_or_else(|| raise(Error::Closed))?;
+
+        let report = py.without_gil(|| engine.statistics());
+        let counts = Counts::new(slf, count, &report, count_all)?;
+        Stats::new(py, &report, counts, slf.get().codec.stats())
     }
 
     /// Explains why a key is found or not: what each owner holds, what
@@ -89,12 +112,11 @@ impl Cache {
     /// Returns all metrics as OpenMetrics text for Prometheus. Names start
     /// with `dcc_`, and units are seconds and bytes.
     ///
-    /// Counting keys, replicas and unseen writes can visit every key (see
-    /// `len`), so it runs at most once a second and at most 5 % of the
-    /// time. In between the previous values are reported, and
-    /// dcc_counted_ago_seconds gives their age. On servers, a few thousand
-    /// keys are sampled, and the estimate is within a few percent. The GIL
-    /// is released.
+    /// Keys, replicas and unseen writes are counted at most once a second and
+    /// at most 5 % of the time. In between the previous values are reported,
+    /// and dcc_counted_ago_seconds gives their age. In a large cache, a few
+    /// thousand keys are sampled, and the estimate is within a few percent.
+    /// The GIL is released.
     ///
     /// Raises ClosedError.
     ///

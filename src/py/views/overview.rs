@@ -8,14 +8,15 @@
 //! ```
 
 use super::table::{duration, number, size, table};
+use dcc_core::observe::Count;
 use dcc_core::observe::labels::label;
 use dcc_core::telemetry::counters::{Call, Miss};
-use dcc_core::telemetry::stats::{Activity, Gauges, Latency, MEMORY_KINDS, Statistics};
+use dcc_core::telemetry::stats::{Activity, Latency, MEMORY_KINDS, Statistics};
 
 /// All tables.
-pub(crate) fn overview(report: &Statistics, gauges: &Gauges) -> String {
+pub(crate) fn overview(report: &Statistics, count: Count) -> String {
     let calls = table(&call_rows(report));
-    let contents = table(&content_rows(report, gauges));
+    let contents = table(&content_rows(report, count));
     let mut parts = vec![side_by_side(&calls, &contents)];
 
     let latencies = latency_rows(&report.latency);
@@ -91,11 +92,15 @@ fn call_rows(report: &Statistics) -> Vec<Vec<String>> {
     rows
 }
 
-fn content_rows(report: &Statistics, gauges: &Gauges) -> Vec<Vec<String>> {
+fn content_rows(report: &Statistics, count: Count) -> Vec<Vec<String>> {
+    let (title, gauges) = match count {
+        Count::Exact(gauges) => ("contents", gauges),
+        Count::Estimate(gauges) => ("contents (sampled)", gauges),
+    };
     let contents = &report.holds;
     let activity = &report.total;
     let mut rows = vec![
-        row("contents", String::new()),
+        row(title, String::new()),
         row("keys", number(gauges.keys)),
         row("replicas per key", format!("{:.2}", gauges.effective_copies())),
         row(

@@ -12,7 +12,7 @@ use dcc_core::model::key::Key;
 use dcc_core::observe::explained::Explanation;
 use dcc_core::observe::gauge_cache::GaugeCache;
 use dcc_core::observe::services::Services;
-use dcc_core::observe::{Observe, RingMember, RingReport};
+use dcc_core::observe::{Count, Observe, RingMember, RingReport};
 use dcc_core::store::{ShouldContinue, Store, throttled};
 use dcc_core::system::block_on::block_on;
 use dcc_core::telemetry::counters::Call;
@@ -22,6 +22,9 @@ use dcc_core::telemetry::stats::{Gauges, NodeReport, NodeStats, Statistics};
 /// Scan steps per server for frequent callers such as `/metrics`. The cost does not depend on the number of keys, and
 /// the count is exact up to two thousand keys.
 const SAMPLE_SCAN_STEPS: usize = 2;
+
+/// Up to so many keys on all servers together, of any program, quick gauges are exact.
+const COUNTED_KEYS_MAX: u64 = 10_000;
 
 impl Servers {
     fn count(&self, steps_max: usize, should_continue: ShouldContinue<'_>) -> Result<Option<Gauges>, Error> {
@@ -174,6 +177,18 @@ impl Observe for Servers {
 
     fn gauges(&self, should_continue: ShouldContinue<'_>) -> Result<Option<Gauges>, Error> {
         self.count(usize::MAX, should_continue)
+    }
+
+    fn quick_gauges(&self, should_continue: ShouldContinue<'_>) -> Result<Option<Count>, Error> {
+        block_on(self.backend().ready())?;
+        if block_on(self.database_keys()) <= COUNTED_KEYS_MAX {
+            return Ok(self.gauges(should_continue)?.map(Count::Exact));
+        }
+
+        // The sample may be an earlier one, but the counters must be current.
+        block_on(self.count_evictions());
+        let recent = self.recent_gauges(should_continue)?;
+        Ok(recent.map(|(gauges, _)| Count::Estimate(gauges)))
     }
 
     fn recent(&self) -> &GaugeCache {

@@ -1,0 +1,86 @@
+//! The fields of `Stats` that need a count of all keys. A large cache is counted when the program first reads one, so that
+//! reading a counter costs the same at any size.
+
+use std::sync::OnceLock;
+
+use pyo3::prelude::*;
+use pyo3::types::PyWeakrefReference;
+
+use dcc_core::model::ids::NodeId;
+use dcc_core::observe::Count;
+use dcc_core::telemetry::stats::{Gauges, Statistics};
+
+/// The result of a count.
+pub(crate) struct Contents {
+    pub(crate) gauges: Gauges,
+    /// Each server's entries, which only a count finds. Empty for nodes.
+    entries: Vec<(NodeId, u64)>,
+}
+
+impl Contents {
+    /// `report` must be from after the count.
+    pub(crate) fn new(gauges: Gauges, report: &Statistics) -> Self {
+        let servers = report.nodes.iter().filter(|node| node.server.is_some());
+        Self {
+            gauges,
+            entries: servers.map(|server| (server.node, server.holds.entries)).collect(),
+        }
+    }
+
+    /// The entries of one server, or of all.
+    pub(super) fn entries(&self, server: Option<NodeId>) -> u64 {
+        let is_wanted = |&&(id, _): &&(NodeId, u64)| server.is_none_or(|server| server == id);
+        self.entries.iter().filter(is_wanted).map(|(_, entries)| entries).sum()
+    }
+}
+
+/// Counts all keys of a cache. `None` if that is closed.
+pub(crate) type CountAll = fn(&Bound<'_, PyAny>) -> PyResult<Option<Contents>>;
+
+/// What a `Stats` shares with its nodes.
+pub(crate) struct Counts {
+    /// From the time of `stats()`.
+    first: Contents,
+    /// The cache to count, if `first` is an estimate.
+    cache: Option<(Py<PyWeakrefReference>, CountAll)>,
+    later: OnceLock<Contents>,
+}
+
+impl Counts {
+    pub(crate) fn new(
+        cache: &Bound<'_, PyAny>,
+        count: Count,
+        report: &Statistics,
+        count_all: CountAll,
+    ) -> PyResult<Self> {
+        let cache = match count {
+            Count::Exact(_) => None,
+            Count::Estimate(_) => Some((PyWeakrefReference::new(cache)?.unbind(), count_all)),
+        };
+        Ok(Self {
+            first: Contents::new(count.gauges(), report),
+            cache,
+            later: OnceLock::new(),
+        })
+    }
+
+    /// The exact counts. Those of a cache that is closed by now stay an estimate.
+    pub(super) fn exact(&self, py: Python<'_>) -> PyResult<&Contents> {
+        if let Some((cache, count_all)) = self.cache.as_ref().filter(|_| self.later.get().is_none())
+            && let Some(cache) = cache.bind(py).upgrade()
+            && let Some(contents) = count_all(&cache)?
+        {
+            // Another thread may have counted meanwhile.
+            let _ = self.later.set(contents);
+        }
+        Ok(self.later.get().unwrap_or(&self.first))
+    }
+
+    /// The best gauges that need no count.
+    pub(super) fn known(&self) -> Count {
+        match self.later.get() {
+            None if self.cache.is_some() => Count::Estimate(self.first.gauges),
+            later => Count::Exact(later.unwrap_or(&self.first).gauges),
+        }
+    }
+}
