@@ -19,6 +19,7 @@ from support.paths import DOCS, ROOT
 
 README = ROOT / "README.md"
 TEST_METHODS = ROOT / "tests_py/README.md"
+ARCHITECTURE = DOCS / "architecture.md"
 PAGES = [README, *sorted(DOCS.rglob("*.md")), TEST_METHODS]
 README_LINES_MAX = 200
 
@@ -206,11 +207,11 @@ def linked_file(cell: str) -> Path:
 
     name, target = link.groups()
     assert target.endswith(f"/{name}")
-    return TEST_METHODS.parent / target
+    return ARCHITECTURE.parent / target
 
 
 def test_each_feature_has_a_module_and_a_test() -> None:
-    table = TEST_METHODS.read_text(encoding="utf-8").partition("| feature | module | test |")[2]
+    table = ARCHITECTURE.read_text(encoding="utf-8").partition("| feature | module | test |")[2]
     rows = re.findall(r"^\| (.*) \|$", table, re.MULTILINE)
     assert rows
 
