@@ -50,6 +50,7 @@ nav:
       - fleet.md
       - zones.md
       - production.md
+      - failures.md
       - outages.md
       - sizing.md
       - security.md

@@ -231,7 +231,7 @@ def anchors(page: Path) -> set[str]:
 
 OTHER_PAGES = [ROOT / name for name in ("CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md", "python/README.md")]
 OTHER_PAGES += sorted((ROOT / "src").rglob("*.md"))
-OTHER_PAGES += [ROOT / "benches/README.md", *sorted(ROOT.glob("tests_py/*/README.md"))]
+OTHER_PAGES += [ROOT / "benches/README.md", ROOT / "tests_py/guarantees.md", *sorted(ROOT.glob("tests_py/*/README.md"))]
 
 
 @pytest.mark.parametrize("page", [*PAGES, *OTHER_PAGES], ids=name_of)
