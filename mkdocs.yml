@@ -81,6 +81,7 @@ nav:
           - reference/runtime.md
           - reference/local.md
           - reference/server-failures.md
+          - reference/patches.md
       - reference/options.md
       - reference/commands.md
       - reference/equivalents.md
