@@ -50,6 +50,7 @@ nav:
       - fleet.md
       - zones.md
       - production.md
+      - failures.md
       - outages.md
       - sizing.md
       - security.md
@@ -80,6 +81,7 @@ nav:
           - reference/runtime.md
           - reference/local.md
           - reference/server-failures.md
+          - reference/patches.md
       - reference/options.md
       - reference/commands.md
       - reference/equivalents.md

@@ -19,6 +19,7 @@ from support.paths import DOCS, ROOT
 
 README = ROOT / "README.md"
 TEST_METHODS = ROOT / "tests_py/README.md"
+ARCHITECTURE = DOCS / "architecture.md"
 PAGES = [README, *sorted(DOCS.rglob("*.md")), TEST_METHODS]
 README_LINES_MAX = 200
 
@@ -206,11 +207,11 @@ def linked_file(cell: str) -> Path:
 
     name, target = link.groups()
     assert target.endswith(f"/{name}")
-    return TEST_METHODS.parent / target
+    return ARCHITECTURE.parent / target
 
 
 def test_each_feature_has_a_module_and_a_test() -> None:
-    table = TEST_METHODS.read_text(encoding="utf-8").partition("| feature | module | test |")[2]
+    table = ARCHITECTURE.read_text(encoding="utf-8").partition("| feature | module | test |")[2]
     rows = re.findall(r"^\| (.*) \|$", table, re.MULTILINE)
     assert rows
 
@@ -230,7 +231,7 @@ def anchors(page: Path) -> set[str]:
 
 OTHER_PAGES = [ROOT / name for name in ("CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md", "python/README.md")]
 OTHER_PAGES += sorted((ROOT / "src").rglob("*.md"))
-OTHER_PAGES += [ROOT / "benches/README.md", *sorted(ROOT.glob("tests_py/*/README.md"))]
+OTHER_PAGES += [ROOT / "benches/README.md", ROOT / "tests_py/guarantees.md", *sorted(ROOT.glob("tests_py/*/README.md"))]
 
 
 @pytest.mark.parametrize("page", [*PAGES, *OTHER_PAGES], ids=name_of)
