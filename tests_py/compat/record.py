@@ -2,7 +2,8 @@
 
     python -m compat.record NAME
 
-It writes `compat/fixtures/NAME/`, and skips features that the release does not have. See CONTRIBUTING.md.
+It writes `compat/fixtures/NAME/`, and appends the release to `compat/fixtures/surface.json`. It skips features that the
+release does not have. See CONTRIBUTING.md.
 """
 
 import inspect
@@ -12,7 +13,7 @@ from pathlib import Path
 
 from distributed_consistent_cache import Cache
 
-from . import sample_data, surface
+from . import sample_data, surface, surface_history
 
 FIXTURES = Path(__file__).parent / "fixtures"
 
@@ -146,9 +147,10 @@ def _write_json(path, data):
 
 
 def main(release):
+    surface_history.add(release, surface.record())
+
     folder = FIXTURES / release
     folder.mkdir(parents=True, exist_ok=True)
-    _write_json(folder / "surface.json", surface.record())
     snapshots = {
         name: _record_snapshot(folder / f"snapshot-{name}.snapshot", facts) for name, facts in SNAPSHOTS.items()
     }

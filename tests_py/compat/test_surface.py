@@ -2,20 +2,19 @@
 
 import argparse
 import importlib
-import json
 
 import pytest
 
 from distributed_consistent_cache import Cache, simulation
 from support.outside import needs
 
-from . import breaks, surface
+from . import breaks, surface, surface_history
 from .record import FIXTURES
 
 pytestmark = pytest.mark.filterwarnings("ignore:.* is internal to the command line:DeprecationWarning")
 
 PACKAGE = "distributed_consistent_cache"
-RELEASES = {path.parent.name: json.loads(path.read_bytes()) for path in sorted(FIXTURES.glob("*/surface.json"))}
+RELEASES = surface_history.load()
 
 # Releases gave these functions two signatures. The later one is compared; tests below call the earlier one.
 OVERLOADED = {("2b6655f", f"{PACKAGE}.remote.ask"), ("2b6655f", f"{PACKAGE}.simulate.summary")}
@@ -29,6 +28,7 @@ def assert_no_breaks(release, found):
 def test_every_release_is_recorded():
     released = {"2b6655f", "939ab09", "c1dfd77", "1fe3eda", "69f5621", "24a2226", "a7c98dd", "ff2f84e", "75a1cc3"}
     assert RELEASES.keys() >= released
+    assert RELEASES.keys() == {folder.name for folder in FIXTURES.iterdir() if folder.is_dir()}
 
 
 @pytest.mark.parametrize(
