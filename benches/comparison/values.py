@@ -17,11 +17,6 @@ def names(count: int) -> list[str]:
     return [f"key:{index:012d}" for index in range(count)]
 
 
-def small_items(count: int) -> dict[str, bytes]:
-    """Return entries with 16-byte keys and 100-byte values."""
-    return {key: f"{index:0100d}".encode() for index, key in enumerate(names(count))}
-
-
 @dataclass
 class User:
     """The fields of `record`, as a plain dataclass."""
