@@ -39,15 +39,10 @@ def pickling(client: Any) -> Client:
     )
 
 
-def redis_py(url: str, *, near_keys: int = 0) -> Any:
-    """Return a redis-py client, with its own client-side cache if `near_keys` is not 0."""
+def redis_py(url: str) -> Any:
+    """Return a redis-py client."""
     redis: Any = importlib.import_module("redis")
-    if not near_keys:
-        return redis.Redis.from_url(url)
-    # Its client-side cache checks the server's name, and does not know Valkey's.
-    redis.connection.CacheProxyConnection.DEFAULT_SERVER_NAME = "valkey"
-    config = importlib.import_module("redis.cache").CacheConfig(max_size=near_keys)
-    return redis.Redis(unix_socket_path=url.removeprefix("unix://"), protocol=3, cache_config=config)
+    return redis.Redis.from_url(url)
 
 
 def fill_redis_py(server: loopback.Server, keys: list[str]) -> None:
