@@ -8,8 +8,8 @@ PREVIOUS_RELEASE := 75a1cc3
 VENV := .venv
 BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip --quiet --disable-pip-version-check
-# constraints.txt pins every tool, so that a new release cannot break a check. Most modules are never imported.
-INSTALL := $(PIP) install --constraint constraints.txt --no-compile
+# tools/constraints.txt pins every tool, so that a new release cannot break a check. Most modules are never imported.
+INSTALL := $(PIP) install --constraint tools/constraints.txt --no-compile
 STAGE := tools/stage
 # Runs a command with a server from PATH, or else with one that it unpacks in target/server.
 WITH_SERVER := $(BIN)/python tools/with_server.py
@@ -158,7 +158,7 @@ wheel: dist/.built ## build the release wheel into dist
 release-check: dist/.built ### build the release files and test them on every CPython found
 	@$(INSTALL) --group release
 	@$(WITH_SERVER) $(STAGE) "the release files" bash -c 'source tools/cargo-settings && $(BIN)/python tools/release_check.py'
-constraints: $(VENV)/made ### pin the newest versions of the test, lint and docs tools in constraints.txt
+constraints: $(VENV)/made ### pin the newest versions of the test, lint and docs tools in tools/constraints.txt
 	@tools/constraints
 clean: ## remove everything that was built, including .venv
 	rm -rf python/*/*.so target fuzz/target dist $(VENV) .hypothesis .mypy_cache .pytest_cache .ruff_cache
@@ -206,9 +206,9 @@ $(VENV)/made: | tools
 	@echo "== .venv: a virtual environment with $$($(PYTHON) --version)"
 	@$(PYTHON) -m venv --clear $(VENV)
 	@# Dependency groups came with pip 25.1.
-	@$(PIP) install --constraint constraints.txt 'pip>=25.1'
+	@$(PIP) install --constraint tools/constraints.txt 'pip>=25.1'
 	@touch $@
-$(VENV)/build-tools $(VENV)/docs-tools: $(VENV)/%-tools: $(VENV)/made pyproject.toml constraints.txt
+$(VENV)/build-tools $(VENV)/docs-tools: $(VENV)/%-tools: $(VENV)/made pyproject.toml tools/constraints.txt
 	@$(STAGE) ".venv: the $* tools" $(INSTALL) --group $*
 	@touch $@
 $(VENV)/dev-tools: $(VENV)/build-tools

@@ -10,6 +10,9 @@ validation:
   omitted_files: warn
   unrecognized_links: warn
   anchors: warn
+# mkdocs leaves out every name with a leading dot, but a page links to the security policy in this folder.
+exclude_docs: |
+  !/source/.github/
 not_in_nav: |
   /source/
 nav:

@@ -3,7 +3,7 @@
 import tomllib
 from pathlib import Path
 
-# What those versions need in place of the packages of constraints.txt.
+# What those versions need in place of the packages of tools/constraints.txt.
 COMPANIONS = (
     "werkzeug==2.2.3",
     "opentelemetry-sdk==1.20.0",

@@ -57,6 +57,7 @@ SHT_SYMTAB = 2
 
 # The release workflow installs the same version.
 CARGO_DENY_VERSION = "0.19.0"
+DENY_CONFIG = ("--config", ROOT / "tools/deny.toml")
 
 PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check")
 
@@ -119,14 +120,14 @@ def cargo_deny() -> Path:
 
 
 def licences() -> str:
-    """Check that deny.toml allows each crate's licence, and that each comes from crates.io."""
-    return passes(cargo_deny(), "--workspace", "--locked", "check", "licenses", "sources")
+    """Check that tools/deny.toml allows each crate's licence, and that each comes from crates.io."""
+    return passes(cargo_deny(), "--workspace", "--locked", "check", *DENY_CONFIG, "licenses", "sources")
 
 
 def advisories() -> str:
     """Check that no crate has a RustSec advisory."""
-    fetch(cargo_deny(), "fetch", "db")
-    return passes(cargo_deny(), "--workspace", "--locked", "check", "advisories")
+    fetch(cargo_deny(), "fetch", *DENY_CONFIG, "db")
+    return passes(cargo_deny(), "--workspace", "--locked", "check", *DENY_CONFIG, "advisories")
 
 
 # ---- Builds
@@ -220,7 +221,7 @@ def installed(built: Path, version: str, python: Path | None) -> str:
     run(*pip, "--no-index", built)
     run(environment / "bin/dccache", "demo")
 
-    fetch(*pip, "--constraint", ROOT / "constraints.txt", *TEST_TOOLS)
+    fetch(*pip, "--constraint", ROOT / "tools/constraints.txt", *TEST_TOOLS)
     (sources,) = UNPACKED.iterdir()
     output = run(environment / "bin/python", "-m", "pytest", "-n", 4, "-m", EVERYDAY, *SMOKE_TESTS, cwd=sources)
     return f"the demo, and {last_line(output)}"

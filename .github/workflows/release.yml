@@ -10,7 +10,7 @@ permissions:
   contents: read
 
 env:
-  # Pinned, so that a new version of a tool cannot stop a release. constraints.txt pins the Python tools.
+  # Pinned, so that a new version of a tool cannot stop a release. tools/constraints.txt pins the Python tools.
   RUST: "1.95.0"
   MATURIN: v1.17.0
   CARGO_DENY: "0.19.0"
@@ -40,7 +40,7 @@ jobs:
         with:
           tool: cargo-deny@${{ env.CARGO_DENY }}
       # Without this database, `make release-check` would leave the advisories out.
-      - run: cargo-deny fetch db
+      - run: cargo-deny fetch --config tools/deny.toml db
       - run: sudo apt-get update && sudo apt-get install --yes redis-server
       - run: python tools/pypi_readme.py
       - run: make release-check PYTHON=python
@@ -86,8 +86,8 @@ jobs:
       - name: Try it on each Python
         if: ${{ !contains(matrix.target, 'musl') }}
         run: |
-          python -m pip install --constraint constraints.txt pip
-          python -m pip install --constraint constraints.txt --group build --group release
+          python -m pip install --constraint tools/constraints.txt pip
+          python -m pip install --constraint tools/constraints.txt --group build --group release
           python tools/release_check.py dist/*.whl
       - name: Try it on Alpine
         if: contains(matrix.target, 'musl')
@@ -136,7 +136,7 @@ jobs:
         run: |
           for python in "$(cygpath "$OLDEST")" python "$(cygpath "$FREE_THREADED")"; do
             "$python" -m pip install --no-index --find-links dist distributed-consistent-cache
-            "$python" -m pip install --constraint constraints.txt pytest
+            "$python" -m pip install --constraint tools/constraints.txt pytest
             "$python" tools/try_on_windows.py
             "$python" -m distributed_consistent_cache demo
           done

@@ -38,7 +38,7 @@ jobs:
             3.15
             ${{ matrix.python }}
           cache: pip
-          cache-dependency-path: constraints.txt
+          cache-dependency-path: tools/constraints.txt
       - run: rustup toolchain install "$RUST" --profile minimal && rustup default "$RUST"
       - run: rustup target add aarch64-apple-darwin x86_64-pc-windows-msvc
       - uses: Swatinem/rust-cache@v2

@@ -20,7 +20,7 @@ from support import outside
 from support.paths import ROOT, TESTS
 
 PLACE = ROOT / "target" / "frameworks"
-CONSTRAINTS = ROOT / "constraints.txt"
+CONSTRAINTS = ROOT / "tools/constraints.txt"
 # Below the hang guard, which ends the whole run.
 FETCH_SECONDS = 100
 PLACES = pytest.mark.parametrize("place", ["", pytest.param("local:", marks=outside.needs("server"))])

@@ -104,7 +104,7 @@ def prepared(folder: Path, port: int) -> tuple[str, dict[str, str]]:
     environment["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{environment['PATH']}"
     if HAS_WHEEL:
         environment.pop("PYTHONPATH", None)
-        environment["PIP_CONSTRAINT"] = (ROOT / "constraints.txt").as_uri()
+        environment["PIP_CONSTRAINT"] = (ROOT / "tools/constraints.txt").as_uri()
         # Most installed modules are never imported.
         environment["PIP_COMPILE"] = "false"
     else:

@@ -228,7 +228,7 @@ def anchors(page: Path) -> set[str]:
     return {re.sub(r"[^\w -]", "", title.lower()).replace(" ", "-") for title in titles}
 
 
-OTHER_PAGES = [ROOT / name for name in ("CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md", "python/README.md")]
+OTHER_PAGES = [ROOT / name for name in ("CHANGELOG.md", "CONTRIBUTING.md", ".github/SECURITY.md", "python/README.md")]
 OTHER_PAGES += sorted((ROOT / "src").rglob("*.md"))
 OTHER_PAGES += [ROOT / "benches/README.md", *sorted(ROOT.glob("tests_py/*/README.md"))]
 

@@ -21,7 +21,7 @@ def pinned_version(file: str, name: str) -> str:
     [
         ("RUST", ".github/workflows/ci.yml", "RUST"),
         ("RUST", ".github/workflows/timing.yml", "RUST"),
-        ("MATURIN", "constraints.txt", "maturin"),
+        ("MATURIN", "tools/constraints.txt", "maturin"),
         ("CARGO_DENY", "tools/release_check.py", "CARGO_DENY_VERSION"),
     ],
 )
