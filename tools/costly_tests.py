@@ -32,6 +32,7 @@ class Case(NamedTuple):
     file: str
     name: str
     seconds: float
+    is_skipped: bool
 
 
 def cases(report: Path) -> Iterator[Case]:
@@ -39,16 +40,17 @@ def cases(report: Path) -> Iterator[Case]:
         parts = case.attrib["classname"].split(".")[1:]
         folders_and_module = [part for part in parts if not part[0].isupper()]
         classes = parts[len(folders_and_module) :]
-        if folders_and_module and case.find("skipped") is None:
+        if folders_and_module:
             name = "::".join([*classes, case.attrib["name"]])
-            yield Case("/".join(folders_and_module) + ".py", name, float(case.attrib["time"]))
+            is_skipped = case.find("skipped") is not None
+            yield Case("/".join(folders_and_module) + ".py", name, float(case.attrib["time"]), is_skipped)
 
 
 def durations(report: Path) -> dict[str, dict[str, list[float]]]:
     """The seconds of each case, by file and test."""
     files: dict[str, dict[str, list[float]]] = collections.defaultdict(lambda: collections.defaultdict(list))
-    for file, name, seconds in cases(report):
-        files[file][name.partition("[")[0]].append(seconds)
+    for case in cases(report):
+        files[case.file][case.name.partition("[")[0]].append(case.seconds)
     return files
 
 

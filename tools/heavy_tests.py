@@ -22,14 +22,16 @@ def must_stay(file: str, name: str) -> bool:
 
 
 def main(report: Path) -> None:
-    slowest_first = sorted(cases(report), key=lambda case: -case.seconds)
+    # A skipped case must not count as the one that its file keeps.
+    executed = [case for case in cases(report) if not case.is_skipped]
+    slowest_first = sorted(executed, key=lambda case: -case.seconds)
     remaining = collections.Counter(case.file for case in slowest_first)
 
     heavy = []
-    for file, name, _ in slowest_first[: round(SHARE * len(slowest_first))]:
-        if remaining[file] > 1 and not must_stay(file, name):
-            remaining[file] -= 1
-            heavy.append(f"{file}::{name}")
+    for case in slowest_first[: round(SHARE * len(slowest_first))]:
+        if remaining[case.file] > 1 and not must_stay(case.file, case.name):
+            remaining[case.file] -= 1
+            heavy.append(f"{case.file}::{case.name}")
 
     print(HEADER, *sorted(heavy), sep="\n")
 
