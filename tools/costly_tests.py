@@ -14,7 +14,7 @@ from typing import NamedTuple
 from xml.etree import ElementTree
 
 HEADER = "# How many cases of each test `make test` runs. `make test-full` runs the others. See tools/costly_tests.py."
-ALWAYS_WHOLE = ("mission/", "compat/")
+ALWAYS_WHOLE = ("mission/", "compat/", "stress/")
 # The main tests of their features, which keep a case whatever it costs.
 ALWAYS_ONE = {
     "test_a_limit_stays_exact_when_a_zone_dies",

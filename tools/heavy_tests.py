@@ -17,7 +17,7 @@ SHARE = 0.05
 
 def must_stay(file: str, name: str) -> bool:
     test = name.partition("[")[0]
-    is_of_threads = any(word in f"{file}::{test}" for word in ("threads", "parallel_read"))
+    is_of_threads = "threads" in f"{file}::{test}"
     return file.startswith((*ALWAYS_WHOLE, "contract/")) or is_of_threads or test in ALWAYS_ONE
 
 

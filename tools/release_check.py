@@ -45,7 +45,7 @@ SMOKE_TESTS = [
     "tests_py/engines/embedded/test_processes.py",
     "tests_py/runtime/interpreter/test_lifecycle.py",
     "tests_py/runtime/interpreter/test_gil.py",
-    "tests_py/runtime/interpreter/test_parallel_reads.py",
+    "tests_py/stress/test_parallel_reads.py",
 ]
 EVERYDAY = "not slow and not fault and not timing"
 TEST_TOOLS = [

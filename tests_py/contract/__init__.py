@@ -1,1 +1,1 @@
-"""The guarantees of every cache. Each test runs on each engine of `conftest.py`."""
+"""The guarantees of every cache. Each test runs on each engine of `support/engines.py`."""

@@ -11,8 +11,7 @@ from distributed_consistent_cache import Cache
 from support.paths import TESTS
 
 CONTRACT = TESTS / "contract"
-# The engines themselves are beside the tests.
-FILES = sorted(set(CONTRACT.glob("*.py")) - {CONTRACT / "conftest.py"})
+FILES = [*sorted(CONTRACT.glob("*.py")), TESTS / "stress/test_threads_on_every_engine.py"]
 
 # What there is for nodes in this process only.
 ARGUMENTS = {"nodes", "node_capacity", "gossip_interval"}
@@ -44,7 +43,7 @@ def words_of_one_engine(source: str) -> Iterator[tuple[int, str]]:
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.name)
 def test_contract_tests_use_no_engine_specific_name(path: Path) -> None:
     found = [f"{path.name}:{line}: {word}" for line, word in words_of_one_engine(path.read_text(encoding="utf-8"))]
-    assert found == [], "it is for `embedded/`, or for a fixture of `contract/conftest.py`"
+    assert found == [], "it is for `embedded/`, or for a fixture of `support/engines.py`"
 
 
 @pytest.mark.parametrize(
