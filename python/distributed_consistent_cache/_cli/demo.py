@@ -7,7 +7,7 @@ the timestamp of its entry:
                                 \--> entry from 10:00        ---> hit: no parsing
 
 It never writes to the standard library; it modifies copies in a temporary folder. `demo_servers` and `demo_cluster` run
-the same index on real servers.
+the same index on real servers. `demo_threads` has the part with threads.
 """
 
 import argparse
@@ -27,7 +27,7 @@ from typing import Any, Final, TypeAlias
 
 from .._base import text as _text
 from .._core import Cache, NodeStatus
-from . import demo_cluster, demo_servers
+from . import demo_cluster, demo_servers, demo_threads
 from .progress import Progress
 
 HELP: Final = "index Python's standard library in a cache while nodes and servers fail"
@@ -118,6 +118,11 @@ class _Demo:
         self.remove(known)
         self.evict(known)
         self.compress(modules)
+
+        heading(f"{demo_threads.THREADS:,} threads share one cache while its nodes fail")
+        demo_threads.show_failures(self.claim)
+        heading("A long call releases the GIL")
+        demo_threads.show_long_call(self.claim)
 
         heading("A fleet of three servers, shared by four processes")
         demo_servers.tell(known, self.folder, self.claim)

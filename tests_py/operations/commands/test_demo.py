@@ -42,6 +42,10 @@ a late write of the removed version is rejected
 the least recently used entry was evicted
 an older entry that was read all along is still there
 every text was read back unchanged
+all 1,000 threads read their own writes, also after each failure
+all 3 replicas have the last write of every thread
+of 3,000 writes to one key, the highest timestamp won
+other threads run during a long call
 """
 
 
