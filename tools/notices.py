@@ -30,7 +30,9 @@ def notices() -> str:
     """The text of the file."""
     shipped = ("--edges", "normal,no-proc-macro", "--target", "all", "--prefix", "none", "--format", "{p}")
     crates = {tuple(line.split()[:2]) for line in cargo("tree", *shipped).splitlines()}
-    users: dict[str, list[str]] = defaultdict(list)
+    # Texts with the same words are one licence, however they are indented or wrapped.
+    users: dict[tuple[str, ...], list[str]] = defaultdict(list)
+    layouts: dict[tuple[str, ...], list[str]] = defaultdict(list)
     for package in json.loads(cargo("metadata", "--format-version", "1"))["packages"]:
         name, version = package["name"], package["version"]
         if (name, f"v{version}") not in crates or package["source"] is None:
@@ -41,8 +43,11 @@ def notices() -> str:
             sys.exit(f"{name} {version} has no file LICENSE: look for what its licence wants, and add it here")
         for file in files:
             lines = [line.rstrip() for line in file.read_text(encoding="utf-8").strip("\n").splitlines()]
-            users["\n".join(lines)].append(f"{name} {version} ({package['license']})")
-    texts = sorted((sorted(set(of)), text) for text, of in users.items())
+            text = "\n".join(lines)
+            words = tuple(text.split())
+            users[words].append(f"{name} {version} ({package['license']})")
+            layouts[words].append(text)
+    texts = sorted((sorted(set(of)), min(layouts[words])) for words, of in users.items())
     return f"\n{'=' * 100}\n\n".join([HEAD, *("\n".join([*of, "", text, ""]) for of, text in texts)])
 
 
