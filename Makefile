@@ -134,6 +134,7 @@ cross-check: | tools ### type-check the extension for macOS and Windows
 SUITE := peers
 BENCH_NEEDS_peers := target/released/24a2226/installed
 BENCH_NEEDS_celery := $(VENV)/dev-tools
+BENCH_NEEDS_size := $(VENV)/dev-tools
 bench: $(VENV)/installed $(BENCH_NEEDS_$(SUITE)) ## compare the speed with peers; benches/README.md lists each SUITE=, and BENCH= passes options
 	@$(WITH_SERVER) tools/bench $(SUITE) $(BENCH)
 

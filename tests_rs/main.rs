@@ -35,6 +35,8 @@ mod fleet_membership;
 mod fleet_overlaps;
 #[cfg(feature = "fleet")]
 mod fleet_resizing;
+#[cfg(feature = "fleet")]
+mod fleet_resuming;
 mod fleet_rules;
 #[cfg(all(feature = "fleet", unix))]
 mod fleet_scripts;

@@ -35,8 +35,9 @@ struct Running {
     token: Py<PyAny>,
 }
 
-/// The leader of a usual miss. Its steps are `claim`, `enter`, `stage` and
-/// `finish`. If one returns False, Python code continues. `leave` must follow.
+/// Computes a missing key natively, for the caller that others wait for. Its
+/// steps are `claim`, `enter`, `stage` and `finish`. If one returns False,
+/// Python code continues. `leave` must follow.
 #[pyclass(name = "_MissLeader", module = "distributed_consistent_cache")]
 pub(crate) struct MissLeader {
     cache: Py<Cache>,

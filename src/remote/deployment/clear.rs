@@ -5,8 +5,9 @@
 //! is ever evicted.
 //!
 //! A primary's metadata key is the lowest-numbered one in its slots, so clients with different slot maps read different
-//! keys. A clear therefore goes to all low numbers, wherever they are. A call to a primary that has none of them also reads
-//! key 0. So every call that reads a clear record finds each clear that has returned, also while slots move.
+//! keys. So a clear is stored in every metadata key with a low number, on whichever primary owns it. A call to a primary
+//! that owns none of them also reads key 0. So every call that reads a clear record finds each clear that has returned,
+//! also while slots move.
 
 use std::borrow::Cow;
 use std::sync::atomic::Ordering;

@@ -18,6 +18,11 @@ use dcc_remote::protocol::member::{RebalanceRole, State};
 use dcc_remote::protocol::request::{HintState, Request, Response};
 use dcc_remote::protocol::transport::TransportError;
 
+/// How many of the messages that store a scan's progress are followed by a fault. A scan sends a few dozen.
+const INTERRUPTED_PERMILLE: u64 = 40;
+
+const INTERRUPTING_STALL_US: u64 = 1_500_000;
+
 impl ServerSet for Nodes {
     type Fault = Fault;
     /// In a cell, because the oracle looks at the network that holds it.
@@ -46,6 +51,7 @@ impl ServerSet for Nodes {
     fn execute(network: &mut Network<Self>, message: Message) -> Result<Vec<Response>, TransportError> {
         network.oracle.borrow_mut().record_arrival(network, &message);
         network.freeze_at_read(&message);
+        network.interrupt_scan(&message);
 
         let clock_us = network.clock_us();
         let node = message.connection.node;
@@ -94,6 +100,26 @@ impl ServerSet for Nodes {
 }
 
 impl Network<Nodes> {
+    /// Sometimes kills the client of a scan between two pages, or stalls a server for longer than its timeout.
+    fn interrupt_scan(&mut self, message: &Message) {
+        let is_midway =
+            |request: &Request<'_>| matches!(request, Request::StoreProgress(progress) if progress.client != 0);
+        let is_in_time = self.events.now_us() + INTERRUPTING_STALL_US < self.calls_end_us;
+        if is_in_time
+            && message.requests.iter().any(is_midway)
+            && let Some(rng) = &mut self.nodes.interruptions
+            && rng.permille(INTERRUPTED_PERMILLE)
+        {
+            let stall = Fault::Stall(message.connection.node, INTERRUPTING_STALL_US);
+            let fault = if rng.permille(500) {
+                Fault::Die(message.client)
+            } else {
+                stall
+            };
+            self.events.after(0, Event::Fault(fault));
+        }
+    }
+
     /// Carries out [`Fault::FreezeAtRead`]. The freeze ends with the run's calls at the latest.
     fn freeze_at_read(&mut self, message: &Message) {
         let is_read = |request: &Request<'_>| matches!(request, Request::Read(_));

@@ -28,6 +28,8 @@ pub(super) struct Nodes {
     pub(super) stalled_until_us: BTreeMap<usize, u64>,
     /// For how long each of these clients is suspended at its next read.
     pub(super) freezes_at_read_us: BTreeMap<usize, u64>,
+    /// Decides which scans of resyncs and rebalances are interrupted. `None` if none is.
+    pub(super) interruptions: Option<Rng>,
     /// The run is calm, and at most one replica of a key fails at a time. Conditional writes are then exact.
     pub(super) has_one_decider: bool,
 }

@@ -115,7 +115,10 @@ impl Plan {
         } else if has_operator || severity_of(seed, workload).is_some() {
             Self::stepwise(seed, workload)
         } else {
-            Self::random(seed).and_then(|plan| plan.with_random_zones(&mut Rng::new(seed ^ 0x20E5)))
+            let plan = Self::random(seed).and_then(|plan| plan.with_random_zones(&mut Rng::new(seed ^ 0x20E5)));
+            plan.inspect(|plan| {
+                plan.scenario.0.network.borrow_mut().nodes.interruptions = Some(Rng::new(seed ^ 0x5CA4))
+            })
         };
         let plan = plan.map_err(|error| Violation {
             invariant: "F0",

@@ -48,6 +48,7 @@ impl Scenario {
                 running_changes: 0,
                 stalled_until_us: BTreeMap::new(),
                 freezes_at_read_us: BTreeMap::new(),
+                interruptions: None,
                 has_one_decider: false,
             },
             RefCell::default(),
