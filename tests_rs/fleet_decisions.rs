@@ -724,3 +724,43 @@ fn server_keeps_its_values_if_the_hints_of_generation_keys_overflow() {
         second(&client);
     }
 }
+
+#[test]
+fn swap_that_a_killed_client_has_left_on_the_decider_blocks_no_later_swap() {
+    let (servers, killed, survivor) = fleet(3, 3);
+    for cart in 0..12 {
+        let name = format!("cart:{cart}");
+        let seen = |client| Condition::IfNothingSince(read(client, &name).expect("stored").header.version.timestamp);
+        set(&survivor, &name, 1);
+
+        cut_off(&killed, &[]);
+        let value = Value::new(b"milk").expect("valid");
+        let swap = Write::put(key(&name), killed.backend.next_timestamp(), value).only(seen(&killed));
+        let cut_off_from = Rc::clone(&killed.backend.transport().cut_off_from);
+        servers.after_round_trip(move |_| drop(cut_off_from.replace(vec![0, 1, 2])));
+        assert!(block_on(killed.write(swap, &WriteOptions::default())).is_err());
+
+        assert!((0..2).any(|_| write(&survivor, &name, 2, seen(&survivor))), "{name}");
+    }
+}
+
+/// Its caller would store the value again.
+#[test]
+fn add_whose_value_an_overlapping_delete_has_removed_is_not_rejected() {
+    let (servers, adder, deleter) = fleet(3, 3);
+    let value = Value::new(b"unused").expect("valid");
+    let put = Write::put(key("voucher"), adder.backend.next_timestamp(), value);
+    block_on(servers.sleep(200));
+
+    // The delete was called 100 ms ago, and arrives between the decision and its copies.
+    servers.after_round_trip(move |servers| {
+        let now_us = servers.now_us.replace(servers.now_us.get() - 100_000);
+        let removed = block_on(deleter.remove_by_clock(key("voucher"), None));
+        assert!(removed.expect("answered").was_live);
+        servers.now_us.set(now_us);
+    });
+    let added = block_on(adder.write(put.only(Condition::IfAbsent).by_clock(true), &WriteOptions::default()));
+
+    assert!(added.expect("answered").newest);
+    assert!(read(&adder, "voucher").is_none());
+}

@@ -102,7 +102,7 @@ fn another_client_finishes_a_resync_that_stops_after_any_round_trip() {
 #[test]
 fn clients_that_each_stop_early_finish_a_resync_together() {
     let fleet = Fleet::with_empty_server();
-    for _ in 0..10 {
+    for _ in 0..20 {
         fleet.stop_after(MIDWAY_ROUND_TRIPS);
         fleet.first.backend.transport().cut_off_from.borrow_mut().clear();
     }
@@ -118,7 +118,7 @@ fn clients_that_each_stop_early_finish_a_rebalance_together() {
     fleet.servers.add();
     block_on(fleet.first.backend.fleet.add_server("sim:3", 1)).expect("a majority");
 
-    for _ in 0..12 {
+    for _ in 0..20 {
         fleet.stop_after(MIDWAY_ROUND_TRIPS);
         fleet.first.backend.transport().cut_off_from.borrow_mut().clear();
     }
@@ -189,4 +189,36 @@ fn resync_does_not_skip_the_keys_that_a_dead_server_has_kept_from_it() {
     repair(&fleet.second);
     assert!(fleet.is_live());
     assert_eq!(fleet.keys_on(0), KEYS);
+}
+
+#[test]
+fn continued_rebalance_begins_again_if_its_receiver_restarts_at_any_round_trip() {
+    for round_trips in 0..20 {
+        let servers = Direct::new(2);
+        let first = connect(&servers, 1);
+        for name in names() {
+            put(&first, &name, "value", 1).expect("written");
+        }
+        let second = new_client(&servers, 2, 1);
+        let fleet = Fleet { servers, first, second };
+        let leaving = fleet.keys_on(0);
+
+        block_on(fleet.first.backend.fleet.remove_server(0)).expect("a majority");
+        fleet.stop_after(MIDWAY_ROUND_TRIPS / 2);
+        assert!((KEYS - leaving + 1..KEYS).contains(&fleet.keys_on(1)));
+
+        // Its background thread notices the restart at once.
+        let successor = Rc::new(new_client(&fleet.servers, 2, 1));
+        let noticing = Rc::clone(&successor);
+        interrupt_after(&fleet.servers, round_trips, move |servers| {
+            servers.restart(1, |server| server.memory = Memory::default());
+            block_on(noticing.backend.heartbeat());
+        });
+        for _ in 0..3 {
+            repair(&successor);
+        }
+
+        assert!(!successor.backend.fleet.view().topology.is_rebalancing());
+        assert_eq!(fleet.keys_on(1), leaving, "{round_trips}");
+    }
 }

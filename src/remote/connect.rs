@@ -25,7 +25,7 @@ use dcc_core::model::ids::NodeId;
 use dcc_core::store::{ShouldContinue, throttled};
 use dcc_core::system::block_on::block_on;
 use dcc_core::system::signals::join;
-use dcc_resp::wire::{self, Accepts, Endpoint, Target, parse_urls};
+use dcc_resp::wire::{self, Accepts, Endpoint, Target, parse_urls, share_database};
 
 /// The options of a cache on servers. Released programs may name every field, so none is added.
 #[derive(Clone, Debug)]
@@ -393,12 +393,13 @@ impl Servers {
     /// Those of [`Servers::connect_while`].
     pub fn connect_numbered(
         purpose: Purpose,
-        targets: Vec<Target>,
+        mut targets: Vec<Target>,
         ids: Option<&[NodeId]>,
         mut options: Options,
         near_adaptive: bool,
         should_continue: ShouldContinue<'_>,
     ) -> Result<Arc<Self>, Error> {
+        share_database(&mut targets);
         options.merge_urls(&targets, purpose, options.write_quorum != Quorum::One)?;
         let replicas = checked_replicas(&targets, ids, &options)?;
         if options.timeout < Duration::from_millis(1) {
@@ -500,8 +501,11 @@ impl Servers {
             timeout: ATTEMPT_MIN,
             ..Options::default()
         };
-        let backend = backends(targets, None, 1, &options, false, Purpose::Monitoring)?;
-        let servers = Self::new(backend, targets.to_vec(), None, None);
+        let mut targets = targets.to_vec();
+        share_database(&mut targets);
+
+        let backend = backends(&targets, None, 1, &options, false, Purpose::Monitoring)?;
+        let servers = Self::new(backend, targets, None, None);
         block_on(servers.backend().heartbeat());
         Ok(servers)
     }

@@ -48,6 +48,7 @@ pub mod transport;
 /// URLs and credentials, as [`engine::Servers::connect_to`] takes them.
 pub mod targets {
     pub use dcc_resp::wire::{
-        CredentialProvider, Credentials, Endpoint, Target, Verification, mask_urls, parse_urls, split_urls,
+        CredentialProvider, Credentials, Endpoint, Target, Verification, mask_urls, parse_urls, share_database,
+        split_urls,
     };
 }

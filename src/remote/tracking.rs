@@ -26,6 +26,7 @@ use super::backend::activity::Activity;
 use super::backend::{Backend, Roster, ServerState};
 use super::protocol::keyspace::Keyspace;
 use super::protocol::member::{Member, MemberId};
+use super::protocol::transport::Transport;
 use super::transport::barriers::{Barriers, Registration};
 use super::transport::{RespTransport, run_of};
 use crate::near::{Near, Scope};
@@ -115,7 +116,7 @@ impl Trackers {
         let scope = near.scope_to_track();
 
         let mut trackers = self.0.lock();
-        stop_unneeded(&mut trackers, &roster, &scope);
+        stop_unneeded(&mut trackers, &roster, &scope, transport);
 
         for state in roster.up() {
             let Member { member_id, address, .. } = &state.member;
@@ -132,7 +133,7 @@ impl Trackers {
             };
 
             let tracker = Arc::new(Tracker {
-                address: address.clone(),
+                address: transport.url_of(address),
                 run: state.run,
                 scope: Arc::clone(&scope),
                 tracked_us: AtomicU64::new(0),
@@ -187,14 +188,19 @@ impl Trackers {
 }
 
 /// Stops the listeners of servers that left, and those of another scope that have nothing to hand over.
-fn stop_unneeded(trackers: &mut BTreeMap<MemberId, Arc<Tracker>>, roster: &Roster, scope: &Scope) {
+fn stop_unneeded(
+    trackers: &mut BTreeMap<MemberId, Arc<Tracker>>,
+    roster: &Roster,
+    scope: &Scope,
+    transport: &RespTransport,
+) {
     trackers.retain(|member_id, tracker| {
         // A new run behind the same address is a restart or a failover. After a failover, the old listener is still
         // connected to the old primary.
         let is_same = |server: &ServerState| {
             server.member.member_id == *member_id
                 && server.run == tracker.run
-                && server.member.address == tracker.address
+                && transport.url_of(&server.member.address) == tracker.address
         };
         let can_hand_over = !scope.is_empty() && tracker.covered_us().is_some() && roster.up().any(is_same);
         let stays = can_hand_over || *tracker.scope == *scope && roster.servers.iter().any(is_same);

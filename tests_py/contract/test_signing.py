@@ -149,3 +149,59 @@ def test_signing_key_is_never_exposed(make_cache: MakeCache, reopen: MakeCache) 
         pickle.dumps(cache)
     shown.append(str(refused.value))
     assert not any("secret" in text for text in shown)
+
+
+def rotate(first: Cache[Any], reopen: MakeCache, use: Any) -> Cache[Any]:
+    """Deploy the keys as docs/security.md says, and return the last cache."""
+    use(first, "old")
+    both = reopen(first, signing_key=[OLD, NEW])
+    use(both, "old")
+    swapped = reopen(both, signing_key=[NEW, OLD])
+    use(swapped, "new")
+    return reopen(swapped, signing_key=NEW)
+
+
+WRITES: dict[str, Any] = {
+    "set": lambda cache, key: cache.set(key, 7, ttl=600),
+    "set without a TTL": lambda cache, key: cache.set(key, 7),
+    "add": lambda cache, key: cache.add(key, 7, ttl=600),
+    "incr": lambda cache, key: cache.incr(key, 7, ttl=600),
+    "put_many": lambda cache, key: cache.put_many({key: 7}, ttl=600),
+    "tagged set": lambda cache, key: cache.set(key, 7, ttl=600, tags=["prices"]),
+    "tagged result": lambda cache, key: cache.get_or_compute(key, lambda: 7, ttl=600, tags=["prices"]),
+}
+
+
+@pytest.mark.parametrize("write", WRITES)
+def test_rotation_keeps_what_the_new_key_has_signed(write: str, make_cache: MakeCache, reopen: MakeCache) -> None:
+    def places(cache: Cache[Any]) -> list[Any]:
+        return [cache, cache.namespace("shop"), cache.namespace("shop").namespace("carts")]
+
+    def use(cache: Cache[Any], key: str) -> None:
+        for place in places(cache):
+            # This read brings the generation keys into the process.
+            place.get("old")
+            WRITES[write](place, key)
+
+    for place in places(rotate(make_cache(signing_key=OLD), reopen, use)):
+        WRITES[write](place, "later")
+        assert [place.get_value(key) for key in ("new", "later", "absent")] == [7, 7, None]
+
+
+def test_namespace_whose_record_has_a_dropped_signature_is_empty(make_cache: MakeCache, reopen: MakeCache) -> None:
+    old = make_cache(signing_key=OLD)
+    old.namespace("shop").set("price", 7)
+
+    shop = reopen(old, signing_key=NEW).namespace("shop")
+    assert (shop.get_value("price"), shop.get_many(["price"]), "price" in shop) == (None, {}, False)
+
+
+def test_clears_work_on_records_that_were_signed_again(make_cache: MakeCache, reopen: MakeCache) -> None:
+    def use(cache: Cache[Any], key: str) -> None:
+        cache.namespace("shop").set(key, 7)
+        cache.set(key, 7, tags=["prices"])
+
+    cache = rotate(make_cache(signing_key=OLD), reopen, use)
+    cache.namespace("shop").clear()
+    cache.clear_tag("prices")
+    assert (cache.namespace("shop").get_value("new"), cache.get_value("new")) == (None, None)

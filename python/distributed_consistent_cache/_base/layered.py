@@ -1,7 +1,7 @@
 """A bounded table that a task can inherit from its creator without copying it. Used by `misses.py`.
 
-An heir shares the owner's layers, and each of them writes to a new layer on top. Layers of similar size are merged, as in
-a log-structured merge tree, so that a table with many heirs stays shallow.
+An heir shares the owner's layers, and each of them writes to a new layer on top. Layers of similar size are merged, as
+in a log-structured merge tree, so that a table with many heirs stays shallow.
 
 Invariant: only its owner changes a table, and never in a layer that an heir has.
 """

@@ -6,7 +6,7 @@ import re
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import unquote
 
-from .._core import _parse_setting
+from .._core import _Deployment, _parse_setting, split_urls
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -72,7 +72,16 @@ def local_name(location: str) -> str:
     return name
 
 
-def url_option(urls: str, name: str) -> str | None:
-    """Return the first value of a query option in a list of server URLs."""
-    found = re.search(rf"[?&]{name}=([^&,;\s]+)", urls, re.IGNORECASE)
-    return found[1] if found else None
+def with_database(url: str, database: int) -> str:
+    """Return a server's URL with this database."""
+    return url + ("&" if re.search(r"\?\w+=", url) else "?") + f"db={database}"
+
+
+def spell_out_database(urls: list[str]) -> list[str]:
+    """If only the last URL names a database, return the URLs one by one, each with that database."""
+    each = [url for text in urls for url in split_urls(text)]
+    together = [node.database for node in _Deployment.parse(" ".join(each)).data_nodes]
+    alone = [node.database for url in each for node in _Deployment.parse(url).data_nodes]
+    if not together or together == alone:
+        return urls
+    return [*(with_database(url, together[-1]) for url in each[:-1]), each[-1]]

@@ -7,11 +7,13 @@ import threading
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple, Self
 
-from .._base.options import url_option
+from .._base.options import with_database
 from .._base.text import escape_text, wrapped
 from .._core import (
     Cache,
     CacheError,
+    ServerStatus,
+    _Deployment,
     _list_databases,
     _sample_caches,
     _ServerOps,
@@ -46,7 +48,7 @@ class CacheName(NamedTuple):
         urls = each_url(urls)
         if Address.parse(urls[0]).database == self.database:
             return urls
-        return [url + ("&" if re.search(r"\?\w+=", url) else "?") + f"db={self.database}" for url in urls]
+        return [with_database(url, self.database) for url in urls]
 
     def address(self, server: Address | None) -> Address | None:
         return server and server._replace(database=self.database)
@@ -61,21 +63,20 @@ def find_caches(urls: list[str], search: Callable[[list[str]], list[str]] = list
     return [CacheName(number, prefix) for number in databases for prefix in search(CacheName(number, "").urls(urls))]
 
 
-def member_ids(cache: Cache[Any]) -> dict[str, int]:
-    """Return the id of each member, by its address."""
-    return {server.address: server.id for server in _ServerOps.peek(cache)}
+def members_of(cache: Cache[Any]) -> list[ServerStatus]:
+    """Return the members, without a request."""
+    return list(_ServerOps.peek(cache))
 
 
-def id_of(url: str, ids: dict[str, int]) -> int | None:
+def id_of(url: str, members: list[ServerStatus]) -> int | None:
     """Return the id of the member with this URL, however it is spelled."""
-    position = Address.parse(url).position_in(list(ids))
-    return None if position is None else list(ids.values())[position]
+    position = Address.parse(url).position_among(members)
+    return None if position is None else members[position].id
 
 
 def as_entry_points(urls: list[str]) -> list[str]:
     """Drop `replicas` if these URLs are too few for it. A command needs only one member of a fleet."""
-    replicas = url_option(" ".join(urls), "replicas") or ""
-    if not replicas.isdecimal() or int(replicas) <= len(each_url(urls)):
+    if (_Deployment.parse(" ".join(urls)).replicas or 0) <= len(each_url(urls)):
         return urls
     return [re.sub(r"(?i)([?&](?:replicas|write_quorum)=)\d+", r"\1", url) for url in urls]
 
@@ -89,17 +90,17 @@ def review_coverage(urls: list[str], prefix: str, *, names_others: bool = False,
     except ValueError:
         return
 
-    ids, is_fleet = _members(urls, prefix)
+    members, is_fleet = _members(urls, prefix)
     for url in each_url(urls) if is_fleet and len(each_url(urls)) > 1 else ():
-        if id_of(url, ids) is None:
-            _review_outsider(url, prefix, ids)
+        if id_of(url, members) is None:
+            _review_outsider(url, prefix, members)
 
-    if names_others and (is_fleet or (is_change and ids)):
+    if names_others and (is_fleet or (is_change and members)):
         with contextlib.suppress(CacheError):
             # A change visits every key anyway. A probe must not, so it can overlook a cache.
             found = find_caches(urls, list_caches if is_change else _sample_caches)
             if others := [str(name) for name in found if name != selected]:
-                _note(
+                note(
                     f"these servers also hold {', '.join(others)}. To cover every cache, run `dccache fleet` with --all"
                 )
 
@@ -111,7 +112,7 @@ def review_briefly(urls: list[str], prefix: str, *, names_others: bool) -> None:
         try:
             review_coverage(urls, prefix, names_others=names_others)
         except CacheError as error:
-            _note(escape_text(str(error)))
+            note(escape_text(str(error)))
         except ValueError:
             # The command itself reports an invalid URL.
             return
@@ -121,23 +122,23 @@ def review_briefly(urls: list[str], prefix: str, *, names_others: bool) -> None:
     thread.join(_PROBE_REVIEW_SECONDS)
 
 
-def _members(urls: list[str], prefix: str) -> tuple[dict[str, int], bool]:
-    """Return `member_ids` of the cache if there is one, and whether it is a fleet. Waits for no server to start."""
+def _members(urls: list[str], prefix: str) -> tuple[list[ServerStatus], bool]:
+    """Return the members of the cache if there is one, and whether it is a fleet. Waits for no server to start."""
     if _list_databases(urls):
         with contextlib.suppress(CacheError), look_at_servers(urls, prefix=prefix) as cache:
-            return member_ids(cache), _ServerOps.peek(cache)[0].servers_may_fail is not None
-    return {}, False
+            return members_of(cache), _ServerOps.peek(cache)[0].servers_may_fail is not None
+    return [], False
 
 
-def _review_outsider(url: str, prefix: str, ids: dict[str, int]) -> None:
-    its_ids, _ = _members([url], prefix)
-    if its_ids and its_ids.keys().isdisjoint(ids):
+def _review_outsider(url: str, prefix: str, members: list[ServerStatus]) -> None:
+    addresses = {member.address for member in _members([url], prefix)[0]}
+    if addresses and addresses.isdisjoint(member.address for member in members):
         raise CacheError(
             f"{mask_urls(url)} holds a separate cache with this prefix, which is unchanged. Give it its own command"
         )
-    _note(f"{escape_text(mask_urls(url))} is not a member, and is left out. Add it, or take it out of your URLs")
+    note(f"{escape_text(mask_urls(url))} is not a member, and is left out. Add it, or take it out of your URLs")
 
 
-def _note(text: str) -> None:
+def note(text: str) -> None:
     """Print a remark that is no part of the result."""
     print(wrapped(f"Note: {text}."), file=sys.stderr)

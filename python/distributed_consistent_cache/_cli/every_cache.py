@@ -3,7 +3,7 @@
 Ids are those of the selected cache, and are translated by address. That cache comes last, so a command that has stopped
 halfway can be repeated.
 
-Invariant: no member list is changed unless every cache can be opened.
+Invariant: no member list is changed unless every cache that is in use can be opened.
 """
 
 import argparse
@@ -11,14 +11,16 @@ import contextlib
 import copy
 import io
 import json
+import sys
 from collections.abc import Callable
 from typing import Any
 
-from .._core import CacheError
+from .._core import CacheError, ServerStatus
 from . import readiness
-from .absence import explain_absence
-from .caches import CacheName, find_caches, id_of, member_ids
+from .absence import each_url, explain_absence
+from .caches import CacheName, as_entry_points, find_caches, id_of, members_of
 from .readiness import Address, Readiness
+from .unused_caches import without_unused
 
 
 def asker(urls: list[str], prefix: str) -> Callable[[Address | None], Readiness]:
@@ -34,7 +36,7 @@ def asker(urls: list[str], prefix: str) -> Callable[[Address | None], Readiness]
         if not (answer := judge(server)).is_ready:
             return answer
         try:
-            names[:] = find_caches(urls)
+            names[:] = without_unused(find_caches(urls), CacheName.selected(urls, prefix), urls)
         except CacheError as error:
             return Readiness(False, str(error))
         return judge(server) if names else readiness.check(urls, prefix, server)
@@ -47,10 +49,14 @@ def run(
 ) -> int:
     """Call the command for each cache, and return the worst exit code. A change stops at its first failure."""
     selected = CacheName.selected(urls, prefix)
-    names = sorted(find_caches(urls), key=lambda name: name == selected) or [selected]
+    found = find_caches(urls)
+    names = sorted(without_unused(found, selected, urls), key=lambda name: name == selected) or [selected]
     is_change = arguments.action not in {"status", "check", "repair"}
-    ids = {name: _open(name, urls) for name in names} if is_change else {}
-    plan = {name: _translate(arguments, name, ids.get(name, {}), ids.get(selected, {})) for name in names}
+    members = {name: _open(name, urls) for name in names} if is_change else {}
+    plan = {name: _translate(arguments, name, members.get(name, []), members.get(selected, [])) for name in names}
+    if arguments.action == "remove" and not arguments.force:
+        for leaver in (member for member in members.get(selected, []) if member.id == arguments.server):
+            _check_no_entries(leaver, [name for name in found if name not in names], urls)
 
     codes = []
     results: list[dict[str, Any]] = []
@@ -59,14 +65,13 @@ def run(
             continue
 
         its_arguments.servers = name.urls(urls)
-        if arguments.json:
-            with contextlib.redirect_stdout(io.StringIO()) as output:
-                codes.append(command(its_arguments))
-            results.append(name._asdict() | json.loads(output.getvalue()))
-        else:
-            print(f"== The cache {name}", flush=True)
-            codes.append(command(its_arguments))
-            print()
+        its_arguments.has_more_caches = name != names[-1]
+        try:
+            codes.append(_run_one(name, its_arguments, command, results))
+        except KeyboardInterrupt:
+            if is_change and its_arguments.has_more_caches:
+                print("Not every cache is changed yet. Run the same command again.", file=sys.stderr)
+            raise
 
         if is_change and _is_failure(codes[-1]):
             break
@@ -76,31 +81,60 @@ def run(
     return max(codes, key=lambda code: (_is_failure(code), code))
 
 
+def _run_one(
+    name: CacheName,
+    arguments: argparse.Namespace,
+    command: Callable[[argparse.Namespace], int],
+    results: list[dict[str, Any]],
+) -> int:
+    """Print the command's result under a heading, or with --json add it to `results`."""
+    if arguments.json:
+        with contextlib.redirect_stdout(io.StringIO()) as output:
+            code = command(arguments)
+        results.append(name._asdict() | json.loads(output.getvalue()))
+    else:
+        print(f"== The cache {name}", flush=True)
+        code = command(arguments)
+        print()
+    return code
+
+
 def _is_failure(code: int) -> bool:
     return code in {1, 2}
 
 
-def _open(name: CacheName, urls: list[str]) -> dict[str, int]:
+def _check_no_entries(leaver: ServerStatus, left_out: list[CacheName], urls: list[str]) -> None:
+    """Raise CacheError if a server that is to be removed holds entries of a cache that would not move."""
+    own_urls = [url for url in each_url(urls) if id_of(url, [leaver]) is not None]
+    for name in left_out if own_urls else ():
+        has_entries = False
+        with contextlib.suppress(CacheError), name.observe(as_entry_points(own_urls[:1])) as cache:
+            has_entries = next(iter(cache), None) is not None
+        if has_entries:
+            raise CacheError(f"nothing was changed, because only this server holds {name}. Pass --force to give it up")
+
+
+def _open(name: CacheName, urls: list[str]) -> list[ServerStatus]:
     try:
         with name.observe(urls) as cache:
-            return member_ids(cache)
+            return members_of(cache)
     except CacheError as error:
         reason = explain_absence(error, name.urls(urls), name.prefix).message
         raise CacheError(f"nothing was changed, because {name} cannot be opened: {reason}") from None
 
 
 def _translate(
-    arguments: argparse.Namespace, name: CacheName, ids: dict[str, int], selected_ids: dict[str, int]
+    arguments: argparse.Namespace, name: CacheName, members: list[ServerStatus], selected_members: list[ServerStatus]
 ) -> argparse.Namespace | None:
     """Return the arguments for one cache, or None if it lacks the servers that they are about."""
-    addresses = {number: address for address, number in selected_ids.items()}
+    addresses = {member.id: member.url for member in selected_members}
 
     def its_id(number: int) -> int | None:
         if number not in addresses:
             raise ValueError(
                 f"the cache of --prefix has no server {number}; nothing was changed. See `dccache fleet status`"
             )
-        return id_of(name.urls([addresses[number]])[0], ids)
+        return id_of(name.urls([addresses[number]])[0], members)
 
     translated = copy.copy(arguments)
     translated.prefix = name.prefix

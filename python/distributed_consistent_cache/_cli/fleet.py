@@ -29,7 +29,7 @@ from typing import Any, Final, TypeAlias
 
 from .. import Cache, CacheError, _core
 from .._base.errors import is_about_zones, needs_force
-from .._base.options import is_local_url, local_name, trim
+from .._base.options import is_local_url, local_name, spell_out_database, trim
 from .._base.text import (
     LOCAL_NODE_DOWN,
     duration,
@@ -142,7 +142,7 @@ def server_url(location: str) -> str:
 def server_urls(locations: list[str]) -> list[str]:
     """Like `server_url`, for all locations of a command. A resized local cache keeps the numbers of its nodes."""
     urls = _urls_at(locations[0]) if len(locations) == 1 else [server_url(location) for location in locations]
-    return as_entry_points(urls)
+    return as_entry_points(spell_out_database(urls))
 
 
 def _urls_at(location: str) -> list[str]:
@@ -400,7 +400,7 @@ HOW_TO_MEND: Final = (
 
 
 def _converge(arguments: argparse.Namespace, cache: Cache[Any]) -> bool:
-    """Repair all keys, and return whether that is complete. One failed request spoils a scan, so it is repeated."""
+    """Repair all keys, and return whether that is complete. A scan that has given a server up is repeated."""
     for scans in range(_SCANS_MAX):
         if scans:
             time.sleep(_RECONNECT_SECONDS)
@@ -478,8 +478,9 @@ def _rebalance(arguments: argparse.Namespace, cache: Cache[Any]) -> Said:
     try:
         return _repair(arguments, cache)
     except KeyboardInterrupt:
-        message = "The change is made. Clients of the cache finish the rebalancing, or run `dccache fleet repair`."
-        print(wrapped(message), file=sys.stderr)
+        if not getattr(arguments, "has_more_caches", False):
+            message = "The change is made. Clients of the cache continue the rebalancing, as does the repair service."
+            print(wrapped(message), file=sys.stderr)
         raise
 
 

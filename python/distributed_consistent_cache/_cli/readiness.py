@@ -11,15 +11,13 @@ import contextlib
 import json
 import socket
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple, Self
-from urllib.parse import parse_qs, unquote, urlsplit
 
 from .._base.text import escape_text, pluralize, wrapped
-from .._core import Cache, CacheError, ServerStatus, _label, _ServerOps, look_at_servers, mask_urls
+from .._core import Cache, CacheError, ServerStatus, _Deployment, _label, _ServerOps, look_at_servers, mask_urls
 from .absence import Absence, each_url, explain_absence
 
-DEFAULT_PORT: Final = 6379
 RETRY_SECONDS: Final = 0.5
 
 
@@ -39,6 +37,7 @@ class Address(NamedTuple):
     host: str
     port: int | None
     database: int
+    has_default_port: bool = False
 
     @classmethod
     def parse(cls, url: str) -> Self:
@@ -46,28 +45,41 @@ class Address(NamedTuple):
         if len(each_url([url])) > 1:
             raise ValueError("invalid URL: name one server, not a list. The list belongs in --server")
 
-        with contextlib.suppress(ValueError):
-            # A password may contain any delimiter.
-            parts = urlsplit(mask_urls(url.strip()))
-            query = parse_qs(parts.query)
-            *_, database = query.get("db") or query.get("virtual_host") or [""]
-
-            if parts.scheme.endswith(("unix", "+socket")) and parts.path:
-                return cls(unquote(parts.path), None, int(database or 0))
-            if parts.scheme in {"redis", "rediss", "valkey", "valkeys"} and parts.hostname:
-                return cls(parts.hostname, parts.port or DEFAULT_PORT, int(database or parts.path.strip("/") or 0))
-        raise ValueError("invalid URL: name one server, such as valkey://cache-1.example:6379")
+        servers = _Deployment.parse(url)
+        if servers.sentinels or not servers.data_nodes:
+            raise ValueError("invalid URL: name one server, such as valkey://cache-1.example:6379")
+        (node,) = servers.data_nodes
+        has_default_port = node.port is not None and f":{node.port}" not in mask_urls(url)
+        return cls(node.path or (node.host or "").lower(), node.port, node.database, has_default_port)
 
     def position_in(self, urls: list[str]) -> int | None:
-        """Return the index of this server's URL, which may have another name for its host."""
-        listed = [Address.parse(url) for url in urls]
-        if self in listed:
-            return listed.index(self)
+        """Return the index of this server's URL, which may have another name for its host.
 
+        A server that is listed once may also have another database, or any port if this address names none.
+        """
+        listed = [Address.parse(url) for url in urls]
         for index, other in enumerate(listed):
-            if self.port and other._replace(host=self.host) == self and _resolve(self.host) & _resolve(other.host):
+            if other[:3] == self[:3]:
                 return index
-        return None
+        if self.port is None:
+            return None
+
+        ips = _resolve(self.host)
+        may_match = [
+            (index, other) for index, other in enumerate(listed) if self.has_default_port or other.port == self.port
+        ]
+        on_host = [
+            (index, other) for index, other in may_match if other.host == self.host or ips & _resolve(other.host)
+        ]
+        for index, other in on_host:
+            if (other.port, other.database) == (self.port, self.database):
+                return index
+        return on_host[0][0] if len(on_host) == 1 else None
+
+    def position_among(self, members: Sequence[ServerStatus]) -> int | None:
+        """Return the index of the member that is reached at this address, or that has joined with it."""
+        position = self.position_in([member.url for member in members])
+        return self.position_in([member.address for member in members]) if position is None else position
 
 
 def _resolve(host: str) -> set[object]:
@@ -89,7 +101,7 @@ def judge_cache(cache: Cache[Any], server: Address | None) -> Readiness:
             return Readiness(False, "keys are moving")
         return Readiness(True, f"{pluralize(len(members), 'server')}, all live")
 
-    position = server.position_in([member.address for member in members])
+    position = server.position_among(members)
     if position is None:
         names = ", ".join(member.url for member in members)
         return Readiness(False, f"this server is not a member. Add it with `dccache fleet add`, or name one of {names}")

@@ -9,12 +9,12 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
-from .._base.options import url_option
 from .._base.text import escape_text, wrapped
-from .._core import CacheError, _ServerOps
+from .._core import CacheError, _Deployment, _ServerOps
 from .absence import each_url
-from .caches import CacheName, find_caches, id_of, member_ids
+from .caches import CacheName, find_caches, id_of, members_of
 from .readiness import Address
+from .unused_caches import without_unused
 
 # Every client follows within two seconds, and its earlier calls then end.
 _HANDOVER_SECONDS: Final = 2.5
@@ -28,7 +28,8 @@ def run(arguments: argparse.Namespace, urls: list[str], prefix: str) -> bool:
     position = Address.parse(arguments.url).position_in(urls)
     # It decides only for caches that it holds, so the others need no scan.
     scanned = urls if position is None else [urls[position]]
-    names = find_caches(scanned) if arguments.all else [CacheName.selected(urls, prefix)]
+    selected = CacheName.selected(urls, prefix)
+    names = without_unused(find_caches(scanned), selected, urls) if arguments.all else [selected]
 
     # Each cache would wait for a silent server in turn.
     with ThreadPoolExecutor() as threads:
@@ -50,13 +51,13 @@ def _hand_over(name: CacheName, urls: list[str], url: str) -> str:
     """Return what prevents the handover, or "" if it is made."""
     try:
         with name.observe(urls) as cache:
-            server = id_of(name.urls([url])[0], member_ids(cache))
+            server = id_of(name.urls([url])[0], members_of(cache))
             if server is None:
                 return "no member has this URL"
             if not any(_ServerOps.step_back(cache, server) for _ in range(_TRIES)):
                 return "it does not answer, or is in no fleet"
 
-            quorum = (url_option(" ".join(urls), "write_quorum") or "").lower()
+            quorum = _Deployment.parse(" ".join(urls)).write_quorum or ""
             needed = int(quorum) if quorum.isdecimal() else {"majority": cache.replicas // 2 + 1}.get(quorum, 1)
             left = _ServerOps.peek(cache)[0].servers_may_fail or 0
             return "" if left >= needed else "too few live replicas would be left"

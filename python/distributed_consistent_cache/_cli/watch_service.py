@@ -9,7 +9,8 @@ from typing import Any, Final
 from .._core import Cache, CacheError, _ServerOps, look_at_servers
 from .absence import Absence, each_url, explain_absence, is_no_such_cache
 from .caches import CacheName, find_caches
-from .readiness import Address, Readiness, combine, judge_absence, judge_cache
+from .readiness import Address, Readiness, check, combine, judge_absence, judge_cache
+from .unused_caches import why_unused
 
 RETRY_SECONDS: Final = 1.0
 # Finding out why there is no cache scans the servers' keys, so the service spends at most this share of its time on it.
@@ -33,12 +34,15 @@ dcc_repair_unready_caches {unready}
 class Service:
     """One thread connects it. Any thread may call `readiness` and `metrics`."""
 
-    def __init__(self, urls: list[str], prefix: str, server: Address | None) -> None:
+    def __init__(self, urls: list[str], prefix: str, server: Address | None, *, is_selected: bool = True) -> None:
         """server: the one that `readiness` is about, or None for all."""
         self._urls = urls
         self._prefix = prefix
         self._server = server
+        self._is_selected = is_selected
 
+        # Whether `--all` leaves the cache out.
+        self.is_unused = False
         self.client: Cache[Any] | None = None
         self.absence = Absence("the servers have not answered yet", silent=("all",))
         self._next_attempt = 0.0
@@ -46,15 +50,24 @@ class Service:
 
     def poll(self) -> "dict[CacheName | None, Service]":
         """Try to set `client`, which starts the repair. Returns this service, as `AllServices.poll` would."""
-        if self.client is None and time.monotonic() >= self._next_attempt:
-            try:
-                self.client = self._open()
-            except CacheError as error:
-                if time.monotonic() >= self._next_scan or not is_no_such_cache(error):
-                    self.absence = explain_absence(error, self._urls, self._prefix)
-                    self._next_scan = time.monotonic() + self.absence.scan_seconds / SCAN_SHARE
+        if time.monotonic() >= self._next_attempt:
+            self._attempt()
             self._next_attempt = time.monotonic() + RETRY_SECONDS
         return {None: self}
+
+    def _attempt(self) -> None:
+        try:
+            self.client = self._open() if self.client is None else self.client
+        except CacheError as error:
+            reason = "" if self._is_selected else why_unused(error)
+            if reason:
+                self.absence = Absence(f"left out: {reason}")
+            elif time.monotonic() >= self._next_scan or not is_no_such_cache(error):
+                self.absence = explain_absence(error, self._urls, self._prefix)
+                self._next_scan = time.monotonic() + self.absence.scan_seconds / SCAN_SHARE
+        else:
+            reason = "" if self._is_selected else why_unused(self.client)
+        self.is_unused = bool(reason)
 
     def close(self) -> None:
         if self.client is not None:
@@ -123,13 +136,20 @@ class AllServices:
             service.poll()
         return dict(self._services.items())
 
+    def _new(self, name: CacheName) -> Service:
+        urls = name.urls(self._urls)
+        return Service(urls, name.prefix, name.address(self._server), is_selected=name == self._selected)
+
+    def _in_use(self) -> dict[CacheName, Service]:
+        return {name: service for name, service in self._services.items() if not service.is_unused}
+
     def _reached(self) -> set[str]:
         clients = [service.client for service in self._services.values() if service.client is not None]
-        return {server.address for client in clients for server in _ServerOps.peek(client) if server.state != "down"}
+        return {server.url for client in clients for server in _ServerOps.peek(client) if server.state != "down"}
 
     def _search(self) -> None:
         began = time.monotonic()
-        names = {name for name, service in self._services.items() if service.client is not None}
+        names = {name for name, service in self._in_use().items() if service.client is not None}
         try:
             names.update(find_caches(self._urls))
         except CacheError as error:
@@ -139,10 +159,10 @@ class AllServices:
             problem = ""
             pause = max(SEARCH_PAUSE_SECONDS_MIN, (time.monotonic() - began) / (SEARCH_SHARE if names else SCAN_SHARE))
 
-        self._services = {
-            name: self._services.get(name) or Service(name.urls(self._urls), name.prefix, name.address(self._server))
-            for name in sorted(names) or [self._selected]
-        }
+        before = self._services
+        self._services = {name: before.get(name) or self._new(name) for name in sorted(names) or [self._selected]}
+        for name in before.keys() - self._services.keys():
+            before[name].close()
         self._problem = problem
         self._next_search = time.monotonic() + pause
 
@@ -154,9 +174,11 @@ class AllServices:
         """Every cache must be ready."""
         if problem := self._problem:
             return Readiness(False, problem)
-        return combine({name: service.readiness() for name, service in self._services.items()})
+        if services := self._in_use():
+            return combine({name: service.readiness() for name, service in services.items()})
+        return check(self._urls, self._selected.prefix, self._server)
 
     def metrics(self) -> str:
         """Return OpenMetrics text, with the selected cache's details."""
-        services = self._services
+        services = self._in_use()
         return _metrics([services[name] for name in sorted(services, key=lambda name: name != self._selected)])

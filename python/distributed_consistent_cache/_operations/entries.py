@@ -87,6 +87,8 @@ class Entries:
             return ROOT
 
         path = await find_path(self.driver, self.names, purpose)
+        if purpose is Purpose.READ:
+            await generation_keys.sign_again(self.driver, list(path.generation_keys))
         await generation_keys.outlast(self.driver, path.generation_keys, None if ttl is None else _seconds("ttl", ttl))
         return path
 

@@ -140,6 +140,13 @@ async def _with_less_ttl(driver: Driver, keys: list[str], min_ttl: float) -> lis
     return [key for key, ttl in zip(keys, ttls, strict=True) if ttl is not None and ttl < min_ttl]
 
 
+async def sign_again(driver: Driver, keys: list[str]) -> None:
+    """During a rotation, sign generation keys with the key that is about to sign a value. Both then stay readable."""
+    if keys and _CacheInfo.has_second_key(driver.cache):
+        with contextlib.suppress(CacheError), uncounted():
+            await driver.native(_DependencyOps.sign_again, keys)
+
+
 async def overwrite(driver: Driver, key: str, value: str, min_ttl: float = 0.0) -> None:
     """Replace a generation key, which invalidates its values. Raises the errors of `put`."""
     ttl = max(min_ttl, cleared_seconds(driver.cache))
@@ -223,6 +230,7 @@ async def tag_stamps(driver: Driver, tags: Iterable[str]) -> dict[str, _TagStamp
                 with contextlib.suppress(CacheError), suspended(), uncounted():
                     stamps.update((stamp.key, stamp) for stamp in await step(driver, unknown))
 
+    await sign_again(driver, list(stamps))
     return {tag: stamps[key] for tag, key in keys.items() if key in stamps}
 
 

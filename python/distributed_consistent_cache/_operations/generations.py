@@ -154,6 +154,9 @@ async def find_path(driver: Driver, names: tuple[str, ...], purpose: Purpose, se
             note_namespace(driver.cache, prefix, cleared)
             clear_again = functools.partial(_clear_again, key, prefix, unless=generation)
             clear_at_end(driver.cache, prefix, clear_again, replaces=False)
+
+    if purpose is not Purpose.READ:
+        await generation_keys.sign_again(driver, keys)
     return Path(prefix, tuple(keys), cleared=cleared, timestamps=tuple(timestamps))
 
 
@@ -249,9 +252,9 @@ async def _read(driver: Driver, key: str, purpose: Purpose, found: tuple[Any, in
     try:
         found = found or await driver.get_uncounted(key)
     except SerializationError:
-        if purpose is Purpose.READ:
-            raise
         # The generation key was signed with a key that has since been dropped.
+        if purpose is Purpose.READ:
+            return None, -1
         await generation_keys.overwrite(driver, key, new_generation())
         found = await driver.get_uncounted(key)
     except QuorumError:

@@ -10,6 +10,7 @@ import inspect
 import logging
 from typing import TYPE_CHECKING, Any, Final
 
+from .._base.options import spell_out_database
 from .._core import Cache, split_urls, urls_use_network
 from ._redis_settings import with_query
 from ._shared import wants_key
@@ -83,7 +84,8 @@ def _urls(settings: Mapping[str, Any]) -> list[str]:
         raise ValueError("an address is not a str")
 
     if "URL" in settings:
-        return [with_query(url, {"db": settings.get("DB")}) for url in split_urls(settings["URL"])]
+        urls = spell_out_database(split_urls(settings["URL"]))
+        return [with_query(url, {"db": settings.get("DB")}) for url in urls]
 
     login = {"password": settings.get("PASSWORD")}
     if "CLUSTER" in settings:

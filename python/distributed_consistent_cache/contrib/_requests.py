@@ -1,6 +1,6 @@
 """Makes each request of a web framework a fresh request for the caches of its backends.
 
-A request is not ended, but replaced by the next one in its context. So it also covers a streamed response. A cache that
+A fresh request lasts until the next one in its context, so it also covers a streamed response. A cache that
 is opened during a request needs no hook, because all its entries are read after that request began.
 """
 

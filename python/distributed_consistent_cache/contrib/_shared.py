@@ -20,6 +20,7 @@ from .._base.options import check_encoding, is_local_url, local_name, trim
 from .._base.text import type_name
 from .._compute.dependencies import disable_inheritance
 from .._core import CacheError, SerializationError, ValueTooLargeError, _StallOps
+from .._from_url import local_query
 from .._runtime.green import holding
 from .._singleflight.queues import counting
 from .._tracking.tracked import track_with_location
@@ -83,7 +84,8 @@ def wants_key(location: str | Iterable[str], options: Mapping[str, Any]) -> bool
 def _has_timeout(location: str | list[str], options: Mapping[str, Any]) -> bool:
     """Return whether the user has said how long a call may take."""
     urls = location if isinstance(location, str) else " ".join(location)
-    return options.get("timeout") is not None or re.search(r"[?&](socket_)?timeout=[^&\s]", urls) is not None
+    in_url = local_query(urls).get("timeout") if kind_of(location) == "host" else _core.urls_timeout(urls)
+    return options.get("timeout") is not None or in_url is not None
 
 
 def signing_keys(secrets: Iterable[str | bytes]) -> list[bytes]:

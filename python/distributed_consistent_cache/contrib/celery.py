@@ -27,7 +27,7 @@ from kombu.utils.functional import retry_over_time
 
 from .. import _core
 from .._base.foreign import require_private
-from .._base.options import is_local_url, parse_options, trim, url_option
+from .._base.options import is_local_url, parse_options, trim
 from .._core import QuorumError, _StallOps
 from .._drivers.sync_driver import SyncDriver, run_sync
 from .._from_url import local_query
@@ -161,7 +161,7 @@ class Backend(KeyValueStoreBackend):
             # app's own cache.
             timeout = _core.urls_timeout(url) or 5.0
             options = {"near": None, "timeout": timeout, "prefix": "celery:", **options}
-            if not url_option(url, "write_quorum"):
+            if not _core._Deployment.parse(url).write_quorum:
                 options.setdefault("write_quorum", "all")
 
         if _core.urls_use_network(url):

@@ -76,6 +76,14 @@ impl Lifetime {
         (shortened <= SHORTENED_MAX).then(|| Self::from_parts(shortened, self.expires_at_ms()))
     }
 
+    /// The next higher lifetime, with which the same put replaces itself. `None` if there is none.
+    pub fn successor(self) -> Option<Self> {
+        if self.expires() {
+            return Some(Self::from_parts(self.shortened(), self.expires_at_ms() + 1));
+        }
+        (self.shortened() < SHORTENED_MAX).then(|| Self::from_parts(self.shortened() + 1, NEVER_MS))
+    }
+
     /// This expiry time for a computed result, which recovery may drop.
     #[must_use]
     pub fn marked_as_result(self) -> Self {

@@ -25,7 +25,9 @@ use std::time::Instant;
 use crate::model::config::{Compression, Config};
 use crate::model::dictionary::{DictionaryId, DictionaryRegistry};
 use crate::model::error::{Error, Need};
+use crate::model::key::Key;
 use crate::model::value::{Form, Value};
+use crate::model::version::Version;
 use crate::model::write::Write;
 use crate::system::lock::{OnlyThread, RawLock};
 use crate::system::out_of_memory;
@@ -133,6 +135,30 @@ impl ValueCodec {
             contexts: codec::ContextPool::default(),
             counts: Counts::default(),
         }
+    }
+
+    /// Whether a second key verifies values, as during a rotation.
+    pub fn has_second_key(&self) -> bool {
+        self.signer.as_ref().is_some_and(Signer::has_second_key)
+    }
+
+    /// A stored value with the signature of the first key, if only the second one verifies it. Not for a counter, or a
+    /// value with a dictionary.
+    pub fn signed_again(&self, key: Key<'_>, version: Version, stored: Value<'_>) -> Option<Vec<u8>> {
+        let signer = self.signer.as_ref().filter(|_| stored.form() == Form::Packed)?;
+        let parts = Parts::read(stored.bytes()).ok()?;
+        let fields = SignedFields {
+            key: key.bytes(),
+            version,
+            flag: parts.flag,
+            dictionary: None,
+            body: parts.body,
+        };
+
+        let signature = signer.sign(&fields);
+        let held = parts.signature?;
+        (signer.verifies(&fields, held) && *held != signature)
+            .then(|| [&[parts.flag], &signature[..], parts.body].concat())
     }
 
     /// Whether values are signed.

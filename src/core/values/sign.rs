@@ -68,6 +68,10 @@ impl Signer {
         sign(&self.keys[0], signed)
     }
 
+    pub(super) const fn has_second_key(&self) -> bool {
+        self.keys.len() > 1
+    }
+
     pub(super) fn verifies(&self, signed: &SignedFields<'_>, signature: &[u8; SIGNATURE_BYTES]) -> bool {
         self.keys
             .iter()

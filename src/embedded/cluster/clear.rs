@@ -33,6 +33,7 @@ impl<R: Runtime> Cluster<R> {
     /// # Errors
     /// [`Error::Closed`]; nothing was done.
     pub fn clear_and_count(&self) -> Result<u64, Error> {
+        self.generation_keys.clear_graphs();
         let membership_guard = self.membership_lock.lock();
         self.check_open()?;
 

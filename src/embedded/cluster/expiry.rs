@@ -20,6 +20,7 @@ use dcc_core::model::lifetime::{Lifetime, RemainingTtl, Ttl};
 use dcc_core::model::value::Value;
 use dcc_core::model::version::Version;
 use dcc_core::model::write::{Condition, Write};
+use dcc_core::values::ValueCodec;
 use dcc_core::values::borrowed::BorrowedValue;
 use dcc_core::values::layout::tags_of;
 use dcc_core::values::tags;
@@ -126,6 +127,29 @@ impl<R: Runtime> Cluster<R> {
             return Ok(false);
         }
         Ok(false)
+    }
+
+    /// Gives a generation key the first key's signature, if only the second one verifies it. It keeps its timestamp.
+    ///
+    /// # Errors
+    /// Those of a read and of a write.
+    pub fn sign_again(&self, codec: &ValueCodec, key: Key<'_>) -> Result<(), Error> {
+        let cleared = self.last_clear();
+        let mut kept = None;
+        let held = self.read_newest(key, &mut |borrowed| kept = Some(borrowed.keep()))?;
+
+        if let Some((version, kept)) = held.zip(kept)
+            && let Some(signed) = codec.signed_again(key, version, kept.value())
+            && let Some(lifetime) = version.lifetime.successor()
+        {
+            let value = Value::stored(&signed, kept.value().form());
+            let write = Write::new(key, version.with_expiry(lifetime), Some(value));
+            self.write(write.only(Condition::Copy), None, None)?;
+            if self.last_clear() != cleared {
+                self.write(Write::remove(key, version.timestamp), None, None)?;
+            }
+        }
+        Ok(())
     }
 
     /// Makes the generation keys of a value's tags last as long as the value, which has just got this TTL.

@@ -638,9 +638,10 @@ fn write_delivered_in_a_later_chunk_is_recorded_as_seen() {
     };
 
     small.handle(&digest).expect("looked");
-    let late = (0..)
-        .map(|number| format!("late {number}"))
-        .find(|name| key(name).hash().0 > next);
+    let is_sent = |name: &String| first.items.iter().any(|item| item.key == key(name));
+    let late = (0..200)
+        .map(|number| format!("key {number}"))
+        .find(|name| !is_sent(name));
     let late = late.expect("one of many");
 
     write(&mut large, put(&late, b"value", 2));

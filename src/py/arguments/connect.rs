@@ -41,6 +41,9 @@ const LOCAL_BYTES_MIN: u64 = 8 << 20;
 /// The valid range of the timeouts and of `remember_removes`.
 const DURATION_RANGE: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_secs(10 * 365 * 86_400);
 
+/// The default timeout where writes need a majority. Two short stalls in turn would otherwise mark two servers down.
+const MAJORITY_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// The valid range of `staleness`.
 const STALENESS_RANGE: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(86_400);
 
@@ -278,8 +281,6 @@ pub(crate) fn parse_options(servers: usize, targets: &[Target], arguments: Argum
         reporting,
         ..Options::default()
     };
-    options.timeout = targets.iter().find_map(Target::timeout).unwrap_or(options.timeout);
-
     options.connect_timeout = targets
         .iter()
         .find_map(Target::connect_timeout)
@@ -293,8 +294,14 @@ pub(crate) fn parse_options(servers: usize, targets: &[Target], arguments: Argum
         options.prefix = text.to_string_lossy().into_owned();
     }
 
-    if let Some(timeout) = arguments.timeout {
-        options.timeout = parse_duration("timeout", timeout)?;
+    let timeout = arguments.timeout.map(|timeout| parse_duration("timeout", timeout));
+    if let Some(timeout) = timeout
+        .transpose()?
+        .or_else(|| targets.iter().find_map(Target::timeout))
+    {
+        options.timeout = timeout;
+    } else if arguments.purpose == Purpose::Application && needs_several_replies(options.write_quorum) {
+        options.timeout = MAJORITY_TIMEOUT;
     }
 
     if let Given(Some(timeout)) = arguments.connect_timeout {
@@ -318,6 +325,11 @@ pub(crate) fn parse_options(servers: usize, targets: &[Target], arguments: Argum
         options.default_ttl = Some(ttl);
     }
     Ok(options)
+}
+
+/// Whether a write fails if too few replicas answer in time. [`Quorum::All`] leaves the silent ones out.
+const fn needs_several_replies(quorum: Quorum) -> bool {
+    matches!(quorum, Quorum::Majority | Quorum::Count(2..))
 }
 
 /// Sets the replicas and the quorums, from the arguments and the URLs.

@@ -27,8 +27,7 @@ pub(crate) fn urls_use_network(text: &Bound<'_, PyString>) -> bool {
     targets::parse_urls(&text.to_string_lossy()).is_ok_and(|targets| !targets.iter().all(Target::is_local))
 }
 
-/// Return the first `socket_timeout` in a valid list of URLs, in seconds, or
-/// None.
+/// Return the first timeout in a valid list of URLs, in seconds, or None.
 #[pyfunction]
 pub(crate) fn urls_timeout(text: &Bound<'_, PyString>) -> Option<f64> {
     let targets = targets::parse_urls(&text.to_string_lossy()).ok()?;

@@ -72,7 +72,8 @@ impl Cache {
     /// gossip and latencies, in total and per node. Print it to see tables.
     /// The GIL is released.
     ///
-    /// Reading a counter costs the same at any size. In a large cache, the
+    /// Reading a counter costs the same at any size. If the nodes hold over
+    /// 100,000 entries, or the servers over 10,000 keys of any program, the
     /// keys are counted when you first read `keys`, `effective_copies`,
     /// `copies_in_use`, `unseen_writes`, `oldest_unseen`, or a server's
     /// `entries`, or call `as_dict`. That costs as much as `len`. Until then,
@@ -90,7 +91,7 @@ impl Cache {
             .ok_or_else(|| raise(Error::Closed))?;
 
         let report = py.without_gil(|| engine.statistics());
-        let counts = Counts::new(slf, count, &report, count_all)?;
+        let counts = Counts::new(slf, count, &report, count_all);
         Stats::new(py, &report, counts, slf.get().codec.stats())
     }
 

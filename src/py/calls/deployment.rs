@@ -1,13 +1,15 @@
-//! The classes `_Deployment` and `_Endpoint`: how a cache reaches its servers, so that another client can do the same.
+//! The classes `_Deployment` and `_Endpoint`: what URLs say. The package's Python code does not parse them.
 
 use std::ffi::OsString;
 
 use pyo3::prelude::*;
+use pyo3::types::PyString;
 
 use crate::handle::Cache;
+use dcc_core::model::config::Quorum;
 use dcc_remote::targets::{self, Target, Verification};
 
-/// A single server, a Sentinel service or a Cluster.
+/// The servers that URLs name.
 #[pyclass(frozen, name = "_Deployment", module = "distributed_consistent_cache")]
 pub(crate) struct Deployment {
     targets: Vec<Target>,
@@ -28,6 +30,41 @@ impl Deployment {
             targets: servers.targets().to_vec(),
             is_cluster,
         }))
+    }
+
+    /// Reads a list of URLs. If that is invalid, the result has no servers.
+    #[staticmethod]
+    fn parse(urls: &Bound<'_, PyString>) -> Self {
+        let mut targets = targets::parse_urls(&urls.to_string_lossy()).unwrap_or_default();
+        targets::share_database(&mut targets);
+        Self {
+            targets,
+            is_cluster: false,
+        }
+    }
+
+    /// The first `replicas` in the URLs.
+    #[getter]
+    fn replicas(&self) -> Option<u8> {
+        self.targets.iter().find_map(|target| target.data_node().replicas())
+    }
+
+    /// The first `write_quorum` in the URLs, as a word or as digits.
+    #[getter]
+    fn write_quorum(&self) -> Option<String> {
+        let quorum = self.targets.iter().find_map(|target| target.data_node().write_quorum());
+        quorum.map(|quorum| match quorum {
+            Quorum::One => "one".to_owned(),
+            Quorum::Majority => "majority".to_owned(),
+            Quorum::All => "all".to_owned(),
+            Quorum::Count(count) => count.to_string(),
+        })
+    }
+
+    /// Whether a URL has a `zone`.
+    #[getter]
+    fn has_zones(&self) -> bool {
+        self.targets.iter().any(|target| target.data_node().zone().is_some())
     }
 
     /// One for each URL. Under Sentinel, its address is not the primary's.

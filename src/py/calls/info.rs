@@ -30,6 +30,12 @@ impl CacheInfo {
         Ok(matches!(cache.engine()?, Engine::Servers(servers) if servers.is_fleet()))
     }
 
+    /// Whether the cache has two signing keys, as during a rotation.
+    #[staticmethod]
+    fn has_second_key(cache: &Cache) -> bool {
+        cache.codec.has_second_key()
+    }
+
     /// Whether the servers place keys by hash slot: a Cluster, or a proxy that enforces slots.
     #[staticmethod]
     #[inline]

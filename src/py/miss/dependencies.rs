@@ -191,6 +191,26 @@ impl DependencyOps {
         })
     }
 
+    /// Signs the generation keys again that only the second key verifies.
+    #[staticmethod]
+    #[pyo3(signature = (cache, keys, executor=None))]
+    fn sign_again(cache: &Bound<'_, Cache>, keys: Vec<Bound<'_, PyAny>>, executor: Option<&LoopExecutor>) -> Reply {
+        let keys = owned_keys(&keys)?;
+        let codec = Arc::clone(&cache.get().codec);
+        let servers = match cache.get().engine()? {
+            Engine::Nodes(cluster) => {
+                let sign = |key| cluster.sign_again(&codec, key);
+                return on_nodes(cache.py(), || hashed_keys(&keys)?.into_iter().try_for_each(sign));
+            }
+            Engine::Servers(servers) => Arc::clone(servers),
+        };
+
+        Caller::writing(cache, executor).run_plain(move || async move {
+            servers.client.sign_again(&codec, &hashed_keys(&keys)?).await;
+            Ok(())
+        })
+    }
+
     /// Invalidates the results that have used a key, and leaves its value.
     #[staticmethod]
     #[pyo3(signature = (cache, key, executor=None))]

@@ -78,6 +78,11 @@ pub(super) fn known_stamps<'a>(
 }
 
 fn known_stamp(cache: &Bound<'_, Cache>, name: String) -> PyResult<Option<TagStamp>> {
+    // The generation key may need a new signature.
+    if cache.get().codec.has_second_key() {
+        return Ok(None);
+    }
+
     let reader = Reader::new(cache.py(), cache.get())?;
     let key = Key::stored(name.as_bytes());
     let mut found = reader.generation(key)?;

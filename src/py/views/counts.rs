@@ -4,7 +4,6 @@
 use std::sync::OnceLock;
 
 use pyo3::prelude::*;
-use pyo3::types::PyWeakrefReference;
 
 use dcc_core::model::ids::NodeId;
 use dcc_core::observe::Count;
@@ -42,33 +41,27 @@ pub(crate) struct Counts {
     /// From the time of `stats()`.
     first: Contents,
     /// The cache to count, if `first` is an estimate.
-    cache: Option<(Py<PyWeakrefReference>, CountAll)>,
+    cache: Option<(Py<PyAny>, CountAll)>,
     later: OnceLock<Contents>,
 }
 
 impl Counts {
-    pub(crate) fn new(
-        cache: &Bound<'_, PyAny>,
-        count: Count,
-        report: &Statistics,
-        count_all: CountAll,
-    ) -> PyResult<Self> {
+    pub(crate) fn new(cache: &Bound<'_, PyAny>, count: Count, report: &Statistics, count_all: CountAll) -> Self {
         let cache = match count {
             Count::Exact(_) => None,
-            Count::Estimate(_) => Some((PyWeakrefReference::new(cache)?.unbind(), count_all)),
+            Count::Estimate(_) => Some((cache.clone().unbind(), count_all)),
         };
-        Ok(Self {
+        Self {
             first: Contents::new(count.gauges(), report),
             cache,
             later: OnceLock::new(),
-        })
+        }
     }
 
     /// The exact counts. Those of a cache that is closed by now stay an estimate.
     pub(super) fn exact(&self, py: Python<'_>) -> PyResult<&Contents> {
         if let Some((cache, count_all)) = self.cache.as_ref().filter(|_| self.later.get().is_none())
-            && let Some(cache) = cache.bind(py).upgrade()
-            && let Some(contents) = count_all(&cache)?
+            && let Some(contents) = count_all(cache.bind(py))?
         {
             // Another thread may have counted meanwhile.
             let _ = self.later.set(contents);

@@ -22,6 +22,7 @@ use dcc_core::model::known::Known;
 use dcc_core::model::lifetime::{Lifetime, Ttl};
 use dcc_core::model::value::Value;
 use dcc_core::model::write::{Condition, Write};
+use dcc_core::values::ValueCodec;
 
 /// The idle TTL for the generation key of an inner result. There are many, and losing one costs few misses.
 const IDLE_TTL_OF_KEYS: Duration = Duration::from_secs(86_400);
@@ -153,6 +154,40 @@ impl<B: Backend> Client<B> {
                 if pending.is_empty() {
                     break;
                 }
+            }
+        }
+    }
+
+    /// Gives generation keys the first key's signature, if only the second one verifies them. They keep their timestamps.
+    /// After a failure, the next write of a value tries again.
+    pub async fn sign_again(&self, codec: &ValueCodec, keys: &[Key<'_>]) {
+        let mut due = keys.to_vec();
+        due.retain(|&key| {
+            let mut is_signed = false;
+            self.get_near(key, false, false, &mut |read, borrowed| {
+                let held = read.known.version();
+                is_signed = held.is_some_and(|held| codec.signed_again(key, held, borrowed.value()).is_none());
+            });
+            !is_signed
+        });
+        if due.is_empty() {
+            return;
+        }
+
+        let lookups = self.read_many(&due, None).await.unwrap_or_default();
+        for (key, lookup) in due.into_iter().zip(lookups) {
+            if let Ok(Lookup::Hit(Record { header, value })) = lookup
+                && let Some(signed) = codec.signed_again(key, header.version, Value::stored(&value, header.form))
+                && let Some(lifetime) = header.version.lifetime.successor()
+            {
+                let version = header.version.with_expiry(lifetime);
+                let write = Write::new(key, version, Some(Value::stored(&signed, header.form)));
+                // The original write time lets a clear since the read win.
+                let options = WriteOptions {
+                    since_ms: vec![header.written_ms],
+                    ..WriteOptions::of(WriteKind::Rewrite)
+                };
+                let _ = self.write(write.only(Condition::Copy), &options).await;
             }
         }
     }

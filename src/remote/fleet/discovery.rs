@@ -13,7 +13,7 @@ use super::Fleet;
 use super::history::{HeartbeatReply, heartbeats};
 use super::topology::Topology;
 use crate::backend::Problem;
-use crate::protocol::member::{Alias, LATER_FORMAT, Member, Rank};
+use crate::protocol::member::{Alias, LATER_FORMAT, Member, Rank, State};
 use crate::protocol::request::{Heartbeat, Request, Response};
 use crate::protocol::transport::{ServerBatch, Transport, send_request};
 use dcc_core::model::ids::NodeId;
@@ -165,9 +165,58 @@ impl<T: Transport> Fleet<T> {
 
         let is_member = unused.len() < ours.members.len();
         if is_member {
-            self.unused.store(Some(Arc::new(unused)));
+            let unused = Arc::new(unused);
+            self.unmatched.store(Arc::clone(&unused));
+            self.unused.store(Some(unused));
         }
         is_member
+    }
+
+    /// While a member is down, looks for it at the given addresses that matched none. It may have been down or out of sync
+    /// when the record was accepted.
+    pub(super) fn retry_unmatched(&self) {
+        let view = self.view();
+        let unmatched = self.unmatched.load();
+        let unlisted = unmatched.iter().filter(|address| !view.topology.lists(address));
+        let addresses: Vec<_> = unlisted.map(String::as_str).collect();
+        let is_sought =
+            |member: &&Member| view.state(member.member_id.id) == State::Down && !self.given.lists(&member.address);
+        let sought: Vec<_> = view.topology.members.iter().filter(is_sought).collect();
+        if addresses.is_empty() || sought.is_empty() {
+            return;
+        }
+
+        let request = Request::Heartbeat(view.members().iter().map(|member| member.member_id).collect());
+        for (address, response) in self.transport.probe(&addresses, request) {
+            if let Response::Heartbeat(heartbeat) = response
+                && heartbeat.known_topology() == view.topology.rank()
+                && let Some(member_id) = heartbeat.synced_member_id()
+                && let Some(member) = sought.iter().find(|member| member.member_id == member_id)
+            {
+                self.transport.set_alias(&member.address, &address);
+                self.unmatched
+                    .rcu(|all| Vec::from_iter(all.iter().filter(|other| **other != address).cloned()));
+
+                let members = &self.view().topology.members;
+                self.transport.expect_members(members);
+                self.transport.set_members(members);
+                self.shared.request_heartbeat();
+            }
+        }
+    }
+
+    /// Before a record is known: the newest one in database 0 that names a given server. Releases up to 0.7.0 applied a
+    /// database only to the URL that named it, and such a fleet must be found while that server is down or empty.
+    pub(super) fn record_of_mixed_fleet(&self, batches: &[ServerBatch<'_>]) -> Option<Topology> {
+        let replies = batches.iter().filter_map(|batch| batch.reply.as_ref().ok());
+        let responses = replies.flat_map(|reply| &reply.responses);
+        let records = responses.filter_map(|response| match response {
+            Response::Topology(Some(text)) => Topology::parse(text),
+            _ => None,
+        });
+        records
+            .filter(|record| self.shares_a_member(record))
+            .max_by_key(Topology::rank)
     }
 
     /// Finds the servers of `ours` that `stored` lists under another address.

@@ -104,8 +104,7 @@ impl<'a, T: Transport> FullScan<'a, T> {
         }
     }
 
-    /// Reconciles the keys that `matters` selects. With `yields`, it ends when a server that it has given up is back,
-    /// because only another scan can then be complete.
+    /// Reconciles the keys that `matters` selects. With `yields`, it ends as soon as only another scan can be complete.
     pub(super) async fn run(mut self, matters: impl Fn(NodeId, &[u8]) -> bool, yields: bool) {
         let fleet = self.fleet;
         let suspects = self.plan.suspects();
@@ -123,7 +122,7 @@ impl<'a, T: Transport> FullScan<'a, T> {
         }
 
         let mut compared = Compared::default();
-        while !(yields && fleet.view().up().any(|id| self.down.contains(id)))
+        while !(yields && self.is_outdated())
             && let Some((id, mut keys)) = self.next_page(&mut scan).await
         {
             let compared_before = self.repaired.keys;
@@ -158,6 +157,17 @@ impl<'a, T: Transport> FullScan<'a, T> {
         self.advance_to(&scan);
         self.store_progress(0);
         self.repaired.scanned = scan.scanned;
+    }
+
+    /// Whether a server that it has given up is back, or its cursors and tickets are void.
+    fn is_outdated(&self) -> bool {
+        let view = self.fleet.view();
+        view.up().any(|id| self.down.contains(id)) || self.is_voided_by(&view)
+    }
+
+    fn is_voided_by(&self, view: &View) -> bool {
+        let mut members = view.members().iter().zip(self.view.members());
+        view.topology != self.view.topology || members.any(|(now, before)| now.heartbeat.run != before.heartbeat.run)
     }
 
     /// Moves the position to that of the scan, unless a key or a server that counts was left out.
@@ -267,9 +277,7 @@ impl<'a, T: Transport> FullScan<'a, T> {
         while !awaited.is_empty() && fleet.now_us() < until_us && !fleet.shared.is_closed() {
             Box::pin(fleet.heartbeat()).await;
             let view = fleet.view();
-            let mut members = view.members().iter().zip(self.view.members());
-            let has_restarted = members.any(|(now, before)| now.heartbeat.run != before.heartbeat.run);
-            if has_restarted || view.topology != self.view.topology {
+            if self.is_voided_by(&view) {
                 return false;
             }
 

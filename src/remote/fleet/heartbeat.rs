@@ -69,7 +69,14 @@ impl<T: Transport> Fleet<T> {
             Request::ReadEpoch(0),
         ];
         requests.extend(self.shared.journal.has_dropped_since(0).then_some(Request::Persistence));
-        requests.extend((view.topology.number == 0).then_some(Request::Evictions));
+        if view.topology.number == 0 {
+            requests.extend(
+                self.transport
+                    .uses_other_database()
+                    .then_some(Request::TopologyOfDatabaseZero),
+            );
+            requests.push(Request::Evictions);
+        }
         let batches = member_ids
             .iter()
             .map(|member_id| ServerBatch::new(member_id.id, requests.clone()))
@@ -107,10 +114,11 @@ impl<T: Transport> Fleet<T> {
         self.after_clear(view.cleared);
         self.propagate_clear(&replies);
         self.delete_overwritten(view.refreshed_us);
-        match newer {
+        match newer.or_else(|| self.record_of_mixed_fleet(&batches)) {
             Some(topology) => self.adopt(topology),
             None => self.propagate_topology(&replies).await,
         }
+        self.retry_unmatched();
         self.review_eviction_risk();
 
         // Mark the view fresh only now. Until then other threads send their own heartbeat, and so do not use an older

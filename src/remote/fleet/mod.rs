@@ -111,6 +111,8 @@ pub struct Fleet<T> {
     given: Topology,
     /// The given addresses that are not members, until they have been reported.
     unused: ArcSwapOption<Vec<String>>,
+    /// The same addresses, until they turn out to be other routes to members.
+    unmatched: ArcSwap<Vec<String>>,
     repair: RepairState,
     lease: LeaseState,
     rebalance: RebalanceState,
@@ -144,6 +146,7 @@ impl<T: Transport> Fleet<T> {
             wrong_servers: ArcSwap::default(),
             given,
             unused: ArcSwapOption::empty(),
+            unmatched: ArcSwap::default(),
             repair: RepairState::default(),
             lease: LeaseState::default(),
             rebalance: RebalanceState::default(),

@@ -167,8 +167,19 @@ impl<T: Transport> Fleet<T> {
             self.heartbeat().await;
         }
 
-        let view = self.view();
+        // The wait comes first. Data that a server loses after `view` voids the scan, also the part that it continues.
         let mut repaired = RepairReport::default();
+        let first = self.view();
+        if first.topology.is_rebalancing() {
+            self.note_scanning();
+            self.deliver_hints(&mut repaired).await;
+            self.wait_until_known(&first).await;
+        }
+
+        let view = self.view();
+        if view.topology != first.topology {
+            return repaired;
+        }
         let resyncs = Resync::all_in(&view);
         let plan = if full {
             Some(self.begin_resyncs(resyncs, &view).await)
@@ -184,14 +195,10 @@ impl<T: Transport> Fleet<T> {
         };
 
         self.note_scanning();
-        if view.topology.is_rebalancing() {
-            self.wait_until_known(&view).await;
-        }
 
         // On a server that needs no resync, only the keys of those that do matter, and the generation keys of those.
-        let current = self.view();
         let suspects = plan.suspects();
-        let has_suspect = |hash| current.owners(hash).any(|owner| suspects.contains(owner));
+        let has_suspect = |hash| view.owners(hash).any(|owner| suspects.contains(owner));
         let matters = |id, key: &[u8]| {
             full || view.is_moving(key, id)
                 || view.is_obsolete(key)
@@ -213,7 +220,7 @@ impl<T: Transport> Fleet<T> {
         repaired.complete &= !repaired.refusing.iter().any(|id| view.topology.keeps(id));
 
         if repaired.complete && view.topology.is_rebalancing() {
-            repaired.complete = self.end_rebalance(&current, &mut repaired).await;
+            repaired.complete = self.end_rebalance(&view, &mut repaired).await;
         }
         if repaired.complete && full && view.topology.number > 1 {
             repaired.complete = self.remove_strays().await;

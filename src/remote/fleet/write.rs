@@ -199,6 +199,8 @@ struct PendingWrite<'a> {
     mandate: Option<Arc<Mandate>>,
     /// When it was sent to that owner, or when the value of a touch was read, by this process's clock.
     decided_us: u64,
+    /// See [`WriteOptions::follows_miss`].
+    follows_miss: bool,
     /// The replica whose order of overlapping writes counts.
     coordinator: Option<NodeId>,
     accepted: NodeSet,
@@ -240,6 +242,7 @@ impl<'a> PendingWrite<'a> {
             deadline_us: None,
             mandate: None,
             decided_us: 0,
+            follows_miss: false,
             coordinator: None,
             accepted: NodeSet::new(),
             missed: NodeSet::new(),

@@ -165,6 +165,8 @@ pub enum Request<'a> {
     StoreTopology(Arc<str>),
     /// Fleet: reads the copy of the membership record in the metadata key. [`Response::Topology`].
     TopologyCopy,
+    /// Fleet: reads the membership record or its copy in database 0, whichever is selected. [`Response::Topology`].
+    TopologyOfDatabaseZero,
     /// Fleet: the number of keys, of all programs. [`Response::Number`].
     KeyCount,
     /// Fleet: marks keys as used. [`Response::Number`] with how many of them exist.
@@ -373,6 +375,7 @@ impl Request<'_> {
                 | Self::Scan(..)
                 | Self::Topology
                 | Self::TopologyCopy
+                | Self::TopologyOfDatabaseZero
                 | Self::CheckResync(..)
                 | Self::ReadProgress
                 | Self::Heartbeat(_)
@@ -421,11 +424,25 @@ impl Request<'_> {
                 header,
                 server_ttl_ms,
             },
+            Self::Fence(key, placeholder, cleared) => Request::Fence(own(key), placeholder, cleared),
+            Self::DeleteUpTo(key, newest) => Request::DeleteUpTo(own(key), newest),
+            Self::Discard(key, header, mandate) => Request::Discard(own(key), header, mandate),
+            Self::Hint(member_id, key) => Request::Hint(member_id, own(key)),
+            Self::Usage(metric, key) => Request::Usage(metric, own(key)),
+            Self::Delete(key) => Request::Delete(own(key)),
+            Self::Overwrite(key, overwrite) => Request::Overwrite(own(key), overwrite),
+            Self::Purge(key, cleared) => Request::Purge(own(key), cleared),
+            other => other.into_static(),
+        }
+    }
+
+    /// Changes only the lifetime, for a request that borrows nothing.
+    fn into_static(self) -> Request<'static> {
+        match self {
             Self::Lease { kind, holder, ms } => Request::Lease { kind, holder, ms },
             Self::Clear(metadata, header) => Request::Clear(metadata, header),
             Self::Scan(cursor, pattern) => Request::Scan(cursor, pattern),
             Self::Topology => Request::Topology,
-            Self::Fence(key, placeholder, cleared) => Request::Fence(own(key), placeholder, cleared),
             Self::Replication => Request::Replication,
             Self::Persistence => Request::Persistence,
             Self::ReadHistory(metadata) => Request::ReadHistory(metadata),
@@ -438,14 +455,11 @@ impl Request<'_> {
             Self::ClientLimit => Request::ClientLimit,
             Self::KeysWithoutTtl => Request::KeysWithoutTtl,
             Self::Evictions => Request::Evictions,
-            Self::DeleteUpTo(key, newest) => Request::DeleteUpTo(own(key), newest),
-            Self::Discard(key, header, mandate) => Request::Discard(own(key), header, mandate),
             Self::Lags(member_ids) => Request::Lags(member_ids),
             Self::StandIn(request) => Request::StandIn(request),
             Self::Sweep(keys) => Request::Sweep(keys),
             Self::Heartbeat(member_ids) => Request::Heartbeat(member_ids),
             Self::Hints(member_id) => Request::Hints(member_id),
-            Self::Hint(member_id, key) => Request::Hint(member_id, own(key)),
             Self::DeleteHints(member_id, hints) => Request::DeleteHints(member_id, hints),
             Self::BeginResync(target, ticket, now_ms) => Request::BeginResync(target, ticket, now_ms),
             Self::EndResync(target, ticket) => Request::EndResync(target, ticket),
@@ -454,19 +468,16 @@ impl Request<'_> {
             Self::StoreProgress(progress) => Request::StoreProgress(progress),
             Self::StoreTopology(text) => Request::StoreTopology(text),
             Self::TopologyCopy => Request::TopologyCopy,
+            Self::TopologyOfDatabaseZero => Request::TopologyOfDatabaseZero,
             Self::KeyCount => Request::KeyCount,
             Self::Touch(keys) => Request::Touch(keys),
-            Self::Usage(metric, key) => Request::Usage(metric, own(key)),
             Self::SetUsage(metric, usages) => Request::SetUsage(metric, usages),
             Self::Hello => Request::Hello,
             Self::Time => Request::Time,
             Self::Memory => Request::Memory,
             Self::ReadClearState(metadata) => Request::ReadClearState(metadata),
             Self::ReadClearRecord(metadata) => Request::ReadClearRecord(metadata),
-            Self::Delete(key) => Request::Delete(own(key)),
-            Self::Overwrite(key, overwrite) => Request::Overwrite(own(key), overwrite),
             Self::Reserve(metadata, reservation) => Request::Reserve(metadata, reservation),
-            Self::Purge(key, cleared) => Request::Purge(own(key), cleared),
             Self::SetSweep(metadata, sweep) => Request::SetSweep(metadata, sweep),
             Self::ProbeWrite(metadata) => Request::ProbeWrite(metadata),
             Self::Monitor(request) => Request::Monitor(request),
@@ -475,6 +486,7 @@ impl Request<'_> {
             Self::NodeName => Request::NodeName,
             Self::ConfigEpoch(service) => Request::ConfigEpoch(service),
             Self::PrimaryAddress(service) => Request::PrimaryAddress(service),
+            other => unreachable!("{other:?} borrows a key"),
         }
     }
 }

@@ -56,6 +56,8 @@ pub(crate) enum Script {
     Hint,
     /// Tells a stand-in of a decision.
     Announce,
+    /// Reads the membership record of database 0.
+    FindTopology,
 }
 
 /// The text of each script, as it is sent to a server.
@@ -72,7 +74,7 @@ pub(crate) fn texts() -> impl Iterator<Item = String> {
     Arc::unwrap_or_clone(texts).into_iter()
 }
 
-const SOURCES: [&str; 19] = [
+const SOURCES: [&str; 20] = [
     include_str!("scripts/put.lua"),
     include_str!("scripts/forget.lua"),
     include_str!("scripts/heartbeat.lua"),
@@ -92,6 +94,7 @@ const SOURCES: [&str; 19] = [
     include_str!("scripts/set_usage.lua"),
     include_str!("scripts/hint.lua"),
     include_str!("scripts/announce.lua"),
+    include_str!("scripts/find_topology.lua"),
 ];
 
 const LIBRARY: [&str; 9] = [

@@ -122,7 +122,18 @@ pub trait Transport {
         async { Vec::new() }
     }
 
-    /// An address for messages, with the scheme that the user wrote.
+    /// Sends a request to these given addresses in the background, if that is due. Returns the responses that have arrived
+    /// since the last call.
+    fn probe(&self, _given: &[&str], _request: Request<'static>) -> Vec<(String, Response)> {
+        Vec::new()
+    }
+
+    /// Whether the given addresses have another database than 0.
+    fn uses_other_database(&self) -> bool {
+        false
+    }
+
+    /// Where a member is reached, for messages. It has the scheme that the user wrote.
     fn url_of(&self, address: &str) -> String {
         address.to_owned()
     }

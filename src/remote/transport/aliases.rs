@@ -1,19 +1,35 @@
 //! Finds the spellings of one server's address, such as `localhost` and `127.0.0.1`. Used when a fleet's membership
-//! record does not list a given address.
+//! record does not list a given address. A probe asks the server at such an address which member it is.
 //!
 //! Invariant: a listed address is contacted only if it leads to the same machine and port as a given one. It is an alias
 //! only if the same server process answers there, because a proxy can serve many names at one port.
 
 use std::net::{IpAddr, Ipv4Addr, ToSocketAddrs};
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
+use arc_swap::ArcSwap;
+
 use super::RespTransport;
-use crate::protocol::member::Alias;
-use crate::protocol::transport::Transport;
+use crate::protocol::member::{Alias, Member, MemberId};
+use crate::protocol::request::{Request, Response};
+use crate::protocol::transport::{Transport, send_request};
+use dcc_core::system::block_on::block_on;
 use dcc_core::system::channel::{RecvTimeoutError, Sender, channel};
 use dcc_core::system::signals::spawn;
 use dcc_resp::wire::{Endpoint, Server, Settings};
+
+/// The pause between two probes of an address.
+const PROBE_PAUSE_US: u64 = 2_000_000;
+
+/// The state of [`Transport::probe`].
+#[derive(Default)]
+pub(super) struct Probes {
+    due_us: AtomicU64,
+    responses: ArcSwap<Vec<(String, Response)>>,
+}
 
 /// Where an address leads.
 #[derive(PartialEq, Eq)]
@@ -85,6 +101,39 @@ fn search(given: Endpoints, stored: Endpoints, settings: &Settings, found: &Send
 }
 
 impl RespTransport {
+    /// Each probe has its own thread and transport, so that a silent address delays no heartbeat and counts as no outage.
+    pub(super) fn probe_in_background(&self, given: &[&str], request: &Request<'static>) -> Vec<(String, Response)> {
+        let now_us = self.now_us();
+        if now_us >= self.probes.due_us.load(Relaxed) {
+            self.probes.due_us.store(now_us + PROBE_PAUSE_US, Relaxed);
+            for (endpoint, _) in given.iter().filter_map(|address| self.peers.endpoint(address)) {
+                self.start_probe(endpoint, request.clone());
+            }
+        }
+        Arc::unwrap_or_clone(self.probes.responses.swap(Arc::default()))
+    }
+
+    fn start_probe(&self, endpoint: Endpoint, request: Request<'static>) {
+        let address = endpoint.to_string();
+        let settings = Settings {
+            is_quiet: true,
+            ..self.peers.settings.clone()
+        };
+        let prefix = String::from_utf8_lossy(self.keyspace.prefix());
+        let transport = Self::new(vec![endpoint], &prefix, self.timeout, settings);
+        let probes = Arc::clone(&self.probes);
+
+        // If no thread starts, the next probe tries again.
+        let _ = spawn("cache-probe", move || {
+            let member_id = MemberId::default();
+            transport.set_members(&[Member::new(member_id, address.clone())]);
+            if let Some(response) = block_on(send_request(&transport, member_id.id, request)) {
+                let found = [(address, response)];
+                probes.responses.rcu(|earlier| [&earlier[..], &found].concat());
+            }
+        });
+    }
+
     /// Searches on another thread, and waits as long as for one connection.
     pub(super) async fn search_aliases(&self, given: &[&str], stored: &[&str]) -> Vec<Alias> {
         let with_endpoint = |&address: &&str| Some((address.to_owned(), self.peers.endpoint(address)?.0));

@@ -181,10 +181,6 @@ impl Decoder<'_> {
             (Request::Scan(..), Reply::List(page)) => keys(keyspace, page)?,
             (Request::Hints(_), Reply::List(hints)) => Response::Hints(hint_pairs(keyspace, hints)),
             (Request::Hints(_), Reply::Null) => Response::Hints(Vec::new()),
-            (Request::Topology | Request::TopologyCopy | Request::StoreTopology(_), reply) => {
-                // A later format need not be text.
-                Response::Topology(reply.bytes().map(|bytes| String::from_utf8_lossy(bytes).into()))
-            }
             (Request::Renew { .. }, Reply::Number(flag)) => Response::Renewed(flag == 1),
             (Request::Lease { .. } | Request::CheckResync(..), Reply::Number(flag)) => Response::Lease(flag == 1),
             (Request::ReadProgress, reply) => {
@@ -202,6 +198,20 @@ impl Decoder<'_> {
             (Request::ReadHistory(_), reply) => Response::History(number(&reply)),
             (Request::ReadClearState(_) | Request::ReadClearRecord(_), Reply::List(fields)) => {
                 Response::ClearState(clear_state(fields)?)
+            }
+            (_, reply) => return self.discovery_response(request, reply),
+        })
+    }
+
+    /// The responses that say where the servers are.
+    fn discovery_response(&self, request: &Request<'_>, reply: Reply<'_>) -> Option<Response> {
+        Some(match (request, reply) {
+            (
+                Request::Topology | Request::TopologyCopy | Request::TopologyOfDatabaseZero | Request::StoreTopology(_),
+                reply,
+            ) => {
+                // A later format need not be text.
+                Response::Topology(reply.bytes().map(|bytes| String::from_utf8_lossy(bytes).into()))
             }
             (Request::Slots, Reply::List(ranges)) => Response::Slots(Box::new(self.slots(ranges)?)),
             (Request::ClusterInfo, reply) => cluster_info(&reply),

@@ -179,15 +179,6 @@ impl Encoder<'_> {
                     .argument(b"progress")
                     .argument(progress.to_string().as_bytes());
             }
-            Request::StoreTopology(text) => {
-                let keys = [&keyspace.membership_record()[..], &keyspace.metadata(0)];
-                self.call_script(Script::StoreTopology, &keys, 1)
-                    .argument(text.as_bytes());
-            }
-            Request::TopologyCopy => {
-                let command = self.out.command(b"HGET", 2).argument(&keyspace.metadata(0));
-                command.argument(b"ring");
-            }
             Request::Touch(keys) => {
                 self.out.command(b"TOUCH", keys.len());
                 for key in keys {
@@ -201,6 +192,26 @@ impl Encoder<'_> {
                     .argument_of(&keyspace.name_parts(key));
             }
             Request::SetUsage(metric, usages) => self.set_usage(*metric, usages),
+            other => self.for_membership(other),
+        }
+    }
+
+    fn for_membership(&mut self, request: &Request<'_>) {
+        let keyspace = self.keyspace;
+        match request {
+            Request::StoreTopology(text) => {
+                let keys = [&keyspace.membership_record()[..], &keyspace.metadata(0)];
+                self.call_script(Script::StoreTopology, &keys, 1)
+                    .argument(text.as_bytes());
+            }
+            Request::TopologyCopy => {
+                let command = self.out.command(b"HGET", 2).argument(&keyspace.metadata(0));
+                command.argument(b"ring");
+            }
+            Request::TopologyOfDatabaseZero => {
+                let keys = [&keyspace.membership_record()[..], &keyspace.metadata(0)];
+                self.call_script(Script::FindTopology, &keys, 0);
+            }
             other => debug_assert!(false, "{other:?} has no encoding"),
         }
     }

@@ -51,8 +51,10 @@ use std::time::{Duration, Instant};
 
 use super::protocol::keyspace::Keyspace;
 use super::protocol::member::{Alias, Member, MemberId};
+use super::protocol::request::{Request, Response};
 use super::protocol::script::texts;
 use super::protocol::transport::{ServerBatch, Transport};
+use aliases::Probes;
 use barriers::Barriers;
 use dcc_core::model::error::Error;
 use dcc_core::model::hash::point;
@@ -85,6 +87,7 @@ pub struct RespTransport {
     keyspace: Keyspace,
     timeout: Duration,
     peers: Peers,
+    probes: Arc<Probes>,
     pub(super) barriers: Arc<Barriers>,
     /// A simulated outage, for users' tests.
     is_cut_off: AtomicBool,
@@ -113,6 +116,7 @@ impl RespTransport {
             keyspace: Keyspace::new(prefix),
             timeout,
             peers: Peers::new(given, Keyspace::new(prefix), Settings { scripts, ..settings }),
+            probes: Arc::default(),
             barriers: Barriers::new(timeout),
             is_cut_off: AtomicBool::new(false),
             last_repeat_us: AtomicU64::new(0),
@@ -313,6 +317,14 @@ impl Transport for RespTransport {
 
     fn find_aliases(&self, given: &[&str], stored: &[&str]) -> impl Future<Output = Vec<Alias>> {
         self.search_aliases(given, stored)
+    }
+
+    fn probe(&self, given: &[&str], request: Request<'static>) -> Vec<(String, Response)> {
+        self.probe_in_background(given, &request)
+    }
+
+    fn uses_other_database(&self) -> bool {
+        self.peers.uses_other_database()
     }
 
     fn url_of(&self, address: &str) -> String {

@@ -396,13 +396,19 @@ impl Peers {
         }
     }
 
-    /// An address for messages. A server that the user did not name gets the scheme of the first URL.
+    pub(super) fn uses_other_database(&self) -> bool {
+        self.given.load().iter().any(|(_, endpoint)| endpoint.database() != 0)
+    }
+
+    /// Where an address leads, for messages. A server that the user did not name gets the scheme of the first URL.
     pub(super) fn url_of(&self, address: &str) -> String {
         let given = self.given.load();
-        let named = given.iter().find(|(known, _)| known == address).or(given.first());
-        let template = self.deployment.as_ref().map(|discovery| &discovery.template);
+        if let Some((_, named)) = given.iter().find(|(known, _)| known == address) {
+            return named.url();
+        }
 
-        let model = named.map(|(_, endpoint)| endpoint).or(template);
+        let template = self.deployment.as_ref().map(|discovery| &discovery.template);
+        let model = given.first().map(|(_, endpoint)| endpoint).or(template);
         model.map_or_else(|| address.to_owned(), |endpoint| endpoint.respell(address))
     }
 
@@ -518,9 +524,13 @@ impl Peers {
         }
 
         let named: Endpoint = address.parse().ok()?;
+        // Another database of a given server has that server's login.
+        let is_same_server = |(_, other): &&(String, Endpoint)| {
+            (other.host(), other.port(), other.path()) == (named.host(), named.port(), named.path())
+        };
         let endpoint = match &self.deployment {
             Some(discovery) => discovery.template.at(named.host()?, named.port()?),
-            None => named.with_credentials_of(&given.first()?.1),
+            None => named.with_credentials_of(&given.iter().find(is_same_server).or(given.first())?.1),
         };
         if self.only_local && !endpoint.is_local() {
             warn_once(&format!("{}: {NOT_LOCAL}", endpoint.url()));

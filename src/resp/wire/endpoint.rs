@@ -42,7 +42,7 @@ impl Target {
         self.data_node().is_local()
     }
 
-    /// The URL's `socket_timeout`.
+    /// The URL's `socket_timeout` or `timeout`.
     pub const fn timeout(&self) -> Option<Duration> {
         self.data_node().timeout
     }
@@ -90,6 +90,7 @@ pub(super) struct FleetOptions {
     pub(super) zone: Option<String>,
     pub(super) replicas: Option<u8>,
     pub(super) write_quorum: Option<Quorum>,
+    pub(super) has_database: bool,
 }
 
 impl PartialEq for FleetOptions {
@@ -194,7 +195,7 @@ impl Endpoint {
         }
     }
 
-    /// The URL's `socket_timeout`.
+    /// The URL's `socket_timeout` or `timeout`.
     pub const fn timeout(&self) -> Option<Duration> {
         self.timeout
     }

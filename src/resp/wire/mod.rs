@@ -65,7 +65,7 @@ pub use event_loop::{EventLoop, QueuedRequest};
 pub use server::{Sent, Server};
 pub use server_error::{ACL_RULE, ErrorEffect, ServerError, ServerErrorKind};
 pub use settings::{Accepts, Admit, Ask, HandshakeTime, Health, Mode, OnPush, STEP_BYTES, ServerInfo, Settings};
-pub use url::{WrongUrl, mask_urls, parse_urls, split_urls};
+pub use url::{WrongUrl, mask_urls, parse_urls, share_database, split_urls};
 
 // Released names.
 #[doc(hidden)]

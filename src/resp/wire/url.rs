@@ -14,7 +14,7 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use super::credentials::Credentials;
-use super::endpoint::{Address, Endpoint, Spelling, Target};
+use super::endpoint::{Address, Endpoint, FleetOptions, Spelling, Target};
 use super::url_query::{Query, database, decode, has_option, is_secret};
 use dcc_core::model::text::BYTE_ORDER_MARK;
 
@@ -109,6 +109,23 @@ pub fn parse_urls(text: &str) -> Result<Vec<Target>, WrongUrl> {
     urls.into_iter()
         .map(|url| parse(url).map(|(target, _)| target))
         .collect()
+}
+
+/// Gives all servers the database that only the last URL names, because an application has appended it to the whole list.
+/// Databases of one server stay apart.
+pub fn share_database(targets: &mut [Target]) {
+    let [others @ .., Target::Server(last)] = targets else {
+        return;
+    };
+
+    let follows = |target: &Target| matches!(target, Target::Server(other) if !other.fleet.has_database && other.address != last.address);
+    if others.iter().all(follows) {
+        for target in others {
+            if let Target::Server(other) = target {
+                other.database = last.database;
+            }
+        }
+    }
 }
 
 /// Splits a list of URLs at commas, semicolons and whitespace, but only where a known scheme follows. So punctuation in a
@@ -275,12 +292,15 @@ fn parse_target(scheme: Scheme, login: &str, location: &str) -> Result<Target, S
             login: credentials(username.clone(), password.clone()),
             provider: None,
             database: query.database.or(path_database).unwrap_or(0),
-            timeout: query.timeout,
+            timeout: query.timeout(),
             connect_timeout: query.connect_timeout,
             spelling: Spelling {
                 is_redis: scheme.name.starts_with("redis"),
             },
-            fleet: query.fleet.clone(),
+            fleet: FleetOptions {
+                has_database: query.database.or(path_database).is_some(),
+                ..query.fleet.clone()
+            },
         })
     };
 

@@ -13,13 +13,14 @@ use dcc_core::model::ids::NODES_MAX;
 use dcc_core::model::text::{ZONE_NAME_RULE, is_zone_name, parse_bool, trim};
 
 /// Options that have an effect.
-const SUPPORTED: [&str; 21] = [
+const SUPPORTED: [&str; 22] = [
     "db",
     "virtual_host",
     "username",
     "password",
     "sentinel_username",
     "sentinel_password",
+    "timeout",
     "socket_timeout",
     "socket_connect_timeout",
     "ssl",
@@ -38,7 +39,7 @@ const SUPPORTED: [&str; 21] = [
 ];
 
 /// Options of redis-py's connection pool, retries and decoding. A URL that is shared with redis-py may have them.
-const IGNORED: [&str; 19] = [
+const IGNORED: [&str; 18] = [
     "auto_close_connection_pool",
     "charset",
     "client_name",
@@ -57,7 +58,6 @@ const IGNORED: [&str; 19] = [
     "socket_keepalive",
     "socket_keepalive_options",
     "socket_read_size",
-    "timeout",
 ];
 
 /// TLS options of redis-py that are refused: ignoring them would be less secure than the URL asks for, or fail later.
@@ -82,7 +82,8 @@ pub(super) struct Query {
     pub(super) password: Option<String>,
     pub(super) sentinel_username: Option<String>,
     pub(super) sentinel_password: Option<String>,
-    pub(super) timeout: Option<Duration>,
+    timeout: Option<Duration>,
+    socket_timeout: Option<Duration>,
     pub(super) connect_timeout: Option<Duration>,
     pub(super) fleet: FleetOptions,
     ssl: Option<bool>,
@@ -152,7 +153,8 @@ impl Query {
                 set_once(name, &mut self.fleet.replicas, replicas)?;
             }
             "write_quorum" => set_once(name, &mut self.fleet.write_quorum, parse_quorum(&value)?)?,
-            "socket_timeout" => self.timeout = parse_seconds(name, &value)?,
+            "timeout" => self.timeout = parse_seconds(name, &value)?,
+            "socket_timeout" => self.socket_timeout = parse_seconds(name, &value)?,
             "socket_connect_timeout" => self.connect_timeout = parse_seconds(name, &value)?,
             "ssl" if self.ssl == Some(true) && !parse_boolean(name, &value)? => {
                 return Err("ssl=false contradicts another setting that asks for TLS: remove one".to_owned());
@@ -182,6 +184,11 @@ impl Query {
             }
         }
         Ok(())
+    }
+
+    /// `socket_timeout` wins, because for redis-py `timeout` is only the wait for a connection of its pool.
+    pub(super) fn timeout(&self) -> Option<Duration> {
+        self.socket_timeout.or(self.timeout)
     }
 
     /// The TLS options for the Sentinel at `address`, or `None` if it is reached without TLS.

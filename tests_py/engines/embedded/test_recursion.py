@@ -227,15 +227,30 @@ def test_edit_of_one_tree_leaves_the_others_alone(cache, kinds):
     assert graph.runs == 5
 
 
-def test_results_beyond_the_memory_for_edges_hit_and_are_not_stale():
+def test_results_beyond_the_memory_for_edges_hit_and_are_invalidated_together():
     with Cache(1, node_capacity="1MiB") as cache:
         graph = Graph(cache, [[day - 1] if day else [] for day in range(6000)])
         for day in range(6000):
             assert graph.total(day) == day + 1
         assert graph.runs == 6000
 
-        graph.change(0, "invalidate")
-        assert graph.functions["plain"].key_for(5999) not in cache
+        # The edges are dropped, so the last day takes an earlier one along.
+        graph.change(5999, "invalidate")
+        assert graph.functions["plain"].key_for(5998) not in cache
+
+
+def test_clear_frees_the_edges_of_earlier_results():
+    with Cache(1) as cache:
+
+        @cache.memoize(ttl=600)
+        def balance(account, day):
+            return 1 + (day and balance(account, day - 1))
+
+        for account in range(12):
+            cache.clear()
+            assert [balance(account, day) for day in range(730)][-1] == 730
+            balance.invalidate(account, 729)
+            assert balance.key_for(account, 728) in cache
 
 
 def test_restored_clear_of_a_tag_reaches_the_top_of_a_large_recursion(cache, tmp_path):

@@ -12,7 +12,7 @@ from opentelemetry.sdk.metrics.export import InMemoryMetricReader
 
 from distributed_consistent_cache import Cache, CacheError, otel
 from faults.proxy import Proxy
-from support.connecting import wait_until_live
+from support.connecting import open_cache, wait_until_live
 from support.counting import calls
 from support.helpers import wait_until
 from support.topologies import HOST
@@ -66,6 +66,11 @@ def test_count_is_an_estimate_after_close(server_and_cache):
     assert stats.keys == pytest.approx(KEYS, rel=0.2)
 
 
+def test_count_is_exact_if_the_program_has_dropped_the_cache(server_and_cache):
+    server, _ = server_and_cache
+    assert open_cache(server.url).stats().keys == KEYS
+
+
 def test_small_cache_is_counted_at_once(start_server, connect):
     cache = connect(start_server().url)
     fill(cache, 5000)
@@ -110,7 +115,7 @@ def refill(start_server, connect, stack):
 
     servers[0].kill()
     servers[0].start()
-    proxies[0].latency = 0.1
+    proxies[0].pause_seconds = 0.01
     return servers, lambda **more: connect(urls, **options, **more)
 
 

@@ -1,10 +1,14 @@
 """`dccache fleet --all`, and what a command says about the caches and URLs that it leaves out."""
 
 import json
+from unittest import mock
 
 import pytest
 
+from distributed_consistent_cache._cli import fleet as fleet_command
+from distributed_consistent_cache._cli.watch_service import AllServices
 from support.connecting import open_cache, wait_until_live
+from support.helpers import wait_until
 from support.in_process import dccache
 from support.zones import ZonedServers
 
@@ -86,3 +90,50 @@ def test_ids_are_translated_by_address(fleet, start_server):
     assert [sorted(zones) for zones in members(fleet.urls).values()] == [["a", "d", "e"]] * 2
     with open_cache(fleet.urls[2] + SECOND) as cache:
         assert len(cache.get_many(ROWS)) == len(ROWS)
+
+
+def test_stray_prefix_is_left_out_with_a_note(fleet, start_server):
+    with open_cache(fleet.urls[1], prefix="stray:") as shell:
+        shell.get("price")
+
+    for words in ["ready"], ["add", f"{start_server().url}?zone=d"], ["remove", "1"]:
+        done = run(fleet.urls, *words, "--all")
+        assert (done.returncode, '"stray:" is left out' in done.stderr) == (0, True), words
+
+
+def test_prefix_that_a_server_denies_is_retired_unless_an_application_uses_it(fleet):
+    fill(fleet.urls, prefix="retired:", report_interval=None)
+    fleet.servers[0].ask("ACL", "SETUSER", "default", "resetkeys", "~dcc:*", "~used:*")
+    done = run(fleet.urls, "ready", "--all")
+    assert (done.returncode, '"retired:" is left out' in done.stderr) == (0, True)
+
+    with open_cache(fleet.urls, prefix="used:", report_interval=0.1) as used:
+        wait_until_live(used)
+        fleet.servers[0].ask("ACL", "SETUSER", "default", "resetkeys", "~dcc:*")
+        wait_until(lambda: used.set("visit", 1) and run(fleet.urls, "ready", "--all").returncode == 3)
+
+
+def test_repair_service_becomes_ready_again_beside_stray_and_retired_prefixes(fleet, stack):
+    fill(fleet.urls, prefix="retired:", report_interval=None)
+    with open_cache(fleet.urls[1], prefix="stray:") as shell:
+        shell.get("price")
+    service = AllServices([f"{url}&timeout=20" for url in fleet.urls], "dcc:", None)
+    stack.callback(service.close)
+    wait_until(lambda: len(service.poll()) == 3 and service.readiness().is_ready)
+
+    for server in fleet.servers:
+        server.ask("ACL", "SETUSER", "default", "resetkeys", "~dcc:*")
+    wait_until(lambda: service.poll() and "retired:" not in service.readiness().reason)
+    assert service.readiness().is_ready
+
+
+@pytest.mark.parametrize("action", ["add", "remove"])
+def test_change_that_ctrl_c_has_stopped_halfway_is_finished_by_repeating_it(fleet, start_server, action):
+    fill(fleet.urls, prefix="celery:")
+    words = action, f"{start_server().url}?zone=d" if action == "add" else "2", "--all"
+    with mock.patch.object(fleet_command, "_repair", side_effect=KeyboardInterrupt):
+        done = run(fleet.urls, *words)
+    assert (done.returncode, "again" in done.stderr, "is made" in done.stderr) == (130, True, False)
+
+    assert run(fleet.urls, *words).returncode == 0
+    assert list(members(fleet.urls).values()) == [list("abcd" if action == "add" else "ab")] * 2

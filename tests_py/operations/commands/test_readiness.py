@@ -307,3 +307,10 @@ def test_full_server_becomes_ready_after_a_restart(start_server):
         wait_until(lambda: ask("/readyz")[0] == 200)
         assert fleet[0].ask("DBSIZE") > 0.7 * keys
         assert becomes_ready(urls_of(fleet))
+
+
+def test_url_without_a_port_names_the_only_member_on_its_host():
+    members = ["valkeys://127.0.0.1:6380/2", "valkeys://192.0.2.2:6380/2"]
+    assert Address.parse("valkey://127.0.0.1").position_in(members) == 0
+    assert Address.parse("valkey://127.0.0.1:6379").position_in(members) is None
+    assert Address.parse("valkey://127.0.0.1").position_in([*members, "valkey://127.0.0.1:6381"]) is None

@@ -51,13 +51,26 @@ class Visitor:
                 self.wrong.append(f"{name}: {count} after {self.state[name]}")
         self.state |= counts | {"session": self.client.cookies["sessionid"].value}
 
+        self.keep_notes()
+
         self.results.store_result(f"{self.file.name}-{self.state['tasks']}", self.state["tasks"], "SUCCESS")
         self.state["tasks"] += 1
+
+    def keep_notes(self):
+        """Store a value in a namespace and one under a tag. Those of the key that signs now must stay readable."""
+        if self.state.get("signer") != settings.SECRET_KEY:
+            self.state |= {"signer": settings.SECRET_KEY, "notes": []}
+        note = f"{self.file.name}-note-{self.state['tasks']}"
+        cache.cache.namespace("notes").set(note, 1, ttl=HOUR)
+        cache.cache.set(note, 1, ttl=HOUR, tags=["notes"])
+        self.state["notes"].append(note)
 
     def report(self):
         self.step()
         keys = [self.results.get_key_for_task(f"{self.file.name}-{number}") for number in range(self.state["tasks"])]
         lost = len(keys) - len(self.results.cache.get_many(keys))
+        for place in cache.cache, cache.cache.namespace("notes"):
+            lost += len(self.state["notes"]) - len(place.get_many(self.state["notes"]))
 
         hits = cache.cache.stats().near.hits
         assert {cache.get("price") for _ in range(READS)} == {12}
@@ -66,10 +79,11 @@ class Visitor:
         return {"failed": failed, "wrong": self.wrong, "lost": lost, "local": local, "visits": self.state["visits"]}
 
 
-def main(urls, file):
+def main(urls, file, secret, *fallbacks):
     backend = "distributed_consistent_cache.contrib.django.Cache"
     settings.configure(
-        SECRET_KEY="of this test",
+        SECRET_KEY=secret,
+        SECRET_KEY_FALLBACKS=list(fallbacks),
         ALLOWED_HOSTS=["testserver"],
         ROOT_URLCONF=__name__,
         MIDDLEWARE=["django.contrib.sessions.middleware.SessionMiddleware"],

@@ -1,4 +1,4 @@
-"""A site's first year: from one Redis to three hosts, restarts, a new password, a new host, a dead zone."""
+"""A site's first year: from one Redis to three hosts, restarts, a new password and signing key, a new host, a dead zone."""
 
 import faulthandler
 import json
@@ -23,6 +23,7 @@ class Site:
     def __init__(self, folder):
         self._folder = folder
         self.workers = {}
+        self.secrets = ["the first secret"]
 
     def deploy(self, urls):
         """Replace the workers one at a time. No call of theirs may have failed."""
@@ -32,6 +33,7 @@ class Site:
                 assert (last["failed"], last["wrong"], last["lost"]) == ([], [], 0)
 
             command = [sys.executable, "-P", Path(__file__).with_name("shop.py"), urls, self._folder / name]
+            command += self.secrets
             self.workers[name] = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
             self.check()
 
@@ -69,6 +71,14 @@ def rotate_password(operator, site):
     operator.restart_one_by_one(ROLES)
 
 
+def rotate_signing_key(operator, site):
+    (old,) = site.secrets
+    new = "the second secret"
+    for site.secrets in [old, new], [new, old], [new]:
+        site.deploy(operator.urls)
+        site.check()
+
+
 def test_site_loses_no_key_and_planned_work_fails_no_call(machines, site):
     # Twelve restarts and the rebalances can outlast pytest's limit for one test.
     faulthandler.dump_traceback_later(1200, file=sys.__stderr__, exit=True)
@@ -92,6 +102,8 @@ def test_site_loses_no_key_and_planned_work_fails_no_call(machines, site):
     rotate_password(operator, site)
     site.check()
     assert "password" in operator.run(["fleet", "ready", "--all"], with_old_password, code=3)
+
+    rotate_signing_key(operator, site)
 
     machines.kill("cache-3")
     operator.start("cache-4")

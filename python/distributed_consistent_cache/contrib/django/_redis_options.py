@@ -14,7 +14,8 @@ from django.conf import settings
 from django.core.cache.backends.redis import RedisSerializer
 from django.utils.module_loading import import_string
 
-from ..._base.options import lower_case, parse_options, url_option
+from ..._base.options import lower_case, parse_options, spell_out_database
+from ..._core import _Deployment
 from .._redis_classes import is_sentinel_connection, is_standard, path_of, security_word
 from .._redis_settings import (
     credentials_of,
@@ -97,14 +98,14 @@ class Translation:
         if sentinels and self.urls and "sentinel_ssl" not in self._query:
             self._choose_tls_of_sentinels(remaining)
 
-        self.urls = [with_query(url, self._query) for url in self.urls]
+        self.urls = [with_query(url, self._query) for url in spell_out_database(self.urls)]
 
     def _choose_urls(self, options: Mapping[str, Any], *, has_sentinels: bool) -> None:
         """Decide whether several URLs are a fleet, or a primary and its read replicas."""
         client = path_of(options.get("client_class") or "")
-        listed = " ".join(self.urls)
+        listed = _Deployment.parse(" ".join(self.urls))
         # No site has run on its first URL alone with one of these.
-        names_fleet = url_option(listed, "(?:replicas|write_quorum)") or options.get("replicas") not in (None, 1)
+        names_fleet = listed.replicas or listed.write_quorum or options.get("replicas") not in (None, 1)
 
         if has_sentinels:
             if len({url.partition("?")[0] for url in self.urls}) > 1:
@@ -116,7 +117,7 @@ class Translation:
                 "remove them. For a fleet, add them with `dccache fleet add`, and remove CLIENT_CLASS"
             )
             del self.urls[1:]
-        elif not (client or names_fleet or "replicas" in options or url_option(listed, "zone")):
+        elif not (client or names_fleet or "replicas" in options or listed.has_zones):
             self.warnings.append(
                 "LOCATION has several URLs, which are used as a fleet or as nodes of a cluster. If they are a primary "
                 "and its read replicas, keep only the primary. Otherwise set the option replicas (None is the default)"

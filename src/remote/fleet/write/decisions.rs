@@ -20,7 +20,6 @@ use crate::fleet::disputes::{Dispute, Verdict};
 use crate::fleet::lock_holders::ViewCheck;
 use crate::fleet::mandates::copy_limit;
 use crate::fleet::reconcile::{Admission, ReconcileOutcome};
-use crate::fleet::standing::is_recent;
 use crate::fleet::view::View;
 use crate::protocol::mandate::Mandate;
 use crate::protocol::member::State;
@@ -140,16 +139,8 @@ impl PendingWrite<'_> {
             return false;
         };
 
-        // A later value has replaced the one that a swap has read. The caller of a swap looks for a missing record itself.
-        // The end of a rebalance takes back the decisions that are on their way, so those prove nothing.
-        let may_be_undone = |held| view.topology.is_rebalancing() && is_recent(held, self.now_ms);
-        let is_later_value =
-            |held: Header, seen| !held.is_remove() && held.version.timestamp > seen && !may_be_undone(held);
-        let is_final = self
-            .write
-            .only
-            .seen()
-            .is_some_and(|seen| held.is_none_or(|held| is_later_value(held, seen)));
+        // The caller of a swap looks for a missing record itself.
+        let is_final = held.is_none() && self.write.only.seen().is_some();
 
         let hash = self.write.key.hash();
         let up = view.owners(hash).filter(|&id| view.state(id) > State::Down);

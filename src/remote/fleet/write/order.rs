@@ -87,10 +87,10 @@ impl PendingWrite<'_> {
         let is_conditional_put = self.order == Order::Condition && self.write.value.is_some();
         let had_no_record = self.decider().is_some_and(|id| self.seen.empty.contains(id));
 
-        // An `add` after a miss has the time of that miss. A lock must not lose to a refused token or an overlapping delete.
+        // An `add` after a miss has the time of that miss. Any other `add` may be the value that the delete has removed.
         let is_earlier = if self.write.by_clock {
             let is_later_delete = newer.is_remove() && newer.version.timestamp > self.write.version.timestamp;
-            is_later_delete && newer.written_ms + OFFSET_JITTER_US / 1000 < self.now_ms
+            self.follows_miss && is_later_delete && newer.written_ms + OFFSET_JITTER_US / 1000 < self.now_ms
         } else {
             newer.written_ms < self.written_ms
         };

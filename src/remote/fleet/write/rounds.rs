@@ -44,6 +44,7 @@ impl<T: Transport> Fleet<T> {
                 pending.written_ms = writes::origin_ms(&write, now_ms, self.time_us());
             }
             pending.deadline_us = dependency::deadline_us(&write, || self.shared.clock.uncertainty_us());
+            pending.follows_miss = options.follows_miss;
             pending.coordinator = order::coordinator_of(&write, options, &view);
             if let Some(read_us) = options.read_us {
                 pending.decided_us = read_us;

@@ -294,18 +294,10 @@ impl Server {
             Request::DeleteHints(member_id, hints) => {
                 self.remove_delivered_hints(member_id, hints, self.clock_us(now_us) / 1000)
             }
-            Request::BeginResync(subject, ticket, now_ms) => self.begin_resync(subject, ticket, now_ms),
-            Request::EndResync(subject, ticket) => self.end_resync(subject, ticket, self.clock_us(now_us) / 1000),
-            Request::CheckResync(subject, ticket) => Response::Lease(self.has_ticket(subject, ticket)),
-            Request::ReadProgress => Response::Progress(self.memory.metadata(0).and_then(|held| held.progress.clone())),
-            Request::StoreProgress(progress) => self.store_progress(progress),
             Request::Touch(keys) => self.count_existing(&keys, now_us),
             Request::Usage(_, key) => self.usage(&key, now_us),
             Request::Monitor(Monitoring::RecordBytes(key)) => self.record_bytes(&key, now_us),
             Request::SetUsage(_, usages) => self.set_usage(usages, now_us),
-            Request::Topology => self.topology(),
-            Request::TopologyCopy => self.topology_copy(),
-            Request::StoreTopology(text) => self.store_topology(text),
             Request::Lease { kind, holder, ms } => {
                 let held = self.memory.leases.get(&kind);
                 let is_free = held.is_none_or(|&(other, until_us)| other == holder || until_us <= now_us);
@@ -314,6 +306,21 @@ impl Server {
                 }
                 Response::Lease(is_free)
             }
+            other => self.answer_about_members(other, now_us),
+        }
+    }
+
+    /// The requests about resyncs and the membership record. The model has one database.
+    fn answer_about_members(&mut self, request: Request<'static>, now_us: u64) -> Response {
+        match request {
+            Request::BeginResync(subject, ticket, now_ms) => self.begin_resync(subject, ticket, now_ms),
+            Request::EndResync(subject, ticket) => self.end_resync(subject, ticket, self.clock_us(now_us) / 1000),
+            Request::CheckResync(subject, ticket) => Response::Lease(self.has_ticket(subject, ticket)),
+            Request::ReadProgress => Response::Progress(self.memory.metadata(0).and_then(|held| held.progress.clone())),
+            Request::StoreProgress(progress) => self.store_progress(progress),
+            Request::Topology | Request::TopologyOfDatabaseZero => self.topology(),
+            Request::TopologyCopy => self.topology_copy(),
+            Request::StoreTopology(text) => self.store_topology(text),
             other => self.answer_deployment(other, now_us),
         }
     }
