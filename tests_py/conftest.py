@@ -197,3 +197,9 @@ def ignored(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Any]]:
 def run_threads() -> RunThreads:
     """A watchdog around threads: `run_threads(1000, lambda i: cache.put(f"k{i}", i))`."""
     return run_in_threads
+
+
+@pytest.fixture
+def stack():
+    with contextlib.ExitStack() as stack:
+        yield stack

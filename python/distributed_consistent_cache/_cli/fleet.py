@@ -293,7 +293,7 @@ def status_text(said: dict[str, Any]) -> str:
         "",
     ]
     if zones := zone_rows(servers):
-        lines += [tables(["zone", "servers", "live"], zones, left=2), ""]
+        lines += [tables(["zone", "server ids", "live"], zones, left=2), ""]
 
     for server in servers:
         version = f" ({server['version']})" if server["version"] else ""

@@ -10,7 +10,7 @@ import inspect
 import logging
 from typing import TYPE_CHECKING, Any, Final
 
-from .._base.options import spell_out_database
+from .._base.options import is_local_url, spell_out_database
 from .._core import Cache, split_urls, urls_use_network
 from ._redis_settings import with_query
 from ._shared import wants_key
@@ -45,6 +45,9 @@ def location_from_redis_settings(
     if not settings:
         _LOG.warning("CACHE_ARGS names no location, %s", _PRIVATE)
         return ""
+
+    if isinstance(url := settings.get("URL"), str) and is_local_url(url):
+        return url
 
     try:
         urls = _urls(settings)

@@ -1,17 +1,10 @@
 """Servers and caches that end with the test."""
 
-import contextlib
 import uuid
 
 import pytest
 
 from support.connecting import open_cache
-
-
-@pytest.fixture
-def stack():
-    with contextlib.ExitStack() as stack:
-        yield stack
 
 
 @pytest.fixture

@@ -108,7 +108,7 @@ def refill(start_server, connect, stack):
     servers = [start_server() for _ in range(3)]
     proxies = [stack.enter_context(Proxy(server.socket)) for server in servers]
     urls = [f"redis://{HOST}:{proxy.port}?zone={zone}" for proxy, zone in zip(proxies, "abc", strict=True)]
-    options = {"replicas": 3, "write_quorum": "majority", "near": None}
+    options = {"replicas": 3, "write_quorum": "majority", "near": None, "unsigned": True}
     with connect(urls, **options) as cache:
         wait_until_live(cache)
         fill(cache)
@@ -156,6 +156,8 @@ def test_another_process_continues_a_resync(refill):
     ticket = restarted.ask("HGET", "dcc:~ledger", "life")
     assert (stored[0], len(stored)) == (b"1", 10)
 
-    wait_until_live(connect())
+    successor = connect()
+    wait_until_live(successor)
+    print("COMPARED", stored, successor.stats().fleet["compared"])
     assert restarted.ask("HGET", "dcc:~ledger", "life") == ticket
     assert min(restarted.ask("DBSIZE"), first_scanned.ask("DBSIZE")) > KEYS

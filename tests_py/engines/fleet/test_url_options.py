@@ -37,7 +37,7 @@ def test_database_of_the_last_url_keeps_two_caches_apart(fleet, connect):
 
     pages.clear()
     assert (default.get_value("key"), sessions.get_value("key")) == ([""] * 3, ["2"] * 3)
-    done = dccache("fleet", "ready", fleet.plain_urls[0], "--server", url_of(fleet, "&db=2&timeout=20"))
+    done = dccache("fleet", "ready", fleet.plain_urls[0], "--all", "--server", url_of(fleet, "&db=2&timeout=20"))
     assert done.returncode == 0
 
 
@@ -50,7 +50,7 @@ def test_databases_that_are_named_stay_as_they_are(fleet, connect):
 def test_flask_applies_the_database_of_the_last_url_before_its_own_setting(fleet):
     app = flask.Flask(__name__)
     app.config.update(
-        CACHE_TYPE="distributed_consistent_cache.contrib.cachelib.Cache",
+        CACHE_TYPE="distributed_consistent_cache.contrib.flask.cache",
         CACHE_REDIS_URL=url_of(fleet, "&timeout=20&db=2"),
         CACHE_REDIS_DB=0,
     )

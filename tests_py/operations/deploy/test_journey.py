@@ -1,4 +1,4 @@
-"""A site's first year: from one Redis to three hosts, restarts, a new password and signing key, a new host, a dead zone."""
+"""A site's first year: from one Redis to three hosts, restarts, new secrets, a new host, a dead zone."""
 
 import faulthandler
 import json
