@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from distributed_consistent_cache._base import hints
+
 TESTS = Path(__file__).parents[1] / "tests_py"
 EXPECTED = tomllib.loads((TESTS / "releases/expected_failures.toml").read_text(encoding="utf-8"))
 # The name `support` is the previous release's package here.
@@ -20,6 +22,8 @@ own_backends = runpy.run_path(str(TESTS / "support/isolation.py"))["own_backends
 def pytest_configure(config: pytest.Config) -> None:
     # The selection names this mark, which 0.7.0 lacks.
     config.addinivalue_line("markers", "extended: not an everyday test")
+    # Two of its modules import this private class, to leave its instances out.
+    vars(hints)["MissingMethod"] = type("MissingMethod", (), {})
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

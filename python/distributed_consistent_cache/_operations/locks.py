@@ -37,7 +37,7 @@ from .._transactions.state import suspended
 from .._transactions.view import MISS
 from .cas import Entry
 from .entries import Entries
-from .fresh import held_locks
+from .fresh import held_locks as _held_locks
 from .lock_queue import Turn
 
 if TYPE_CHECKING:
@@ -112,7 +112,7 @@ class Holder:
     def guard_reads(self) -> None:
         """Make the caller's unanswered reads of this cache raise instead of missing, until the lock or request ends."""
         if self._on_servers is not None:
-            _LockOps.guard_reads(held_locks, self._cache, self._on_servers, self.has_block)
+            _LockOps.guard_reads(_held_locks, self._cache, self._on_servers, self.has_block)
 
     async def is_owner(self, driver: Driver) -> bool:
         """Return whether the lock has this token."""

@@ -5,7 +5,7 @@ import functools
 
 import pytest
 
-from engines.round_trips.callers import done
+from engines.round_trips.callers import TRIES, done
 
 BATCHES = {}
 
@@ -14,9 +14,16 @@ MANY = 16
 
 
 def check_batch(caller, name):
-    few = caller.usual_round_trips(BATCHES[name], FEW)
-    many = caller.round_trips(BATCHES[name], MANY, enough=few)
-    assert many <= few, f"{name}: {few} round trips for {FEW} names, and {many} for {MANY}"
+    """A count is compared with its neighbours, because a miss leaves out a replica for as long as that is slow."""
+    case = BATCHES[name]
+    counts = []
+    for _ in range(TRIES):
+        # A first use, or a retry, can add round trips to either count of few names.
+        before, many, after = (caller.count(case, names) for names in (FEW, MANY, FEW))
+        if many <= before == after:
+            return
+        counts.append((before, many, after))
+    raise AssertionError(f"{name}: the round trips for {FEW}, {MANY} and {FEW} names were {counts}")
 
 
 def batch(case):

@@ -109,13 +109,6 @@ class Caller(contextlib.ExitStack):
             counts.append(self.count(case, names))
         return min(counts)
 
-    def usual_round_trips(self, case, names):
-        """The lowest count that occurs twice. One try can be lower, as when a miss leaves out a slow replica."""
-        counts = [self.count(case, names) for _ in range(2)]
-        while len(counts) < TRIES and counts.count(min(counts)) < 2:
-            counts.append(self.count(case, names))
-        return min(count for count in counts if counts.count(count) > 1)
-
     def count(self, case, names):
         coroutine = case(self, [f"name{next(NUMBERS)}" for _ in range(names)])
         if self._style == "task":
