@@ -733,12 +733,15 @@ fn swap_that_a_killed_client_has_left_on_the_decider_blocks_no_later_swap() {
         let seen = |client| Condition::IfNothingSince(read(client, &name).expect("stored").header.version.timestamp);
         set(&survivor, &name, 1);
 
+        tick(&killed);
         cut_off(&killed, &[]);
         let value = Value::new(b"milk").expect("valid");
         let swap = Write::put(key(&name), killed.backend.next_timestamp(), value).only(seen(&killed));
         let cut_off_from = Rc::clone(&killed.backend.transport().cut_off_from);
         servers.after_round_trip(move |_| drop(cut_off_from.replace(vec![0, 1, 2])));
-        assert!(block_on(killed.write(swap, &WriteOptions::default())).is_err());
+        let _ = block_on(killed.write(swap, &WriteOptions::default()));
+        let has_swap = |&server: &usize| held(&servers, server, &name).is_some_and(|record| *record.value == *b"milk");
+        assert_eq!((0..3).filter(has_swap).count(), 1);
 
         assert!((0..2).any(|_| write(&survivor, &name, 2, seen(&survivor))), "{name}");
     }

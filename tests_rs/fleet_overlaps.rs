@@ -44,7 +44,12 @@ fn begin_call(client: &FleetClient) -> Timestamp {
 fn send(client: &FleetClient, called: Timestamp, number: i64, only: Condition) -> Result<bool, Error> {
     let (bytes, form) = codec().counter(key(KEY), number);
     let put = Write::put(key(KEY), called, Value::stored(&bytes, form));
-    block_on(client.write(put.only(only).by_clock(true), &WriteOptions::default())).map(|outcome| outcome.newest)
+    // An `add` has an earlier timestamp than its call only after a miss.
+    let options = WriteOptions {
+        follows_miss: only == Condition::IfAbsent,
+        ..WriteOptions::default()
+    };
+    block_on(client.write(put.only(only).by_clock(true), &options)).map(|outcome| outcome.newest)
 }
 
 /// Lets [`DECIDER`] miss a write of another key, so that [`FOLLOWER`] decides. Only this client notices.

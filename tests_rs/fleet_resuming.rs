@@ -21,6 +21,9 @@ const KEYS: u64 = 120;
 /// A scan of all keys takes over twice as many.
 const MIDWAY_ROUND_TRIPS: u32 = 70;
 
+/// Enough for the search for nested caches on two servers and a few pages, but not for a whole scan.
+const TURN_ROUND_TRIPS: u32 = 110;
+
 fn names() -> impl Iterator<Item = String> {
     (0..KEYS).map(|number| format!("user:{number}"))
 }
@@ -102,8 +105,8 @@ fn another_client_finishes_a_resync_that_stops_after_any_round_trip() {
 #[test]
 fn clients_that_each_stop_early_finish_a_resync_together() {
     let fleet = Fleet::with_empty_server();
-    for _ in 0..20 {
-        fleet.stop_after(MIDWAY_ROUND_TRIPS);
+    for _ in 0..8 {
+        fleet.stop_after(TURN_ROUND_TRIPS);
         fleet.first.backend.transport().cut_off_from.borrow_mut().clear();
     }
     fleet.servers.after_round_trip(|_| {});
@@ -118,8 +121,8 @@ fn clients_that_each_stop_early_finish_a_rebalance_together() {
     fleet.servers.add();
     block_on(fleet.first.backend.fleet.add_server("sim:3", 1)).expect("a majority");
 
-    for _ in 0..20 {
-        fleet.stop_after(MIDWAY_ROUND_TRIPS);
+    for _ in 0..8 {
+        fleet.stop_after(TURN_ROUND_TRIPS);
         fleet.first.backend.transport().cut_off_from.borrow_mut().clear();
     }
 

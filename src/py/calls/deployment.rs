@@ -1,4 +1,4 @@
-//! The classes `_Deployment` and `_Endpoint`: what URLs say. The package's Python code does not parse them.
+//! The classes `_Deployment` and `_Endpoint`: what URLs say, for the commands and the framework backends.
 
 use std::ffi::OsString;
 

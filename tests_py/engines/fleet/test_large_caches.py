@@ -156,8 +156,6 @@ def test_another_process_continues_a_resync(refill):
     ticket = restarted.ask("HGET", "dcc:~ledger", "life")
     assert (stored[0], len(stored)) == (b"1", 10)
 
-    successor = connect()
-    wait_until_live(successor)
-    print("COMPARED", stored, successor.stats().fleet["compared"])
+    wait_until_live(connect())
     assert restarted.ask("HGET", "dcc:~ledger", "life") == ticket
     assert min(restarted.ask("DBSIZE"), first_scanned.ask("DBSIZE")) > KEYS
