@@ -36,7 +36,7 @@ class Absence(NamedTuple):
         return {"new": self.is_new_fleet, "silent": list(self.silent)}
 
 
-def explain_absence(error: CacheError, urls: list[str], prefix: str) -> Absence:
+def explain_absence(error: CacheError, urls: list[str], prefix: str, *, is_only_cache: bool = False) -> Absence:
     """Explain why `look_at_servers` has failed. With several URLs, this scans each server for other caches."""
     if not is_no_such_cache(error):
         return Absence(str(error), silent=(str(error),))
@@ -48,7 +48,7 @@ def explain_absence(error: CacheError, urls: list[str], prefix: str) -> Absence:
 
     scans = _scan_all(urls)
     silent = tuple(scan.failure for scan in scans if scan.failure)
-    prefixes = sorted({found for scan in scans for found in scan.prefixes})
+    prefixes = sorted({found for scan in scans for found in scan.prefixes if found == prefix or not is_only_cache})
 
     finding = f"all {len(urls)} servers answer, and none has a cache with the prefix {_quoted(prefix)}"
     if silent:
@@ -56,7 +56,7 @@ def explain_absence(error: CacheError, urls: list[str], prefix: str) -> Absence:
         message = f"{cause} {_quoted(prefix)}: {'; '.join(silent)}"
     elif prefix in prefixes:
         message = f"the cache with the prefix {_quoted(prefix)} has no member list: it is on one server, or is starting"
-        message += ". If that lasts, add the other servers to it, or delete its keys"
+        message += ". Check --prefix. If it is right, add the other servers to it, or delete its keys"
     elif prefixes:
         message = f"{finding}. They have {', '.join(map(_quoted, prefixes))}"
     else:

@@ -81,6 +81,13 @@ def as_entry_points(urls: list[str]) -> list[str]:
     return [re.sub(r"(?i)([?&](?:replicas|write_quorum)=)\d+", r"\1", url) for url in urls]
 
 
+def in_database_of(urls: list[str], new_url: str) -> str:
+    """Give a new server's URL the database that all these URLs have, unless it has another than 0."""
+    databases = {node.database for node in _Deployment.parse(" ".join(urls)).data_nodes}
+    own = [node.database for node in _Deployment.parse(new_url).data_nodes]
+    return with_database(new_url, *databases) if own == [0] and len(databases) == 1 and databases != {0} else new_url
+
+
 def review_coverage(urls: list[str], prefix: str, *, names_others: bool = False, is_change: bool = False) -> None:
     """Name the URLs and the caches that a command leaves out. Raises CacheError for URLs of two separate fleets."""
     if not names_others and len(each_url(urls)) == 1:

@@ -20,7 +20,7 @@ from . import readiness
 from .absence import each_url, explain_absence
 from .caches import CacheName, as_entry_points, find_caches, id_of, members_of
 from .readiness import Address, Readiness
-from .unused_caches import without_unused
+from .unused_caches import is_denied, without_unused
 
 
 def asker(urls: list[str], prefix: str) -> Callable[[Address | None], Readiness]:
@@ -39,7 +39,7 @@ def asker(urls: list[str], prefix: str) -> Callable[[Address | None], Readiness]
             names[:] = without_unused(find_caches(urls), CacheName.selected(urls, prefix), urls)
         except CacheError as error:
             return Readiness(False, str(error))
-        return judge(server) if names else readiness.check(urls, prefix, server)
+        return judge(server) if names else readiness.check(urls, prefix, server, is_only_cache=True)
 
     return ask
 
@@ -104,14 +104,17 @@ def _is_failure(code: int) -> bool:
 
 
 def _check_no_entries(leaver: ServerStatus, left_out: list[CacheName], urls: list[str]) -> None:
-    """Raise CacheError if a server that is to be removed holds entries of a cache that would not move."""
+    """Raise CacheError if a server that is to be removed may hold entries of a cache that would not move."""
     own_urls = [url for url in each_url(urls) if id_of(url, [leaver]) is not None]
     for name in left_out if own_urls else ():
-        has_entries = False
-        with contextlib.suppress(CacheError), name.observe(as_entry_points(own_urls[:1])) as cache:
-            has_entries = next(iter(cache), None) is not None
-        if has_entries:
-            raise CacheError(f"nothing was changed, because only this server holds {name}. Pass --force to give it up")
+        try:
+            with name.observe(as_entry_points(own_urls[:1])) as cache:
+                # A fleet with several databases moves under its other name.
+                is_at_risk = len(members_of(cache)) == 1 and next(iter(cache), None) is not None
+        except CacheError as error:
+            is_at_risk = is_denied(error)
+        if is_at_risk:
+            raise CacheError(f"nothing was changed, because {name} may lose entries. Pass --force to give them up")
 
 
 def _open(name: CacheName, urls: list[str]) -> list[ServerStatus]:

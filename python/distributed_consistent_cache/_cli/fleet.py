@@ -45,7 +45,7 @@ from .._base.text import (
 from .._base.zones import tolerance_lines, zone_rows
 from . import every_cache, placement, readiness, step_back, watch
 from .absence import explain_absence, is_no_such_cache
-from .caches import as_entry_points, review_briefly, review_coverage
+from .caches import as_entry_points, in_database_of, review_briefly, review_coverage
 from .progress import Progress
 from .server_options import PREFIX_VARIABLE, SERVERS_VARIABLE, add_prefix, add_server
 
@@ -191,6 +191,9 @@ def _run_action(arguments: argparse.Namespace, urls: list[str], prefix: str) -> 
         watch.check_arguments(arguments)
         if arguments.watch:
             return watch.run(arguments, urls, prefix)
+
+    if arguments.action == "add":
+        arguments.url = in_database_of(urls, arguments.url)
 
     # A local cache repairs all its prefixes, and removes a node from all of them.
     is_local = is_local_url(start_server_command(arguments)[0])

@@ -135,14 +135,14 @@ def combine(answers: Mapping[Any, Readiness]) -> Readiness:
     )
 
 
-def check(urls: list[str], prefix: str, server: Address | None) -> Readiness:
-    """Ask the servers once. Changes nothing."""
+def check(urls: list[str], prefix: str, server: Address | None, *, is_only_cache: bool = False) -> Readiness:
+    """Ask the servers once. Changes nothing. is_only_cache: a search has found no other prefix that is in use."""
     try:
         with look_at_servers(urls, prefix=prefix) as observer:
             is_ready, reason = judge_cache(observer, server)
             return Readiness(is_ready, ". Warning: ".join([reason, *_ServerOps.shortfalls(observer)]))
     except CacheError as error:
-        return judge_absence(explain_absence(error, urls, prefix), urls, server)
+        return judge_absence(explain_absence(error, urls, prefix, is_only_cache=is_only_cache), urls, server)
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

@@ -176,7 +176,7 @@ class AllServices:
             return Readiness(False, problem)
         if services := self._in_use():
             return combine({name: service.readiness() for name, service in services.items()})
-        return check(self._urls, self._selected.prefix, self._server)
+        return check(self._urls, self._selected.prefix, self._server, is_only_cache=True)
 
     def metrics(self) -> str:
         """Return OpenMetrics text, with the selected cache's details."""

@@ -137,3 +137,34 @@ def test_change_that_ctrl_c_has_stopped_halfway_is_finished_by_repeating_it(flee
 
     assert run(fleet.urls, *words).returncode == 0
     assert list(members(fleet.urls).values()) == [list("abcd" if action == "add" else "ab")] * 2
+
+
+def test_stray_prefix_blocks_neither_a_new_fleet_nor_a_command_with_one_url(start_server):
+    urls = ZonedServers(start_server, "abc").urls
+    with open_cache(urls[1], prefix="stray:") as shell:
+        shell.get("price")
+    assert run(urls, "ready", "--all").returncode == 0
+
+    fill(urls)
+    assert run(urls[1:2], "replicas", "3", "--all").returncode == 0
+
+
+def test_remove_needs_force_beside_a_cache_of_another_login(fleet):
+    fill(fleet.urls, prefix="blog:")
+    for server in fleet.servers:
+        server.ask("ACL", "SETUSER", "default", "resetkeys", "~dcc:*")
+
+    done = run(fleet.urls, "remove", "0", "--all")
+    assert (done.returncode, "--force" in done.stderr) == (1, True)
+    assert run(fleet.urls, "remove", "0", "--all", "--force").returncode == 0
+
+
+@pytest.mark.parametrize("options", [(), ("--all",)])
+def test_fleet_with_mixed_databases_is_still_found_after_its_last_server_is_replaced(start_server, options):
+    first, second, third, new = ZonedServers(start_server, "abcc").urls
+    fill([f"{first}&db=0", second, third + SECOND])
+
+    assert run([first, second, third + SECOND], "add", new, *options).returncode == 0
+    assert run([first, second, third + SECOND], "remove", "2", *options).returncode == 0
+    with open_cache([first, second, new + SECOND]) as cache:
+        assert len(cache.get_many(ROWS)) == len(ROWS)

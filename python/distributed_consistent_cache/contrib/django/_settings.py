@@ -11,7 +11,6 @@ import functools
 import inspect
 import logging
 import math
-import re
 import threading
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
@@ -219,7 +218,7 @@ def _check_urls(urls: list[str]) -> None:
         # This raises the parser's error, before any connection is made.
         Cache.connect(urls, unsigned=True)
 
-    zoned = [url for url in urls if re.search(r"[?&]zone=", url, re.IGNORECASE)]
+    zoned = [url for url in urls if _core._Deployment.parse(url).has_zones]
     if zoned and len(zoned) < len(urls):
         raise ValueError("only some URLs in LOCATION have a zone: add zone= to all of them, or to none")
 
