@@ -55,7 +55,7 @@ def wait_until(condition: Callable[[], object]) -> None:
         time.sleep(0.1)
 
 
-def start_fleet(network: Network, timeout: float) -> Connect:
+def start_fleet(network: Network) -> Connect:
     """Start one server in each zone."""
     ports = [network.port(zone) for zone in ZONES]
     for port in ports:
@@ -66,7 +66,8 @@ def start_fleet(network: Network, timeout: float) -> Connect:
     with connect(timeout=10) as cache:
         wait_until(lambda: all(server.state == "live" for server in cache.servers()))
         assert all(_core._ServerOps.step_back(cache, server.id) for server in cache.servers() if server.zone != "0")
-    return functools.partial(connect, timeout=timeout)
+    # Its default timeout is the detection time.
+    return connect
 
 
 def start_sentinel(network: Network) -> Connect:
@@ -143,8 +144,7 @@ def connect_to_cluster(ports: list[int]) -> redis.RedisCluster:
 
 
 SYSTEMS: Final[dict[str, Callable[[Network], Connect]]] = {
-    "fleet, default 0.25 s": functools.partial(start_fleet, timeout=0.25),
-    "fleet, 1 s": functools.partial(start_fleet, timeout=DETECTION_SECONDS),
+    "fleet, 1 s": start_fleet,
     "Sentinel, 1 s": start_sentinel,
     "Cluster, 1 s": start_cluster,
 }
