@@ -53,6 +53,7 @@ nav:
       - fleet.md
       - zones.md
       - production.md
+      - addresses.md
       - failures.md
       - outages.md
       - sizing.md

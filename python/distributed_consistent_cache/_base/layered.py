@@ -39,7 +39,8 @@ class LayeredTable(Generic[K, V]):
 
     def set(self, key: K, value: V) -> None:
         """Make this the latest entry."""
-        self._prepare()
+        if self._is_shared or self._below:
+            self._prepare()
         self.size += self.get(key) is None
         self._top.pop(key, None)
         self._top[key] = value
@@ -53,7 +54,8 @@ class LayeredTable(Generic[K, V]):
         if (value := self.get(key)) is None:
             return None
 
-        self._prepare()
+        if self._is_shared or self._below:
+            self._prepare()
         self.size -= self.get(key) is not None
         if self._below:
             self._top[key] = None

@@ -180,7 +180,9 @@ def forget_all(cache: Cache[Any], names: Names = ()) -> None:
 def note_lock(cache: Cache[Any], names: Names, key: str, *, is_shared: bool) -> None:
     """Record that an `add` of the caller may have taken a lock. is_shared: any delete in this process releases it."""
     entry = (id(cache), names, key)
-    _own_records().locks.set(entry, True)
+    records = _records.get()
+    # Every `add` of a backend passes here, so the usual case saves a call.
+    (records if records is not None and records.is_own() else _own_records()).locks.set(entry, True)
 
     if is_shared:
         _shared_locks[0][entry] = weakref.ref(cache)

@@ -17,6 +17,7 @@ import math
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 from uuid import uuid4
+from weakref import WeakKeyDictionary
 
 from .._base import misses
 from .._base.counting import uncounted
@@ -37,7 +38,7 @@ from .._transactions.view import clear_at_end, note_clear, note_deleted, note_na
 from . import generation_keys
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from .._core import Cache
     from .._drivers.driver import Driver
@@ -56,6 +57,9 @@ _REMEMBERED_MAX: Final = 10_000
 
 # A larger batch is sent as MGET, which unlike GET takes a key of another type for a missing one.
 _GUESSED_LEVELS_MAX: Final = 6
+
+# A backend counts the misses that an unreadable generation key causes.
+unreadable_reporters: Final[WeakKeyDictionary[Cache[Any], Callable[[CacheError], None]]] = WeakKeyDictionary()
 
 
 class Purpose(enum.Enum):
@@ -251,9 +255,11 @@ async def _read(driver: Driver, key: str, purpose: Purpose, found: tuple[Any, in
     """Return a namespace's generation and its timestamp. Except for a read, a missing one is created."""
     try:
         found = found or await driver.get_uncounted(key)
-    except SerializationError:
+    except SerializationError as error:
         # The generation key was signed with a key that has since been dropped.
         if purpose is Purpose.READ:
+            if report := unreadable_reporters.get(driver.cache):
+                report(error)
             return None, -1
         await generation_keys.overwrite(driver, key, new_generation())
         found = await driver.get_uncounted(key)

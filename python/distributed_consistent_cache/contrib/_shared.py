@@ -21,6 +21,7 @@ from .._base.text import type_name
 from .._compute.dependencies import disable_inheritance
 from .._core import CacheError, SerializationError, ValueTooLargeError, _StallOps
 from .._from_url import local_query
+from .._operations.generations import unreadable_reporters
 from .._runtime.green import holding
 from .._singleflight.queues import counting
 from .._tracking.tracked import track_with_location
@@ -212,6 +213,7 @@ class Shared:
                 if not self._inherits:
                     disable_inheritance(cache)
                 _core._GuardOps.shorten_tombstones(cache)
+                unreadable_reporters[cache] = self.record_failure
                 track_with_location(cache, self._entries_location())
                 with self._lock:
                     self._configure_waiting(cache)

@@ -107,7 +107,7 @@ def test_shortfall_is_logged_once_by_the_check_or_the_client(connect, caplog, pr
 @pytest.mark.parametrize(
     ("location", "options", "warning"),
     [
-        ("redis://127.0.0.1:1,redis://127.0.0.1:2/1", {}, "differ in their database"),
+        ("redis://127.0.0.1:1/1,redis://127.0.0.1:2", {}, "differ in their database"),
         ("redis://127.0.0.1:1,redis://127.0.0.1:2?ssl=true", {}, "differ in their use of TLS"),
         ("redis://127.0.0.1:1,redis://127.0.0.1:2?password=x", {}, "differ in their use of a login"),
         ("rediss://127.0.0.1:1,rediss://127.0.0.1:2?ssl_cert_reqs=none", {}, "differ in their TLS options"),
