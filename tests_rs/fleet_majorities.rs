@@ -604,3 +604,29 @@ fn reply_of_a_former_connection_fails_no_later_read() {
         assert_eq!(fleet::run(seed, Workload::Full).err(), None, "seed {seed}");
     }
 }
+
+#[test]
+fn retry_of_a_swaps_remove_spares_the_older_value_of_a_majority() {
+    for holders in [2..3, 0..3] {
+        let (servers, releaser, other) = majorities();
+        set(&other, "lock", 1);
+        set(&releaser, "token", 2);
+        let token = held(&servers, 0, "token").expect("stored");
+        for server in &mut servers.servers.borrow_mut()[holders.clone()] {
+            let copy = PutRequest::copy(b"lock".into(), token.clone(), None, None);
+            server.answer(Request::Put(copy), servers.now_us());
+        }
+
+        cut_off(&releaser, &[0, 1]);
+        let seen = Condition::IfNothingSince(token.header.version.timestamp);
+        assert!(block_on(releaser.remove_if(key("lock"), seen, None)).is_err());
+        cut_off(&releaser, &[]);
+        for _ in 0..3 {
+            block_on(servers.sleep(500));
+            block_on(releaser.recover());
+        }
+
+        let kept = (holders.len() == 1).then_some(1);
+        assert_eq!(numbers(&servers, "lock")[..2], [kept; 2]);
+    }
+}

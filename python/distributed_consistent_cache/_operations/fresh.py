@@ -34,7 +34,10 @@ def end_request() -> None:
 
 
 class FreshBlock:
-    """The result of `Cache.fresh`, for `with` or `async with`. The locks taken in it guard no reads after it."""
+    """The result of `Cache.fresh`, for `with` or `async with`.
+
+    The locks that are taken in it guard no reads after it.
+    """
 
     __slots__ = ("_cache", "_is_entered", "_outer", "_outer_locks")
 

@@ -55,6 +55,7 @@ impl<B: Backend> Client<B> {
                 let may_have_arrived = matches!(result, Err(Error::Quorum { .. }));
                 let lacks_quorum = matches!(result, Err(Error::Quorum { required: 2.., .. }));
                 let invalidation = match write.only.seen() {
+                    Some(seen) if self.quorum_above_one().is_some() => Invalidation::RemoveSeen(seen),
                     Some(seen) => Invalidation::Remove(seen),
                     // A generation key must change even if the put cannot overwrite it.
                     None if write.by_clock && generation_key::is_generation_key(write.key.bytes()) => {

@@ -23,7 +23,7 @@
 //! All of those begin an epoch, and a client that saw none of this finds the stored history id outdated.
 //! `docs/reference/limits.md` and `src/limits.md` have the limits.
 
-use super::requirement::{Requirement, may_hold_older, replaced_by, requirement_of};
+use super::requirement::{Requirement, may_hold_older, replaced_by, requirement_of, unless_acknowledged};
 use super::{Client, deliveries};
 use crate::backend::{Backend, Replica, ReplicaContent, WriteKind, WriteOptions, WriteOutcome, replies_required};
 use crate::protocol::member::State;
@@ -230,6 +230,12 @@ impl<B: Backend> Client<B> {
     /// What these replicas need. That is unknown if too few have answered for a write: the others may be back by then,
     /// and it would delete a value that was never inspected.
     fn requirement_by_quorum(&self, invalidation: Invalidation, replicas: &[Replica]) -> Requirement {
+        if let (Invalidation::RemoveSeen(seen), Some(quorum)) = (invalidation, self.quorum_above_one())
+            && let Some(requirement) = unless_acknowledged(seen, replicas, quorum)
+        {
+            return requirement;
+        }
+
         let answers = replicas.iter().filter(|replica| !replica.is_unknown()).count();
         match requirement_of(invalidation, replicas, self.backend.shared().clock.uncertainty_us()) {
             Requirement::Tombstone(_) if Some(answers) < self.quorum_above_one() => Requirement::Unknown,

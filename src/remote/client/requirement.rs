@@ -28,7 +28,9 @@ impl Requirement {
 /// Whether any replica may hold a record from before an invalidation, or the fence of a fill.
 pub(super) fn may_hold_older(invalidation: Invalidation, replicas: &[Replica]) -> bool {
     let is_current = |held: Header| match invalidation {
-        Invalidation::Remove(timestamp) => held.version >= Version::remove(timestamp),
+        Invalidation::Remove(timestamp) | Invalidation::RemoveSeen(timestamp) => {
+            held.version >= Version::remove(timestamp)
+        }
         Invalidation::Put(..) => invalidation.tombstone(Some(held), 0).is_none(),
         _ => false,
     };
@@ -61,6 +63,21 @@ pub(super) fn replaced_by(pending: &PendingInvalidation, replicas: &[Replica], n
     // The others may hold any older value, even those that have not answered.
     own.version.timestamp = Timestamp::default();
     Some(own)
+}
+
+/// What a swap's remove needs if a quorum has, or may have, an older value than it has read. That read was then of a
+/// decision which is taken back, and a tombstone would delete the acknowledged value, such as another holder's token.
+pub(super) fn unless_acknowledged(seen: Timestamp, replicas: &[Replica], quorum: usize) -> Option<Requirement> {
+    let headers = replicas.iter().filter_map(Replica::header);
+    let older = headers
+        .filter(|held| !held.is_remove() && held.version.timestamp < seen)
+        .count();
+    let silent = replicas.iter().filter(|replica| replica.is_unknown()).count();
+
+    if older >= quorum && 2 * quorum > replicas.len() {
+        return Some(Requirement::AlreadyMet);
+    }
+    (older > 0 && older < quorum && older + silent >= quorum).then_some(Requirement::Unknown)
 }
 
 /// Finds the tombstone that applies an invalidation to these replicas, if one is needed.

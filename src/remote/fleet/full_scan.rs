@@ -48,6 +48,9 @@ const STALL_WAIT_MS: u64 = 10_000;
 /// The pause between two heartbeats during that wait.
 const STALL_POLL_MS: u64 = 200;
 
+/// The position is stored after each page, so a large fleet keeps it on only a few servers.
+const PROGRESS_COPIES: usize = 3;
+
 /// The keys that a scan has compared on all their owners.
 #[derive(Default)]
 struct Compared(HashSet<KeyFingerprint>);
@@ -192,7 +195,7 @@ impl<'a, T: Transport> FullScan<'a, T> {
             ..self.progress
         };
         let mut stores = FanOut::new(true);
-        for id in self.fleet.view().up() {
+        for id in self.fleet.view().up().take(PROGRESS_COPIES) {
             stores.add(id, 0, Request::StoreProgress(Box::new(progress)));
         }
         self.fleet.send_no_reply(stores);

@@ -1,4 +1,4 @@
-//! How far the scan of a resync or a rebalance has come. Each member of a fleet stores it in the field `scan` of its
+//! How far the scan of a resync or a rebalance has come. Three members of a fleet store it in the field `scan` of their
 //! metadata key, so that any client can continue the scan. `fleet/full_scan.rs` has the rules.
 //!
 //! ```text

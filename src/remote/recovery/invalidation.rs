@@ -27,6 +27,9 @@ pub enum Invalidation {
     RemoveResult,
     /// A remove: those up to this timestamp.
     Remove(Timestamp),
+    /// A failed swap's remove of the value with this timestamp, where writes need a quorum: the same, unless that value
+    /// was never acknowledged.
+    RemoveSeen(Timestamp),
     /// A remove without a timestamp that could not read the key: those written so far, whatever unit their timestamps
     /// have.
     RemoveCurrent {
@@ -107,7 +110,7 @@ impl Invalidation {
                 _ => Self::Put(Version::put(timestamp, digest).with_expiry(lifetime)).tombstone(held, spread_us),
             },
             Self::RemoveResult => held.filter(|_| !is_stored_value).map(|held| held.version.timestamp),
-            Self::Remove(timestamp) => up_to(timestamp),
+            Self::Remove(timestamp) | Self::RemoveSeen(timestamp) => up_to(timestamp),
             Self::RemoveCurrent { .. }
                 if is_stored_value && record.is_some_and(|held| self.may_precede(held, spread_us)) =>
             {
@@ -183,7 +186,9 @@ impl Invalidation {
     /// The timestamp of a remove. `None` for any other call.
     pub(crate) const fn deleted_at(self) -> Option<Timestamp> {
         match self {
-            Self::Remove(timestamp) | Self::RemoveCurrent { timestamp, .. } => Some(timestamp),
+            Self::Remove(timestamp) | Self::RemoveSeen(timestamp) | Self::RemoveCurrent { timestamp, .. } => {
+                Some(timestamp)
+            }
             _ => None,
         }
     }
@@ -191,7 +196,7 @@ impl Invalidation {
     /// The call's timestamp, or the highest if it has none.
     pub(crate) fn timestamp(self) -> Timestamp {
         match self {
-            Self::Put(Version { timestamp, .. }) | Self::Remove(timestamp) => timestamp,
+            Self::Put(Version { timestamp, .. }) | Self::Remove(timestamp) | Self::RemoveSeen(timestamp) => timestamp,
             Self::PutCurrent { timestamp, .. } | Self::RemoveCurrent { timestamp, .. } => timestamp,
             Self::Release { timestamp, .. } | Self::Undo { timestamp, .. } => timestamp,
             Self::RemoveResult | Self::RemoveOther { .. } => Timestamp::MAX,
