@@ -251,7 +251,7 @@ impl<T: Transport> Backend for SelectedBackend<T> {
         ) -> Writes;
         async fn renew(&self, renewals: &[Renewal<'_>]) -> Vec<bool>;
         async fn read_and_claim(&self, keys: &[Key<'_>], lease: LeaseRequest<'_>) -> Option<(Reads, LeaseOutcome)>;
-        async fn read_and_touch(&self, keys: &[Key<'_>], key: Key<'_>, lifetime: Lifetime) -> (Reads, Option<bool>);
+        async fn touch_by_script(&self, key: Key<'_>, lifetime: Lifetime) -> Option<bool>;
         async fn touch_on_coordinator(&self, key: Key<'_>, lifetime: Lifetime) -> Result<bool, Error>;
         async fn read_and_write<'a>(
             &self,
@@ -259,7 +259,7 @@ impl<T: Transport> Backend for SelectedBackend<T> {
             writes: &[Write<'a>],
             options: &'a WriteOptions
         ) -> Option<(Reads, Writes)>;
-        async fn delete_by_arrival(&self, delete: NativeDelete<'_>) -> Option<(Reads, Writes)>;
+        async fn delete_by_arrival(&self, delete: NativeDelete<'_>) -> Option<Writes>;
         async fn increment(
             &self,
             counter: &Write<'_>,

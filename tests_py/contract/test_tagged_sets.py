@@ -64,3 +64,28 @@ def test_swap_of_a_tagged_value_fails_only_after_its_tag_was_cleared(cache, styl
     swap = place.compare_and_put("roles", "new", seen) if is_put else place.compare_and_remove("roles", seen)
     assert style.run(swap) is not is_cleared
     assert style.run(place.get_value("roles")) == ("new" if is_put and not is_cleared else None)
+
+
+@pytest.mark.parametrize("is_in_namespace", [False, True])
+def test_generation_keys_outlive_the_value(cache, style, is_in_namespace):
+    place = style.of(cache).namespace("shop") if is_in_namespace else style.of(cache)
+    for ttl in 60, 86_400:
+        assert style.run(place.set("key", 1, ttl, tags=["a", "b"]))
+
+    names = ["dcc:tag:a", "dcc:tag:b", *["dcc:namespace:shop"] * is_in_namespace]
+    assert min(map(cache.ttl, names)) > 86_400
+
+
+def test_set_invalidates_the_results_that_have_used_its_key(cache):
+    def outer():
+        return cache.get_or_compute("outer", lambda: cache.get_or_compute("key", lambda: "old", ttl=600), ttl=600)
+
+    assert outer() == "old"
+    assert cache.set("key", "new", 600, tags=["a"])
+    assert outer() == "new"
+
+
+def test_set_replaces_a_value_with_a_version_number(cache):
+    cache.put("key", "old", 7)
+    assert cache.set("key", "new", tags=["a"])
+    assert cache.get_value("key") == "new"

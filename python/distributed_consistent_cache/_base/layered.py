@@ -20,16 +20,20 @@ V = TypeVar("V")
 
 # Tasks that each start the next would otherwise keep the layers of all their ancestors.
 _LAYERS_MAX: Final = 32
+# Layers slow every call down. So they are merged once that costs at most this many entries for each write.
+_COPIES_PER_WRITE: Final = 16
 
 
 class LayeredTable(Generic[K, V]):
     """Keeps about the latest `size_max` entries. In a layer, None hides the entry of a lower one."""
 
-    __slots__ = ("_below", "_inherited", "_is_shared", "_size_max", "_top", "get", "size")
+    __slots__ = ("_below", "_inherited", "_is_shared", "_size_max", "_top", "_writes", "get", "size")
 
     def __init__(self, size_max: int, inherited: LayeredTable[K, V] | None = None) -> None:
         self._size_max = size_max
         self._is_shared = False
+        # How often it was changed since it last got an heir.
+        self._writes = 0
         self._top: OrderedDict[K, V | None] = OrderedDict()
         self.get: Callable[[K], V | None]
         self.size: int = inherited.size if inherited else 0
@@ -79,6 +83,7 @@ class LayeredTable(Generic[K, V]):
         if not self.size:
             return ()
         self._is_shared = True
+        self._writes = 0
         return (self._top, *self._below) if self._top else self._below
 
     def _prepare(self) -> None:
@@ -89,7 +94,9 @@ class LayeredTable(Generic[K, V]):
             return
 
         own = (self._top, *self._below[: len(self._below) - self._inherited])
-        if len(self._below) > _LAYERS_MAX or sum(map(len, own)) > 2 * self._size_max:
+        self._writes += 1
+        is_cheap = sum(map(len, self._below)) <= _COPIES_PER_WRITE * self._writes
+        if is_cheap or len(self._below) > _LAYERS_MAX or sum(map(len, own)) > 2 * self._size_max:
             self._flatten()
 
     def _begin_layer(self) -> None:

@@ -23,13 +23,19 @@ def overrides_removes(cache: object) -> bool:
     return _overrides_any(cls, ("remove", "remove_many"))
 
 
+def overrides_swaps(cache: object) -> bool:
+    """Return whether a class from outside this package defines a step of a compare-and-swap loop."""
+    cls: type = type(cache)
+    return _overrides_any(cls, ("get", "get_many", "ttl", "contains", "__contains__", "compare_and_put"))
+
+
 def overrides_compound_calls(cache: object) -> bool:
     """Return whether a class from outside this package defines a call that `Entries` builds from others."""
     cls: type = type(cache)
     return _overrides_any(cls, ("set", "add", "replace", "incr", "get_and_touch", "delete", "pop"))
 
 
-@functools.lru_cache(maxsize=16)
+@functools.lru_cache(maxsize=64)
 def _overrides_any(cls: type, methods: tuple[str, ...]) -> bool:
     return any(_class_overrides(cls, method) for method in methods)
 

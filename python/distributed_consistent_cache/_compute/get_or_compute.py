@@ -83,13 +83,8 @@ async def resume(
     no_hit: _NoHit,
     options: dict[str, Any],
     path: Path = ROOT,
-    *,
-    is_repeat: bool = False,
 ) -> Any:
-    """Continue a `get_or_compute` that the native method could not answer. Returns the value, or `Raised`.
-
-    is_repeat: see `read`.
-    """
+    """Continue a `get_or_compute` that the native method could not answer. Returns the value, or `Raised`."""
     check_keys(driver.cache, "get_or_compute", [key])
     copy = options.pop("copy", None)
     if is_bypassed(driver.cache):
@@ -101,7 +96,7 @@ async def resume(
     tags = options.get("tags")
     known_tags = [tag for tag in tags if isinstance(tag, str)] if isinstance(tags, tuple | list) else ()
     found, fill = already_read(driver.cache, key, no_hit) or await read(
-        driver, key, copy, path, known_tags, is_repeat=is_repeat or no_hit.is_counted
+        driver, key, copy, path, known_tags, is_repeat=no_hit.is_counted
     )
 
     is_hit = found[1] != _MISS and not has_written(driver.cache)

@@ -21,6 +21,9 @@ _STALE_SECONDS_MAX: Final = 10 * 365 * 86_400.0
 # As `ttl`, `stale` and `refresh_ahead`, this makes the native hit path leave every hit to Python code.
 NEVER_FRESH: Final = (None, 1.0, None)
 
+# Options of these classes are immutable, and keep no object of the program alive.
+PLAIN_OPTIONS: Final = frozenset({type(None), bool, int, float, str, timedelta})
+
 # Not the global generator: workers that share a seed would draw the same numbers.
 system_random: Final = random.SystemRandom()
 
@@ -53,6 +56,13 @@ def seconds_or_zero(name: str, duration: Any) -> float:
         raise ValueError(
             f"{name} is {quoted(duration)}, but must be from 0 seconds to 100 years, or math.inf; nothing was done"
         ) from None
+
+
+def _has_passed(duration: Any) -> bool:
+    """Return whether a number or a timedelta is below 0."""
+    if isinstance(duration, timedelta):
+        return duration < timedelta(0)
+    return hasattr(duration, "__float__") and float(duration) < 0
 
 
 def _check_background(background: Any, *, has_refresh: bool) -> None:
@@ -150,7 +160,7 @@ class Policy(NamedTuple):
             stale_on_error=on_error == "stale",
             timeout=None if timeout is None else _seconds("timeout", timeout),
             jitter=float(jitter or 0),
-            negative_ttl=None if negative_ttl is None else _seconds("negative_ttl", negative_ttl),
+            negative_ttl=None if negative_ttl is None else seconds_or_zero("negative_ttl", negative_ttl),
             tags=parse_tags(tags),
             verify=float(verify or 0),
             inherit=inherit,
@@ -160,9 +170,9 @@ class Policy(NamedTuple):
 
     @classmethod
     def of_options(cls, options: Mapping[str, Any]) -> Policy:
-        """Like `of`. A call that gives only a number of seconds is validated once."""
-        if len(options) == 1 and type(ttl := options["ttl"]) in (int, float):
-            return _of_seconds(ttl)
+        """Like `of`. Each set of plain options is validated once."""
+        if PLAIN_OPTIONS.issuperset(map(type, options.values())):
+            return _of_plain(**options)
         return cls.of(**options)
 
     @classmethod
@@ -193,7 +203,7 @@ class Policy(NamedTuple):
             raise ValueError(
                 "the ttl function returned None, but stale and refresh_ahead require a ttl; nothing was stored"
             )
-        return None if ttl is None else seconds_or_zero("ttl", ttl)
+        return None if ttl is None else 0.0 if _has_passed(ttl) else seconds_or_zero("ttl", ttl)
 
     def common_key(self, key: str) -> str:
         """Return the key through which the other closures of a definition invalidate this one's result."""
@@ -241,6 +251,4 @@ class Policy(NamedTuple):
         return remaining - self.stale < (1 - self.refresh_ahead) * (self._ttl_of(value) or 0.0)
 
 
-@functools.lru_cache(maxsize=64)
-def _of_seconds(ttl: float) -> Policy:
-    return Policy.of(ttl)
+_of_plain: Final = functools.lru_cache(maxsize=64, typed=True)(Policy.of)

@@ -1,14 +1,20 @@
-"""`set` with tags. Only a computed result can have tags, so the value is stored as one, as `prime` stores it."""
+"""`set` with tags. Only a computed result can have tags, so the value is stored as one.
+
+That is one put with the stamps of its tags. In a transaction, and after a failure, it is stored as `prime` stores it.
+"""
 
 from __future__ import annotations
 
+import contextlib
 from typing import TYPE_CHECKING, Any
 
 from .._base import misses
+from .._base.subclasses import overrides_removes
 from .._base.text import type_name
-from .._core import _FillOps, _seconds, _SerializedOnce, _Verdict
-from .._operations import guarded_sets
-from .._operations.generations import Purpose, find_path
+from .._core import CacheError, _CacheOps, _FillOps, _seconds, _SerializedOnce, _Verdict
+from .._operations import generation_keys, guarded_sets
+from .._operations.generations import Path, Purpose, find_path
+from .._transactions.state import open_for
 from .overwrite import replace_result
 from .policy import Policy
 
@@ -36,4 +42,22 @@ async def set_tagged(
         if verdicts[key] == _Verdict.LOST:
             return False
 
-    return await replace_result(driver, path.prefix + key, serialized, Policy(ttl=seconds, tags=tags, path=path))
+    full_key = path.prefix + key
+    if not (open_for(cache) or overrides_removes(driver.target) or overrides_removes(cache)):
+        with contextlib.suppress(CacheError, MemoryError):
+            if await _put(driver, path, full_key, serialized, seconds, tags):
+                return True
+    return await replace_result(driver, full_key, serialized, Policy(ttl=seconds, tags=tags, path=path))
+
+
+async def _put(driver: Driver, path: Path, key: str, value: Any, ttl: float | None, tags: tuple[str, ...]) -> bool:
+    """Returns False if a generation key cannot be stored, or the key has a later timestamp."""
+    names = dict.fromkeys(map(generation_keys.stored_tag, tags))
+    known = await generation_keys.tag_stamps(driver, names)
+    if len(known) < len(names) or not path.is_writable:
+        return False
+
+    stamps = [(stamp.key, stamp.timestamp) for stamp in known.values()]
+    outlasting = [*path.generation_keys, *(name for name, _ in stamps)]
+    min_ttl, new_ttl = generation_keys.extension(driver.cache, generation_keys.seconds_of(driver.cache, ttl))
+    return await driver.native(_CacheOps.put_tagged, key, value, ttl, stamps, outlasting, min_ttl, new_ttl)

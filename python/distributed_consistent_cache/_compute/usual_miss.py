@@ -8,7 +8,7 @@ unusual: a waiter, an exception, or a value that was not stored.
 from __future__ import annotations
 
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 from .._core import CacheError, _MissLeader, _MissRuntime, _Recipe, _TagStamp
 from .._drivers.runner import run_sync
@@ -17,7 +17,7 @@ from .._operations import generation_keys
 from .._singleflight.queues import SingleFlight, next_sequence, singleflight_of
 from .computation import Computation
 from .dependencies import add_misses
-from .policy import Policy
+from .policy import PLAIN_OPTIONS, Policy
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterable, Mapping
@@ -25,7 +25,10 @@ if TYPE_CHECKING:
     from .._core import Cache, _Fill
     from .._drivers.driver import Driver
 
-# A cache keeps the recipes of this many TTLs.
+# The name, class and value of each option of a call, without its tags.
+Options: TypeAlias = tuple[tuple[str, type, Any], ...]
+
+# A cache keeps this many recipes.
 _RECIPES_MAX: Final = 64
 
 
@@ -104,14 +107,25 @@ def new_recipe(
     )
 
 
-def recipe_of(cache: Cache[Any], ttl: float | None) -> _Recipe:
-    """Return the recipe of a call that gives only a TTL and tags. Raises as `Policy.of` does."""
+def recipe_of(cache: Cache[Any], options: Options) -> _Recipe | None:
+    """Return the recipe of a call with these options, or None if Python code must make the call or report an error."""
     recipes = singleflight_of(cache).recipes
-    recipe: _Recipe | None = recipes.get(ttl)
-    if recipe is None:
-        if len(recipes) >= _RECIPES_MAX:
-            recipes.clear()
-        recipe = recipes[ttl] = new_recipe(cache, Policy.of(ttl))
+    try:
+        recipe: _Recipe | None = recipes.get(options)
+        if recipe is not None or not all(cls in PLAIN_OPTIONS for _, cls, _ in options):
+            return recipe
+
+        given = {name: value for name, _, value in options}
+        copy = given.pop("copy", None)
+        policy = Policy.of(**given)
+    except (TypeError, ValueError):
+        return None
+
+    if policy.verify:
+        return None
+    if len(recipes) >= _RECIPES_MAX:
+        recipes.clear()
+    recipe = recipes[options] = new_recipe(cache, policy, copy)
     return recipe
 
 

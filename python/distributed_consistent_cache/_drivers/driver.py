@@ -134,7 +134,7 @@ class Driver(Protocol):
         *args: _Params.args,
         **kwargs: _Params.kwargs,
     ) -> _Result | None:
-        """Run a native operation on the cache's servers. Without servers it may return None: see single_trip.py."""
+        """Run a native operation on the cache's servers. Without servers it may return None."""
 
     async def native(
         self,

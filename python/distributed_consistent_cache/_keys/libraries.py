@@ -133,6 +133,10 @@ def _pandas_values(values: Any) -> object:
     return repr(dtype), values.array.asi8 if hasattr(values.array, "asi8") else values.to_numpy(dtype=object)
 
 
+def _pandas_array(array: Any) -> object:
+    return getattr(array, "freqstr", None), _pandas_values(sys.modules["pandas"].Series(array, dtype=array.dtype))
+
+
 def _pandas_index(index: Any) -> object:
     # Without names, the number of a level cannot be mistaken for the name of another.
     unnamed = index.set_names([None] * index.nlevels)
@@ -162,6 +166,7 @@ _REDUCERS: Final[dict[tuple[str, str], Callable[[Any], object]]] = {
     ("pandas", "DataFrame"): _pandas_frame,
     ("pandas", "Series"): _pandas_series,
     ("pandas", "Index"): _pandas_index,
+    ("pandas", "ExtensionArray"): _pandas_array,
     ("pandas", "Interval"): lambda interval: (interval.left, interval.right, interval.closed),
     ("pandas", "Period"): lambda period: (period.ordinal, period.freqstr),
     ("pandas", "NAType"): str,

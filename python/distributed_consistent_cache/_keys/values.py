@@ -6,7 +6,6 @@ The time is linear in the size of the value: each object is visited once, howeve
 from __future__ import annotations
 
 import dataclasses
-import datetime
 import enum
 import functools
 import inspect
@@ -17,7 +16,8 @@ from pathlib import PurePath
 from types import BuiltinFunctionType
 from typing import Any, Final
 
-from .libraries import has_fixed_key, is_django_proxy, reducer_of
+from .forms import PLAIN_MODULES, TIMES, Form, form_of, known_forms
+from .libraries import has_fixed_key, is_django_proxy
 from .names import class_name, identities, identity_of, name_of
 from .opaque import is_closure
 from .text import CHARS_MAX, FROZEN_DICTS, UnkeyableError, bounded, signature_of
@@ -26,10 +26,7 @@ from .text import CHARS_MAX, FROZEN_DICTS, UnkeyableError, bounded, signature_of
 _SCALARS: Final = frozenset({int, float, bool, complex, type(None), type(...), range})
 _STRINGS: Final = frozenset({str, bytes, bytearray})
 _PLAIN: Final = _SCALARS | _STRINGS
-# Modules whose classes also have such a repr.
-_PLAIN_MODULES: Final = frozenset({"datetime", "decimal", "fractions", "ipaddress", "uuid", "zoneinfo"})
-_TIMES: Final = (datetime.date, datetime.time, datetime.timedelta)
-_IMMUTABLE: Final = (str, bytes, int, float, tuple, frozenset, slice, enum.Enum, PurePath, *_TIMES, *FROZEN_DICTS)
+_IMMUTABLE: Final = (str, bytes, int, float, tuple, frozenset, slice, enum.Enum, PurePath, *TIMES, *FROZEN_DICTS)
 
 # A level takes up to four of Python's 1000 stack frames.
 _DEPTH_MAX: Final = 200
@@ -50,6 +47,10 @@ class _TooLongError(Exception):
 def text_of(value: Any) -> str:
     """Return the key text of a value. Raises UnkeyableError if instances of its class cannot be told apart."""
     cls = type(value)
+    form = known_forms.get(id(cls))
+    if form is not None and form.write is not None and len(text := form.write(value)) <= _WRITTEN_CHARS_MAX:
+        return text
+
     try:
         if cls in _PLAIN:
             return repr(value)
@@ -168,33 +169,19 @@ class _Writer:
         cache_key = getattr(cls, "__cache_key__", None)
         if cache_key is not None:
             return f"{class_name(cls)}({text(cache_key(value))})"
-        if issubclass(cls, enum.Enum):
-            return f"{class_name(cls)}.{value.name}" if value.name else f"{class_name(cls)}({value.value!r})"
 
-        for base in (str, int, float, bytes):
-            if issubclass(cls, base):
-                # Ignore the repr of the subclass. A numpy scalar gets the key of the equal Python value.
-                plain = base.__repr__(value)
-                return plain if cls.__module__ == "numpy" else f"{class_name(cls)}({plain})"
-
-        if cls.__module__ in _PLAIN_MODULES:
-            zone = getattr(value, "tzinfo", None)
-            if zone is not None and _has_no_repr(zone):
-                return f"{cls.__name__}({value.isoformat()!r}, {class_name(type(zone))})"
-            return repr(value)
-        if issubclass(cls, PurePath):
-            return f"{cls.__name__}({str(value)!r})"
-
-        if "__dataclass_fields__" in cls.__dict__ and _is_described_by_fields(value):
-            names = [field.name for field in dataclasses.fields(value) if field.compare]
-            return f"{class_name(cls)}({', '.join([f'{name}={text(getattr(value, name))}' for name in names])})"
+        form = form_of(cls)
+        if form.write is not None:
+            return form.write(value)
+        if form.declared_fields is not None and _is_described_by_fields(value, form.fields):
+            return f"{form.name}({', '.join([f'{name}={text(getattr(value, name))}' for name in form.compared_fields])})"
         if issubclass(cls, tuple):
             # Include the field names: the row classes of different queries may share one name.
             inner = ", ".join([text(item) for item in value])
-            return f"{class_name(cls)}{list(getattr(cls, '_fields', ()))}({inner})"
-        return self._describe_other(value, cls)
+            return f"{form.name}{list(getattr(cls, '_fields', ()))}({inner})"
+        return self._describe_other(value, cls, form)
 
-    def _describe_other(self, value: Any, cls: Any) -> str:
+    def _describe_other(self, value: Any, cls: Any, form: Form) -> str:
         if cls.__module__ == "numpy" and getattr(value, "shape", None) == () and hasattr(value, "dtype"):
             if value.dtype.kind in "OV":
                 return f"{value.dtype}({self.text(value.item())})"
@@ -203,9 +190,8 @@ class _Writer:
             is_plain = type(number) in _PLAIN and value.dtype.kind not in "mM"
             return self.text(number) if is_plain else f"{value.dtype}({value!s})"
 
-        reduce = _reduce_time if issubclass(cls, _TIMES) else reducer_of(cls)
-        if reduce is not None:
-            return f"{class_name(cls)}({self.text(reduce(value))})"
+        if form.reduce is not None:
+            return f"{form.name}({self.text(form.reduce(value))})"
         if is_django_proxy(cls):
             # Reading `__class__` loads the object.
             _ = value.__class__
@@ -251,35 +237,18 @@ class _ImmutableWriter(_Writer):
         else:
             is_frozen = getattr(getattr(cls, "__dataclass_params__", None), "frozen", False)
             is_number = cls.__module__ == "numpy" and hasattr(cls, "__float__") and cls.__hash__ is not None
-            is_fixed = is_frozen or is_number or issubclass(cls, _IMMUTABLE) or cls.__module__ in _PLAIN_MODULES
+            is_fixed = is_frozen or is_number or issubclass(cls, _IMMUTABLE) or cls.__module__ in PLAIN_MODULES
 
         if not is_fixed:
             raise UnkeyableError(class_name(cls))
         return super()._describe(value, cls)
 
 
-def _has_no_repr(value: object) -> bool:
-    """Return whether the repr of an object is its address, which another object may reuse."""
-    return repr(value) == object.__repr__(value)
-
-
-def _reduce_time(value: Any) -> object:
-    """Reduce an instance of a subclass of date, time or timedelta, which may be more precise than its base class."""
-    state = {name: item for name, item in getattr(value, "__dict__", {}).items() if not name.startswith("_")}
-    if isinstance(value, datetime.timedelta):
-        return value.days, value.seconds, value.microseconds, repr(value), state
-
-    zone = getattr(value, "tzinfo", None)
-    zone_name = class_name(type(zone)) if _has_no_repr(zone) else repr(zone)
-    return value.isoformat(), zone_name, getattr(value, "fold", 0), state
-
-
-def _is_described_by_fields(value: Any) -> bool:
+def _is_described_by_fields(value: Any, names: frozenset[str]) -> bool:
     """Return whether its fields identify a dataclass instance.
 
     They do not if it both takes other arguments, such as an InitVar, and has other attributes.
     """
-    names = {field.name for field in dataclasses.fields(value)}
     if getattr(value, "__dict__", {}).keys() <= names:
         return True
     return signature_of(type(value)).parameters.keys() <= names

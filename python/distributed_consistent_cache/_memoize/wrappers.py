@@ -223,7 +223,9 @@ class Memoized(_Memo, Generic[_Params, _Result]):
                 )
             self._may_lose_class = False
 
-        return self._key_builder.text(args, kwargs)
+        # The native text may have escaped braces.
+        text = self._native_text(args, kwargs)
+        return self._key_builder.text(args, kwargs) if text is None or "\\(" in text else text
 
     def _plan_keys(self) -> bool:
         plan = self._key_builder.plan()
@@ -291,8 +293,11 @@ class Memoized(_Memo, Generic[_Params, _Result]):
             return False
 
     async def _invalidate(self, driver: Driver, text: str) -> bool:
-        path = await find_path(driver, self._namespace, Purpose.INVALIDATE)
-        keys = [path.prefix + form for form in self._key_builder.forms(text)]
+        keys = self._key_builder.forms(text)
+        if self._namespace:
+            prefix = (await find_path(driver, self._namespace, Purpose.INVALIDATE)).prefix
+            keys = [prefix + key for key in keys]
+
         was_cached = await remove_results(driver, keys)
         self._results.add_to_count(-was_cached)
         return was_cached

@@ -3,8 +3,8 @@
 Each reads a key, writes only if the key has not changed since, and otherwise retries. After a conflict, the calls of
 one process queue up. Without that, n concurrent calls could need n attempts each.
 
-On servers, `add` and the `incr` of a 64-bit integer are native (`src/remote/client/`). Their swaps here serve nodes in
-this process, a transaction's deferred put, and numbers that only Python can decode.
+`add` and the `incr` of a 64-bit integer are native (`src/py/calls/edits.rs`). Their swaps here serve a transaction's
+deferred put, numbers that only Python can decode, and an in-process subclass that has its own steps.
 """
 
 from __future__ import annotations
@@ -15,8 +15,9 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeAlias, Ty
 
 from .._base.counting import uncounted
 from .._base.serialized import serialized_once
+from .._base.subclasses import overrides_swaps
 from .._base.text import quoted, type_name
-from .._core import CacheError, SerializationError, _EditOps, _StallOps
+from .._core import CacheError, SerializationError, _CacheInfo, _EditOps, _StallOps
 from .._singleflight.queues import singleflight_of
 from .._transactions import view, writes
 from .._transactions.state import is_tracking
@@ -56,8 +57,8 @@ class Increment(NamedTuple):
     creates: bool = True
     """Whether a missing key counts as 0."""
     only_ints: bool = True
-    asks_server: bool = True
-    """False if the server has just declined to add it."""
+    is_native: bool = True
+    """False if the native call has just declined to add it."""
 
 
 Read: TypeAlias = "Callable[[Driver, str], Awaitable[Entry]]"
@@ -115,18 +116,20 @@ async def _retry_on_conflict(driver: Driver, key: str, attempt: Callable[[], Awa
     )
 
 
+def may_be_native(driver: Driver, key: str) -> bool:
+    """Record a change that depends on a key's value, and return whether the native call may make it."""
+    if view.note_swap(driver.cache, key) is not None:
+        return False
+    return _CacheInfo.is_on_servers(driver.cache) or not (overrides_swaps(driver.cache) or overrides_swaps(driver.target))
+
+
 async def add(
     driver: Driver, key: str, value: Any, ttl: Any, quorum: Any, missed_at: int | None = None, *, skips_unreadable: bool
 ) -> bool:
     """See `Cache.add`. missed_at: see `_EditOps.add`. skips_unreadable: such a value is replaced."""
-    result = None
-    if view.note_swap(driver.cache, key) is None:
-        result = await driver.on_server(_EditOps.add, key, value, ttl, quorum, missed_at, skips_unreadable)
-
-    if isinstance(result, bool):
-        is_added = result
-    elif result is not None:
-        is_added = await driver.compare_and_put(key, value, result, ttl, quorum)
+    if may_be_native(driver, key):
+        result = await driver.native(_EditOps.add, key, value, ttl, quorum, missed_at, skips_unreadable)
+        is_added = result if isinstance(result, bool) else await driver.compare_and_put(key, value, result, ttl, quorum)
     elif await driver.compare_and_put(key, value, MISS, ttl, quorum):
         is_added = True
     else:
@@ -163,17 +166,17 @@ async def replace(driver: Driver, key: str, value: Any, ttl: Any, quorum: Any, r
 
 async def incr(driver: Driver, key: str, increment: Increment, read: Read) -> Any:
     """See `Cache.incr`. Returns None for an absent key that is not to be created."""
-    by, new_ttl, quorum, creates, only_ints, asks_server = increment
-    asks_server = asks_server and type(by) is int and view.note_swap(driver.cache, key) is None
+    by, new_ttl, quorum, creates, only_ints, is_native = increment
+    is_native = is_native and type(by) is int and may_be_native(driver, key)
 
     # The sum is in a tuple, because None asks for another attempt.
     async def attempt() -> tuple[Any] | None:
-        nonlocal asks_server
-        if asks_server and (result := await driver.on_server(_EditOps.increment, key, by, new_ttl, creates, quorum)):
+        nonlocal is_native
+        if is_native and (result := await driver.native(_EditOps.increment, key, by, new_ttl, creates, quorum)):
             if result.total is not None:
                 view.note_applied(driver.cache, key)
             return None if result.is_conflict else (result.total,)
-        asks_server = False
+        is_native = False
 
         is_present, number, timestamp = await read(driver, key)
         if is_present:

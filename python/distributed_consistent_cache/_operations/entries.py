@@ -7,11 +7,12 @@ its rules in this order:
   2. the namespace's prefix                                                         generations.py
   3. the guard               a set after a miss loses to a delete since             guarded_sets.py
   4. the transaction         inside the driver's calls of a tracked cache           _transactions/writes.py
-  5. the native call         in one round trip, or else a compare-and-swap loop     single_trip.py, cas.py
+  5. the native call         one operation, or else a compare-and-swap loop         single_trip.py, cas.py
   6. the caller's misses and locks are updated                                      _base/misses.py
 
-Two fast paths skip this file: the native methods of a `Cache`, except for the removes under `guard_sets`, and the usual
-writes of Django (`contrib/django/_direct.py`). `tests_py/api/entries/` compares all of them with one model.
+Two kinds of calls skip this file: those of a plain `Cache` without `guard_sets`, also in a namespace whose prefix is
+known, and the usual writes of Django (`contrib/django/_direct.py`). `tests_py/api/entries/` compares all of them with
+one model.
 
 Invalid keys and items are passed on unchanged, so that the native method reports them.
 """
@@ -23,19 +24,17 @@ from operator import index
 from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 
 from .._base import misses
-from .._base.counting import uncounted
 from .._base.serialized import serialized_once
-from .._base.subclasses import overrides_removes
-from .._core import NoLiveNodeError, SerializationError, _CacheInfo, _EditResult, _seconds, _StallOps, _Verdict
+from .._core import NoLiveNodeError, _CacheInfo, _seconds, _StallOps, _Verdict
 from .._drivers.driver import past_guard
-from .._transactions.view import MISS, is_key, note_applied
+from .._transactions.view import MISS, note_applied
 from .._transactions.writes import is_timestamp
 from . import cas, generation_keys, generations, guarded_sets, single_trip
 from .false_misses import unanswered
-from .generations import ROOT, Guess, Path, Purpose, find_path, prefixed
+from .generations import ROOT, Guess, Path, Purpose, find_path, known_path, prefixed
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
+    from collections.abc import Awaitable, Callable, Coroutine, Mapping
 
     from .._drivers.driver import Driver
     from .._transactions.writes import Native
@@ -85,11 +84,14 @@ class Entries:
         """Return where the keys are, and make the generation keys outlive values with this TTL."""
         if not self.names:
             return ROOT
+        if known := known_path(self.driver.cache, self.names, ttl):
+            return known
 
-        path = await find_path(self.driver, self.names, purpose)
+        seconds = generation_keys.seconds_of(self.driver.cache, None if ttl is None else _seconds("ttl", ttl))
+        path = await find_path(self.driver, self.names, purpose, value_seconds=seconds)
         if purpose is Purpose.READ:
             await generation_keys.sign_again(self.driver, list(path.generation_keys))
-        await generation_keys.outlast(self.driver, path.generation_keys, None if ttl is None else _seconds("ttl", ttl))
+        await generation_keys.outlast(self.driver, path.generation_keys, seconds)
         return path
 
     async def path_for_replace(self, ttl: Any) -> Path:
@@ -262,14 +264,8 @@ class Entries:
         )
 
     async def touch(self, key: str, ttl: Any) -> bool:
-        driver = self.driver
         full_key = prefixed((await self.path_for_values(Purpose.READ, ttl)).prefix, key) if self.names else key
-        if self.skips_unreadable:
-            if (result := await single_trip.touch(driver, full_key, ttl)) is not None:
-                return result.is_applied and single_trip.had_value(result)
-            if not (await cas.read_or_skip(driver, full_key)).is_present:
-                return False
-        return await driver.touch(full_key, ttl)
+        return await self.driver.touch(full_key, ttl)
 
     async def get_and_touch(self, key: str, ttl: Any, default: Any = None) -> tuple[Any, int]:
         path = await self.path_for_values(Purpose.READ, ttl)
@@ -285,30 +281,19 @@ class Entries:
         keys: list[Any],
         remove: Callable[[list[Any]], Awaitable[_Result]],
         *,
-        from_one_trip: Callable[[list[_EditResult]], _Result] | None = None,
         has_deleted: Callable[[_Result], bool] | None = None,
         releases: list[bool] | None = None,
     ) -> _Result:
-        """The rules of every delete.
+        """A delete that another method makes: one with options, with a condition, or that of a subclass.
 
-        remove: removes the full keys. from_one_trip: if given, a server may do all in one round trip instead, and this
-        converts its results. has_deleted: for a remove with a condition, whether that held. releases: whether each key
-        is a lock of the caller, if a fast path has found that out.
+        remove: removes the full keys. has_deleted: for a remove with a condition, whether that held. releases: see
+        `delete_keys`.
         """
         driver = self.driver
         cache = driver.cache
         if self.guards and releases is None and has_deleted is None:
             releases = misses.note_deletes(cache, self.names, keys)
-
-        full_keys = keys
-        if self.names:
-            prefix = (await find_path(driver, self.names, Purpose.INVALIDATE)).prefix
-            full_keys = [prefixed(prefix, key) for key in keys]
-
-        if from_one_trip is not None:
-            results = await single_trip.remove(driver, full_keys, releases, decodes=self.skips_unreadable)
-            if results is not None:
-                return from_one_trip(results)
+        full_keys = await self._keys_to_delete(keys) if self.names else keys
 
         # The record comes first: a set that sees a refill of the key must also find the record.
         if releases is not None:
@@ -320,21 +305,38 @@ class Entries:
             await single_trip.record_deletes(driver, full_keys, misses.note_deletes(cache, self.names, keys))
         return result
 
+    async def _keys_to_delete(self, keys: list[Any]) -> list[Any]:
+        prefix = (await find_path(self.driver, self.names, Purpose.INVALIDATE)).prefix
+        return [prefixed(prefix, key) for key in keys]
+
+    async def delete_keys(self, keys: list[Any], releases: list[bool] | None = None) -> int:
+        """The usual delete, with its records. Returns how many keys had a value.
+
+        releases: whether each key is a lock of the caller, if a fast path has found that out.
+        """
+        driver = self.driver
+        if not single_trip.may_delete(driver, keys):
+            return await self._delete(keys, driver.remove_many, releases=releases)
+
+        if self.guards and releases is None:
+            releases = misses.note_deletes(driver.cache, self.names, keys)
+        return await single_trip.delete(driver, await self._keys_to_delete(keys) if self.names else keys, releases)
+
     def delete(self, key: str) -> Coroutine[Any, Any, bool]:
         return self.remove(key)
 
     async def remove(
         self, key: str, timestamp: Any = None, write_quorum: Any = None, native: Native | None = None, **options: Any
     ) -> bool:
-        call = native or functools.partial(self.driver.forward, self.driver.target.remove)
         if write_quorum is not None:
             options["write_quorum"] = write_quorum
-        is_usual = self.guards and timestamp is None and not options and self._may_take_one_trip([key])
+        if self.guards and timestamp is None and not options and single_trip.may_delete(self.driver, [key]):
+            return await self.delete_keys([key]) > 0
 
+        call = native or functools.partial(self.driver.forward, self.driver.target.remove)
         is_removed: bool = await self._delete(
             [key],
             lambda full_keys: call(full_keys[0], timestamp, **options),
-            from_one_trip=(lambda results: results[0].is_applied) if is_usual else None,
             has_deleted=None if timestamp is None or is_timestamp(timestamp) else bool,
         )
         return is_removed
@@ -350,34 +352,10 @@ class Entries:
             return int(await past_guard(self.driver.cache, call, full_keys, **options))
 
         keys = list(keys)
-        is_usual = bool(keys) and not options and self._may_take_one_trip(keys)
-        count: int = await self._delete(
-            keys, lambda full_keys: call(full_keys, **options), from_one_trip=_count_values if is_usual else None
-        )
+        if not options and single_trip.may_delete(self.driver, keys):
+            return await self.delete_keys(keys)
+        count: int = await self._delete(keys, lambda full_keys: call(full_keys, **options))
         return count
-
-    def _may_take_one_trip(self, keys: list[Any]) -> bool:
-        """Return whether a guarded remove may skip the cache's own method, and take its record along."""
-        if overrides_removes(self.driver.target) or overrides_removes(self.driver.cache):
-            return False
-        return all(map(is_key, keys))
-
-    async def remove_and_count(self, keys: Collection[str], releases: list[bool] | None = None) -> int:
-        """Remove keys, and return how many had a readable value. Others go too: another process may read them."""
-        driver = self.driver
-
-        async def remove(full_keys: list[str]) -> int:
-            try:
-                with uncounted():
-                    found = await driver.get_many(full_keys, "return")
-            finally:
-                # A failed read must not cancel an invalidation.
-                removed = await driver.remove_many(full_keys)
-
-            unreadable = sum(isinstance(value, SerializationError) for value, _ in found.values())
-            return max(0, removed - unreadable)
-
-        return await self._delete(list(keys), remove, from_one_trip=_count_values, releases=releases)
 
     async def pop(self, key: str, default: Any = None, write_quorum: Any = None) -> tuple[Any, int]:
         return await self._delete([key], lambda full_keys: cas.pop(self.driver, full_keys[0], default, write_quorum))
@@ -400,7 +378,3 @@ class Entries:
         if self.names:
             return await generations.clear(self.driver, self.names)
         return await self.driver.forward(self.driver.target.clear)
-
-
-def _count_values(results: list[_EditResult]) -> int:
-    return sum(result.is_applied and not isinstance(result.previous, SerializationError) for result in results)

@@ -46,6 +46,7 @@ UNKNOWN_TTL_SECONDS: Final = 3600.0
 # A generation key outlives its values by at least this long, which covers the time between extending it and storing a
 # value.
 _MARGIN_SECONDS: Final = 10.0
+MARGIN_MS: Final = int(_MARGIN_SECONDS * 1000)
 _TTL_SECONDS_MAX: Final = 100 * 365 * 86_400.0
 
 # With their group keys, so many clears are one batch of `put_many`, which stops after a batch with a failure.
@@ -236,12 +237,7 @@ async def tag_stamps(driver: Driver, tags: Iterable[str]) -> dict[str, _TagStamp
 
 async def _add_on_server(driver: Driver, keys: list[str]) -> list[_TagStamp]:
     """Read generation keys and create the missing ones, if one server decides that."""
-    results = await driver.on_server(_EditOps.read_or_create, keys, "", new_seconds(driver.cache))
-    return [
-        _TagStamp(key, bool(result.previous), result.timestamp)
-        for key, result in zip(keys, results or (), strict=False)
-        if single_trip.had_value(result)
-    ]
+    return await driver.native(_EditOps.read_or_create, keys, "", new_seconds(driver.cache))
 
 
 async def _read(driver: Driver, keys: list[str]) -> list[_TagStamp]:

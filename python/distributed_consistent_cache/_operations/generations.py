@@ -29,6 +29,7 @@ from .._core import (
     QuorumError,
     SerializationError,
     _CacheInfo,
+    _DependencyOps,
     _ServerOps,
     _StatsOps,
 )
@@ -54,6 +55,9 @@ _FIRST: Final = "x"
 
 # A process remembers the generations of this many namespaces.
 _REMEMBERED_MAX: Final = 10_000
+
+# The TTL to ask `known_path` for if no value is stored.
+NO_VALUE: Final = 0.001
 
 # A larger batch is sent as MGET, which unlike GET takes a key of another type for a missing one.
 _GUESSED_LEVELS_MAX: Final = 6
@@ -107,14 +111,30 @@ def namespace_key(outer_prefix: str, name: str) -> str:
     return f"{outer_prefix}dcc:namespace:{name}"
 
 
-async def find_path(driver: Driver, names: tuple[str, ...], purpose: Purpose, seen: SeenGenerations = ()) -> Path:
+def known_path(cache: Cache[Any], names: tuple[str, ...], ttl: Any) -> Path | None:
+    """Return the last result of `find_path` if it is still current, and its keys outlive a value with this TTL."""
+    path: Path | None = singleflight_of(cache).paths.get(names)
+    if path and _DependencyOps.are_lasting(cache, path.generation_keys, path.timestamps, ttl, generation_keys.MARGIN_MS):
+        return path
+    return None
+
+
+async def find_path(
+    driver: Driver, names: tuple[str, ...], purpose: Purpose, seen: SeenGenerations = (), value_seconds: float = 0.0
+) -> Path:
     """Return the path of the namespace with these names, outermost first.
 
-    seen: the generation keys that the call has read.
+    seen: the generation keys that the call has read. value_seconds: the TTL that a new generation key must outlast.
     """
+    if not names:
+        return ROOT
+    if not seen and (path := known_path(driver.cache, names, NO_VALUE)):
+        return path
+
     prefix = ""
     keys = []
     timestamps = []
+    paths = singleflight_of(driver.cache).paths
     remembered = singleflight_of(driver.cache).generations
     cleared = -1
     is_tracked = purpose is Purpose.INVALIDATE and bool(open_for(driver.cache))
@@ -124,7 +144,7 @@ async def find_path(driver: Driver, names: tuple[str, ...], purpose: Purpose, se
     for depth, name in enumerate(names):
         key = namespace_key(prefix, name)
         try:
-            found = await _read(driver, key, purpose, seen[depth] if depth < len(seen) else None)
+            found = await _read(driver, key, purpose, seen[depth] if depth < len(seen) else None, value_seconds)
         except ClosedError:
             raise
         except CacheError:
@@ -145,6 +165,7 @@ async def find_path(driver: Driver, names: tuple[str, ...], purpose: Purpose, se
         if remembered.get(key) != found:
             if len(remembered) >= _REMEMBERED_MAX:
                 remembered.clear()
+                paths.clear()
             remembered[key] = found
             _StatsOps.declare_namespace(driver.cache, name)
 
@@ -161,7 +182,8 @@ async def find_path(driver: Driver, names: tuple[str, ...], purpose: Purpose, se
 
     if purpose is not Purpose.READ:
         await generation_keys.sign_again(driver, keys)
-    return Path(prefix, tuple(keys), cleared=cleared, timestamps=tuple(timestamps))
+    path = paths[names] = Path(prefix, tuple(keys), cleared=cleared, timestamps=tuple(timestamps))
+    return path
 
 
 async def _still_current(driver: Driver, names: tuple[str, ...]) -> SeenGenerations:
@@ -251,7 +273,7 @@ async def _clear_again(key: str, prefix: str, driver: Driver, unless: str | None
     return f"{prefix.rsplit(':', 2)[0]}:{generation}:"
 
 
-async def _read(driver: Driver, key: str, purpose: Purpose, found: tuple[Any, int] | None) -> tuple[Any, int]:
+async def _read(driver: Driver, key: str, purpose: Purpose, found: tuple[Any, int] | None, value_seconds: float) -> tuple[Any, int]:
     """Return a namespace's generation and its timestamp. Except for a read, a missing one is created."""
     try:
         found = found or await driver.get_uncounted(key)
@@ -269,7 +291,7 @@ async def _read(driver: Driver, key: str, purpose: Purpose, found: tuple[Any, in
         found = None, -1
 
     if found[1] < 0 and purpose is not Purpose.READ:
-        ttl = generation_keys.new_seconds(driver.cache)
+        ttl = max(generation_keys.new_seconds(driver.cache), generation_keys.ttl_outlasting(driver.cache, value_seconds))
         await driver.compare_and_put(key, _FIRST + new_generation()[1:], -1, ttl, None)
         found = await driver.get_uncounted(key)
         if found[1] < 0:

@@ -25,7 +25,6 @@ from .._base.serialized import original, serialized_once
 from .._base.subclasses import overrides
 from .._core import (
     NoLiveNodeError,
-    SerializationError,
     _CacheInfo,
     _Counter,
     _FillOps,
@@ -35,7 +34,7 @@ from .._core import (
     _StatsOps,
     _Verdict,
 )
-from .._transactions import view, writes
+from .._transactions import view
 from .._transactions.state import has_written, open_for
 from . import cas, single_trip
 from .generations import Path, prefixed
@@ -64,28 +63,14 @@ async def add(
 ) -> bool:
     """`cas.add` for a full key that the caller has missed."""
     cache = driver.cache
-    verdict = _Verdict.UNGUARDED
-    if happened_after(cache, path.cleared, missed_at):
-        verdict = _Verdict.LOST
-    elif quorum is not None or _stores_by_itself(cache):
-        if await _find_lost(driver, {key: missed_at}, is_add=True):
-            verdict = _Verdict.LOST
-    elif _CacheInfo.is_on_servers(cache):
+    is_lost = happened_after(cache, path.cleared, missed_at)
+    if not is_lost and quorum is None and not _stores_by_itself(cache) and cas.may_be_native(driver, key):
         return await cas.add(driver, key, value, ttl, None, missed_at, skips_unreadable=skips_unreadable)
-    else:
-        (verdict,) = _GuardOps.put_after_misses(cache, [(key, value, missed_at)], ttl, True)
 
-    if verdict == _Verdict.LOST:
+    if is_lost or await _find_lost(driver, {key: missed_at}, is_add=True):
         _StatsOps.count(cache, key, _Counter.SETS_LOST)
-    elif verdict == _Verdict.STORED:
-        await writes.note_added(driver, key)
-    elif verdict == _Verdict.UNGUARDED or (skips_unreadable and await _is_unreadable(driver, key)):
-        return await cas.add(driver, key, value, ttl, quorum, skips_unreadable=skips_unreadable)
-    return verdict == _Verdict.STORED
-
-
-async def _is_unreadable(driver: Driver, key: str) -> bool:
-    return isinstance((await cas.read_or_skip(driver, key, None)).value, SerializationError)
+        return False
+    return await cas.add(driver, key, value, ttl, quorum, skips_unreadable=skips_unreadable)
 
 
 def _stores_by_itself(cache: Cache[Any]) -> bool:
@@ -168,7 +153,7 @@ async def _set_mixed(
     # A key that was not missed gets the timestamp of a plain put.
     now = cache.now()
     puts = [(prefixed(path.prefix, key), value, missed.get(key, now)) for key, value in items.items()]
-    found = await driver.native(_GuardOps.put_after_misses, puts, ttl, False)
+    found = await driver.native(_GuardOps.put_after_misses, puts, ttl)
 
     verdicts = dict(zip(items, found, strict=True))
     for key, verdict in verdicts.items():
@@ -202,7 +187,7 @@ async def decide(
     else:
         puts = [(key, items[key.removeprefix(path.prefix)], missed_at) for key, missed_at in undecided.items()]
         for part in single_trip.in_parts(puts):
-            found += await driver.native(_GuardOps.put_after_misses, part, ttl, False)
+            found += await driver.native(_GuardOps.put_after_misses, part, ttl)
     verdicts.update(zip([key for key in missed if key not in verdicts], found, strict=True))
 
     for keys in single_trip.in_parts(rejected_here):

@@ -1,9 +1,6 @@
-"""Calls that a single server, Sentinel or a Cluster decides in one round trip.
+"""Native calls that take many keys in one round trip, or a delete together with its records.
 
-A fleet has only the remove of one key, which takes more round trips there.
-
-Each returns None if it does not apply: in the process, just after a failover, or for a key that the caller's
-transaction has changed. Nothing has happened then, and the caller reads first and writes on a condition.
+They skip the public methods of the cache, so each first checks that no subclass has its own.
 """
 
 from __future__ import annotations
@@ -13,17 +10,17 @@ from itertools import takewhile
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from .._base.subclasses import overrides, overrides_removes
-from .._core import Cache, CacheError, SerializationError, _CacheInfo, _CacheOps, _EditOps, _EditResult, _GuardOps
+from .._core import Cache, CacheError, _CacheInfo, _CacheOps, _EditOps, _GuardOps
 from .._transactions import writes
 from .._transactions.state import has_written, is_tracking
-from .._transactions.view import MISS, is_hidden, is_key
+from .._transactions.view import is_hidden, is_key
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
+    from collections.abc import Iterator
 
     from .._drivers.driver import Driver
 
-# One reply holds the values of all keys.
+# A larger delete is left to `remove_many`, which sends it in batches.
 _KEYS_MAX: Final = 1_000
 # A fill takes script calls of its own, and a round trip must end well within the timeout, even on a busy server.
 _PART_KEYS: Final = 500
@@ -34,20 +31,6 @@ _Item = TypeVar("_Item")
 def in_parts(items: list[_Item]) -> Iterator[list[_Item]]:
     """Split a batch of fills or generation keys into parts of one round trip each."""
     return (items[start : start + _PART_KEYS] for start in range(0, len(items), _PART_KEYS))
-
-
-def had_value(result: _EditResult) -> bool:
-    """Return whether the key had a value. If that was decoded, it must be readable."""
-    return result.timestamp != MISS and not isinstance(result.previous, SerializationError)
-
-
-async def touch(driver: Driver, key: str, ttl: Any) -> _EditResult | None:
-    """Give a value a new TTL."""
-    if is_hidden(driver.cache, key):
-        return None
-
-    results = await driver.on_server(_EditOps.touch, [key], ttl)
-    return None if results is None else results[0]
 
 
 async def ttls(driver: Driver, keys: list[str]) -> list[float | None]:
@@ -72,27 +55,26 @@ async def record_deletes(driver: Driver, keys: list[str], releases: list[bool]) 
                 return
 
 
-async def remove(
-    driver: Driver, keys: Collection[str], releases: list[bool] | None = None, *, decodes: bool = True
-) -> list[_EditResult] | None:
-    """Remove keys. With `releases`, it also does what `record_deletes` does."""
-    cache = driver.cache
-    if len(keys) > _KEYS_MAX:
-        return None
-    if not is_tracking(cache):
-        return await driver.on_server(_EditOps.remove, list(keys), releases, decodes)
-    if not _CacheInfo.is_on_servers(cache) or _CacheInfo.is_fleet(cache) or any(is_hidden(cache, key) for key in keys):
-        return None
+def may_delete(driver: Driver, keys: list[Any]) -> bool:
+    """Return whether `delete` may stand in for `remove` or `remove_many`. Those stop at an invalid key."""
+    if overrides_removes(driver.target) or overrides_removes(driver.cache):
+        return False
+    return len(keys) == 1 or (0 < len(keys) <= _KEYS_MAX and all(map(is_key, keys)))
 
-    results, _ = await writes.remove(driver, keys, None, lambda: remove(driver, keys, releases, decodes=decodes))
-    return results
+
+async def delete(driver: Driver, keys: list[str], releases: list[bool] | None = None) -> int:
+    """Remove keys, and return how many had a value. With `releases`, it first does what `record_deletes` does."""
+    if not is_tracking(driver.cache):
+        return await driver.native(_EditOps.delete, keys, releases)
+
+    counts = await writes.remove(driver, keys, None, lambda: driver.native(_EditOps.delete, keys, releases))
+    return max(counts)
 
 
 async def remove_results(driver: Driver, keys: list[str]) -> bool:
-    """Remove memoized results on any engine, and return whether there was one. Their tombstones are short-lived."""
-    is_overridden = overrides_removes(driver.target)
-    if not is_overridden and (results := await remove(driver, keys, decodes=False)) is not None:
-        return any(result.is_applied for result in results)
+    """Remove memoized results, and return whether there was one. Their tombstones are short-lived."""
+    if may_delete(driver, keys):
+        return await delete(driver, keys) > 0
     return await driver.remove(keys[0], None) if len(keys) == 1 else await driver.remove_many(keys) > 0
 
 

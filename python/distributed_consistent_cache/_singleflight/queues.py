@@ -148,10 +148,12 @@ class SingleFlight:
         self._logged_errors: set[object] = set()
         # By generation key: the generation of a namespace that this process saw last, and its timestamp.
         self.generations: dict[str, tuple[str, int]] = {}
+        # By the names of a namespace: its last `generations.Path`.
+        self.paths: dict[tuple[str, ...], Any] = {}
         # By function: the timestamp of its last in-process `invalidate_all`. The key None stands for all others.
         self._scans: dict[str | None, int] = {None: -1}
         # See `usual_miss.recipe_of`.
-        self.recipes: dict[float | None, Any] = {}
+        self.recipes: dict[object, Any] = {}
         # Creates the tracing span around a computation. Set by otel.py.
         self.span: Callable[[str], AbstractContextManager[Any]] | None = None
 

@@ -57,7 +57,9 @@ def record_key(event: Event, key: str) -> str:
 async def record(driver: Driver, event: Event, keys: Iterable[str]) -> None:
     """Record that an event happens now. A failure is left to the call that the event belongs to."""
     with contextlib.suppress(CacheError):
-        await driver.remove_many([record_key(event, key) for key in keys])
+        # With a timestamp, a fleet need not ask the replica that decides first.
+        timestamp = driver.cache.now() if _CacheInfo.is_fleet(driver.cache) else None
+        await driver.remove_many([record_key(event, key) for key in keys], timestamp)
 
 
 class LockHistory(NamedTuple):

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from .._core import Cache
 
 MISS: Final = -1
-_KEY_BYTES_MAX: Final = 65_535
+_KEY_BYTES_MAX: Final = 64 * 1024
 
 
 def is_key(key: object) -> bool:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, TypeAlias
 
 from .. import AsyncCache, Cache, _core
 from .._base.options import check_encoding, is_local_url, local_name, trim
-from .._base.text import type_name
+from .._base.text import quoted, type_name
 from .._compute.dependencies import disable_inheritance
 from .._core import CacheError, SerializationError, ValueTooLargeError, _StallOps
 from .._from_url import local_query
@@ -49,9 +49,19 @@ TTL_MAX_SECONDS: Final = 100 * 365 * 86_400
 Kind: TypeAlias = Literal["process", "host", "servers"]
 
 
-def as_ttl(timeout: float | timedelta | None) -> float:
+def seconds_of(timeout: Any) -> float | None:
+    """Return a framework's timeout as a number. Redis backends also take it as text, such as from the environment."""
+    if timeout is None or type(timeout) is int:
+        return timeout
+    try:
+        return timeout.total_seconds() if isinstance(timeout, timedelta) else float(timeout)
+    except (TypeError, ValueError) as error:
+        raise type(error)(f"timeout is {quoted(timeout)}, but must be seconds or None; nothing was done") from None
+
+
+def as_ttl(timeout: Any) -> float:
     """Convert a framework's timeout to a TTL. None means no expiry, and so does a timeout of more than a century."""
-    seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
+    seconds = seconds_of(timeout)
     return math.inf if seconds is None or seconds > TTL_MAX_SECONDS else seconds
 
 

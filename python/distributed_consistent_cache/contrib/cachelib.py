@@ -14,7 +14,7 @@ from .._base.text import quoted
 from .._core import _parse_setting
 from .._operations.entries import Entries
 from ._requests import FLASK_REQUESTS
-from ._shared import Shared, as_ttl, check_flag
+from ._shared import Shared, as_ttl, check_flag, seconds_of
 from ._stored_values import StoredValues
 
 if TYPE_CHECKING:
@@ -87,7 +87,7 @@ class Cache(BaseCache):
 
     def _ttl(self, timeout: int | timedelta | None) -> float:
         """Convert a timeout to a TTL in seconds. In cachelib, 0 means no expiry and a negative one expires at once."""
-        seconds = self._normalize_timeout(timeout)
+        seconds = seconds_of(self._normalize_timeout(timeout))
         return max(as_ttl(seconds or None), 0.001)
 
     def get(self, key: str) -> Any:

@@ -11,7 +11,7 @@ use crate::runtime::unwinding::Run;
 
 /// `_core.pyi` has their types.
 pub(super) struct Callbacks {
-    /// Returns the `Recipe` of a `get_or_compute` that has only a TTL, or `None`.
+    /// Returns the `Recipe` of a `get_or_compute` for its options, or `None`.
     pub(super) recipe_for: Py<PyAny>,
     /// Returns the coroutine that continues a `get_or_compute`.
     pub(super) resume: Py<PyAny>,

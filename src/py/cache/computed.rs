@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use pyo3::prelude::*;
-use pyo3::types::{PyDict, PyString};
+use pyo3::types::{PyDict, PyString, PyTuple};
 
 use super::callbacks::callbacks;
 use crate::arguments::convert::Given;
@@ -26,8 +26,8 @@ impl Cache {
     /// written, removed or cleared during the computation.
     ///
     /// ttl: seconds until the value expires, as in `put`; None for the cache's
-    /// default_ttl. It may be a function of the value, which returns 0 for a
-    /// value that is not to be stored.
+    /// default_ttl. It may be a function of the value, which returns 0 or less
+    /// for a value that is not to be stored.
     ///
     /// stale: seconds after the TTL in which the old value may still
     /// be served: one caller recomputes, and the others get the old value at
@@ -50,8 +50,8 @@ impl Cache {
     ///
     /// jitter: the largest fraction by which
     /// each TTL is randomly shortened. negative_ttl: the TTL when the value is
-    /// None. tags: names for invalidating values together; see `clear_tag`.
-    /// copy: as in `get`.
+    /// None; with 0 it is not stored. tags: names for invalidating values
+    /// together; see `clear_tag`. copy: as in `get`.
     ///
     /// inherit: with True, whatever invalidates a memoized or computed result
     /// that the factory uses also invalidates this value. See also `add_tags`.
@@ -126,9 +126,10 @@ impl Cache {
             let py = slf.py();
             let callbacks = callbacks()?;
 
-            if let Some(tags) = tags_of_usual_call(&arguments)
+            if let Some(tags) = tags.0.as_ref().map_or(Some(Vec::new()), plain_tags)
                 && let Ok(key) = key.cast::<PyString>()
-                && let Ok(recipe) = callbacks.recipe_for.bind(py).run((slf, key, ttl))?.cast::<Recipe>()
+                && let options = options_of_recipe(py, &arguments)?
+                && let Ok(recipe) = callbacks.recipe_for.bind(py).run((slf, key, options))?.cast::<Recipe>()
             {
                 let miss = BlockingMiss {
                     cache: slf,
@@ -157,17 +158,14 @@ impl Cache {
     }
 }
 
-/// The tags of a call that has no option but those and a TTL.
-fn tags_of_usual_call(arguments: &[(&str, Option<&Bound<'_, PyAny>>)]) -> Option<Vec<String>> {
-    let mut tags = Vec::new();
-    for argument in arguments {
-        match argument {
-            (_, None) | ("ttl", _) => {}
-            ("tags", Some(given)) => tags = plain_tags(given)?,
-            _ => return None,
-        }
-    }
-    Some(tags)
+/// The name, class and value of each given option but the tags. The class is there because `True` equals 1.
+fn options_of_recipe<'py>(
+    py: Python<'py>,
+    arguments: &[(&str, Option<&Bound<'py, PyAny>>)],
+) -> PyResult<Bound<'py, PyTuple>> {
+    let given = arguments.iter().filter(|(name, _)| *name != "tags");
+    let options = given.filter_map(|&(name, value)| value.map(|value| (name, value.get_type(), value)));
+    PyTuple::new(py, Vec::from_iter(options))
 }
 
 /// The keyword arguments that the caller has passed.

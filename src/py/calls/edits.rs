@@ -1,18 +1,21 @@
-//! The bindings of the calls that a server decides in one round trip. A result of `None` sends the caller to its general path.
+//! The bindings of the calls that depend on what a key holds: `add`, `incr`, a delete with its records, and the read that
+//! begins a fill. `node_edits.rs` has the first two for nodes in this process.
 
 use std::sync::Arc;
 
 use pyo3::IntoPyObjectExt;
 use pyo3::prelude::*;
-use pyo3::types::PyTuple;
-use pyo3::{PyTraverseError, PyVisit};
+use pyo3::types::{PyList, PyTuple};
 
-use super::caller::{Caller, Reply, hashed_keys, owned_keys, signed_timestamp};
-use super::guarded_set::deletions_of;
+use super::caller::{CacheOps, Caller, Reply, hashed_keys, owned_keys, signed_timestamp};
+use super::guarded_set::{GuardOps, deletions_of};
+use super::node_edits;
 use super::stats::Counter;
 use crate::arguments::{convert, timestamps};
+use crate::engine::Engine;
 use crate::errors::{is_serialization, raise};
 use crate::handle::Cache;
+use crate::miss::TagStamp;
 use crate::miss::fill::Fill;
 use crate::pickle::decode::FetchedValue;
 use crate::recount::Rejection;
@@ -23,44 +26,24 @@ use crate::runtime::process;
 use dcc_core::model::generation_key::is_generation_key;
 use dcc_core::model::key::Key;
 use dcc_core::model::known::{Known, Read};
-use dcc_core::model::value::Value;
+use dcc_core::model::value::{Form, Value};
 use dcc_core::model::version::Timestamp;
 use dcc_core::telemetry::counters::Call;
 use dcc_core::values::borrowed::BorrowedValue;
 use dcc_remote::backend::Retention;
 use dcc_remote::client::add::{AddOptions, AddOutcome, Guard};
 use dcc_remote::client::counting::HitSource;
-use dcc_remote::client::edits::EditOp;
+use dcc_remote::client::edits::ReadOrAdded;
 use dcc_remote::client::increment::IncrementOutcome as ServerOutcome;
 use dcc_remote::protocol::record::Record;
-
-/// What an add, a touch or a remove did to one key.
-#[pyclass(frozen, get_all, name = "_EditResult", module = "distributed_consistent_cache")]
-pub(crate) struct EditOutcome {
-    /// Whether it changed the key.
-    is_applied: bool,
-    /// The value that the key had, or its SerializationError. None if there
-    /// was none, or without `decodes`.
-    previous: Option<Py<PyAny>>,
-    /// The timestamp of that value, or -1. That of the write after a successful
-    /// add, or a delete of a value that was not read.
-    timestamp: i64,
-}
-
-#[pymethods]
-impl EditOutcome {
-    fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
-        visit.call(&self.previous)
-    }
-}
 
 /// The result of an increment.
 #[pyclass(frozen, get_all, name = "_IncrementResult", module = "distributed_consistent_cache")]
 pub(crate) struct IncrementOutcome {
     /// The sum, or None for a missing key that was not to be created.
-    total: Option<i64>,
+    pub(super) total: Option<i64>,
     /// Whether another write has interfered, so that nothing was added.
-    is_conflict: bool,
+    pub(super) is_conflict: bool,
 }
 
 /// A read that takes the key's lease if it misses.
@@ -72,27 +55,37 @@ pub(crate) struct LeasedRead {
     pub(crate) fill: Option<Py<Fill>>,
 }
 
+pub(super) fn decoded<'py>(
+    cache: &Bound<'py, Cache>,
+    key: Key<'_>,
+    fetched: FetchedValue,
+) -> PyResult<Bound<'py, PyAny>> {
+    let handle = cache.get().handle()?;
+    handle.format.decode(cache.py(), handle.unpacker(), fetched, key)
+}
+
 fn value_of<'py>(cache: &Bound<'py, Cache>, key: &[u8], record: &Record<'_>) -> PyResult<Bound<'py, PyAny>> {
     let read = Read {
         known: Known::Live(record.header.version),
         synced: true,
     };
-    let fetched = FetchedValue::keep(
-        read,
-        BorrowedValue::Locked(Value::stored(&record.value, record.header.form)),
-    );
-    let handle = cache.get().handle()?;
-    handle
-        .format
-        .decode(cache.py(), handle.unpacker(), fetched, Key::new(key).map_err(raise)?)
+    let value = BorrowedValue::Locked(Value::stored(&record.value, record.header.form));
+    decoded(cache, Key::new(key).map_err(raise)?, FetchedValue::keep(read, value))
 }
 
-fn value_or_error<'py>(cache: &Bound<'py, Cache>, key: &[u8], record: &Record<'_>) -> PyResult<Bound<'py, PyAny>> {
-    let py = cache.py();
-    match value_of(cache, key, record) {
-        Err(error) if is_serialization(py, &error) => Ok(error.into_value(py).into_bound(py).into_any()),
-        value => value,
+/// The result of a decoding, or `None` if the value cannot be verified or unpickled.
+pub(super) fn if_readable<T>(py: Python<'_>, result: PyResult<T>) -> PyResult<Option<T>> {
+    match result {
+        Err(error) if is_serialization(py, &error) => Ok(None),
+        result => result.map(Some),
     }
+}
+
+/// Serializes a value for a call that may outlive it.
+fn owned_value(cache: &Cache, value: &Bound<'_, PyAny>) -> PyResult<(Vec<u8>, Form)> {
+    let encoded = cache.format.encode(value)?;
+    let value = encoded.value()?;
+    Ok((value.bytes().to_vec(), value.form()))
 }
 
 /// Runs `Client::add`. See `_EditOps.add` for the result.
@@ -108,11 +101,7 @@ pub(super) fn add_on_servers(
     let timer = LatencyTimer::begin(&servers, Call::Put);
 
     let key = key.bytes().to_vec();
-    let (bytes, form) = {
-        let encoded = cache.get().format.encode(value)?;
-        let value = encoded.value()?;
-        (value.bytes().to_vec(), value.form())
-    };
+    let (bytes, form) = owned_value(cache.get(), value)?;
     let is_long = Work::pack(&codec, bytes.len()).is_long();
     let request = move || async move {
         let value = Value::stored(&bytes, form);
@@ -129,12 +118,11 @@ pub(super) fn add_on_servers(
             AddOutcome::Stored(_) if options.guard == Guard::AnyValue && !is_generation_key(&key) => {
                 process::note_lock_taken()
             }
-            AddOutcome::Present(Some(record)) if options.reads => match value_of(cache, &key, record) {
-                Err(error) if is_serialization(py, &error) => {
+            AddOutcome::Present(Some(record)) if options.reads => {
+                if if_readable(py, value_of(cache, &key, record))?.is_none() {
                     return record.header.version.timestamp.get().into_py_any(py);
                 }
-                value => drop(value?),
-            },
+            }
             AddOutcome::Lost => Counter::SetsLost.increment(engine, Key::stored(&key)),
             AddOutcome::Refused(written) => {
                 timestamps::warn_if_rejected(py, engine.store(), Key::stored(&key), written)?
@@ -145,63 +133,29 @@ pub(super) fn add_on_servers(
     })
 }
 
-/// Reads keys and applies an operation to each, in one round trip. A fleet does so only for the delete of one key.
-fn apply(
-    cache: &Bound<'_, Cache>,
-    keys: &[Bound<'_, PyAny>],
-    operation: EditOp<'static>,
-    executor: Option<&LoopExecutor>,
-) -> Reply {
-    let mut caller = Caller::writing(cache, executor);
-    let is_delete = matches!(operation, EditOp::Delete { .. });
-    let servers = match cache.get().engine()?.servers() {
-        Some(servers) if !servers.is_fleet() || is_delete && keys.len() == 1 => Arc::clone(servers),
-        _ => return caller.answer_none(),
-    };
-    if is_delete {
-        caller = caller.with_timer(LatencyTimer::begin(&servers, Call::Remove));
-    }
-
-    let keys = owned_keys(keys)?;
-    let decodes = !matches!(operation, EditOp::Delete { reads: false, .. });
-    let codec = Arc::clone(&cache.get().codec);
-    let request = move || async move {
-        let hashed = hashed_keys(&keys)?;
-        let results = servers.client.read_and_apply(&codec, &hashed, &operation).await?;
-        Ok((results, keys))
-    };
-
-    caller.run(request, move |cache, (results, keys)| {
-        let Some(results) = results else {
-            return Ok(cache.py().None());
-        };
-
-        let mut outcomes = Vec::with_capacity(results.len());
-        for (key, result) in keys.iter().zip(results) {
-            let record = result.before.filter(|_| result.written.is_none());
-            let previous_timestamp = record.as_ref().map(|record| record.header.version.timestamp);
-            let previous = match record {
-                Some(record) if decodes => Some(value_or_error(cache, key, &record)?.unbind()),
-                _ => None,
-            };
-            outcomes.push(EditOutcome {
-                is_applied: result.is_done,
-                previous,
-                timestamp: signed_timestamp(result.written.or(previous_timestamp)),
-            });
+/// The stamp of a tag whose generation key was read or added. `None` if that is unreadable or unknown.
+fn stamp_of(cache: &Bound<'_, Cache>, key: &[u8], result: ReadOrAdded) -> PyResult<Option<TagStamp>> {
+    let name = String::from_utf8_lossy(key).into_owned();
+    match result {
+        ReadOrAdded::Added(timestamp, _) => Ok(Some(TagStamp::new(name, false, timestamp.get()))),
+        ReadOrAdded::Read(record) => {
+            let timestamp = record.header.version.timestamp.get();
+            let value = if_readable(cache.py(), value_of(cache, key, &record))?;
+            let is_cleared = value.map(|value| value.is_truthy()).transpose()?;
+            Ok(is_cleared.map(|is_cleared| TagStamp::new(name, is_cleared, timestamp)))
         }
-        outcomes.into_py_any(cache.py())
-    })
+        ReadOrAdded::Neither => Ok(None),
+    }
 }
 
-/// The operations that a server decides in one round trip. Each returns None,
-/// and does nothing, where that is not possible.
+/// The operations that depend on what a key holds.
 #[pyclass(frozen, name = "_EditOps", module = "distributed_consistent_cache")]
 pub(crate) struct EditOps;
 
 #[pymethods]
 impl EditOps {
-    /// Adds to a counter on its server. creates: a missing key counts as 0.
+    /// Adds to a counter. creates: a missing key counts as 0. Returns None, and
+    /// does nothing, unless both numbers are plain integers of 64 bits.
     #[staticmethod]
     #[pyo3(signature = (cache, key, by, ttl, creates, write_quorum, executor=None))]
     fn increment(
@@ -214,23 +168,24 @@ impl EditOps {
         executor: Option<&LoopExecutor>,
     ) -> Reply {
         let caller = Caller::writing(cache, executor);
-        let cache = cache.get();
-        let quorum = cache.quorum("write_quorum", write_quorum)?;
-        let key = convert::key(key)?.bytes().to_vec();
-        let ttl = convert::ttl(ttl)?;
+        let quorum = cache.get().quorum("write_quorum", write_quorum)?;
+        let key = convert::key(key)?;
+        let new_key_ttl = Some(convert::ttl(ttl)?).filter(|_| creates);
+        let engine = cache.get().engine()?;
 
         // Another serializer could not read a counter.
-        let servers = cache
-            .engine()?
-            .servers()
-            .filter(|_| !cache.format.has_serializer())
-            .cloned();
-        let (Some(servers), Ok(by)) = (servers, by.extract::<i64>()) else {
+        let Some(by) = by.extract().ok().filter(|_| !cache.get().format.has_serializer()) else {
             return caller.answer_none();
         };
+        let servers = match engine {
+            Engine::Nodes(cluster) => {
+                return node_edits::increment(cache, cluster, key, by, new_key_ttl, quorum)?.into_py_any(cache.py());
+            }
+            Engine::Servers(servers) => Arc::clone(servers),
+        };
 
-        let codec = Arc::clone(&cache.codec);
-        let new_key_ttl = creates.then_some(ttl);
+        let key = key.bytes().to_vec();
+        let codec = Arc::clone(&cache.get().codec);
         let caller = caller.with_timer(LatencyTimer::begin(&servers, Call::Put));
         caller.run_plain(move || async move {
             let key = Key::new(&key)?;
@@ -261,10 +216,6 @@ impl EditOps {
         decodes: bool,
         executor: Option<&LoopExecutor>,
     ) -> Reply {
-        if cache.get().engine()?.servers().is_none() {
-            return Caller::writing(cache, executor).answer_none();
-        }
-
         let key = convert::key(key)?;
         let options = AddOptions {
             ttl: convert::ttl(ttl)?,
@@ -272,10 +223,14 @@ impl EditOps {
             quorum: cache.get().quorum("write_quorum", write_quorum)?,
             reads: decodes,
         };
-        add_on_servers(cache, key, value, options, executor)
+        match cache.get().engine()? {
+            Engine::Nodes(cluster) => node_edits::add(cache, cluster, key, value, options),
+            Engine::Servers(_) => add_on_servers(cache, key, value, options, executor),
+        }
     }
 
-    /// Reads generation keys, and stores a value under each that has none.
+    /// Reads the generation keys of tags, and stores a value under each that has
+    /// none. Returns the stamps that one round trip to a deployment has settled.
     #[staticmethod]
     #[pyo3(signature = (cache, keys, value, ttl, executor=None))]
     fn read_or_create(
@@ -285,49 +240,63 @@ impl EditOps {
         ttl: Option<&Bound<'_, PyAny>>,
         executor: Option<&LoopExecutor>,
     ) -> Reply {
-        let encoded = cache.get().format.encode(value)?;
-        let value = encoded.value()?;
-        let operation = EditOp::Add(value.bytes().to_vec().into(), value.form(), convert::ttl(ttl)?);
-        apply(cache, &keys, operation, executor)
+        let Some(servers) = cache.get().engine()?.servers().cloned() else {
+            return PyList::empty(cache.py()).into_py_any(cache.py());
+        };
+        let keys = owned_keys(&keys)?;
+        let ttl = convert::ttl(ttl)?;
+        let codec = Arc::clone(&cache.get().codec);
+        let (bytes, form) = owned_value(cache.get(), value)?;
+
+        let request = move || async move {
+            let value = Value::stored(&bytes, form);
+            let results = servers
+                .client
+                .read_and_add(&codec, &hashed_keys(&keys)?, value, ttl)
+                .await?;
+            Ok((results, keys))
+        };
+        Caller::writing(cache, executor).run(request, |cache, (results, keys)| {
+            let pairs = keys.iter().zip(results);
+            let stamps = pairs.filter_map(|(key, result)| stamp_of(cache, key, result).transpose());
+            stamps.collect::<PyResult<Vec<_>>>()?.into_py_any(cache.py())
+        })
     }
 
-    /// Gives the value of each key a new TTL.
+    /// Removes keys, and returns how many had a value. With `releases`, it first
+    /// does what `_GuardOps.record_deletes` does. Without, its tombstones are
+    /// short-lived.
     #[staticmethod]
-    #[pyo3(signature = (cache, keys, ttl, executor=None))]
-    fn touch(
-        cache: &Bound<'_, Cache>,
-        keys: Vec<Bound<'_, PyAny>>,
-        ttl: Option<&Bound<'_, PyAny>>,
-        executor: Option<&LoopExecutor>,
-    ) -> Reply {
-        apply(cache, &keys, EditOp::Touch(convert::ttl(ttl)?), executor)
-    }
-
-    /// Removes keys. With `releases`, it also does what
-    /// `_GuardOps.record_deletes` does. Without, its tombstones are short-lived.
-    #[staticmethod]
-    #[pyo3(signature = (cache, keys, releases, decodes, executor=None))]
-    fn remove(
+    #[pyo3(signature = (cache, keys, releases, executor=None))]
+    fn delete(
         cache: &Bound<'_, Cache>,
         keys: Vec<Bound<'_, PyAny>>,
         releases: Option<Vec<bool>>,
-        decodes: bool,
         executor: Option<&LoopExecutor>,
     ) -> Reply {
-        let operation = EditOp::Delete {
-            retention: if releases.is_some() {
-                Retention::Default
-            } else {
-                Retention::Short
-            },
-            deletions: deletions_of(&releases.unwrap_or_default()),
-            reads: decodes,
+        let py = cache.py();
+        let Some(servers) = cache.get().engine()?.servers().cloned() else {
+            if let Some(releases) = releases {
+                GuardOps::record_deletes(cache, keys.clone(), releases, None)?;
+            }
+            let removed = match &keys[..] {
+                [key] => CacheOps::remove(cache, key, None, None, None)?,
+                _ => CacheOps::remove_many(cache, PyList::new(py, keys)?.as_any(), None, None, None)?,
+            };
+            return removed.extract::<usize>(py)?.into_py_any(py);
         };
-        apply(cache, &keys, operation, executor)
+
+        let keys = owned_keys(&keys)?;
+        let retention = releases.as_ref().map_or(Retention::Short, |_| Retention::Default);
+        let deletions = deletions_of(&releases.unwrap_or_default());
+        let caller = Caller::writing(cache, executor).with_timer(LatencyTimer::begin(&servers, Call::Remove));
+        caller
+            .run_plain(move || async move { servers.client.delete(&hashed_keys(&keys)?, &deletions, retention).await })
     }
 
     /// Reads a key from its server, and takes its lease if it misses, except
-    /// on a fleet. `generation_keys` are read into the near cache.
+    /// on a fleet. `generation_keys` are read into the near cache. Returns None,
+    /// and does nothing, if a plain read is better.
     #[staticmethod]
     #[pyo3(signature = (cache, key, generation_keys, executor=None))]
     pub(crate) fn get_or_begin_fill(

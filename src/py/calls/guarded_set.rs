@@ -149,15 +149,14 @@ pub(crate) struct GuardOps;
 
 #[pymethods]
 impl GuardOps {
-    /// Sets values, or adds them to nodes. Each item is a key, a value and the
+    /// Sets values that the caller has missed. Each item is a key, a value and the
     /// timestamp of the key's miss. Returns a verdict for each.
     #[staticmethod]
-    #[pyo3(signature = (cache, items, ttl, is_add, executor=None))]
+    #[pyo3(signature = (cache, items, ttl, executor=None))]
     fn put_after_misses<'py>(
         cache: &Bound<'py, Cache>,
         items: Vec<(Bound<'py, PyAny>, Bound<'py, PyAny>, u64)>,
         ttl: Option<&Bound<'py, PyAny>>,
-        is_add: bool,
         executor: Option<&LoopExecutor>,
     ) -> Reply {
         let handle = cache.get().handle()?;
@@ -166,7 +165,6 @@ impl GuardOps {
             .engine
             .servers()
             .and_then(|servers| LatencyTimer::begin(servers, Call::Put));
-        let only = if is_add { Condition::IfAbsent } else { Condition::Always };
 
         let mut puts = Vec::with_capacity(items.len());
         let replicas = handle.engine.servers().map_or(handle.store().replicas(), |_| 1);
@@ -181,7 +179,7 @@ impl GuardOps {
             let stamp = Stamp {
                 timestamp,
                 by_clock: true,
-                only,
+                only: Condition::Always,
                 lifetime: handle.store().lifetime(ttl),
             };
             puts.push(OwnedPut::new(key, value, stamp));
@@ -260,7 +258,7 @@ impl GuardOps {
     /// releases a lock. Returns True.
     #[staticmethod]
     #[pyo3(signature = (cache, keys, releases, executor=None))]
-    fn record_deletes(
+    pub(super) fn record_deletes(
         cache: &Bound<'_, Cache>,
         keys: Vec<Bound<'_, PyAny>>,
         releases: Vec<bool>,

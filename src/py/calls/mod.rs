@@ -12,6 +12,7 @@ mod get;
 mod guarded_set;
 pub(crate) mod info;
 mod locks;
+mod node_edits;
 pub(crate) mod nodes;
 mod put;
 mod remove;
@@ -19,6 +20,7 @@ mod scans;
 mod servers;
 mod stalls;
 pub(crate) mod stats;
+mod tagged_put;
 
 use pyo3::prelude::*;
 
@@ -31,7 +33,6 @@ pub(crate) fn add_to(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<deployment::Deployment>()?;
     module.add_class::<deployment::Endpoint>()?;
     module.add_class::<edits::EditOps>()?;
-    module.add_class::<edits::EditOutcome>()?;
     module.add_class::<edits::IncrementOutcome>()?;
     module.add_class::<edits::LeasedRead>()?;
     module.add_class::<guarded_set::GuardOps>()?;

@@ -58,7 +58,7 @@ struct ConditionalItem<'py>(
 
 /// Converts the result of a put's write.
 #[inline]
-fn finish_put(py: Python<'_>, store: &dyn Store, key: Key<'_>, written: Written, warns: bool) -> Reply {
+pub(super) fn finish_put(py: Python<'_>, store: &dyn Store, key: Key<'_>, written: Written, warns: bool) -> Reply {
     if warns {
         timestamps::warn_if_rejected(py, store, key, &written)?;
         timestamps::warn_if_units_mixed(py, store, key, written.0)?;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use pyo3::IntoPyObjectExt;
 use pyo3::prelude::*;
 use pyo3::pybacked::PyBackedStr;
+use pyo3::types::PyTuple;
 
 use super::inner_calls::{InnerCall, new_generation_key};
 use super::scope::{PyScope, to_text};
@@ -14,10 +15,16 @@ use crate::arguments::convert;
 use crate::calls::caller::{Caller, Reply, hashed_keys, on_nodes, owned_keys};
 use crate::engine::Engine;
 use crate::handle::Cache;
+use crate::hit::lookup::Reader;
 use crate::runners::asyncio::executor::LoopExecutor;
 use dcc_core::model::key::Key;
+use dcc_core::model::known::Read;
+use dcc_core::model::lifetime::Lifetime;
 use dcc_core::model::version::Timestamp;
 use dcc_core::store::dependencies::UsedResult;
+use dcc_core::telemetry::counters::Usage;
+use dcc_core::values::borrowed::BorrowedValue;
+use dcc_embedded::cluster::get::ReadResult;
 use dcc_remote::backend::Backend;
 use dcc_remote::client::generation_ttls::Hold;
 
@@ -189,6 +196,40 @@ impl DependencyOps {
             servers.client.extend_ttls(extensions).await;
             Ok(())
         })
+    }
+
+    /// Returns whether this process has each generation key with its timestamp,
+    /// and each outlives a value with this TTL by `margin_ms`. It does no I/O.
+    #[staticmethod]
+    fn are_lasting(
+        cache: &Bound<'_, Cache>,
+        keys: &Bound<'_, PyTuple>,
+        timestamps: &Bound<'_, PyTuple>,
+        ttl: Option<&Bound<'_, PyAny>>,
+        margin_ms: u64,
+    ) -> PyResult<bool> {
+        // A subclass may read in its own way, and during a rotation the keys may need a new signature.
+        if !cache.is_exact_instance_of::<Cache>() || cache.get().codec.has_second_key() {
+            return Ok(false);
+        }
+
+        let reader = Reader::new(cache.py(), cache.get())?;
+        let needed_ms = reader.engine.store().lifetime(convert::ttl(ttl)?).expires_at_ms();
+        for (key, timestamp) in keys.iter().zip(timestamps) {
+            let mut lifetime = Lifetime::NONE;
+            let visit = |read: Read, _: BorrowedValue<'_>| {
+                lifetime = read.known.version().map_or(lifetime, |version| version.lifetime);
+            };
+            let ReadResult::Hit(found) = reader.read(convert::key(&key)?, Usage::Uncounted, None, visit) else {
+                return Ok(false);
+            };
+
+            let is_lasting = !lifetime.expires() || lifetime.expires_at_ms() >= needed_ms + margin_ms;
+            if !is_lasting || found.get() != timestamp.extract::<u64>()? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     /// Signs the generation keys again that only the second key verifies.

@@ -17,7 +17,7 @@ use crate::calls::stats::Counter;
 use crate::engine::Engine;
 use crate::errors::is_cache_error;
 use crate::handle::Cache;
-use crate::miss::fill::{Fill, FillOps, serialized};
+use crate::miss::fill::{Fill, FillOps, outlast_on_nodes, serialized};
 use crate::pickle::serialized_once::SerializedOnce;
 use crate::runtime::gil::KeepingGil;
 use crate::runtime::unwinding::{Run, call};
@@ -265,9 +265,7 @@ impl MissLeader {
             return false;
         };
 
-        let extend = |key| {
-            store.remaining_ttl(key).is_ok_and(|ttl| ttl.is_at_least(*min_ttl)) || store.touch(key, *new_ttl).is_ok()
-        };
+        let extend = |key| outlast_on_nodes(store, key, *min_ttl, *new_ttl).is_ok();
         unextended.is_empty() || py.keeping_gil(|| unextended.into_iter().map(Key::stored).all(extend))
     }
 

@@ -27,7 +27,7 @@ mod tags;
 
 pub(crate) use blocking::{BlockingMiss, CallTags, MissOutcome};
 pub(crate) use recipe::Recipe;
-pub(crate) use tags::plain_tags;
+pub(crate) use tags::{TagStamp, plain_tags};
 
 use pyo3::prelude::*;
 

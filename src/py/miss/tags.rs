@@ -37,7 +37,7 @@ pub(crate) struct TagStamp {
 #[pymethods]
 impl TagStamp {
     #[new]
-    const fn new(key: String, is_cleared: bool, timestamp: u64) -> Self {
+    pub(crate) const fn new(key: String, is_cleared: bool, timestamp: u64) -> Self {
         Self {
             key,
             is_cleared,

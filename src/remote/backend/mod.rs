@@ -185,8 +185,8 @@ pub trait Backend {
     /// Reads keys, and takes a lease and a fence if its key has no value. `None` if no server ran that script.
     async fn read_and_claim(&self, keys: &[Key<'_>], lease: LeaseRequest<'_>) -> Option<(Reads, LeaseOutcome)>;
 
-    /// Reads keys, and then gives a value a new expiry time. The result is `None` if no script could decide.
-    async fn read_and_touch(&self, keys: &[Key<'_>], key: Key<'_>, lifetime: Lifetime) -> (Reads, Option<bool>);
+    /// Gives a value a new expiry time, and returns whether it has. `None` if no script could decide.
+    async fn touch_by_script(&self, key: Key<'_>, lifetime: Lifetime) -> Option<bool>;
 
     /// Gives a value a new expiry time on the replica that adds to counters, so that no increment outruns the change.
     /// Returns whether it did. For a touch that has found a value, and then lost to another write.
@@ -205,7 +205,7 @@ pub trait Backend {
 
     /// [`Backend::read_and_write`] for a framework's delete, without a script. `None` if the key is unchanged, and the
     /// caller must use that method.
-    async fn delete_by_arrival(&self, delete: NativeDelete<'_>) -> Option<(Reads, Writes)>;
+    async fn delete_by_arrival(&self, delete: NativeDelete<'_>) -> Option<Writes>;
 
     /// Adds to a counter on its server: see `writes::increment`. `None` if the caller must read the key and write on a
     /// condition; nothing has changed then. For `dependents`, see [`Backend::write_and_find_dependents`].

@@ -200,8 +200,6 @@ pub struct WriteOptions {
     pub read_header: Option<Header>,
     /// With `read_us`: the key's mandate from before that read.
     pub mandate: Option<Arc<Mandate>>,
-    /// For a fleet's delete of one key: the caller needs [`PendingDependents::removed`].
-    pub reads_removed: bool,
 }
 
 impl WriteOptions {
@@ -242,15 +240,11 @@ pub struct NativeDelete<'a> {
     pub remove: Write<'a>,
     /// What the budgets allow both.
     pub allowance: Allowance,
-    /// Whether the caller needs the value that the key had.
-    pub needs_value: bool,
 }
 
 /// What a fleet's writes leave to do for the results that depend on their keys.
 #[derive(Debug, Default)]
 pub struct PendingDependents {
-    /// With [`WriteOptions::reads_removed`]: the record that the replica which decides had, if it answered.
-    pub removed: Option<Record<'static>>,
     /// The generation keys to remove.
     pub generation_keys: Vec<Vec<u8>>,
     /// The indexes of the writes for which that is more than a precaution.

@@ -10,7 +10,7 @@
 //! The last form serves during recovery, and when an invalidated value or a faster clock has refused another.
 
 use super::Client;
-use super::edits::EditOp;
+use super::edits::ReadOrAdded;
 use crate::backend::{Backend, Fetch, Lookup, WriteOptions};
 use crate::protocol::record::Record;
 use dcc_core::model::config::Quorum;
@@ -156,12 +156,18 @@ impl<'a, B: Backend> Add<'a, B> {
     }
 
     async fn on_deployment(&self) -> Result<Option<AddOutcome>, Error> {
-        let add = EditOp::Add(self.value.bytes().into(), self.value.form(), self.options.ttl);
-        let results = self.client.read_and_apply(self.codec, &[self.key], &add).await?;
+        let Self {
+            client,
+            codec,
+            key,
+            value,
+            options,
+        } = *self;
+        let mut results = client.read_and_add(codec, &[key], value, options.ttl).await?;
 
-        Ok(match results.and_then(|mut results| results.pop()) {
-            Some(result) if result.is_done => Some(AddOutcome::Stored(result.lifetime)),
-            Some(result) if result.before.is_some() => Some(AddOutcome::Present(result.before)),
+        Ok(match results.pop() {
+            Some(ReadOrAdded::Added(_, lifetime)) => Some(AddOutcome::Stored(lifetime)),
+            Some(ReadOrAdded::Read(record)) => Some(AddOutcome::Present(Some(record))),
             _ => None,
         })
     }

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use super::Client;
 use super::counting::{HitSource, usage};
-use super::edits::EditOp;
+use super::edits::ReadOrAdded;
 use crate::backend::{Backend, Lookup, Replica, WriteOptions, replies_required};
 use crate::near;
 use crate::protocol::dependency::DEADLINE_US;
@@ -349,14 +349,14 @@ impl<B: Backend> Client<B> {
             return Ok(generations);
         }
 
-        let (bytes, form) = &new.value;
-        let add = EditOp::Add(bytes.into(), *form, new.ttl);
-        if let Some(results) = self.read_and_apply(codec, &keys, &add).await? {
-            for (index, result) in indexes.into_iter().zip(results) {
-                generations[index] = result
-                    .written
-                    .or(result.before.map(|record| record.header.version.timestamp));
-            }
+        let value = Value::stored(&new.value.0, new.value.1);
+        let results = self.read_and_add(codec, &keys, value, new.ttl).await?;
+        for (index, result) in indexes.into_iter().zip(results) {
+            generations[index] = match result {
+                ReadOrAdded::Added(timestamp, _) => Some(timestamp),
+                ReadOrAdded::Read(record) => Some(record.header.version.timestamp),
+                ReadOrAdded::Neither => None,
+            };
         }
 
         for is_last in [false, true] {

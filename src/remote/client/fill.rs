@@ -21,7 +21,6 @@ use crate::protocol::record::Record;
 use crate::protocol::transport::Transport;
 use dcc_core::model::config::Quorum;
 use dcc_core::model::error::Error;
-use dcc_core::model::generation_key;
 use dcc_core::model::key::Key;
 use dcc_core::model::lifetime::{RemainingTtl, Ttl};
 use dcc_core::model::version::Timestamp;
@@ -305,14 +304,8 @@ impl<B: Backend> Client<B> {
 
     /// When the fill's value is stored, gives a generation key the TTL `ttl` if it has less than `min_ttl`.
     pub fn extend_generation_key(&self, fill: &mut Fill, key: Key<'_>, min_ttl: Ttl, ttl: Ttl) {
-        // Without its namespace, a value that never expires could be neither read nor deleted.
-        let extension = if ttl == Ttl::Forever && !generation_key::is_namespace_of(key.bytes(), &fill.key) {
-            self.idle_extension(key)
-        } else {
-            self.extension(key, min_ttl, ttl)
-        };
+        let extension = self.extension_for_result(&fill.key, key, min_ttl, ttl);
         fill.extensions.extend(extension);
-        self.backend.shared().recency.second_touches.note_use(key.bytes());
     }
 
     /// Stores the values of those fills that have one, and releases all leases. Returns whether each value was stored.

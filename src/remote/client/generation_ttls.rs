@@ -121,6 +121,23 @@ impl<B: Backend> Client<B> {
         })
     }
 
+    /// [`Client::extension`] for a generation key of the result that is about to be stored under `result_key`.
+    pub fn extension_for_result(
+        &self,
+        result_key: &[u8],
+        key: Key<'_>,
+        min_ttl: Ttl,
+        ttl: Ttl,
+    ) -> Option<TtlExtension> {
+        self.backend.shared().recency.second_touches.note_use(key.bytes());
+
+        // Without its namespace, a value that never expires could be neither read nor deleted.
+        if ttl == Ttl::Forever && !generation_key::is_namespace_of(key.bytes(), result_key) {
+            return self.idle_extension(key);
+        }
+        self.extension(key, min_ttl, ttl)
+    }
+
     /// The extension for a generation key of a result without a TTL.
     pub(super) fn idle_extension(&self, key: Key<'_>) -> Option<TtlExtension> {
         let ttl = idle_ttl(key);

@@ -12,6 +12,7 @@ use crate::recovery::journal::{KEPT_BYTES_MAX, KeptRecord};
 use dcc_core::model::error::Error;
 use dcc_core::model::generation_key;
 use dcc_core::model::key::Key;
+use dcc_core::model::value::Value;
 use dcc_core::model::version::{Timestamp, Version};
 use dcc_core::model::write::{Condition, Write};
 
@@ -33,13 +34,7 @@ impl<B: Backend> Client<B> {
 
         let version = result.as_ref().map_or(write.version, |outcome| outcome.version);
         let timestamp = version.timestamp;
-        let kept = || {
-            if is_fill {
-                None
-            } else {
-                self.record_to_keep(write, version)
-            }
-        };
+        let kept = || self.record_to_keep(write, version);
 
         let put = write.value.map(|_| version);
         let invalidation = put.map_or(Invalidation::Remove(timestamp), Invalidation::Put);
@@ -97,9 +92,11 @@ impl<B: Backend> Client<B> {
         }
     }
 
-    /// The record of a put, unless it is too large for the journal.
+    /// The record of a put, unless it is too large for the journal. A computed result is never written again: a server
+    /// that has lost it may have lost the clear of its tag too.
     fn record_to_keep(&self, write: &Write<'_>, version: Version) -> KeptRecord {
-        let value = write.value.filter(|value| value.bytes().len() <= KEPT_BYTES_MAX)?;
+        let is_kept = |value: &Value<'_>| value.bytes().len() <= KEPT_BYTES_MAX && !version.lifetime.is_result();
+        let value = write.value.filter(is_kept)?;
         let header = Header {
             version,
             ..writes::header_of(write, self.written_ms())

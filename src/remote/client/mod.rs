@@ -1,7 +1,7 @@
 //! Every operation on servers, once, over any backend. `Servers` runs them on a thread or an event loop, and the
-//! simulator in virtual time. Callers use `get.rs`, `put.rs`, `add.rs`, `increment.rs`, `remove.rs`, `edits.rs`,
-//! `failed_calls.rs`, `fill.rs`, `locks.rs`, `operations.rs` and `tick.rs`. This file has the reads and writes below
-//! them, which keep the near cache and the journal in step with the servers.
+//! simulator in virtual time. Callers use `get.rs`, `put.rs`, `add.rs`, `increment.rs`, `remove.rs`, `delete.rs`,
+//! `touch.rs`, `failed_calls.rs`, `fill.rs`, `locks.rs`, `operations.rs` and `tick.rs`. This file has the reads and
+//! writes below them, which keep the near cache and the journal in step with the servers.
 //!
 //! Invariant: a read fills the near cache only if the key was not invalidated after the read began, and a write
 //! invalidates its key before it returns. So a process always reads its own writes.
@@ -11,6 +11,7 @@ mod budget;
 pub mod check;
 mod count_keys;
 pub mod counting;
+mod delete;
 mod deliveries;
 pub mod dependencies;
 pub mod edits;
@@ -18,7 +19,6 @@ mod epoch;
 mod exit;
 pub mod failed_calls;
 pub mod fill;
-mod fleet_edits;
 mod fresh;
 pub mod generation_ttls;
 mod get;
@@ -36,6 +36,7 @@ mod remove;
 mod requirement;
 mod swap;
 mod tick;
+mod touch;
 pub mod used_results;
 mod validate_reads;
 
@@ -243,17 +244,6 @@ impl<B: Backend> Client<B> {
         writes: &[Write<'_>],
         options: &WriteOptions,
     ) -> Result<Vec<Result<WriteOutcome, Error>>, Error> {
-        self.write_and_report(writes, options, &mut PendingDependents::default())
-            .await
-    }
-
-    /// [`Client::write_many`], which leaves the backend's report in `dependents`.
-    async fn write_and_report(
-        &self,
-        writes: &[Write<'_>],
-        options: &WriteOptions,
-        dependents: &mut PendingDependents,
-    ) -> Result<Vec<Result<WriteOutcome, Error>>, Error> {
         self.backend.ready().await?;
 
         let mut limited = None;
@@ -263,9 +253,10 @@ impl<B: Backend> Client<B> {
         let options = limited.as_ref().unwrap_or(options);
 
         let losses = self.before_writes(writes).await;
+        let mut dependents = PendingDependents::default();
         let mut outcomes = self
             .backend
-            .write_and_find_dependents(writes, options, dependents)
+            .write_and_find_dependents(writes, options, &mut dependents)
             .await;
         self.after_writes(writes, options, &mut outcomes, losses, &dependents.unsent)
             .await;
@@ -286,7 +277,7 @@ impl<B: Backend> Client<B> {
             }
         }
         if !dependents.extensions.is_empty() {
-            Box::pin(self.extend_ttls(std::mem::take(&mut dependents.extensions))).await;
+            Box::pin(self.extend_ttls(dependents.extensions)).await;
         }
         Ok(outcomes)
     }

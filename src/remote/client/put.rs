@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Client, single};
+use crate::backend::leases::TtlExtension;
 use crate::backend::writes::REQUEST_OVERHEAD_BYTES;
 use crate::backend::{Backend, Fetch, Lookup, WriteOptions, WriteOutcome};
 use crate::protocol::record::Record;
@@ -41,18 +42,49 @@ impl<B: Backend> Client<B> {
         tags: &[u8],
         quorum: Option<Quorum>,
     ) -> Result<Written, Error> {
+        self.put_with(codec, put, tags, &WriteOptions::with_quorum(quorum))
+            .await
+    }
+
+    /// [`Client::put`] for a value with tags. It is a computed result, so an epoch or a failover may drop it. The TTLs of
+    /// its generation keys are extended in the same round trip.
+    ///
+    /// # Errors
+    /// Those of [`Client::put`].
+    pub async fn put_tagged(
+        &self,
+        codec: &ValueCodec,
+        mut put: Write<'_>,
+        tags: &[u8],
+        extensions: Vec<TtlExtension>,
+    ) -> Result<Written, Error> {
+        put.version.lifetime = put.version.lifetime.marked_as_result();
+        let options = WriteOptions {
+            extensions,
+            ..WriteOptions::default()
+        };
+        self.put_with(codec, put, tags, &options).await
+    }
+
+    #[inline]
+    async fn put_with(
+        &self,
+        codec: &ValueCodec,
+        put: Write<'_>,
+        tags: &[u8],
+        options: &WriteOptions,
+    ) -> Result<Written, Error> {
         let put = if self.is_by_own_clock(&put, self.backend.now_us()) {
             Box::pin(self.dated_by_servers(&[put])).await[0]
         } else {
             put
         };
 
-        let options = WriteOptions::with_quorum(quorum);
-        let outcome = self.write_one(codec.pack_with(put, tags)?.write(), &options).await?;
+        let outcome = self.write_one(codec.pack_with(put, tags)?.write(), options).await?;
         if outcome.newest {
             return Ok((Attempt::of(&put, outcome), None));
         }
-        Box::pin(self.retry_put(codec, put, tags, outcome, quorum)).await
+        Box::pin(self.retry_put(codec, put, tags, outcome, options.quorum)).await
     }
 
     /// Puts many values, each as [`Client::put`] does, with one message per server. The results end with the first

@@ -17,12 +17,11 @@ use super::Deployment;
 use super::route::{RouteMode, RoutedReply};
 use super::write::{may_leave_generation_key, write_error};
 use crate::backend::tombstones::RECORDED_TOMBSTONE_MS;
-use crate::backend::{Allowance, Backend, NativeDelete, Reads, WriteOptions, WriteOutcome, writes};
+use crate::backend::{Allowance, Backend, NativeDelete, WriteOptions, WriteOutcome, Writes, writes};
 use crate::protocol::put::{BRIEF_TOMBSTONE_MS, Overwrite};
 use crate::protocol::record::{Header, Record};
 use crate::protocol::request::{Request, Response};
 use crate::protocol::transport::Transport;
-use dcc_core::model::error::Error;
 use dcc_core::model::generation_key;
 use dcc_core::store::guarded_set::{Overflow, RECORD_MS, overflow_name};
 
@@ -48,10 +47,7 @@ fn replaced(reply: &RoutedReply) -> Option<&Record<'static>> {
 
 impl<T: Transport> Deployment<T> {
     /// See [`Backend::delete_by_arrival`].
-    pub(super) async fn delete_natively(
-        &self,
-        delete: NativeDelete<'_>,
-    ) -> Option<(Reads, Vec<Result<WriteOutcome, Error>>)> {
+    pub(super) async fn delete_natively(&self, delete: NativeDelete<'_>) -> Option<Writes> {
         let NativeDelete { remove, .. } = delete;
         if !self.may_delete_natively(&delete) {
             return None;
@@ -83,11 +79,15 @@ impl<T: Transport> Deployment<T> {
             }
             other => {
                 let error = write_error(reply.server, &remove, other);
-                return Some((Reads::new(), vec![Err(error.clone()), Err(error)]));
+                return Some(vec![Err(error.clone()), Err(error)]);
             }
         }
 
         let held = [replaced(&record_reply), replaced(&reply)];
+        if held[1].is_some_and(|record| record.value.len() > UNNEEDED_VALUE_BYTES_MAX) {
+            self.native_deletes.has_large_values.store(true, Relaxed);
+        }
+
         let headers = [0, 1].map(|index| self.scripted_header(overwrites[index].1.header, held[index]));
         if headers
             .iter()
@@ -111,13 +111,13 @@ impl<T: Transport> Deployment<T> {
             reached: 1,
             is_on_stand_in: false,
         };
-        Some((self.deleted_value(&delete, reply), vec![Ok(outcome), Ok(outcome)]))
+        Some(vec![Ok(outcome), Ok(outcome)])
     }
 
     fn may_delete_natively(&self, delete: &NativeDelete<'_>) -> bool {
         let known = &self.native_deletes;
         !known.is_unsupported.load(Relaxed)
-            && (delete.needs_value || !known.has_large_values.load(Relaxed))
+            && !known.has_large_values.load(Relaxed)
             && !self.is_ahead(delete.remove.version.timestamp)
             && generation_key::is_invalidation(&delete.remove)
     }
@@ -173,18 +173,5 @@ impl<T: Transport> Deployment<T> {
                 server_ttl_ms: Some(sent.server_ttl_ms),
             });
         self.route(renewals.collect(), RouteMode::Plain).await;
-    }
-
-    /// What a read before the delete would have found, if the caller needs that.
-    fn deleted_value(&self, delete: &NativeDelete<'_>, reply: RoutedReply) -> Reads {
-        if delete.needs_value {
-            return self.read_outcomes(&[delete.remove.key], vec![reply]);
-        }
-
-        if matches!(&reply.response, Ok(Response::Record(Some(record))) if record.value.len() > UNNEEDED_VALUE_BYTES_MAX)
-        {
-            self.native_deletes.has_large_values.store(true, Relaxed);
-        }
-        Reads::new()
     }
 }

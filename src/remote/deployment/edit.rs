@@ -126,24 +126,17 @@ impl<T: Transport> Deployment<T> {
     }
 
     /// Reads keys, and then gives a value a new expiry time. The result is `None` if the script could not decide.
-    pub(super) async fn touch_after_reads(
-        &self,
-        keys: &[Key<'_>],
-        key: Key<'_>,
-        lifetime: Lifetime,
-    ) -> (Reads, Option<bool>) {
-        let touch = self.touch_request(key, lifetime, u64::MAX);
-        let (reads, reply) = self.after_reads(keys, touch).await;
+    pub(super) async fn send_touch(&self, key: Key<'_>, lifetime: Lifetime) -> Option<bool> {
+        let (_, reply) = self.after_reads(&[], self.touch_request(key, lifetime, u64::MAX)).await;
         let Ok(Response::Edited(edited)) = reply.response else {
-            return (reads, None);
+            return None;
         };
 
         let is_cleared = |record: &Record<'_>| record.header.is_cleared_by(self.last_clear());
-        let is_touched = match edited.record.filter(|record| !is_cleared(record)) {
+        match edited.record.filter(|record| !is_cleared(record)) {
             Some(_) => edited.is_done.then_some(true),
             None => Some(false),
-        };
-        (reads, is_touched)
+        }
     }
 
     /// Ends a touch that another write has overtaken. The script leaves a tagged value alone, and the touch then counts as

@@ -204,9 +204,8 @@ impl<T: Transport> Backend for Deployment<T> {
         async fn renew(&self, renewals: &[Renewal<'_>]) -> Vec<bool> = renew_keys;
         async fn read_and_claim(&self, keys: &[Key<'_>], lease: LeaseRequest<'_>)
             -> Option<(Reads, LeaseOutcome)> = claim_after_reads;
-        async fn read_and_touch(&self, keys: &[Key<'_>], key: Key<'_>, lifetime: Lifetime)
-            -> (Reads, Option<bool>) = touch_after_reads;
-        async fn delete_by_arrival(&self, delete: NativeDelete<'_>) -> Option<(Reads, Writes)> = delete_natively;
+        async fn touch_by_script(&self, key: Key<'_>, lifetime: Lifetime) -> Option<bool> = send_touch;
+        async fn delete_by_arrival(&self, delete: NativeDelete<'_>) -> Option<Writes> = delete_natively;
         async fn touch_on_coordinator(&self, key: Key<'_>, lifetime: Lifetime) -> Result<bool, Error> = touch_again;
         async fn lease(&self, requests: &[LeaseRequest<'_>]) -> Vec<LeaseOutcome> = lease_keys;
         async fn clear(&self, late_us: u64) -> Result<(), Error> = store_clear;

@@ -321,15 +321,15 @@ impl<T: Transport> Backend for Fleet<T> {
         None
     }
 
-    async fn read_and_touch(&self, _: &[Key<'_>], _: Key<'_>, _: Lifetime) -> (Reads, Option<bool>) {
-        (Reads::new(), None)
+    async fn touch_by_script(&self, _: Key<'_>, _: Lifetime) -> Option<bool> {
+        None
     }
 
     async fn read_and_write<'a>(&self, _: &[Key<'a>], _: &[Write<'a>], _: &'a WriteOptions) -> Option<(Reads, Writes)> {
         None
     }
 
-    async fn delete_by_arrival(&self, _: NativeDelete<'_>) -> Option<(Reads, Writes)> {
+    async fn delete_by_arrival(&self, _: NativeDelete<'_>) -> Option<Writes> {
         None
     }
 

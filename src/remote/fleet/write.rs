@@ -136,8 +136,6 @@ struct Sightings {
     newer: Option<Header>,
     /// For a delete: the newest header on the servers that do not decide, from before it was sent there.
     inspected: Option<Header>,
-    /// For a delete: the decider's record from just before it, if the caller needs that.
-    removed: Option<Record<'static>>,
     /// The header that the write has replaced on the coordinator.
     before_on_coordinator: Option<Header>,
     /// The coordinator has compared the write with its record, and was in sync.
@@ -369,7 +367,6 @@ impl<'a> PendingWrite<'a> {
 
         // If this thread is preempted between two sends, no reader may be ahead of the coordinator.
         targets.sort_by_key(|&id| Some(id) != self.coordinator);
-        self.queue_read_of_removed(index, round.options, fan_out);
         self.queue_round(&targets, index, round, fan_out);
     }
 

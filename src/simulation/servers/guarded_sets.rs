@@ -22,7 +22,6 @@ use dcc_core::store::guarded_set::{Deletion, Verdict, put_after_misses};
 use dcc_core::values::borrowed::OwnedValue;
 use dcc_remote::backend::{Backend, Retention};
 use dcc_remote::client::add::{AddOptions, AddOutcome, Guard};
-use dcc_remote::client::edits::EditOp;
 
 /// A client keeps no delete records for this long after a server has refused it the memory.
 pub(super) const REFUSAL_US: u64 = 1_000_000 + TIMEOUT_US;
@@ -139,24 +138,8 @@ impl<S: CallObserver> Process<S> {
     }
 
     pub(super) async fn send_delete(&self, key: Key<'_>, deletion: Deletion) -> ChangeResult {
-        let operation = EditOp::Delete {
-            deletions: vec![deletion],
-            reads: true,
-            retention: Retention::Short,
-        };
-        if let Some(result) = self
-            .client
-            .read_and_apply(&self.codec, &[key], &operation)
-            .await
-            .transpose()
-        {
-            return result.map(|_| true).into();
-        }
-
-        match self.client.record_deletes(&[key], &[deletion]).await {
-            Ok(()) => self.remove(key, None).await,
-            Err(error) => Err(error).into(),
-        }
+        let deleted = self.client.delete(&[key], &[deletion], Retention::Short).await;
+        deleted.map(|_| true).into()
     }
 
     async fn delete_guarded_key(&self, key: Key<'_>, deletion: Deletion) {

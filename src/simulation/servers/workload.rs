@@ -20,7 +20,7 @@ use dcc_core::values::borrowed::OwnedValue;
 use dcc_core::values::tags;
 use dcc_remote::backend::Backend;
 use dcc_remote::client::dependencies::NewGenerationKey;
-use dcc_remote::client::edits::EditOp;
+use dcc_remote::client::edits::ReadOrAdded;
 use dcc_remote::client::fill::Fill;
 use dcc_remote::client::increment::IncrementOutcome;
 
@@ -286,10 +286,16 @@ impl<S: CallObserver> Process<S> {
         }
 
         let started = self.report_start(self.next_change(Change::Add, Some(GENERATION_KEY), Some(GENERATION_TTL_MS)));
-        let add = EditOp::Add(started.value.clone().into(), Form::Raw, ttl(started.ttl_ms));
-        let ended = match self.client.read_and_apply(&self.codec, &[key], &add).await.transpose() {
-            Some(results) => results.map(|results| results.iter().all(|edit| edit.is_done)).into(),
-            None => self.create_generation(key, &started).await?,
+        let value = Value::stored(&started.value, Form::Raw);
+        let results = self
+            .client
+            .read_and_add(&self.codec, &[key], value, ttl(started.ttl_ms))
+            .await;
+        let ended = match results.map(|mut results| results.pop()) {
+            Ok(Some(ReadOrAdded::Neither)) => self.create_generation(key, &started).await?,
+            result => result
+                .map(|result| matches!(result, Some(ReadOrAdded::Added(..))))
+                .into(),
         };
         let created = ended.version.filter(|_| matches!(ended.result, Ok(true)));
         self.report_end(&started, ended);

@@ -4,12 +4,11 @@ use std::pin::pin;
 
 use super::calls::{get, owner_of, put, set_clocks, try_put};
 use super::connections::{TestClient, connect, fail, new_client, step};
-use super::recovery::{codec, key, settle};
+use super::recovery::{key, settle};
 use dcc_core::model::version::Timestamp;
 use dcc_core::store::guarded_set::Deletion;
 use dcc_core::system::block_on::block_on;
 use dcc_remote::backend::{Backend, Lookup, Retention};
-use dcc_remote::client::edits::EditOp;
 use dcc_remote::deployment::Seeds;
 use dcc_remote::protocol::transport::Transport;
 use dcc_simulation::servers::direct::Direct;
@@ -142,14 +141,8 @@ fn delete_that_discovers_a_clear_by_a_faster_clock_removes_the_later_value() {
     block_on(clearer.clear()).expect("stored");
     put(&clearer, key(), "later");
 
-    let delete = EditOp::Delete {
-        deletions: vec![Deletion::Invalidation],
-        reads: true,
-        retention: Retention::Short,
-    };
-    let results = block_on(unaware.read_and_apply(&codec(), &[key()], &delete)).expect("answered");
+    block_on(unaware.delete(&[key()], &[Deletion::Invalidation], Retention::Short)).expect("answered");
 
-    assert!(results.is_some());
     assert_eq!(get(&clearer, key()), None);
 }
 

@@ -14,7 +14,6 @@ use dcc_core::telemetry::counters::Miss;
 use dcc_core::values::ValueCodec;
 use dcc_remote::backend::{Backend, Lookup, Settings, WriteOptions};
 use dcc_remote::client::Client;
-use dcc_remote::client::edits::EditOp;
 use dcc_remote::deployment::{Config, Seeds};
 use dcc_remote::fleet::topology::Topology;
 use dcc_remote::protocol::keyspace::Keyspace;
@@ -110,8 +109,8 @@ fn clients_that_follow_the_same_clock_give_a_generation_key_different_timestamps
     let [first, second] = clients.map(|client| {
         assert!(client.backend.observe_timestamp(ahead));
         let name = client.backend.generation_key(key());
-        let add = EditOp::Add(b"1".into(), Form::Raw, Ttl::Forever);
-        block_on(client.read_and_apply(&codec(), &[Key::stored(&name)], &add)).expect("open");
+        let value = Value::stored(b"1", Form::Raw);
+        block_on(client.read_and_add(&codec(), &[Key::stored(&name)], value, Ttl::Forever)).expect("open");
 
         let timestamp = stored_timestamp(&servers, Key::stored(&name));
         servers.servers.borrow_mut()[0].answer(Request::Delete(name.into()), servers.now_us());

@@ -147,3 +147,23 @@ def test_function_that_a_worker_cannot_import_says_so(run_program):
     """)
     with pytest.raises(pickle.UnpicklingError, match="module that the worker can import"):
         pickle.loads(bytes.fromhex(sent))
+
+
+def test_extension_arrays_of_pandas_have_one_key_only_if_they_are_equal():
+    pd = pytest.importorskip("pandas")
+    key_for = Cache(nodes=1).memoize(lambda data: None).key_for
+
+    def arrays():
+        for values in [1, 2], [2, 1], [1, None], [1, 0]:
+            yield from (pd.array(values, dtype=dtype) for dtype in ("Int64", "Int8", "Float64", "string", "category"))
+            yield pd.to_datetime(values, utc=True).array
+            yield pd.to_datetime(values).array
+            yield pd.to_timedelta(values).array
+        yield pd.Categorical([1, 2], ordered=True)
+        yield pd.Categorical([1, 2], categories=[1, 2, 3])
+        yield from (pd.period_range("2026", periods=2, freq=freq).array for freq in "DM")
+        yield from (pd.interval_range(0, 2, closed=side).array for side in ("left", "right"))
+
+    keys = list(map(key_for, arrays()))
+    assert len(set(keys)) == len(keys)
+    assert keys == [key_for(array.copy()) for array in arrays()]

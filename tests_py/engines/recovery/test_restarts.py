@@ -51,6 +51,20 @@ def test_invalidations_are_replayed_and_other_entries_stay(site, style):
     assert site.connect().namespace("shop").get("row") == (None, -1)
 
 
+@pytest.mark.parametrize("old_tags", [[], ["rows"]])
+def test_tagged_set_that_a_restart_has_lost_is_a_miss(site, old_tags):
+    cache, reader = site.connect(), site.connect(near=None)
+    cache.set("kept", "kept")
+    cache.set("row", "old", 600, tags=old_tags)
+    site.ask("SAVE")
+    assert cache.set("row", "new", 600, tags=["rows"])
+
+    restart(site)
+    wait_until(lambda: cache.stats().journal["replays"] > 0 and cache.stats().journal["pending"] == 0)
+    wait_until(lambda: reader.get_value("kept") == "kept")
+    assert reader.get("row") == (None, -1)
+
+
 def test_clear_is_replayed(site):
     cache = site.connect()
     cache.put("row", "old")

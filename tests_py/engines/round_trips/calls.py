@@ -37,9 +37,29 @@ def single_call(name, method, *args, before=None, is_django=False):
 single_call("`get`", "get", before="set")
 single_call("`get` of a missing key", "get")
 single_call("`set`", "set", 1)
+
+
+@row("`set` with tags")
+async def tagged_set(on, names):
+    # The first calls create the generation keys, and bring them into the near cache.
+    for suffix in "abc":
+        await done(on.cache.set(names[0] + suffix, 1, 600, tags=["a", "b"]))
+    with on.counting():
+        assert await done(on.cache.set(names[0], 1, 600, tags=["a", "b"]))
+    assert on.other.get_value(names[0]) == 1
+
+
+@row("the first `set` in a namespace")
+async def first_set_in_a_namespace(on, names):
+    with on.counting():
+        assert await done(on.cache.namespace(names[0]).set("key", 1, 600))
+    assert on.other.ttl(f"dcc:namespace:{names[0]}") > 600
+
+
 single_call("`delete`", "delete", before="set")
 single_call("Django's `delete`", "delete", before="set", is_django=True)
 single_call("`touch`", "touch", 60, before="set")
+single_call("Django's `touch`", "touch", 60, before="set", is_django=True)
 single_call("`incr`", "incr", before="incr")
 single_call("`incr` of a new counter", "incr")
 single_call("`add`", "add", 1)
@@ -66,6 +86,9 @@ async def memoized_miss(on, names):
         await done(memoized(names[0] + suffix))
     with on.counting():
         assert await done(memoized(names[0])) == len(names[0])
+
+
+single_call("a miss of Django's `get_or_set`", "get_or_set", int, is_django=True)
 
 
 @row("a miss with new tags")

@@ -1,5 +1,6 @@
 """Each call takes one round trip to a single server, and a fill two."""
 
+import contextvars
 import socket
 
 import django
@@ -162,7 +163,8 @@ def test_django_writes_and_misses_run_few_python_functions(proxy, key):
         return len(functions_called(lambda: results.append(getattr(backend, method)(key, *arguments))))
 
     with backend.cache:
-        rounds = [[count(*call) for call in calls] for _ in range(5)]
+        # As in a request, there are no misses or locks of earlier tests.
+        rounds = contextvars.Context().run(lambda: [[count(*call) for call in calls] for _ in range(5)])
     assert results == [True, True, 3, True, 0, True] * 5
     assert max(map(min, zip(*rounds, strict=True))) <= 16
 

@@ -134,3 +134,29 @@ def test_make_key_that_is_assigned_to_an_instance_is_used(backend, is_method):
     backend.set_many({"two": 2})
 
     assert other.get_many(["one", "two"]) == {"one": 1, "two": 2}
+
+
+def test_delete_and_touch_do_not_unpickle(backend, call):
+    backend.set_many({"a": Lazy(), "b": Lazy(), "c": Lazy()})
+
+    assert (call("touch", "a", 60), call("delete", "a"), call("delete_many", ["a", "b", "c"])) == (True, True, 2)
+    assert RUNS["unpickle"] == 0
+
+
+@pytest.mark.parametrize("timeout", ["300", " 300\n", b"300", "300.0"])
+def test_timeout_may_be_text(backend, call, timeout):
+    call("set", "touched", 1, None)
+    call("touch", "touched", timeout)
+    call("set", "set", 1, timeout)
+    call("add", "added", 1, timeout)
+    call("get_or_set", "computed", list, timeout)
+    call("set_many", {"many": 1}, timeout)
+
+    assert all(200 < backend.ttl(key) <= 300 for key in ("touched", "set", "added", "computed", "many"))
+
+
+def test_timeout_that_is_no_number_changes_nothing(backend, call):
+    backend.set("key", 1)
+    with pytest.raises(ValueError, match="timeout is '5m', but must be seconds or None; nothing was done"):
+        call("set", "key", 2, "5m")
+    assert backend.get("key") == 1

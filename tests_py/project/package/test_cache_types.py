@@ -3,7 +3,9 @@
 import asyncio
 from typing import Any, assert_type
 
-from distributed_consistent_cache import AsyncCache, Cache, Node, SerializationError
+import pytest
+
+from distributed_consistent_cache import AsyncCache, Cache, Namespace, Node, SerializationError
 
 Report = dict[str, int]
 
@@ -81,3 +83,16 @@ def test_async_cache_has_the_value_type_of_its_cache() -> None:
         assert [key async for key in cache] == ["key"]
 
     asyncio.run(main())
+
+
+def test_namespace_has_the_types_of_its_cache_and_only_its_own_members() -> None:
+    cache = Cache[Report](nodes=1)
+    reports = cache.namespace("reports")
+    reports.put("key", "no report")  # type: ignore[arg-type]
+    assert_type(reports.get("none", 0), tuple[Report | int, int])
+    assert_type(reports.namespace("old"), Namespace[Report])
+
+    with pytest.raises(AttributeError):
+        reports.stats()  # type: ignore[attr-defined]
+    with pytest.raises(AttributeError):
+        AsyncCache(cache).namespace("reports").close()  # type: ignore[attr-defined]

@@ -19,6 +19,7 @@ from django.core.cache.backends.base import DEFAULT_TIMEOUT, default_key_func
 from django.core.exceptions import SynchronousOnlyOperation
 
 from ..._base import misses
+from ..._base.counting import uncounted
 from ..._core import _SerializedOnce
 from ..._keys.key_function import expect_made_keys, recording
 from .._near_reads import read_near
@@ -140,10 +141,12 @@ class Cache(_GetOrSet, _RedisExtensions):
         return cache is not None and self._stalls.has_false_miss(cache, self.make_key(key))
 
     def has_key(self, key: str, version: int | None = None) -> Any:
-        return self._run(Call(Operations.has_key, (self.make_and_validate_key(key, version=version),)), key)
+        with uncounted():
+            return Cache.get(self, key, MISSED, version) is not MISSED
 
     async def ahas_key(self, key: str, version: int | None = None) -> Any:
-        return await self._run_async(Call(Operations.has_key, (self.make_and_validate_key(key, version=version),)), key)
+        with uncounted():
+            return await Cache.aget(self, key, MISSED, version) is not MISSED
 
     def set(
         self,

@@ -12,9 +12,8 @@ import math
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 from ..._base import misses
-from ..._core import _CacheOps, _Counter, _EditOps, _EditResult, _GuardOps, _IncrementResult, _StatsOps, _Verdict
+from ..._core import _CacheOps, _Counter, _EditOps, _GuardOps, _IncrementResult, _StatsOps, _Verdict
 from ..._operations import guarded_sets
-from ..._operations.single_trip import had_value
 from ._operations import Call, Operations
 
 if TYPE_CHECKING:
@@ -49,7 +48,7 @@ def _send_put(request: Request, cache: Cache[Any], guards: bool, args: Args) -> 
         return UNTRIED
     if miss is None:
         return request(_CacheOps.put, cache, key, value, None, ttl, None)
-    return request(_GuardOps.put_after_misses, cache, [(key, value, miss.timestamp)], ttl, False)
+    return request(_GuardOps.put_after_misses, cache, [(key, value, miss.timestamp)], ttl)
 
 
 def _finish_put(reply: bool | list[_Verdict], cache: Cache[Any], _guards: bool, args: Args) -> Any:
@@ -74,20 +73,20 @@ def _send_add(request: Request, cache: Cache[Any], guards: bool, args: Args) -> 
     return request(_EditOps.add, cache, key, value, ttl, None, missed_at, True) if ttl > 0 else UNTRIED
 
 
-def _finish_add(reply: bool | int | None, cache: Cache[Any], guards: bool, args: Args) -> Any:
+def _finish_add(reply: bool | int, cache: Cache[Any], guards: bool, args: Args) -> Any:
     key, value, _ = args
     if isinstance(reply, bool):
         return guarded_sets.end_add(cache, (), key, value, is_added=reply, guards=guards)
-    return UNTRIED if reply is None else Call(Operations.add_over_unreadable, (*args, reply))
+    return Call(Operations.add_over_unreadable, (*args, reply))
 
 
 def _send_delete(request: Request, cache: Cache[Any], _guards: bool, args: Args) -> Any:
     key, releases = args
-    return request(_EditOps.remove, cache, [key], releases, True)
+    return request(_EditOps.delete, cache, [key], releases)
 
 
-def _finish_delete(reply: list[_EditResult] | None, _cache: Cache[Any], _guards: bool, _args: Args) -> Any:
-    return UNTRIED if reply is None else reply[0].is_applied and had_value(reply[0])
+def _finish_delete(reply: int, _cache: Cache[Any], _guards: bool, _args: Args) -> Any:
+    return reply > 0
 
 
 def _send_incr(request: Request, cache: Cache[Any], guards: bool, args: Args) -> Any:
@@ -99,8 +98,8 @@ def _send_incr(request: Request, cache: Cache[Any], guards: bool, args: Args) ->
 
 def _finish_incr(reply: _IncrementResult | None, _cache: Cache[Any], _guards: bool, args: Args) -> Any:
     if reply is None:
-        asks_server = False
-        return Call(Operations.incr_number, (*args, asks_server), None)
+        is_native = False
+        return Call(Operations.incr_number, (*args, is_native), None)
     return UNTRIED if reply.is_conflict else reply.total
 
 

@@ -2,29 +2,30 @@
 
 from __future__ import annotations
 
-import contextlib
 import inspect
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.core.cache.backends.base import DEFAULT_TIMEOUT
+from django.core.exceptions import SynchronousOnlyOperation
 from django.db.models import Model, QuerySet
 from django.db.models.query import RawQuerySet
 
 from ... import _core
 from ..._base import misses
 from ..._base.counting import uncounted
-from ..._compute.dependencies import inheriting
 from ..._compute.get_or_compute import resume
 from ..._compute.resources import may_hold
 from ..._compute.usual_miss import recipe_of
 from ..._core import CacheError, _ComputeOps, _NoHit
 from ..._drivers.runner import run_async
 from ..._drivers.sync_driver import SyncDriver, run_sync
-from ..._transactions.state import has_written
 from ..._transactions.view import own_put
 from ._call_runner import MISSED, _CallRunner
 from ._full_keys import _FullKeys
 from ._operations import Call, Operations
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
 
 
 class _GetOrSet(_FullKeys, _CallRunner):
@@ -48,8 +49,9 @@ class _GetOrSet(_FullKeys, _CallRunner):
             return factory() if found is MISSED else found
 
         found = _ComputeOps.find_fresh(cache, full_key, ttl, None, None, None)
-        if type(found) is _NoHit and type(ttl) in (int, float) and isinstance(full_key, str):
-            found = _ComputeOps.lead_miss(cache, full_key, factory, found, recipe_of(cache, ttl))
+        is_miss = type(found) is _NoHit and isinstance(full_key, str)
+        if is_miss and (recipe := recipe_of(cache, (("ttl", type(ttl), ttl),))) is not None:
+            found = _ComputeOps.lead_miss(cache, full_key, factory, found, recipe)
         if type(found) is not _NoHit:
             return found
 
@@ -65,38 +67,36 @@ class _GetOrSet(_FullKeys, _CallRunner):
         if not callable(default) and _is_constant(default):
             return await self._run_async(Call(Operations.get_or_add, (full_key, default, ttl), default), key)
 
-        needs_read_through = self._needs_read_through(full_key, ttl)
-        if needs_read_through:
-            # The cache is open, so this does not block.
-            self._shared.open_async_cache()
-        elif (found := await self._read_async(full_key)) is not MISSED:
-            return found
-
-        cache = self._shared.async_cache
         factory = default if callable(default) else lambda: default
-        if ttl <= 0 or cache is None:
-            value = factory()
-            return await value if inspect.isawaitable(value) else value
+        try:
+            cache = self._shared.async_cache or await self._open_async_cache()
+        except CacheError as error:
+            self._shared.record_failure(error)
+            return await _value_of(factory)
 
-        # The plain read has counted the call.
-        with contextlib.nullcontext() if needs_read_through else uncounted():
+        if ttl <= 0 or own_put(cache.cache, full_key):
+            found = await self._read_async(full_key)
+            return await _value_of(factory) if found is MISSED else found
+
+        try:
             found = _ComputeOps.find_fresh(cache.cache, full_key, ttl, None, None, None)
-        if type(found) is not _NoHit:
-            return found
-        return await run_async(
-            resume(cache._driver(), full_key, factory, found, {"ttl": ttl}, is_repeat=not needs_read_through)
-        )
-
-    def _needs_read_through(self, full_key: str, ttl: float) -> bool:
-        """Return whether a plain read will not do: a transaction has written, or a computation must learn of it."""
-        cache = self._shared.open_cache
-        if ttl <= 0 or cache is None:
-            return False
-        return (has_written(cache) or inheriting(cache) is not None) and not own_put(cache, full_key)
+            if type(found) is _NoHit:
+                found = await run_async(resume(cache._driver(), full_key, factory, found, {"ttl": ttl}))
+        except SynchronousOnlyOperation:
+            # Unpickling may query the database. If the key has no value, the error is the factory's.
+            with uncounted():
+                if (found := await self._read_async(full_key)) is MISSED:
+                    raise
+        return found
 
     def _forget_miss(self, full_key: str) -> None:
         if (cache := self._shared.open_cache) is not None:
             misses.forget_miss(cache, full_key)
+
+
+async def _value_of(factory: Callable[[], Any]) -> Any:
+    value = factory()
+    return await value if inspect.isawaitable(value) else value
 
 
 def _is_constant(default: Any) -> bool:

@@ -2,7 +2,8 @@
 
 Keys are full keys, and a TTL of 0 or less means that the value expires at once. A value may be a `_SerializedOnce`.
 
-Invariant: a value that cannot be verified or unpickled counts as absent.
+Invariant: a value that cannot be verified or unpickled counts as absent, except for `delete` and `touch`, which do not
+read it.
 """
 
 from __future__ import annotations
@@ -52,15 +53,6 @@ class Operations(Entries):
         if self.guards:
             misses.note_reads(self.driver.cache, (), names, found)
         return {names[key]: value for key, (value, _) in found.items()}
-
-    async def has_key(self, key: str) -> bool:
-        is_present = await self._is_present(key)
-        if self.guards:
-            misses.note_read(self.driver.cache, (), key, is_found=is_present)
-        return is_present
-
-    async def _is_present(self, key: str) -> bool:
-        return (await read_or_skip(self.driver, key, None)).is_present
 
     async def remaining_ms(self, key: str) -> int | None:
         """Return the remaining TTL: None without an expiry, and 0 for an absent key."""
@@ -131,10 +123,10 @@ class Operations(Entries):
             raise
 
     @tried_as(Kind.ONCE)
-    async def incr_number(self, key: str, delta: int, creates: bool, asks_server: bool = True) -> Any:
+    async def incr_number(self, key: str, delta: int, creates: bool, is_native: bool = True) -> Any:
         """Return the sum, or None for an absent key unless `creates` is set. The key keeps its remaining TTL."""
         return await self.increment(
-            key, Increment(delta, math.inf, creates=creates, only_ints=False, asks_server=asks_server)
+            key, Increment(delta, math.inf, creates=creates, only_ints=False, is_native=is_native)
         )
 
     @tried_as(Kind.CHANGE)
@@ -171,8 +163,8 @@ class Operations(Entries):
 
     @tried_as(Kind.DELETE)
     async def delete(self, key: str, releases: list[bool] | None = None) -> bool:
-        return bool(await self.remove_and_count([key], releases))
+        return await self.delete_keys([key], releases) > 0
 
     @tried_as(Kind.DELETE_MANY)
     async def delete_many(self, keys: Collection[str]) -> int | None:
-        return await self.remove_and_count(keys) if keys else None
+        return await self.delete_keys(list(keys)) if keys else None

@@ -46,16 +46,6 @@ impl<'a> PendingWrite<'a> {
         }
     }
 
-    /// Reads the decider's value ahead of the delete, in the same message.
-    pub(super) fn queue_read_of_removed(&self, index: usize, options: &WriteOptions, fan_out: &mut FanOut<'a>) {
-        if options.reads_removed
-            && self.is_removing_current()
-            && let Some(decider) = self.decider()
-        {
-            fan_out.add(decider, index, Request::Read(self.write.key.bytes().into()));
-        }
-    }
-
     pub(super) fn on_inspected(&mut self, reply: &ReplicaReply) {
         if let Some(Response::Head(Some(held))) = reply.response
             && !held.is_placeholder()

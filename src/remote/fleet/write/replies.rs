@@ -16,7 +16,6 @@ impl PendingWrite<'_> {
         }
 
         match reply.response {
-            Some(Response::Record(record)) => self.seen.removed = record,
             Some(Response::Put(PutResult::Before(before))) => {
                 self.on_compared(reply.from, before);
                 self.seen.has_live_coordinator |= self.coordinator == Some(reply.from) && reply.state == State::Live;

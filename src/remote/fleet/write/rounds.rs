@@ -111,7 +111,6 @@ impl<T: Transport> Fleet<T> {
             *dependents = search.finish(|index| batch[index].acceptance());
             let refills = (0..batch.len()).filter(|&index| batch[index].may_hide_invalidation());
             dependents.replaced_results.extend(refills);
-            dependents.removed = batch.first_mut().and_then(|pending| pending.seen.removed.take());
             dependents.unsent = (0..batch.len()).filter(|&index| !batch[index].is_sent).collect();
             dependents.extensions = ending.unfinished();
         }

@@ -1,0 +1,87 @@
+//! `touch`: gives a value a new TTL. `Cache.touch`, the framework backends and the simulators call it.
+//!
+//! ```text
+//!   a deployment   one script call, unless the value has tags
+//!   otherwise      read the header  ->  replace it on every replica  ->  if one differs, write the whole record
+//! ```
+
+use super::Client;
+use crate::backend::leases::Renewal;
+use crate::backend::{Backend, Lookup, WriteKind, WriteOptions};
+use crate::protocol::record::{Header, Record};
+use dcc_core::model::error::Error;
+use dcc_core::model::key::Key;
+use dcc_core::model::lifetime::{Lifetime, Ttl};
+use dcc_core::model::value::Value;
+use dcc_core::model::write::Write;
+
+impl<B: Backend> Client<B> {
+    /// Sets a new TTL for a key's value. Returns false for a miss.
+    ///
+    /// # Errors
+    /// Those of a read and of a write.
+    pub async fn touch(&self, key: Key<'_>, ttl: Ttl) -> Result<bool, Error> {
+        if self.trusts_scripts(&[key]).await? {
+            let is_touched = self.backend.touch_by_script(key, self.lifetime_from_now(ttl)).await;
+            self.invalidate(key);
+            if let Some(is_touched) = is_touched {
+                return Ok(is_touched);
+            }
+        }
+
+        let Some(header) = self.current_header(key).await? else {
+            return Ok(false);
+        };
+        let is_touched = self.touch_held(key, header, self.lifetime_from_now(ttl)).await?;
+        if is_touched && header.has_tags {
+            // A read extends the value's generation keys to its new TTL.
+            let _ = self.contains(key).await;
+        }
+        Ok(is_touched)
+    }
+
+    /// Sets a new TTL for a value that was just found with the header `held`.
+    async fn touch_held(&self, key: Key<'_>, held: Header, wanted: Lifetime) -> Result<bool, Error> {
+        if let Some(lifetime) = wanted.after(held.version.lifetime) {
+            let renewed = Header {
+                version: held.version.with_expiry(lifetime),
+                ..held
+            };
+            let is_done = self.backend.renew(&[Renewal { key, held, renewed }]).await == [true];
+            self.invalidate(key);
+            if is_done {
+                return Ok(true);
+            }
+        }
+
+        // A replica is down or has another version: write the whole record instead.
+        let read_us = self.backend.now_us();
+        let mandate = self.backend.mandate_for(key);
+        let Lookup::Hit(Record { header, value }) = self.read(key).await? else {
+            return Ok(false);
+        };
+        let Some(lifetime) = wanted.after(header.version.lifetime) else {
+            return Ok(false);
+        };
+
+        let version = header.version.with_expiry(lifetime);
+        let write = Write::new(key, version, Some(Value::stored(&value, header.form)));
+        // The original write time is kept, so that a clear since the read still removes the value.
+        let options = WriteOptions {
+            since_ms: vec![header.written_ms],
+            read_us: Some(read_us),
+            read_header: Some(header),
+            mandate,
+            ..WriteOptions::of(WriteKind::Rewrite)
+        };
+        let outcome = self.write(write, &options).await?;
+        if outcome.newest || !outcome.was_live {
+            return Ok(outcome.newest);
+        }
+
+        // The key has a newer value by now, as a busy counter always has.
+        let is_touched = Box::pin(self.backend.touch_on_coordinator(key, wanted)).await;
+        self.invalidate(key);
+        is_touched
+    }
+}
