@@ -633,6 +633,20 @@ fn client_that_saw_the_hints_restores_the_note_of_their_eviction() {
 }
 
 #[test]
+fn value_from_after_the_outage_survives_the_resync_if_a_stand_in_has_evicted_its_metadata() {
+    let setup = Setup::new(2);
+    let stand_in = forget_remove(&setup);
+    setup.servers.servers.borrow_mut()[stand_in].evict_metadata();
+    setup.set_up(&setup.owners, true);
+
+    block_on(setup.servers.sleep(100));
+    put(&setup.writer, "key", "later", 7).expect("written");
+    block_on(setup.servers.sleep(100));
+    setup.repair();
+    assert_eq!(get(&setup.reader, "key").as_deref(), Ok("later"));
+}
+
+#[test]
 fn removed_value_stays_away_if_the_stand_in_has_room_again() {
     let setup = Setup::new(1);
     let stand_in = forget_remove(&setup);

@@ -30,18 +30,28 @@ pub(super) fn heartbeats(replies: &[HeartbeatReply]) -> impl Iterator<Item = (No
         .filter_map(|(id, reply)| Some((*id, &reply.as_ref()?.heartbeat)))
 }
 
-/// The members for which a server may have had hints that are gone without a trace. `before` is its state in `view`,
-/// and `answered` has the servers that have answered the `current` heartbeat.
+/// The members whose hints a server may have lost without knowing since when. `before` is its state in `view`, and
+/// `answered` has the servers that have answered the `current` heartbeat.
 fn forgotten_members(view: &View, before: &MemberState, current: &Heartbeat, answered: NodeSet) -> Vec<MemberId> {
     let holder = before.member_id.id;
     let is_same_run = before.heartbeat.run == current.run;
     let was_in_sync = is_same_run && before.heartbeat.synced_as.is_some();
     let has_lost_copy = current.topology != Rank::default() && current.topology_copy == Rank::default();
-    let has_evicted_metadata = !current.has_room && current.synced_as.is_none() && (was_in_sync || has_lost_copy);
+    let has_lost_metadata = current.synced_as.is_none() && (was_in_sync || has_lost_copy);
+    let has_evicted_metadata = !current.has_room && has_lost_metadata;
     // While this client was paused or cut off, others may have delivered the hints.
     let is_recent = current.time_us.abs_diff(before.heartbeat.time_us) < SETTLED_MS * 1000;
 
     let is_forgotten = |member: &MemberId| {
+        // The loss would otherwise be dated when the resync begins, which puts all values until then in doubt.
+        let lost = MissedWrites {
+            member_id: *member,
+            keys: None,
+        };
+        if has_lost_metadata && is_recent && current.missed.contains(&lost) {
+            return true;
+        }
+
         let is_named = current.missed.iter().any(|missed| missed.member_id == *member)
             || current.caught_up.iter().any(|(caught_up, _)| caught_up == member);
         let had_hints = is_same_run && view.missed_on(holder, member.id).is_some();
@@ -74,6 +84,7 @@ impl<T: Transport> Fleet<T> {
 
             let mut requests = Vec::new();
             for member_id in forgotten_members(view, before, heartbeat, answered) {
+                heartbeat.missed.retain(|missed| missed.member_id != member_id);
                 heartbeat.missed.push(MissedWrites { member_id, keys: None });
                 requests.push(Request::BeginResync(
                     ResyncTarget::Other(member_id),
