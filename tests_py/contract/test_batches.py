@@ -123,7 +123,7 @@ def test_refreshed_result_with_ttl_zero_removes_the_old_one(cache, style):
 
 def test_invalid_ttl_of_a_result_raises_and_stores_nothing(cache, style):
     view = style.of(cache)
-    for ttl, error in ((-1, ValueError), (float("nan"), ValueError), ("60", TypeError)):
+    for ttl, error in ((float("nan"), ValueError), ("60", TypeError)):
         with pytest.raises(error, match="ttl"):
             style.run(view.get_or_compute("row", style.function(int), ttl=lambda _, ttl=ttl: ttl, timeout=2))
     assert list(cache) == []

@@ -6,7 +6,7 @@ That is one put with the stamps of its tags. In a transaction, and after a failu
 from __future__ import annotations
 
 import contextlib
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from .._base import misses
 from .._base.subclasses import overrides_removes
@@ -20,6 +20,10 @@ from .policy import Policy
 
 if TYPE_CHECKING:
     from .._drivers.driver import Driver
+
+_RECENT_TAGS_MAX: Final = 1_000
+# The hashes of the tags that recent sets have had, in any cache.
+_recent_tags: Final[set[int]] = set()
 
 
 async def set_tagged(
@@ -53,7 +57,13 @@ async def set_tagged(
 async def _put(driver: Driver, path: Path, key: str, value: Any, ttl: float | None, tags: tuple[str, ...]) -> bool:
     """Returns False if a generation key cannot be stored, or the key has a later timestamp."""
     names = dict.fromkeys(map(generation_keys.stored_tag, tags))
-    known = await generation_keys.tag_stamps(driver, names)
+    are_known = _recent_tags.issuperset(map(hash, names))
+    if not are_known:
+        if len(_recent_tags) > _RECENT_TAGS_MAX:
+            _recent_tags.clear()
+        _recent_tags.update(map(hash, names))
+
+    known = await generation_keys.tag_stamps(driver, names, are_known=are_known)
     if len(known) < len(names) or not path.is_writable:
         return False
 

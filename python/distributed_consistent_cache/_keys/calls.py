@@ -301,8 +301,8 @@ class KeyBuilder:
         Earlier releases never escape braces, and this process may not know yet whether the servers have slots.
         """
         texts = [text]
-        for prefix in self.other_prefixes:
-            texts.append(prefix + text.removeprefix(self.prefix))
+        if self.other_prefixes:
+            texts += [prefix + text.removeprefix(self.prefix) for prefix in self.other_prefixes]
         if self.owner_text:
             texts += [self.common(form) for form in texts]
         if "{" in text and _CacheInfo.is_on_servers(self._cache):

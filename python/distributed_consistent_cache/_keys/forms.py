@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 # Modules whose classes have a repr that is the same in every process, and differs between different values.
 PLAIN_MODULES: Final = frozenset({"datetime", "decimal", "fractions", "ipaddress", "uuid", "zoneinfo"})
-TIMES: Final = (datetime.date, datetime.time, datetime.timedelta)
+TIMES: Final[tuple[type, ...]] = (datetime.date, datetime.time, datetime.timedelta)
 
 
 class Form(NamedTuple):

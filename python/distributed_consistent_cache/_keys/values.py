@@ -174,7 +174,8 @@ class _Writer:
         if form.write is not None:
             return form.write(value)
         if form.declared_fields is not None and _is_described_by_fields(value, form.fields):
-            return f"{form.name}({', '.join([f'{name}={text(getattr(value, name))}' for name in form.compared_fields])})"
+            inner = ", ".join([f"{name}={text(getattr(value, name))}" for name in form.compared_fields])
+            return f"{form.name}({inner})"
         if issubclass(cls, tuple):
             # Include the field names: the row classes of different queries may share one name.
             inner = ", ".join([text(item) for item in value])

@@ -120,7 +120,9 @@ def may_be_native(driver: Driver, key: str) -> bool:
     """Record a change that depends on a key's value, and return whether the native call may make it."""
     if view.note_swap(driver.cache, key) is not None:
         return False
-    return _CacheInfo.is_on_servers(driver.cache) or not (overrides_swaps(driver.cache) or overrides_swaps(driver.target))
+    return _CacheInfo.is_on_servers(driver.cache) or not (
+        overrides_swaps(driver.cache) or overrides_swaps(driver.target)
+    )
 
 
 async def add(

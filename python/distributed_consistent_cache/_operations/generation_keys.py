@@ -213,8 +213,11 @@ async def _clear_tags(driver: Driver, keys: list[str]) -> None:
             await overwrite(driver, key, CLEARED)
 
 
-async def tag_stamps(driver: Driver, tags: Iterable[str]) -> dict[str, _TagStamp]:
-    """Return each tag's stamp, in few round trips. A tag whose generation key cannot be stored is left out."""
+async def tag_stamps(driver: Driver, tags: Iterable[str], *, are_known: bool = False) -> dict[str, _TagStamp]:
+    """Return each tag's stamp, in few round trips. A tag whose generation key cannot be stored is left out.
+
+    are_known: the generation keys probably exist. They are then only read, which also fills the near cache.
+    """
     keys = {tag: tag_key(tag) for tag in tags}
     stamps: dict[str, _TagStamp] = {}
     for key in keys.values():
@@ -225,7 +228,7 @@ async def tag_stamps(driver: Driver, tags: Iterable[str]) -> dict[str, _TagStamp
 
     for part in single_trip.in_parts([key for key in keys.values() if key not in stamps]):
         # The read at the end finds the keys that another caller has just created.
-        for step in _add_on_server, _read, _create, _read:
+        for step in (_read, _create, _read) if are_known else (_add_on_server, _read, _create, _read):
             if unknown := [key for key in part if key not in stamps]:
                 # These calls are outside any transaction.
                 with contextlib.suppress(CacheError), suspended(), uncounted():

@@ -114,7 +114,9 @@ def namespace_key(outer_prefix: str, name: str) -> str:
 def known_path(cache: Cache[Any], names: tuple[str, ...], ttl: Any) -> Path | None:
     """Return the last result of `find_path` if it is still current, and its keys outlive a value with this TTL."""
     path: Path | None = singleflight_of(cache).paths.get(names)
-    if path and _DependencyOps.are_lasting(cache, path.generation_keys, path.timestamps, ttl, generation_keys.MARGIN_MS):
+    if path and _DependencyOps.are_lasting(
+        cache, path.generation_keys, path.timestamps, ttl, generation_keys.MARGIN_MS
+    ):
         return path
     return None
 
@@ -273,7 +275,9 @@ async def _clear_again(key: str, prefix: str, driver: Driver, unless: str | None
     return f"{prefix.rsplit(':', 2)[0]}:{generation}:"
 
 
-async def _read(driver: Driver, key: str, purpose: Purpose, found: tuple[Any, int] | None, value_seconds: float) -> tuple[Any, int]:
+async def _read(
+    driver: Driver, key: str, purpose: Purpose, found: tuple[Any, int] | None, value_seconds: float
+) -> tuple[Any, int]:
     """Return a namespace's generation and its timestamp. Except for a read, a missing one is created."""
     try:
         found = found or await driver.get_uncounted(key)
@@ -291,7 +295,9 @@ async def _read(driver: Driver, key: str, purpose: Purpose, found: tuple[Any, in
         found = None, -1
 
     if found[1] < 0 and purpose is not Purpose.READ:
-        ttl = max(generation_keys.new_seconds(driver.cache), generation_keys.ttl_outlasting(driver.cache, value_seconds))
+        ttl = max(
+            generation_keys.new_seconds(driver.cache), generation_keys.ttl_outlasting(driver.cache, value_seconds)
+        )
         await driver.compare_and_put(key, _FIRST + new_generation()[1:], -1, ttl, None)
         found = await driver.get_uncounted(key)
         if found[1] < 0:

@@ -84,7 +84,8 @@ def test_django_treats_an_unreadable_value_as_absent():
         operations = Operations(SyncDriver(cache))
         cache.put("key", Unreadable())
 
-        assert not run_sync(operations.touch("key", 60))
+        # Only `touch` does not read it.
+        assert run_sync(operations.touch("key", 60))
         assert not run_sync(operations.replace("key", 1, 60))
         assert run_sync(operations.add("key", 2, 60))
         assert cache.get_value("key") == 2

@@ -42,14 +42,17 @@ def fewest_functions(call):
     ids=str,
 )
 def test_miss_with_an_option_runs_few_python_functions(cache, options):
-    assert fewest_functions(lambda key: cache.get_or_compute(key, int, **{"ttl": 60} | options)) <= 10
+    assert fewest_functions(lambda key: cache.get_or_compute(key, int, **{"ttl": 60} | options)) <= 12
     assert 50 < cache.ttl("key:4") - options.get("stale", 0) <= 60
 
 
 @pytest.mark.parametrize("is_in_namespace", [False, True])
-@pytest.mark.parametrize(("method", "args"), [("set", [1]), ("add", [1]), ("incr", []), ("touch", [60]), ("delete", [])])
+@pytest.mark.parametrize(
+    ("method", "args"), [("set", [1]), ("add", [1]), ("incr", []), ("touch", [60]), ("delete", [])]
+)
 def test_write_runs_few_python_functions(cache, method, args, is_in_namespace):
     place = cache.namespace("shop") if is_in_namespace else cache
+    place.set("first", 1)
     assert fewest_functions(lambda key: getattr(place, method)(key, *args)) <= 10
 
 

@@ -143,7 +143,7 @@ def test_delete_and_touch_do_not_unpickle(backend, call):
     assert RUNS["unpickle"] == 0
 
 
-@pytest.mark.parametrize("timeout", ["300", " 300\n", b"300", "300.0"])
+@pytest.mark.parametrize("timeout", ["300", " 300\n", b"300", "300.0"], ids=repr)
 def test_timeout_may_be_text(backend, call, timeout):
     call("set", "touched", 1, None)
     call("touch", "touched", timeout)
