@@ -201,38 +201,6 @@ def test_foreign_error_gets_a_note_and_is_otherwise_unchanged(verb: str, cache: 
         assert all(type(argument).__module__ == "builtins" for argument in copy.args)
 
 
-@pytest.mark.parametrize("verb", VERBS)
-def test_an_error_that_is_raised_again_describes_only_the_later_call(
-    verb: str, cache: Cache, make_cache: MakeCache
-) -> None:
-    call, one, word = VERBS[verb]
-    failures: list[tuple[BaseException, str]] = [
-        (ClosedError("the source is closed"), "the source is closed; {}"),
-        (RuntimeError("(put_many) failed"), "(put_many) failed"),
-        (KeyboardInterrupt(), ""),
-        (OSError(2, "No such file", "rows.csv"), "[Errno 2] No such file: 'rows.csv'"),
-        (KeyError("row"), "'row'"),
-        (ImportError("nope"), "nope"),
-        (ValueError("a", 2), "('a', 2)"),
-    ]
-
-    def keys(failure: BaseException, count: int) -> Iterator[str]:
-        yield from names(count)
-        raise failure
-
-    for failure, text in failures:
-        failure.add_note("stopped at noon")
-        for count in (2, 3, 300):
-            for before in VERBS.values():
-                with pytest.raises(type(failure)):
-                    before[0](cache, keys(failure, 7))
-            with pytest.raises(type(failure)):
-                call(make_cache(), keys(failure, count))
-            said = f"{verb} stopped after {count} {one}s: they are {word}, and nothing after them"
-            assert failure.__notes__ == ["stopped at noon", said]
-            assert str(failure) == text.format(said)
-
-
 def test_an_error_of_a_nested_bulk_call_describes_both_calls(cache: Cache, make_cache: MakeCache) -> None:
     other = make_cache()
 

@@ -1,11 +1,10 @@
-"""The previous release follows changes of zones. They are refused beside 0.5.0, which they would lock out."""
+"""The previous release follows changes of zones."""
 
 import json
 
 import pytest
 
 from support.connecting import wait_until_live
-from support.helpers import wait_until
 from support.in_process import dccache
 from support.zones import ZonedServers
 
@@ -25,30 +24,6 @@ def run(fleet, *arguments):
 
 def formats(fleet):
     return {server.ask("GET", "dcc:~ring").split()[1] for server in fleet.servers}
-
-
-def test_a_change_is_refused_while_a_summary_of_0_5_is_on_the_servers(start_server):
-    fleet = ZonedServers(start_server, "abc")
-
-    with Worker(OLD, fleet.servers) as old:
-        old.sees("cache.sync().converged", True)
-        old("cache.get('key')")
-        wait_until(lambda: any(server.ask("KEYS", "dcc:~report:*") for server in fleet.servers))
-
-    # The summaries of both releases have the same format.
-    for server in fleet.servers:
-        for name in server.ask("KEYS", "dcc:~report:*"):
-            words = server.ask("HGETALL", name)
-            server.ask("HSET", name, *(word.replace(b'"0.7.0"', b'"0.5.0"') for word in words))
-
-    for change in (("zones", *LABELS), ("replicas", "3")):
-        code, fields = run(fleet, *change)
-        assert (code, fields["old_releases"]) == (1, ["0.5.0"])
-        assert "Workers of 0.5.0" in fields["error"]
-    assert formats(fleet) == {b"1"}
-
-    assert run(fleet, "zones", *LABELS, "--force")[0] == 0
-    assert formats(fleet) == {b"2"}
 
 
 @pytest.mark.slow

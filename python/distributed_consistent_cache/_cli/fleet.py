@@ -71,7 +71,7 @@ _ALL_HELP: Final = "cover every cache on the servers, in any database; ids are t
 _NEW_SERVER_HELP: Final = "the new server, with ?zone=NAME if the fleet has zones; it uses the same login as the others"
 _FORCE_HELP: Final[Mapping[str, str]] = {
     "add": "treat down servers as gone for good, and go on without a majority. As in `zones`, also accept an uneven "
-    "load, and lock out workers of 0.5.0",
+    "load",
     "remove": "treat down servers as gone for good: go on without a majority, and give up the removed server's keys",
 }
 

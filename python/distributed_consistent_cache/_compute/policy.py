@@ -60,9 +60,10 @@ def seconds_or_zero(name: str, duration: Any) -> float:
 
 def _has_passed(duration: Any) -> bool:
     """Return whether a number or a timedelta is below 0."""
-    if isinstance(duration, timedelta):
-        return duration < timedelta(0)
-    return hasattr(duration, "__float__") and float(duration) < 0
+    try:
+        return bool(duration < (timedelta(0) if isinstance(duration, timedelta) else 0))
+    except (TypeError, ValueError, ArithmeticError):
+        return False
 
 
 def _check_background(background: Any, *, has_refresh: bool) -> None:

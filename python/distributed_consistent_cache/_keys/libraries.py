@@ -23,8 +23,7 @@ if TYPE_CHECKING:
 def _pydantic_model(model: Any) -> object:
     cls = type(model)
     parts: tuple[Any, ...]
-    if hasattr(cls, "model_fields"):
-        fields = cls.model_fields
+    if (fields := getattr(cls, "model_fields", None)) is not None:
         fields_set = model.model_fields_set
         values = {name: getattr(model, name, ...) for name in fields}
         parts = values, model.__pydantic_extra__ or None, model.__pydantic_private__ or None

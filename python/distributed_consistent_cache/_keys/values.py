@@ -48,7 +48,9 @@ def text_of(value: Any) -> str:
     """Return the key text of a value. Raises UnkeyableError if instances of its class cannot be told apart."""
     cls = type(value)
     form = known_forms.get(id(cls))
-    if form is not None and form.write is not None and len(text := form.write(value)) <= _WRITTEN_CHARS_MAX:
+    # A class may get a `__cache_key__` after its first use.
+    write = form.write if form is not None and not hasattr(value, "__cache_key__") else None
+    if write is not None and len(text := write(value)) <= _WRITTEN_CHARS_MAX:
         return text
 
     try:

@@ -57,7 +57,7 @@ async def record_deletes(driver: Driver, keys: list[str], releases: list[bool]) 
 
 def may_delete(driver: Driver, keys: list[Any]) -> bool:
     """Return whether `delete` may stand in for `remove` or `remove_many`. Those stop at an invalid key."""
-    if overrides_removes(driver.target) or overrides_removes(driver.cache):
+    if overrides_removes(driver.cache) or (driver.target is not driver.cache and overrides_removes(driver.target)):
         return False
     return len(keys) == 1 or (0 < len(keys) <= _KEYS_MAX and all(map(is_key, keys)))
 

@@ -85,9 +85,10 @@ class Cache(BaseCache):
         """The underlying `Cache`, for `stats()`, `metrics()` or `serve()`."""
         return self._shared.cache()
 
-    def _ttl(self, timeout: int | timedelta | None) -> float:
+    def _ttl(self, timeout: int | timedelta | str | bytes | None) -> float:
         """Convert a timeout to a TTL in seconds. In cachelib, 0 means no expiry and a negative one expires at once."""
-        seconds = seconds_of(self._normalize_timeout(timeout))
+        # Newer versions of cachelib refuse text.
+        seconds = seconds_of(timeout if isinstance(timeout, str | bytes) else self._normalize_timeout(timeout))
         return max(as_ttl(seconds or None), 0.001)
 
     def get(self, key: str) -> Any:

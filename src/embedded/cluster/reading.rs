@@ -119,7 +119,7 @@ impl<R: Runtime> Cluster<R> {
 
     /// Completes and counts a read that the first owner's reply did not settle.
     #[inline]
-    pub(super) fn finish_read(
+    fn finish_read(
         &self,
         mut get: Get,
         first: Option<(NodeId, Read)>,

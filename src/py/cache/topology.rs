@@ -291,8 +291,7 @@ impl Cache {
     /// replicas: from 1 to the number of servers.
     ///
     /// force: makes the change even if a server would hold over 1.5 times the
-    /// mean, or would be full and does not evict, or if a worker of release 0.5
-    /// is known to run, which it locks out.
+    /// mean, or would be full and does not evict.
     ///
     /// Raises ValueError for such a change without `force`, for a bad argument,
     /// under Sentinel and in a Cluster; CacheError for an in-process or local

@@ -8,12 +8,13 @@ use pyo3::prelude::*;
 use pyo3::types::{PyList, PyTuple};
 
 use super::caller::{CacheOps, Caller, Reply, hashed_keys, owned_keys, signed_timestamp};
+use super::edit_results::{IncrementOutcome, decoded, if_readable};
 use super::guarded_set::{GuardOps, deletions_of};
 use super::node_edits;
 use super::stats::Counter;
 use crate::arguments::{convert, timestamps};
 use crate::engine::Engine;
-use crate::errors::{is_serialization, raise};
+use crate::errors::raise;
 use crate::handle::Cache;
 use crate::miss::TagStamp;
 use crate::miss::fill::Fill;
@@ -37,15 +38,6 @@ use dcc_remote::client::edits::ReadOrAdded;
 use dcc_remote::client::increment::IncrementOutcome as ServerOutcome;
 use dcc_remote::protocol::record::Record;
 
-/// The result of an increment.
-#[pyclass(frozen, get_all, name = "_IncrementResult", module = "distributed_consistent_cache")]
-pub(crate) struct IncrementOutcome {
-    /// The sum, or None for a missing key that was not to be created.
-    pub(super) total: Option<i64>,
-    /// Whether another write has interfered, so that nothing was added.
-    pub(super) is_conflict: bool,
-}
-
 /// A read that takes the key's lease if it misses.
 #[pyclass(frozen, get_all, name = "_LeasedRead", module = "distributed_consistent_cache")]
 pub(crate) struct LeasedRead {
@@ -55,15 +47,6 @@ pub(crate) struct LeasedRead {
     pub(crate) fill: Option<Py<Fill>>,
 }
 
-pub(super) fn decoded<'py>(
-    cache: &Bound<'py, Cache>,
-    key: Key<'_>,
-    fetched: FetchedValue,
-) -> PyResult<Bound<'py, PyAny>> {
-    let handle = cache.get().handle()?;
-    handle.format.decode(cache.py(), handle.unpacker(), fetched, key)
-}
-
 fn value_of<'py>(cache: &Bound<'py, Cache>, key: &[u8], record: &Record<'_>) -> PyResult<Bound<'py, PyAny>> {
     let read = Read {
         known: Known::Live(record.header.version),
@@ -71,14 +54,6 @@ fn value_of<'py>(cache: &Bound<'py, Cache>, key: &[u8], record: &Record<'_>) -> 
     };
     let value = BorrowedValue::Locked(Value::stored(&record.value, record.header.form));
     decoded(cache, Key::new(key).map_err(raise)?, FetchedValue::keep(read, value))
-}
-
-/// The result of a decoding, or `None` if the value cannot be verified or unpickled.
-pub(super) fn if_readable<T>(py: Python<'_>, result: PyResult<T>) -> PyResult<Option<T>> {
-    match result {
-        Err(error) if is_serialization(py, &error) => Ok(None),
-        result => result.map(Some),
-    }
 }
 
 /// Serializes a value for a call that may outlive it.

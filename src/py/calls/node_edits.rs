@@ -5,7 +5,7 @@ use pyo3::prelude::*;
 use pyo3::types::PyInt;
 
 use super::caller::Reply;
-use super::edits::{IncrementOutcome, decoded, if_readable};
+use super::edit_results::{IncrementOutcome, decoded, if_readable};
 use super::nodes;
 use super::put::finish_put;
 use super::stats::Counter;

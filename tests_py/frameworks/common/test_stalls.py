@@ -394,7 +394,12 @@ def test_server_that_fails_again_after_its_return_causes_no_false_miss(
         with outages.pop() if outages else contextlib.nullcontext():
             return await usual_read(*args, **options)
 
+    def first_read_in_outage(key, first_read=cache._read):
+        with outages.pop():
+            return first_read(key)
+
     monkeypatch.setattr(SyncDriver, read, read_in_outage)
+    monkeypatch.setattr(cache, "_read", first_read_in_outage)
     assert getattr(cache, method)("version") is expected
     assert not outages
 

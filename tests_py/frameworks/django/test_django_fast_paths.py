@@ -6,6 +6,7 @@ import functools
 import os
 import sys
 import uuid
+from decimal import Decimal
 
 import django
 import pytest
@@ -153,6 +154,13 @@ def test_timeout_may_be_text(backend, call, timeout):
     call("set_many", {"many": 1}, timeout)
 
     assert all(200 < backend.ttl(key) <= 300 for key in ("touched", "set", "added", "computed", "many"))
+
+
+@pytest.mark.parametrize("milliseconds", [300_000, "300000", Decimal(300_000)], ids=repr)
+def test_pexpire_takes_milliseconds_of_any_type(backend, milliseconds):
+    backend.set("key", 1, None)
+    assert backend.pexpire("key", milliseconds)
+    assert 200 < backend.ttl("key") <= 300
 
 
 def test_timeout_that_is_no_number_changes_nothing(backend, call):

@@ -166,7 +166,8 @@ CALLS = {
     "xx": (lambda cache: cache.set("key", 2, xx=True), False),
     "get_or_set": (lambda cache: (cache.get_or_set("key", 2), cache.get("key")), (2, 2)),
     # As on Redis, `touch` and `delete` do not read the value.
-    "touch": (lambda cache: (cache.touch("key"), cache.expire("key", 5), cache.persist("key")), (True,) * 3),
+    "touch": (lambda cache: (cache.touch("key"), cache.expire("key", 5)), (True, True)),
+    "persist": (lambda cache: cache.persist("key"), False),
     "ttl": (lambda cache: cache.ttl("key"), 0),
     "keys": (lambda cache: cache.keys("*"), []),
     "incr": (incr_error, "Key 'key' not found"),

@@ -78,6 +78,20 @@ def test_a_timeout_of_0_never_expires_and_a_negative_one_has_expired() -> None:
     assert cache.get_dict("ever", "ended") == {"ever": 1, "ended": None}
 
 
+@pytest.mark.parametrize("timeout", ["300", b"300"], ids=repr)
+def test_timeout_may_be_text(timeout):
+    clock = ManualClock()
+    cache = Cache(f"text of {type(timeout).__name__}", clock=clock)
+    assert cache.set("set", 1, timeout)
+    assert cache.add("added", 1, timeout)
+    cache.set_many({"many": 1}, timeout)
+
+    clock.advance(299)
+    assert cache.get_many("set", "added", "many") == [1] * 3
+    clock.advance(2)
+    assert cache.get_many("set", "added", "many") == [None] * 3
+
+
 def test_oversized_value_deletes_the_old_value() -> None:
     cache = Cache("little", node_capacity="1MiB")
     assert cache.set("key", "small")

@@ -5,10 +5,11 @@ from __future__ import annotations
 import functools
 import time
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, SupportsFloat
 
 from django.utils.module_loading import import_string
 
+from .._shared import seconds_of
 from .._web_request import changes_data
 from ._call_runner import _CallRunner
 from ._full_keys import _FullKeys
@@ -55,7 +56,8 @@ class _RedisExtensions(_FullKeys, _CallRunner):
 
     def pexpire(self, key: str, timeout: Any, version: int | None = None) -> bool:
         """Like `expire`, in milliseconds."""
-        return self.touch(key, timeout / 1000 if isinstance(timeout, int | float) else timeout, version)
+        is_number = isinstance(timeout, str | bytes | SupportsFloat)
+        return self.touch(key, (seconds_of(timeout) or 0) / 1000 if is_number else timeout, version)
 
     def expire_at(self, key: str, when: float | datetime, version: int | None = None) -> bool:
         """Like `expire`, with a datetime or a Unix time in seconds."""
