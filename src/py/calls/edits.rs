@@ -8,9 +8,9 @@ use pyo3::prelude::*;
 use pyo3::types::{PyList, PyTuple};
 
 use super::caller::{CacheOps, Caller, Reply, hashed_keys, owned_keys, signed_timestamp};
-use super::edit_results::{IncrementOutcome, decoded, if_readable};
 use super::guarded_set::{GuardOps, deletions_of};
 use super::node_edits;
+use super::results::{IncrementOutcome, decoded, if_readable};
 use super::stats::Counter;
 use crate::arguments::{convert, timestamps};
 use crate::engine::Engine;

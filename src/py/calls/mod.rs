@@ -7,7 +7,6 @@
 mod batches;
 pub(crate) mod caller;
 mod deployment;
-mod edit_results;
 pub(crate) mod edits;
 mod get;
 mod guarded_set;
@@ -17,6 +16,7 @@ mod node_edits;
 pub(crate) mod nodes;
 mod put;
 mod remove;
+mod results;
 mod scans;
 mod servers;
 mod stalls;
@@ -34,7 +34,7 @@ pub(crate) fn add_to(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<deployment::Deployment>()?;
     module.add_class::<deployment::Endpoint>()?;
     module.add_class::<edits::EditOps>()?;
-    module.add_class::<edit_results::IncrementOutcome>()?;
+    module.add_class::<results::IncrementOutcome>()?;
     module.add_class::<edits::LeasedRead>()?;
     module.add_class::<guarded_set::GuardOps>()?;
     module.add_class::<guarded_set::LastWrite>()?;

@@ -5,9 +5,8 @@ use pyo3::prelude::*;
 use pyo3::types::PyInt;
 
 use super::caller::Reply;
-use super::edit_results::{IncrementOutcome, decoded, if_readable};
 use super::nodes;
-use super::put::finish_put;
+use super::results::{IncrementOutcome, decoded, finish_put, if_readable};
 use super::stats::Counter;
 use crate::arguments::stamp::Stamp;
 use crate::errors::raise_from;

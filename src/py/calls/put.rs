@@ -9,9 +9,9 @@ use super::batches;
 use super::caller::{CacheOps, Caller, Reply, on_nodes_releasing_if};
 use super::edits::add_on_servers;
 use super::nodes::{self, WriteRoute};
+use super::results::finish_put;
 use crate::arguments::convert;
 use crate::arguments::stamp::{OwnedPut, Stamp};
-use crate::arguments::timestamps;
 use crate::bulk::put_many::{Writes, put_many};
 use crate::engine::Engine;
 use crate::errors::{raise, raise_from};
@@ -25,7 +25,6 @@ use dcc_core::model::key::Key;
 use dcc_core::model::lifetime::Ttl;
 use dcc_core::model::version::Timestamp;
 use dcc_core::model::write::Condition;
-use dcc_core::store::retry::Written;
 use dcc_core::store::{Store, compare};
 use dcc_core::system::block_on::block_on;
 use dcc_core::telemetry::counters::Call;
@@ -55,16 +54,6 @@ struct ConditionalItem<'py>(
     Bound<'py, PyAny>,
     Option<Bound<'py, PyAny>>,
 );
-
-/// Converts the result of a put's write.
-#[inline]
-pub(super) fn finish_put(py: Python<'_>, store: &dyn Store, key: Key<'_>, written: Written, warns: bool) -> Reply {
-    if warns {
-        timestamps::warn_if_rejected(py, store, key, &written)?;
-        timestamps::warn_if_units_mixed(py, store, key, written.0)?;
-    }
-    written.0.outcome.newest.into_py_any(py)
-}
 
 impl<'a, 'py> Put<'a, 'py> {
     /// An unconditional put.

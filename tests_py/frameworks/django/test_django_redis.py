@@ -165,7 +165,7 @@ CALLS = {
     "nx": (lambda cache: cache.set("key", 2, nx=True), True),
     "xx": (lambda cache: cache.set("key", 2, xx=True), False),
     "get_or_set": (lambda cache: (cache.get_or_set("key", 2), cache.get("key")), (2, 2)),
-    # As on Redis, `touch` and `delete` do not read the value.
+    # As on Redis, `touch` and the deletes do not read the value.
     "touch": (lambda cache: (cache.touch("key"), cache.expire("key", 5)), (True, True)),
     "persist": (lambda cache: cache.persist("key"), False),
     "ttl": (lambda cache: cache.ttl("key"), 0),
@@ -173,7 +173,7 @@ CALLS = {
     "incr": (incr_error, "Key 'key' not found"),
     "incr from 0": (lambda cache: cache.incr("key", ignore_key_check=True), 1),
     "delete": (lambda cache: (cache.delete("key"), len(cache.cache)), (True, 0)),
-    "delete_pattern": (lambda cache: (cache.delete_pattern("*"), len(cache.cache)), (0, 0)),
+    "delete_pattern": (lambda cache: (cache.delete_pattern("*"), len(cache.cache)), (1, 0)),
 }
 
 
