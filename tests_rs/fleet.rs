@@ -12,7 +12,7 @@ use distributed_consistent_cache::model::version::{Timestamp, Version};
 use distributed_consistent_cache::model::write::{Condition, Write};
 use distributed_consistent_cache::remote::backend::{Backend, Lookup, Settings, WriteKind, WriteOptions, WriteOutcome};
 use distributed_consistent_cache::remote::client::Client;
-use distributed_consistent_cache::remote::fleet::topology::Topology;
+use distributed_consistent_cache::remote::fleet::membership::topology::Topology;
 use distributed_consistent_cache::remote::protocol::member::State;
 use distributed_consistent_cache::remote::protocol::record::{Header, Record};
 use distributed_consistent_cache::remote::protocol::request::{PutRequest, Request, Response};

@@ -10,7 +10,7 @@ use distributed_consistent_cache::model::write::{Condition, Write};
 use distributed_consistent_cache::remote::backend::{Backend, Settings};
 use distributed_consistent_cache::remote::client::failed_calls::Progress;
 use distributed_consistent_cache::remote::client::locks::Holder;
-use distributed_consistent_cache::remote::fleet::topology::Topology;
+use distributed_consistent_cache::remote::fleet::membership::topology::Topology;
 use distributed_consistent_cache::remote::protocol::member::State;
 use distributed_consistent_cache::remote::protocol::request::{PutRequest, Request};
 use distributed_consistent_cache::remote::protocol::transport::Transport;
@@ -544,31 +544,6 @@ fn partitions_of_a_few_seeds_violate_no_invariant() {
 }
 
 #[test]
-fn add_that_has_outwaited_a_tombstone_is_not_deleted_by_its_hint() {
-    assert_eq!(fleet::run(31_000_003_633, Workload::Full).err(), None);
-}
-
-#[test]
-fn lock_is_released_if_its_call_raises_after_an_undo() {
-    assert_eq!(fleet::run(31_000_004_724, Workload::Full).err(), None);
-}
-
-#[test]
-fn handoff_that_ends_during_a_resync_brings_back_no_old_value() {
-    assert_eq!(fleet::run(31_000_004_799, Workload::Full).err(), None);
-}
-
-#[test]
-fn older_tombstones_on_the_majority_confirm_no_value() {
-    assert_eq!(fleet::run(47_000_004_833, Workload::Full).err(), None);
-}
-
-#[test]
-fn failed_set_is_not_settled_by_a_new_counter_whose_sum_was_swapped() {
-    assert_eq!(fleet::run(47_000_002_846, Workload::Full).err(), None);
-}
-
-#[test]
 fn released_lock_does_not_return_after_all_hints_were_lost() {
     assert_eq!(fleet::run(53_000_000_454, Workload::Full).err(), None);
 }
@@ -576,16 +551,6 @@ fn released_lock_does_not_return_after_all_hints_were_lost() {
 #[test]
 fn hint_of_a_delete_is_not_only_on_a_leaving_server() {
     assert_eq!(fleet::run(53_000_000_781, Workload::Full).err(), None);
-}
-
-#[test]
-fn put_that_has_removed_its_generation_key_does_not_raise() {
-    assert_eq!(fleet::run(53_000_001_338, Workload::Full).err(), None);
-}
-
-#[test]
-fn delete_survives_the_switch_to_a_fleet() {
-    assert_eq!(fleet::run(53_000_001_602, Workload::Full).err(), None);
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use distributed_consistent_cache::Error;
 use distributed_consistent_cache::remote::backend::{Backend, Settings};
 use distributed_consistent_cache::remote::client::Client;
-use distributed_consistent_cache::remote::fleet::topology::Topology;
+use distributed_consistent_cache::remote::fleet::membership::topology::Topology;
 use distributed_consistent_cache::remote::protocol::member::Consent;
 use distributed_consistent_cache::remote::protocol::transport::Transport;
 use distributed_consistent_cache::remote::selection::SelectedBackend;

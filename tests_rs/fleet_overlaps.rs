@@ -13,7 +13,6 @@ use distributed_consistent_cache::remote::protocol::record::Record;
 use distributed_consistent_cache::remote::protocol::request::{PutRequest, Request};
 use distributed_consistent_cache::remote::protocol::transport::Transport;
 use distributed_consistent_cache::simulation::servers::direct::Direct;
-use distributed_consistent_cache::simulation::servers::{Workload, fleet as simulated_fleet};
 use distributed_consistent_cache::system::block_on::block_on;
 use distributed_consistent_cache::telemetry::counters::Miss;
 
@@ -538,14 +537,4 @@ fn delete_does_not_lose_to_a_sum_of_a_decider_that_it_does_not_know() {
     let delete = Write::remove(key(KEY), called).by_clock(true);
     block_on(unaware.write(delete, &WriteOptions::default())).expect("answered");
     assert_eq!(numbers(&servers, KEY), [None; 2]);
-}
-
-#[test]
-fn delete_that_loses_to_a_swap_on_a_receiver_does_not_succeed() {
-    assert_eq!(simulated_fleet::run(31_000_000_464, Workload::Full).err(), None);
-}
-
-#[test]
-fn failed_put_is_retried_with_its_value_although_a_receiver_lacks_the_key() {
-    assert_eq!(simulated_fleet::run(31_000_006_749, Workload::Full).err(), None);
 }

@@ -15,7 +15,7 @@ use distributed_consistent_cache::model::write::{Condition, Write};
 use distributed_consistent_cache::remote::backend::{Backend, Lookup, Settings, WriteOptions};
 use distributed_consistent_cache::remote::client::Client;
 use distributed_consistent_cache::remote::connect::Options;
-use distributed_consistent_cache::remote::fleet::topology::Topology;
+use distributed_consistent_cache::remote::fleet::membership::topology::Topology;
 use distributed_consistent_cache::remote::protocol::budget::{Reservation, Term};
 use distributed_consistent_cache::remote::protocol::durability::{Checkpoint, EpochReport, StoredEpoch};
 use distributed_consistent_cache::remote::protocol::edit::{Change, Claim, Edit, IfMissing};

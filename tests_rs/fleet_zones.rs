@@ -11,7 +11,7 @@ use distributed_consistent_cache::remote::backend::placement::Placement;
 use distributed_consistent_cache::remote::backend::{Backend, Lookup, Settings, WriteOptions};
 use distributed_consistent_cache::remote::client::Client;
 use distributed_consistent_cache::remote::client::key_scan::KeyScan;
-use distributed_consistent_cache::remote::fleet::topology::Topology;
+use distributed_consistent_cache::remote::fleet::membership::topology::Topology;
 use distributed_consistent_cache::remote::protocol::member::Consent;
 use distributed_consistent_cache::remote::protocol::transport::Transport;
 use distributed_consistent_cache::remote::selection::SelectedBackend;

@@ -7,7 +7,7 @@
 #![no_main]
 
 use distributed_consistent_cache::model::hash::digest;
-use distributed_consistent_cache::remote::fleet::topology::Topology;
+use distributed_consistent_cache::remote::fleet::membership::topology::Topology;
 use distributed_consistent_cache::remote::protocol::record::Record;
 use libfuzzer_sys::fuzz_target;
 

@@ -17,7 +17,6 @@ mod cache;
 mod calls;
 mod engine;
 mod errors;
-mod handle;
 mod hit;
 mod miss;
 mod pickle;
@@ -55,7 +54,7 @@ fn _core(module: &Bound<'_, PyModule>) -> PyResult<()> {
     runners::asyncio::add_to(module)?;
     module.add_class::<admin::servers::PublishedSummary>()?;
     module.add_class::<arguments::credentials::CredentialSlot>()?;
-    module.add_class::<handle::Cache>()?;
+    module.add_class::<cache::Cache>()?;
     module.add_class::<bulk::key_iterator::KeyIterator>()?;
     module.add_class::<hit::memo::BoundMemo>()?;
     module.add_class::<hit::memo::Memo>()?;

@@ -5,8 +5,8 @@ use std::time::Instant;
 
 use pyo3::prelude::*;
 
+use super::cache::Cache;
 use super::engine::Engine;
-use super::handle::Cache;
 use super::pickle::plain::probes::ProbeModel;
 use super::runtime::native::WithoutGil;
 use super::views::table;

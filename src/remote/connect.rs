@@ -8,7 +8,7 @@ use super::backend::{Backend, HEARTBEAT_MS, OnDataLoss, Settings, Shared};
 use super::deployment::{Config, Deployment, Seeds};
 use super::engine::{Expectations, Servers};
 use super::fleet::Fleet;
-use super::fleet::topology::Topology;
+use super::fleet::membership::topology::Topology;
 use super::protocol::keyspace::Keyspace;
 use super::protocol::member::State;
 use super::reports::publisher::Reporting;

@@ -5,10 +5,10 @@ use pyo3::types::PyTuple;
 use pyo3::{PyTraverseError, PyVisit};
 
 use crate::arguments::convert;
+use crate::cache::{Cache, miss};
 use crate::calls::nodes::{WriteRoute, put, remove};
 use crate::engine::Engine;
 use crate::errors::raise;
-use crate::handle::{Cache, miss};
 use crate::pickle::decode::{FetchedValue, hit};
 use crate::runners::green::wait_for;
 use crate::runtime::gil::KeepingGil;

@@ -4,9 +4,9 @@ use pyo3::prelude::*;
 use pyo3::types::{PyMapping, PyString};
 
 use crate::arguments::convert;
+use crate::cache::Cache;
 use crate::engine::Engine;
 use crate::errors::{placement_needs_fleet, raise};
-use crate::handle::Cache;
 use crate::runtime::unwinding::Run;
 use dcc_core::model::ids::NODES_MAX;
 use dcc_remote::engine::Servers;

@@ -7,8 +7,8 @@ use pyo3::types::{IntoPyDict, PyDict};
 
 use crate::arguments::connect::{Arguments, connect, parse_options, parse_url_texts};
 use crate::arguments::convert::{self, Given};
+use crate::cache::Cache;
 use crate::errors::{raise, raise_with_message};
-use crate::handle::Cache;
 use crate::runtime::interrupts::{interruptible, with_signals_and_callback};
 use crate::runtime::native::WithoutGil;
 use crate::runtime::unwinding::Run;

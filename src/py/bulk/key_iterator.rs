@@ -13,9 +13,9 @@ use pyo3::prelude::*;
 use pyo3::types::PyString;
 use pyo3::{PyTraverseError, PyVisit};
 
+use crate::cache::Cache;
 use crate::engine::Engine;
 use crate::errors::raise;
-use crate::handle::Cache;
 use crate::runners::green::{hub_sleep, wait_and_catch, wait_for};
 use crate::runtime::native::WithoutGil;
 use crate::runtime::unwinding::Run;

@@ -5,8 +5,8 @@ use std::sync::{PoisonError, RwLock};
 use pyo3::exceptions::PyImportError;
 use pyo3::prelude::*;
 
+use super::Cache;
 use crate::calls::caller::Reply;
-use crate::handle::Cache;
 use crate::runtime::unwinding::Run;
 
 /// `_core.pyi` has their types.

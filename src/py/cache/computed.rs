@@ -6,8 +6,8 @@ use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyString, PyTuple};
 
 use super::callbacks::callbacks;
+use super::{Cache, TransactionHooks};
 use crate::arguments::convert::Given;
-use crate::handle::{Cache, TransactionHooks};
 use crate::hit::generations::SeenGenerations;
 use crate::hit::read_through::{Freshness, NoHit, ReadThrough, is_verified};
 use crate::miss::{BlockingMiss, CallTags, MissOutcome, Recipe, plain_tags};

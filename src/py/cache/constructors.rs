@@ -7,13 +7,13 @@ use pyo3::exceptions::{PyTypeError, PyValueError};
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyList, PyString, PyTuple};
 
+use super::Cache;
 use crate::arguments::connect::{Arguments, connect, connect_locally};
 use crate::arguments::convert::{self, Given};
 use crate::arguments::settings::parse_settings;
 use crate::arguments::timestamps;
 use crate::engine::Engine;
 use crate::errors::raise;
-use crate::handle::Cache;
 use crate::pickle::format::Format;
 use crate::runtime::package::PackageModule;
 use crate::runtime::unwinding::Run;

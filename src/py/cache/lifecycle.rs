@@ -7,10 +7,10 @@ use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
 use pyo3::{PyTraverseError, PyVisit};
 
+use super::Cache;
 use crate::arguments::convert;
 use crate::engine::Engine;
 use crate::errors::raise;
-use crate::handle::Cache;
 use crate::runtime::interrupts::interruptible;
 use crate::runtime::native::WithoutGil;
 use crate::runtime::process;

@@ -3,11 +3,11 @@
 use pyo3::prelude::*;
 use pyo3::types::PyString;
 
+use super::Cache;
 use crate::admin::monitor::{self, ServerHandle};
 use crate::arguments::convert::{self, Given};
 use crate::arguments::settings::parse_settings;
 use crate::errors::raise;
-use crate::handle::Cache;
 use crate::runners::green::wait_for;
 use crate::runtime::interrupts::interruptible;
 use crate::runtime::native::WithoutGil;

@@ -4,13 +4,13 @@ use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyTuple};
 use pyo3::{IntoPyObjectExt, ffi};
 
+use super::Cache;
 use super::callbacks::callbacks;
 use crate::arguments::convert;
 use crate::arguments::timestamps::seconds_left;
 use crate::calls::caller::{CacheOps, Reply};
 use crate::engine::Engine;
 use crate::errors::raise;
-use crate::handle::Cache;
 use crate::hit::lookup::{Lookup, Options, Reader};
 use crate::runtime::once::{Once, intern};
 use crate::runtime::unwinding::Run;

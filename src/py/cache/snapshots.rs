@@ -6,8 +6,8 @@ use crate::admin::snapshot;
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyType};
 
+use super::Cache;
 use crate::admin::snapshot::{RestoreReport, SaveReport};
-use crate::handle::Cache;
 use crate::runtime::unwinding::Run;
 
 #[pymethods]

@@ -3,6 +3,7 @@
 use pyo3::prelude::*;
 use pyo3::types::{PyList, PyString};
 
+use super::Cache;
 use crate::admin::node::NodeHandle;
 use crate::admin::placement::parse_placement;
 use crate::admin::servers::change_members;
@@ -10,7 +11,6 @@ use crate::arguments::connect::local_capacity;
 use crate::arguments::convert::{self, Given};
 use crate::engine::Engine;
 use crate::errors::{node_needs_url, not_a_local_server, raise, with_note};
-use crate::handle::Cache;
 use crate::runners::green::wait_for;
 use crate::runtime::interrupts::{interruptible, with_signals};
 use crate::runtime::native::WithoutGil;

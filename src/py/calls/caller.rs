@@ -12,8 +12,8 @@ use pyo3::IntoPyObjectExt;
 use pyo3::prelude::*;
 
 use crate::arguments::convert;
+use crate::cache::Cache;
 use crate::errors::{raise, raise_from};
-use crate::handle::Cache;
 use crate::runners::asyncio::executor::LoopExecutor;
 use crate::runners::asyncio::pending::{LatencyTimer, begin};
 use crate::runners::green::wait_for;

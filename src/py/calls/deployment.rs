@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use pyo3::prelude::*;
 use pyo3::types::PyString;
 
-use crate::handle::Cache;
+use crate::cache::Cache;
 use dcc_core::model::config::Quorum;
 use dcc_remote::targets::{self, Target, Verification};
 

@@ -5,8 +5,8 @@ use std::time::Duration;
 use pyo3::prelude::*;
 
 use crate::arguments::convert;
+use crate::cache::Cache;
 use crate::engine::Engine;
-use crate::handle::Cache;
 use crate::runtime::requests;
 use dcc_core::model::lifetime::Ttl;
 use dcc_core::telemetry::counters::Usage;

@@ -7,8 +7,8 @@ use pyo3::prelude::*;
 
 use super::caller::{Caller, Reply};
 use crate::arguments::{convert, timestamps};
+use crate::cache::Cache;
 use crate::engine::Engine;
-use crate::handle::Cache;
 use crate::runners::asyncio::executor::LoopExecutor;
 use crate::runtime::process;
 use crate::runtime::requests::{self, HeldLock};

@@ -5,8 +5,8 @@ use pyo3::prelude::*;
 
 use super::caller::Reply;
 use crate::arguments::timestamps;
+use crate::cache::Cache;
 use crate::errors::is_serialization;
-use crate::handle::Cache;
 use crate::pickle::decode::FetchedValue;
 use dcc_core::model::key::Key;
 use dcc_core::store::Store;

@@ -3,9 +3,9 @@
 use pyo3::prelude::*;
 
 use crate::bulk::key_iterator::KeyIterator;
+use crate::cache::Cache;
 use crate::engine::Engine;
 use crate::errors::raise;
-use crate::handle::Cache;
 use crate::runners::green::wait_for;
 use dcc_core::model::key::Key;
 use dcc_core::system::block_on::block_on;

@@ -8,7 +8,7 @@ use pyo3::prelude::*;
 use pyo3::types::PyString;
 
 use super::caller::{Caller, Reply, hashed_keys, owned_keys};
-use crate::handle::Cache;
+use crate::cache::Cache;
 use crate::runners::asyncio::executor::LoopExecutor;
 use crate::runtime::once::intern;
 use dcc_remote::backend::Backend;

@@ -4,8 +4,8 @@ use pyo3::prelude::*;
 use pyo3::types::PyString;
 
 use crate::arguments::convert;
+use crate::cache::Cache;
 use crate::engine::Engine;
-use crate::handle::Cache;
 use crate::recount::{Rejection, is_counted};
 use dcc_core::model::key::Key;
 use dcc_core::telemetry::counters::Miss;

@@ -9,8 +9,8 @@ use super::caller::{CacheOps, Caller, Reply, hashed_keys, on_nodes_releasing_if,
 use super::nodes;
 use crate::arguments::convert;
 use crate::arguments::stamp::{OwnedPut, Stamp};
+use crate::cache::Cache;
 use crate::engine::Engine;
-use crate::handle::Cache;
 use crate::miss::fill::{encoded_stamps, outlast_on_nodes};
 use crate::runners::asyncio::executor::LoopExecutor;
 use crate::runners::asyncio::pending::LatencyTimer;

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use pyo3::prelude::*;
 use pyo3::types::PyString;
 
-use crate::handle::{Cache, TransactionHooks};
+use crate::cache::{Cache, TransactionHooks};
 use crate::runtime::unwinding::call;
 
 impl Cache {

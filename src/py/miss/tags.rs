@@ -4,8 +4,8 @@ use pyo3::prelude::*;
 use pyo3::types::{PyList, PySet, PyString, PyTuple};
 
 use super::inner_calls::{UNHELD_TTL, new_generation_key};
+use crate::cache::Cache;
 use crate::errors::{is_cache_error, raise};
-use crate::handle::Cache;
 use crate::hit::lookup::Reader;
 use crate::runtime::gil::KeepingGil;
 use crate::runtime::unwinding::Run;

@@ -136,7 +136,9 @@ pub trait Backend {
     fn is_spreading_clear(&self) -> bool;
 
     /// Adds to [`Error::NoLiveNode`] which servers are unusable and why, and that the write may be retried.
-    fn with_cause(&self, error: Error) -> Error;
+    fn with_cause(&self, error: Error) -> Error {
+        error
+    }
 
     /// Refreshes what is known about the servers if it is too old to act on.
     ///

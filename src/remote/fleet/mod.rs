@@ -2,57 +2,29 @@
 //! Its rules are in `src/remote/fleet/rules.md`.
 //!
 //! ```text
-//!   read.rs, write.rs, operations.rs     calls        heartbeat.rs, repair.rs, reconcile.rs     every second
-//!   view.rs          the membership record (topology.rs, membership.rs, discovery.rs) and each member's last heartbeat
-//!   mandates.rs      one replica decides a key; disputes.rs settles a refused decision; counters.rs increments
-//!   announcements.rs with one replica, a decision and a write to its stand-in do not pass each other by
-//!   standing.rs      whether a replica's record counts, and whether it may be deleted
-//!   lock_holders.rs  reads after a lock see the previous holder's writes
-//!   quorums.rs       a minority writes nothing, and a replica that may lack a write decides nothing
-//!   fills.rs         what goes along with a computed result
-//!   handoff.rs       delivers hints
-//!   founding.rs      the first membership record; identity.rs finds addresses that lead to a wrong server
-//!   placement.rs     changes of the zones and of the number of replicas; spread.rs places replicas in different zones
-//!   recency.rs       keeps keys in use on all replicas; eviction_order.rs keeps their order through a repair
+//!   read.rs, write.rs, operations.rs     calls; batch.rs sends one message per server
+//!   view.rs          the owners of each key, and each member's last heartbeat
+//!   membership/      the list of servers, its changes, and heartbeats
+//!   decisions/       conditional writes, counters and locks
+//!   repair/          resyncs, hinted handoff, rebalances and the scrub
+//!   fills.rs         what goes along with a computed result; generation_keys.rs finds its dependents
+//!   recency.rs       keeps keys in use on all replicas
 //!   stand_ins.rs     other servers take the place of unreachable owners; latency.rs finds the slow ones
-//!   batch.rs         one message per server; contention.rs finds the keys whose writes overlap
+//!   contention.rs    finds the keys whose writes overlap
 //! ```
 
-mod announcements;
 mod batch;
 mod contention;
-mod counters;
-mod discovery;
-mod disputes;
-mod eviction_order;
+mod decisions;
 mod fills;
-mod founding;
-mod full_scan;
 mod generation_keys;
-mod handoff;
-mod heartbeat;
-mod history;
-mod identity;
 mod latency;
-mod lock_holders;
-mod mandates;
-mod membership;
+pub mod membership;
 mod operations;
-pub mod placement;
-mod quorums;
 mod read;
-mod rebalance;
 mod recency;
-mod reconcile;
 mod repair;
-mod repair_lease;
-mod resyncs;
-mod spread;
 mod stand_ins;
-mod standing;
-mod step_back;
-mod sweep;
-pub mod topology;
 pub mod view;
 mod write;
 
@@ -85,14 +57,14 @@ use dcc_core::model::key::Key;
 use dcc_core::model::lifetime::Lifetime;
 use dcc_core::model::node_set::NodeSet;
 use dcc_core::model::write::Write;
-use discovery::ForeignRecord;
 use latency::Latencies;
-use rebalance::RebalanceState;
+use membership::discovery::ForeignRecord;
+use membership::topology::Topology;
 use recency::Turnover;
 use repair::RepairState;
 pub(crate) use repair::SETTLED_MS;
-use repair_lease::LeaseState;
-use topology::Topology;
+use repair::lease::LeaseState;
+use repair::rebalance::RebalanceState;
 use view::View;
 
 /// One process's view of a fleet.
@@ -287,10 +259,6 @@ impl<T: Transport> Backend for Fleet<T> {
 
     fn is_spreading_clear(&self) -> bool {
         self.view().majority_lacks_clear()
-    }
-
-    fn with_cause(&self, error: Error) -> Error {
-        error
     }
 
     fn ready(&self) -> impl Future<Output = Result<(), Error>> {

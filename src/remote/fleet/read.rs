@@ -22,10 +22,10 @@ use smallvec::SmallVec;
 
 use super::Fleet;
 use super::batch::{FanOut, ReplicaReply};
-use super::lock_holders::{CHECK_INDEX, ViewCheck};
-use super::mandates::copy_limit;
+use super::decisions::lock_holders::{CHECK_INDEX, ViewCheck};
+use super::decisions::mandates::copy_limit;
+use super::repair::standing::is_recent;
 use super::stand_ins::{StandInReport, is_sloppy};
-use super::standing::is_recent;
 use super::view::View;
 use crate::backend::{Backend, Fetch, Lookup, ReadOutcome, foreign_key, replies_required};
 use crate::protocol::member::State;

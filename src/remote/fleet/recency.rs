@@ -18,7 +18,7 @@ use arc_swap::ArcSwap;
 
 use super::Fleet;
 use super::batch::FanOut;
-use super::reconcile::Admission;
+use super::repair::reconcile::Admission;
 use crate::backend::HEARTBEAT_MS;
 use crate::protocol::eviction::UsageMetric;
 use crate::protocol::member::State;

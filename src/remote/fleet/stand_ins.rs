@@ -1,6 +1,6 @@
 //! Stand-ins (rule 25): while no owner of a key is reachable, the next server on its preference list takes its plain
 //! puts and removes, with a hint for each owner. This is Dynamo's sloppy quorum, narrowed to that one case. `write.rs`
-//! sends such writes, `read.rs` and `reconcile.rs` ask here, and hinted handoff returns the keys.
+//! sends such writes, `read.rs` and `repair/` ask here, and hinted handoff returns the keys.
 //!
 //! A stand-in also holds records that say nothing about the key: a rebalance leaves them behind, and so does a handoff to
 //! only some of the owners. Later writes have passed those by.

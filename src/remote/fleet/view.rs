@@ -11,7 +11,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::topology::Topology;
+use super::membership::topology::Topology;
 use crate::backend::skew::{self, ClockOffset};
 use crate::backend::{ReplicaSets, Roster, ServerState};
 use crate::protocol::eviction::UsageMetric;

@@ -34,7 +34,7 @@ use std::sync::Arc;
 use smallvec::SmallVec;
 
 use super::batch::FanOut;
-use super::mandates::TimeLimit;
+use super::decisions::mandates::TimeLimit;
 use super::view::View;
 use crate::backend::leases::Fence;
 use crate::backend::tombstones::TombstoneTtl;

@@ -1,5 +1,5 @@
 //! How far the scan of a resync or a rebalance has come. Three members of a fleet store it in the field `scan` of their
-//! metadata key, so that any client can continue the scan. `fleet/full_scan.rs` has the rules.
+//! metadata key, so that any client can continue the scan. `fleet/repair/full_scan.rs` has the rules.
 //!
 //! ```text
 //!   1 7310 2 99 1800000000000 41 0,2 3 1 26496

@@ -121,7 +121,7 @@ fn differ<T: PartialEq>(mut values: impl Iterator<Item = T>) -> bool {
     values.any(|other| Some(other) != first)
 }
 
-/// The most replicas of a key that share a zone. The zones take turns, as in `fleet/spread.rs`.
+/// The most replicas of a key that share a zone. The zones take turns, as in `fleet/membership/spread.rs`.
 fn replicas_in_one_zone(zones: &[Option<&str>], owners: usize) -> usize {
     let mut sizes = BTreeMap::<&str, usize>::new();
     for zone in zones.iter().flatten() {

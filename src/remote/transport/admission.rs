@@ -1,7 +1,7 @@
 //! Refuses a new connection whose address has led to another fleet, or to another member of ours (rule 31).
 //!
 //! A call can use a connection before any heartbeat has, so the handshake checks. A refusal counts as an outage, in which
-//! the name is resolved again and again. `fleet/identity.rs` judges the connections that are open.
+//! the name is resolved again and again. `fleet/membership/identity.rs` judges the connections that are open.
 //!
 //! Invariant: a connection to the server process that its address has led to before takes no extra round trip.
 

@@ -9,7 +9,7 @@ use dcc_remote::backend::{Settings, Shared};
 use dcc_remote::client::Client;
 use dcc_remote::deployment::{Config, Deployment, Seeds};
 use dcc_remote::fleet::Fleet;
-use dcc_remote::fleet::topology::Topology;
+use dcc_remote::fleet::membership::topology::Topology;
 use dcc_remote::protocol::keyspace::Keyspace;
 use dcc_remote::protocol::transport::Transport;
 use dcc_remote::selection::SelectedBackend;

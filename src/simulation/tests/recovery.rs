@@ -15,7 +15,7 @@ use dcc_core::values::ValueCodec;
 use dcc_remote::backend::{Backend, Lookup, Settings, WriteOptions};
 use dcc_remote::client::Client;
 use dcc_remote::deployment::{Config, Seeds};
-use dcc_remote::fleet::topology::Topology;
+use dcc_remote::fleet::membership::topology::Topology;
 use dcc_remote::protocol::keyspace::Keyspace;
 use dcc_remote::protocol::request::Request;
 use dcc_remote::protocol::transport::Transport;

@@ -1,13 +1,13 @@
 //! The extra steps of a write whose key has one replica. They detect that a conditional write and a write to a stand-in
-//! overlap: see `announcements.rs`.
+//! overlap: see `decisions/announcements.rs`.
 
 use std::sync::Arc;
 
 use super::{Order, PendingWrite};
 use crate::backend::{Backend, WriteKind, WriteOptions, writes};
 use crate::fleet::Fleet;
-use crate::fleet::announcements::group_of;
 use crate::fleet::batch::FanOut;
+use crate::fleet::decisions::announcements::group_of;
 use crate::fleet::view::View;
 use crate::protocol::mandate::StandInRequest;
 use crate::protocol::request::{Request, Response};

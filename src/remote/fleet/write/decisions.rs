@@ -3,7 +3,7 @@
 //! ```text
 //!   Decide     refused, or not delivered  ->  refresh the view, and decide again
 //!              the condition has failed   ->  repair the key; decide again if its newest record meets the condition
-//!   Replicate  refused                    ->  `disputes.rs`: go on, decide again, or raise
+//!   Replicate  refused                    ->  `decisions/disputes.rs`: go on, decide again, or raise
 //! ```
 //!
 //! Invariant: a write that is rejected, or fails with `NoLiveNode`, is on no reachable server.
@@ -16,10 +16,10 @@ use crate::backend::writes::{self, RETRIES_MAX};
 use crate::backend::{Backend, PendingDependents, WriteKind, WriteOptions};
 use crate::fleet::Fleet;
 use crate::fleet::batch::FanOut;
-use crate::fleet::disputes::{Dispute, Verdict};
-use crate::fleet::lock_holders::ViewCheck;
-use crate::fleet::mandates::copy_limit;
-use crate::fleet::reconcile::{Admission, ReconcileOutcome};
+use crate::fleet::decisions::disputes::{Dispute, Verdict};
+use crate::fleet::decisions::lock_holders::ViewCheck;
+use crate::fleet::decisions::mandates::copy_limit;
+use crate::fleet::repair::reconcile::{Admission, ReconcileOutcome};
 use crate::fleet::view::View;
 use crate::protocol::mandate::Mandate;
 use crate::protocol::member::State;

@@ -11,7 +11,7 @@ use crate::backend::writes::RETRIES_MAX;
 use crate::backend::{Backend, WriteKind, WriteOptions};
 use crate::fleet::Fleet;
 use crate::fleet::batch::{FanOut, ReplicaReply, newest};
-use crate::fleet::reconcile::Admission;
+use crate::fleet::repair::reconcile::Admission;
 use crate::fleet::view::View;
 use crate::protocol::member::State;
 use crate::protocol::record::{Header, OFFSET_JITTER_US};

@@ -12,7 +12,7 @@ use super::{PendingWrite, Stage, order};
 use crate::backend::{Backend, WriteOptions, writes};
 use crate::fleet::Fleet;
 use crate::fleet::batch::FanOut;
-use crate::fleet::lock_holders::{CHECK_INDEX, ViewCheck};
+use crate::fleet::decisions::lock_holders::{CHECK_INDEX, ViewCheck};
 use crate::fleet::view::View;
 use crate::protocol::member::State;
 use crate::protocol::record::{Header, OFFSET_JITTER_US};

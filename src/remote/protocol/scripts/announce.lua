@@ -1,4 +1,4 @@
--- Tells a stand-in of a decision on a key's only replica: see `fleet/announcements.rs`.
+-- Tells a stand-in of a decision on a key's only replica: see `fleet/decisions/announcements.rs`.
 --
 --   KEYS  the metadata key, the announcement of the key's group         ARGV  the mandate, the client's timestamp
 --

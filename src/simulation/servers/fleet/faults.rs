@@ -13,7 +13,7 @@ use crate::servers::world::{ClientPlan, Simulator, World};
 use dcc_core::model::ids::NodeId;
 use dcc_remote::backend::Settings;
 use dcc_remote::backend::placement::Placement;
-use dcc_remote::fleet::topology::Topology;
+use dcc_remote::fleet::membership::topology::Topology;
 use dcc_remote::protocol::member::Consent;
 
 impl Simulator for Nodes {

@@ -8,7 +8,7 @@ use dcc_core::model::hash::KeyHash;
 use dcc_core::model::ids::NodeId;
 use dcc_core::ring::Ring;
 use dcc_embedded::runtime::simulated::Rng;
-use dcc_remote::fleet::topology::Topology;
+use dcc_remote::fleet::membership::topology::Topology;
 use dcc_remote::protocol::member::RebalanceRole;
 
 pub(super) struct Nodes {

@@ -12,7 +12,7 @@ use crate::servers::network::{Event, MessageLoss, Network, TIMEOUT_US};
 use crate::servers::world::{ClientPlan, World, near_pace};
 use crate::{Counts, Violation};
 use dcc_core::model::key::Key;
-use dcc_remote::fleet::topology::Topology;
+use dcc_remote::fleet::membership::topology::Topology;
 use dcc_remote::near;
 
 /// Clients and servers. Times are virtual, in microseconds since the start.

@@ -11,7 +11,7 @@ use super::scenario::Scenario;
 use crate::servers::call::{pick, pick_weighted, random_index};
 use crate::servers::network::{SHORT_STALL_US_MAX, TIMEOUT_US};
 use dcc_embedded::runtime::simulated::Rng;
-use dcc_remote::fleet::topology::Topology;
+use dcc_remote::fleet::membership::topology::Topology;
 use dcc_remote::protocol::member::State;
 
 pub(super) const SERVERS_MAX: usize = 6;

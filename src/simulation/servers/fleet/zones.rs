@@ -12,7 +12,7 @@ use super::scenario::Scenario;
 use super::stepwise::{Failure, Operator, SERVERS_MAX, SHORT_FAILURES};
 use crate::servers::call::{pick, pick_weighted, random_index};
 use dcc_embedded::runtime::simulated::Rng;
-use dcc_remote::fleet::topology::Topology;
+use dcc_remote::fleet::membership::topology::Topology;
 
 /// Zones are numbered from 1.
 const ZONES_MAX: u64 = 4;

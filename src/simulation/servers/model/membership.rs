@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::Server;
-use dcc_remote::fleet::topology::Topology;
+use dcc_remote::fleet::membership::topology::Topology;
 use dcc_remote::protocol::member::Rank;
 use dcc_remote::protocol::request::Response;
 

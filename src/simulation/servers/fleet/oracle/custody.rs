@@ -4,7 +4,7 @@ use super::{AcknowledgedWrite, Network, Oracle, Read, STALENESS_US, record};
 use crate::servers::fleet::nodes::{leavers, members, present_owners};
 use crate::servers::model::Server;
 use crate::servers::network::TIMEOUT_US;
-use dcc_remote::fleet::topology::Topology;
+use dcc_remote::fleet::membership::topology::Topology;
 
 /// A server that must have a write, or a newer one.
 #[derive(Clone, Copy, Debug)]

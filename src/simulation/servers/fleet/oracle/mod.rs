@@ -27,7 +27,7 @@ use crate::servers::process::ChangeResult;
 use custody::Holder;
 use dcc_core::model::version::{Timestamp, Version};
 use dcc_core::ring::Ring;
-use dcc_remote::fleet::topology::Topology;
+use dcc_remote::fleet::membership::topology::Topology;
 use dcc_remote::protocol::record::{Header, Record};
 use dcc_remote::protocol::request::Request;
 use misses::Attempt;

@@ -2,9 +2,9 @@
 //!
 //! Invariant: every majority of a key's replicas has the hints of each write that a majority has acknowledged.
 
-use super::Fleet;
-use super::view::View;
 use crate::backend::replies_required;
+use crate::fleet::Fleet;
+use crate::fleet::view::View;
 use crate::protocol::member::State;
 use crate::protocol::transport::Transport;
 use dcc_core::model::config::Quorum;
@@ -21,7 +21,7 @@ fn are_few(servers: NodeSet, owners: NodeSet) -> bool {
 
 impl View {
     /// How many servers must accept a write.
-    pub(super) fn required_for(&self, quorum: Quorum) -> usize {
+    pub(crate) fn required_for(&self, quorum: Quorum) -> usize {
         replies_required(quorum, self.topology.replicas).map_or(1, usize::from)
     }
 
@@ -32,17 +32,17 @@ impl View {
     }
 
     /// Whether this client takes every acknowledged write to be on a majority.
-    pub(super) fn has_majorities(&self) -> bool {
+    pub(crate) fn has_majorities(&self) -> bool {
         self.is_majority(self.write_quorum)
     }
 
     /// Whether writes need a majority, and these servers are none for any key.
-    pub(super) fn is_minority(&self, servers: NodeSet) -> bool {
+    pub(crate) fn is_minority(&self, servers: NodeSet) -> bool {
         self.has_majorities() && self.replica_sets.present.iter().all(|&owners| are_few(servers, owners))
     }
 
     /// Whether writes need a majority, and these servers are none for some key.
-    pub(super) fn lacks_a_majority(&self, servers: NodeSet) -> bool {
+    pub(crate) fn lacks_a_majority(&self, servers: NodeSet) -> bool {
         self.has_majorities()
             && self
                 .replica_sets
@@ -51,7 +51,7 @@ impl View {
     }
 
     /// Whether writes need a majority, and the heartbeats show none with the latest clear for some key.
-    pub(super) fn majority_lacks_clear(&self) -> bool {
+    pub(crate) fn majority_lacks_clear(&self) -> bool {
         let Some(cleared) = self.cleared else { return false };
         let members = self.members().iter();
         let holders = members.filter(|member| cleared.is_cleared_by(member.heartbeat.cleared));
@@ -59,7 +59,7 @@ impl View {
     }
 
     /// Fails if a key's owners among these servers are too few for a write. If one is enough, a stand-in may take it.
-    pub(super) fn check_quorum(&self, quorum: Quorum, hash: KeyHash, servers: NodeSet) -> Result<(), Error> {
+    pub(crate) fn check_quorum(&self, quorum: Quorum, hash: KeyHash, servers: NodeSet) -> Result<(), Error> {
         let check = |required, owners: NodeSet| match owners.len() - owners.difference(servers).len() {
             reached if reached < required => Err(Error::Quorum { required, reached }),
             _ => Ok(()),
@@ -81,14 +81,14 @@ impl View {
 
 impl<T: Transport> Fleet<T> {
     /// Whether a key's value may be only on a replica that stalls, because the others are `at_best` in this state.
-    pub(super) fn awaits_replica(&self, hash: KeyHash, at_best: State, view: &View) -> bool {
+    pub(crate) fn awaits_replica(&self, hash: KeyHash, at_best: State, view: &View) -> bool {
         let best = view.present_owners(hash).map(|id| view.state(id)).max();
         let is_awaited = |id| Some(view.state(id)) < best.min(Some(State::Cold)) && self.transport.may_resume(id);
         best <= Some(at_best) && view.present_owners(hash).any(is_awaited)
     }
 
     /// Fails if the replica that would decide a condition may lack an acknowledged write.
-    pub(super) fn check_decider(&self, quorum: Quorum, key: Key<'_>, view: &View) -> Result<(), Error> {
+    pub(crate) fn check_decider(&self, quorum: Quorum, key: Key<'_>, view: &View) -> Result<(), Error> {
         let hash = key.hash();
         // Hints fence only a mandate that claims to have missed nothing. Those of a dead server are lost.
         let is_due = |(reporter, _)| view.state(reporter) > State::Down || self.transport.may_resume(reporter);

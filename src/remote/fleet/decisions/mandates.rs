@@ -16,9 +16,9 @@
 
 use std::sync::Arc;
 
-use super::Fleet;
-use super::view::View;
 use crate::backend::Backend;
+use crate::fleet::Fleet;
+use crate::fleet::view::View;
 use crate::protocol::mandate::{Mandate, Seniority};
 use crate::protocol::member::State;
 use crate::protocol::record::EXPIRED_GRACE_MIN_MS;
@@ -37,15 +37,15 @@ const BYTES_PER_LIMIT: u64 = 4 << 20;
 
 /// How long a request may take to reach its server.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct TimeLimit {
+pub(crate) struct TimeLimit {
     /// By this process's clock.
-    pub(super) from_us: u64,
-    pub(super) us: u64,
+    pub(crate) from_us: u64,
+    pub(crate) us: u64,
 }
 
 impl TimeLimit {
     /// The limit after this many refusals. Each doubles it, so that a request gets through even the slowest link.
-    pub(super) const fn after(self, refusals: u32) -> Self {
+    pub(crate) const fn after(self, refusals: u32) -> Self {
         Self {
             us: self.us.saturating_mul(2_u64.saturating_pow(refusals)),
             ..self
@@ -53,7 +53,7 @@ impl TimeLimit {
     }
 
     /// The limit for a value of this size.
-    pub(super) const fn for_bytes(self, bytes: usize) -> Self {
+    pub(crate) const fn for_bytes(self, bytes: usize) -> Self {
         Self {
             us: self.us.saturating_mul(1 + bytes as u64 / BYTES_PER_LIMIT),
             ..self
@@ -63,7 +63,7 @@ impl TimeLimit {
 
 /// The time limit for copying a record whose read began at `read_us`. After it, a newer write may have been stored and
 /// have expired, and the copy would bring the older value back.
-pub(super) const fn copy_limit(read_us: u64) -> TimeLimit {
+pub(crate) const fn copy_limit(read_us: u64) -> TimeLimit {
     TimeLimit {
         from_us: read_us,
         us: EXPIRED_GRACE_MIN_MS * 1000,
@@ -72,7 +72,7 @@ pub(super) const fn copy_limit(read_us: u64) -> TimeLimit {
 
 impl View {
     /// The mandate for copying a server's record.
-    pub(super) fn mandate_of(&self, source: NodeId) -> Option<Mandate> {
+    pub(crate) fn mandate_of(&self, source: NodeId) -> Option<Mandate> {
         let member = self.member(source)?;
         Some(Mandate {
             ring: self.topology.number,
@@ -87,17 +87,17 @@ impl View {
     }
 
     /// The replica that decides for a key. A server that is still receiving the key does not know what it holds.
-    pub(super) fn decider(&self, hash: KeyHash) -> Option<NodeId> {
+    pub(crate) fn decider(&self, hash: KeyHash) -> Option<NodeId> {
         self.coordinator(self.present_owners(hash))
     }
 
     /// The replica that would decide for a key if all were live. Another one that had decided since would be more senior.
-    pub(super) fn last_decider(&self, hash: KeyHash) -> Option<NodeId> {
+    pub(crate) fn last_decider(&self, hash: KeyHash) -> Option<NodeId> {
         self.present_owners(hash).max_by_key(|&id| self.seniority(id))
     }
 
     /// The mandate of a key's decider. The other replicas are its *juniors*, with in-sync times that rank them lower.
-    pub(super) fn mandate_for(&self, hash: KeyHash) -> Option<Mandate> {
+    pub(crate) fn mandate_for(&self, hash: KeyHash) -> Option<Mandate> {
         let decider = self.decider(hash)?;
         let mut mandate = self.mandate_of(decider)?;
 
@@ -113,7 +113,7 @@ impl View {
     }
 
     /// A mandate that `server` refuses after a time limit.
-    pub(super) fn limited(&self, mandate: Mandate, server: NodeId, limit: Option<TimeLimit>) -> Arc<Mandate> {
+    pub(crate) fn limited(&self, mandate: Mandate, server: NodeId, limit: Option<TimeLimit>) -> Arc<Mandate> {
         // The latest that the server's clock can show by then.
         let deadline_us = limit.zip(self.member(server)).and_then(|(limit, member)| {
             let own_us = limit.from_us.saturating_add(limit.us);
@@ -128,7 +128,7 @@ impl<T: Transport> Fleet<T> {
     /// The limit for a decision that is sent now. A stalled server must not decide after the client has stopped waiting,
     /// because no client would copy that decision or take it back. Nor must it decide when it is too late for a copy: the
     /// call could only raise, and until its undo the decision would make other conditions fail.
-    pub(super) fn decision_limit(&self) -> Option<TimeLimit> {
+    pub(crate) fn decision_limit(&self) -> Option<TimeLimit> {
         let for_copy = copy_limit(self.transport.now_us());
         Some(TimeLimit {
             us: self.transport.timeout_us()?.min(for_copy.us),
@@ -137,7 +137,7 @@ impl<T: Transport> Fleet<T> {
     }
 
     /// A view from which to choose a decider. It has the hints that were stored under the previous membership record.
-    pub(super) async fn view_for_decisions(&self) -> Arc<View> {
+    pub(crate) async fn view_for_decisions(&self) -> Arc<View> {
         // A refused decision cannot be told from a missed write if its replica has hints for the others.
         if self.view().has_majorities() && self.view().members().iter().any(|member| member.state == State::Behind) {
             Box::pin(self.check_view()).await;
@@ -154,7 +154,7 @@ impl<T: Transport> Fleet<T> {
 
     /// The view after these servers have refused a mandate for a key, or have answered it on a new connection. All keys
     /// whose answers have come by `answered_us` share one heartbeat and one wait.
-    pub(super) async fn view_after(
+    pub(crate) async fn view_after(
         &self,
         refused: &Mandate,
         hash: KeyHash,

@@ -3,9 +3,9 @@
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
-use super::Fleet;
-use super::view::{MemberState, View, is_up};
 use crate::backend::HEARTBEAT_AGE_MAX_MS;
+use crate::fleet::Fleet;
+use crate::fleet::view::{MemberState, View, is_up};
 use crate::protocol::member::State;
 use crate::protocol::request::LeaseKind;
 use crate::protocol::transport::Transport;
@@ -16,7 +16,7 @@ pub(super) const LEASE_MS: u64 = 3_000;
 
 /// What a client remembers of the lease.
 #[derive(Default)]
-pub(super) struct LeaseState {
+pub(crate) struct LeaseState {
     /// The [`situation`] in which the last repair could not finish, and when to try it again.
     stuck_situation: AtomicU64,
     stuck_until_us: AtomicU64,

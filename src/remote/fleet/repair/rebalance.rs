@@ -1,4 +1,4 @@
-//! The steps around the scan of a rebalance (rule 16). Used by `repair.rs` and `membership.rs`.
+//! The steps around the scan of a rebalance (rule 16).
 //!
 //! ```text
 //!   empty the joining server  ->  publish both rings  ->  wait until all clients know them  ->  copy the keys that move
@@ -12,13 +12,13 @@ use std::borrow::Cow;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
-use super::Fleet;
+use super::SETTLED_MS;
 use super::reconcile::Admission;
-use super::repair::SETTLED_MS;
-use super::topology::Topology;
-use super::view::{MemberState, View};
 use crate::backend::scan::Scan;
 use crate::backend::{Backend, RepairReport};
+use crate::fleet::Fleet;
+use crate::fleet::membership::topology::Topology;
+use crate::fleet::view::{MemberState, View};
 use crate::protocol::member::{MemberId, State};
 use crate::protocol::record::Header;
 use crate::protocol::request::{Request, Response, ResyncTarget};
@@ -35,7 +35,7 @@ const WRITTEN_MS_MAX: u64 = (1 << 48) - 1;
 
 /// What a client remembers of rebalances.
 #[derive(Default)]
-pub(super) struct RebalanceState {
+pub(crate) struct RebalanceState {
     /// When its caller last gave up the leaving servers that were down. That ends for a server when it answers.
     given_up_us: AtomicU64,
     /// It has seen a rebalance, and has not deleted the records of former owners since.
@@ -131,7 +131,7 @@ impl<T: Transport> Fleet<T> {
     }
 
     /// How long some client may still use an earlier membership record than this view's.
-    pub(super) fn ms_until_known(&self, view: &View) -> u64 {
+    pub(crate) fn ms_until_known(&self, view: &View) -> u64 {
         let known_ms = self.transport.now_us().saturating_sub(view.since_us) / 1000;
         if view.topology.number > 1 {
             SETTLED_MS.saturating_sub(known_ms)
@@ -207,7 +207,7 @@ impl<T: Transport> Fleet<T> {
     }
 
     /// Whether a server has the record that ends this view's rebalance. A heartbeat would wait for the servers that are down.
-    pub(super) async fn has_ended_rebalance(&self, server: NodeId, view: &View) -> bool {
+    pub(crate) async fn has_ended_rebalance(&self, server: NodeId, view: &View) -> bool {
         let held = self.request(server, Request::Topology).await;
         matches!(held, Some(Response::Topology(Some(text))) if text == view.topology.settled().to_text())
     }
@@ -260,7 +260,7 @@ impl<T: Transport> Fleet<T> {
 
     /// Deletes this cache's entries and hints from a server that is about to join, and that the transport knows as `id`.
     /// Returns whether it has answered throughout.
-    pub(super) async fn empty_joiner(&self, id: NodeId) -> bool {
+    pub(crate) async fn empty_joiner(&self, id: NodeId) -> bool {
         let view = self.view();
         let member_ids = view.members().iter().map(|member| member.member_id).collect();
         let Some(Response::Heartbeat(heartbeat)) = self.request(id, Request::Heartbeat(member_ids)).await else {

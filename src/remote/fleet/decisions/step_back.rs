@@ -5,8 +5,8 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use super::Fleet;
 use crate::backend::Backend;
+use crate::fleet::Fleet;
 use crate::protocol::mandate::Seniority;
 use crate::protocol::record::Header;
 use crate::protocol::request::{Request, Response};

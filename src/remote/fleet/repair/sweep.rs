@@ -2,10 +2,10 @@
 
 use std::borrow::Cow;
 
-use super::Fleet;
-use super::batch::FanOut;
 use crate::backend::nested_caches::NestedSearches;
 use crate::backend::{Backend, clears};
+use crate::fleet::Fleet;
+use crate::fleet::batch::FanOut;
 use crate::protocol::member::State;
 use crate::protocol::record::Header;
 use crate::protocol::request::{Request, Response};

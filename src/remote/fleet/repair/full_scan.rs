@@ -1,4 +1,4 @@
-//! The scan of a resync or a rebalance, which takes minutes in a large cache. Used by `repair.rs`.
+//! The scan of a resync or a rebalance, which takes minutes in a large cache.
 //!
 //! ```text
 //!   each page     reconcile its keys  ->  store the position on the servers
@@ -12,16 +12,16 @@
 
 use std::collections::HashSet;
 
-use super::Fleet;
-use super::batch::FanOut;
 use super::eviction_order::{Backlog, CopyOrder, ScannedKey, halves};
-use super::recency::KEYS_PER_TRIP;
+use super::lease::LEASE_MS;
 use super::reconcile::Admission;
-use super::repair_lease::LEASE_MS;
 use super::resyncs::Plan;
-use super::view::View;
 use crate::backend::scan::Scan;
 use crate::backend::{Backend, HEARTBEAT_MS, RepairReport};
+use crate::fleet::Fleet;
+use crate::fleet::batch::FanOut;
+use crate::fleet::recency::KEYS_PER_TRIP;
+use crate::fleet::view::View;
 use crate::protocol::member::State;
 use crate::protocol::progress::ScanProgress;
 use crate::protocol::request::{LeaseKind, Request};
@@ -90,7 +90,7 @@ pub(super) struct FullScan<'a, T: Transport> {
 
 impl<'a, T: Transport> FullScan<'a, T> {
     /// It gives up the servers that are down in `view`: whether they need a resync is unknown.
-    pub(super) fn new(fleet: &'a Fleet<T>, view: &'a View, plan: &'a Plan, repaired: &'a mut RepairReport) -> Self {
+    pub(crate) fn new(fleet: &'a Fleet<T>, view: &'a View, plan: &'a Plan, repaired: &'a mut RepairReport) -> Self {
         let members: NodeSet = view.members().iter().map(|member| member.member_id.id).collect();
         let down = members.difference(view.up().collect());
         repaired.lacking = plan.start.lacking;
@@ -108,7 +108,7 @@ impl<'a, T: Transport> FullScan<'a, T> {
     }
 
     /// Reconciles the keys that `matters` selects. With `yields`, it ends as soon as only another scan can be complete.
-    pub(super) async fn run(mut self, matters: impl Fn(NodeId, &[u8]) -> bool, yields: bool) {
+    pub(crate) async fn run(mut self, matters: impl Fn(NodeId, &[u8]) -> bool, yields: bool) {
         let fleet = self.fleet;
         let suspects = self.plan.suspects();
         let mut order = fleet.choose_copy_order(suspects).await;

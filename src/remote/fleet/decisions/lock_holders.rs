@@ -9,11 +9,11 @@
 
 use std::sync::Arc;
 
-use super::Fleet;
-use super::batch::{FanOut, ReplicaReply};
-use super::topology::Topology;
-use super::view::View;
 use crate::backend::Backend;
+use crate::fleet::Fleet;
+use crate::fleet::batch::{FanOut, ReplicaReply};
+use crate::fleet::membership::topology::Topology;
+use crate::fleet::view::View;
 use crate::protocol::member::{MemberId, State};
 use crate::protocol::request::{Lag, Request, Response};
 use crate::protocol::transport::Transport;
@@ -21,10 +21,10 @@ use dcc_core::model::key::Key;
 use dcc_core::model::node_set::NodeSet;
 
 /// The index of a check's requests in the round trip of a read.
-pub(super) const CHECK_INDEX: usize = usize::MAX;
+pub(crate) const CHECK_INDEX: usize = usize::MAX;
 
 /// Asks whether a view is outdated.
-pub(super) struct ViewCheck {
+pub(crate) struct ViewCheck {
     /// The number of the latest lock that this check follows. `None` if it is for a write.
     lock: Option<u64>,
     asked: NodeSet,
@@ -36,7 +36,7 @@ pub(super) struct ViewCheck {
 
 impl ViewCheck {
     /// Asks these servers whether one of the `subjects` has missed writes, or the membership has changed.
-    pub(super) fn of(subjects: NodeSet, asked: NodeSet, view: &View) -> Self {
+    pub(crate) fn of(subjects: NodeSet, asked: NodeSet, view: &View) -> Self {
         Self {
             lock: None,
             asked,
@@ -46,7 +46,7 @@ impl ViewCheck {
         }
     }
 
-    pub(super) fn after_lock(lock: u64, view: &View) -> Self {
+    pub(crate) fn after_lock(lock: u64, view: &View) -> Self {
         let up = view.up().collect();
         Self {
             lock: Some(lock),
@@ -54,7 +54,7 @@ impl ViewCheck {
         }
     }
 
-    pub(super) fn queue_requests(&self, fan_out: &mut FanOut<'_>) {
+    pub(in crate::fleet) fn queue_requests(&self, fan_out: &mut FanOut<'_>) {
         for server in self.asked {
             fan_out.add(server, CHECK_INDEX, Request::Lags(Arc::clone(&self.member_ids)));
             // Under a later membership record, another server may have stood in.
@@ -64,11 +64,11 @@ impl ViewCheck {
         }
     }
 
-    pub(super) const fn is_outdated(&self) -> bool {
+    pub(crate) const fn is_outdated(&self) -> bool {
         self.is_outdated
     }
 
-    pub(super) fn on_reply(&mut self, reply: &ReplicaReply, view: &View) {
+    pub(in crate::fleet) fn on_reply(&mut self, reply: &ReplicaReply, view: &View) {
         if let Some(Response::Topology(Some(text))) = &reply.response {
             self.is_outdated |= Topology::parse(text).is_some_and(|held| held.number > view.topology.number);
         }
@@ -88,7 +88,7 @@ impl ViewCheck {
 
 impl<T: Transport> Fleet<T> {
     /// The check for the read before an `add` of these keys, if they need one.
-    pub(super) fn check_before_add(&self, keys: &[Key<'_>], view: &View) -> Option<ViewCheck> {
+    pub(crate) fn check_before_add(&self, keys: &[Key<'_>], view: &View) -> Option<ViewCheck> {
         let mut asked: NodeSet = keys.iter().flat_map(|&key| self.unseen_stand_ins(key, view)).collect();
         let mut owners: NodeSet = keys.iter().filter_map(|key| view.sole_owner(key.hash())).collect();
         // A replica that has handed its keys over keeps their old records for a while, and their new one may be silent.
@@ -101,7 +101,7 @@ impl<T: Transport> Fleet<T> {
     }
 
     /// Refreshes the view if any server shows that it is outdated.
-    pub(super) async fn check_view(&self) {
+    pub(crate) async fn check_view(&self) {
         let view = self.view();
         let mut check = ViewCheck::of(view.up().collect(), view.up().collect(), &view);
         let mut fan_out = FanOut::default();
@@ -113,7 +113,7 @@ impl<T: Transport> Fleet<T> {
     }
 
     /// Ends a check. Returns whether the read that it went along with must be repeated.
-    pub(super) async fn finish_check(&self, check: ViewCheck) -> bool {
+    pub(crate) async fn finish_check(&self, check: ViewCheck) -> bool {
         if check.is_outdated {
             Box::pin(self.heartbeat()).await;
             // Earlier reads may have cached the old values of the lagging server.

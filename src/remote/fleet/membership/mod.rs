@@ -1,4 +1,5 @@
-//! Membership changes: adding and removing servers.
+//! Membership changes: adding and removing servers. `topology.rs` has the record, `founding.rs` stores the first one, and
+//! `heartbeat.rs` distributes it.
 //!
 //! ```text
 //!   take the change lease on all servers  ->  store the next record on a majority  ->  release the lease
@@ -9,11 +10,19 @@
 //! time, by the client that holds the lease on every responding server and on a majority of those that stay. An
 //! operator can force a change without that majority.
 
+pub(super) mod discovery;
+mod founding;
+mod heartbeat;
+mod history;
+mod identity;
+pub mod placement;
+mod spread;
+pub mod topology;
+
 use std::sync::Arc;
 
 use super::Fleet;
 use super::batch::FanOut;
-use super::topology::Topology;
 use crate::backend::{Backend, Problem, RepairReport};
 use crate::protocol::member::{Consent, Member, MemberId, RebalanceRole, has_later_format};
 use crate::protocol::request::{LeaseKind, Request, Response};
@@ -22,6 +31,7 @@ use dcc_core::model::error::Error;
 use dcc_core::model::escape::Escaped;
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::node_set::NodeSet;
+use topology::Topology;
 
 /// How often a change is tried if it gets no lease or no majority. The pause grows with each try.
 pub(super) const TRIES_MAX: u64 = 12;

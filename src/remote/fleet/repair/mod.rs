@@ -11,14 +11,20 @@
 //! Invariant: a server is marked in sync only if it was compared with every server that may have had data for it, and
 //! has lost nothing since. The repairing client may die at any step: the next one continues its scan.
 
+mod eviction_order;
+mod full_scan;
+mod handoff;
+pub(super) mod lease;
+pub(super) mod rebalance;
+pub(super) mod reconcile;
+mod resyncs;
+pub(super) mod standing;
+mod sweep;
+
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 
 use super::Fleet;
-use super::full_scan::FullScan;
-use super::reconcile::Admission;
-use super::repair_lease::{LEASE_MS, situation};
-use super::resyncs::Resync;
 use super::view::{MemberState, is_up};
 use crate::backend::nested_caches::NestedSearches;
 use crate::backend::{Backend, HEARTBEAT_AGE_MAX_MS, RepairReport};
@@ -27,6 +33,10 @@ use crate::protocol::transport::Transport;
 use dcc_core::model::generation_key;
 use dcc_core::model::hash::KeyHash;
 use dcc_core::model::node_set::NodeSet;
+use full_scan::FullScan;
+use lease::{LEASE_MS, situation};
+use reconcile::Admission;
+use resyncs::Resync;
 
 /// A repair that is blocked twice by a down or full server is retried when the situation changes, or after this
 /// multiple of its duration.

@@ -6,10 +6,10 @@
 
 use std::sync::Arc;
 
-use super::Fleet;
 use super::history::{HeartbeatReply, heartbeats};
-use super::membership::{CHANGE_LEASE_MS, TRIES_MAX};
 use super::topology::Topology;
+use super::{CHANGE_LEASE_MS, TRIES_MAX};
+use crate::fleet::Fleet;
 use crate::protocol::request::{LeaseKind, Request, Response};
 use crate::protocol::transport::{ServerBatch, Transport};
 use crate::recovery::journal::RepeatReason;

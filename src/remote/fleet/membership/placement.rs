@@ -3,10 +3,10 @@
 //!
 //! Invariant: a change never alters the owners on the present ring.
 
-use super::Fleet;
 use super::topology::{Topology, invalid};
 use crate::backend::ReplicaSets;
 use crate::backend::placement::{Forecast, Placement, Plan, ServerLoad};
+use crate::fleet::Fleet;
 use crate::protocol::member::{RebalanceRole, group_by_zone};
 use crate::protocol::transport::Transport;
 use dcc_core::model::error::Error;

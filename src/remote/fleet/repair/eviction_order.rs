@@ -10,9 +10,9 @@ use std::borrow::Cow;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use super::Fleet;
-use super::batch::FanOut;
 use super::reconcile::Admission;
+use crate::fleet::Fleet;
+use crate::fleet::batch::FanOut;
 use crate::protocol::eviction::UsageMetric;
 use crate::protocol::request::{Request, Response};
 use crate::protocol::transport::Transport;
@@ -36,7 +36,7 @@ pub(super) enum CopyOrder {
 
 /// A key that a scan has found.
 pub(super) struct ScannedKey {
-    pub(super) name: Vec<u8>,
+    pub(crate) name: Vec<u8>,
     pub(super) found_on: NodeId,
     /// Whether it is to be reconciled. Other keys only have to keep their place in the order.
     pub(super) matters: bool,
@@ -50,11 +50,11 @@ pub(super) struct Backlog {
     /// The servers whose order the repair disturbs.
     disturbed: NodeSet,
     /// Identifies this scan as the holder of the lease for sorting.
-    pub(super) ticket: u64,
+    pub(crate) ticket: u64,
 }
 
 impl Backlog {
-    pub(super) const fn is_full(&self) -> bool {
+    pub(crate) const fn is_full(&self) -> bool {
         self.bytes >= BACKLOG_BYTES_MAX
     }
 

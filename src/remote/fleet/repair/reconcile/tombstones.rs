@@ -2,7 +2,7 @@
 
 use super::{Admission, Reconciliation};
 use crate::backend::HEARTBEAT_AGE_MAX_MS;
-use crate::fleet::standing::is_recent;
+use crate::fleet::repair::standing::is_recent;
 use crate::protocol::record::{Header, Record};
 
 impl Reconciliation {

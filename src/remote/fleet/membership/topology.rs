@@ -182,13 +182,13 @@ impl Topology {
     }
 
     /// Whether a rebalance changes a zone or the number of replicas.
-    pub(super) fn changes_placement(&self) -> bool {
+    pub(crate) fn changes_placement(&self) -> bool {
         self.next_replicas != self.replicas || self.members.iter().any(|member| member.zone != member.next_zone)
     }
 
     /// Whether a rebalance lowers the number of replicas, or leaves fewer servers than that. A key can then lose an owner
     /// without gaining one.
-    pub(super) fn drops_replicas(&self) -> bool {
+    pub(crate) fn drops_replicas(&self) -> bool {
         let staying = self
             .members
             .iter()
@@ -226,19 +226,19 @@ impl Topology {
     }
 
     /// Whether a member has this address.
-    pub(super) fn lists(&self, address: &str) -> bool {
+    pub(crate) fn lists(&self, address: &str) -> bool {
         self.members.iter().any(|member| member.address == address)
     }
 
     /// Whether a server is a member, and is not leaving.
-    pub(super) fn keeps(&self, id: NodeId) -> bool {
+    pub(crate) fn keeps(&self, id: NodeId) -> bool {
         self.members
             .iter()
             .any(|member| member.member_id.id == id && member.role != RebalanceRole::Leaves)
     }
 
     /// Whether a server is only on the next ring.
-    pub(super) fn is_joining(&self, id: NodeId) -> bool {
+    pub(crate) fn is_joining(&self, id: NodeId) -> bool {
         self.members
             .iter()
             .any(|member| member.member_id.id == id && member.role == RebalanceRole::Joins)
@@ -252,7 +252,7 @@ impl Topology {
             .find(|member_id| member_id.id == id)
     }
 
-    pub(super) fn next(&self) -> Self {
+    pub(crate) fn next(&self) -> Self {
         Self {
             number: self.number.saturating_add(1),
             ..self.clone()

@@ -11,13 +11,13 @@
 
 use std::sync::Arc;
 
-use super::Fleet;
 use super::history::{HeartbeatReply, TimedHeartbeat, heartbeats};
-use super::repair::SETTLED_MS;
 use super::topology::Topology;
-use super::view::View;
 use crate::backend::skew::{self, ClockOffset, ClockSample};
 use crate::backend::{Backend, HEARTBEAT_AGE_MAX_MS};
+use crate::fleet::Fleet;
+use crate::fleet::repair::SETTLED_MS;
+use crate::fleet::view::View;
 use crate::protocol::member::{Member, MemberId, State};
 use crate::protocol::request::{Heartbeat, Request, Response};
 use crate::protocol::transport::{BatchReply, ServerBatch, Transport};
@@ -27,7 +27,7 @@ use dcc_core::model::ids::NodeId;
 
 impl<T: Transport> Fleet<T> {
     /// Runs before each call: sends a heartbeat if the last one is too old.
-    pub(super) async fn refresh_if_stale(&self) -> Result<(), Error> {
+    pub(crate) async fn refresh_if_stale(&self) -> Result<(), Error> {
         self.shared.check_open()?;
         let since_us = self.transport.now_us().saturating_sub(self.view().refreshed_us);
         if since_us > HEARTBEAT_AGE_MAX_MS * 1000 {
@@ -42,7 +42,7 @@ impl<T: Transport> Fleet<T> {
 
     /// Runs after a write that began with this view. Returns the view's membership record if that has been replaced, and
     /// the write took so long that a rebalance may not have waited for it, as when the process was paused.
-    pub(super) async fn outdated_membership<'v>(&self, view: &'v View) -> Option<&'v Topology> {
+    pub(crate) async fn outdated_membership<'v>(&self, view: &'v View) -> Option<&'v Topology> {
         if self.transport.now_us().saturating_sub(view.refreshed_us) < SETTLED_MS * 1000 {
             return None;
         }
@@ -52,14 +52,14 @@ impl<T: Transport> Fleet<T> {
     }
 
     /// Updates the view if a server did not respond (`None`), or responded on a new connection.
-    pub(super) fn note_reply(&self, from: NodeId, reply: Option<&BatchReply>, sent_us: u64) {
+    pub(crate) fn note_reply(&self, from: NodeId, reply: Option<&BatchReply>, sent_us: u64) {
         if self.view().changes_link(from, reply, sent_us) {
             self.view.rcu(|view| view.with_lost_link(from, reply.is_some()));
         }
     }
 
     /// Sends a heartbeat to every member and updates the view.
-    pub(super) async fn heartbeat_members(&self) {
+    pub(crate) async fn heartbeat_members(&self) {
         let view = self.view();
         let sent_us = self.transport.now_us();
         let member_ids: Arc<[MemberId]> = view.members().iter().map(|member| member.member_id).collect();
@@ -173,7 +173,7 @@ impl<T: Transport> Fleet<T> {
 
     /// Decides whether the near cache may serve hits. `tracked_us` gives the time up to which a server's invalidations
     /// have arrived. Call this when that time changes, and several times within `staleness`.
-    pub(super) fn update_near_trust(&self, tracked_us: impl Fn(MemberId) -> Option<u64>) {
+    pub(crate) fn update_near_trust(&self, tracked_us: impl Fn(MemberId) -> Option<u64>) {
         let Some(near) = &self.shared.near else { return };
         let view = self.view();
         let (up, down): (Vec<_>, Vec<_>) = view.members().iter().partition(|member| member.state > State::Down);

@@ -21,14 +21,14 @@ mod usage;
 use std::borrow::Cow;
 use std::sync::atomic::Ordering;
 
-use super::Fleet;
-use super::batch::{FanOut, ReplicaReply, newest};
-use super::mandates::{TimeLimit, copy_limit};
-use super::stand_ins::StandInReport;
 use super::standing::is_recent;
-use super::view::View;
 use crate::backend::writes::RETRIES_MAX;
 use crate::backend::{Backend, Fetch};
+use crate::fleet::Fleet;
+use crate::fleet::batch::{FanOut, ReplicaReply, newest};
+use crate::fleet::decisions::mandates::{TimeLimit, copy_limit};
+use crate::fleet::stand_ins::StandInReport;
+use crate::fleet::view::View;
 use crate::protocol::eviction::UsageMetric;
 use crate::protocol::member::State;
 use crate::protocol::record::{Header, Record};
@@ -47,7 +47,7 @@ const RANKED_BYTES_MAX: usize = 1 << 20;
 
 /// Which missing records are copied to a server that must evict others for them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Admission {
+pub(crate) enum Admission {
     /// Tombstones, missed writes, and records that move to a new owner.
     IfRoom,
     /// The same, but no tombstone that an owner merely lacks.
@@ -68,15 +68,15 @@ pub(super) type Candidate = (Vec<u8>, Option<Header>);
 
 /// The result of reconciling one key.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct ReconcileOutcome {
+pub(crate) struct ReconcileOutcome {
     /// The newest write that any server or hint reported.
-    pub(super) newest: Option<Header>,
+    pub(crate) newest: Option<Header>,
     /// Servers that now have that write, or have no older one.
-    pub(super) up_to_date: NodeSet,
+    pub(crate) up_to_date: NodeSet,
     /// Owners for which this could not be confirmed.
-    pub(super) lacking: NodeSet,
+    pub(crate) lacking: NodeSet,
     /// Owners that answered, and refused the record.
-    pub(super) refusing: NodeSet,
+    pub(crate) refusing: NodeSet,
     /// A server has refused a step's mandate, so another try may succeed.
     is_outdated: bool,
 }
@@ -289,7 +289,7 @@ fn just_before(mut header: Header) -> Header {
 
 impl<T: Transport> Fleet<T> {
     /// Reconciles keys and returns one result for each. `found_on` is the server whose scan or hints named them.
-    pub(super) async fn reconcile(
+    pub(crate) async fn reconcile(
         &self,
         mut candidates: Vec<Candidate>,
         found_on: Option<NodeId>,

@@ -1,4 +1,4 @@
-//! The tickets of resyncs (rule 15). Used by `repair.rs`.
+//! The tickets of resyncs (rule 15).
 //!
 //! ```text
 //!   store a ticket for each resync  ->  scan  ->  mark the server in sync, if it still has its ticket
@@ -9,10 +9,10 @@
 //!
 //! Invariant: a server has a scan's ticket only if the scan has covered its keys from the first page on.
 
-use super::Fleet;
-use super::batch::FanOut;
-use super::view::View;
 use crate::backend::{Backend, RepairReport};
+use crate::fleet::Fleet;
+use crate::fleet::batch::FanOut;
+use crate::fleet::view::View;
 use crate::protocol::member::State;
 use crate::protocol::progress::ScanProgress;
 use crate::protocol::request::{Request, Response, ResyncTarget};
@@ -67,7 +67,7 @@ impl Resync {
 }
 
 /// A scan that is about to run.
-pub(super) struct Plan {
+pub(crate) struct Plan {
     pub(super) resyncs: Vec<Resync>,
     pub(super) start: ScanProgress,
     /// Whether another scan may continue it.
@@ -170,7 +170,7 @@ impl<T: Transport> Fleet<T> {
 
 impl Plan {
     /// The servers that may lack data.
-    pub(super) fn suspects(&self) -> NodeSet {
+    pub(crate) fn suspects(&self) -> NodeSet {
         self.resyncs.iter().map(Resync::suspect).collect()
     }
 }

@@ -7,12 +7,12 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
-use super::Fleet;
 use super::discovery::{parse_record, record_request};
 use super::history::{HeartbeatReply, heartbeats};
 use super::topology::Topology;
-use super::view::View;
 use crate::backend::Backend;
+use crate::fleet::Fleet;
+use crate::fleet::view::View;
 use crate::protocol::member::{LATER_FORMAT, Rank, WrongServer};
 use crate::protocol::request::{Heartbeat, MissedWrites, Request, ResyncTarget};
 use crate::protocol::transport::{ServerBatch, Transport, send_request};

@@ -9,10 +9,10 @@
 
 use std::sync::Arc;
 
-use super::Fleet;
 use super::history::{HeartbeatReply, heartbeats};
 use super::topology::Topology;
 use crate::backend::Problem;
+use crate::fleet::Fleet;
 use crate::protocol::member::{Alias, LATER_FORMAT, Member, Rank, State};
 use crate::protocol::request::{Heartbeat, Request, Response};
 use crate::protocol::transport::{ServerBatch, Transport, send_request};
@@ -20,11 +20,11 @@ use dcc_core::model::ids::NodeId;
 use dcc_core::model::node_set::NodeSet;
 
 /// A membership record that may not be followed.
-pub(super) struct ForeignRecord {
+pub(crate) struct ForeignRecord {
     rank: Rank,
     /// Our servers that count as down because of it.
-    pub(super) holders: NodeSet,
-    pub(super) problem: Problem,
+    pub(crate) holders: NodeSet,
+    pub(crate) problem: Problem,
 }
 
 /// The request for the record whose rank a heartbeat reports.

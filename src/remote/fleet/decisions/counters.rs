@@ -9,13 +9,13 @@
 
 use std::sync::Arc;
 
-use super::Fleet;
-use super::batch::{FanOut, ReplicaReply};
-use super::generation_keys::{Acceptance, GenerationKeySearch};
-use super::view::View;
-use super::write::Sum;
 use crate::backend::writes::{self, RETRIES_MAX};
 use crate::backend::{Backend, PendingDependents, Replica, WriteKind, WriteOptions};
+use crate::fleet::Fleet;
+use crate::fleet::batch::{FanOut, ReplicaReply};
+use crate::fleet::generation_keys::{Acceptance, GenerationKeySearch};
+use crate::fleet::view::View;
+use crate::fleet::write::Sum;
 use crate::protocol::edit::Edited;
 use crate::protocol::mandate::Mandate;
 use crate::protocol::member::State;
@@ -40,7 +40,7 @@ enum Whereabouts {
 impl<T: Transport> Fleet<T> {
     /// Adds the number in `counter` to the key's counter. With `creates`, a key without a value gets `counter`. `None` if
     /// no replica can be trusted to add it; nothing has changed then.
-    pub(super) async fn add_to_counter(
+    pub(crate) async fn add_to_counter(
         &self,
         counter: &Write<'_>,
         creates: bool,

@@ -15,13 +15,13 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use super::Fleet;
-use super::batch::FanOut;
-use super::reconcile::Admission;
-use super::standing::{Age, Holding, Origin, Place, Standing, Witness, is_recent, standing};
-use super::view::View;
 use crate::backend::Backend;
 use crate::backend::writes::RETRIES_MAX;
+use crate::fleet::Fleet;
+use crate::fleet::batch::FanOut;
+use crate::fleet::repair::reconcile::Admission;
+use crate::fleet::repair::standing::{Age, Holding, Origin, Place, Standing, Witness, is_recent, standing};
+use crate::fleet::view::View;
 use crate::protocol::mandate::Mandate;
 use crate::protocol::member::State;
 use crate::protocol::record::{Header, Record};
@@ -32,25 +32,25 @@ use dcc_core::model::key::Key;
 use dcc_core::model::node_set::NodeSet;
 
 /// A decision that may not count.
-pub(super) struct Dispute<'a> {
-    pub(super) key: Key<'a>,
-    pub(super) header: Header,
+pub(crate) struct Dispute<'a> {
+    pub(crate) key: Key<'a>,
+    pub(crate) header: Header,
     /// Its value was derived from the one that it has replaced, as by an increment or a swap.
-    pub(super) is_update: bool,
+    pub(crate) is_update: bool,
     /// The record that it has replaced, if there was one and that is known.
-    pub(super) replaced: Option<Header>,
+    pub(crate) replaced: Option<Header>,
     /// A clock made its timestamp, so no other decision has the same version.
-    pub(super) is_unique: bool,
+    pub(crate) is_unique: bool,
     /// The mandate under which it was made.
-    pub(super) mandate: &'a Mandate,
+    pub(crate) mandate: &'a Mandate,
     /// Its decider, and the servers that have accepted its copy.
-    pub(super) holders: NodeSet,
+    pub(crate) holders: NodeSet,
     /// The servers whose replies have caused the dispute.
-    pub(super) objectors: NodeSet,
+    pub(crate) objectors: NodeSet,
 }
 
 /// How a [`Dispute`] ends.
-pub(super) enum Verdict {
+pub(crate) enum Verdict {
     /// The replica that decides now has it. Its copies go on under this mandate.
     Stands(Mandate),
     /// It has had no effect.
@@ -131,7 +131,7 @@ impl Dispute<'_> {
 
 impl<T: Transport> Fleet<T> {
     /// Finds out whether a decision counts, and takes it back if it does not.
-    pub(super) async fn settle(&self, dispute: &Dispute<'_>) -> Verdict {
+    pub(crate) async fn settle(&self, dispute: &Dispute<'_>) -> Verdict {
         let hash = dispute.key.hash();
         let mut refused = dispute.mandate.clone();
         let mut objectors = dispute.objectors;

@@ -1,11 +1,11 @@
-//! Hinted handoff (rule 14): delivers the writes that a member has missed. Used by `repair.rs` and `rebalance.rs`.
+//! Hinted handoff (rule 14): delivers the writes that a member has missed.
 //!
 //! Invariant: an owner's hint is deleted only after it has that write, or no older one.
 
-use super::Fleet;
 use super::reconcile::Admission;
-use super::view::{View, is_up};
 use crate::backend::RepairReport;
+use crate::fleet::Fleet;
+use crate::fleet::view::{View, is_up};
 use crate::protocol::member::MemberId;
 use crate::protocol::request::{HINTS_MAX, Request, Response};
 use crate::protocol::transport::Transport;
@@ -31,7 +31,7 @@ impl<T: Transport> Fleet<T> {
 
     /// Hinted handoff: delivers missed writes, then deletes their hints. Those for a former member count too: the
     /// rebalance may have copied its older value.
-    pub(super) async fn deliver_hints(&self, repaired: &mut RepairReport) {
+    pub(crate) async fn deliver_hints(&self, repaired: &mut RepairReport) {
         let view = self.view();
         for member in view.members().iter().filter(|member| is_up(member)) {
             let holder = member.member_id.id;

@@ -14,7 +14,7 @@ use dcc_core::model::hybrid_clock::is_past_clock_timestamp;
 
 /// What is to become of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Standing {
+pub(crate) enum Standing {
     /// It counts, and is copied if it is the newest.
     Current,
     /// Its writer may be about to deliver it, or to take it back. It stays, and is not copied yet.
@@ -30,7 +30,7 @@ pub(super) enum Standing {
 
 /// A server's role for a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Place {
+pub(crate) enum Place {
     /// An owner on the present ring, which stays in the fleet.
     Owner,
     /// An owner on the present ring, which is leaving the fleet.
@@ -41,7 +41,7 @@ pub(super) enum Place {
 
 /// What the caller knows about the write of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Origin {
+pub(crate) enum Origin {
     /// Nothing.
     Unknown,
     /// A write of the key with this header was made, as a hint shows.
@@ -57,7 +57,7 @@ pub(super) enum Origin {
 
 /// How long a record has been there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Age {
+pub(crate) enum Age {
     /// See [`is_recent`].
     Recent,
     /// Not recent, by the times in its header.
@@ -68,35 +68,35 @@ pub(super) enum Age {
 
 /// A record, and the server that holds it.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Holding {
-    pub(super) header: Header,
-    pub(super) origin: Origin,
-    pub(super) age: Age,
+pub(crate) struct Holding {
+    pub(crate) header: Header,
+    pub(crate) origin: Origin,
+    pub(crate) age: Age,
     /// The tombstone of a later delete may have expired.
-    pub(super) outlasts_tombstones: bool,
-    pub(super) place: Place,
-    pub(super) state: State,
+    pub(crate) outlasts_tombstones: bool,
+    pub(crate) place: Place,
+    pub(crate) state: State,
     /// The server may hold records whose tombstones have expired.
-    pub(super) is_stale: bool,
+    pub(crate) is_stale: bool,
     /// False only if all other servers have confirmed that it has missed no write of this key.
-    pub(super) may_have_missed: bool,
+    pub(crate) may_have_missed: bool,
     /// A stand-in may have dropped a later write, together with its hint.
-    pub(super) may_be_forgotten: bool,
+    pub(crate) may_be_forgotten: bool,
 }
 
 /// Another owner of the key on the present ring.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Witness {
+pub(crate) struct Witness {
     /// `Down` if it has not answered.
-    pub(super) state: State,
-    pub(super) held: Option<Header>,
-    pub(super) is_decider: bool,
+    pub(crate) state: State,
+    pub(crate) held: Option<Header>,
+    pub(crate) is_decider: bool,
     /// The record's server has a hint which says that this owner has missed the record.
-    pub(super) is_hinted: bool,
+    pub(crate) is_hinted: bool,
     /// It may have lost records or hints.
-    pub(super) is_stale: bool,
+    pub(crate) is_stale: bool,
     /// It may have evicted a tombstone.
-    pub(super) is_evicting: bool,
+    pub(crate) is_evicting: bool,
 }
 
 /// When a record was last changed. The write time of a sum or a result is dated back.
@@ -108,7 +108,7 @@ pub(super) fn changed_ms(header: Header) -> u64 {
 }
 
 /// Whether a record is from the last second. It may still be on its way to other owners, and no later write has expired.
-pub(super) fn is_recent(header: Header, now_ms: u64) -> bool {
+pub(crate) fn is_recent(header: Header, now_ms: u64) -> bool {
     changed_ms(header).abs_diff(now_ms) < EXPIRED_GRACE_MIN_MS
 }
 
@@ -142,7 +142,7 @@ impl Witness {
 }
 
 /// What is to become of a record, given the key's other owners.
-pub(super) fn standing(holding: &Holding, witnesses: &[Witness]) -> Standing {
+pub(crate) fn standing(holding: &Holding, witnesses: &[Witness]) -> Standing {
     let Holding { header, age, place, .. } = *holding;
     let any = |test: &dyn Fn(&Witness) -> bool| witnesses.iter().any(test);
     let is_value = !header.is_remove();

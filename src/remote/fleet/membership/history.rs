@@ -1,10 +1,10 @@
 //! What a member's heartbeat says about its data: whether it restarted or failed over, or has only evicted its
 //! metadata.
 
-use super::Fleet;
-use super::repair::SETTLED_MS;
-use super::view::{MemberState, View};
 use crate::backend::Backend;
+use crate::fleet::Fleet;
+use crate::fleet::repair::SETTLED_MS;
+use crate::fleet::view::{MemberState, View};
 use crate::protocol::member::{MemberId, Rank, RebalanceRole, State};
 use crate::protocol::request::{Heartbeat, MissedWrites, Request, Response, ResyncTarget};
 use crate::protocol::transport::{ServerBatch, Transport};
@@ -14,10 +14,10 @@ use dcc_core::model::node_set::NodeSet;
 
 /// A heartbeat response, and how it arrived.
 pub(super) struct TimedHeartbeat {
-    pub(super) heartbeat: Heartbeat,
+    pub(crate) heartbeat: Heartbeat,
     /// The id of its connection.
-    pub(super) link: u64,
-    pub(super) received_us: u64,
+    pub(crate) link: u64,
+    pub(crate) received_us: u64,
 }
 
 /// A server, and its heartbeat response if it gave one.

@@ -15,12 +15,12 @@
 
 use std::sync::Arc;
 
-use super::Fleet;
-use super::batch::FanOut;
-use super::reconcile::Admission;
-use super::view::View;
 use crate::backend::writes::RETRIES_MAX;
 use crate::backend::{Backend, Fetch};
+use crate::fleet::Fleet;
+use crate::fleet::batch::FanOut;
+use crate::fleet::repair::reconcile::Admission;
+use crate::fleet::view::View;
 use crate::protocol::mandate::{KeyGroup, Mandate, StandInRequest};
 use crate::protocol::request::{Request, Response};
 use crate::protocol::transport::Transport;
@@ -32,7 +32,7 @@ use dcc_core::model::node_set::NodeSet;
 
 /// The keys of one replica share 256 announcements, which take about 25 kB on its stand-ins. A collision can only make a
 /// write raise, and the decisions on other replicas cause none.
-pub(super) const fn group_of(key: Key<'_>, owner: NodeId) -> KeyGroup {
+pub(crate) const fn group_of(key: Key<'_>, owner: NodeId) -> KeyGroup {
     KeyGroup::from_be_bytes([owner, key.hash().0 as u8])
 }
 
@@ -45,7 +45,7 @@ struct Announcement<'k> {
 
 impl View {
     /// A key's replica on the present ring, if it has only one.
-    pub(super) fn sole_owner(&self, hash: KeyHash) -> Option<NodeId> {
+    pub(crate) fn sole_owner(&self, hash: KeyHash) -> Option<NodeId> {
         let mut owners = self.present_owners(hash);
         owners.next().filter(|_| owners.next().is_none())
     }
@@ -70,7 +70,7 @@ impl<T: Transport> Fleet<T> {
 
     /// Announces decisions on these keys, which have their timestamps already. Returns the view under which to send them,
     /// or `None` if a replica may still lack a write that a stand-in took.
-    pub(super) async fn announce(&self, keys: &[Key<'_>], mut view: Arc<View>) -> Option<Arc<View>> {
+    pub(crate) async fn announce(&self, keys: &[Key<'_>], mut view: Arc<View>) -> Option<Arc<View>> {
         for _ in 0..RETRIES_MAX {
             let announcements: Vec<_> = keys.iter().filter_map(|&key| self.announcement(key, &view)).collect();
             if announcements.is_empty() {
