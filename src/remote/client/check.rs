@@ -27,7 +27,7 @@ const EXPIRES_SOON_MS: u64 = 1_000;
 /// How the replicas of a key compare. Ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Copies {
-    /// All have the same version.
+    /// All have the same version, or all show that the key is deleted.
     Agree,
     /// A server did not answer.
     Unknown,
@@ -70,6 +70,8 @@ fn compare(replicas: &[Replica], now_ms: u64, tombstone_ms: u64) -> Option<(Copi
 
     let state = |replica: &Replica| match replica.content {
         ReplicaContent::NoAnswer | ReplicaContent::Foreign => Copies::Unknown,
+        // A server may have had no room for a tombstone, and the scrub copies none that would replace nothing.
+        ReplicaContent::Missing | ReplicaContent::Placeholder if newest.is_remove() => Copies::Agree,
         ReplicaContent::Missing | ReplicaContent::Placeholder => Copies::Missing,
         ReplicaContent::Record(held) if held.version < newest.version => Copies::Older,
         ReplicaContent::Record(_) => Copies::Agree,

@@ -78,6 +78,11 @@ def test_result_whose_ttl_function_returns_a_negative_time_is_not_stored(cache, 
     assert token.cache_info() == (0, 2)
 
 
+def test_ttl_function_that_returns_more_than_a_float_holds_is_refused(cache):
+    with pytest.raises(ValueError, match="ttl"):
+        cache.memoize(ttl=lambda _: 10**400)(lambda: "token")()
+
+
 def test_negative_ttl_of_zero_stores_all_but_none(cache, style):
     find = style.of(cache).memoize(ttl=60, negative_ttl=0)(style.function(lambda name: name or None))
     assert [style.run(find(name)) for name in ("", "", "ada", "ada")] == [None, None, "ada", "ada"]
@@ -98,6 +103,15 @@ def test_key_follows_a_dataclass_that_changes(cache):
     assert key_for(row).endswith("Row(x=1, y=2))")
     type(row).__cache_key__ = lambda _: "own"
     assert key_for(row).endswith("Row('own'))")
+
+
+def test_key_follows_an_enum_that_gets_a_cache_key(cache):
+    key_for = cache.memoize(lambda argument: None).key_for
+    member = enum.Enum("Size", ["SMALL"]).SMALL
+    assert "SMALL" in key_for(member)
+
+    type(member).__cache_key__ = lambda _: "own"
+    assert key_for(member).endswith("Size('own'))")
 
 
 def test_class_of_an_argument_is_not_kept_alive(cache):

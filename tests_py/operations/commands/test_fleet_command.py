@@ -181,6 +181,18 @@ def test_check_names_a_dead_server_and_advises_no_repair(three: list[servers.Ser
     assert "sample key" not in done.stdout
 
 
+def test_check_accepts_a_replica_that_only_lacks_a_tombstone(three: list[servers.Server]) -> None:
+    with connect([server.url for server in three], replicas=3, write_quorum="all", prefix="shop:") as cache:
+        wait_until(lambda: all(server.state == "live" for server in cache.servers()))
+        cache.put("key", "value", 1)
+        cache.remove("key", 2)
+    assert three[0].ask("DEL", "shop:key") == 1
+
+    done = run("check", "--prefix", "shop:", "--server", urls_of(three))
+
+    assert (done.returncode, done.stdout) == (0, "1 key: all replicas agree\n")
+
+
 def test_repair_names_the_dead_server_that_keeps_it_incomplete(three: list[servers.Server]) -> None:
     with connect([server.url for server in three]) as cache:
         dead = next(server.id for server in cache.servers() if server.address == three[1].url)
