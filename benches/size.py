@@ -85,7 +85,7 @@ def watch(meter: Meter, cache: Cache[Any]) -> None:
             "stats().hits": lambda: cache.stats().hits,
             "OpenTelemetry export": reader.get_metrics_data,
             "metrics()": cache.metrics,
-            "dashboard": lambda: opener.open(f"{dashboard.url}/api/stats.json", timeout=60).read(),
+            "dashboard": lambda: opener.open(f"{dashboard.url}api/stats.json", timeout=60).read(),
         }
         for name, call in calls.items():
             time.sleep(SAMPLE_SECONDS)
