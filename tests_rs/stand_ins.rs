@@ -16,6 +16,7 @@ use distributed_consistent_cache::remote::protocol::request::{PutRequest, Reques
 use distributed_consistent_cache::remote::protocol::transport::Transport;
 use distributed_consistent_cache::remote::selection::SelectedBackend;
 use distributed_consistent_cache::simulation::servers::direct::Direct;
+use distributed_consistent_cache::simulation::servers::model::Memory;
 use distributed_consistent_cache::simulation::servers::{Workload, fleet};
 use distributed_consistent_cache::system::block_on::block_on;
 use distributed_consistent_cache::telemetry::counters::Miss;
@@ -98,6 +99,10 @@ impl Setup {
         for name in neighbours.take(hints_max.expect("a server") as usize + 1) {
             put(&self.writer, &name, "other", 1).expect("written");
         }
+    }
+
+    fn restart_empty(&self, server: usize) {
+        self.servers.restart(server, |server| server.memory = Memory::default());
     }
 
     fn repair(&self) {
@@ -194,7 +199,7 @@ fn stand_in_serves_and_hands_back_after_its_hints_overflow() {
 }
 
 #[test]
-fn add_raises_if_no_hint_confirms_the_value_on_a_stand_in() {
+fn add_raises_if_only_a_stand_in_has_a_value() {
     let setup = Setup::new(1);
     let codec = codec();
     let add = || {
@@ -205,10 +210,13 @@ fn add_raises_if_no_hint_confirms_the_value_on_a_stand_in() {
     };
     setup.set_up(&setup.owners, false);
     put(&setup.writer, "key", "new", 6).expect("written");
-    assert_eq!(add(), Ok(false));
+    assert_eq!(add(), Err(Error::NoLiveNode));
 
     setup.overflow_hints();
     assert_eq!(add(), Err(Error::NoLiveNode));
+
+    setup.set_up(&setup.owners, true);
+    assert_eq!(add(), Ok(false));
 }
 
 #[test]
@@ -357,6 +365,46 @@ fn handoff_invalidates_what_has_used_a_replaced_result_meanwhile() {
     setup.repair();
     let lookup = block_on(setup.reader.read(Key::stored(&name))).expect("open");
     assert_eq!(lookup, Lookup::Miss(Miss::Removed));
+}
+
+#[test]
+fn results_are_dropped_if_the_only_replica_with_an_invalidation_is_emptied() {
+    for restarts in [true, false] {
+        let setup = Setup::new(2);
+        write(&setup.reader, result_of("key"), Quorum::All).expect("written");
+        setup.cut_writer_off(&setup.owners[..1]);
+        remove(&setup.writer, "key", 7).expect("written");
+        block_on(setup.reader.backend.heartbeat());
+
+        if restarts {
+            setup.restart_empty(setup.owners[1]);
+        } else {
+            setup.servers.servers.borrow_mut()[setup.owners[1]].memory = Memory::default();
+        }
+        block_on(setup.reader.backend.heartbeat());
+
+        assert!(get(&setup.reader, "key").is_err(), "restarts: {restarts}");
+        setup.repair();
+        assert!(get(&setup.reader, "key").is_err(), "restarts: {restarts}");
+    }
+}
+
+#[test]
+fn results_survive_a_rolling_restart_of_which_a_client_sees_only_the_hints() {
+    let setup = Setup::new(2);
+    write(&setup.reader, result_of("key"), Quorum::All).expect("written");
+    setup.set_up(&setup.owners[..1], false);
+    let is_neighbour = |name: &String| owners_of(&setup.writer, key(name)) == setup.owners;
+    let neighbour = (0..).map(|number| format!("other:{number}")).find(is_neighbour);
+    put(&setup.reader, &neighbour.expect("endless"), "other", 1).expect("written");
+    block_on(setup.writer.backend.heartbeat());
+
+    setup.restart_empty(setup.owners[0]);
+    setup.repair();
+    setup.restart_empty(setup.owners[1]);
+    second(&setup.writer);
+
+    assert_eq!(get(&setup.writer, "key").as_deref(), Ok("result"));
 }
 
 /// Stores the generation key of a key, as a computation does that has used it. Returns its name.

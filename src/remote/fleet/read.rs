@@ -242,10 +242,10 @@ impl<'k> PendingRead<'k> {
         true
     }
 
-    /// Whether no owner responded, and no hint confirms the value that a stand-in has. It must not make an `add` fail.
-    fn has_only_presumed_value(&self, now_ms: u64) -> bool {
-        let report = self.stand_ins.as_ref().filter(|report| report.is_presumed);
-        let newest = report.and_then(|report| report.newest.as_ref());
+    /// Whether a stand-in has a value, and no owner responded. Another client may have deleted the key there since, so that
+    /// value must not make an `add` fail.
+    fn has_only_stand_in_value(&self, now_ms: u64) -> bool {
+        let newest = self.stand_ins.as_ref().and_then(|report| report.newest.as_ref());
         newest.is_some_and(|(_, record)| !record.header.is_miss_at(now_ms)) && self.is_unanswered()
     }
 
@@ -381,7 +381,7 @@ impl<T: Transport> Fleet<T> {
         if is_holder && reached < 2 && awaits(State::Behind) {
             return Err(Error::Quorum { required: 2, reached });
         }
-        if is_for_add && read.has_only_presumed_value(now_ms) {
+        if is_for_add && read.has_only_stand_in_value(now_ms) {
             return Err(Error::NoLiveNode);
         }
 

@@ -48,8 +48,6 @@ pub(super) fn may_stand_in(write: &Write<'_>, options: &WriteOptions, quorum: Qu
 pub(super) struct StandInReport {
     /// The newest record that counts, and its server.
     pub(super) newest: Option<(NodeId, Record<'static>)>,
-    /// That record counts only by its date, because hints were lost. A rebalance may have left it behind.
-    pub(super) is_presumed: bool,
     /// The newest write that a hint names. Its record may have been evicted.
     hinted: Option<Header>,
     /// A stand-in may have dropped any write from this time on, together with its hint.
@@ -96,7 +94,6 @@ impl StandInReport {
             && Some(record.header.version) > known
         {
             self.newest = Some((answer.server, record));
-            self.is_presumed = answer.hints.iter().any(|state| matches!(state, HintState::Lost { .. }));
         }
     }
 }

@@ -11,6 +11,7 @@ use crate::protocol::transport::{ServerBatch, Transport};
 use crate::recovery::observation::Observation;
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::node_set::NodeSet;
+use dcc_core::telemetry::servers::EpochCause;
 
 /// A heartbeat response, and how it arrived.
 pub(super) struct TimedHeartbeat {
@@ -28,6 +29,28 @@ pub(super) fn heartbeats(replies: &[HeartbeatReply]) -> impl Iterator<Item = (No
     replies
         .iter()
         .filter_map(|(id, reply)| Some((*id, &reply.as_ref()?.heartbeat)))
+}
+
+/// Whether two heartbeats are from one server process, which has had no resync in between.
+pub(super) fn is_same_sync(one: &Heartbeat, other: &Heartbeat) -> bool {
+    (one.run, one.synced_as, one.synced_since_s) == (other.run, other.synced_as, other.synced_since_s)
+}
+
+/// The members that have completed a resync since the heartbeats of `view`.
+fn resynced_members(view: &View, replies: &[HeartbeatReply]) -> NodeSet {
+    let is_resynced = |&(id, current): &(NodeId, &Heartbeat)| {
+        let is_other_sync = |before: &MemberState| !is_same_sync(&before.heartbeat, current);
+        current.synced_member_id().is_some() && view.member(id).is_some_and(is_other_sync)
+    };
+    heartbeats(replies).filter(is_resynced).map(|(id, _)| id).collect()
+}
+
+/// Whether a server was emptied while it held writes that another member lacks, among them perhaps invalidations.
+fn has_lost_sole_writes(before: &Heartbeat, current: &Heartbeat, observation: &Observation, resynced: NodeSet) -> bool {
+    let has_restarted_empty = current.run != before.run && observation.is_empty();
+    let is_flushed = current.known_topology() == Rank::default() && before.known_topology() != Rank::default();
+    let is_pending = |missed: &MissedWrites| !resynced.contains(missed.member_id.id);
+    (has_restarted_empty || is_flushed) && !observation.is_covered && before.missed.iter().any(is_pending)
 }
 
 /// The members whose hints a server may have lost without knowing since when. `before` is its state in `view`, and
@@ -141,6 +164,7 @@ impl<T: Transport> Fleet<T> {
             .filter(|&index| !in_sync[index] && !is_joining(index))
             .map(|index| view.topology.members[index].member_id.id)
             .collect();
+        let resynced = resynced_members(view, replies);
         let mut has_all_writes = !view.topology.is_rebalancing();
 
         for (index, (member, batch)) in view.topology.members.iter().zip(batches).enumerate() {
@@ -182,6 +206,9 @@ impl<T: Transport> Fleet<T> {
                 }
             }
 
+            if has_lost_sole_writes(&view.members()[index].heartbeat, heartbeat, &observation, resynced) {
+                self.shared.journal.request_epoch(EpochCause::Restart);
+            }
             let may_have_lost_writes = self.shared.observe(&observation, self.transport.now_us());
             if !may_have_lost_writes {
                 self.restore_evicted_sync_state(&view.members()[index], heartbeat, *link);
