@@ -312,6 +312,41 @@ fn add_is_not_refused_because_of_a_sum_that_continues_it() {
 }
 
 #[test]
+fn swap_is_not_refused_if_a_late_copy_of_it_was_swapped() {
+    /// Once the undo has removed the value 10 from the former decider, copies it to the new one, and swaps it there.
+    fn bring_back(servers: &Direct, other: FleetClient, mut decision: Option<Record<'static>>) {
+        servers.after_round_trip(move |servers| {
+            if numbers(servers, "visits")[DECIDER] == Some(10) {
+                decision = held(servers, DECIDER, "visits");
+            } else if let Some(decision) = decision {
+                let seen = decision.header.version.timestamp;
+                let copy = PutRequest::copy(b"visits".into(), decision, None, None);
+                servers.servers.borrow_mut()[FOLLOWER].answer(Request::Put(copy), servers.now_us());
+                return assert!(write(&other, "visits", 11, Condition::IfNothingSince(seen)));
+            }
+            bring_back(servers, other, decision);
+        });
+    }
+
+    let (servers, noticing, unaware) = fleet(2, 2);
+    set(&noticing, "visits", 0);
+    let seen = read(&unaware, "visits").expect("stored").header.version.timestamp;
+    cut_off(&noticing, &[DECIDER]);
+    assert!(add(&noticing, "other"));
+
+    bring_back(&servers, noticing, None);
+    tick(&unaware);
+    let (bytes, form) = codec().counter(key("visits"), 10);
+    let timestamp = unaware.backend.next_timestamp();
+    let put = Write::put(key("visits"), timestamp, Value::stored(&bytes, form));
+    let swap = put.only(Condition::IfNothingSince(seen)).by_clock(true);
+    let swapped = block_on(unaware.write(swap, &WriteOptions::default()));
+
+    assert_eq!(numbers(&servers, "visits")[FOLLOWER], Some(11));
+    assert!(matches!(swapped, Err(Error::Quorum { .. })), "{swapped:?}");
+}
+
+#[test]
 fn sum_of_a_frozen_client_does_not_land_after_a_later_write_has_expired() {
     let (servers, frozen, other) = fleet(2, 2);
     set(&other, "visits", 0);

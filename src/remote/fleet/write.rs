@@ -197,6 +197,8 @@ struct PendingWrite<'a> {
     mandate: Option<Arc<Mandate>>,
     /// When it was sent to that owner, or when the value of a touch was read, by this process's clock.
     decided_us: u64,
+    /// Its first decision, which it has taken back. Another client's repair may still have brought that to the decider.
+    undone: Option<Header>,
     /// See [`WriteOptions::follows_miss`].
     follows_miss: bool,
     /// The replica whose order of overlapping writes counts.
@@ -240,6 +242,7 @@ impl<'a> PendingWrite<'a> {
             deadline_us: None,
             mandate: None,
             decided_us: 0,
+            undone: None,
             follows_miss: false,
             coordinator: None,
             accepted: NodeSet::new(),

@@ -53,8 +53,8 @@ pub(crate) struct Dispute<'a> {
 pub(crate) enum Verdict {
     /// The replica that decides now has it. Its copies go on under this mandate.
     Stands(Mandate),
-    /// It has had no effect.
-    Void,
+    /// It has had no effect. `may_return`: the decider has no later record, so it would accept a copy that is under way.
+    Void { may_return: bool },
     /// It may have counted.
     Unknown,
 }
@@ -74,6 +74,11 @@ struct Testimony {
 
 /// A step could not be finished. These servers have refused its mandate; if there are none, one did not answer.
 struct Interrupted(NodeSet);
+
+/// Whether a record may be an update of a decision. An update keeps the write time of its value.
+pub(crate) fn may_continue(held: Header, decision: Header) -> bool {
+    held.version > decision.version && !held.is_remove() && held.written_ms == decision.written_ms
+}
 
 impl Dispute<'_> {
     /// Whether no other replica can have decided since, if `current` is the key's mandate now.
@@ -194,14 +199,15 @@ impl<T: Transport> Fleet<T> {
         // A write that includes the decision has a higher version, and was made on the old decider. After a second that
         // no longer holds: a repair may be copying the decision from there.
         let is_last = testimony.unchanged.contains(dispute.mandate.source_id());
-        let is_unused = is_recent(dispute.header, self.now_ms()) && (held < Some(dispute.header.version) || is_last);
+        let may_return = held < Some(dispute.header.version);
+        let is_unused = is_recent(dispute.header, self.now_ms()) && (may_return || is_last);
 
         // The decision may have hidden a later copy from the holders, and a computation may have used it.
         let known = testimony.record.as_ref().map(|record| record.header);
         Box::pin(self.reconcile(vec![(dispute.key.bytes().to_vec(), known)], None, Admission::IfRoom)).await;
 
         Ok(if is_gone && is_unused {
-            Verdict::Void
+            Verdict::Void { may_return }
         } else {
             Verdict::Unknown
         })
@@ -302,10 +308,8 @@ impl<T: Transport> Fleet<T> {
             }
         }
 
-        // An update keeps the write time of its value. Where the decider has no record, it stays as the last copy.
-        let continues_it = |held: Header| {
-            held.version > dispute.header.version && !held.is_remove() && held.written_ms == dispute.header.written_ms
-        };
+        // Where the decider has no record, an update stays as the last copy.
+        let continues_it = |held| may_continue(held, dispute.header);
 
         let mut refusers = NodeSet::new();
         for reply in self.execute(fan_out).await.into_iter().filter(|reply| reply.index == 0) {

@@ -16,7 +16,7 @@ use crate::backend::writes::{self, RETRIES_MAX};
 use crate::backend::{Backend, PendingDependents, WriteKind, WriteOptions};
 use crate::fleet::Fleet;
 use crate::fleet::batch::FanOut;
-use crate::fleet::decisions::disputes::{Dispute, Verdict};
+use crate::fleet::decisions::disputes::{Dispute, Verdict, may_continue};
 use crate::fleet::decisions::lock_holders::ViewCheck;
 use crate::fleet::decisions::mandates::copy_limit;
 use crate::fleet::repair::reconcile::{Admission, ReconcileOutcome};
@@ -164,6 +164,11 @@ impl PendingWrite<'_> {
         self.seen.has_overlapped = true;
         if matches!(self.order, Order::Fence(_)) {
             self.cancel(held.is_some());
+        } else if held
+            .zip(self.undone)
+            .is_some_and(|(held, undone)| may_continue(held, undone))
+        {
+            self.result = Some(Err(writes::unacknowledged()));
         } else {
             self.reject(held.is_some());
         }
@@ -368,7 +373,7 @@ impl<T: Transport> Fleet<T> {
                     self.copy_present_record(pending).await;
                 }
             }
-            Verdict::Void => {
+            Verdict::Void { may_return } => {
                 pending.decide_again();
                 pending.coordinator = order::coordinator_of(&pending.write, options, &self.view());
                 if matches!(pending.order, Order::Sum { .. }) {
@@ -378,6 +383,7 @@ impl<T: Transport> Fleet<T> {
                 } else if dispute.is_unique {
                     // A repair may be copying the first decision to an owner that has no record.
                     pending.write.only = pending.write.only.for_retry();
+                    pending.undone = pending.undone.or(may_return.then_some(dispute.header));
                 }
             }
             _ => pending.result = Some(Err(writes::unacknowledged())),
