@@ -402,7 +402,7 @@ fn results_survive_a_rolling_restart_of_which_a_client_sees_only_the_hints() {
     setup.restart_empty(setup.owners[0]);
     setup.repair();
     setup.restart_empty(setup.owners[1]);
-    second(&setup.writer);
+    (0..6).for_each(|_| second(&setup.writer));
 
     assert_eq!(get(&setup.writer, "key").as_deref(), Ok("result"));
 }

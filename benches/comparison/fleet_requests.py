@@ -1,6 +1,6 @@
 """Rows for whole Django requests on a fleet and on its peers, with a round trip of 1 ms to every server.
 
-  this           three servers, each entry on two
+  this           three servers, each entry on all, and a write majority
   django-redis   three servers with its `ShardClient`, each entry on one
   redis-py       a Cluster of three primaries, each with a replica that no call waits for
 
@@ -76,7 +76,8 @@ def _measure(seconds: float) -> Iterator[Result]:
 def _settings(name: str, urls: dict[int, str]) -> dict[str, Any]:
     """Return a side's entry in CACHES. urls: the proxy's URL for each server's port."""
     if name == THIS:
-        return {"BACKEND": CLASSES[THIS], "LOCATION": " ".join(urls.values()), "OPTIONS": {"replicas": 2}}
+        recommended = {"replicas": 3, "write_quorum": "majority"}
+        return {"BACKEND": CLASSES[THIS], "LOCATION": " ".join(urls.values()), "OPTIONS": recommended}
     if name == SHARDED:
         options = {"CLIENT_CLASS": "django_redis.client.ShardClient"}
         return {"BACKEND": CLASSES[REDIS], "LOCATION": list(urls.values()), "OPTIONS": options}

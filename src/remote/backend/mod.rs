@@ -136,9 +136,7 @@ pub trait Backend {
     fn is_spreading_clear(&self) -> bool;
 
     /// Adds to [`Error::NoLiveNode`] which servers are unusable and why, and that the write may be retried.
-    fn with_cause(&self, error: Error) -> Error {
-        error
-    }
+    fn with_cause(&self, error: Error) -> Error;
 
     /// Refreshes what is known about the servers if it is too old to act on.
     ///

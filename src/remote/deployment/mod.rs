@@ -293,6 +293,10 @@ impl<T: Transport> Backend for Deployment<T> {
         0..=3
     }
 
+    fn with_cause(&self, error: Error) -> Error {
+        error
+    }
+
     fn last_clear(&self) -> Option<Header> {
         self.layout.load().cleared
     }

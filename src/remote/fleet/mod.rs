@@ -261,6 +261,10 @@ impl<T: Transport> Backend for Fleet<T> {
         self.view().majority_lacks_clear()
     }
 
+    fn with_cause(&self, error: Error) -> Error {
+        error
+    }
+
     fn ready(&self) -> impl Future<Output = Result<(), Error>> {
         self.note_call();
         self.refresh_if_stale()

@@ -5,7 +5,7 @@ use crate::backend::Backend;
 use crate::fleet::Fleet;
 use crate::fleet::repair::SETTLED_MS;
 use crate::fleet::view::{MemberState, View};
-use crate::protocol::member::{MemberId, Rank, RebalanceRole, State};
+use crate::protocol::member::{MemberId, Rank, State};
 use crate::protocol::request::{Heartbeat, MissedWrites, Request, Response, ResyncTarget};
 use crate::protocol::transport::{ServerBatch, Transport};
 use crate::recovery::observation::Observation;
@@ -34,6 +34,15 @@ pub(super) fn heartbeats(replies: &[HeartbeatReply]) -> impl Iterator<Item = (No
 /// Whether two heartbeats are from one server process, which has had no resync in between.
 pub(super) fn is_same_sync(one: &Heartbeat, other: &Heartbeat) -> bool {
     (one.run, one.synced_as, one.synced_since_s) == (other.run, other.synced_as, other.synced_since_s)
+}
+
+/// The members that are not live in `view`, or whose replies do not confirm that.
+fn out_of_sync(view: &View, replies: &[HeartbeatReply]) -> impl Iterator<Item = NodeId> {
+    let members = view.members().iter().zip(replies);
+    members.filter_map(|(member, (_, reply))| {
+        let synced_as = reply.as_ref().and_then(|reply| reply.heartbeat.synced_member_id());
+        (member.state != State::Live || synced_as != Some(member.member_id)).then_some(member.member_id.id)
+    })
 }
 
 /// The members that have completed a resync since the heartbeats of `view`.
@@ -150,20 +159,9 @@ impl<T: Transport> Fleet<T> {
         replies: &mut [HeartbeatReply],
         sent_us: u64,
     ) {
-        let is_in_sync = |member: &MemberState, reply: Option<&TimedHeartbeat>| {
-            let synced_as = reply.and_then(|reply| reply.heartbeat.synced_member_id());
-            member.state == State::Live && synced_as == Some(member.member_id)
-        };
-        let members = view.members().iter().zip(&*replies);
-        let in_sync: Vec<bool> = members
-            .map(|(member, (_, reply))| is_in_sync(member, reply.as_ref()))
-            .collect();
         // No read relies on a joining server, so its state must not cost the computed results.
-        let is_joining = |index: usize| view.topology.members[index].role == RebalanceRole::Joins;
-        let out_of_sync: NodeSet = (0..in_sync.len())
-            .filter(|&index| !in_sync[index] && !is_joining(index))
-            .map(|index| view.topology.members[index].member_id.id)
-            .collect();
+        let is_joining = |id| view.topology.is_joining(id);
+        let out_of_sync: NodeSet = out_of_sync(view, replies).filter(|&id| !is_joining(id)).collect();
         let resynced = resynced_members(view, replies);
         let mut has_all_writes = !view.topology.is_rebalancing();
 
@@ -195,7 +193,7 @@ impl<T: Transport> Fleet<T> {
                 may_be_successor: false,
                 is_new_shard: false,
                 is_fleet_member: true,
-                is_covered: is_joining(index) || view.covers_every_key(failed),
+                is_covered: is_joining(member.member_id.id) || view.covers_every_key(failed),
             };
             for response in &reply.responses {
                 match response {
