@@ -41,7 +41,7 @@ async def done(result):
 class Caller(contextlib.ExitStack):
     """The clients of one cache. style: "thread", "task" or "greenlet"."""
 
-    def __init__(self, kind, style, near):
+    def __init__(self, kind, style, near, **given):
         super().__init__()
         self.kind = kind
         self._style = style
@@ -51,7 +51,7 @@ class Caller(contextlib.ExitStack):
 
         urls = self._proxy.urls if kind == "fleet" else self._proxy.urls[:1]
         options = {"near": near, "near_adaptive": False, "staleness": 60, "report_interval": None}
-        options |= {"prefix": f"trips{next(NUMBERS)}:", "signing_key": "a key for these tests"}
+        options |= {"prefix": f"trips{next(NUMBERS)}:", "signing_key": "a key for these tests"} | given
 
         # `cache` and `tracked` are in the caller's style. `plain` prepares, and `other` stands for another process.
         self.plain = self._ready(open_cache(urls, **options))

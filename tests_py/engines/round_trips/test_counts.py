@@ -56,6 +56,14 @@ def test_round_trips_do_not_grow_with_the_keys_or_tags(caller_for, kind, style, 
 
 
 @pytest.mark.slow
+@outside.needs("server")
+def test_write_majority_adds_no_round_trip():
+    with Caller("fleet", "thread", "1MiB", replicas=3, write_quorum="majority") as caller:
+        for name in CALLS:
+            check_call(caller, name)
+
+
+@pytest.mark.slow
 @outside.needs("gevent")
 @outside.needs("server")
 @pytest.mark.parametrize("kind", KINDS)
