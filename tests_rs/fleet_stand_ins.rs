@@ -5,6 +5,7 @@ use std::rc::Rc;
 use distributed_consistent_cache::Error;
 use distributed_consistent_cache::model::value::Value;
 use distributed_consistent_cache::model::write::{Condition, Write};
+use distributed_consistent_cache::remote::backend::placement::Placement;
 use distributed_consistent_cache::remote::backend::{Backend, WriteOptions};
 use distributed_consistent_cache::remote::protocol::request::Request;
 use distributed_consistent_cache::remote::protocol::transport::Transport;
@@ -81,6 +82,34 @@ fn set_on_a_stand_in_raises_if_a_later_increment_has_passed_it_by() {
 
     let put = Write::put(key("visits"), called, Value::new(b"100").expect("valid"));
     let written = block_on(noticing.write(put.by_clock(true), &WriteOptions::default()));
+    assert!(matches!(written, Err(Error::Quorum { .. })), "{written:?}");
+}
+
+#[test]
+fn set_on_a_former_replica_raises_if_a_later_increment_has_passed_it_by() {
+    let (_, outdated, current) = fleet(3, 2);
+    set(&current, "visits", 7);
+    let one_replica = Placement {
+        replicas: Some(1),
+        ..Placement::default()
+    };
+    block_on(current.backend.fleet.change_placement(&one_replica)).expect("changed");
+    while current.backend.fleet.view().topology.is_rebalancing() {
+        block_on(current.backend.transport().sleep(500));
+        for client in [&outdated, &current] {
+            block_on(client.backend.heartbeat());
+        }
+        block_on(current.backend.repair_tick());
+    }
+    assert!(outdated.backend.fleet.view().topology.is_rebalancing());
+
+    let replica = current.backend.first_owner(key("visits"));
+    outdated.backend.transport().cut_off_from.replace(vec![replica.into()]);
+    let called = outdated.backend.next_timestamp();
+    assert_eq!(incr(&current, "visits"), Ok(8));
+
+    let put = Write::put(key("visits"), called, Value::new(b"100").expect("valid"));
+    let written = block_on(outdated.write(put.by_clock(true), &WriteOptions::default()));
     assert!(matches!(written, Err(Error::Quorum { .. })), "{written:?}");
 }
 

@@ -39,6 +39,9 @@ const QUEUED_BYTES_MAX: usize = 32 * 1024;
 /// After this idle time, the connection is checked before use: the server may have closed it.
 const IDLE_CHECK_AFTER: Duration = Duration::from_millis(10);
 
+/// That check reads at most this often, so that a stream of push messages does not hold up the caller.
+const IDLE_READS_MAX: usize = 64;
+
 /// One connection.
 pub(super) struct Connection {
     stream: Stream,
@@ -113,7 +116,7 @@ impl Connection {
             return;
         }
 
-        // Something has arrived: the end of the connection or of its TLS session, or a push message.
+        // Something has arrived: the end of the connection or of its TLS session, a push message, or a reply.
         let Some(reader) = self.state.lock().reader.take() else {
             return;
         };
@@ -129,11 +132,14 @@ impl Connection {
             delivered: 0,
             on_reply: &mut |_, _| {},
         };
-        let read = self
-            .fill(reader, now)
-            .and_then(|_| self.dispatch_replies(reader, &mut own));
-        if let Err(error @ ConnectionError::Lost(_)) = read {
-            self.close(error);
+        // Replies that nobody waits for may stand before the end.
+        for _ in 0..IDLE_READS_MAX {
+            let read = self.fill(reader, now);
+            match read.and_then(|_| self.dispatch_replies(reader, &mut own)) {
+                Err(error @ ConnectionError::Lost(_)) => return self.close(error),
+                Ok(_) if !self.stream.socket.has_no_input() => {}
+                _ => return,
+            }
         }
     }
 

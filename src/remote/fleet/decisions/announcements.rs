@@ -49,6 +49,12 @@ impl View {
         let mut owners = self.present_owners(hash);
         owners.next().filter(|_| owners.next().is_none())
     }
+
+    /// The same once the rebalance, if there is one, has ended.
+    pub(crate) fn sole_next_owner(&self, hash: KeyHash) -> Option<NodeId> {
+        let mut owners = self.next_owners(hash);
+        owners.next().filter(|_| owners.next().is_none())
+    }
 }
 
 impl<T: Transport> Fleet<T> {

@@ -14,7 +14,7 @@ use crate::protocol::request::{Request, Response};
 use crate::protocol::transport::Transport;
 use dcc_core::model::error::Error;
 use dcc_core::model::generation_key::is_generation_key;
-use dcc_core::model::ids::NodeId;
+use dcc_core::model::node_set::NodeSet;
 use dcc_core::model::version::Timestamp;
 
 impl PendingWrite<'_> {
@@ -24,15 +24,21 @@ impl PendingWrite<'_> {
         is_decision && view.sole_owner(self.write.key.hash()).is_some()
     }
 
-    /// The key's only replica, if this is a caller's put or delete that was acknowledged without it.
-    fn passed_owner(&self, view: &View, options: &WriteOptions) -> Option<NodeId> {
+    /// The key's only replica, now or after the rebalance, if this is a caller's put or delete that was acknowledged without
+    /// it. Other clients may already use the next ring.
+    fn passed_owners(&self, view: &View, options: &WriteOptions) -> NodeSet {
         let key = self.write.key;
         let is_undated = self.write.by_clock || options.kind == WriteKind::Delete;
         let is_call = is_undated && self.may_stand_in() && !is_generation_key(key.bytes());
         if self.hinted.is_empty() || !is_call || !self.is_acknowledged() {
-            return None;
+            return NodeSet::new();
         }
-        view.sole_owner(key.hash()).filter(|&id| self.hinted.contains(id))
+
+        let sole = [view.sole_owner(key.hash()), view.sole_next_owner(key.hash())];
+        sole.into_iter()
+            .flatten()
+            .filter(|&id| self.hinted.contains(id))
+            .collect()
     }
 }
 
@@ -64,7 +70,7 @@ impl<T: Transport> Fleet<T> {
             if pending.has_met_update(options) && owner().is_some_and(|id| pending.missed.contains(id)) {
                 pending.result = Some(Err(writes::unacknowledged()));
             }
-            if let Some(owner) = pending.passed_owner(view, options) {
+            for owner in pending.passed_owners(view, options) {
                 let group = group_of(pending.write.key, owner);
                 for server in pending.accepted {
                     fan_out.add(server, index, Request::StandIn(StandInRequest::Announced(group)));
