@@ -1,5 +1,6 @@
 //! A minority changes nothing that the majority trusts (rule 29), on modelled servers.
 
+use std::pin::pin;
 use std::rc::Rc;
 
 use distributed_consistent_cache::Error;
@@ -7,6 +8,7 @@ use distributed_consistent_cache::model::config::Quorum;
 use distributed_consistent_cache::model::lifetime::Ttl;
 use distributed_consistent_cache::model::value::Value;
 use distributed_consistent_cache::model::write::{Condition, Write};
+use distributed_consistent_cache::remote::backend::fresh::Requests;
 use distributed_consistent_cache::remote::backend::{Backend, Settings};
 use distributed_consistent_cache::remote::client::failed_calls::Progress;
 use distributed_consistent_cache::remote::client::locks::Holder;
@@ -534,6 +536,23 @@ fn minority_trusts_no_generation_key() {
     let healed = Rc::clone(&minority);
     servers.after_round_trip(move |_| cut_off(&healed, &[]));
     assert_eq!(number(&minority, &generation_key), None);
+}
+
+#[test]
+fn read_of_a_minority_under_a_lock_raises_although_the_partition_heals_meanwhile() {
+    let (servers, minority, majority) = majorities_of(3);
+    set(&majority, "balance", 1);
+    cut_off(&minority, &[0, 1]);
+    cut_off(&majority, &[2]);
+    set(&majority, "balance", 2);
+
+    let healed = Rc::clone(&minority);
+    servers.after_round_trip(move |_| cut_off(&healed, &[]));
+    let mut requests = Requests::default();
+    requests.locked = Some([minority.backend.shared().freshness.clone()].into());
+    let read = block_on(requests.run(pin!(minority.read(key("balance")))));
+
+    assert!(read.is_err(), "{read:?}");
 }
 
 #[test]

@@ -102,7 +102,10 @@ impl Setup {
     }
 
     fn restart_empty(&self, server: usize) {
-        self.servers.restart(server, |server| server.memory = Memory::default());
+        self.servers.restart(server, |server| {
+            server.memory = Memory::default();
+            server.start(server.run);
+        });
     }
 
     fn repair(&self) {

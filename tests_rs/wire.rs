@@ -186,6 +186,21 @@ fn killed_server_is_down_at_once_and_its_restart_is_detected() {
 }
 
 #[test]
+fn end_of_an_idle_connection_is_found_behind_a_reply_that_nobody_has_read() {
+    with_each(&[], |real| {
+        let (server, other) = (server(&real.url()), server(&real.url()));
+        let unread = server.send(&commands(&[&[b"SET", b"key", b"unread"]]), Instant::now() + LONG);
+        drop(unread.expect("sent"));
+        while ask(&other, &[b"GET", b"key"], LONG).as_deref() != Ok(b"unread") {}
+
+        ask(&other, &[b"CLIENT", b"KILL", b"TYPE", b"normal"], LONG).expect("an answer");
+        std::thread::sleep(Duration::from_millis(20));
+
+        assert_eq!(ask(&server, &[b"ECHO", b"mine"], LONG).as_deref(), Ok(&b"mine"[..]));
+    });
+}
+
+#[test]
 fn killed_connection_gives_errors_and_never_another_callers_reply() {
     with_each(&[], |real| {
         let (server, other) = (server(&real.url()), server(&real.url()));

@@ -376,7 +376,9 @@ impl<T: Transport> Fleet<T> {
         let hash = read.key.hash();
         let awaits = |at_best| !is_in_sync && self.awaits_replica(hash, at_best, &self.view());
         if is_holder && view.has_majorities() {
-            view.check_quorum(view.write_quorum, hash, self.view().up().collect())?;
+            // A server that has come back during the read was not asked.
+            let stayed_up = view.up().filter(|&id| self.view().state(id) > State::Down);
+            view.check_quorum(view.write_quorum, hash, stayed_up.collect())?;
         }
         if is_holder && reached < 2 && awaits(State::Behind) {
             return Err(Error::Quorum { required: 2, reached });

@@ -83,23 +83,6 @@ def test_first_increments_of_threads_work_after_an_idle_connection_was_closed(st
 
 
 @pytest.mark.fault
-def test_first_increment_works_if_an_unread_reply_precedes_the_end_of_its_connection(start_server, connect):
-    """Nobody waits for the reply to a checkpoint, which follows a write."""
-    server = start_server()
-    cache = connect(server.url, near=None)
-
-    def checkpoints():
-        return [server.ask("HGETALL", name) for name in server.ask("KEYS", "*~ledger*")]
-
-    for count in range(1, 4):
-        before = checkpoints()
-        assert cache.incr("counter") == count
-        wait_until(lambda: checkpoints() != before)  # noqa: B023 - called at once
-        server.ask("CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes")
-        time.sleep(0.02)
-
-
-@pytest.mark.fault
 def test_a_log_filter_that_uses_the_cache_does_not_wait_for_its_own_connection_attempt(start_server, stack, connect):
     """Filters that limit the rate of messages keep their counts in the cache."""
     server = start_server()
