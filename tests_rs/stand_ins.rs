@@ -375,6 +375,7 @@ fn results_are_dropped_if_the_only_replica_with_an_invalidation_is_emptied() {
     for restarts in [true, false] {
         let setup = Setup::new(2);
         write(&setup.reader, result_of("key"), Quorum::All).expect("written");
+        setup.repair();
         setup.cut_writer_off(&setup.owners[..1]);
         remove(&setup.writer, "key", 7).expect("written");
         block_on(setup.reader.backend.heartbeat());
@@ -404,6 +405,8 @@ fn results_survive_a_rolling_restart_of_which_a_client_sees_only_the_hints() {
 
     setup.restart_empty(setup.owners[0]);
     setup.repair();
+    setup.set_up(&setup.owners[1..], false);
+    second(&setup.writer);
     setup.restart_empty(setup.owners[1]);
     (0..6).for_each(|_| second(&setup.writer));
 

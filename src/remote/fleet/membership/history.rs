@@ -31,11 +31,6 @@ pub(super) fn heartbeats(replies: &[HeartbeatReply]) -> impl Iterator<Item = (No
         .filter_map(|(id, reply)| Some((*id, &reply.as_ref()?.heartbeat)))
 }
 
-/// Whether two heartbeats are from one server process, which has had no resync in between.
-pub(super) fn is_same_sync(one: &Heartbeat, other: &Heartbeat) -> bool {
-    (one.run, one.synced_as, one.synced_since_s) == (other.run, other.synced_as, other.synced_since_s)
-}
-
 /// The members that are not live in `view`, or whose replies do not confirm that.
 fn out_of_sync(view: &View, replies: &[HeartbeatReply]) -> impl Iterator<Item = NodeId> {
     let members = view.members().iter().zip(replies);
@@ -45,21 +40,10 @@ fn out_of_sync(view: &View, replies: &[HeartbeatReply]) -> impl Iterator<Item = 
     })
 }
 
-/// The members that have completed a resync since the heartbeats of `view`.
-fn resynced_members(view: &View, replies: &[HeartbeatReply]) -> NodeSet {
-    let is_resynced = |&(id, current): &(NodeId, &Heartbeat)| {
-        let is_other_sync = |before: &MemberState| !is_same_sync(&before.heartbeat, current);
-        current.synced_member_id().is_some() && view.member(id).is_some_and(is_other_sync)
-    };
-    heartbeats(replies).filter(is_resynced).map(|(id, _)| id).collect()
-}
-
-/// Whether a server was emptied while it held writes that another member lacks, among them perhaps invalidations.
-fn has_lost_sole_writes(before: &Heartbeat, current: &Heartbeat, observation: &Observation, resynced: NodeSet) -> bool {
-    let has_restarted_empty = current.run != before.run && observation.is_empty();
-    let is_flushed = current.known_topology() == Rank::default() && before.known_topology() != Rank::default();
-    let is_pending = |missed: &MissedWrites| !resynced.contains(missed.member_id.id);
-    (has_restarted_empty || is_flushed) && !observation.is_covered && before.missed.iter().any(is_pending)
+/// Whether a server has restarted empty or was flushed. One that has evicted its metadata is full.
+fn is_emptied(before: &Heartbeat, current: &Heartbeat, observation: &Observation) -> bool {
+    let has_lost_record = current.known_topology() == Rank::default() && before.known_topology() != Rank::default();
+    current.run != before.run && observation.is_empty() || has_lost_record && current.has_room
 }
 
 /// The members whose hints a server may have lost without knowing since when. `before` is its state in `view`, and
@@ -162,7 +146,7 @@ impl<T: Transport> Fleet<T> {
         // No read relies on a joining server, so its state must not cost the computed results.
         let is_joining = |id| view.topology.is_joining(id);
         let out_of_sync: NodeSet = out_of_sync(view, replies).filter(|&id| !is_joining(id)).collect();
-        let resynced = resynced_members(view, replies);
+        let mut emptied = NodeSet::new();
         let mut has_all_writes = !view.topology.is_rebalancing();
 
         for (index, (member, batch)) in view.topology.members.iter().zip(batches).enumerate() {
@@ -204,8 +188,8 @@ impl<T: Transport> Fleet<T> {
                 }
             }
 
-            if has_lost_sole_writes(&view.members()[index].heartbeat, heartbeat, &observation, resynced) {
-                self.shared.journal.request_epoch(EpochCause::Restart);
+            if !observation.is_covered && is_emptied(&view.members()[index].heartbeat, heartbeat, &observation) {
+                emptied.insert(member.member_id.id);
             }
             let may_have_lost_writes = self.shared.observe(&observation, self.transport.now_us());
             if !may_have_lost_writes {
@@ -218,6 +202,29 @@ impl<T: Transport> Fleet<T> {
 
         if has_all_writes {
             self.shared.history.note_fleet_in_sync();
+        }
+        self.begin_epoch_for_lost_hints(emptied, view, replies);
+    }
+
+    /// Begins an epoch if these servers had hints. Those may have been the only trace of an invalidation. A resync of their
+    /// member or an epoch that came after the last sight of them makes that needless.
+    fn begin_epoch_for_lost_hints(&self, emptied: NodeSet, view: &View, replies: &[HeartbeatReply]) {
+        let has_lost_invalidation = |MemberState { heartbeat: before, .. }: &MemberState| {
+            let is_resynced = |missed: &MissedWrites| {
+                heartbeats(replies).any(|(_, current)| {
+                    current.synced_member_id() == Some(missed.member_id)
+                        && current.synced_since_s >= before.time_us / 1_000_000
+                })
+            };
+            before.time_us > self.shared.epoch.began_us() && !before.missed.iter().all(is_resynced)
+        };
+        if emptied
+            .iter()
+            .filter_map(|id| view.member(id))
+            .any(has_lost_invalidation)
+        {
+            self.shared.journal.request_epoch(EpochCause::Restart);
+            self.shared.request_heartbeat();
         }
     }
 

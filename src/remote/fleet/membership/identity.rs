@@ -8,7 +8,7 @@ use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
 use super::discovery::{parse_record, record_request};
-use super::history::{HeartbeatReply, heartbeats, is_same_sync};
+use super::history::{HeartbeatReply, heartbeats};
 use super::topology::Topology;
 use crate::backend::Backend;
 use crate::fleet::Fleet;
@@ -17,6 +17,11 @@ use crate::protocol::member::{LATER_FORMAT, Rank, WrongServer};
 use crate::protocol::request::{Heartbeat, MissedWrites, Request, ResyncTarget};
 use crate::protocol::transport::{ServerBatch, Transport, send_request};
 use dcc_core::model::ids::NodeId;
+
+/// Whether two heartbeats are from one server process, which has had no resync in between.
+fn is_same_sync(one: &Heartbeat, other: &Heartbeat) -> bool {
+    (one.run, one.synced_as, one.synced_since_s) == (other.run, other.synced_as, other.synced_since_s)
+}
 
 /// Whether a server may hold the record of another fleet. To join one, a member of ours would have needed a resync.
 fn may_be_stranger(id: NodeId, heartbeat: &Heartbeat, view: &View) -> bool {

@@ -374,6 +374,7 @@ impl<T: Transport> Fleet<T> {
                 }
             }
             Verdict::Void { may_return } => {
+                pending.undone = pending.undone.or(may_return.then_some(dispute.header));
                 pending.decide_again();
                 pending.coordinator = order::coordinator_of(&pending.write, options, &self.view());
                 if matches!(pending.order, Order::Sum { .. }) {
@@ -383,7 +384,6 @@ impl<T: Transport> Fleet<T> {
                 } else if dispute.is_unique {
                     // A repair may be copying the first decision to an owner that has no record.
                     pending.write.only = pending.write.only.for_retry();
-                    pending.undone = pending.undone.or(may_return.then_some(dispute.header));
                 }
             }
             _ => pending.result = Some(Err(writes::unacknowledged())),
