@@ -7,6 +7,7 @@ import inspect
 import sys
 import time
 from collections.abc import Callable
+from types import CodeType
 from typing import Any
 
 from distributed_consistent_cache import Cache, _core
@@ -62,14 +63,14 @@ def hold_gil(seconds: float) -> None:
     ctypes.PyDLL(None).usleep(round(seconds * 1_000_000))
 
 
-def functions_called(call: Callable[[], object]) -> list[str]:
-    """The name of each Python function that a call runs, in a program without greenlets."""
+def code_called(call: Callable[[], object]) -> list[CodeType]:
+    """The code of each Python function that a call runs, in a program without greenlets."""
     # Once another test has imported one of these, each round trip asks it for a hub.
     hidden = {name: sys.modules.pop(name) for name in sys.modules.keys() & {"gevent", "eventlet"}}
 
-    called: list[str] = []
+    called: list[CodeType] = []
     gc.disable()
-    sys.setprofile(lambda frame, event, _: called.append(frame.f_code.co_qualname) if event == "call" else None)
+    sys.setprofile(lambda frame, event, _: called.append(frame.f_code) if event == "call" else None)
     try:
         call()
     finally:
@@ -77,6 +78,11 @@ def functions_called(call: Callable[[], object]) -> list[str]:
         gc.enable()
         sys.modules.update(hidden)
     return called
+
+
+def functions_called(call: Callable[[], object]) -> list[str]:
+    """The names of `code_called`."""
+    return [code.co_qualname for code in code_called(call)]
 
 
 def _source_of(function: Callable[[], bool]) -> str:

@@ -4,7 +4,6 @@ import asyncio
 import copy
 import functools
 import os
-import sys
 import uuid
 from decimal import Decimal
 
@@ -18,6 +17,7 @@ from django.utils.functional import SimpleLazyObject
 from distributed_consistent_cache.contrib.django import Cache
 from support import servers
 from support.connecting import TIMEOUT_SECONDS
+from support.helpers import code_called
 from support.samples.lazy import RUNS, Lazy, counted, fail
 from support.styles import style_fixture  # noqa: F401 - a fixture
 
@@ -81,14 +81,11 @@ def test_failing_query_is_sent_once_and_its_error_is_raised(call, method):
 @pytest.mark.parametrize("backend", ["server"], indirect=True)
 @pytest.mark.parametrize("value", [1, "row"])
 def test_add_after_a_miss_runs_at_most_ten_python_files(backend, value):
-    files = set()
     assert backend.get("key") is None
 
-    sys.setprofile(lambda frame, *_: files.add(frame.f_code.co_filename))
-    try:
-        assert backend.add("key", value)
-    finally:
-        sys.setprofile(None)
+    added = []
+    files = {code.co_filename for code in code_called(lambda: added.append(backend.add("key", value)))}
+    assert added == [True]
     assert len(files - {__file__}) <= 10, files
 
 
