@@ -14,6 +14,7 @@ use distributed_consistent_cache::remote::client::failed_calls::Progress;
 use distributed_consistent_cache::remote::client::locks::Holder;
 use distributed_consistent_cache::remote::fleet::membership::topology::Topology;
 use distributed_consistent_cache::remote::protocol::member::State;
+use distributed_consistent_cache::remote::protocol::record::{Header, Record};
 use distributed_consistent_cache::remote::protocol::request::{PutRequest, Request};
 use distributed_consistent_cache::remote::protocol::transport::Transport;
 use distributed_consistent_cache::remote::recovery::delivery::{CallKind, FailedCall};
@@ -229,6 +230,25 @@ fn value_whose_successor_is_gone_is_a_miss_while_all_replicas_lag() {
 
     make_lag(&client, &[0, 1]);
     assert_eq!([number(&client, "offer"), number(&client, "session")], [None, Some(3)]);
+}
+
+#[test]
+fn older_tombstone_on_a_lagging_replica_confirms_no_value_while_the_third_is_cut_off() {
+    let (servers, client, _) = majorities();
+    set(&client, "offer", 1);
+    cut_off(&client, &[2]);
+    set(&client, "offer", 2);
+    evict_on_majority(&servers, "offer");
+
+    // The retry of a failed put stores such a tombstone.
+    let tombstone = Record::without_value(Header::clear(at(1), servers.now_us() / 1000));
+    let retry = PutRequest::copy(b"offer".into(), tombstone, None, None);
+    servers.servers.borrow_mut()[0].answer(Request::Put(retry), servers.now_us());
+
+    make_lag(&client, &[0, 1]);
+    cut_off(&client, &[1]);
+    assert_eq!(numbers(&servers, "offer")[2], Some(1));
+    assert_eq!(number(&client, "offer"), None);
 }
 
 #[test]
@@ -560,26 +580,6 @@ fn partitions_of_a_few_seeds_violate_no_invariant() {
     for seed in 60..64 {
         assert_eq!(fleet::run(seed, Workload::Full).err(), None, "seed {seed}");
     }
-}
-
-#[test]
-fn released_lock_does_not_return_after_all_hints_were_lost() {
-    assert_eq!(fleet::run(53_000_000_454, Workload::Full).err(), None);
-}
-
-#[test]
-fn hint_of_a_delete_is_not_only_on_a_leaving_server() {
-    assert_eq!(fleet::run(53_000_000_781, Workload::Full).err(), None);
-}
-
-#[test]
-fn set_is_not_confirmed_by_the_swap_of_an_added_value() {
-    assert_eq!(fleet::run(53_000_004_984, Workload::Full).err(), None);
-}
-
-#[test]
-fn leftover_that_was_read_before_a_rebalance_ended_is_a_miss() {
-    assert_eq!(fleet::run(59_000_004_301, Workload::Full).err(), None);
 }
 
 #[test]

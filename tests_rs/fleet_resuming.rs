@@ -181,17 +181,22 @@ fn resync_waits_for_a_stall_at_any_round_trip_and_compares_each_key_once() {
 
 #[test]
 fn resync_does_not_skip_the_keys_that_a_dead_server_has_kept_from_it() {
-    let fleet = Fleet::with_empty_server();
-    fleet.evict_all(2);
-    interrupt_after(&fleet.servers, MIDWAY_ROUND_TRIPS, |servers| {
-        servers.servers.borrow_mut()[0].is_up = false
-    });
-    assert!(!repair(&fleet.first).complete);
+    for (dead, round_trips) in [0, 1]
+        .into_iter()
+        .flat_map(|dead| (10..2 * MIDWAY_ROUND_TRIPS).step_by(10).map(move |trips| (dead, trips)))
+    {
+        let fleet = Fleet::with_empty_server();
+        fleet.evict_all(2);
+        interrupt_after(&fleet.servers, round_trips, move |servers| {
+            servers.servers.borrow_mut()[dead].is_up = false
+        });
+        assert!(!repair(&fleet.first).complete);
 
-    fleet.servers.servers.borrow_mut()[0].is_up = true;
-    repair(&fleet.second);
-    assert!(fleet.is_live());
-    assert_eq!(fleet.keys_on(0), KEYS);
+        fleet.servers.servers.borrow_mut()[dead].is_up = true;
+        repair(&fleet.second);
+        assert!(fleet.is_live());
+        assert_eq!(fleet.keys_on(0), KEYS, "server {dead} after {round_trips} round trips");
+    }
 }
 
 #[test]

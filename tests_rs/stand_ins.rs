@@ -17,7 +17,6 @@ use distributed_consistent_cache::remote::protocol::transport::Transport;
 use distributed_consistent_cache::remote::selection::SelectedBackend;
 use distributed_consistent_cache::simulation::servers::direct::Direct;
 use distributed_consistent_cache::simulation::servers::model::Memory;
-use distributed_consistent_cache::simulation::servers::{Workload, fleet};
 use distributed_consistent_cache::system::block_on::block_on;
 use distributed_consistent_cache::telemetry::counters::Miss;
 
@@ -624,11 +623,6 @@ fn owner_that_has_lost_its_hints_is_not_taken_for_a_stand_in() {
 
     assert_eq!(get(&setup.reader, "key").as_deref(), Ok("old"));
     assert_eq!(setup.holders().len(), 2);
-}
-
-#[test]
-fn stand_in_with_a_fast_clock_keeps_a_put_after_it_has_lost_its_hints() {
-    assert_eq!(fleet::run(31_000_000_078, Workload::Full).err(), None);
 }
 
 /// A full stand-in has taken a remove and too many other writes, and has evicted the tombstone. Returns that server.

@@ -187,8 +187,10 @@ fn killed_server_is_down_at_once_and_its_restart_is_detected() {
 
 #[test]
 fn end_of_an_idle_connection_is_found_behind_a_reply_that_nobody_has_read() {
-    with_each(&[], |real| {
-        let (server, other) = (server(&real.url()), server(&real.url()));
+    // On a Unix socket, the next write would fail, and be repeated.
+    let port = free_port().to_string();
+    with_each(&["--port", &port, "--bind", "127.0.0.1"], |real| {
+        let (server, other) = (server(&format!("redis://127.0.0.1:{port}")), server(&real.url()));
         let unread = server.send(&commands(&[&[b"SET", b"key", b"unread"]]), Instant::now() + LONG);
         drop(unread.expect("sent"));
         while ask(&other, &[b"GET", b"key"], LONG).as_deref() != Ok(b"unread") {}

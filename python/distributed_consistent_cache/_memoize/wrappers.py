@@ -223,8 +223,8 @@ class Memoized(_Memo, Generic[_Params, _Result]):
                 )
             self._may_lose_class = False
 
-        # The native text may have escaped braces.
-        text = self._native_text(args, kwargs)
+        # The native text may have escaped braces, or be that of a function which autoreload has replaced.
+        text = self._native_text(args, kwargs) if self._replacement is None else None
         return self._key_builder.text(args, kwargs) if text is None or "\\(" in text else text
 
     def _plan_keys(self) -> bool:

@@ -55,8 +55,6 @@ struct PendingRead<'k> {
     others: NodeSet,
     /// Those of them that are only lagging.
     lagging: NodeSet,
-    /// One of those has no record.
-    has_lagging_miss: bool,
     /// One of the others responded on a connection that no heartbeat has used.
     has_unheard: bool,
     /// An owner on the present ring has a record. One that only receivers have may be from before they owned the key.
@@ -83,7 +81,6 @@ impl<'k> PendingRead<'k> {
             live_with_record: NodeSet::new(),
             others: NodeSet::new(),
             lagging: NodeSet::new(),
-            has_lagging_miss: false,
             has_unheard: false,
             has_present_record: false,
             with_value: NodeSet::new(),
@@ -179,7 +176,6 @@ impl<'k> PendingRead<'k> {
         self.has_unheard |= reply.state == State::Unheard;
 
         let Some(record) = record.filter(|record| !record.header.is_placeholder()) else {
-            self.has_lagging_miss |= self.lagging.contains(reply.from);
             return;
         };
         if !record.header.is_remove() && (is_live || self.lagging.contains(reply.from)) {
@@ -274,8 +270,9 @@ impl<'k> PendingRead<'k> {
         let is_unconfirmed = is_minority && self.live.len() <= self.holders.len();
         let is_split = !self.live_with_record.difference(self.holders).is_empty();
         let is_disputed = self.fetch.is_for_add() && (is_split || is_unconfirmed);
-        // If all owners lag, one without a record may have had a later write, which has expired or was evicted.
-        let may_be_outlived = is_minority && self.live.is_empty() && self.has_lagging_miss;
+        // If all owners lag, one without a value may have had a later write, which has expired or was evicted.
+        let has_lagging_miss = !self.lagging.difference(self.with_value).is_empty();
+        let may_be_outlived = is_minority && self.live.is_empty() && has_lagging_miss;
         // Older tombstones confirm no value: retries store them where a later write has come and gone.
         let is_outvoted = is_minority
             && self.with_value.difference(self.lagging).is_empty()

@@ -44,6 +44,8 @@ def _site(tmp_path_factory):
         CACHES={"default": backend},
     )
     django.setup()
+    # Django keeps its backend, so that must belong to the module and not to the first test.
+    caches["default"].clear()
     meta = type("Meta", (), {"app_label": "tests", "db_table": "counter"})
     type("Row", (models.Model,), {"__module__": __name__, "Meta": meta, "value": models.IntegerField()})
 
