@@ -44,10 +44,16 @@ def _site(tmp_path_factory):
         CACHES={"default": backend},
     )
     django.setup()
-    # Django keeps its backend, so that must belong to the module and not to the first test.
-    caches["default"].clear()
     meta = type("Meta", (), {"app_label": "tests", "db_table": "counter"})
     type("Row", (models.Model,), {"__module__": __name__, "Meta": meta, "value": models.IntegerField()})
+
+
+@pytest.fixture(autouse=True)
+def _new_backend():
+    """Django keeps its backend, whose cache is closed with the test that has made it."""
+    yield
+    with contextlib.suppress(AttributeError):
+        del caches["default"]
 
 
 @pytest.fixture
