@@ -48,9 +48,16 @@ def groups():
 
 
 @pytest.fixture
+def cache():
+    with Cache(nodes=1) as cache:
+        yield cache
+
+
+@pytest.fixture
 def backend():
-    caches["default"].clear()
-    return caches["default"]
+    yield caches["default"]
+    # Its cache is closed with this test.
+    del caches["default"]
 
 
 def names(rows):
@@ -132,8 +139,7 @@ def test_async_function_may_return_querysets(groups):
 
 
 @pytest.mark.parametrize("way", ["get_or_compute", "batch", "refresh"])
-def test_lazy_queryset_is_as_old_as_its_replica(groups, style, way):
-    cache = Cache(nodes=1)
+def test_lazy_queryset_is_as_old_as_its_replica(cache, groups, style, way):
     track_transactions(cache, lag=30)
     # A connection of another thread is tracked from its next connect.
     asyncio.run(sync_to_async(connections.close_all)())
@@ -153,16 +159,14 @@ def test_lazy_queryset_is_as_old_as_its_replica(groups, style, way):
     assert key not in cache
 
 
-def test_lazy_queryset_is_not_stored_over_a_tag_that_was_cleared_within_the_lag(groups):
-    cache = Cache(nodes=1)
+def test_lazy_queryset_is_not_stored_over_a_tag_that_was_cleared_within_the_lag(cache, groups):
     track_transactions(cache, lag=30)
     cache.clear_tag("groups")
     assert names(cache.get_or_compute("key", lambda: groups.using("replica"), ttl=60, tags=["groups"])) == ["old"]
     assert "key" not in cache
 
 
-def test_result_whose_serialization_reads_uncommitted_rows_is_not_stored(groups):
-    cache = Cache(nodes=1)
+def test_result_whose_serialization_reads_uncommitted_rows_is_not_stored(cache, groups):
     track_transactions(cache)
 
     class Lazy:
@@ -220,8 +224,7 @@ def test_verify_compares_models_by_their_data(groups, shape):
 
 
 @pytest.mark.parametrize("server", ["wsgi", "asgi", "async view under wsgi"])
-def test_soft_timeout_uses_its_own_connection_and_closes_it(groups, backend, server):
-    cache = Cache(nodes=1)
+def test_soft_timeout_uses_its_own_connection_and_closes_it(cache, groups, backend, server):
     cache.put("key", "stale", ttl=300)
     options = {"ttl": 60, "stale": 600, "soft_timeout": 0}
     may_end = threading.Event()
