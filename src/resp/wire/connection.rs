@@ -132,7 +132,7 @@ impl Connection {
             delivered: 0,
             on_reply: &mut |_, _| {},
         };
-        // Replies that nobody waits for may stand before the end.
+        // Unread replies may precede the end of the connection.
         for _ in 0..IDLE_READS_MAX {
             let read = self.fill(reader, now);
             match read.and_then(|_| self.dispatch_replies(reader, &mut own)) {
