@@ -8,7 +8,7 @@ use distributed_consistent_cache::model::key::Key;
 use distributed_consistent_cache::model::value::Value;
 use distributed_consistent_cache::model::version::Timestamp;
 use distributed_consistent_cache::model::write::{Condition, Write};
-use distributed_consistent_cache::remote::backend::{Backend, Lookup, WriteOptions};
+use distributed_consistent_cache::remote::backend::{Backend, Lookup, WriteKind, WriteOptions};
 use distributed_consistent_cache::remote::protocol::record::Record;
 use distributed_consistent_cache::remote::protocol::request::{PutRequest, Request};
 use distributed_consistent_cache::remote::protocol::transport::Transport;
@@ -19,6 +19,7 @@ use distributed_consistent_cache::telemetry::counters::Miss;
 use crate::fleet::{at, interrupt_after, key, remove, second};
 use crate::fleet_decisions::{
     DECIDER, FOLLOWER, FleetClient, abandon_sum, add, codec, cut_off, fleet, held, incr, number, numbers, set, tick,
+    write,
 };
 
 const KEY: &str = "visits";
@@ -537,4 +538,59 @@ fn delete_does_not_lose_to_a_sum_of_a_decider_that_it_does_not_know() {
     let delete = Write::remove(key(KEY), called).by_clock(true);
     block_on(unaware.write(delete, &WriteOptions::default())).expect("answered");
     assert_eq!(numbers(&servers, KEY), [None; 2]);
+}
+
+/// Deletes [`KEY`] while `change_decider` takes the role from server 2 of three. A swap of the value by another decider
+/// reaches server 0 after the first round trip, and server 1 after each of the later ones in turn.
+fn assert_delete_removes_a_swap_or_raises(change_decider: fn(&Direct, &FleetClient)) {
+    let mut raised = 0;
+    for (round_trips, is_value_newer) in (0..8).flat_map(|round_trips| [(round_trips, false), (round_trips, true)]) {
+        let (servers, deleter, other) = fleet(3, 3);
+        let before_value = begin_call(&deleter);
+        set(&other, KEY, 1);
+        let first = held(&servers, 0, KEY).expect("stored");
+        let called = if is_value_newer {
+            before_value
+        } else {
+            begin_call(&deleter)
+        };
+
+        let if_unchanged = Condition::IfNothingSince(first.header.version.timestamp);
+        assert!(write(&other, KEY, 2, if_unchanged));
+        let swapped = held(&servers, 0, KEY).expect("stored");
+        for server in 0..3 {
+            plant(&servers, server, Some(first.clone()));
+        }
+
+        change_decider(&servers, &other);
+        servers.after_round_trip(move |servers| {
+            plant(servers, 0, Some(swapped.clone()));
+            interrupt_after(servers, round_trips, |servers| {
+                let copy = PutRequest::copy(KEY.as_bytes().into(), swapped, None, None);
+                servers.servers.borrow_mut()[1].answer(Request::Put(copy), servers.now_us());
+            });
+        });
+        let delete = Write::remove(key(KEY), called).by_clock(true);
+        match block_on(deleter.write(delete, &WriteOptions::of(WriteKind::Delete))) {
+            Err(Error::Quorum { .. }) => raised += 1,
+            deleted => assert_eq!(numbers(&servers, KEY), [None; 2], "{round_trips}: {deleted:?}"),
+        }
+    }
+    assert!(raised > 0, "in some orders, the delete cannot be repeated");
+}
+
+#[test]
+fn delete_whose_decider_is_refused_removes_a_swap_or_raises() {
+    assert_delete_removes_a_swap_or_raises(|_, other| {
+        cut_off(other, &[2]);
+        set(other, "other", 1);
+    });
+}
+
+#[test]
+fn delete_whose_decider_dies_removes_a_swap_or_raises() {
+    assert_delete_removes_a_swap_or_raises(|servers, _| {
+        plant(servers, 2, None);
+        servers.fail_after(2, 1);
+    });
 }

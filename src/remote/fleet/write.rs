@@ -148,6 +148,8 @@ struct Sightings {
     empty: NodeSet,
     /// There was another write of the key at the same time.
     has_overlapped: bool,
+    /// For a delete: a server has refused the tombstone of its decider.
+    was_refused: bool,
 }
 
 /// What all writes of one round trip share.
@@ -486,7 +488,7 @@ impl<'a> PendingWrite<'a> {
                 self.missed = self.missed.iter().chain(ahead).collect();
                 self.stage = Stage::Confirm;
             } else {
-                self.lose(was_live);
+                self.lose(was_live, options);
             }
         } else if self.accepted.is_empty() && ahead.is_none() && self.needs_stand_in() {
             self.failed_stand_ins = self.failed_stand_ins.map(|failed| failed.union(self.missed));

@@ -43,17 +43,19 @@ struct Announcement<'k> {
     stand_ins: NodeSet,
 }
 
+fn sole(mut owners: impl Iterator<Item = NodeId>) -> Option<NodeId> {
+    owners.next().filter(|_| owners.next().is_none())
+}
+
 impl View {
     /// A key's replica on the present ring, if it has only one.
     pub(crate) fn sole_owner(&self, hash: KeyHash) -> Option<NodeId> {
-        let mut owners = self.present_owners(hash);
-        owners.next().filter(|_| owners.next().is_none())
+        sole(self.present_owners(hash))
     }
 
     /// The same once the rebalance, if there is one, has ended.
     pub(crate) fn sole_next_owner(&self, hash: KeyHash) -> Option<NodeId> {
-        let mut owners = self.next_owners(hash);
-        owners.next().filter(|_| owners.next().is_none())
+        sole(self.next_owners(hash))
     }
 }
 

@@ -64,12 +64,7 @@ impl<T: Transport> Fleet<T> {
     /// After the last round: withdraws the acknowledgement of the writes that an announced decision may replace.
     pub(super) async fn doubt_overtaken(&self, batch: &mut [PendingWrite<'_>], view: &View, options: &WriteOptions) {
         let mut fan_out = FanOut::default();
-        for (index, pending) in batch.iter_mut().enumerate() {
-            // A receiver can get the copy of a decision before the delete, which only the replica could then repeat.
-            let owner = || view.sole_owner(pending.write.key.hash());
-            if pending.has_met_update(options) && owner().is_some_and(|id| pending.missed.contains(id)) {
-                pending.result = Some(Err(writes::unacknowledged()));
-            }
+        for (index, pending) in batch.iter().enumerate() {
             for owner in pending.passed_owners(view, options) {
                 let group = group_of(pending.write.key, owner);
                 for server in pending.accepted {

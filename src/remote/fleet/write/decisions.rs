@@ -345,8 +345,11 @@ impl<T: Transport> Fleet<T> {
             pending.coordinator = order::coordinator_of(&pending.write, options, &view);
             return match (is_unsent && pending.tries < RETRIES_MAX, is_removal) {
                 (true, _) => pending.decide_again(),
-                // A tombstone need not be taken back: the delete takes effect in any case.
-                (false, true) => pending.remove_by_version(),
+                // A tombstone need not be taken back: it takes effect, or the call raises.
+                (false, true) => {
+                    pending.seen.was_refused = true;
+                    pending.remove_by_version();
+                }
                 (false, false) => pending.result = Some(Err(Error::NoLiveNode)),
             };
         }

@@ -8,7 +8,7 @@
 //! ```
 //!
 //! In the last case, a delete that loses to a put may as well have come just before it. One that loses to an update goes
-//! to the decider again.
+//! to the decider again. If another replica has taken that role and has accepted the tombstone, the call raises.
 //!
 //! Invariant: a delete that the decider has accepted is not repeated. It could release the next holder's lock.
 
@@ -87,8 +87,13 @@ impl<'a> PendingWrite<'a> {
         decider.is_some_and(|id| !self.accepted.contains(id) && !self.missed.contains(id))
     }
 
+    /// Whether this is a delete that has met an update, which another decider may have made without it.
+    pub(super) fn may_leave_update(&self, options: &WriteOptions) -> bool {
+        self.has_met_update(options) && (self.seen.was_refused || !self.is_on_coordinator())
+    }
+
     /// Whether this is an undated delete, and a server had a newer update of the value that it was to remove.
-    pub(super) fn has_met_update(&self, options: &WriteOptions) -> bool {
+    fn has_met_update(&self, options: &WriteOptions) -> bool {
         let is_undated = options.kind == WriteKind::Delete || options.kind == WriteKind::Plain && self.write.by_clock;
         let is_delete = is_undated && self.write.value.is_none() && self.write.only == Condition::Always;
 

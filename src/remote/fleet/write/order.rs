@@ -48,6 +48,10 @@ impl PendingWrite<'_> {
         self.coordinator.filter(|_| self.order == Order::Version)
     }
 
+    pub(super) fn is_on_coordinator(&self) -> bool {
+        self.coordinator.is_some_and(|id| self.accepted.contains(id))
+    }
+
     /// Whether it has overlapped with another write, and the result of one of them depends on their order.
     fn is_contended(&self, options: &WriteOptions) -> bool {
         let is_undated = self.write.by_clock || options.kind == WriteKind::Delete;

@@ -13,14 +13,13 @@ impl PendingWrite<'_> {
 
     /// Ends a write that has met a newer one. The caller repeats a rejected put with a new timestamp. So a put raises if
     /// a silent server or a former coordinator may have built on it: it would take effect twice.
-    pub(super) fn lose(&mut self, was_live: bool) {
-        let is_on_coordinator = self.coordinator.is_some_and(|id| self.accepted.contains(id));
-        let may_be_applied = is_on_coordinator || self.silence == Silence::Unanswered;
+    pub(super) fn lose(&mut self, was_live: bool, options: &WriteOptions) {
+        let may_be_applied = self.is_on_coordinator() || self.silence == Silence::Unanswered;
         // A stand-in does not know what the replicas have decided.
         let may_be_continued =
             self.stage == Stage::StandIn || self.seen.newer.is_some_and(|newer| self.may_be_continued_by(newer));
 
-        if self.is_undated_put() && may_be_applied && may_be_continued {
+        if self.is_undated_put() && may_be_applied && may_be_continued || self.may_leave_update(options) {
             self.result = Some(Err(writes::unacknowledged()));
         } else {
             self.reject(was_live);

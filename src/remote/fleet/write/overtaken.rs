@@ -115,7 +115,8 @@ impl PendingWrite<'_> {
         if self.has_lost_to_update(view, options) {
             self.remove_on_decider();
         } else {
-            self.lose(self.seen.newer.is_some_and(|newer| !newer.is_miss_at(self.now_ms)));
+            let was_live = self.seen.newer.is_some_and(|newer| !newer.is_miss_at(self.now_ms));
+            self.lose(was_live, options);
         }
     }
 }
@@ -139,8 +140,11 @@ impl<T: Transport> Fleet<T> {
                 let accepting =
                     coordinator.filter(|&id| pending.accepted.contains(id) || pending.was_copied_ahead(&view));
                 let confirmation = accepting.and_then(|id| pending.confirmation(id, &headers, &view, self.time_us()));
-                if confirmation.is_some_and(|held| pending.may_hide_add(held)) && pending.former_may_have_decided(&view)
-                {
+                let is_doubtful = |held| {
+                    pending.may_hide_add(held) && pending.former_may_have_decided(&view)
+                        || pending.may_leave_update(options)
+                };
+                if confirmation.is_some_and(is_doubtful) {
                     pending.stage = Stage::Replicate;
                     pending.result = Some(Err(writes::unacknowledged()));
                 } else if let Some(confirmation) = confirmation {
