@@ -594,3 +594,29 @@ fn delete_whose_decider_dies_removes_a_swap_or_raises() {
         servers.fail_after(2, 1);
     });
 }
+
+#[test]
+fn delete_whose_former_decider_has_no_record_removes_a_swap_or_raises() {
+    assert_delete_removes_a_swap_or_raises(|servers, other| {
+        cut_off(other, &[2]);
+        set(other, "other", 1);
+        plant(servers, 2, None);
+    });
+}
+
+#[test]
+fn delete_of_a_generation_key_loses_to_a_new_one_without_an_error() {
+    let name = "dcc:tag:prices";
+    let (servers, deleter, other) = fleet(2, 2);
+    let delete = Write::remove(key(name), begin_call(&deleter)).by_clock(true);
+    set(&other, KEY, 1);
+    let mut created = held(&servers, FOLLOWER, KEY).expect("stored");
+    created.header.written_ms -= 1000;
+
+    servers.after_round_trip(move |servers| {
+        let copy = PutRequest::copy(name.as_bytes().into(), created, None, None);
+        servers.servers.borrow_mut()[FOLLOWER].answer(Request::Put(copy), servers.now_us());
+    });
+    let deleted = block_on(deleter.write(delete, &WriteOptions::of(WriteKind::Delete)));
+    assert_eq!(deleted.map(|outcome| outcome.newest), Ok(false));
+}

@@ -191,3 +191,23 @@ fn value_on_a_stand_in_survives_the_replay_of_a_cleared_put() {
     block_on(unaware.backend.heartbeat());
     assert_eq!(get(&noticing, "visits").as_deref(), Ok("first version"));
 }
+
+#[test]
+fn delete_that_loses_to_a_swap_on_a_receiver_does_not_succeed() {
+    let (_, deleter, other) = fleet(2, 1);
+    set(&other, "stock", 1);
+    let seen = read(&other, "stock").expect("stored").header.version.timestamp;
+    let replica = other.backend.first_owner(key("stock"));
+    let two_replicas = Placement {
+        replicas: Some(2),
+        ..Placement::default()
+    };
+    block_on(other.backend.fleet.change_placement(&two_replicas)).expect("changed");
+    cut_off(&deleter, &[replica.into()]);
+
+    tick(&deleter);
+    let delete = Write::remove(key("stock"), deleter.backend.next_timestamp()).by_clock(true);
+    assert!(write(&other, "stock", 2, Condition::IfNothingSince(seen)));
+    let deleted = block_on(deleter.write(delete, &WriteOptions::default()));
+    assert!(matches!(deleted, Err(Error::Quorum { .. })), "{deleted:?}");
+}

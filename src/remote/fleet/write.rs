@@ -148,8 +148,8 @@ struct Sightings {
     empty: NodeSet,
     /// There was another write of the key at the same time.
     has_overlapped: bool,
-    /// For a delete: a server has refused the tombstone of its decider.
-    was_refused: bool,
+    /// Another replica may have had the decider's role since the write began.
+    has_role_moved: bool,
 }
 
 /// What all writes of one round trip share.

@@ -343,13 +343,13 @@ impl<T: Transport> Fleet<T> {
         if is_unsent || is_removal {
             let view = self.view_after(&mandate, key.hash(), objectors, answered_us).await;
             pending.coordinator = order::coordinator_of(&pending.write, options, &view);
+            pending.seen.has_role_moved |= view
+                .mandate_for(key.hash())
+                .is_none_or(|now| now.source != mandate.source);
             return match (is_unsent && pending.tries < RETRIES_MAX, is_removal) {
                 (true, _) => pending.decide_again(),
                 // A tombstone need not be taken back: it takes effect, or the call raises.
-                (false, true) => {
-                    pending.seen.was_refused = true;
-                    pending.remove_by_version();
-                }
+                (false, true) => pending.remove_by_version(),
                 (false, false) => pending.result = Some(Err(Error::NoLiveNode)),
             };
         }

@@ -8,10 +8,11 @@
 //! ```
 //!
 //! In the last case, a delete that loses to a put may as well have come just before it. One that loses to an update goes
-//! to the decider again. If another replica has taken that role and has accepted the tombstone, the call raises.
+//! to the decider again. If only another replica has the update, and the decider was silent or has changed, the call raises.
 //!
 //! Invariant: a delete that the decider has accepted is not repeated. It could release the next holder's lock.
 
+use super::order::may_be_update;
 use super::{Order, PendingWrite, Setback, Stage};
 use crate::backend::writes::RETRIES_MAX;
 use crate::backend::{Backend, Fetch, WriteKind, WriteOptions};
@@ -22,6 +23,7 @@ use crate::protocol::member::State;
 use crate::protocol::record::{EXPIRED_GRACE_MIN_MS, Header};
 use crate::protocol::request::{Request, Response};
 use crate::protocol::transport::Transport;
+use dcc_core::model::generation_key::is_generation_key;
 use dcc_core::model::node_set::NodeSet;
 use dcc_core::model::write::Condition;
 use dcc_core::values::counter::may_be_sum;
@@ -87,20 +89,25 @@ impl<'a> PendingWrite<'a> {
         decider.is_some_and(|id| !self.accepted.contains(id) && !self.missed.contains(id))
     }
 
-    /// Whether this is a delete that has met an update, which another decider may have made without it.
+    /// Whether this delete has lost to an update that another decider may have made from the deleted value.
     pub(super) fn may_leave_update(&self, options: &WriteOptions) -> bool {
-        self.has_met_update(options) && (self.seen.was_refused || !self.is_on_coordinator())
+        // A generation key is only ever replaced by a new one.
+        let is_delete = self.is_undated_delete(options) && !is_generation_key(self.write.key.bytes());
+        let has_missed_decider = self.has_met_update(options) && !self.is_on_coordinator();
+        is_delete && self.seen.newer.is_some_and(may_be_update) && (self.seen.has_role_moved || has_missed_decider)
+    }
+
+    fn is_undated_delete(&self, options: &WriteOptions) -> bool {
+        let is_undated = options.kind == WriteKind::Delete || options.kind == WriteKind::Plain && self.write.by_clock;
+        is_undated && self.write.value.is_none() && self.write.only == Condition::Always
     }
 
     /// Whether this is an undated delete, and a server had a newer update of the value that it was to remove.
     fn has_met_update(&self, options: &WriteOptions) -> bool {
-        let is_undated = options.kind == WriteKind::Delete || options.kind == WriteKind::Plain && self.write.by_clock;
-        let is_delete = is_undated && self.write.value.is_none() && self.write.only == Condition::Always;
-
         // An update keeps the write time of the value before it.
         let is_sum = |newer: Header| may_be_sum(newer.version) && newer.written_ms <= self.written_ms;
         let is_update = |newer: Header| is_sum(newer) || !newer.is_remove() && newer.written_ms < self.written_ms;
-        is_delete && self.seen.newer.is_some_and(is_update)
+        self.is_undated_delete(options) && self.seen.newer.is_some_and(is_update)
     }
 
     /// The value that this delete has removed from another owner, if it may not have reached the coordinator yet.

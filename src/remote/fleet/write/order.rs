@@ -48,6 +48,7 @@ impl PendingWrite<'_> {
         self.coordinator.filter(|_| self.order == Order::Version)
     }
 
+    /// Whether the write has a coordinator, and that has accepted it.
     pub(super) fn is_on_coordinator(&self) -> bool {
         self.coordinator.is_some_and(|id| self.accepted.contains(id))
     }

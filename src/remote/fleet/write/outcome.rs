@@ -12,7 +12,8 @@ impl PendingWrite<'_> {
     }
 
     /// Ends a write that has met a newer one. The caller repeats a rejected put with a new timestamp. So a put raises if
-    /// a silent server or a former coordinator may have built on it: it would take effect twice.
+    /// a silent server or a former coordinator may have built on it: it would take effect twice. A delete raises if the
+    /// value that it was to remove may stay.
     pub(super) fn lose(&mut self, was_live: bool, options: &WriteOptions) {
         let may_be_applied = self.is_on_coordinator() || self.silence == Silence::Unanswered;
         // A stand-in does not know what the replicas have decided.

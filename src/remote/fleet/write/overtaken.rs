@@ -137,6 +137,7 @@ impl<T: Transport> Fleet<T> {
                 }
 
                 let coordinator = view.decider(pending.write.key.hash());
+                pending.seen.has_role_moved |= coordinator != pending.coordinator;
                 let accepting =
                     coordinator.filter(|&id| pending.accepted.contains(id) || pending.was_copied_ahead(&view));
                 let confirmation = accepting.and_then(|id| pending.confirmation(id, &headers, &view, self.time_us()));
