@@ -168,21 +168,19 @@ impl Reconciliation {
         standing(&holding, &witnesses)
     }
 
-    /// The standing of each record. One that has arrived since the hints were read counts, unless it may be in flight.
-    fn standings(&self, index: usize, doubts: &[Evidence], situation: &Situation<'_>) -> Vec<(Evidence, Standing)> {
+    /// The standing of each record, or `None` if one needs hints that were not read. Its successor may have expired since.
+    fn standings(&self, doubts: &[Evidence], situation: &Situation<'_>) -> Option<Vec<(Evidence, Standing)>> {
         let judge = |(server, header)| {
             if let Some(doubt) = doubts
                 .iter()
                 .find(|doubt| (doubt.server, doubt.header) == (server, header))
             {
-                return (*doubt, self.standing_of(doubt, situation));
+                return Some((*doubt, self.standing_of(doubt, situation)));
             }
 
-            let evidence = Evidence::worst(index, server, header);
-            match self.standing_of(&evidence, situation) {
-                Standing::InFlight => (evidence, Standing::InFlight),
-                _ => (evidence, Standing::Current),
-            }
+            let evidence = Evidence::worst(doubts[0].index, server, header);
+            let standing = self.standing_of(&evidence, situation);
+            matches!(standing, Standing::Current | Standing::InFlight).then_some((evidence, standing))
         };
         self.records().map(judge).collect()
     }
@@ -265,7 +263,9 @@ impl<T: Transport> Fleet<T> {
             return item.abandon();
         }
 
-        let standings = item.standings(doubts[0].index, doubts, situation);
+        let Some(standings) = item.standings(doubts, situation) else {
+            return item.abandon();
+        };
         for &(Evidence { server, header, .. }, standing) in &standings {
             match standing {
                 Standing::Current | Standing::Superseded => {}
