@@ -9,6 +9,7 @@ use distributed_consistent_cache::model::value::Value;
 use distributed_consistent_cache::model::version::Timestamp;
 use distributed_consistent_cache::model::write::{Condition, Write};
 use distributed_consistent_cache::remote::backend::{Backend, Lookup, WriteKind, WriteOptions};
+use distributed_consistent_cache::remote::protocol::member::State;
 use distributed_consistent_cache::remote::protocol::record::Record;
 use distributed_consistent_cache::remote::protocol::request::{PutRequest, Request};
 use distributed_consistent_cache::remote::protocol::transport::Transport;
@@ -619,4 +620,32 @@ fn delete_of_a_generation_key_loses_to_a_new_one_without_an_error() {
     });
     let deleted = block_on(deleter.write(delete, &WriteOptions::of(WriteKind::Delete)));
     assert_eq!(deleted.map(|outcome| outcome.newest), Ok(false));
+}
+
+#[test]
+fn resync_copies_no_old_value_whose_successors_vanish_while_it_reads_the_hints() {
+    for round_trips in 0..20 {
+        let (servers, operator, _) = fleet(3, 3);
+        let [old, current, _] = [1, 2, 3].map(|number| {
+            second(&operator);
+            set(&operator, KEY, number);
+            held(&servers, 0, KEY)
+        });
+
+        // Server 0 has loaded a snapshot. The last put is still on its way to server 2, which decides.
+        plant(&servers, 2, current);
+        plant(&servers, 0, old);
+        servers.restart(0, |_| {});
+        block_on(operator.backend.heartbeat());
+
+        interrupt_after(&servers, round_trips, |servers| {
+            (1..3).for_each(|server| plant(servers, server, None));
+        });
+        block_on(operator.backend.repair_tick());
+        assert_ne!(numbers(&servers, KEY)[1], Some(1), "{round_trips}");
+
+        (0..5).for_each(|_| second(&operator));
+        assert_eq!(operator.backend.fleet.view().state(0), State::Live);
+        assert!(!numbers(&servers, KEY).contains(&Some(1)), "{round_trips}");
+    }
 }
