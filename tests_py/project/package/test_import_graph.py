@@ -21,8 +21,9 @@ RUST_SOURCE = Path(__file__).resolve().parents[3] / "src"
 # The folders and top-level modules. Each may import only those before it.
 ORDER = (
     *("_by_name", "_base", "_runtime", "_keys", "_singleflight", "_drivers", "_transactions", "_operations"),
-    *("_compute", "_from_url", "_locks", "aio", "mapping", "_memoize", "_tracking", "_methods", "namespace"),
-    *("_local", "_report", "simulation", "otel", "testing", "contrib", "_cli", "_compat", "__main__"),
+    *("_compute", "_from_url", "_locks", "aio", "mapping", "_memoize", "_tracking", "_methods"),
+    *("_namespace_types", "namespace", "_local", "_report", "simulation", "otel", "testing", "contrib"),
+    *("_cli", "_compat", "__main__"),
 )
 
 # The released name of each module of the command line, and its name in `_cli/`.
