@@ -5,6 +5,7 @@
 
 use super::Client;
 use super::edits::NoDictionaries;
+use super::swap::IfEvicted;
 use crate::backend::writes::unacknowledged;
 use crate::backend::{Backend, Lookup, PendingDependents, WriteKind, WriteOptions, WriteOutcome};
 use crate::protocol::edit::Edited;
@@ -151,7 +152,15 @@ impl<B: Backend> Client<B> {
             lifetime
         };
         let put = Write::put_expiring(key, timestamp, Value::new(&pickle)?, lifetime);
-        let (attempt, _) = self.swap(codec, put.only(only).by_clock(by_clock), quorum).await?;
+        let put = put.only(only).by_clock(by_clock);
+
+        // An evicted counter starts over, as with the script. In a fleet, another replica may still have it.
+        let if_evicted = if self.backend.decides_on_server() {
+            IfEvicted::Fail
+        } else {
+            IfEvicted::Succeed
+        };
+        let (attempt, _) = self.swap_with(codec, put, quorum, if_evicted).await?;
         if attempt.outcome.newest {
             return Ok(IncrementOutcome::Sum(sum));
         }

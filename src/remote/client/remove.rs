@@ -1,5 +1,6 @@
 //! The removes that callers make: with a timestamp, of whatever a key holds, or on a condition.
 
+use super::swap::IfEvicted;
 use super::{Client, single};
 use crate::backend::tombstones::Tombstones;
 use crate::backend::{Backend, WriteKind, WriteOptions, WriteOutcome};
@@ -78,7 +79,7 @@ impl<B: Backend> Client<B> {
             _ => self.newest_timestamp(key).await,
         };
         let remove = compare::remove(key, only, seen, self.backend.next_timestamp());
-        match self.try_swap(remove, quorum).await? {
+        match self.try_swap(remove, quorum, IfEvicted::Succeed).await? {
             Some(outcome) => Ok(outcome),
             None => self.write_one(remove, &WriteOptions::with_quorum(quorum)).await,
         }

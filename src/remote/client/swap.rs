@@ -23,6 +23,14 @@ use dcc_core::telemetry::counters::Miss;
 use dcc_core::values::layout::tags_of;
 use dcc_core::values::{ValueCodec, tags};
 
+/// What a swap does if the value that was read has been evicted.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum IfEvicted {
+    /// To tell an eviction from a delete, it reads records on every shard of a Cluster.
+    Succeed,
+    Fail,
+}
+
 impl<B: Backend> Client<B> {
     /// [`Client::put`] for a condition on a value that the caller has read. A key with tags or without a record takes at
     /// least three more round trips.
@@ -30,7 +38,17 @@ impl<B: Backend> Client<B> {
     /// # Errors
     /// Those of [`Client::put`].
     pub async fn swap(&self, codec: &ValueCodec, put: Write<'_>, quorum: Option<Quorum>) -> Result<Written, Error> {
-        match self.try_swap(codec.pack(put)?.write(), quorum).await? {
+        self.swap_with(codec, put, quorum, IfEvicted::Succeed).await
+    }
+
+    pub(super) async fn swap_with(
+        &self,
+        codec: &ValueCodec,
+        put: Write<'_>,
+        quorum: Option<Quorum>,
+        if_evicted: IfEvicted,
+    ) -> Result<Written, Error> {
+        match self.try_swap(codec.pack(put)?.write(), quorum, if_evicted).await? {
             Some(outcome) => Ok((Attempt::of(&put, outcome), None)),
             None => self.put(codec, put, &[], quorum).await,
         }
@@ -38,7 +56,12 @@ impl<B: Backend> Client<B> {
 
     /// The first try of a put or remove whose condition is on a value that the caller has read. `None` if nothing was
     /// written, and the condition alone must decide.
-    pub(super) async fn try_swap(&self, write: Write<'_>, quorum: Option<Quorum>) -> Result<Option<Outcome>, Error> {
+    pub(super) async fn try_swap(
+        &self,
+        write: Write<'_>,
+        quorum: Option<Quorum>,
+        if_evicted: IfEvicted,
+    ) -> Result<Option<Outcome>, Error> {
         let Some(seen) = write.only.seen() else { return Ok(None) };
         if let Some(rejected) = self.check_write(&write).await? {
             return Ok(Some(rejected));
@@ -51,7 +74,7 @@ impl<B: Backend> Client<B> {
         let written = self.write(write, &options).await;
 
         let is_undecided = matches!(written, Ok(outcome) if !outcome.newest && !outcome.was_live);
-        if is_undecided && !Box::pin(self.may_be_invalid(&write, seen)).await {
+        if is_undecided && if_evicted == IfEvicted::Succeed && !Box::pin(self.may_be_invalid(&write, seen)).await {
             return Ok(None);
         }
         self.count_write(&write, written).map(Some)

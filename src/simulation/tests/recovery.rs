@@ -14,6 +14,7 @@ use dcc_core::telemetry::counters::Miss;
 use dcc_core::values::ValueCodec;
 use dcc_remote::backend::{Backend, Lookup, Settings, WriteOptions};
 use dcc_remote::client::Client;
+use dcc_remote::client::increment::IncrementOutcome;
 use dcc_remote::deployment::{Config, Seeds};
 use dcc_remote::fleet::membership::topology::Topology;
 use dcc_remote::protocol::keyspace::Keyspace;
@@ -278,4 +279,27 @@ fn retried_remove_spares_a_later_put_that_was_retried_first() {
     settle(&remover);
 
     assert!(matches!(block_on(writer.read(key())), Ok(Lookup::Hit(record)) if *record.value == *b"new"));
+}
+
+#[test]
+fn increment_during_recovery_starts_over_if_its_counter_is_evicted() {
+    let servers = Direct::new(1);
+    let client = connect(&servers);
+    let increment = || block_on(client.increment(&codec(), key(), 1, Some(Ttl::Forever), None)).expect("answered");
+    assert_eq!(increment(), IncrementOutcome::Sum(1));
+
+    // While an invalidation waits for its retry, an increment is a read and a swap.
+    servers.servers.borrow_mut()[0].is_up = false;
+    block_on(client.remove_by_clock(Key::new(b"other").expect("valid"), None)).expect_err("the server is down");
+    servers.servers.borrow_mut()[0].is_up = true;
+    block_on(client.backend.heartbeat());
+    assert_eq!(increment(), IncrementOutcome::Sum(2));
+
+    // To go on from the evicted number, it would have to read records on every shard of a Cluster.
+    servers.after_round_trip(|servers| {
+        let server = &mut servers.servers.borrow_mut()[0];
+        server.answer(Request::Delete(key().bytes().into()), servers.now_us());
+    });
+    assert_eq!(increment(), IncrementOutcome::Conflict);
+    assert_eq!(increment(), IncrementOutcome::Sum(1));
 }
