@@ -153,15 +153,24 @@ def wheel_of_sdist() -> str:
     """Check that pip builds an identical wheel from the source distribution."""
     (sources,) = UNPACKED.iterdir()
     # The unpacked files have old modification times, so cargo would reuse the previous build.
-    for crate_root in sources.glob("src/*/lib.rs"):
-        crate_root.touch()
-    run(*PIP, "wheel", "--no-deps", "--no-build-isolation", "--wheel-dir", REBUILT, sources)
+    touch_crates(sources)
+    try:
+        run(*PIP, "wheel", "--no-deps", "--no-build-isolation", "--wheel-dir", REBUILT, sources)
+    finally:
+        # cargo now watches these copies, because they are in `target`. Its next build would overlook changes in `src`.
+        touch_crates(sources)
 
     original, rebuilt = (contents(built) for folder in (DIST, REBUILT) for built in folder.glob("*.whl"))
     differing = sorted(name for name in original | rebuilt if original.get(name) != rebuilt.get(name))
     if differing:
         raise FailedError(f"these files differ between the wheels: {', '.join(differing)}")
     return f"the same {len(original)} files"
+
+
+def touch_crates(sources: Path) -> None:
+    """Make cargo compile all our crates again."""
+    for crate_root in sources.glob("src/*/lib.rs"):
+        crate_root.touch()
 
 
 def contents(built: Path) -> dict[str, bytes]:
