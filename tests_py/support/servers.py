@@ -109,6 +109,12 @@ class Server:
             assert time.monotonic() - began < 30, "the server does not listen"
             time.sleep(0.005)
 
+        # Valkey opens its TLS port after its Unix socket, but before its first reply.
+        if "--tls-port" in self.options:
+            with dial(f"unix://{self.socket}", 30) as line:
+                line.sendall(encode(("PING",)))
+                assert line.recv(1), "the server ends at once"
+
     def kill(self) -> None:
         """Kills it; its memory is lost."""
         self.process.kill()
