@@ -4,6 +4,7 @@
 //! test prints a note and passes.
 
 use std::fs;
+use std::io::{Read, Write};
 use std::net::TcpListener;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -100,7 +101,16 @@ impl RealServer {
             );
             std::thread::sleep(Duration::from_millis(5));
         }
-        true
+
+        // Valkey opens its TLS port after its Unix socket, but before its first reply.
+        !self.options.iter().any(|option| option == "--tls-port") || self.answers().is_ok()
+    }
+
+    fn answers(&self) -> std::io::Result<()> {
+        let mut stream = UnixStream::connect(self.socket())?;
+        stream.set_read_timeout(Some(Duration::from_secs(30)))?;
+        stream.write_all(b"PING\r\n")?;
+        stream.read_exact(&mut [0])
     }
 
     pub(crate) fn socket(&self) -> PathBuf {
