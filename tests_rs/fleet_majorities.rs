@@ -614,3 +614,36 @@ fn retry_of_a_swaps_remove_spares_the_older_value_of_a_majority() {
         assert_eq!(numbers(&servers, "lock")[..2], [kept; 2]);
     }
 }
+
+#[test]
+fn repair_that_is_cut_off_leaves_no_replica_without_an_acknowledged_counter() {
+    for (round_trips, is_full) in (0..24).flat_map(|round_trips| [(round_trips, false), (round_trips, true)]) {
+        let (servers, repairer, minority) = majorities();
+        set(&repairer, "visits", 0);
+
+        // Server 2 misses two increments. A third reaches only that server, and so is never acknowledged.
+        cut_off(&repairer, &[2]);
+        assert_eq!(incr(&repairer, "visits"), Ok(1));
+        assert_eq!(incr(&repairer, "visits"), Ok(2));
+        let mut refused = held(&servers, 0, "visits").expect("stored");
+        tick(&minority);
+        refused.header.version.timestamp = minority.backend.next_timestamp();
+        refused.value = codec().counter(key("visits"), 3).0.to_vec().into();
+        let copy = PutRequest::copy(b"visits"[..].into(), refused, None, None);
+        servers.servers.borrow_mut()[2].answer(Request::Put(copy), servers.now_us());
+        servers.servers.borrow_mut()[2].is_evicting = is_full;
+
+        block_on(servers.sleep(2_000));
+        cut_off(&repairer, &[]);
+        let cut_off_from = Rc::clone(&repairer.backend.transport().cut_off_from);
+        interrupt_after(&servers, round_trips, move |_| drop(cut_off_from.replace(vec![2])));
+        block_on(repairer.backend.repair_tick());
+        assert_ne!(numbers(&servers, "visits")[2], None, "{round_trips} {is_full}");
+
+        for _ in 0..8 {
+            cut_off(&repairer, &[]);
+            second(&repairer);
+        }
+        assert_eq!(numbers(&servers, "visits"), [Some(2); 3], "{round_trips} {is_full}");
+    }
+}

@@ -16,6 +16,7 @@ use distributed_consistent_cache::remote::protocol::transport::Transport;
 use distributed_consistent_cache::simulation::servers::direct::Direct;
 use distributed_consistent_cache::system::block_on::block_on;
 use distributed_consistent_cache::telemetry::counters::Miss;
+use distributed_consistent_cache::values::counter;
 
 use crate::fleet::{at, interrupt_after, key, remove, second};
 use crate::fleet_decisions::{
@@ -33,6 +34,12 @@ fn plant(servers: &Direct, server: usize, record: Option<Record<'static>>) {
     for request in delete.into_iter().chain(put) {
         servers.servers.borrow_mut()[server].answer(request, servers.now_us());
     }
+}
+
+/// Whether one of three servers has this number under [`KEY`].
+fn is_held(servers: &Direct, number: i64) -> bool {
+    let mut records = (0..3).filter_map(|server| held(servers, server, KEY));
+    records.any(|record| counter::number_of(&record.value) == Some(number))
 }
 
 /// The timestamp of a call that begins now, and is sent later.
@@ -574,7 +581,10 @@ fn assert_delete_removes_a_swap_or_raises(change_decider: fn(&Direct, &FleetClie
         let delete = Write::remove(key(KEY), called).by_clock(true);
         match block_on(deleter.write(delete, &WriteOptions::of(WriteKind::Delete))) {
             Err(Error::Quorum { .. }) => raised += 1,
-            deleted => assert_eq!(numbers(&servers, KEY), [None; 2], "{round_trips}: {deleted:?}"),
+            deleted => {
+                assert_eq!(numbers(&servers, KEY), [None; 2], "{round_trips}: {deleted:?}");
+                assert!(!is_held(&servers, 2), "{round_trips}: {deleted:?}");
+            }
         }
     }
     assert!(raised > 0, "in some orders, the delete cannot be repeated");
@@ -646,6 +656,6 @@ fn resync_copies_no_old_value_whose_successors_vanish_while_it_reads_the_hints()
 
         (0..5).for_each(|_| second(&operator));
         assert_eq!(operator.backend.fleet.view().state(0), State::Live);
-        assert!(!numbers(&servers, KEY).contains(&Some(1)), "{round_trips}");
+        assert!(!is_held(&servers, 1), "{round_trips}");
     }
 }

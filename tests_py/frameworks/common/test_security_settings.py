@@ -73,6 +73,8 @@ class Site:
         node = Node(f"tls-port {port}", *(f"{name} {path}" for name, path in files), *lines, **options)
         self._stack.callback(node.close)
         node.tls_port = port
+        # Valkey opens its TLS port after its plain one, but before its first reply.
+        node.ask("PING")
         return node
 
     def sentinel(self, *, nodes_tls, sentinel_tls):

@@ -6,7 +6,7 @@
 //!               `sources.rs` leaves out the records that do not count
 //!   Read        one server that has it
 //!   Put         owners that have an older version or none, which then rank it for eviction as its source does
-//!   Discard     a server that has the key but does not own it
+//!   Discard     a leftover, just before its server's copy; and a server that has the key but does not own it
 //! ```
 //!
 //! Invariant: safe with concurrent writes, because each write and delete is conditional on the version. A copy is also sent
@@ -19,6 +19,7 @@ mod tombstones;
 mod usage;
 
 use std::borrow::Cow;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::standing::is_recent;
@@ -94,6 +95,8 @@ struct Reconciliation {
     lagging: NodeSet,
     /// The record on `found_on`, if that is no owner.
     stray: Option<Header>,
+    /// The records on owners that do not count, and that a copy is to replace. `headers` leaves them out.
+    leftovers: Vec<(NodeId, Header)>,
     /// The newest header that a server holds or a hint names.
     newest: Option<Header>,
     /// A write that an owner has missed. The key is then copied even to a server that is nearly full.
@@ -152,9 +155,17 @@ impl Reconciliation {
 
     /// Leaves all replicas as they are, because it is unknown what they should hold.
     fn abandon(&mut self) {
+        self.leftovers.clear();
         for (id, _) in self.headers.drain(..) {
             self.result.lacking.insert(id);
         }
+    }
+
+    fn leftover_on(&self, server: NodeId) -> Option<Header> {
+        self.leftovers
+            .iter()
+            .find(|&&(id, _)| id == server)
+            .map(|&(_, held)| held)
     }
 
     /// The servers that have the newest version.
@@ -193,7 +204,8 @@ impl Reconciliation {
             Admission::Idle => is_moved && !makes_room,
         };
 
-        let may_add = self.missed.is_some() || may_displace || newest.is_remove() || has_room || must_have;
+        let replaces = self.leftover_on(id).is_some();
+        let may_add = self.missed.is_some() || may_displace || newest.is_remove() || has_room || must_have || replaces;
         self.owners.contains(id) && held.map_or(may_add, |held| held.version < newest.version)
     }
 
@@ -239,20 +251,25 @@ impl Reconciliation {
         for &(id, held) in &self.headers {
             let is_older = held.is_some_and(|held| held.version < newest.version);
             let is_newest = held.is_some_and(|held| held.version >= newest.version);
-            let key = Cow::Owned(self.key.clone());
+            let key: Cow<'_, [u8]> = Cow::Owned(self.key.clone());
+            let leftover = self.leftover_on(id);
 
             match &record {
                 _ if is_deleted && held.is_some() => fan_out.add(id, index, Request::DeleteUpTo(key, newest)),
                 Some(record) if self.wants_copy(id, held, newest, view) => {
                     let limit = Some(limit.for_bytes(record.value.len()));
                     let mandate = view.mandate_of(source.unwrap_or(id));
+                    let mandate = mandate.map(|mandate| view.limited(mandate, id, limit));
+                    if let Some((leftover, mandate)) = leftover.zip(mandate.as_ref()) {
+                        fan_out.add(id, index, Request::Discard(key.clone(), leftover, Arc::clone(mandate)));
+                    }
                     let copy = PutRequest {
-                        mandate: mandate.map(|mandate| view.limited(mandate, id, limit)),
+                        mandate,
                         ..PutRequest::copy(key, record.clone(), server_ttl_ms, view.cleared)
                     };
                     fan_out.add(id, index, Request::Put(copy));
                 }
-                _ if !is_settled && !is_newest => _ = self.result.lacking.insert(id),
+                _ if leftover.is_some() || !is_settled && !is_newest => _ = self.result.lacking.insert(id),
                 _ if is_older && may_be_undone => _ = self.result.lacking.insert(id),
                 // A concurrent handoff may have moved the newest record here since the headers were read.
                 _ if is_older => fan_out.add(id, index, Request::DeleteUpTo(key, just_before(newest))),
@@ -264,6 +281,9 @@ impl Reconciliation {
 
     fn on_repair_reply(&mut self, reply: &ReplicaReply) {
         match reply.response {
+            // A leftover is replaced only if its discard and the copy both succeed.
+            Some(Response::Done) if self.leftover_on(reply.from).is_some() => {}
+            Some(Response::Put(_)) if self.result.refusing.contains(reply.from) => {}
             // A record that was cleared is not missing.
             Some(Response::Put(PutResult::Before(_) | PutResult::Cleared(_)) | Response::Done) => {
                 self.result.up_to_date.insert(reply.from);
@@ -359,6 +379,7 @@ impl<T: Transport> Fleet<T> {
                 live: NodeSet::new(),
                 lagging: NodeSet::new(),
                 stray: None,
+                leftovers: Vec::new(),
                 newest: None,
                 missed: known,
                 found_on,

@@ -204,7 +204,8 @@ impl Reconciliation {
 }
 
 impl<T: Transport> Fleet<T> {
-    /// Takes the records that do not count out of these reconciliations, and deletes the leftovers on owners.
+    /// Takes the records that do not count out of these reconciliations, and deletes the leftovers on owners that no
+    /// value will replace.
     pub(super) async fn judge_records(&self, items: &mut [Reconciliation], view: &View) {
         let mut doubts = self.find_doubts(items, view);
         if doubts.is_empty() {
@@ -281,7 +282,7 @@ impl<T: Transport> Fleet<T> {
                     if !is_heard(server) || !item.present.contains(server) && !awaited.iter().all(is_heard) {
                         item.abandon();
                     } else if item.owners.contains(server) {
-                        queue_discard(item, doubts[0].index, server, header, view, deletes);
+                        item.leftovers.push((server, header));
                     }
                 }
             }
@@ -292,6 +293,14 @@ impl<T: Transport> Fleet<T> {
             standings.any(|(evidence, standing)| evidence.server == id && *standing == Standing::Superseded)
         };
         item.is_superseded = item.holders().next().is_some() && item.holders().all(is_superseded);
+
+        // A leftover may have replaced an acknowledged value. If its server got the discard but not the copy, no hint would
+        // say that it lacks that value. So the two go in one message.
+        if item.source(view, situation.now_ms).is_none() {
+            for (server, header) in std::mem::take(&mut item.leftovers) {
+                queue_discard(item, doubts[0].index, server, header, view, deletes);
+            }
+        }
     }
 
     /// Whether one of these records is still there, and has this standing.
