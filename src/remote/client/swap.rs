@@ -26,8 +26,9 @@ use dcc_core::values::{ValueCodec, tags};
 /// What a swap does if the value that was read has been evicted.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum IfEvicted {
-    /// To tell an eviction from a delete, it reads records on every shard of a Cluster.
+    /// It stores the new value. To tell an eviction from a delete, it reads records on every shard of a Cluster.
     Succeed,
+    /// It stores nothing, as after a delete.
     Fail,
 }
 

@@ -46,7 +46,7 @@ const BATCH_KEYS_MAX: usize = 1_000;
 /// A longer value counts as just used after a copy. Setting its usage would block the server for milliseconds.
 const RANKED_BYTES_MAX: usize = 1 << 20;
 
-/// Which missing records are copied to a server that must evict others for them.
+/// Which missing records are copied to a server that must evict others for them. One that replaces a leftover always is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Admission {
     /// Tombstones, missed writes, and records that move to a new owner.
@@ -280,10 +280,13 @@ impl Reconciliation {
     }
 
     fn on_repair_reply(&mut self, reply: &ReplicaReply) {
+        let leftover = self.leftover_on(reply.from).map(|leftover| leftover.version);
         match reply.response {
-            // A leftover is replaced only if its discard and the copy both succeed.
-            Some(Response::Done) if self.leftover_on(reply.from).is_some() => {}
-            Some(Response::Put(_)) if self.result.refusing.contains(reply.from) => {}
+            // The reply to the copy tells whether a leftover is gone.
+            Some(Response::Done) if leftover.is_some() => {}
+            Some(Response::Put(PutResult::Before(Some(held)))) if leftover == Some(held.version) => {
+                self.on_failure(reply)
+            }
             // A record that was cleared is not missing.
             Some(Response::Put(PutResult::Before(_) | PutResult::Cleared(_)) | Response::Done) => {
                 self.result.up_to_date.insert(reply.from);
@@ -485,7 +488,8 @@ impl<T: Transport> Fleet<T> {
         }
 
         let replies = self.execute(fan_out).await;
-        self.shared.counts.add_repairs(items.len(), replies.len());
+        let replicas = replies.chunk_by(|one, other| (one.from, one.index) == (other.from, other.index));
+        self.shared.counts.add_repairs(items.len(), replicas.count());
         for reply in &replies {
             items[reply.index].on_repair_reply(reply);
         }
