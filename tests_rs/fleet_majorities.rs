@@ -629,7 +629,7 @@ fn repair_that_is_cut_off_leaves_no_replica_without_an_acknowledged_counter() {
         tick(&minority);
         refused.header.version.timestamp = minority.backend.next_timestamp();
         refused.value = codec().counter(key("visits"), 3).0.to_vec().into();
-        let copy = PutRequest::copy(b"visits"[..].into(), refused, None, None);
+        let copy = PutRequest::copy(b"visits".into(), refused, None, None);
         servers.servers.borrow_mut()[2].answer(Request::Put(copy), servers.now_us());
         servers.servers.borrow_mut()[2].is_evicting = is_full;
 
@@ -646,4 +646,31 @@ fn repair_that_is_cut_off_leaves_no_replica_without_an_acknowledged_counter() {
         }
         assert_eq!(numbers(&servers, "visits"), [Some(2); 3], "{round_trips} {is_full}");
     }
+}
+
+#[test]
+fn failed_release_is_retried_although_a_minority_has_a_later_token() {
+    let (servers, releaser, other) = majorities();
+    let holder = Holder::new(key("job"), Value::new(b"token").expect("valid"));
+    block_on(releaser.take_lock(&codec(), &holder, Ttl::Forever)).expect("free");
+
+    // Only server 2 gets the release, and then another client's attempt.
+    tick(&releaser);
+    isolate(&releaser);
+    block_on(releaser.release_lock(&holder)).expect_err("one of three");
+    tick(&other);
+    let mut attempt = held(&servers, 0, "job").expect("stored");
+    attempt.header.version.timestamp = other.backend.next_timestamp();
+    attempt.header.version.digest ^= 1;
+    let copy = PutRequest::copy(b"job".into(), attempt, None, None);
+    servers.servers.borrow_mut()[2].answer(Request::Put(copy), servers.now_us());
+    cut_off(&releaser, &[0, 1]);
+    block_on(releaser.recover());
+
+    cut_off(&releaser, &[2]);
+    for _ in 0..3 {
+        block_on(servers.sleep(500));
+        block_on(releaser.recover());
+    }
+    assert!(add(&releaser, "job"));
 }

@@ -2,9 +2,11 @@
 
 use std::cell::Cell;
 use std::rc::Rc;
+use std::time::Duration;
 
 use distributed_consistent_cache::Error;
 use distributed_consistent_cache::model::key::Key;
+use distributed_consistent_cache::model::lifetime::Ttl;
 use distributed_consistent_cache::model::value::Value;
 use distributed_consistent_cache::model::version::Timestamp;
 use distributed_consistent_cache::model::write::{Condition, Write};
@@ -658,4 +660,19 @@ fn resync_copies_no_old_value_whose_successors_vanish_while_it_reads_the_hints()
         assert_eq!(operator.backend.fleet.view().state(0), State::Live);
         assert!(!is_held(&servers, 1), "{round_trips}");
     }
+}
+
+#[test]
+fn put_that_has_expired_before_its_write_still_outranks_the_old_value() {
+    let (servers, slow, other) = fleet(2, 2);
+    set(&other, KEY, 1);
+    let lifetime = slow.lifetime_from_now(Ttl::For(Duration::from_millis(100)));
+    block_on(servers.sleep(3_000));
+    cut_off(&slow, &[DECIDER]);
+
+    let put = Write::put_expiring(key(KEY), begin_call(&slow), Value::new(b"2").expect("valid"), lifetime);
+    block_on(slow.write(put.by_clock(true), &WriteOptions::default())).expect("answered");
+    block_on(servers.sleep(500));
+    let on_follower = held(&servers, FOLLOWER, KEY).map(|held| held.header.version);
+    assert_eq!(on_follower, Some(put.version));
 }

@@ -95,7 +95,7 @@ impl Holder {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Need {
     Nothing,
-    /// No replica has answered.
+    /// Too few replicas for a write have answered.
     Answer,
     /// Another look, when a silent replica may be back.
     Patience,
@@ -316,7 +316,9 @@ impl<B: Backend> Client<B> {
         if has(ReplicaContent::Foreign) {
             return Need::Nothing;
         }
-        if replicas.iter().all(Replica::is_unknown) {
+        // A later record on a minority may be an attempt that is undone, while the majority still has the token.
+        let answers = replicas.iter().filter(|replica| !replica.is_unknown()).count();
+        if answers < self.quorum_above_one().unwrap_or(1) {
             return Need::Answer;
         }
 

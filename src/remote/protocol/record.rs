@@ -260,7 +260,7 @@ impl Header {
 
     /// How much longer a server must keep the record: `None` for ever, 0 not at all. A tombstone is kept for
     /// `tombstone_ms` after the remove, no matter when it is copied. An expired value serves as its own tombstone for a
-    /// short time.
+    /// short time, even if its call was so slow that it had expired before it was written.
     #[inline]
     pub fn server_ttl_ms(&self, now_ms: u64, tombstone_ms: u64) -> Option<u64> {
         if self.is_remove() {
@@ -274,7 +274,7 @@ impl Header {
         let lifetime = self.version.lifetime;
         let lived_ms = lifetime.expires_at_ms().saturating_sub(self.written_ms);
         let grace_ms = lived_ms.clamp(EXPIRED_GRACE_MIN_MS, EXPIRED_GRACE_MS).min(tombstone_ms);
-        let until_ms = lifetime.expires_at_ms() + grace_ms;
+        let until_ms = lifetime.expires_at_ms().max(self.written_ms) + grace_ms;
         lifetime.expires().then(|| until_ms.saturating_sub(now_ms))
     }
 }
