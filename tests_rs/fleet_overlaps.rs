@@ -213,7 +213,8 @@ fn put_before_an_add_between(prepare: fn(&FleetClient), afterwards: fn(&FleetCli
 
     servers.after_round_trip(move |_| {
         prepare(&other);
-        let add = Write::put(key(KEY), begin_call(&other), Value::new(b"1").expect("valid"));
+        let one = counter::pickle_of(1);
+        let add = Write::put(key(KEY), begin_call(&other), Value::new(&one).expect("valid"));
         let added = block_on(other.put(&codec(), add.only(Condition::IfAbsent).by_clock(true), &[], None));
         assert!(added.expect("answered").0.outcome.newest);
         afterwards(&other);
@@ -234,6 +235,18 @@ fn put_raises_if_either_decider_may_have_granted_an_add() {
         |other| {
             cut_off(other, &[DECIDER]);
             assert!(add(other, "other"));
+        },
+    );
+    assert!(matches!(written, Err(Error::Quorum { .. })), "{written:?}");
+}
+
+#[test]
+fn put_raises_if_the_next_decider_has_incremented_an_add_of_either() {
+    let written = put_before_an_add_between(
+        |_| {},
+        |other| {
+            cut_off(other, &[DECIDER]);
+            assert_eq!(incr(other, KEY), Ok(2));
         },
     );
     assert!(matches!(written, Err(Error::Quorum { .. })), "{written:?}");

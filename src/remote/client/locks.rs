@@ -95,7 +95,7 @@ impl Holder {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Need {
     Nothing,
-    /// Too few replicas for a write have answered.
+    /// Too few replicas have answered.
     Answer,
     /// Another look, when a silent replica may be back.
     Patience,
@@ -316,9 +316,9 @@ impl<B: Backend> Client<B> {
         if has(ReplicaContent::Foreign) {
             return Need::Nothing;
         }
-        // A later record on a minority may be an attempt that is undone, while the majority still has the token.
-        let answers = replicas.iter().filter(|replica| !replica.is_unknown()).count();
-        if answers < self.quorum_above_one().unwrap_or(1) {
+        // The silent replicas may be a quorum that has the token. A later record on the others may then be undone.
+        let silent = replicas.iter().filter(|replica| replica.is_unknown()).count();
+        if silent == replicas.len() || self.quorum_above_one().is_some_and(|quorum| silent >= quorum) {
             return Need::Answer;
         }
 

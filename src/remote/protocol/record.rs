@@ -260,7 +260,7 @@ impl Header {
 
     /// How much longer a server must keep the record: `None` for ever, 0 not at all. A tombstone is kept for
     /// `tombstone_ms` after the remove, no matter when it is copied. An expired value serves as its own tombstone for a
-    /// short time, even if its call was so slow that it had expired before it was written.
+    /// short time, even if it had expired by its write time.
     #[inline]
     pub fn server_ttl_ms(&self, now_ms: u64, tombstone_ms: u64) -> Option<u64> {
         if self.is_remove() {

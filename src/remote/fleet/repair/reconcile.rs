@@ -46,7 +46,8 @@ const BATCH_KEYS_MAX: usize = 1_000;
 /// A longer value counts as just used after a copy. Setting its usage would block the server for milliseconds.
 const RANKED_BYTES_MAX: usize = 1 << 20;
 
-/// Which missing records are copied to a server that must evict others for them. One that replaces a leftover always is.
+/// Which missing records are copied to a server that must evict others for them. A record that replaces a leftover is
+/// always copied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Admission {
     /// Tombstones, missed writes, and records that move to a new owner.

@@ -26,7 +26,7 @@ use dcc_core::values::counter::may_be_sum;
 #[derive(Clone, Default)]
 struct Headers {
     held: SmallVec<[(NodeId, Header); 4]>,
-    /// A hint shows that the former coordinator has missed a later write of the key.
+    /// A hint shows that the former coordinator has missed a later put, `add` or delete of the key.
     has_former_missed_later: bool,
 }
 
@@ -146,7 +146,7 @@ impl<T: Transport> Fleet<T> {
                     coordinator.filter(|&id| pending.accepted.contains(id) || pending.was_copied_ahead(&view));
                 let confirmation = accepting.and_then(|id| pending.confirmation(id, &headers, &view, self.time_us()));
                 let is_doubtful = |held| {
-                    // The decision of any key can make the former coordinator a junior, so only a hint rules it out.
+                    // The former coordinator may have granted the `add`, and then lost its role through another key.
                     pending.may_have_missed_add(held) && !headers.has_former_missed_later
                         || pending.may_hide_add(held) && pending.former_may_have_decided(&view)
                         || pending.may_leave_update(options)
@@ -206,7 +206,9 @@ impl<T: Transport> Fleet<T> {
             } else if let Some(Response::Head(Some(held))) = reply.response {
                 headers[reply.index].held.push((reply.from, held));
             } else if let Some(Response::Hint(HintState::Missed(missed))) = reply.response {
-                headers[reply.index].has_former_missed_later |= missed.version > batch[reply.index].write.version;
+                // An update may stem from an `add` that the former coordinator has granted.
+                let is_later = missed.version > batch[reply.index].write.version && !order::may_be_update(missed);
+                headers[reply.index].has_former_missed_later |= is_later;
             }
         }
         self.finish_check(check).await;

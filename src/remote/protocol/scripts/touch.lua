@@ -22,6 +22,6 @@ if ends_ms == $NEVER_MS then
   redis.call('PERSIST', key)
 else
   local grace_ms = math.min(math.max(ends_ms - written_ms(held), $EXPIRED_GRACE_MIN_MS), $EXPIRED_GRACE_MS, tombstone_ms)
-  redis.call('PEXPIRE', key, string.format('%.0f', math.max(ends_ms + grace_ms - now_ms, 1)))
+  redis.call('PEXPIRE', key, string.format('%.0f', math.max(math.max(ends_ms, written_ms(held)) + grace_ms - now_ms, 1)))
 end
 return '1' .. held

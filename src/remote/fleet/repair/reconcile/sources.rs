@@ -204,8 +204,8 @@ impl Reconciliation {
 }
 
 impl<T: Transport> Fleet<T> {
-    /// Takes the records that do not count out of these reconciliations. Deletes an owner's leftover unless a value is to
-    /// replace it.
+    /// Takes the records that do not count out of these reconciliations. Deletes an owner's leftover unless a value
+    /// is to replace it.
     pub(super) async fn judge_records(&self, items: &mut [Reconciliation], view: &View) {
         let mut doubts = self.find_doubts(items, view);
         if doubts.is_empty() {
@@ -294,8 +294,8 @@ impl<T: Transport> Fleet<T> {
         };
         item.is_superseded = item.holders().next().is_some() && item.holders().all(is_superseded);
 
-        // If a value is to be copied, the leftovers stay until then. Otherwise a partition could leave their servers without
-        // an acknowledged value, and without a hint.
+        // If a value is to be copied, the leftovers stay until then. Otherwise a partition could leave their servers
+        // without an acknowledged value, and without a hint.
         if item.source(view, situation.now_ms).is_none() {
             for (server, header) in std::mem::take(&mut item.leftovers) {
                 queue_discard(item, doubts[0].index, server, header, view, deletes);
