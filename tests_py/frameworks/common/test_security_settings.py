@@ -74,7 +74,9 @@ class Site:
         self._stack.callback(node.close)
         node.tls_port = port
         # Valkey opens its TLS port after its plain one, but before its first reply.
-        node.ask("PING")
+        with servers.dial(node.url, 30) as line:
+            line.sendall(b"PING\r\n")
+            assert line.recv(1), "the server ends at once"
         return node
 
     def sentinel(self, *, nodes_tls, sentinel_tls):
