@@ -54,8 +54,11 @@ impl Oracle {
     /// The writes that a read must reflect. A clear lets a key start again with lower timestamps, unless all are a clock's.
     pub(super) fn due_writes(&self, read: &Read<'_>) -> impl DoubleEndedIterator<Item = &AcknowledgedWrite> {
         let cleared_ms = last_clear(read.network).map_or(0, |clear| clear.written_ms);
-        let writes = self.writes_of(read.key);
-        writes.filter(move |write| write.at_us < read.due_us() && (read.is_calm || write.written_ms > cleared_ms))
+        // A put can be dated ahead of the clock, and so outrank the writes that follow its clear.
+        let is_outranked = move |write: &AcknowledgedWrite| write.version.timestamp.get() / 1000 <= cleared_ms;
+        self.writes_of(read.key).filter(move |write| {
+            write.at_us < read.due_us() && (write.written_ms > cleared_ms || read.is_calm && is_outranked(write))
+        })
     }
 
     /// A clear that has removed this value, on a server that the reader can reach.
