@@ -674,3 +674,35 @@ fn failed_release_is_retried_although_a_minority_has_a_later_token() {
     }
     assert!(add(&releaser, "job"));
 }
+
+#[test]
+fn cancelled_attempt_that_raises_after_its_undo_is_undone_again() {
+    let (servers, client, other) = majorities();
+    let holder = Rc::new(Holder::new(key("job"), Value::new(b"token").expect("valid")));
+
+    // The first round trip reads the key, and the second decides.
+    let (cancelled, canceller) = (Rc::clone(&holder), Rc::clone(&client));
+    interrupt_after(&servers, 1, move |servers| {
+        let token = held(servers, 2, "job").expect("granted");
+        canceller.release_lock_later(&cancelled);
+        block_on(canceller.recover());
+
+        // The servers end up as if the undo had met a rival's attempt, and the grant had come after that.
+        for server in 0..3 {
+            let undo = held(servers, server, "job").expect("undone").header;
+            let copy = PutRequest::copy(b"job".into(), token.clone(), None, None);
+            for request in [Request::DeleteUpTo(b"job".into(), undo), Request::Put(copy)] {
+                servers.servers.borrow_mut()[server].answer(request, servers.now_us());
+            }
+        }
+        isolate(&canceller);
+    });
+    block_on(client.take_lock(&codec(), &holder, Ttl::Forever)).expect_err("one of three");
+
+    cut_off(&client, &[]);
+    for _ in 0..3 {
+        block_on(servers.sleep(500));
+        block_on(client.recover());
+    }
+    assert!(add(&other, "job"));
+}

@@ -160,7 +160,12 @@ impl<B: Backend> Client<B> {
         let result = self.put_unless_ending(codec, holder, put).await;
         match result {
             Ok(Outcome { newest: true, .. }) => holder.state.store(HELD, SeqCst),
-            Err(Error::Quorum { .. }) => self.journal_release(holder),
+            Err(Error::Quorum { .. }) => {
+                // The undo of a cancelled task may have ended before this attempt was decided.
+                let attempt = put.version.timestamp.get();
+                _ = holder.state.compare_exchange(NOT_HELD, attempt, SeqCst, SeqCst);
+                self.journal_release(holder);
+            }
             _ => holder.state.store(NOT_HELD, SeqCst),
         }
 
