@@ -54,11 +54,8 @@ impl Oracle {
     /// The writes that a read must reflect. A clear lets a key start again with lower timestamps, unless all are a clock's.
     pub(super) fn due_writes(&self, read: &Read<'_>) -> impl DoubleEndedIterator<Item = &AcknowledgedWrite> {
         let cleared_ms = last_clear(read.network).map_or(0, |clear| clear.written_ms);
-        // A put can be dated ahead of the clock, and so outrank the writes that follow its clear.
-        let is_outranked = move |write: &AcknowledgedWrite| write.version.timestamp.get() / 1000 <= cleared_ms;
-        self.writes_of(read.key).filter(move |write| {
-            write.at_us < read.due_us() && (write.written_ms > cleared_ms || read.is_calm && is_outranked(write))
-        })
+        let writes = self.writes_of(read.key);
+        writes.filter(move |write| write.at_us < read.due_us() && (read.is_calm || write.written_ms > cleared_ms))
     }
 
     /// A clear that has removed this value, on a server that the reader can reach.
@@ -77,9 +74,20 @@ impl Oracle {
 
     /// A write that has replaced this value, and that the reader must know.
     fn missed_write(&self, read: &Read<'_>, version: Version, value: &[u8]) -> Option<&AcknowledgedWrite> {
-        let mut newer = self.due_writes(read).filter(|write| write.version > version);
+        let replaces =
+            |write: &&AcknowledgedWrite| write.version > version && !self.is_cleared_before(read, write, version);
+        let mut newer = self.due_writes(read).filter(replaces);
         let is_binding = |write| read.is_calm && !self.has_outlasted(read, write, version, value);
         newer.rfind(|write| is_binding(write) || !self.may_miss(read, write, version, value))
+    }
+
+    /// Whether the last clear came after a write, and before the put of this version. The write may have been dated ahead.
+    fn is_cleared_before(&self, read: &Read<'_>, write: &AcknowledgedWrite, version: Version) -> bool {
+        last_clear(read.network).is_some_and(|clear| {
+            let follows = |put: &AcknowledgedWrite| put.version == version && put.written_ms > clear.written_ms;
+            // A write time of 0 is unknown.
+            (1..=clear.written_ms).contains(&write.written_ms) && self.writes_of(read.key).any(follows)
+        })
     }
 
     /// Whether the put of this value has waited through a partition until this write's record, or a later one, was gone.
