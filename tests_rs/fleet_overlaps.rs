@@ -202,10 +202,6 @@ fn read_that_only_the_receiver_of_a_rebalance_answers_is_unanswered() {
 
 /// Sends a put that cannot reach [`DECIDER`]. Before its hint, another client calls `prepare` and adds the key.
 fn put_before_an_add(prepare: fn(&FleetClient)) -> Result<bool, Error> {
-    put_before_an_add_between(prepare, |_| {})
-}
-
-fn put_before_an_add_between(prepare: fn(&FleetClient), afterwards: fn(&FleetClient)) -> Result<bool, Error> {
     let (servers, writer, other) = fleet(2, 2);
     block_on(other.remove_by_clock(key(KEY), None)).expect("removed");
     let called = begin_call(&writer);
@@ -213,11 +209,9 @@ fn put_before_an_add_between(prepare: fn(&FleetClient), afterwards: fn(&FleetCli
 
     servers.after_round_trip(move |_| {
         prepare(&other);
-        let one = counter::pickle_of(1);
-        let add = Write::put(key(KEY), begin_call(&other), Value::new(&one).expect("valid"));
+        let add = Write::put(key(KEY), begin_call(&other), Value::new(b"1").expect("valid"));
         let added = block_on(other.put(&codec(), add.only(Condition::IfAbsent).by_clock(true), &[], None));
         assert!(added.expect("answered").0.outcome.newest);
-        afterwards(&other);
     });
     send(&writer, called, 100, Condition::Always)
 }
@@ -225,31 +219,6 @@ fn put_before_an_add_between(prepare: fn(&FleetClient), afterwards: fn(&FleetCli
 #[test]
 fn put_is_repeated_if_the_decider_that_it_cannot_reach_grants_an_add() {
     assert_eq!(put_before_an_add(|_| {}), Ok(false));
-}
-
-#[test]
-fn put_raises_if_either_decider_may_have_granted_an_add() {
-    // The first decider grants it, and then loses its role through the decision of another key.
-    let written = put_before_an_add_between(
-        |_| {},
-        |other| {
-            cut_off(other, &[DECIDER]);
-            assert!(add(other, "other"));
-        },
-    );
-    assert!(matches!(written, Err(Error::Quorum { .. })), "{written:?}");
-}
-
-#[test]
-fn put_raises_if_the_next_decider_has_incremented_an_add_of_either() {
-    let written = put_before_an_add_between(
-        |_| {},
-        |other| {
-            cut_off(other, &[DECIDER]);
-            assert_eq!(incr(other, KEY), Ok(2));
-        },
-    );
-    assert!(matches!(written, Err(Error::Quorum { .. })), "{written:?}");
 }
 
 #[test]

@@ -16,7 +16,7 @@ use crate::fleet::decisions::lock_holders::{CHECK_INDEX, ViewCheck};
 use crate::fleet::view::View;
 use crate::protocol::member::State;
 use crate::protocol::record::{Header, OFFSET_JITTER_US};
-use crate::protocol::request::{HintState, Request, Response};
+use crate::protocol::request::{Request, Response};
 use crate::protocol::transport::Transport;
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::node_set::NodeSet;
@@ -24,15 +24,11 @@ use dcc_core::values::counter::may_be_sum;
 
 /// The records that the replicas of one key hold now.
 #[derive(Clone, Default)]
-struct Headers {
-    held: SmallVec<[(NodeId, Header); 4]>,
-    /// A hint shows that the former coordinator has missed a later put, `add` or delete of the key.
-    has_former_missed_later: bool,
-}
+struct Headers(SmallVec<[(NodeId, Header); 4]>);
 
 impl Headers {
     fn on(&self, server: NodeId) -> Option<Header> {
-        self.held.iter().find(|&&(id, _)| id == server).map(|&(_, held)| held)
+        self.0.iter().find(|&&(id, _)| id == server).map(|&(_, held)| held)
     }
 }
 
@@ -146,9 +142,7 @@ impl<T: Transport> Fleet<T> {
                     coordinator.filter(|&id| pending.accepted.contains(id) || pending.was_copied_ahead(&view));
                 let confirmation = accepting.and_then(|id| pending.confirmation(id, &headers, &view, self.time_us()));
                 let is_doubtful = |held| {
-                    // The former coordinator may have granted the `add`, and then lost its role through another key.
-                    pending.may_have_missed_add(held) && !headers.has_former_missed_later
-                        || pending.may_hide_add(held) && pending.former_may_have_decided(&view)
+                    pending.may_hide_add(held) && pending.former_may_have_decided(&view)
                         || pending.may_leave_update(options)
                 };
                 if confirmation.is_some_and(is_doubtful) {
@@ -176,13 +170,8 @@ impl<T: Transport> Fleet<T> {
             if pending.stage != Stage::Confirm {
                 continue;
             }
-            let key = pending.write.key.bytes();
-            let bypassed = pending.coordinator.filter(|&id| !pending.compared_on().contains(id));
             for server in pending.compared_on() {
-                fan_out.add(server, index, Request::Head(key.into()));
-                if let Some(member_id) = bypassed.and_then(|id| view.topology.member_id(id)) {
-                    fan_out.add(server, index, Request::Hint(member_id, key.into()));
-                }
+                fan_out.add(server, index, Request::Head(pending.write.key.bytes().into()));
                 asked.insert(server);
             }
             if let Some(coordinator) = order::coordinator_of(&pending.write, options, &view) {
@@ -204,11 +193,7 @@ impl<T: Transport> Fleet<T> {
             if reply.index == CHECK_INDEX {
                 check.on_reply(&reply, &view);
             } else if let Some(Response::Head(Some(held))) = reply.response {
-                headers[reply.index].held.push((reply.from, held));
-            } else if let Some(Response::Hint(HintState::Missed(missed))) = reply.response {
-                // An update may stem from an `add` that the former coordinator has granted.
-                let is_later = missed.version > batch[reply.index].write.version && !order::may_be_update(missed);
-                headers[reply.index].has_former_missed_later |= is_later;
+                headers[reply.index].0.push((reply.from, held));
             }
         }
         self.finish_check(check).await;
