@@ -26,7 +26,8 @@ def assert_no_breaks(release, found):
 
 
 def test_every_release_is_recorded():
-    released = {"2b6655f", "939ab09", "c1dfd77", "1fe3eda", "69f5621", "24a2226", "a7c98dd", "ff2f84e", "75a1cc3"}
+    released = {"2b6655f", "939ab09", "c1dfd77", "1fe3eda", "69f5621"}
+    released |= {"24a2226", "a7c98dd", "ff2f84e", "75a1cc3", "767527d4"}
     assert RELEASES.keys() >= released
     assert RELEASES.keys() == {folder.name for folder in FIXTURES.iterdir() if folder.is_dir()}
 
