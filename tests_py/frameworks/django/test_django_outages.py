@@ -1,5 +1,6 @@
 """While the server is unreachable, sessions wait and then raise, and pages and computed results fall back."""
 
+import contextlib
 import threading
 
 import django
@@ -138,8 +139,62 @@ def test_other_entries_raise_only_for_sessions(server, style, wait, alias):
     session = SessionStore("a-session-key")
     session._cache = cache
     session.cache_key_prefix = "own:"
-    with pytest.raises(NoLiveNodeError):
+    with pytest.raises(NoLiveNodeError) if alias == "default" else contextlib.nullcontext():
         call(style, session, "load")
+
+
+@pytest.mark.parametrize("is_site_wide", [False, True])
+def test_no_call_raises_with_ignore_exceptions(server, style, wait, is_site_wide):
+    wait(0.1)
+    with override_settings(DJANGO_REDIS_IGNORE_EXCEPTIONS=is_site_wide):
+        cache = caches["sessions" if is_site_wide else "ignoring"]
+        cache.set("key", 1)
+        server.kill()
+
+        for method in ("incr", "decr", "incr_version", "decr_version"):
+            assert call(style, cache, method, "other") is None
+        calls = [(method, "key") for method in ("get", "has_key", "touch", "delete")]
+        calls += [("set", "key", 1), ("add", "key", 1), ("get_or_set", "key", 1), ("get_or_set", "key", int)]
+        for method, *args in [
+            *calls,
+            ("get_many", ["key"]),
+            ("set_many", {"key": 1}),
+            ("delete_many", "k"),
+            ("clear",),
+        ]:
+            call(style, cache, method, *args)
+
+        for method in (cache.ttl, cache.pttl, cache.persist, cache.keys, cache.delete_pattern, cache.lock):
+            method("key")
+        for method in (cache.expire, cache.pexpire, cache.expire_at, cache.pexpire_at):
+            assert not method("key", 4e12)
+
+
+def test_incr_of_an_absent_key_raises_also_with_ignore_exceptions(server, style):
+    for method in ("incr", "incr_version"):
+        with pytest.raises(ValueError, match="not found"):
+            call(style, caches["ignoring"], method, "absent")
+
+
+def test_unread_session_is_empty_and_is_not_saved_with_ignore_exceptions(server, style, wait):
+    key = log_in()
+    wait(0.1)
+    session = SessionStore(key)
+    session._cache = Cache(server.url, {"OPTIONS": {"IGNORE_EXCEPTIONS": True, "near": None}})
+    server.stop()
+    assert call(style, session, "get", "user") is None
+    assert (session.session_key, session.is_empty()) == (key, False)
+
+    new_session = SessionStore()
+    new_session._cache = session._cache
+    call(style, new_session, "save")
+
+    server.resume()
+    wait(60)
+    assert SessionStore(key)["user"] == "ada"
+    session["theme"] = "dark"
+    call(style, session, "save")
+    assert SessionStore(key).load() == {"user": "ada"}
 
 
 def test_creating_a_session_in_an_outage_fails_at_the_first_call(server, style, wait):

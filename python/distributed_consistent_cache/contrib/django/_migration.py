@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import logging
 import time
-from functools import partialmethod
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from django.conf import settings
@@ -34,6 +33,24 @@ _CLEAR_SECONDS: Final = 2.5
 
 # The last known state of each switch, for an outage of the old server. Django creates a backend for each thread.
 _was_switched: dict[tuple[str, str], bool] = {}
+
+
+# These make plain functions: from Django 6.1 on, the async methods need the `__func__` of a sync one.
+def _reading(name: str) -> Callable[..., Any]:
+    def read(self: Migration, /, *args: Any, **kwargs: Any) -> Any:
+        return getattr(self._new if self._is_switched() else self._old, name)(*args, **kwargs)
+
+    return read
+
+
+def _writing(name: str, version_at: int) -> Callable[..., Any]:
+    """Return a method that writes one key. version_at: the position of `version` among its other arguments."""
+
+    def write(self: Migration, /, key: str, *args: Any, **kwargs: Any) -> Any:
+        full_key = self.make_key(key, _version_argument(version_at, args, kwargs))
+        return self._write(lambda backend: getattr(backend, name)(key, *args, **kwargs), [full_key])
+
+    return write
 
 
 class Migration(BaseCache):
@@ -64,7 +81,11 @@ class Migration(BaseCache):
         self._prefix = str(lower_case(params.get("OPTIONS", {})).get("prefix", "dcc:"))
 
         problem = f"the entry of CACHES that migrates from {self._alias!r} is invalid"
-        if any(getattr(self, name) != getattr(self._old, name) for name in ("key_prefix", "version", "key_func")):
+        if _own_key_parts(self) != _own_key_parts(self._old):
+            raise SettingsError(f"{problem}: give both a subclass with the same `make_key`, `key_prefix` or `version`")
+        if _own_key_parts(self):
+            self._new.make_key = self.make_key  # type: ignore[method-assign]
+        elif _key_settings(self) != _key_settings(self._old):
             raise SettingsError(f"{problem}: give it the KEY_PREFIX, VERSION and KEY_FUNCTION of that entry")
         if not self._new._shared.is_multiprocess:
             raise SettingsError(f"{problem}: its cache is private to each process. Set LOCATION to a server")
@@ -82,6 +103,13 @@ class Migration(BaseCache):
         from redis import RedisError
 
         self._errors = (CacheError, RedisError)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        super().__setattr__(name, value)
+        # A site may choose its tenant by assigning `cache.key_prefix`.
+        if name in {"key_prefix", "version", "key_func", "default_timeout"} and hasattr(self, "_old"):
+            setattr(self._old, name, value)
+            setattr(self._new, name, value)
 
     @property
     def cache(self) -> NoReturn:
@@ -126,34 +154,26 @@ class Migration(BaseCache):
                 error,
             )
 
-    def _read(self, method: str, /, *args: Any, **kwargs: Any) -> Any:
-        return getattr(self._new if self._is_switched() else self._old, method)(*args, **kwargs)
+    get = _reading("get")
+    get_many = _reading("get_many")
+    has_key = _reading("has_key")
+    ttl = _reading("ttl")
+    pttl = _reading("pttl")
+    keys = _reading("keys")
+    iter_keys = _reading("iter_keys")
+    lock = _reading("lock")
 
-    def _write_key(self, method: str, version_at: int, /, key: str, *args: Any, **kwargs: Any) -> Any:
-        """Run a method that writes one key. version_at: the position of `version` in `args`."""
-        full_key = self.make_key(key, _version_argument(version_at, args, kwargs))
-        return self._write(lambda backend: getattr(backend, method)(key, *args, **kwargs), [full_key])
-
-    get = partialmethod(_read, "get")
-    get_many = partialmethod(_read, "get_many")
-    has_key = partialmethod(_read, "has_key")
-    ttl = partialmethod(_read, "ttl")
-    pttl = partialmethod(_read, "pttl")
-    keys = partialmethod(_read, "keys")
-    iter_keys = partialmethod(_read, "iter_keys")
-    lock = partialmethod(_read, "lock")
-
-    set = partialmethod(_write_key, "set", 2)
-    add = partialmethod(_write_key, "add", 2)
-    touch = partialmethod(_write_key, "touch", 1)
-    incr = partialmethod(_write_key, "incr", 1)
-    decr = partialmethod(_write_key, "decr", 1)
-    expire = partialmethod(_write_key, "expire", 1)
-    pexpire = partialmethod(_write_key, "pexpire", 1)
-    expire_at = partialmethod(_write_key, "expire_at", 1)
-    pexpire_at = partialmethod(_write_key, "pexpire_at", 1)
-    delete = partialmethod(_write_key, "delete", 0)
-    persist = partialmethod(_write_key, "persist", 0)
+    set = _writing("set", 2)
+    add = _writing("add", 2)
+    touch = _writing("touch", 1)
+    incr = _writing("incr", 1)
+    decr = _writing("decr", 1)
+    expire = _writing("expire", 1)
+    pexpire = _writing("pexpire", 1)
+    expire_at = _writing("expire_at", 1)
+    pexpire_at = _writing("pexpire_at", 1)
+    delete = _writing("delete", 0)
+    persist = _writing("persist", 0)
 
     def set_many(self, data: Mapping[str, Any], *args: Any, **kwargs: Any) -> Any:
         keys = [self.make_key(key, _version_argument(1, args, kwargs)) for key in data]
@@ -175,7 +195,11 @@ class Migration(BaseCache):
         return deleted_from_new if self._is_switched() else deleted_from_old
 
     def clear(self) -> None:
-        self._old_store.clear()
+        try:
+            self._old_store.clear()
+        except self._errors:
+            if not self._new._ignores_exceptions:
+                raise
         self._new.clear()
 
     def close(self, **kwargs: Any) -> None:
@@ -220,6 +244,16 @@ def _old_backend(alias: str) -> Any:
             "Keep the old entry in CACHES under another alias, and set FROM to that"
         )
     return caches[alias]
+
+
+def _key_settings(backend: BaseCache) -> tuple[object, ...]:
+    return backend.key_prefix, backend.version, backend.key_func
+
+
+def _own_key_parts(backend: BaseCache) -> list[str]:
+    """Return which parts of Django's keys the class of a backend replaces."""
+    names = ("make_key", "key_prefix", "version")
+    return [name for name in names if getattr(type(backend), name, None) is not getattr(BaseCache, name, None)]
 
 
 def _version_argument(position: int, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import time
 from datetime import datetime
@@ -9,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, SupportsFloat
 
 from django.utils.module_loading import import_string
 
+from ..._core import CacheError
 from .._shared import seconds_of
 from .._web_request import changes_data
 from ._call_runner import _CallRunner
@@ -77,7 +79,7 @@ class _RedisExtensions(_FullKeys, _CallRunner):
         reverse = self._reverse_key_function
         reverse = import_string(reverse) if isinstance(reverse, str) else reverse
         head, _, tail = self.make_key(_PLACEHOLDER, version=version).partition(_PLACEHOLDER)
-        full_pattern = self._full_pattern(search, version, self.key_prefix)
+        full_pattern = self._full_pattern(search, version, None)
 
         for batch in scan(self._shared, self._stalls, full_pattern, is_strict=self._is_strict):
             for key in self._run(Call(Operations.present, (batch,), ())):
@@ -90,7 +92,7 @@ class _RedisExtensions(_FullKeys, _CallRunner):
 
         A running computation of a matching key does not store its result.
         """
-        full_pattern = self._full_pattern(pattern, version, self.key_prefix if prefix is None else prefix)
+        full_pattern = self._full_pattern(pattern, version, prefix)
 
         def delete(keys: list[str]) -> Any:
             return self._run(Call(Operations.delete_many, (keys,), 0))
@@ -99,9 +101,16 @@ class _RedisExtensions(_FullKeys, _CallRunner):
         is_strict = self._is_strict or (changes_data() and not self._ignores_exceptions)
         return delete_matching(self._shared, self._stalls, full_pattern, delete, is_strict=is_strict)
 
-    def _full_pattern(self, pattern: str, version: int | None, prefix: str) -> str:
+    def _full_pattern(self, pattern: str, version: int | None, prefix: str | None) -> str:
         """Return the glob pattern for full keys."""
-        full_pattern: str = self.key_func(pattern, escape(prefix), self.version if version is None else version)
+        if self._overrides("make_key") and prefix is None:
+            # The override may keep tenants apart.
+            head, placeholder, tail = self.make_key(_PLACEHOLDER, version=version).partition(_PLACEHOLDER)
+            if placeholder:
+                return escape(head) + pattern + escape(tail)
+
+        prefix = self.key_prefix if prefix is None else prefix
+        full_pattern: str = self.key_func(pattern, escape(str(prefix)), self.version if version is None else version)
         return full_pattern
 
     def lock(
@@ -125,7 +134,8 @@ class _RedisExtensions(_FullKeys, _CallRunner):
         from .lock import Lock
 
         # Bad settings raise now.
-        self._shared.cache()
+        with contextlib.suppress(CacheError) if self._ignores_exceptions else contextlib.nullcontext():
+            self._shared.cache()
         return Lock(
             self._shared.cache,
             self.make_and_validate_key(key, version=version),

@@ -2,6 +2,7 @@
 
 The engine catches every error of that read. It then treats the visitor as logged out, and deletes the cookie. Its
 methods are therefore wrapped, to raise the error of this backend again. Other backends are not affected.
+With IGNORE_EXCEPTIONS nothing is raised: the request has an empty session, which keeps its cookie and is not saved.
 
 This engine and `cached_db` read a session freshly, also outside Django's handler, as Channels does.
 `cached_db` has the database to fall back on, so an outage fails none of its calls.
@@ -17,14 +18,16 @@ from typing import TYPE_CHECKING, Any, Final
 from django.contrib.sessions.backends import cached_db
 from django.contrib.sessions.backends.cache import SessionStore
 
+from ..._operations.false_misses import UNREACHABLE
 from .._web_request import DJANGO_REQUEST
+from ._overrides import in_thread
 from ._requests import begin_session_read
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     # A block around a method of the session store that it is given.
-    Block = Callable[[Any], contextlib.AbstractContextManager[None]]
+    Block = Callable[[Any], contextlib.AbstractContextManager[object]]
 
 SESSION_ENGINE: Final = "django.contrib.sessions.backends.cache"
 
@@ -43,24 +46,38 @@ def note_unreachable(error: Exception) -> None:
 
 
 @contextlib.contextmanager
-def _raising_failures(store: Any) -> Iterator[None]:
+def _raising_failures(store: Any) -> Iterator[list[Exception]]:
     failures: list[Exception] = []
     key = store._session_key
 
     token = _failures.set(failures)
     try:
-        yield
+        yield failures
+    except UNREACHABLE:
+        if not _ignores_exceptions(store):
+            raise
     finally:
         _failures.reset(token)
 
     if failures:
         store._session_key = key
-        raise failures[0]
+        if not _ignores_exceptions(store):
+            raise failures[0]
 
 
-def _loading(store: Any) -> contextlib.AbstractContextManager[None]:
+def _ignores_exceptions(store: Any) -> bool:
+    return getattr(store._cache, "_ignores_exceptions", False)
+
+
+@contextlib.contextmanager
+def _loading(store: Any) -> Iterator[None]:
     begin_session_read()
-    return _raising_failures(store)
+    with _raising_failures(store) as failures:
+        yield
+    if failures:
+        store._dcc_unread_key = store.session_key
+    else:
+        vars(store).pop("_dcc_unread_key", None)
 
 
 @contextlib.contextmanager
@@ -78,25 +95,20 @@ def _loading_with_database(_store: Any) -> contextlib.AbstractContextManager[Non
     return _falling_back()
 
 
-@contextlib.contextmanager
-def _saving_with_database(store: Any) -> Iterator[None]:
-    with _falling_back():
-        yield
-
-    # A set after a failed read is not retried, so the cache would keep the older session. A delete is.
-    follows_failed_read = getattr(store._cache, "_follows_failed_read", None)
-    if follows_failed_read is not None and follows_failed_read(store.cache_key):
-        store._cache.delete(store.cache_key)
-
-
 def _wrap(store: Any, name: str, block: Block) -> None:
     """Run a method of a session store, and its async form, inside a block."""
     method = getattr(store, name)
+    is_save = name == "save"
 
     @functools.wraps(method)
     def wrapper(self: Any, *args: Any, **kwargs: Any) -> Any:
+        result = None
         with block(self):
-            return method(self, *args, **kwargs)
+            if not (is_save and _is_unread(self)):
+                result = method(self, *args, **kwargs)
+        if is_save and _may_keep_older_session(self):
+            self._cache._delete_after_failed_read(self.cache_key)
+        return result
 
     setattr(store, name, wrapper)
 
@@ -106,10 +118,26 @@ def _wrap(store: Any, name: str, block: Block) -> None:
 
     @functools.wraps(async_method)
     async def async_wrapper(self: Any, *args: Any, **kwargs: Any) -> Any:
+        result = None
         with block(self):
-            return await async_method(self, *args, **kwargs)
+            if not (is_save and _is_unread(self)):
+                result = await async_method(self, *args, **kwargs)
+        if is_save and _may_keep_older_session(self):
+            await in_thread(self._cache._delete_after_failed_read, self.cache_key)
+        return result
 
     setattr(store, f"a{name}", async_wrapper)
+
+
+def _is_unread(store: Any) -> bool:
+    """Return whether a save would replace a session with the empty one that stands in for it."""
+    return store.session_key is not None and store.session_key == getattr(store, "_dcc_unread_key", None)
+
+
+def _may_keep_older_session(store: Any) -> bool:
+    """Return whether a `cached_db` save may have followed a failed read. Its set is not retried, but a delete is."""
+    stalls = getattr(store._cache, "_stalls", None)
+    return stalls is not None and stalls.has_false_misses and isinstance(store, cached_db.SessionStore)
 
 
 def wrap_session_engine() -> None:
@@ -123,4 +151,4 @@ def wrap_session_engine() -> None:
     for name in ("save", "exists", "delete"):
         _wrap(store, name, _raising_failures)
     _wrap(cached_db.SessionStore, "load", _loading_with_database)
-    _wrap(cached_db.SessionStore, "save", _saving_with_database)
+    _wrap(cached_db.SessionStore, "save", lambda _store: _falling_back())

@@ -1,0 +1,78 @@
+"""Reports the settings of django-redis and LocMemCache that have no effect here.
+
+One that a site may rely on is logged as a warning. One that only tunes redis-py is shown by `manage.py check` alone.
+"""
+
+from __future__ import annotations
+
+import logging
+import pickle
+import sys
+from typing import TYPE_CHECKING, Any, Final
+
+from django.conf import settings
+from django.core import checks
+from django.core.cache import caches
+
+from ..._base.options import parse_options
+from .._redis_classes import is_standard, path_of
+from .._shared import kind_of
+from ._redis_options import IGNORED_OPTIONS, flattened
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Mapping
+
+_LOG: Final = logging.getLogger("distributed_consistent_cache")
+_LOGGING: Final = "failures are always logged, at a limited rate, by the logger distributed_consistent_cache"
+_HERD: Final = "get_or_set has stampede protection instead"
+_SITE_WIDE: Final = {
+    "DJANGO_REDIS_LOG_IGNORED_EXCEPTIONS": _LOGGING,
+    "DJANGO_REDIS_LOGGER": _LOGGING,
+    "DJANGO_REDIS_CLOSE_CONNECTION": "connections stay open",
+    "DJANGO_REDIS_SCAN_ITERSIZE": "scans choose their own batch size",
+    "CACHE_HERD_TIMEOUT": _HERD,
+}
+
+
+def _ignored(location: str | Iterable[str], options: Mapping[str, Any]) -> Iterator[tuple[bool, str]]:
+    """Yield a message for each ignored setting of an entry, after whether the site may rely on that setting."""
+    for name, reason in _SITE_WIDE.items():
+        if settings.configured and getattr(settings, name, None):
+            yield True, f"the setting {name} is ignored: {reason}"
+
+    options = flattened(parse_options(options))
+    if path_of(options.get("client_class") or "").endswith(".HerdClient"):
+        yield True, f"the HerdClient of CLIENT_CLASS is ignored: {_HERD}"
+    if options.get("compressor") and not is_standard(options["compressor"]):
+        yield True, "the class in COMPRESSOR is not run: values are compressed with zstd, and nothing else is done"
+
+    for name in sorted(IGNORED_OPTIONS & options.keys()):
+        message = f"the option {name.upper()} is ignored"
+        if name in {"max_entries", "cull_frequency"}:
+            advice = "the cache is limited in bytes. In the process, set node_capacity or node_entries"
+            yield kind_of(location) == "process", f"{message}: {advice}"
+        elif name == "pickle_version":
+            yield options[name] not in (-1, pickle.HIGHEST_PROTOCOL), f"{message}: the newest protocol is used"
+        elif name == "close_connection":
+            yield bool(options[name]), f"{message}: connections stay open"
+        else:
+            yield False, f"{message} by the cache, which does not use redis-py. Pool options apply to the raw client"
+
+
+def log_ignored_settings(entry_name: str, location: str | Iterable[str], options: Mapping[str, Any]) -> None:
+    """Log the ignored settings of an entry of CACHES."""
+    is_check = sys.argv[1:2] == ["check"]
+    for may_matter, message in _ignored(location, options):
+        _LOG.log(logging.WARNING if may_matter or is_check else logging.INFO, "%s: %s", entry_name, message)
+
+
+@checks.register(checks.Tags.caches)
+def _check_ignored_settings(**_: Any) -> list[checks.CheckMessage]:
+    """Report the same to a program that runs the checks itself. An `Info` fails no `check --fail-level WARNING`."""
+    messages = []
+    for alias, entry in settings.CACHES.items():
+        backend = caches[alias]
+        if any(base.__module__.startswith(__package__) for base in type(backend).__mro__):
+            ignored = _ignored(entry.get("LOCATION", ""), entry.get("OPTIONS", {}))
+            messages += [checks.Info(f"CACHES[{alias!r}]: {message}", id="dccache.I001") for _, message in ignored]
+    return messages

@@ -1,0 +1,73 @@
+"""Each setting of django-redis and LocMemCache that has no effect is reported."""
+
+import sys
+import uuid
+
+import django
+import pytest
+from django.conf import settings
+from django.core import checks
+from django.test import override_settings
+
+BACKEND = "distributed_consistent_cache.contrib.django.Cache"
+
+
+class Encrypting:
+    """A site's own compressor."""
+
+
+@pytest.fixture
+def check(caplog):
+    """`check(options, **site)` runs Django's checks, and returns their messages and the logged warnings."""
+    if not settings.configured:
+        settings.configure(SECRET_KEY="of tests")
+        django.setup()
+    # The first import registers the check.
+    __import__(BACKEND.rpartition(".")[0])
+
+    def run(options, **site):
+        entry = {"BACKEND": BACKEND, "LOCATION": uuid.uuid4().hex, "OPTIONS": options}
+        with override_settings(CACHES={"default": entry}, **site):
+            return " ".join(message.msg for message in checks.run_checks(tags=["caches"])), caplog.text
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("MAX_ENTRIES", 100),
+        ("CULL_FREQUENCY", 2),
+        ("PICKLE_VERSION", 2),
+        ("CLOSE_CONNECTION", True),
+        ("CLIENT_CLASS", "django_redis.client.HerdClient"),
+        ("COMPRESSOR", f"{__name__}.Encrypting"),
+    ],
+)
+def test_option_that_a_site_may_rely_on_is_a_warning(check, name, value):
+    assert all(name in text for text in check({name: value}))
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("DJANGO_REDIS_LOG_IGNORED_EXCEPTIONS", True),
+        ("DJANGO_REDIS_LOGGER", "shop"),
+        ("DJANGO_REDIS_CLOSE_CONNECTION", True),
+        ("DJANGO_REDIS_SCAN_ITERSIZE", 1000),
+        ("CACHE_HERD_TIMEOUT", 30),
+    ],
+)
+def test_site_wide_setting_is_a_warning(check, name, value):
+    assert all(name in text for text in check({}, **{name: value}))
+
+
+@pytest.mark.parametrize("command", ["check", "runserver"])
+def test_tuning_option_is_shown_only_by_check(check, monkeypatch, command):
+    monkeypatch.setattr(sys, "argv", ["manage.py", command])
+    messages, log = check({"CONNECTION_POOL_KWARGS": {"max_connections": 5}})
+    assert ("MAX_CONNECTIONS" in messages, "MAX_CONNECTIONS" in log) == (True, command == "check")
+
+
+def test_entry_without_such_settings_has_no_message(check):
+    assert check({"IGNORE_EXCEPTIONS": True, "node_entries": 100}) == ("", "")
