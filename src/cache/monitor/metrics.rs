@@ -15,7 +15,6 @@ use prometheus_client::registry::{Registry, Unit};
 
 use super::encode::{counter, gauge};
 use super::{CacheInfo, server_metrics};
-use dcc_core::model::hybrid_clock::age;
 use dcc_core::observe::Observe;
 use dcc_core::telemetry::counters::Call;
 use dcc_core::telemetry::stats::{
@@ -437,16 +436,9 @@ impl MetricsSnapshot {
             gauges.unstable_markers as f64,
         )?;
 
-        if let Some(age) = gauges.oldest_unseen.map_or(Some(Duration::ZERO), age) {
-            let help = "Age of the oldest write that has not reached every live replica, 0 when there is none";
-            gauge(
-                encoder,
-                "dcc_oldest_unseen_write_age",
-                help,
-                Some(Unit::Seconds),
-                age.as_secs_f64(),
-            )?;
-        }
+        let help = "Age of the oldest write that has not reached every live replica, 0 when there is none";
+        let lag = gauges.lag.as_secs_f64();
+        gauge(encoder, "dcc_oldest_unseen_write_age", help, Some(Unit::Seconds), lag)?;
 
         let help = "Age of the counts of keys, replicas and unreplicated writes, which are taken at most once a \
          second and at most 5 % of the time";

@@ -1,5 +1,7 @@
 //! Replication gauges: how many replicas the keys really have. Both engines count them on demand.
 
+use std::time::Duration;
+
 use crate::model::version::Timestamp;
 
 /// How many of a node's entries count as in use: the most recently used third. A full cache is about to evict the
@@ -45,6 +47,8 @@ pub struct Gauges {
     pub unseen_writes: u64,
     /// The lowest timestamp among these.
     pub oldest_unseen: Option<Timestamp>,
+    /// How long ago the earliest of these was written, whatever its timestamp. Only in-process nodes measure it.
+    pub lag: Duration,
 }
 
 impl Gauges {
@@ -70,6 +74,7 @@ impl Gauges {
             unstable_markers: self.unstable_markers + other.unstable_markers,
             unseen_writes: self.unseen_writes + other.unseen_writes,
             oldest_unseen: self.oldest_unseen.into_iter().chain(other.oldest_unseen).min(),
+            lag: self.lag.max(other.lag),
         }
     }
 }

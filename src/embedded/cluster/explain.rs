@@ -21,13 +21,16 @@ use dcc_core::model::version::Kind;
 use dcc_core::observe::explained::{Explanation, INVALIDATED, OwnerReport};
 use dcc_core::store::tags::why_invalid;
 use dcc_core::store::{Found, Store};
-use dcc_core::telemetry::counters::Miss;
+use dcc_core::telemetry::counters::{Miss, RemovalReason};
 use dcc_core::values::borrowed::BorrowedValue;
 use dcc_core::values::layout::tags_of;
 use dcc_core::values::tags;
 
 /// Nodes receive the time at least this often, in milliseconds, which limits the precision of last-use times.
 const TIME_RESOLUTION_MS: u64 = 100;
+
+/// The sentence for a value that rule 5 or 7 has dropped. The counters of misses call that an eviction.
+const DROPPED: &str = "a get misses: a repair dropped it, because a full node could not rule out a newer write";
 
 impl<R: Runtime> Cluster<R> {
     /// Each owner's state for a key, the result that a read would have, and the reason. Does not affect LRU order.
@@ -51,7 +54,14 @@ impl<R: Runtime> Cluster<R> {
                 State::CutOff | State::Failed => None,
             };
             let used_ms = description.and_then(|description| self.runtime.time_ms_of(description.last_use?));
-            owner_report(node, state, description, used_ms, now_ms)
+            let mut report = owner_report(node, state, description, used_ms, now_ms);
+
+            // A caller's timestamp may look like the clock's, and be much older than its put.
+            let put = description.and_then(|description| description.written.filter(|written| !written.is_copy()));
+            if let Some((age, since_put)) = report.age.zip(put.and_then(|put| self.time_since(put, now_ms))) {
+                report.age = Some(age.min(since_put.as_secs_f64()));
+            }
+            report
         };
 
         let owners = nodes.into_iter().map(report).collect();
@@ -82,12 +92,12 @@ impl<R: Runtime> Cluster<R> {
 
         let miss = (answer == ReadResult::Miss).then(|| self.why_missed(&get, key, partition));
         let answer = answer.found();
-        let reason = if answer.is_err() {
-            Some("quorum")
-        } else {
-            miss.map(Miss::name)
+        let is_dropped = self.counters.removal_log().reason(key.hash()) == Some(RemovalReason::Dropped);
+        let (reason, sentence) = match miss {
+            Some(Miss::Evicted) if is_dropped => (Some("dropped"), DROPPED.to_owned()),
+            _ if answer.is_err() => (Some("quorum"), sentence(&answer, miss)),
+            _ => (miss.map(Miss::name), sentence(&answer, miss)),
         };
-        let sentence = sentence(&answer, miss);
 
         Ok(Explanation {
             partition,

@@ -6,11 +6,14 @@
 //! ```
 
 use std::collections::HashMap;
+use std::time::Duration;
 
 use super::Cluster;
 use super::scan::{ScanTargets, TallyComparison};
 use super::view::View;
 use crate::node::{Node, PartitionSample};
+use crate::protocol::Peer;
+use crate::protocol::recency::WriteTime;
 use crate::protocol::version_vector::{Dot, VersionVector};
 use crate::runtime::{Runtime, Wait};
 use dcc_core::model::error::Error;
@@ -32,6 +35,7 @@ const ESTIMATE_KEYS_MAX: usize = 8192;
 
 /// One node's contents and version vector of a partition.
 struct ReplicaState {
+    peer: Peer,
     owns: bool,
     /// The node has pulled the writes that it missed.
     is_synced: bool,
@@ -180,8 +184,26 @@ impl<R: Runtime> Cluster<R> {
             gauges.keys += scaled(keys.keys);
             gauges.copies += scaled(keys.copies);
             gauges.unseen_writes += scaled(unseen_writes);
+
+            let is_unseen = |dot| !samples.iter().all(|(_, other)| other.vector.contains(dot));
+            gauges.lag = gauges
+                .lag
+                .max(self.lag_on(view.peer(*owner), id, sample_len, is_unseen));
         }
         gauges
+    }
+
+    /// The age of a node's oldest unseen write in a partition, among its first `len` slots.
+    fn lag_on(&self, node: Peer, id: PartitionId, len: usize, is_unseen: impl Fn(Dot) -> bool) -> Duration {
+        let earliest = self.with_node(node, |node| node.earliest_write(id, len, &is_unseen));
+        let age_of = |written| self.time_since(written, self.runtime.now_ms());
+        earliest.ok().flatten().and_then(age_of).unwrap_or_default()
+    }
+
+    /// The time since a write. It may be too long by a second and a fifteenth.
+    pub(super) fn time_since(&self, written: WriteTime, now_ms: u64) -> Option<Duration> {
+        let written_ms = self.runtime.time_ms_of(written.time())?;
+        Some(Duration::from_millis(now_ms.saturating_sub(written_ms)))
     }
 
     /// The gauges of a partition without scanning its keys. `None` unless all queried nodes have the same live entries
@@ -215,6 +237,7 @@ impl<R: Runtime> Cluster<R> {
         let replicas = self.scan_holders(id, ScanTargets::ReadTargets, Vec::new, |replicas, node, owns| {
             if let Some((vector, is_synced)) = node.vector(id) {
                 let mut replica = ReplicaState {
+                    peer: node.peer(),
                     owns,
                     is_synced,
                     vector: vector.clone(),
@@ -255,6 +278,9 @@ impl<R: Runtime> Cluster<R> {
             }
         }
 
+        let is_unseen = |dot| !owners().all(|owner| owner.vector.contains(dot));
+        let lag_on = |replica: &ReplicaState| self.lag_on(replica.peer, id, usize::MAX, is_unseen);
+
         newest.remove(&None);
         let live = newest.values().filter(|(known, _)| known.is_live());
         Gauges {
@@ -262,6 +288,7 @@ impl<R: Runtime> Cluster<R> {
             copies: live.map(|(_, copies)| copies).sum(),
             unseen_writes: unseen.len() as u64,
             oldest_unseen: unseen.into_values().min(),
+            lag: replicas.iter().map(lag_on).max().unwrap_or_default(),
             ..Gauges::default()
         }
     }

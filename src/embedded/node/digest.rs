@@ -11,12 +11,15 @@ use super::partition::PartitionIndex;
 use super::replicate::Sender;
 use crate::protocol::Peer;
 use crate::protocol::anti_entropy::VectorDigest;
-use crate::protocol::version_vector::{VersionVector, sum_of_fingerprints};
+use crate::protocol::version_vector::{Dot, VersionVector, sum_of_fingerprints};
 use dcc_core::model::ids::PartitionId;
 use dcc_core::model::version::Timestamp;
 
 /// With this many incarnations, a partition checks which ones its slots still refer to.
 const COMPACT_INCARNATIONS_FROM: usize = 16;
+
+/// With this many origins from rollovers, a partition's slots get new dots. It takes a billion writes to get there.
+const ROLLOVERS_MAX: usize = 128;
 
 impl Node {
     /// Whether this incarnation is one of the other holders of a partition.
@@ -44,10 +47,25 @@ impl Node {
 
     /// Renumbers a partition's incarnations when there are many, dropping those that no slot refers to.
     pub(super) fn compact_incarnations(&mut self, index: PartitionIndex) {
-        if self.partitions[index].incarnation_count() < COMPACT_INCARNATIONS_FROM {
-            return;
+        if self.partitions[index].incarnation_count() >= COMPACT_INCARNATIONS_FROM {
+            self.renumber_origins(index);
         }
+    }
 
+    /// Bounds a partition's origins before a slot gets this dot, however long some entries stay unchanged.
+    #[inline]
+    pub(super) fn compact_origins_for(&mut self, index: PartitionIndex, dot: Dot) {
+        if self.partitions[index].is_rollover(dot) {
+            self.renumber_origins(index);
+            if self.partitions[index].rollover_count() >= ROLLOVERS_MAX {
+                let slot_ids: Vec<_> = self.partitions[index].table.iter().copied().collect();
+                slot_ids.into_iter().for_each(|slot_id| self.redot(index, slot_id));
+            }
+        }
+    }
+
+    #[cold]
+    fn renumber_origins(&mut self, index: PartitionIndex) {
         let partition = &mut self.partitions[index];
         let slots: Vec<_> = partition
             .table

@@ -10,7 +10,7 @@
 
 use super::slot::{SlotId, State};
 use super::{Node, Tally};
-use crate::protocol::recency::UseTime;
+use crate::protocol::recency::{UseTime, WriteTime};
 use crate::protocol::version_vector::{Dot, VersionVector};
 use dcc_core::model::hash::{KeyFingerprint, KeyHash};
 use dcc_core::model::ids::PartitionId;
@@ -115,6 +115,8 @@ pub struct KeyDescription {
     pub used_since: Option<u32>,
     /// Its last use, if it is live.
     pub last_use: Option<UseTime>,
+    /// Its write time, if it has an entry or marker.
+    pub written: Option<WriteTime>,
 }
 
 /// Some of a partition's entries and markers.
@@ -140,6 +142,19 @@ impl Node {
             let dot = partition.decode_dot(self.memory.dot(slot_id));
             each(self.memory.key(slot_id), self.known(slot_id), dot);
         }
+    }
+
+    /// The earliest write time of the dots that `is_wanted` accepts, among a partition's first `len` slots.
+    pub(crate) fn earliest_write(
+        &self,
+        id: PartitionId,
+        len: usize,
+        is_wanted: impl Fn(Dot) -> bool,
+    ) -> Option<WriteTime> {
+        let partition = &self.partitions[self.index_of(id)?];
+        let slot_ids = partition.table.iter().take(len);
+        let wanted = slot_ids.filter(|&&slot_id| is_wanted(partition.decode_dot(self.memory.dot(slot_id))));
+        wanted.map(|&slot_id| self.memory.written(slot_id)).min()
     }
 
     /// The first keys in a partition's hash table, which are a random sample. `None` when the partition is not held.
@@ -236,6 +251,7 @@ impl Node {
             bytes: 0,
             used_since: None,
             last_use: None,
+            written: None,
         };
 
         let Some(index) = self.index_of(self.partition_of(key)) else {
@@ -267,6 +283,7 @@ impl Node {
             bytes: self.memory.bytes_of(slot_id),
             used_since: (is_live && used_since <= USED_SINCE_MAX).then_some(used_since),
             last_use: is_live.then(|| self.memory.last_use(slot_id)),
+            written: Some(self.memory.written(slot_id)),
         }
     }
 

@@ -13,3 +13,4 @@ mod recency;
 mod replication;
 mod replication_faults;
 mod unique_dots;
+mod write_times;

@@ -13,7 +13,7 @@ use dcc_core::model::write::Write;
 use dcc_embedded::cluster::Cluster;
 use dcc_embedded::runtime::embedded::Embedded;
 use dcc_embedded::runtime::simulated::NetworkFaults;
-use dcc_simulation::{Fault, Operation, Options, World, full_cache, run, run_with, trial};
+use dcc_simulation::{Fault, Operation, Options, World, full_cache, repair_loss, run, run_with, trial};
 
 /// A fixed sample. Each seed once found a fault, but any new message changes a run, so none guards its fix. The tests
 /// and mutants of the rules do that.
@@ -86,6 +86,26 @@ fn full_cache_loses_no_recently_used_key_when_nodes_fail_one_at_a_time() {
         let loss = full_cache::run(seed).expect("no violation");
         assert!(loss.recent_keys > 600 && loss.lost_keys == 0, "seed {seed}: {loss:?}");
     }
+}
+
+/// A single history may differ by chance, so the sum has the tighter bound.
+#[test]
+fn repair_keeps_as_many_recent_copies_with_per_key_timestamps_as_with_rising_ones() {
+    let runs: Vec<_> = (0..40)
+        .map(|seed| repair_loss::run(seed).expect("no violation"))
+        .collect();
+    let recent: u64 = runs.iter().map(|[rising, _]| rising.recent).sum();
+    let keys: u64 = runs.iter().map(|[_, shaped]| shaped.keys).sum();
+    let difference: u64 = runs
+        .iter()
+        .map(|[rising, shaped]| rising.copies.abs_diff(shaped.copies))
+        .sum();
+
+    assert!(keys * 100 >= recent * 90, "{keys} of {recent} recent keys");
+    assert!(
+        difference * 200 <= recent,
+        "{difference} copies of {recent} recent keys"
+    );
 }
 
 /// A full fallback has seen writes that it did not store. If it kept their partition and became an owner, it would pass

@@ -9,6 +9,8 @@ use crate::model::hash::KeyHash;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u16)]
 pub enum RemovalReason {
+    /// A repair could not rule out that it was stale.
+    Dropped = 0,
     /// It was evicted.
     Evicted = 1,
     /// It expired.
@@ -27,6 +29,7 @@ const MARKS: std::ops::RangeInclusive<u64> = 4096..=1 << 23;
 /// Bits of a mark: 14 of the key's hash, and two for the reason.
 const MARK_BITS: u32 = 16;
 const REASON_MASK: u16 = 0b11;
+const EMPTY_MARK: u16 = 0;
 const MARKS_PER_WORD: u64 = 4;
 
 impl RemovalLog {
@@ -70,13 +73,13 @@ impl RemovalLog {
         let word = bucket.load(Ordering::Relaxed);
         let mark = (0..MARKS_PER_WORD as u32)
             .map(|index| mark(word, index))
-            .find(|mark| mark & !REASON_MASK == tag)?;
+            .find(|&mark| mark & !REASON_MASK == tag && mark != EMPTY_MARK)?;
 
         match mark & REASON_MASK {
             1 => Some(RemovalReason::Evicted),
             2 => Some(RemovalReason::Expired),
             3 => Some(RemovalReason::Removed),
-            _ => None,
+            _ => Some(RemovalReason::Dropped),
         }
     }
 
