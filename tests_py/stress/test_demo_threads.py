@@ -1,6 +1,7 @@
 """The threads of the demo: its claims hold in any schedule, and are false for a cache that breaks them."""
 
 import ctypes
+import re
 import sys
 import sysconfig
 import threading
@@ -122,9 +123,10 @@ def test_the_error_of_a_thread_reaches_the_caller(claims: Claims, monkeypatch: p
         demo_threads.show_failures(claims)
 
 
-def test_another_thread_runs_during_the_long_call(claims: Claims) -> None:
+def test_another_thread_runs_during_the_long_call(claims: Claims, capsys: pytest.CaptureFixture[str]) -> None:
     demo_threads.show_long_call(claims)
 
+    assert re.search(r"thread could use [\d.]+ ?% of that time", capsys.readouterr().out)
     assert claims == {"other threads run during a long call": True}
 
 

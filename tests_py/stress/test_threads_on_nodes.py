@@ -13,6 +13,7 @@ import pytest
 from distributed_consistent_cache import Cache, ClosedError
 from support.helpers import wait_until
 from support.threads import RunThreads
+from support.timestamps import SHAPES
 
 # A change of the nodes: one of them goes and comes back, or comes and goes.
 Change = Callable[[Cache, random.Random], None]
@@ -220,6 +221,46 @@ def test_no_caller_sees_all_nodes_down_while_some_are_live(change: Change, run_t
     random_ = random.Random(3)
     with meanwhile(lambda: change(cache, random_)):
         run_threads(8, work)
+
+
+@pytest.mark.parametrize("shape", SHAPES.values(), ids=list(SHAPES))
+@pytest.mark.parametrize("fault", ["none", "unreachable node", "partition"])
+def test_full_nodes_keep_the_last_rows_of_every_thread_and_no_removed_one(
+    shape: Callable[[int, int], int], fault: str, run_threads: RunThreads
+) -> None:
+    cache = Cache(5, 3, "256KiB", write_quorum="all" if fault == "partition" else "majority", gossip_interval=None)
+    threads = 4
+    last_rows = range(6000, 6100)
+
+    def load(rows: range, thread: int) -> None:
+        """Put two versions of each row, and remove every tenth row."""
+        for row in rows[thread::threads]:
+            key = f"row:{row}"
+            assert cache.put(key, bytes(200), shape(row, 0))
+            assert cache.put(key, bytes(201), shape(row, 1))
+            if row % 10 == 0:
+                cache.remove(key, shape(row, 2))
+
+    if fault == "partition":
+        cache.cut([0, 1], [2, 3, 4])
+    elif fault == "unreachable node":
+        cache.fail_node(0, lose_memory=False)
+    run_threads(threads, lambda thread: load(range(last_rows.start), thread))
+    run_threads(threads, lambda thread: load(last_rows, thread))
+    cache.heal()
+    if fault == "unreachable node":
+        cache.recover_node(0)
+
+    assert cache.sync().converged
+    assert all(node.evictions for node in cache.nodes())
+    for row in range(last_rows.stop):
+        key = f"row:{row}"
+        expected = (bytes(201), shape(row, 1)) if row % 10 else (None, -1)
+        found = [cache.node(owner).get(key) for owner in cache.owners(key)]
+        if row in last_rows:
+            assert found == [expected] * 3, key
+        else:
+            assert set(found) <= {expected, (None, -1)}, key
 
 
 def test_the_newest_of_concurrent_puts_returns_true_and_stays(run_threads: RunThreads) -> None:

@@ -7,7 +7,7 @@ the timestamp of its entry:
                                 \--> entry from 10:00        ---> hit: no parsing
 
 It never writes to the standard library; it modifies copies in a temporary folder. `demo_servers` and `demo_cluster` run
-the same index on real servers. `demo_threads` has the part with threads.
+the same index on real servers. `demo_threads` and `demo_full_nodes` have the parts with threads and full nodes.
 """
 
 import argparse
@@ -27,7 +27,7 @@ from typing import Any, Final, TypeAlias
 
 from .._base import text as _text
 from .._core import Cache, NodeStatus
-from . import demo_cluster, demo_servers, demo_threads
+from . import demo_cluster, demo_full_nodes, demo_servers, demo_threads
 from .progress import Progress
 
 HELP: Final = "index Python's standard library in a cache while nodes and servers fail"
@@ -117,6 +117,8 @@ class _Demo:
         self.check_nodes()
         self.remove(known)
         self.evict(known)
+        heading(f"Copies of the index overfill nodes of {demo_full_nodes.NODE_CAPACITY}, also during faults")
+        demo_full_nodes.show(known, self.claim)
         self.compress(modules)
 
         heading(f"{demo_threads.THREADS:,} threads share one cache while its nodes fail")

@@ -27,7 +27,7 @@ SHARED_KEY: Final = "shared"
 STACK_BYTES: Final = 256 * 1024
 
 LARGE_VALUE_BYTES: Final = 8 * 1024 * 1024
-TICK_SECONDS: Final = 0.001
+TICK_SECONDS: Final = 0.0001
 # So long that Python itself takes the GIL from no thread during the measurement.
 SWITCH_INTERVAL_SECONDS: Final = 100.0
 
@@ -201,9 +201,11 @@ def show_long_call(claim: Claim) -> None:
 
         # A busy machine may give the other thread no core during one call.
         loopback.eventually(ticks_during_a_put)
+        # A sleep of the same length leaves the other thread all of its time.
+        ticks_max = max(ticks, ticker.ticks_during(lambda: time.sleep(seconds)))
 
     print(f"  Compressing and storing {_text.size(len(value))} took {_text.duration(seconds)}.")
-    print(f"  Meanwhile, another Python thread counted to {ticks:,}.")
+    print(f"  Another Python thread could use {_text.percent(ticks, ticks_max)} of that time.")
     claim(ticks > 0, "other threads run during a long call")
 
 

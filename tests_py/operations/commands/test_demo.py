@@ -41,6 +41,9 @@ get now returns (None, -1)
 a late write of the removed version is rejected
 the least recently used entry was evicted
 an older entry that was read all along is still there
+every node is full, and evicts
+after a crash, the 25 last used entries are on all replicas
+after a partition, the 25 last used entries are on all replicas
 every text was read back unchanged
 all 1,000 threads read their own writes, also after each failure
 all 3 replicas have the last write of every thread
