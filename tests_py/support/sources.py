@@ -50,23 +50,36 @@ def from_npm(package: str) -> Path:
     return folder / "node_modules" / package.partition("@")[0]
 
 
-def released(name: str, part: str = "") -> Path:
-    """Where the sources of the installed version are unpacked, or only the folder `part` of them.
+def released(name: str, *parts: str) -> Path:
+    """Where the sources of the installed version are unpacked, or only these folders of them.
 
     The test is left out where they cannot be had.
     """
     version = importlib.metadata.version(name)
     folder = PLACE / f"{name}-{version}"
-    if not folder.is_dir():
-        download = [sys.executable, "-m", "pip", "--disable-pip-version-check", "download", "--quiet", "--no-deps"]
-        # With ":all:", pip would also build the package's build tools from source.
-        download += ["--no-binary", name, "--dest", str(PLACE), f"{name}=={version}"]
-        fetch(download, f"the sources of {name} {version}")
-        with tarfile.open(PLACE / f"{name}-{version}.tar.gz") as archive:
-            members = (member for member in archive if member.name.startswith(f"{folder.name}/{part}"))
-            # Older Pythons know no filters.
-            archive.extractall(PLACE, members, **({"filter": "data"} if hasattr(tarfile, "data_filter") else {}))
+    PLACE.mkdir(parents=True, exist_ok=True)
+
+    # The cases of one test may run in several workers.
+    with (PLACE / f"{folder.name}.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not all((folder / part).exists() for part in parts or [""]):
+            download = [sys.executable, "-m", "pip", "--disable-pip-version-check", "download", "--quiet", "--no-deps"]
+            # With ":all:", pip would also build the package's build tools from source.
+            download += ["--no-binary", name, "--dest", str(PLACE), f"{name}=={version}"]
+            fetch(download, f"the sources of {name} {version}")
+            _unpack(folder, parts or ("",))
     return folder
+
+
+def _unpack(folder: Path, parts: tuple[str, ...]) -> None:
+    # Older archives have capitals, as in Django-4.2.tar.gz.
+    (path,) = (path for path in PLACE.iterdir() if path.name.lower() == f"{folder.name}.tar.gz".lower())
+    with tarfile.open(path) as archive:
+        for member in archive:
+            member.name = member.name.partition("/")[2]
+            if member.name and member.name.startswith(parts):
+                # Older Pythons know no filters.
+                archive.extract(member, folder, **({"filter": "data"} if hasattr(tarfile, "data_filter") else {}))
 
 
 def beside(name: str, *packages: str) -> Path:

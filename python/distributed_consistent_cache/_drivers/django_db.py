@@ -6,8 +6,10 @@ This works without the Django backend and without `track_transactions`: any cach
 from __future__ import annotations
 
 import contextlib
+import contextvars
+import importlib
 import sys
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from .._base.foreign import has_private
 
@@ -15,6 +17,8 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
 
 _Result = TypeVar("_Result")
+
+_STANDARD_PACKAGES: Final = ("django.", "django_redis.", "distributed_consistent_cache.")
 
 
 def _connections() -> Any:
@@ -46,6 +50,33 @@ def has_tenant_schema() -> bool:
     """Return whether a connection of this thread selects a tenant, as in django-tenants. A new one would not."""
     opened = _connections().all(initialized_only=True) if is_used() else ()
     return any(getattr(database, "schema_name", "public") != "public" for database in opened)
+
+
+def may_have_tenants() -> bool:
+    """Return whether the settings have a custom database engine, cache backend or part of the cache keys."""
+    if not is_used():
+        return False
+
+    settings = sys.modules["django.conf"].settings
+    for entry in settings.CACHES.values():
+        is_lazy = not all(isinstance(entry.get(name), str | int | None) for name in ("KEY_PREFIX", "VERSION"))
+        if is_lazy or entry.get("KEY_FUNCTION") or not entry.get("BACKEND", "").startswith(_STANDARD_PACKAGES):
+            return True
+    return not all(entry.get("ENGINE", "django.").startswith("django.") for entry in settings.DATABASES.values())
+
+
+def tenant() -> list[object]:
+    """Return what tells the tenant of this thread from others: whether it has a schema, and a key of each cache."""
+    caches = importlib.import_module("django.core.cache").caches
+
+    def sample_key(alias: str) -> object:
+        try:
+            return caches[alias].make_key("tenant")
+        except Exception as error:  # noqa: BLE001 - a key function may raise anything without a tenant
+            return type(error)
+
+    # A new backend in the caller's own context would count as state of its request.
+    return [has_tenant_schema(), *contextvars.copy_context().run(list, map(sample_key, caches))]
 
 
 def is_loop_of_one_call(loop: object) -> bool:

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import itertools
 import threading
+from unittest import mock
 
 import django
 import pytest
@@ -12,6 +13,7 @@ from django.apps import apps
 from django.conf import settings
 from django.core.cache import caches
 from django.db import OperationalError, connections, transaction
+from django.test import override_settings
 from django.utils import translation
 
 from distributed_consistent_cache import AsyncCache, Cache, ManualClock
@@ -256,3 +258,36 @@ def test_soft_timeout_uses_its_own_connection_and_closes_it(cache, groups, backe
     may_end.set()
     wait_until(has_ended)
     assert used[0] is not connections["default"]
+
+
+def tenant_key(key, _prefix, version):
+    return f"{getattr(connections['default'], 'tenant', 'nobody')}:{version}:{key}"
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize(("key_function", "is_in_background"), [(tenant_key, False), (lambda key, *_: key, True)])
+def test_refresh_runs_in_the_background_only_with_the_callers_cache_keys(is_async, key_function, is_in_background):
+    clock = ManualClock()
+    threads = []
+
+    def load():
+        threads.append(threading.get_ident())
+        return caches["default"].make_key("orders"), len(threads)
+
+    options = {"ttl": 1, "stale": 600, "soft_timeout": GUARD_SECONDS}
+    entry = {"BACKEND": "distributed_consistent_cache.contrib.django.Cache", "KEY_FUNCTION": key_function}
+    with (
+        override_settings(CACHES={"default": entry}),
+        mock.patch.object(connections["default"], "tenant", "north", create=True),
+        Cache(nodes=1, clock=clock) as cache,
+    ):
+        for count in 1, 2:
+            if is_async:
+                get_or_compute = async_to_sync(AsyncCache(cache).get_or_compute)
+                result = get_or_compute("report", lambda: sync_to_async(load)(), **options)  # noqa: PLW0108 - no partial
+            else:
+                result = cache.get_or_compute("report", load, **options)
+            assert result == (caches["default"].make_key("orders"), count)
+            clock.advance(2)
+
+    assert (threads[1] != threading.get_ident()) == is_in_background

@@ -1,8 +1,9 @@
-"""Django's own tests of a cache, run on this one: the settings, and the test classes.
+"""Django's own tests of a cache and of sessions, run on this cache: the settings, and the test classes.
 
 LOCATION=.. PYTHONPATH=<django's sources>/tests  python -m django test --settings=frameworks.django.django_cases ..
 """
 
+import inspect
 import os
 from typing import Any
 from unittest import mock
@@ -11,13 +12,29 @@ from asgiref.sync import async_to_sync
 
 BACKEND = "distributed_consistent_cache.contrib.django.Cache"
 LOCATION = os.environ.get("LOCATION", "")
+# "before" or "after" the switch of a `Migration` from Django's Redis backend, on the same server.
+MIGRATION = os.environ.get("MIGRATION")
 
 SECRET_KEY = "of a test"
-INSTALLED_APPS = ["cache"]
+INSTALLED_APPS = ["cache", "django.contrib.sessions", "sessions_tests"]
 DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}}
 DEFAULT_AUTO_FIELD = "django.db.models.AutoField"
 USE_TZ = False
-CACHES = {"default": {"BACKEND": BACKEND, "LOCATION": LOCATION}}
+
+
+def migrating(entries: dict[str, Any]) -> dict[str, Any]:
+    """Return these entries of CACHES, or with MIGRATION each as a migration from an entry with the same keys."""
+    if not MIGRATION:
+        return entries
+
+    result = {}
+    for alias, entry in entries.items():
+        result[alias] = {**entry, "BACKEND": BACKEND.replace(".Cache", ".Migration"), "FROM": f"old {alias}"}
+        result[f"old {alias}"] = {**entry, "BACKEND": "django.core.cache.backends.redis.RedisCache"}
+    return result
+
+
+CACHES = migrating({"default": {"BACKEND": BACKEND, "LOCATION": LOCATION}})
 
 
 class Awaited:
@@ -48,6 +65,7 @@ class AllAwaited:
 def classes() -> dict[str, Any]:
     """Made when Django has its settings."""
     import cache.tests as suite
+    import sessions_tests.tests as sessions
     from django.test import TestCase, override_settings
 
     settings = suite.caches_setting_for_tests(
@@ -65,7 +83,22 @@ def classes() -> dict[str, Any]:
             self.enterContext(mock.patch.object(suite, "cache", Awaited(suite.cache)))
             self.enterContext(mock.patch.object(suite, "caches", AllAwaited(suite.caches)))
 
-    return {one.__name__: override_settings(CACHES=settings)(one) for one in (Called, CalledByCoroutines)}
+    # These await the async methods themselves, so they run once, in `Called`.
+    for name, _ in inspect.getmembers(suite.BaseCacheTests, inspect.iscoroutinefunction):
+        setattr(CalledByCoroutines, name, None)
+
+    if MIGRATION == "before":
+        # As in Django's tests of its Redis backend, which answers these calls.
+        from redis import ResponseError
+
+        Called.incr_decr_type_error = CalledByCoroutines.incr_decr_type_error = ResponseError
+    if MIGRATION == "after":
+        migration = suite.caches["default"]
+        migration._old_store.set_switched(migration._prefix, is_switched=True)
+
+    cases = [override_settings(CACHES=migrating(settings))(case) for case in (Called, CalledByCoroutines)]
+    cases += [sessions.CacheSessionTests, sessions.CacheDBSessionTests, sessions.CacheDBSessionWithTimeZoneTests]
+    return {case.__name__: case for case in cases}
 
 
 def load_tests(loader: Any, *_: object) -> Any:

@@ -1,10 +1,8 @@
-"""Django's own tests of a cache pass on this one, and a cache that is out of order fails no request."""
+"""The Django backend shares its cache and its computations, and a cache that is out of order fails no request."""
 
 import asyncio
 import logging
 import os
-import re
-import subprocess
 import sys
 import threading
 import uuid
@@ -20,10 +18,9 @@ from django.test import override_settings
 from distributed_consistent_cache.contrib.django import Cache
 from support import helpers, outside, servers
 from support.connecting import TIMEOUT_SECONDS
-from support.paths import EXAMPLES, TESTS
+from support.paths import EXAMPLES
 from support.servers import free_port
 from support.services import ask, runs
-from support.sources import released
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -40,29 +37,6 @@ def cache(request: pytest.FixtureRequest) -> Iterator[Cache]:
     )
     yield cache
     cache.clear()
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("location", ["", pytest.param("local:django-{}", marks=outside.needs("server"))])
-def test_djangos_own_tests_pass(location: str) -> None:
-    theirs = released("django", "tests/cache/")
-    paths = [str(theirs / "tests"), str(TESTS), os.environ.get("PYTHONPATH", "")]
-    cases = "frameworks.django.django_cases"
-    run = subprocess.run(
-        [sys.executable, "-W", "error", "-m", "django", "test", f"--settings={cases}", cases],
-        env={**os.environ, "PYTHONPATH": os.pathsep.join(paths), "LOCATION": location.format(uuid.uuid4().hex)},
-        capture_output=True,
-        text=True,
-        timeout=300,
-        check=False,
-    )
-    ran, left_out = re.search(r"Ran (\d+) tests", run.stderr), re.search(r"OK \(skipped=(\d+)\)", run.stderr)
-    assert run.returncode == 0, run.stderr[-3000:]
-    assert ran
-    assert left_out
-    # Half are called by coroutines. What is left out is how many entries stay of too many: this cache counts bytes.
-    assert int(ran[1]) >= 108
-    assert int(left_out[1]) == 6
 
 
 def test_concurrent_misses_compute_once(cache: Cache) -> None:

@@ -14,7 +14,8 @@ from asgiref.sync import async_to_sync
 from django.conf import settings
 from django.core.cache import caches
 from django.core.cache.backends.base import BaseCache
-from django.core.cache.backends.redis import RedisSerializer
+from django.core.cache.backends.redis import RedisCache, RedisSerializer
+from django.core.exceptions import ImproperlyConfigured
 from django.core.handlers.asgi import ASGIHandler
 from django.db import connection
 from django.http import HttpResponse
@@ -22,7 +23,7 @@ from django.test import Client, override_settings
 from django.urls import path
 from django.utils.functional import lazy
 
-from distributed_consistent_cache.contrib.django import Cache
+from distributed_consistent_cache.contrib.django import Cache, Migration
 from support import outside, servers
 from support.connecting import TIMEOUT_SECONDS
 from support.helpers import code_called, wait_until
@@ -373,3 +374,50 @@ def test_concurrent_async_requests_never_read_another_tenants_entry(entry, inter
         else:
             pages = list(pool.map(lambda host: Client().get("/", HTTP_HOST=host).content.decode(), HOSTS))
     assert pages == HOSTS
+
+
+# ---- during a migration
+
+
+class OwnMigration(Migration):
+    def make_key(self, key, version=None):
+        return super().make_key(f"{tenant()}:{key}", version)
+
+
+class OwnRedis(RedisCache):
+    def make_key(self, key, version=None):
+        return super().make_key(f"{tenant()}:{key}", version)
+
+
+@pytest.fixture
+def migration():
+    def open_migration(new, old):
+        url = servers.three()[0].url
+        options = {"prefix": f"{uuid.uuid4().hex}:", "timeout": TIMEOUT_SECONDS}
+        entry = {"LOCATION": url, "KEY_PREFIX": options["prefix"]}
+        entries = {"old": {**entry, "BACKEND": f"{old.__module__}.{old.__name__}"}}
+        with override_settings(CACHES={"default": entries["old"], **entries}):
+            return new(url, {**entry, "FROM": "old", "OPTIONS": options})
+
+    return open_migration
+
+
+@outside.needs("server")
+@pytest.mark.parametrize("way", ["make_key", "assigned prefix"])
+def test_migration_keeps_tenants_apart_before_and_after_its_switch(migration, become, way):
+    cache = migration(OwnMigration, OwnRedis) if way == "make_key" else migration(Migration, RedisCache)
+    prefix = cache.key_prefix
+    for is_switched in False, True:
+        cache._old_store.set_switched(cache._prefix, is_switched=is_switched)
+        for name in "north", "south":
+            become(name)
+            if way == "assigned prefix":
+                cache.key_prefix = prefix + name
+            assert awaited(cache, "add", "orders", name) is not is_switched
+            assert awaited(cache, "get_many", ["orders"]) == {"orders": name}
+
+
+@outside.needs("server")
+def test_migration_is_refused_if_only_the_old_backend_overrides_make_key(migration):
+    with pytest.raises(ImproperlyConfigured, match="make_key"):
+        migration(Migration, OwnRedis)

@@ -166,3 +166,36 @@ def test_value_under_a_key_prefix_lives_as_long_as_its_timeout(method: str) -> N
     assert getattr(cache, method)("key", "value", 86_400)
     clock.advance(86_000)
     assert cache.get("key") == "value"
+
+
+@pytest.mark.parametrize("is_function", [False, True])
+def test_prefix_that_changes_keeps_tenants_apart(is_function: bool) -> None:
+    tenants = ["north"]
+    cache = Cache(f"tenants-{is_function}", key_prefix=(lambda: tenants[-1]) if is_function else "north")
+
+    def become(tenant: str) -> None:
+        tenants.append(tenant)
+        if not is_function:
+            cache.key_prefix = tenant
+
+    cache.set("orders", 1)
+    become("south")
+    assert (cache.get("orders"), cache.get_many("orders"), cache.clear()) == (None, [None], True)
+    become("north")
+    assert cache.get("orders") == 1
+
+
+def test_batches_in_the_process_use_overrides_as_on_simple_cache() -> None:
+    class Renaming(Cache):
+        def get(self, key: str) -> Any:
+            return super().get(f"own:{key}")
+
+        def set(self, key: str, value: Any, timeout: Any = None) -> bool:
+            return super().set(f"own:{key}", value, timeout)
+
+        def delete(self, key: str) -> bool:
+            return super().delete(f"own:{key}")
+
+    cache = Renaming("renaming")
+    assert (cache.set_many({"a": 1, "b": 2}), cache.delete_many("b")) == (["a", "b"], ["b"])
+    assert cache.get_many("a", "b") == [cache.get("a"), cache.get("b")] == [1, None]

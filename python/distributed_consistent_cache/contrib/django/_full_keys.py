@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 from django.core.cache.backends.base import MEMCACHE_MAX_KEY_LENGTH, BaseCache, default_key_func
 
 from ..._keys.key_function import record
-from ._overrides import _Overrides
+from ._overrides import STOCK_METHODS, _Overrides
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -31,7 +31,7 @@ class _FullKeys(_Overrides):
 
     def _key_start(self, version: int | None) -> str | None:
         """Return what `make_key` puts before a key, or None if the site's code makes or validates keys."""
-        # Every call passes here, so this spells out `_overrides`.
+        # Every call passes here, so this and the next method spell out `_overrides`.
         make = self.make_key
         validate = self.validate_key
         if (
@@ -62,7 +62,17 @@ class _FullKeys(_Overrides):
     def _key_on_loop(self, method: str, key: str, version: int | None) -> str | None:
         """Return the full key for the async form of a method, or None if the sync one must run in a thread."""
         start = self._key_start(version)
-        if start is None or self._overrides(method) or self._overrides("make_and_validate_key"):
+        sync = getattr(self, method)
+        make = self.make_and_validate_key
+        if (
+            start is None
+            or type(sync) is not MethodType
+            or sync.__func__ is not STOCK_METHODS[method]
+            or sync.__self__ is not self
+            or type(make) is not MethodType
+            or make.__func__ is not _MAKE_AND_VALIDATE_KEY
+            or make.__self__ is not self
+        ):
             return None
 
         if type(key) is str and _is_valid(full_key := start + key):
@@ -104,6 +114,7 @@ class _FullKeys(_Overrides):
 
 
 _MAKE_KEY: Final = _FullKeys.make_key
+_MAKE_AND_VALIDATE_KEY: Final = _FullKeys.make_and_validate_key
 _VALIDATE_KEY: Final = _FullKeys.validate_key
 # None if a library has patched Django before this import.
 _DJANGO_MAKE_KEY: Final = (

@@ -21,6 +21,7 @@ from ..._base.options import lower_case
 from ..._core import CacheError
 from ._backend import Cache
 from ._mirror import NewStore, OldStore, copy_key
+from ._overrides import in_thread
 from ._patterns import escape
 from ._settings import SettingsError, TrackedShared, with_parsed_timeout
 
@@ -174,6 +175,10 @@ class Migration(BaseCache):
     pexpire_at = _writing("pexpire_at", 1)
     delete = _writing("delete", 0)
     persist = _writing("persist", 0)
+
+    async def aincr(self, key: str, delta: int = 1, version: int | None = None) -> Any:
+        # Up to 6.0, Django's own is a get and a set, which would lose the counts of other workers.
+        return await in_thread(self.incr, key, delta, version)
 
     def set_many(self, data: Mapping[str, Any], *args: Any, **kwargs: Any) -> Any:
         keys = [self.make_key(key, _version_argument(1, args, kwargs)) for key in data]
