@@ -21,6 +21,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::lock_api::RawMutex;
 
+use crate::system::heap::recycled;
 use crate::system::lock::{Mutex, OnlyThread, RawLock, raw};
 
 const LOG_TARGET: &str = "distributed_consistent_cache::system::fork";
@@ -194,6 +195,8 @@ unsafe extern "C" fn in_child() {
 
     // Safety: guaranteed by the caller, and `Forked::in_child` starts no thread.
     let only_thread = unsafe { OnlyThread::new() };
+    recycled::reset_in_child(&only_thread);
+
     // Safety: `prepare` locked it for this thread.
     let objects = std::mem::take(unsafe { &mut *LOCKED_OBJECTS.data_ptr() });
 

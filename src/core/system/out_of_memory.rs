@@ -19,7 +19,7 @@ use std::ptr::NonNull;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use crate::model::error::{Error, Need};
-use crate::system::heap::Heap;
+use crate::system::heap::{Heap, recycled};
 use crate::system::mapped::{self, System};
 
 /// The size of the reserve. It takes address space, but no memory until it is used.
@@ -280,10 +280,11 @@ unsafe impl GlobalAlloc for WithReserve {
     }
 }
 
-/// Returns freed memory to the operating system: the cached mappings, and what the C library retains. Call it after
-/// freeing a lot at once.
+/// Returns freed memory to the operating system: the cached mappings, the recycled pages, and what the C library
+/// retains. Call it after freeing a lot at once.
 pub fn release_freed_memory() {
     mapped::release_cached();
+    recycled::release();
 
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     // Safety: it may be called at any time, by any thread.

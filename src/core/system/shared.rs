@@ -63,7 +63,7 @@ unsafe impl Sync for SharedBytes {}
 impl LargeValueHeap {
     /// An empty heap for a node of `bytes_max` bytes.
     pub fn new(bytes_max: usize) -> Self {
-        let heap = UnsafeCell::new(Heap::new(bytes_max));
+        let heap = UnsafeCell::new(Heap::recycling(bytes_max));
         Self(Arc::new(Arena {
             heap,
             returned: AtomicPtr::new(std::ptr::null_mut()),
@@ -99,7 +99,7 @@ impl LargeValueHeap {
             grow_and_allocate(heap)
         })?;
 
-        // Safety: the block is fresh, aligned to 16, and has room for the header and the bytes. The arena is in an
+        // Safety: the block is unused, aligned to 16, and has room for the header and the bytes. The arena is in an
         // `Arc`, and the block now holds a reference to it.
         #[expect(unsafe_code, reason = "a header before raw bytes")]
         unsafe {

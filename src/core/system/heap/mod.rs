@@ -16,6 +16,7 @@
 mod lists;
 mod pages;
 mod pools;
+pub(super) mod recycled;
 
 use std::ptr::NonNull;
 
@@ -88,6 +89,8 @@ pub struct Heap<const MOVES: bool> {
     pools: Vec<Option<Pool>>,
     lists: Option<Box<FreeLists>>,
     pool_bytes: usize,
+    /// Its pools come from [`recycled`], and return there as soon as they are unused.
+    recycles: bool,
     /// The total size of all pools.
     bytes: usize,
     free_bytes: usize,
@@ -111,6 +114,13 @@ impl<const MOVES: bool> Heap<MOVES> {
         Self::with_pool_bytes(pool_bytes)
     }
 
+    /// Like [`Heap::new`], for large values. It shares freed pages with the other such heaps of the process.
+    pub(crate) fn recycling(bytes_max: usize) -> Self {
+        let mut heap = Self::new(bytes_max);
+        heap.recycles = true;
+        heap
+    }
+
     /// An empty heap with pools of `pool_bytes` bytes, which is a multiple of 4 KiB.
     pub(crate) fn with_pool_bytes(pool_bytes: usize) -> Self {
         assert!(pool_bytes.is_multiple_of(pages::PAGE_BYTES_MIN));
@@ -119,6 +129,7 @@ impl<const MOVES: bool> Heap<MOVES> {
             pools: Vec::new(),
             lists: None,
             pool_bytes,
+            recycles: false,
             bytes: 0,
             free_bytes: 0,
             resident_bytes: 0,
@@ -135,13 +146,12 @@ impl<const MOVES: bool> Heap<MOVES> {
         self.bytes - (self.free_bytes - self.resident_bytes)
     }
 
-    /// The limit on free memory: an eighth of the used memory, plus one pool. A sixteenth if blocks do not move,
-    /// because releasing their pages copies nothing.
+    /// The limit on free memory: an eighth of the used memory, plus one pool. Below that, blocks of varying sizes
+    /// would often land in released pages.
     #[inline]
     fn free_bytes_max(&self) -> usize {
         let used_bytes = self.bytes - self.free_bytes;
-        let divisor = if MOVES { 8 } else { 16 };
-        used_bytes / divisor + self.pool_bytes
+        used_bytes / 8 + self.pool_bytes
     }
 
     /// Whether the resident free memory exceeds the limit.
@@ -237,7 +247,7 @@ impl<const MOVES: bool> Heap<MOVES> {
             *block = free_header(pool, length) | if stays_purged { PURGED } else { 0 };
             self.link(block, length);
 
-            if is_whole_pool && self.has_excess_free_memory() {
+            if is_whole_pool && (self.recycles || self.has_excess_free_memory()) {
                 // No block of the pool is in use.
                 self.unlink(block);
                 self.unmap(pool);
@@ -434,11 +444,11 @@ impl<const MOVES: bool> Heap<MOVES> {
 
 impl<const MOVES: bool> Drop for Heap<MOVES> {
     fn drop(&mut self) {
-        for pool in self.pools.drain(..).flatten() {
-            // Safety: `grow` mapped the pool with this size, and its blocks end with the heap.
+        for pool in self.pools.iter().flatten() {
+            // Safety: the pool's blocks end with the heap.
             #[expect(unsafe_code, reason = "the pools are owned")]
             unsafe {
-                pages::unmap(pool.start, pool.bytes);
+                self.release_pages(pool);
             }
         }
     }

@@ -10,7 +10,7 @@ use std::ptr::NonNull;
 use super::lists::FreeLists;
 use super::{
     BLOCK_BYTES_MIN, Block, FREE, FREE_BEFORE, HEADER_BYTES, Heap, OWNER_SHIFT, POOL_BITS, POOL_OVERHEAD_BYTES, PURGED,
-    Pool, free_header, pages,
+    Pool, free_header, pages, recycled,
 };
 
 /// A shorter free block is not worth a system call.
@@ -23,12 +23,8 @@ impl<const MOVES: bool> Heap<MOVES> {
         if len > Self::ALLOCATION_BYTES_MAX {
             return false;
         }
-        let needed = Self::block_bytes(len) + POOL_OVERHEAD_BYTES;
-        let bytes = if needed <= self.pool_bytes {
-            self.pool_bytes
-        } else {
-            needed.next_multiple_of(pages::PAGE_BYTES_MIN)
-        };
+        let block_bytes = Self::block_bytes(len);
+        let bytes = self.next_pool_bytes(block_bytes);
 
         if self.lists.is_none() {
             let Some(lists) = FreeLists::new() else { return false };
@@ -39,7 +35,8 @@ impl<const MOVES: bool> Heap<MOVES> {
             return false;
         }
 
-        let Some(start) = pages::map(bytes) else { return false };
+        let map = if self.recycles { recycled::take } else { pages::map };
+        let Some(start) = map(bytes) else { return false };
         let length = bytes - POOL_OVERHEAD_BYTES;
         let pool = Pool {
             start,
@@ -55,16 +52,38 @@ impl<const MOVES: bool> Heap<MOVES> {
         }
         self.bytes += bytes;
 
-        // Safety: the memory is fresh, and has room for the first block and the sentinel header.
+        // Safety: the memory is unused, and has room for the first block and the sentinel header.
         #[expect(unsafe_code, reason = "blocks are raw memory")]
         unsafe {
             let block: Block = start.cast::<u64>().add(1);
-            // Fresh memory has no pages yet.
-            *block = free_header(pool_index, length) | PURGED;
+            // Fresh memory has no pages yet. Recycled memory may have, but less than a page cannot be released.
+            let is_resident = self.recycles && length - block_bytes >= pages::page_bytes();
+            *block = free_header(pool_index, length) | if is_resident { 0 } else { PURGED };
             *Self::after(block, length) = FREE_BEFORE;
             self.link(block, length);
         }
         true
+    }
+
+    /// The size of a new pool for a block of this size. Room that is too short for another such block would be wasted:
+    /// a pool of 32 KiB holds only two blocks of 11 KiB.
+    fn next_pool_bytes(&self, block_bytes: usize) -> usize {
+        let blocks_bytes = if self.recycles && block_bytes > (self.pool_bytes / 4).max(4 * pages::page_bytes()) {
+            // In a pool of its own, all its pages can be reused when it is freed. Rounding adds less than a quarter.
+            block_bytes
+        } else if block_bytes > pages::PAGE_BYTES_MIN && self.bytes >= 4 * self.pool_bytes {
+            // In a smaller heap, a longer pool alone would exceed the limit on free memory.
+            self.pool_bytes.next_multiple_of(block_bytes)
+        } else {
+            block_bytes.max(self.pool_bytes - POOL_OVERHEAD_BYTES)
+        };
+
+        let page_bytes = if self.recycles {
+            pages::page_bytes()
+        } else {
+            pages::PAGE_BYTES_MIN
+        };
+        (blocks_bytes + POOL_OVERHEAD_BYTES).next_multiple_of(page_bytes)
     }
 
     /// Releases free pools and the pages of long free blocks, until at most `free_bytes_max` free bytes are resident.
@@ -159,13 +178,22 @@ impl<const MOVES: bool> Heap<MOVES> {
     pub(super) unsafe fn unmap(&mut self, pool_index: usize) {
         if let Some(pool) = self.pools[pool_index].take() {
             self.bytes -= pool.bytes;
-            // Safety: `grow` mapped the pool with this size, and the caller guarantees that it is unused.
-            unsafe { pages::unmap(pool.start, pool.bytes) };
+            // Safety: guaranteed by the caller.
+            unsafe { self.release_pages(&pool) };
         }
 
         while self.pools.last().is_some_and(Option::is_none) {
             self.pools.pop();
         }
+    }
+
+    /// # Safety
+    /// The pool is of this heap, and is never used again.
+    #[expect(unsafe_code, reason = "the caller must know that it is unused")]
+    pub(super) unsafe fn release_pages(&self, pool: &Pool) {
+        let unmap = if self.recycles { recycled::give } else { pages::unmap };
+        // Safety: `grow` took the pool from the same source, with this size.
+        unsafe { unmap(pool.start, pool.bytes) };
     }
 
     fn purge_pool(&mut self, pool_index: usize) {
