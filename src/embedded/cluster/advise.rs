@@ -102,10 +102,21 @@ impl<R: Runtime> Cluster<R> {
         let bias = odds(predicted(1.0)) / odds(activity.hit_rate());
         let bias = if bias.is_finite() && bias > 0.0 { bias } else { 1.0 };
 
+        // After a short run, the sample may hold none of the hits. They would also be hits at any size that holds
+        // the present entries.
+        let unsampled_hit_rate = |times: f64| {
+            let holds_all = stored.bytes_used as f64 <= stored.bytes_max as f64 * times;
+            if holds_all && predicted(1.0) == 0.0 {
+                activity.hit_rate()
+            } else {
+                0.0
+            }
+        };
+
         let size = |times: f64| Size {
             times,
             bytes: (stored.bytes_max as f64 * times) as u64,
-            hit_rate: 1.0 - 1.0 / (1.0 + odds(predicted(times)) / bias),
+            hit_rate: unsampled_hit_rate(times).max(1.0 - 1.0 / (1.0 + odds(predicted(times)) / bias)),
         };
         let sizes = SIZES.map(size).to_vec();
         Ok(Some(Advice {

@@ -64,6 +64,13 @@ def test_predicted_hit_rate_excludes_compulsory_misses() -> None:
     assert [size.hit_rate for size in cache.advise().sizes] == [0.0] * 5
 
 
+def test_prediction_includes_the_hits_of_a_run_that_is_too_short_to_sample() -> None:
+    cache, hit_rate = run(loop(3, 9), CAPACITY)
+
+    assert hit_rate == pytest.approx(2 / 3)
+    assert [size.hit_rate for size in cache.advise().sizes] == pytest.approx([hit_rate] * 5)
+
+
 def test_advice_prints_as_a_table_and_flags_a_small_sample() -> None:
     cache = Cache(3, 2, gossip_interval=None)
     cache.put("key", 1)
