@@ -1,4 +1,4 @@
-"""Rows for single calls in one process: compared with a dict of pickles, and with other in-process caches.
+"""Rows for single calls in one process that `sweep.py` does not cover: misses, batches, signing and other peers.
 
 Each loop cycles over 1,000 keys, and is written as a user would write it. Its own cost is part of every side.
 """
@@ -10,9 +10,7 @@ import importlib.util
 import os
 import pickle
 import random
-import struct
 import threading
-import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, Final
@@ -33,8 +31,6 @@ VALUES: Final[dict[str, Callable[[int], object]]] = {
     "100 `bytes`": lambda index: f"{index:0100d}".encode(),
     "dict": record,
 }
-# The values that `struct` can create, with a timestamp.
-FLOOR_FORMATS: Final = {"int": "qq", "100 `bytes`": "100sq"}
 # A new cache samples more of its calls, for `advise`.
 WARM_UP_CALLS: Final = 300_000
 # Each side's `get` and `put`, as statements on its `store`.
@@ -49,15 +45,6 @@ def replicated(**options: Any) -> Cache[Any]:
     return Cache(3, 2, ROOMY, **options)
 
 
-def get_rows(_setup: Setup) -> Rows:
-    """Return the rows that compare the `get` of a small value with a dict of pickles."""
-    layouts: dict[str, Callable[[], Cache[Any]]] = {"1 node": partial(Cache, 1, 1, ROOMY), "3 nodes": replicated}
-    for layout, open_cache in layouts.items():
-        for kind in VALUES:
-            sides = partial(_with_floor, kind, open_cache)
-            yield Row(f"in-process `get`, {layout}, {kind}", sides, ratio_max(0.6 if kind == "int" else 0.65, DICT))
-
-
 def peer_rows(setup: Setup) -> Rows:
     """Return the rows that compare with other in-process caches. This cache has one node."""
     installed = setup.installed("cachetools", "diskcache")
@@ -69,10 +56,8 @@ def peer_rows(setup: Setup) -> Rows:
 def node_rows(setup: Setup) -> Rows:
     """Return the rows that have targets. This cache has three nodes and two replicas."""
     for kind in VALUES:
-        yield Row(f"`get`, {kind}", partial(_against_dict, "get", kind), ratio_max(0.8 if kind == "dict" else 0.6))
         yield Row(f"`get_many`, per key, {kind}", partial(_get_many, kind), ratio_max(0.7))
     yield Row("`get`, a miss", partial(_against_dict, "miss", "dict"), ratio_max(3))
-    yield Row("`put`, 100 `bytes`", partial(_against_dict, "put", "100 `bytes`"), ratio_max(2.5))
     for call in ("get", "put"):
         yield Row(f"signed `{call}`, int", partial(_signed, call))
     if path := os.environ.get("WITHOUT_STATISTICS"):
@@ -102,26 +87,12 @@ def _turn(store: object, statements: dict[str, str], call: str, kind: str) -> Tu
 
 
 @contextlib.contextmanager
-def _against_dict(call: str, kind: str, open_cache: Callable[[], Cache[Any]] = replicated) -> Iterator[Sides]:
-    with open_cache() as cache:
+def _against_dict(call: str, kind: str) -> Iterator[Sides]:
+    with replicated() as cache:
         for _ in range(WARM_UP_CALLS):
             cache.get("")
         yield {THIS: _turn(cache, OURS, call, kind), DICT: _turn({}, PICKLES, call, kind)}
         assert call == "miss" or all(cache.get(key)[0] == value for key, value in _pairs(kind))
-
-
-@contextlib.contextmanager
-def _with_floor(kind: str, open_cache: Callable[[], Cache[Any]]) -> Iterator[Sides]:
-    """The floor is a dict lookup, and a call of C code that only creates the value, a timestamp and their tuple."""
-    with _against_dict("get", kind, open_cache) as sides:
-        if kind not in FLOOR_FORMATS:
-            yield sides
-            return
-
-        layout = struct.Struct(FLOOR_FORMATS[kind])
-        timestamp = time.time_ns() // 1000
-        store = {key: partial(layout.unpack, layout.pack(value, timestamp)) for key, value in _pairs(kind)}
-        yield {**sides, "floor": _turn(store, {"get": "store[key]()", "put": "pass"}, "get", kind)}
 
 
 @contextlib.contextmanager

@@ -1,5 +1,6 @@
 """The values that every side stores."""
 
+import functools
 import random
 import string
 from dataclasses import dataclass
@@ -33,7 +34,8 @@ def record(index: int) -> dict[str, Any]:
     return {"id": index, "name": f"user {index}", "mail": f"u{index}@example.org", "active": True, "score": index / 7}
 
 
-def _page(length: int) -> str:
+@functools.cache
+def page(length: int) -> str:
     """Return markup with a vocabulary of 300 words, so that it compresses, but not to nothing."""
     chance = random.Random(0)
     words = ["".join(chance.choices(string.ascii_lowercase, k=chance.randint(2, 9))) for _ in range(300)]
@@ -41,4 +43,4 @@ def _page(length: int) -> str:
     return "".join(lines)[:length]
 
 
-PAGE: Final = _page(11_000)
+PAGE: Final = page(11_000)

@@ -5,6 +5,7 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 
 import busy
+from comparison import sweep
 from comparison.django_backends import PEERS, REDIS
 from comparison.report import format_figure
 from comparison.rows import THIS
@@ -25,11 +26,6 @@ CALLS: Final = {
     "`get_or_set` miss": "Django `get_or_set`, a miss",
     "`incr`": "Django `incr`",
     "`delete`": "Django `delete`",
-}
-IN_PROCESS: Final = {
-    "`get` int": "in-process `get`, int",
-    "`get` dict": "in-process `get`, dict",
-    "`put` dict": "in-process `put`, dict",
 }
 MEMOIZED: Final = {call: f"memoized {call}" for call in ('`f("user:1")`', '`f(user="user:1")`')}
 SERVERS: Final = {
@@ -52,7 +48,7 @@ def rewrite(page: str, saved: Saved) -> str:
         "requests": _requests(figures),
         "calls": _table("µs", sides_of(CALLS), [THIS, *PEERS]),
         "writes": _writes(figures),
-        "in-process": _table("µs", sides_of(IN_PROCESS), figures[IN_PROCESS["`put` dict"]]),
+        "in-process": _sweep(figures),
         "memoized": _table("memoized, µs", sides_of(MEMOIZED)),
         "servers": _table("load", sides_of(SERVERS), [THIS, "redis-py", "valkey-glide"]),
         "fan-out": _table("listeners", {f"{count}": _own(figures, f"fan-out to {count}: ") for count in LISTENERS}),
@@ -92,6 +88,16 @@ def _requests(figures: Figures) -> str:
     }
     rows = {shape.name: {header: ratio(shape.name, label) for header, label in columns.items()} for shape in SHAPES}
     return _table(f"latency relative to {REDIS}", rows)
+
+
+def _sweep(figures: Figures) -> str:
+    def cell(point: sweep.Point, call: str) -> str:
+        sides = figures[f"{sweep.NAME}, {point.name}: `{call}`"]
+        this, locked_dict, cachebox = (format_figure(sides[side]) for side in (THIS, sweep.DICT, sweep.CACHEBOX))
+        return f"**{this}** ({locked_dict}; {cachebox})"
+
+    rows = {point.name: {f"`{call}`, µs": cell(point, call) for call in sweep.CALLS} for point in sweep.POINTS}
+    return _table("nodes / replicas, value", rows)
 
 
 def _writes(figures: Figures) -> str:

@@ -128,6 +128,15 @@ def test_every_in_process_peer_has_a_figure():
     assert all(peer in peers for peer in ("pickle", "3 nodes", "lru_cache", "cachetools", "diskcache"))
 
 
+@pytest.mark.slow
+def test_the_sweep_measures_each_call_of_a_point():
+    rows = table("peers", "sweep, 5 / 3, 900 kB")
+
+    assert [row[0].rpartition(": ")[2] for row in rows] == ["`put`", "`get`", "`remove`"]
+    assert all("locked `dict`" in row[1] for row in rows)
+    assert "three pickles" in rows[0][1]
+
+
 def test_a_request_is_timed_from_when_it_was_due():
     samples = Samples()
     # Both requests of the one client are due at once, so the second waits for the first.
