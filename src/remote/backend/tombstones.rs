@@ -10,6 +10,7 @@
 //!
 //! The budgets keep a bulk import from evicting sessions: see `client/budget.rs`. Beyond them, an hour becomes 70 s, and
 //! then a tombstone only replaces an existing record, briefly. That still cancels a fill, which has a placeholder.
+//! On a deployment, those have a third budget. Beyond it they expire at once, so that the delete acts like `DEL`.
 //!
 //! Invariant: a rule that needs a tombstone for longer also reads the key's overflow record. Those rules are the check
 //! of a result from a database snapshot, a compare-and-swap, and a transaction's search for locks. A fleet's repair
@@ -27,6 +28,9 @@ use dcc_core::system::warn_once::warn_once;
 
 /// The TTL of a tombstone that has a delete record. A guarded set reads that record if its miss is older than a second.
 pub(crate) const RECORDED_TOMBSTONE_MS: u64 = 10_000;
+
+/// The TTL of a tombstone beyond all budgets.
+pub const MOMENTARY_TOMBSTONE_MS: u64 = 1;
 
 /// The records of `_transactions/history.py` that matter only to open transactions.
 const TRANSACTION_RECORDS: [&[u8]; 2] = [b"dcc:deleted:", b"dcc:committed:"];
@@ -71,7 +75,7 @@ impl TombstoneTtl {
     pub(crate) fn ms(self, allowance: Allowance, configured_ms: u64) -> Option<u64> {
         match (self, allowance) {
             (Self::Configured, _) | (Self::Long, Allowance::Full) => Some(configured_ms),
-            (Self::Long | Self::Short(_), Allowance::OnlyReplacing) => None,
+            (Self::Long | Self::Short(_), Allowance::OnlyReplacing | Allowance::Momentary) => None,
             (Self::Long, Allowance::Short) => Some(configured_ms.min(RECORD_MS)),
             (Self::Fixed(ms) | Self::Short(ms), _) => Some(ms),
         }

@@ -51,6 +51,7 @@ struct Account {
 /// A process's accounts.
 #[derive(Debug, Default)]
 pub(crate) struct Budgets {
+    brief: Account,
     short: Account,
     long: Account,
     /// The size of each budget on the fullest server, divided by the number of replicas.
@@ -82,13 +83,17 @@ impl<B: Backend> Client<B> {
     /// Takes the memory of these writes' tombstones from the budgets.
     pub(super) async fn allowance(&self, writes: &[Write<'_>], options: &WriteOptions) -> Allowance {
         let mut short_bytes = 0;
+        let mut brief_bytes = 0;
         let mut long_bytes = 0;
         for write in writes {
             let bytes = TOMBSTONE_BYTES + write.key.bytes().len() as u64;
             match self.tombstone_ttl(write, options).term() {
                 Some(Term::Short) => short_bytes += bytes,
                 Some(Term::Long) => long_bytes += bytes,
-                None => {}
+                Some(Term::Brief) | None => continue,
+            }
+            if !is_delete_record(write.key.bytes()) {
+                brief_bytes += bytes;
             }
         }
 
@@ -100,6 +105,12 @@ impl<B: Backend> Client<B> {
         if short_bytes > 0 && !self.spend(Term::Short, short_bytes, writes[0].key).await {
             warn_of_spent_budget();
             allowance = Allowance::OnlyReplacing;
+
+            // 10,000 released locks a second would otherwise hold 4 MB, where plain Redis holds nothing.
+            let may_drop = brief_bytes > 0 && self.backend.decides_on_server();
+            if may_drop && !self.spend(Term::Brief, brief_bytes, writes[0].key).await {
+                allowance = Allowance::Momentary;
+            }
         }
         allowance
     }
@@ -156,6 +167,7 @@ impl<B: Backend> Client<B> {
     async fn spend(&self, term: Term, bytes: u64, key: Key<'_>) -> bool {
         let now_us = self.backend.now_us();
         let account = match term {
+            Term::Brief => &self.budgets.brief,
             Term::Short => &self.budgets.short,
             Term::Long => &self.budgets.long,
         };

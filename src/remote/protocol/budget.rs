@@ -10,6 +10,8 @@ use dcc_core::store::guarded_set::RECORD_MS;
 /// Tombstones with similar TTLs share a budget, which is renewed as they expire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Term {
+    /// A second, for the tombstones that only replace a record.
+    Brief,
     /// About a minute.
     Short,
     /// The default of `remember_removes`.
@@ -20,6 +22,8 @@ impl Term {
     /// The time in which the whole budget is renewed.
     pub const fn period_us(self) -> u64 {
         match self {
+            // A server takes up to two seconds more to free expired keys.
+            Self::Brief => 3_000_000,
             Self::Short => RECORD_MS * 1000,
             Self::Long => 3_600_000_000,
         }
@@ -28,6 +32,7 @@ impl Term {
     /// The field of the metadata key.
     pub(crate) const fn field(self) -> &'static [u8] {
         match self {
+            Self::Brief => b"brief tombstones",
             Self::Short => b"short tombstones",
             Self::Long => b"long tombstones",
         }

@@ -13,10 +13,11 @@ from distributed_consistent_cache._tracking.tracked import track
 from distributed_consistent_cache._transactions.history import Event, record_key
 from distributed_consistent_cache._transactions.own_calls import note_query
 from distributed_consistent_cache._transactions.state import Outcome, Transaction
+from distributed_consistent_cache.contrib import cachelib
 from distributed_consistent_cache.contrib.sqlalchemy import track_transactions
 from faults.proxy import Proxy, calls_script
 from support import servers
-from support.connecting import open_cache, wait_until_live
+from support.connecting import TIMEOUT_SECONDS, open_cache, wait_until_live
 from support.helpers import wait_until
 from support.rewriting_proxy import RewritingProxy
 
@@ -440,3 +441,25 @@ def test_replica_that_has_missed_deletes_beyond_the_budget_undoes_none(start, ev
         wait_until(lambda: reader.sync().converged)
         wait_until_live(reader)
         assert set(reader.get_many([*revoked, "valid"], read_quorum="all")) == {"valid"}
+
+
+@pytest.mark.parametrize("guard_sets", [True], ids=["native commands"])
+def test_released_lock_beyond_all_budgets_leaves_no_lasting_tombstone(start, guard_sets):
+    server = start()
+    backend = cachelib.Cache(server.url, guard_sets=guard_sets, timeout=TIMEOUT_SECONDS)
+    numbers = itertools.count()
+
+    def ttl_of_released_lock():
+        lock = f"lock:{next(numbers)}"
+        assert backend.add(lock, 1)
+        assert backend.delete(lock)
+        return server.ask("PTTL", f"dcc:{lock}")
+
+    def is_gone_at_once():
+        # A refusal holds for a second.
+        backend.delete_many(*LONG_KEYS)
+        return ttl_of_released_lock() <= 1
+
+    with backend.cache:
+        assert ttl_of_released_lock() > 1000
+        wait_until(is_gone_at_once)
