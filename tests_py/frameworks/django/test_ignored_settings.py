@@ -9,6 +9,9 @@ from django.conf import settings
 from django.core import checks
 from django.test import override_settings
 
+from distributed_consistent_cache.contrib.django import Cache
+from support import outside, servers
+
 BACKEND = "distributed_consistent_cache.contrib.django.Cache"
 
 
@@ -22,11 +25,9 @@ def check(caplog):
     if not settings.configured:
         settings.configure(SECRET_KEY="of tests")
         django.setup()
-    # The first import registers the check.
-    __import__(BACKEND.rpartition(".")[0])
 
-    def run(options, **site):
-        entry = {"BACKEND": BACKEND, "LOCATION": uuid.uuid4().hex, "OPTIONS": options}
+    def run(options, location=None, **site):
+        entry = {"BACKEND": BACKEND, "LOCATION": location or uuid.uuid4().hex, "OPTIONS": options}
         with override_settings(CACHES={"default": entry}, **site):
             return " ".join(message.msg for message in checks.run_checks(tags=["caches"])), caplog.text
 
@@ -71,3 +72,17 @@ def test_tuning_option_is_shown_only_by_check(check, monkeypatch, command):
 
 def test_entry_without_such_settings_has_no_message(check):
     assert check({"IGNORE_EXCEPTIONS": True, "node_entries": 100}) == ("", "")
+
+
+@outside.needs("server")
+@pytest.mark.parametrize("is_list", [False, True])
+def test_several_urls_in_one_string_are_a_warning_with_sentry(check, monkeypatch, is_list):
+    monkeypatch.setitem(sys.modules, "sentry_sdk", object())
+    urls = [server.url for server in servers.three()]
+    _, log = check({"replicas": 2, "prefix": f"{uuid.uuid4().hex}:"}, urls if is_list else ",".join(urls))
+    assert ("Write a list" in log) is not is_list
+
+
+def test_override_of_get_backend_timeout_is_a_warning(caplog):
+    type("Jitter", (Cache,), {"get_backend_timeout": lambda *_: 60})
+    assert "Jitter.get_backend_timeout is never called" in caplog.text

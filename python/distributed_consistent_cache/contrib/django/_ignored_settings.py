@@ -1,4 +1,4 @@
-"""Reports the settings of django-redis and LocMemCache that have no effect here.
+"""Reports the settings of django-redis and LocMemCache that have no effect here, and a LOCATION that breaks Sentry.
 
 One that a site may rely on is logged as a warning. One that only tunes redis-py is shown by `manage.py check` alone.
 """
@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 import pickle
+import re
 import sys
 from typing import TYPE_CHECKING, Any, Final
 
@@ -40,6 +41,10 @@ def _ignored(location: str | Iterable[str], options: Mapping[str, Any]) -> Itera
         if settings.configured and getattr(settings, name, None):
             yield True, f"the setting {name} is ignored: {reason}"
 
+    if isinstance(location, str) and kind_of(location) == "servers" and re.search(r",|\s\w+://", location):
+        advice = "Sentry parses text as one URL, and then raises or records the password. Write a list of URLs"
+        yield "sentry_sdk" in sys.modules, f"LOCATION names several servers in one string. {advice}"
+
     options = flattened(parse_options(options))
     if path_of(options.get("client_class") or "").endswith(".HerdClient"):
         yield True, f"the HerdClient of CLIENT_CLASS is ignored: {_HERD}"
@@ -57,6 +62,11 @@ def _ignored(location: str | Iterable[str], options: Mapping[str, Any]) -> Itera
             yield bool(options[name]), f"{message}: connections stay open"
         else:
             yield False, f"{message} by the cache, which does not use redis-py. Pool options apply to the raw client"
+
+
+def warn_of_backend_timeout(cls: type) -> None:
+    """Log that the `get_backend_timeout` of a subclass has no effect."""
+    _LOG.warning("%s.get_backend_timeout is never called: change the timeout in `set` and `add`", cls.__qualname__)
 
 
 def log_ignored_settings(entry_name: str, location: str | Iterable[str], options: Mapping[str, Any]) -> None:
