@@ -121,6 +121,15 @@ def test_first_write_after_the_other_releases_clear_finds_no_value():
             assert writer("cache.add(key, 2)", key=lock)
 
 
+def test_old_release_reads_a_row_with_an_old_time_that_was_loaded_after_its_clear():
+    changed = 1_700_000_000_000_000
+    with own_site("single") as (_, start), start(OLD) as old, start(NEW) as new:
+        key = new_key()
+        old("cache.clear()")
+        assert new("cache.put(key, 'Ada', changed)", key=key, changed=changed)
+        assert old("cache.get(key)", key=key) == ("Ada", changed)
+
+
 def test_values_keep_their_type_timestamp_and_ttl(workers):
     writer, other = workers
     prefix, values = new_key(), VALUES | {"large": random.randbytes(300_000)}

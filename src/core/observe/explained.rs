@@ -5,7 +5,11 @@
 use serde::Serialize;
 
 use crate::model::ids::{NodeId, PartitionId};
+use crate::model::key::Key;
+use crate::model::version::Timestamp;
 use crate::store::Found;
+use crate::store::clears::{ClearRejections, may_be_late};
+use crate::telemetry::counters::Miss;
 
 /// The reason for the miss of a value whose tag or other dependency was invalidated.
 pub const INVALIDATED: &str = "invalidated";
@@ -27,6 +31,35 @@ pub struct Explanation {
     /// The key's state in this process's near cache, and whether that may be served, as text; `None` without a near
     /// cache.
     pub near: Option<String>,
+}
+
+impl Explanation {
+    /// Names the last clear as the cause of a miss that has left no record, if it is or may be that.
+    #[must_use]
+    pub fn after_clear(
+        mut self,
+        key: Key<'_>,
+        cleared: Option<Timestamp>,
+        rejections: &ClearRejections,
+        now_us: u64,
+    ) -> Self {
+        let has_no_record = self.reason == Some(Miss::NeverSeen.name());
+        let Some(cleared) = cleared.filter(|_| has_no_record) else {
+            return self;
+        };
+
+        if rejections.contains(key, cleared) {
+            self.reason = Some("cleared");
+            self.sentence =
+                "a get misses: its write was rejected, because the timestamp was from before the last clear \
+                             and less than ten minutes old"
+                    .to_owned();
+        } else if may_be_late(cleared, || now_us) {
+            // Only the process that made a write knows that it was rejected.
+            self.sentence += ". A recent clear may also have removed it, or rejected its timestamp";
+        }
+        self
+    }
 }
 
 /// A key's state on one owner. Times are in seconds.

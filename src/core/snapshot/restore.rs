@@ -23,6 +23,7 @@ use super::{Info, SnapshotError};
 use crate::model::dictionary::Dictionary;
 use crate::model::error::Error;
 use crate::model::escape::Quoted;
+use crate::model::generation_key::is_generation_key;
 use crate::model::version::Timestamp;
 use crate::model::write::Write;
 use crate::system::workers;
@@ -30,7 +31,7 @@ use crate::telemetry::stats::RestoreReport;
 
 const LOG_TARGET: &str = "distributed_consistent_cache::snapshot::restore";
 
-/// A timestamp further in the future than this came from a clock that is ahead, and causes a warning.
+/// A timestamp further in the future than this causes a warning.
 const AHEAD_MIN: Duration = Duration::from_secs(60);
 
 /// Clock skew up to this many milliseconds causes no adjustment of TTLs.
@@ -63,8 +64,13 @@ pub trait Target {
     /// The engine's time for TTLs, in milliseconds since 1970.
     fn now_ms(&self) -> u64;
 
-    /// Advances the engine's clock past this timestamp. Returns how far ahead the timestamp is, if it is.
-    fn observe(&self, timestamp: Timestamp) -> Option<Duration>;
+    /// Advances the engine's clock past this timestamp.
+    fn observe(&self, timestamp: Timestamp);
+
+    /// How far a timestamp is ahead of the system's clock, if that deserves a warning on this engine.
+    fn ahead_by(&self, _timestamp: Timestamp) -> Option<Duration> {
+        None
+    }
 
     /// Registers a dictionary that later values may need.
     fn register_dictionary(&mut self, dictionary: &Dictionary);
@@ -286,7 +292,12 @@ impl<T: Target> Restorer<T> {
 
         // Check for future timestamps first, because the target is borrowed while it writes.
         for write in batch().flatten() {
-            if let Some(by) = target.observe(write.version.timestamp).filter(|&by| by > AHEAD_MIN)
+            // Only these are sure to be dated by the cache. A caller's timestamp must not move the clock of other keys.
+            if write.version.lifetime.is_result() || is_generation_key(write.key.bytes()) {
+                target.observe(write.version.timestamp);
+            }
+
+            if let Some(by) = target.ahead_by(write.version.timestamp).filter(|&by| by > AHEAD_MIN)
                 && furthest_ahead
                     .as_ref()
                     .is_none_or(|furthest_ahead| by > furthest_ahead.by)
@@ -323,7 +334,7 @@ impl<T: Target> Restorer<T> {
         if let Some(Ahead { key, by }) = &self.furthest_ahead {
             let key = Quoted(key);
             log::warn!(target: LOG_TARGET,
-                "timestamps continue from that of {key}, which was written {by:.0?} from now by this machine's clock"
+                "{key} was written {by:.0?} from now by this machine's clock, and its timestamps continue from there"
             );
         }
         log::info!(target: LOG_TARGET,

@@ -19,7 +19,7 @@ use dcc_core::model::known::Known;
 use dcc_core::model::lifetime::{Lifetime, RemainingTtl, Ttl};
 use dcc_core::model::value::Value;
 use dcc_core::model::version::Version;
-use dcc_core::model::write::{Condition, Write};
+use dcc_core::model::write::Write;
 use dcc_core::values::ValueCodec;
 use dcc_core::values::borrowed::BorrowedValue;
 use dcc_core::values::layout::tags_of;
@@ -100,7 +100,7 @@ impl<R: Runtime> Cluster<R> {
     /// Those of a read and of a write.
     pub fn touch(&self, key: Key<'_>, ttl: Ttl) -> Result<bool, Error> {
         for _ in 0..TOUCH_ATTEMPTS_MAX {
-            let cleared = self.last_clear();
+            let clear_count = self.clear_count();
             let mut kept = None;
             let keep = &mut |borrowed: BorrowedValue<'_>| {
                 kept = Some(borrowed.keep());
@@ -113,18 +113,11 @@ impl<R: Runtime> Cluster<R> {
                 return Ok(false);
             };
             let version = version.with_expiry(lifetime);
-            let write = Write::new(key, version, Some(kept.value())).only(Condition::Copy);
-            if !self.write(write, None, None)?.newest {
-                continue;
-            }
-            if self.last_clear() == cleared {
+            let write = Write::new(key, version, Some(kept.value()));
+            if self.rewrite(write, clear_count)?.newest {
                 self.extend_generation_keys(kept.value(), ttl)?;
                 return Ok(true);
             }
-
-            // A concurrent `clear` ran, and this write brought the entry back: remove it.
-            self.write(Write::remove(key, version.timestamp), None, None)?;
-            return Ok(false);
         }
         Ok(false)
     }
@@ -134,7 +127,7 @@ impl<R: Runtime> Cluster<R> {
     /// # Errors
     /// Those of a read and of a write.
     pub fn sign_again(&self, codec: &ValueCodec, key: Key<'_>) -> Result<(), Error> {
-        let cleared = self.last_clear();
+        let clear_count = self.clear_count();
         let mut kept = None;
         let held = self.read_newest(key, &mut |borrowed| kept = Some(borrowed.keep()))?;
 
@@ -144,10 +137,7 @@ impl<R: Runtime> Cluster<R> {
         {
             let value = Value::stored(&signed, kept.value().form());
             let write = Write::new(key, version.with_expiry(lifetime), Some(value));
-            self.write(write.only(Condition::Copy), None, None)?;
-            if self.last_clear() != cleared {
-                self.write(Write::remove(key, version.timestamp), None, None)?;
-            }
+            self.rewrite(write, clear_count)?;
         }
         Ok(())
     }

@@ -13,7 +13,7 @@ use crate::cluster::get::ReadResult;
 use crate::node::inventory::KeyDescription;
 use crate::runtime::{Runtime, Wait};
 use dcc_core::model::error::Error;
-use dcc_core::model::hybrid_clock::age;
+use dcc_core::model::hybrid_clock::{age, reading_us};
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::key::Key;
 use dcc_core::model::known::Known;
@@ -99,14 +99,15 @@ impl<R: Runtime> Cluster<R> {
             _ => (miss.map(Miss::name), sentence(&answer, miss)),
         };
 
-        Ok(Explanation {
+        let explanation = Explanation {
             partition,
             owners,
             answer,
             reason,
             sentence,
             near: None,
-        })
+        };
+        Ok(explanation.after_clear(key, self.last_clear(), &self.clear_rejections, reading_us()))
     }
 }
 

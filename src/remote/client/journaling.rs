@@ -8,13 +8,28 @@ use crate::backend::write_kind::Journaled;
 use crate::backend::{Backend, WriteOptions, WriteOutcome, writes};
 use crate::protocol::record::{Header, Record};
 use crate::recovery::invalidation::Invalidation;
-use crate::recovery::journal::{KEPT_BYTES_MAX, KeptRecord};
+use crate::recovery::journal::{AcknowledgedWrite, KEPT_BYTES_MAX, KeptRecord, PendingInvalidation};
 use dcc_core::model::error::Error;
 use dcc_core::model::generation_key;
 use dcc_core::model::key::Key;
 use dcc_core::model::value::Value;
 use dcc_core::model::version::{Timestamp, Version};
 use dcc_core::model::write::{Condition, Write};
+
+/// The record of a put, unless it is too large for the journal. A computed result is never written again: a server
+/// that has lost it may have lost the clear of its tag too.
+fn record_to_keep(write: &Write<'_>, version: Version, written_ms: u64) -> KeptRecord {
+    let is_kept = |value: &Value<'_>| value.bytes().len() <= KEPT_BYTES_MAX && !version.lifetime.is_result();
+    let value = write.value.filter(is_kept)?;
+    let header = Header {
+        version,
+        ..writes::header_of(write, written_ms)
+    };
+    Some(Arc::new(Record {
+        header,
+        value: value.bytes().to_vec().into(),
+    }))
+}
 
 impl<B: Backend> Client<B> {
     /// Records the result of a write in the journal. `losses` is the journal's count from before the write.
@@ -34,7 +49,8 @@ impl<B: Backend> Client<B> {
 
         let version = result.as_ref().map_or(write.version, |outcome| outcome.version);
         let timestamp = version.timestamp;
-        let kept = || self.record_to_keep(write, version);
+        let written_ms = self.written_ms();
+        let kept = || record_to_keep(write, version, written_ms);
 
         let put = write.value.map(|_| version);
         let invalidation = put.map_or(Invalidation::Remove(timestamp), Invalidation::Put);
@@ -81,30 +97,25 @@ impl<B: Backend> Client<B> {
         if is_acknowledged {
             self.retry_effects_of_replaced(write, invalidation, options);
             let journal = &self.backend.shared().journal;
-            let now_us = self.backend.now_us();
+            let entry = AcknowledgedWrite::new(write.key.bytes(), invalidation, kept(), self.backend.now_us())
+                .dated(written_ms);
             if result.as_ref().is_ok_and(|outcome| outcome.is_on_stand_in) {
-                journal.note_on_stand_in(write.key.bytes(), invalidation, kept(), now_us);
+                journal.note_on_stand_in(entry);
             } else if deliveries::is_plain_put(write, options) {
-                journal.note_stored(write.key.bytes(), invalidation, kept(), losses, now_us);
+                journal.note_stored(entry, losses);
             } else {
-                journal.note_acknowledged(write.key.bytes(), invalidation, kept(), losses, now_us);
+                journal.note_acknowledged(entry, losses);
             }
         }
     }
 
-    /// The record of a put, unless it is too large for the journal. A computed result is never written again: a server
-    /// that has lost it may have lost the clear of its tag too.
-    fn record_to_keep(&self, write: &Write<'_>, version: Version) -> KeptRecord {
-        let is_kept = |value: &Value<'_>| value.bytes().len() <= KEPT_BYTES_MAX && !version.lifetime.is_result();
-        let value = write.value.filter(is_kept)?;
-        let header = Header {
-            version,
-            ..writes::header_of(write, self.written_ms())
+    /// Whether the last clear has ended a call's effect. A worker puts version 5, the cache is cleared, and version 1
+    /// is loaded. A replay of that put would remove version 1. A clear from a wrong clock may precede the call.
+    pub(super) fn is_before_clear(&self, pending: &PendingInvalidation) -> bool {
+        let follows = |cleared: Header| {
+            cleared.written_ms >= pending.written_ms && !self.backend.is_ahead(cleared.version.timestamp)
         };
-        Some(Arc::new(Record {
-            header,
-            value: value.bytes().to_vec().into(),
-        }))
+        self.backend.last_clear().is_some_and(follows)
     }
 
     /// Retries what a failed write would have done to other keys, now that this write takes its place.
@@ -162,7 +173,7 @@ impl<B: Backend> Client<B> {
         }
     }
 
-    fn written_ms(&self) -> u64 {
+    pub(super) fn written_ms(&self) -> u64 {
         writes::written_ms(
             self.backend.now_ms(),
             self.backend.last_clear(),
@@ -185,7 +196,17 @@ impl<B: Backend> Client<B> {
 
     pub(super) fn retry_later(&self, key: Key<'_>, invalidation: Invalidation, kept: KeptRecord) {
         let shared = self.backend.shared();
-        if shared.journal.note_failed(key.bytes(), invalidation, kept) {
+        let mut failed = PendingInvalidation::retry(invalidation, kept);
+        // The other kinds carry their own time. Before a server has reported its clock, the time is unknown.
+        let is_by_version = matches!(
+            invalidation,
+            Invalidation::Put(_) | Invalidation::Remove(_) | Invalidation::RemoveSeen(_)
+        );
+        if is_by_version && shared.clock.is_synchronized() {
+            failed.written_ms = self.written_ms() + shared.clock.uncertainty_us() / 1000;
+        }
+
+        if shared.journal.note_pending(key.bytes(), failed) {
             log::warn!(target: LOG_TARGET,
                 "more writes have failed than the invalidation journal can hold; all computed results will be misses when \
                  the servers are back, and stored values may keep their old contents"

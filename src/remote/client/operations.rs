@@ -14,7 +14,6 @@ use crate::protocol::transport::Transport;
 use dcc_core::model::error::Error;
 use dcc_core::model::generation_key;
 use dcc_core::model::hash::KeyFingerprint;
-use dcc_core::model::hybrid_clock;
 use dcc_core::model::key::Key;
 use dcc_core::model::version::{Timestamp, Version};
 
@@ -216,12 +215,11 @@ impl<B: Backend> Client<B> {
 
 /// When a record was stored. `None` if it may have been dated back by an unknown time, as a result is by its computation.
 fn stored_ms(header: Header) -> Option<u64> {
-    let timestamp = header.version.timestamp;
-    if !hybrid_clock::is_clock_timestamp(timestamp) {
+    let Some(clock_us) = header.clock_us() else {
         return Some(header.written_ms);
-    }
+    };
 
-    let timestamp_ms = timestamp.get() / 1000;
+    let timestamp_ms = clock_us / 1000;
     let is_dated_back = header.version.lifetime.is_result() || timestamp_ms + clears::LEAD_MS < header.written_ms;
     (header.is_remove() || !is_dated_back).then_some(header.written_ms.max(timestamp_ms))
 }

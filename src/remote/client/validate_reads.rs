@@ -12,7 +12,6 @@ use crate::recovery::invalidation::Invalidation;
 use crate::recovery::journal::{PendingInvalidation, RepeatReason};
 use dcc_core::model::error::Error;
 use dcc_core::model::generation_key;
-use dcc_core::model::hybrid_clock::is_past_clock_timestamp;
 use dcc_core::model::key::Key;
 use dcc_core::store::tags::stale_value_removal;
 use dcc_core::telemetry::counters::Miss;
@@ -103,6 +102,7 @@ impl<B: Backend> Client<B> {
         }
 
         let mut pending = journal.pending_of(key.bytes());
+        pending.retain(|pending| !self.is_before_clear(pending));
         if let Some(failed_us) = journal.pending_clear_us() {
             let written_ms = clears::date_of_retry_ms(&self.backend, failed_us);
             let clear = Invalidation::RemoveOther {
@@ -132,11 +132,11 @@ impl<B: Backend> Client<B> {
         held: Header,
     ) -> Option<&'a Record<'static>> {
         let kept = pending.overwrite_of(held, self.backend.last_clear())?;
-        // A fleet also replays puts that no server has lost. If a lower version number was accepted after such a put, a
+        // A fleet also replays puts that no server has lost. If a lower version of the caller's was accepted after such a put, a
         // newer write may have come and gone.
         let may_be_superseded = !self.backend.decides_on_server()
             && pending.reason != RepeatReason::Failed
-            && held.has_version_number()
+            && held.clock_us().is_none()
             && held.written_ms > kept.header.written_ms;
         (!may_be_superseded).then_some(kept)
     }
@@ -315,7 +315,7 @@ impl<B: Backend> Client<B> {
         };
         // All writes of the seconds after a clear get the same write time. Without a clock timestamp, their age is
         // unknown.
-        let is_dated = is_past_clock_timestamp(header.version.timestamp)
+        let is_dated = header.clock_us().is_some()
             || backend
                 .last_clear()
                 .is_none_or(|cleared| header.written_ms > cleared.written_ms + 1);

@@ -211,14 +211,8 @@ impl<T: Transport> Fleet<T> {
             return;
         }
 
-        // After a clear, a caller's timestamps may start again.
-        let since_clear_ms = self
-            .now_ms()
-            .saturating_sub(view.cleared.map_or(0, |cleared| cleared.written_ms));
-        let since_us = since_us.max(self.now_us().saturating_sub(since_clear_ms * 1000));
-
         let mut fan_out = FanOut::default();
-        for (key, timestamp) in self.shared.journal.acknowledged_since(since_us) {
+        for (key, timestamp) in self.shared.journal.acknowledged_since(since_us, view.cleared) {
             // The write itself may be on a stand-in.
             let Some(earlier) = timestamp.get().checked_sub(1).and_then(Timestamp::new) else {
                 continue;

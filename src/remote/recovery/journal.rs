@@ -7,7 +7,7 @@
 //! ```
 //!
 //! `client/recovery.rs` repeats the pending ones. Repeating one only replaces or removes what is older, which is always
-//! safe.
+//! safe. A clear lets a key's timestamps start again, so each entry has a write time, and a later clear ends it.
 //!
 //! Invariant: the journal takes at most [`JOURNAL_BYTES_MAX`]. If an entry that is still needed has to go, an epoch
 //! begins.
@@ -37,6 +37,9 @@ pub(crate) const KEPT_BYTES_MAX: usize = 16 << 10;
 /// The record of a put, if the journal keeps it.
 pub type KeptRecord = Option<Arc<Record<'static>>>;
 
+/// The write time of an invalidation that no clear ends.
+pub(crate) const UNDATED: u64 = u64::MAX;
+
 /// What an entry takes besides its key, including the spare capacity of the queue or the tree.
 const ENTRY_BYTES: usize = 120;
 
@@ -65,24 +68,26 @@ pub struct PendingInvalidation {
     pub reason: RepeatReason,
     /// The record to write again, with the increments that this client has made since.
     pub kept: KeptRecord,
+    /// The latest write time that its call can have. [`UNDATED`] if no clear ends it.
+    pub written_ms: u64,
 }
 
 impl PendingInvalidation {
-    const fn replay(invalidation: Invalidation, kept: KeptRecord, reason: RepeatReason) -> Self {
-        Self {
-            invalidation,
-            reason,
-            kept,
-        }
-    }
-
     /// The invalidation of a call that has failed.
     pub(crate) const fn retry(invalidation: Invalidation, kept: KeptRecord) -> Self {
         Self {
             invalidation,
             reason: RepeatReason::Failed,
             kept,
+            written_ms: UNDATED,
         }
+    }
+
+    /// Whether it does all that `other` does, even after a clear. An earlier call with a higher timestamp may not.
+    fn includes(&self, other: &Self) -> bool {
+        self.invalidation.is_same_kind(other.invalidation)
+            && self.invalidation >= other.invalidation
+            && self.written_ms >= other.written_ms
     }
 
     /// The record that overwrites `held`, unless the clear `cleared` covers it. Only a value is overwritten: a key
@@ -104,10 +109,13 @@ fn entry_bytes(key: &[u8], kept: &KeptRecord) -> usize {
     key.len() + ENTRY_BYTES + record_bytes
 }
 
-struct AcknowledgedWrite {
+/// A put or a remove that a server has acknowledged.
+pub struct AcknowledgedWrite {
     key: Box<[u8]>,
     invalidation: Invalidation,
     kept: KeptRecord,
+    /// See [`PendingInvalidation::written_ms`].
+    written_ms: u64,
     /// When it was acknowledged, by this process's clock.
     at_us: u64,
     delivery: Delivery,
@@ -116,14 +124,30 @@ struct AcknowledgedWrite {
 }
 
 impl AcknowledgedWrite {
-    fn new(key: &[u8], invalidation: Invalidation, kept: KeptRecord, at_us: u64) -> Self {
+    /// The entry of a write that was acknowledged at `at_us`. No clear ends it, unless it is [dated](Self::dated).
+    pub fn new(key: &[u8], invalidation: Invalidation, kept: KeptRecord, at_us: u64) -> Self {
         Self {
             key: key.into(),
             invalidation,
             kept,
+            written_ms: UNDATED,
             at_us,
             delivery: Delivery::Invalidated,
             is_repeat: false,
+        }
+    }
+
+    /// This entry with its write time.
+    pub(crate) fn dated(self, written_ms: u64) -> Self {
+        Self { written_ms, ..self }
+    }
+
+    fn replay(&self, reason: RepeatReason) -> PendingInvalidation {
+        PendingInvalidation {
+            invalidation: self.invalidation,
+            reason,
+            kept: self.kept.clone(),
+            written_ms: self.written_ms,
         }
     }
 }
@@ -147,7 +171,7 @@ struct Sum {
 struct Entries {
     /// Oldest first.
     recent: VecDeque<AcknowledgedWrite>,
-    /// Per key, at most one of each kind.
+    /// Per key, none that another includes.
     pending: BTreeMap<Box<[u8]>, Vec<PendingInvalidation>>,
     /// Increments get no entries of their own, which would soon push out the removes.
     sums: BTreeMap<Box<[u8]>, Sum>,
@@ -200,16 +224,14 @@ impl Entries {
     }
 
     fn push_pending(&mut self, key: &[u8], new: PendingInvalidation) {
-        let is_same_kind = |known: &PendingInvalidation| known.invalidation.is_same_kind(new.invalidation);
         self.remove_pending(key, |known| {
-            let is_weaker = known.invalidation == new.invalidation
-                && matches!(known.reason, RepeatReason::Emptied | RepeatReason::OnStandIn);
-            is_same_kind(known) && known.invalidation < new.invalidation || is_weaker
+            let is_weaker = matches!(known.reason, RepeatReason::Emptied | RepeatReason::OnStandIn);
+            new.includes(known) && (is_weaker || !known.includes(&new))
         });
         self.is_given_up = false;
 
         let invalidations = self.pending.entry(key.into()).or_default();
-        if !invalidations.iter().any(is_same_kind) {
+        if !invalidations.iter().any(|known| known.includes(&new)) {
             let bytes = entry_bytes(key, &new.kept);
             self.bytes += bytes;
             self.pending_bytes += bytes;
@@ -328,45 +350,36 @@ impl Journal {
 
     /// Records an acknowledged write. After another loss, the server that acknowledged it may be the one that was
     /// replaced.
-    pub fn note_acknowledged(&self, key: &[u8], invalidation: Invalidation, kept: KeptRecord, losses: u64, at_us: u64) {
-        self.note_write(AcknowledgedWrite::new(key, invalidation, kept, at_us), losses);
-    }
-
-    /// [`Self::note_acknowledged`] for an unconditional put, which a partly failed bulk call must not send again.
-    pub(crate) fn note_stored(&self, key: &[u8], put: Invalidation, kept: KeptRecord, losses: u64, at_us: u64) {
-        let mut write = AcknowledgedWrite::new(key, put, kept, at_us);
-        write.delivery = Delivery::Stored;
-        self.note_write(write, losses);
-    }
-
-    fn note_write(&self, write: AcknowledgedWrite, losses: u64) {
+    pub fn note_acknowledged(&self, write: AcknowledgedWrite, losses: u64) {
         self.change(|entries| {
             entries.remove_pending(&write.key, |pending| write.invalidation.replaces(pending.invalidation));
 
             if losses == self.losses() {
                 entries.push_recent(write);
             } else {
-                let replay = PendingInvalidation::replay(write.invalidation, write.kept, RepeatReason::Lost);
-                entries.push_pending(&write.key, replay);
+                entries.push_pending(&write.key, write.replay(RepeatReason::Lost));
                 entries.evict_to_limit();
             }
         });
     }
 
+    /// [`Self::note_acknowledged`] for an unconditional put, which a partly failed bulk call must not send again.
+    pub(crate) fn note_stored(&self, mut put: AcknowledgedWrite, losses: u64) {
+        put.delivery = Delivery::Stored;
+        self.note_acknowledged(put, losses);
+    }
+
     /// Records a write that a stand-in has acknowledged. Such writes leave half of the journal to those that fail, and
     /// beyond that rely on the stand-in's hints.
-    pub(crate) fn note_on_stand_in(&self, key: &[u8], invalidation: Invalidation, kept: KeptRecord, at_us: u64) {
+    pub(crate) fn note_on_stand_in(&self, write: AcknowledgedWrite) {
         self.change(|entries| {
-            entries.remove_pending(key, |pending| invalidation.replaces(pending.invalidation));
+            entries.remove_pending(&write.key, |pending| write.invalidation.replaces(pending.invalidation));
 
             if entries.pending_bytes < JOURNAL_BYTES_MAX / 2 {
-                entries.push_pending(
-                    key,
-                    PendingInvalidation::replay(invalidation, kept, RepeatReason::OnStandIn),
-                );
+                entries.push_pending(&write.key, write.replay(RepeatReason::OnStandIn));
                 entries.evict_to_limit();
             } else {
-                entries.push_recent(AcknowledgedWrite::new(key, invalidation, kept, at_us));
+                entries.push_recent(write);
             }
         });
     }
@@ -403,8 +416,13 @@ impl Journal {
     /// Records an invalidation that no server has acknowledged. Returns true if that overflowed the journal for the
     /// first time.
     pub fn note_failed(&self, key: &[u8], invalidation: Invalidation, kept: KeptRecord) -> bool {
+        self.note_pending(key, PendingInvalidation::retry(invalidation, kept))
+    }
+
+    /// [`Self::note_failed`] for an invalidation that may be dated.
+    pub(crate) fn note_pending(&self, key: &[u8], failed: PendingInvalidation) -> bool {
         self.change(|entries| {
-            entries.push_pending(key, PendingInvalidation::retry(invalidation, kept));
+            entries.push_pending(key, failed);
             entries.evict_to_limit();
             if entries.bytes <= JOURNAL_BYTES_MAX {
                 return false;
@@ -432,10 +450,7 @@ impl Journal {
                 && let Some(write) = entries.recent.pop_back()
             {
                 entries.bytes -= entry_bytes(&write.key, &write.kept);
-                entries.push_pending(
-                    &write.key,
-                    PendingInvalidation::replay(write.invalidation, write.kept, reason),
-                );
+                entries.push_pending(&write.key, write.replay(reason));
             }
             entries.evict_to_limit();
         });
@@ -469,12 +484,12 @@ impl Journal {
             .collect();
         drop(entries);
 
-        selected.sort_by_key(|(_, pending)| Reverse(pending.invalidation.timestamp()));
+        selected.sort_by_key(|(_, pending)| Reverse((pending.written_ms, pending.invalidation.timestamp())));
         selected
     }
 
-    /// Records that the servers have a pending invalidation now.
-    pub(crate) fn note_repeated(&self, repeated: &Repeated<'_>, losses: u64, at_us: u64) {
+    /// Records that the servers have a pending invalidation now. An undated one gets the write time `written_ms`.
+    pub(crate) fn note_repeated(&self, repeated: &Repeated<'_>, written_ms: u64, losses: u64, at_us: u64) {
         let Repeated { pending, tombstone, .. } = *repeated;
         let key = repeated.key.bytes();
         self.change(|entries| {
@@ -495,6 +510,7 @@ impl Journal {
             entries.push_recent(AcknowledgedWrite {
                 delivery: repeated.delivery,
                 is_repeat: true,
+                written_ms: pending.written_ms.min(written_ms),
                 ..AcknowledgedWrite::new(key, invalidation, kept, at_us)
             });
         });
@@ -597,9 +613,15 @@ mod tests {
             None,
         );
 
-        journal.note_acknowledged(b"key", Invalidation::Put(Version::put(at(CLOCK - 1), 1)), None, 0, 2);
+        journal.note_acknowledged(
+            AcknowledgedWrite::new(b"key", Invalidation::Put(Version::put(at(CLOCK - 1), 1)), None, 2),
+            0,
+        );
         assert!(journal.has_work());
-        journal.note_acknowledged(b"key", Invalidation::Put(Version::put(at(CLOCK + 1), 1)), None, 0, 3);
+        journal.note_acknowledged(
+            AcknowledgedWrite::new(b"key", Invalidation::Put(Version::put(at(CLOCK + 1), 1)), None, 3),
+            0,
+        );
         assert!(!journal.has_work());
     }
 
@@ -608,11 +630,13 @@ mod tests {
         let journal = Journal::default();
         for number in 1..=100_000_u64 {
             journal.note_acknowledged(
-                &number.to_be_bytes(),
-                Invalidation::Put(Version::put(at(number), 1)),
-                None,
+                AcknowledgedWrite::new(
+                    &number.to_be_bytes(),
+                    Invalidation::Put(Version::put(at(number), 1)),
+                    None,
+                    number,
+                ),
                 0,
-                number,
             );
         }
 
@@ -640,11 +664,13 @@ mod tests {
         let record = |timestamp| Record::without_value(Header::new(Version::put(at(timestamp), 1), 0, Form::Raw));
         let journal = Journal::default();
         journal.note_acknowledged(
-            b"key",
-            Invalidation::Put(Version::put(at(1), 1)),
-            Some(Arc::new(record(1))),
+            AcknowledgedWrite::new(
+                b"key",
+                Invalidation::Put(Version::put(at(1), 1)),
+                Some(Arc::new(record(1))),
+                1,
+            ),
             0,
-            1,
         );
         journal.note_sum(b"key", record(2), 2);
         for number in 0..60_000_u64 {
@@ -662,7 +688,10 @@ mod tests {
         let journal = Journal::default();
         let losses = journal.losses();
         journal.replay(0, RepeatReason::Lost);
-        journal.note_acknowledged(b"key", Invalidation::Remove(at(1)), None, losses, 1);
+        journal.note_acknowledged(
+            AcknowledgedWrite::new(b"key", Invalidation::Remove(at(1)), None, 1),
+            losses,
+        );
         assert_eq!(journal.report().pending, 1);
     }
 }

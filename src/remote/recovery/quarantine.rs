@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use super::observation::Observation;
 use crate::protocol::record::Header;
-use dcc_core::model::hybrid_clock::is_past_clock_timestamp;
 use dcc_core::model::ids::{NodeId, PartitionId};
 
 /// The quarantine after an outage. Clients that saw it reconnect within 250 ms, send a heartbeat within 200 ms, and
@@ -75,14 +74,11 @@ impl Quarantine {
 /// The latest time at which a record can have been written.
 pub(super) fn written_us_of(header: Header) -> u64 {
     let written_us = header.written_ms.saturating_add(1).saturating_mul(1000);
-    let timestamp = header.version.timestamp;
 
     // A clock timestamp is more exact than the write time, which a clear moves ahead.
-    if is_past_clock_timestamp(timestamp) {
-        timestamp.get().min(written_us)
-    } else {
-        written_us
-    }
+    header
+        .clock_us()
+        .map_or(written_us, |clock_us| clock_us.min(written_us))
 }
 
 /// The quarantine that a client begins with. It joins that of the others. If it is the first to reach a restarted

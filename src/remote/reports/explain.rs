@@ -90,14 +90,18 @@ impl Servers {
             .client
             .near()
             .map(|near| self.explain_near(near, key, is_hit, is_invalid));
-        Ok(Explanation {
+        let explanation = Explanation {
             partition,
             owners,
             answer,
             reason,
             sentence,
             near,
-        })
+        };
+
+        let backend = self.backend();
+        let cleared = backend.last_clear().map(|cleared| cleared.version.timestamp);
+        Ok(explanation.after_clear(key, cleared, &backend.shared().clear_rejections, backend.time_us()))
     }
 
     /// Names the dependency that has invalidated a key's value.
@@ -162,6 +166,7 @@ fn owner_report(replica: &Replica, now_ms: u64) -> OwnerReport {
         },
         timestamp: held.map(|held| held.version.timestamp.get()),
         age: held
+            .filter(|held| held.clock_us().is_some())
             .and_then(|held| age(held.version.timestamp))
             .map(|age| age.as_secs_f64()),
         ttl: remaining.map(|remaining| remaining.as_secs_f64()),

@@ -2,7 +2,6 @@
 //! dictionaries and written to all owners.
 
 use std::path::Path;
-use std::time::Duration;
 
 use crate::backend::{Backend, WriteKind, WriteOptions};
 use crate::engine::Servers;
@@ -99,10 +98,8 @@ impl Target for RestoreTarget<'_> {
         self.servers.backend().now_ms()
     }
 
-    fn observe(&self, timestamp: Timestamp) -> Option<Duration> {
-        // The clock ignores timestamps that are far ahead, so there is nothing to warn about.
+    fn observe(&self, timestamp: Timestamp) {
         self.servers.backend().observe_timestamp(timestamp);
-        None
     }
 
     fn register_dictionary(&mut self, dictionary: &Dictionary) {

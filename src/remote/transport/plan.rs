@@ -114,9 +114,7 @@ impl PeerProfile {
             && put.generation_key_slot.is_none()
             && put.deadline_us.is_none()
             && !new.is_remove()
-            && put
-                .cleared
-                .is_none_or(|cleared| new.version > cleared.version && !cleared.clears(&new))
+            && put.passes_clear()
             && (!put.by_clock || self.time_us().is_some_and(is_in_time))
             && !is_paused(&self.native_paused_us)
     }

@@ -17,6 +17,23 @@ pub(super) const GENERATION_TTL_MS: u64 = 36_000_000;
 /// How the keys start that fresh requests read.
 pub(super) const REQUEST_KEY_PREFIX: &str = "page ";
 
+/// How the keys of rows with the caller's timestamps start.
+pub(super) const DATED_KEY_PREFIX: &str = "dated ";
+
+/// Years before and after the simulated time.
+const PAST_US: u64 = 1_700_000_000_000_000;
+const FUTURE_US: u64 = 1_900_000_000_000_000;
+
+/// A key's first timestamp: a version, a past time in three units, a future time, or an id.
+const FIRST_TIMESTAMPS: &[u64] = &[
+    1,
+    PAST_US / 1000,
+    PAST_US,
+    PAST_US * 1000,
+    FUTURE_US,
+    i64::MAX as u64 - 1_000_000,
+];
+
 /// How the keys of guarded sets start.
 pub(super) const GUARDED_KEY_PREFIX: &str = "role ";
 
@@ -63,6 +80,8 @@ pub enum Call {
     Request { keys: Vec<Vec<u8>> },
     /// A put or a remove of a key that requests read.
     Publish { key: Vec<u8>, is_remove: bool },
+    /// A put of a row's next version, whose timestamps count up from `first_timestamp`.
+    PutDated { key: Vec<u8>, first_timestamp: u64 },
     /// Clears the cache.
     Clear,
     /// A framework's set, which waits for its retry after a failure.
@@ -107,7 +126,8 @@ impl Call {
 pub enum Workload {
     /// Only those of the simulator's own plan. A seed that failed with them is kept as a test with them.
     Basic,
-    /// Also `get_or_compute`, tags, TTLs, `add`, `touch`, `incr`, guarded sets, nested computations and fresh requests.
+    /// Also `get_or_compute`, tags, TTLs, `add`, `touch`, `incr`, guarded sets, nested computations, fresh requests
+    /// and rows with the caller's timestamps.
     Full,
 }
 
@@ -137,6 +157,7 @@ const KINDS: &[(u64, Kind)] = &[
 
 // A seed has such a group of calls if its choice has all of these bits.
 const NESTED_CALLS: u64 = 0b11 << 7;
+const DATED_ROWS: u64 = 1 << 10 | 1 << 27 | 1 << 33;
 const FRAMEWORK_DELETES: u64 = 0b1 << 40;
 const FRAMEWORK_WRITES: u64 = 0b11 << 41;
 const FRESH_REQUESTS: u64 = 0b11 << 50;
@@ -226,10 +247,37 @@ impl Workload {
             calls.extend(long_computations(rng, clients, during_us.clone()));
         }
         if has_all(FRAMEWORK_WRITES) {
-            calls.extend(framework_writes(rng, clients, keys, during_us));
+            calls.extend(framework_writes(rng, clients, keys, during_us.clone()));
+        }
+        if has_all(DATED_ROWS) {
+            calls.extend(dated_rows(rng, clients, during_us));
         }
         calls
     }
+}
+
+/// Puts and reads of four rows with the caller's timestamps, and a few clears.
+fn dated_rows(rng: &mut Rng, clients: usize, during_us: Range<u64>) -> Vec<(u64, usize, Call)> {
+    let firsts = [(); 4].map(|()| pick(rng, FIRST_TIMESTAMPS));
+    let mut calls = Vec::new();
+    let mut at_us = during_us.start;
+
+    while at_us < during_us.end {
+        let index = random_index(rng, firsts.len());
+        let key = format!("{DATED_KEY_PREFIX}{index}").into_bytes();
+        let get = Call::Get {
+            keys: vec![key.clone()],
+        };
+        let put = Call::PutDated {
+            key,
+            first_timestamp: firsts[index],
+        };
+
+        let call = pick_weighted(rng, &[(1, Call::Clear), (16, put), (32, get)]);
+        calls.push((at_us, random_index(rng, clients), call));
+        at_us += 1 + rng.below(200_000);
+    }
+    calls
 }
 
 /// Deletes by a framework's backend. Another client soon adds the key, as the next holder of a lock does.

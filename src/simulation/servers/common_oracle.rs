@@ -34,6 +34,14 @@ impl Counter {
     }
 }
 
+/// The puts of one row with the caller's timestamps.
+#[derive(Default)]
+pub(super) struct DatedRow {
+    pub(super) next_version: u64,
+    /// When the last put ended. `u64::MAX` while it runs.
+    pub(super) ended_us: u64,
+}
+
 /// A delete with a delete record. Its timestamps are its client's.
 pub(super) struct Delete {
     pub(super) key: Vec<u8>,
@@ -54,6 +62,9 @@ pub(super) struct CommonOracle {
     counters: BTreeMap<Vec<u8>, Counter>,
     /// When each clear began and returned, by its number. `u64::MAX` until it has.
     clears_us: BTreeMap<u64, Range<u64>>,
+    /// When the latest clear began that has succeeded.
+    pub(super) acknowledged_clear_us: u64,
+    pub(super) dated_rows: BTreeMap<Vec<u8>, DatedRow>,
     /// When a server last refused each client the memory for short tombstones.
     pub(super) over_budget_us: BTreeMap<usize, u64>,
     pub(super) fresh: FreshOracle,

@@ -6,7 +6,6 @@
 
 use std::cell::OnceCell;
 use std::iter;
-use std::time::Duration;
 
 use dcc_core::model::dictionary::Dictionary;
 use dcc_core::model::error::{Error, quote_key};
@@ -74,8 +73,8 @@ impl Target for CheckedTarget<'_> {
         self.target.now_ms()
     }
 
-    fn observe(&self, timestamp: Timestamp) -> Option<Duration> {
-        self.target.observe(timestamp)
+    fn observe(&self, timestamp: Timestamp) {
+        self.target.observe(timestamp);
     }
 
     fn register_dictionary(&mut self, dictionary: &Dictionary) {

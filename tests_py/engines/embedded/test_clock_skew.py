@@ -1,4 +1,4 @@
-"""The clock continues from future timestamps, and warns if they are far ahead."""
+"""A key's writes continue from its future timestamp, and warn if that is far ahead."""
 
 import tempfile
 import time
@@ -41,7 +41,7 @@ def load_what_is_ahead() -> None:
     assert loaded.get("key 0\n")[0] == "new"
     assert loaded.remove("key 1\n")
     assert loaded.put_many({"key 2\n": "new"}) == []
-    assert loaded.now() > ahead + 5
+    assert loaded.get("key 0\n")[1] > ahead > loaded.now()
     loaded.clear()
     assert len(loaded) == 0
     assert loaded.put("key 3\n", "new")

@@ -1,5 +1,8 @@
 """A clear removes every write that began before it, and none that began after it returned."""
 
+import os
+import time
+
 import pytest
 
 from distributed_consistent_cache import CacheError
@@ -73,6 +76,80 @@ def test_retried_clear_spares_what_was_written_after_it_raised(site, connect):
     clear.arrive()
     wait_until(lambda: worker.get_value("page") is None)
     assert worker.get_value("session") == "ada"
+
+
+def month_ago_us():
+    return int(time.time() - 30 * 86_400) * 1_000_000
+
+
+def test_retried_clear_spares_a_later_put_of_a_row_with_an_old_time(site, connect):
+    clear = LateClear(site, connect)
+    worker = site.connect(near=None)
+    worker.set("page", "old")
+    clear.fail()
+    worker.put("row", "Ada", month_ago_us())
+
+    clear.arrive()
+    wait_until(lambda: worker.get_value("page") is None)
+    assert worker.get_value("row") == "Ada"
+
+
+@pytest.mark.parametrize("first", [1, month_ago_us()], ids=["version", "time"])
+@pytest.mark.parametrize("is_one_client", [False, True])
+def test_replay_spares_lower_versions_that_were_loaded_after_a_clear(site, first, is_one_client):
+    worker = site.connect(near=None)
+    operator = worker if is_one_client else site.connect(near=None)
+    run_background_ticks(worker, 2)
+    worker.put("put", "before", first + 4)
+    worker.remove("removed", first + 4)
+    operator.clear()
+    assert operator.put_many({"put": "restored", "removed": "restored"}, first) == []
+
+    site.ask("SAVE")
+    with site.down():
+        pass
+    wait_until(lambda: worker.stats().journal["replays"] >= 2)
+    assert worker.wait_for_invalidations(60)
+    wait_until(lambda: len(operator.get_many(["put", "removed"])) == 2)
+
+
+@pytest.mark.parametrize("call", ["put", "remove"])
+@pytest.mark.parametrize("is_before_clear", [False, True])
+def test_failed_write_of_a_row_is_retried_only_if_it_followed_the_clear(site, connect, call, is_before_clear):
+    site.ask("ACL", "SETUSER", "worker", "on", ">secret", "~*", "+@all")
+    worker = connect([f"unix://worker:secret@{server.socket}" for server in site.servers], replicas=len(site.servers))
+    operator = site.connect(near=None)
+    changed = month_ago_us()
+    worker.put("row", "first", changed)
+
+    def reload():
+        operator.clear()
+        assert operator.put("row", "restored", changed)
+
+    if not is_before_clear:
+        reload()
+    site.ask("ACL", "SETUSER", "worker", "off")
+    site.ask("CLIENT", "KILL", "USER", "worker")
+    with pytest.raises(CacheError):
+        worker.put("row", os.urandom(20_000), changed + 5) if call == "put" else worker.remove("row", changed + 5)
+    if is_before_clear:
+        reload()
+
+    site.ask("ACL", "SETUSER", "worker", "on")
+    assert worker.wait_for_invalidations(60)
+    assert operator.get_value("row") == ("restored" if is_before_clear else None)
+
+
+@pytest.mark.parametrize("first", [1, month_ago_us()], ids=["version", "time"])
+def test_rows_are_stored_in_batches_after_a_clear(start, first):
+    site = start(1)
+    cache = site.connect(near=None)
+    cache.clear()
+    site.ask("CONFIG", "RESETSTAT")
+
+    for load in range(2):
+        assert cache.put_many((f"row:{row}", load, first + row * 37 % 100 + load) for row in range(500)) == []
+    assert site.calls("set") < 50
 
 
 @pytest.mark.fault

@@ -10,7 +10,6 @@
 
 use crate::protocol::member::State;
 use crate::protocol::record::{EXPIRED_GRACE_MIN_MS, Header};
-use dcc_core::model::hybrid_clock::is_past_clock_timestamp;
 
 /// What is to become of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -101,15 +100,14 @@ pub(crate) struct Witness {
 
 /// When a record was last changed. The write time of a sum or a result is dated back.
 pub(super) fn changed_ms(header: Header) -> u64 {
-    let timestamp = Some(header.version.timestamp).filter(|&timestamp| is_past_clock_timestamp(timestamp));
-    header
-        .written_ms
-        .max(timestamp.map_or(0, |timestamp| timestamp.get() / 1000))
+    header.written_ms.max(header.clock_us().unwrap_or(0) / 1000)
 }
 
 /// Whether a record is from the last second. It may still be on its way to other owners, and no later write has expired.
 pub(crate) fn is_recent(header: Header, now_ms: u64) -> bool {
-    changed_ms(header).abs_diff(now_ms) < EXPIRED_GRACE_MIN_MS
+    // A caller's timestamp can be far in the future.
+    let is_near = |at_ms: u64| at_ms.abs_diff(now_ms) < EXPIRED_GRACE_MIN_MS;
+    is_near(changed_ms(header)) || is_near(header.written_ms)
 }
 
 impl Witness {
@@ -125,7 +123,7 @@ impl Witness {
     /// Whether its lower version shows that it has never had this record. Overlapping calls can be written in either
     /// order. A lower version that was written later is in doubt only if it may have followed an eviction.
     fn has_never_had(&self, header: Header) -> bool {
-        let is_dated_by_clock = self.held.is_some_and(|held| !held.has_version_number());
+        let is_dated_by_clock = self.held.is_some_and(|held| held.clock_us().is_some());
         self.precedes(header) || self.is_below(header) && is_dated_by_clock && !self.is_evicting
     }
 

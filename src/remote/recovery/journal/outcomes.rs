@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::{ENTRY_BYTES, Journal, RepeatReason};
+use crate::protocol::record::Header;
 use crate::recovery::delivery::{Delivery, FailedCall, OwnWrites};
 use crate::recovery::failed_puts::Finding;
 use crate::recovery::invalidation::Invalidation;
@@ -66,12 +67,13 @@ impl Journal {
         writes.any(|write| write.invalidation == Invalidation::Put(version) && *write.key == *key)
     }
 
-    /// The keys and timestamps of the puts and removes that were acknowledged from `since_us` on, without repeats.
-    pub(crate) fn acknowledged_since(&self, since_us: u64) -> Vec<(Box<[u8]>, Timestamp)> {
+    /// The keys and timestamps of the puts and removes that were acknowledged from `since_us` on, without repeats
+    /// and those from before the clear.
+    pub(crate) fn acknowledged_since(&self, since_us: u64, cleared: Option<Header>) -> Vec<(Box<[u8]>, Timestamp)> {
         let entries = self.entries.lock();
         let writes = entries.recent.iter().rev().take_while(|write| write.at_us >= since_us);
         writes
-            .filter(|write| !write.is_repeat)
+            .filter(|write| !write.is_repeat && cleared.is_none_or(|cleared| cleared.written_ms < write.written_ms))
             .map(|write| (write.key.clone(), write.invalidation.timestamp()))
             .collect()
     }

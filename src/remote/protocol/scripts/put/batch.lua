@@ -1,6 +1,6 @@
 -- The usual writes of `usual.lua`, with a few commands for a whole batch: see `transport/put_batch.rs`.
--- The client has checked that the keys differ, that the records are later than the clear, and that none is earlier than the one
--- before it. So a stored record that is earlier than the first is earlier than its own replacement.
+-- The client has checked that the keys differ, and that the clear rejects no record. Unless the caller chose the timestamps,
+-- none is earlier than the one before it. So a stored record that is earlier than the first is earlier than its own replacement.
 
 -- For each key, false if it may be missing, or else at least the bytes where a header would be.
 local function read_batch(count, is_short)
@@ -19,8 +19,9 @@ local function read_batch(count, is_short)
 end
 
 -- Turns the results of `read_batch` into answers, up to the first that is not usual. Returns their number.
-local function check_batch(stored, first, condition, cleared)
+local function check_batch(stored, before, condition, cleared)
   local struct, missing, count = struct, {}, 0
+  local first, is_sorted = ARGV[before + 1], ARGV[3] ~= 'caller'
   local high, low = stamp_words(first)
   local ms = written_ms(first)
   local cleared_ms = cleared ~= '' and written_ms(cleared) or -1
@@ -34,6 +35,10 @@ local function check_batch(stored, first, condition, cleared)
       local mark, held_high, held_low, _, _, _, _, held_ms_high, held_ms_low = split_header(held)
       local held_ms = held_ms_high * 2^32 + held_ms_low
       if mark ~= $MARK_NUMBER or held_ms > ms or held_high < high_min then break end
+      if not is_sorted then
+        local own = ARGV[before + place]
+        high, low = stamp_words(own)
+      end
       if held_high > high or held_high == high and held_low >= low then break end
 
       -- Cutting off a few bytes costs more than sending them.
@@ -93,7 +98,7 @@ end
 
 -- Stores the record `ARGV[before + n]` under `KEYS[n]`, up to the first that is not usual. Returns their answers.
 local function put_batch(count, before, by_clock, cleared, is_short)
-  local first, last = ARGV[before + 1], ARGV[before + count]
+  local last = ARGV[before + count]
   local keep_ms, condition = ARGV[before + count + 1], ARGV[before + count + 2]
   if by_clock then
     local now = redis.pcall('TIME')
@@ -102,7 +107,7 @@ local function put_batch(count, before, by_clock, cleared, is_short)
   end
 
   local answers = read_batch(count, is_short)
-  local usual = check_batch(answers, first, condition, cleared)
+  local usual = check_batch(answers, before, condition, cleared)
   local stored = usual > 0 and write_batch(usual, before, keep_ms) or 0
   return stored == count and answers or { unpack(answers, 1, stored) }
 end

@@ -18,7 +18,10 @@ local function before_clock_step(key, header, now_us)
   return digest_bytes(header) == counter_digest(number) and with_written_ms(header, math.floor(timestamp_us(header) / 1000))
 end
 
--- Whether a clock made a header's timestamp before a clear. A clear from a wrong clock must not block writers.
+-- The lowest timestamp that a clear rejects in this call: see `PutRequest::may_be_late`.
+local function late_from_us() return math.max($CLOCK_FROM_US, ARGV[3] == 'caller' and ARGV[5] * 1000 - $LATE_MAX_US or 0) end
+
+-- Whether a clock may have made a header's timestamp before a clear. A clear from a wrong clock must not block writers.
 local function is_late(header, marker, now_us)
-  return not is_newer(header, marker) and timestamp_us(header) >= $CLOCK_FROM_US and not is_ahead(marker, now_us)
+  return not is_newer(header, marker) and timestamp_us(header) >= late_from_us() and not is_ahead(marker, now_us)
 end

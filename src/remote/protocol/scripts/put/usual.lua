@@ -35,7 +35,7 @@ local function put_usual(answers, count, before, by_clock, cleared, options_step
     end
     local _, high, low, _, _, _, _, ms_high, ms_low = split_header(record)
     local us, ms = high * 2^31 + low / 2, ms_high * 2^32 + ms_low
-    if us < cleared_us + 1 or ms <= cleared_ms or time_us and us > time_us + $AHEAD_MAX_US then break end
+    if us < cleared_us + 1 and us >= late_from_us() or ms <= cleared_ms or time_us and us > time_us + $AHEAD_MAX_US then break end
 
     local held = read_header(key)
     if held ~= '' then
