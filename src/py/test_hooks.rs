@@ -8,7 +8,7 @@ use pyo3::prelude::*;
 use super::cache::Cache;
 use super::engine::Engine;
 use super::pickle::plain::probes::ProbeModel;
-use super::runtime::native::WithoutGil;
+use super::runtime::native::{GIL_RELEASES, WithoutGil};
 use super::views::table;
 
 /// Runs one tick of the cache's background work to its end. For tests.
@@ -29,6 +29,12 @@ pub(super) fn run_background_tick(py: Python<'_>, cache: &Bound<'_, Cache>) -> P
         Engine::Servers(servers) => servers.run_background_tick(),
     });
     Ok(())
+}
+
+/// Counts how often this thread's calls have released the GIL. For tests.
+#[pyfunction(name = "_count_gil_releases")]
+pub(super) fn count_gil_releases() -> u64 {
+    GIL_RELEASES.get()
 }
 
 /// Counts the occupied slots that keys with these hashes probe. For tests.

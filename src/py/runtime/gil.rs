@@ -1,8 +1,10 @@
 //! Decides which work keeps the GIL. The table in `docs/reference/runtime.md` lists the result for each call.
 //!
 //! A thread that releases the GIL gets it back after a switch interval, 5 ms, for each thread that runs first. So work is
-//! released only if its estimated time is long enough for another thread to gain from it.
+//! released only if its estimated time is long enough for another thread to gain from it. A call with a long value
+//! releases it for one step, and keeps it for the copies before and after that step.
 
+use std::cell::Cell;
 use std::iter::Sum;
 use std::ops::Add;
 
@@ -20,6 +22,9 @@ const VALUE_NS_MAX: u64 = if FREE_THREADED { 5_000 } else { 150_000 };
 /// Longer work on a batch releases the GIL, and may use all cores. A long bulk call holds it for as long between batches.
 const BATCH_NS_MAX: u64 = if FREE_THREADED { 5_000 } else { 1_000_000 };
 
+/// A further step of a call keeps the GIL for up to a switch interval, as Python code would.
+const FURTHER_STEP_NS_MAX: u64 = if FREE_THREADED { 5_000 } else { 5_000_000 };
+
 /// The time to copy a kilobyte into new memory.
 const COPY_NS_PER_KB: u64 = 300;
 
@@ -27,7 +32,7 @@ const COPY_NS_PER_KB: u64 = 300;
 const MESSAGE_NS: u64 = 500;
 
 /// The estimated time of some native work, in nanoseconds.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Work(u64);
 
 impl Work {
@@ -67,6 +72,12 @@ impl Work {
         self.0 > VALUE_NS_MAX
     }
 
+    /// Whether this work should release the GIL, although another step of the same call does so too.
+    #[inline]
+    pub(crate) const fn is_long_as_further_step(self) -> bool {
+        self.0 > FURTHER_STEP_NS_MAX
+    }
+
     /// Whether this work on a batch of keys should release the GIL. One key counts as a single call.
     #[inline]
     pub(crate) const fn is_long_for(self, keys: usize) -> bool {
@@ -90,6 +101,27 @@ impl Add for Work {
 impl Sum for Work {
     fn sum<I: Iterator<Item = Self>>(parts: I) -> Self {
         parts.fold(Self(0), Add::add)
+    }
+}
+
+thread_local! {
+    /// Whether a step has released the GIL for the value that this thread is decoding.
+    static HAS_RELEASED: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Begins the decoding of a value whose steps may be long.
+pub(crate) fn begin_decoding() {
+    HAS_RELEASED.set(false);
+}
+
+/// Runs one step of decoding a value, such as decompressing it or copying one of its arrays. The first long step
+/// releases the GIL.
+#[inline]
+pub(crate) fn decoding_step<T: Send>(py: Python<'_>, work: Work, step: impl FnOnce() -> T + Send) -> T {
+    if work.is_long() && (!HAS_RELEASED.replace(true) || work.is_long_as_further_step()) {
+        py.without_gil(step)
+    } else {
+        step()
     }
 }
 

@@ -2,16 +2,24 @@
 //!
 //! Invariant: Python code runs on the spare stack only through [`serializing`], which checks that this is safe.
 
+use std::cell::Cell;
+
 use pyo3::exceptions::PyRecursionError;
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
 
 use super::once::{Once, intern};
+use dcc_core::system::stripes::FREE_THREADED;
 use dcc_core::system::{short_call, stack};
 
 /// The stack that one miss needs for its own Python and native frames, outside the spare stack.
 /// Much more would refuse a nested miss on a stack of 32 KiB. Unoptimised, each level takes up to 28 KiB.
 const MISS_BYTES: usize = if cfg!(debug_assertions) { 60 * 1024 } else { 12 * 1024 };
+
+thread_local! {
+    /// How often this thread has released the GIL. Tests read it, because another thread can miss a short release.
+    pub(crate) static GIL_RELEASES: Cell<u64> = const { Cell::new(0) };
+}
 
 /// The replacement for pyo3's `detach`.
 pub(crate) trait WithoutGil {
@@ -22,6 +30,9 @@ pub(crate) trait WithoutGil {
 impl WithoutGil for Python<'_> {
     #[inline]
     fn without_gil<T: Send>(self, run: impl FnOnce() -> T + Send) -> T {
+        if !FREE_THREADED {
+            GIL_RELEASES.set(GIL_RELEASES.get() + 1);
+        }
         self.detach(|| short_call::outside(|| stack::with_room(run)))
     }
 }

@@ -9,6 +9,7 @@ import gc
 import inspect
 import itertools
 import operator
+import pickle
 import random
 import re
 import sys
@@ -22,6 +23,7 @@ from typing import Any
 import pytest
 
 from distributed_consistent_cache import Cache, Node
+from distributed_consistent_cache._core import _count_gil_releases
 from support.helpers import wait_until
 from support.paths import DOCS
 
@@ -211,6 +213,59 @@ def test_long_value_releases_the_gil(name: str) -> None:
     # What `touch` copies is the stored value.
     with in_process(compression=None if name == "touch" else "lz4") as cache:
         assert_releases(keyed_calls(cache, LONG, count=0)[name])
+
+
+def releases(call: Call) -> int:
+    """Count how often a call releases the GIL."""
+    before = _count_gil_releases()
+    call()
+    return _count_gil_releases() - before
+
+
+LONG_VALUES: dict[str, object] = {
+    "bytes": LONG.encode(),
+    "text": LONG,
+    "bytearray": bytearray(LONG.encode()),
+    "three buffers": [pickle.PickleBuffer(bytearray(LONG[:600_000].encode())) for _ in range(3)],
+}
+
+
+@pytest.mark.parametrize("kind", LONG_VALUES)
+@pytest.mark.parametrize("settings", [*SETTINGS.values(), {"compression": None}], ids=[*SETTINGS, "uncompressed"])
+def test_call_with_a_long_value_releases_the_gil_once(kind: str, settings: dict[str, Any]) -> None:
+    value = LONG_VALUES[kind]
+    with in_process(**settings) as cache:
+        node = cache.node(cache.owners("key")[0])
+        memoized = cache.memoize(ttl=3600)(lambda: value)
+        calls: dict[str, Call] = {
+            "put": lambda: cache.put("key", value),
+            "get": lambda: cache.get("key"),
+            "set": lambda: cache.set("key", value, 60),
+            "get_value": lambda: cache.get_value("key"),
+            "Node.put": lambda: node.put("key", value),
+            "Node.get": lambda: node.get("key"),
+            "pop": lambda: cache.pop("key"),
+            "add": lambda: cache.add("added", value),
+            "compare_and_put": lambda: cache.compare_and_put("swapped", value, -1),
+            "set with tags": lambda: cache.set("tagged", value, 60, tags=["tag"]),
+            "get with tags": lambda: cache.get("tagged"),
+            "get_or_compute, a miss": lambda: cache.get_or_compute("computed", lambda: value, ttl=60),
+            "get_or_compute, a hit": lambda: cache.get_or_compute("computed", list, ttl=60),
+            "memoize, a miss": memoized,
+            "memoize, a hit": memoized,
+        }
+        expected = dict.fromkeys(calls, 1)
+        if kind == "text" and settings == {"compression": None}:
+            # Only Python can make a string, and a read has no other work.
+            reads = ["get", "get_value", "Node.get", "pop", "get_or_compute, a hit", "memoize, a hit"]
+            expected |= dict.fromkeys(reads, 0)
+        assert {name: releases(call) for name, call in calls.items()} == expected
+
+
+def test_copy_that_outlasts_a_switch_interval_releases_the_gil_again() -> None:
+    with in_process() as cache:
+        assert releases(partial(cache.put, "key", bytes(20_000_000))) == 2
+        assert releases(partial(cache.get, "key")) == 2
 
 
 @pytest.mark.parametrize("name", with_rule(ON_NODES, "held, unless the batch is large"))
