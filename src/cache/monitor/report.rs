@@ -48,6 +48,9 @@ struct NodeJson {
     id: NodeId,
     live: bool,
     state: &'static str,
+    /// Only during a simulated network partition.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    cut_from: Vec<NodeId>,
     #[serde(flatten)]
     figures: Figures,
     #[serde(flatten)]
@@ -129,6 +132,7 @@ pub(super) fn stats(
         id: node.node,
         live: node.is_live,
         state: node.state,
+        cut_from: engine.cut_from(node.node),
         figures: Figures(figures(&node.activity, &node.holds, node.reasons())),
         server: node.server.clone(),
     };

@@ -34,6 +34,11 @@ pub trait Observe: Store {
     /// The members, and each one's share of the hash space.
     fn ring(&self) -> RingReport;
 
+    /// The members that a simulated network partition separates from this one. Servers have none.
+    fn cut_from(&self, _node: NodeId) -> Vec<NodeId> {
+        Vec::new()
+    }
+
     /// A key's state on each owner, what a read would return, and why. Does not affect LRU order.
     ///
     /// # Errors

@@ -4,6 +4,7 @@ use super::Cluster;
 use super::view::Member;
 use crate::runtime::Runtime;
 use dcc_core::model::error::Error;
+use dcc_core::model::ids::NodeId;
 use dcc_core::model::key::Key;
 use dcc_core::observe::explained::Explanation;
 use dcc_core::observe::gauge_cache::GaugeCache;
@@ -48,6 +49,12 @@ impl<R: Runtime> Observe for Cluster<R> {
             ring.count(view.homes(partition), view.owners(partition));
         }
         ring
+    }
+
+    fn cut_from(&self, node: NodeId) -> Vec<NodeId> {
+        let view = self.view();
+        let members = view.members().map(|member| member.peer.node);
+        members.filter(|&other| view.is_cut(other, node)).collect()
     }
 
     fn explain(&self, key: Key<'_>) -> Result<Explanation, Error> {

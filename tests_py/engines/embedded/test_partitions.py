@@ -24,6 +24,21 @@ def everywhere(cache: Cache, key: str, nodes: int = 4) -> list[tuple[Any, int]]:
     return [cache.node(node).get(key) for node in range(nodes)]
 
 
+def test_nodes_show_a_partition_until_it_heals() -> None:
+    with Cache(4, 2, gossip_interval=None) as cache:
+        cache.cut([0], [1, 2])
+        assert [node.cut_from for node in cache.nodes()] == [[1, 2], [0], [0], []]
+        assert {node.state for node in cache.nodes()} == {"live"}
+        assert "state='live', cut_from=[1, 2], entries=0" in repr(cache.nodes()[0])
+
+        cache.remove_node(2)
+        assert cache.nodes()[0].cut_from == [1]
+
+        cache.heal()
+        assert not any(node.cut_from for node in cache.nodes())
+        assert "cut_from" not in repr(cache.nodes())
+
+
 def test_each_side_of_a_partition_sees_only_its_own_writes() -> None:
     cache, left, right = split()
     assert cache.node(left[0]).put("key", "left", 5) is True

@@ -127,6 +127,18 @@ def test_dashboard_loads_and_renders(server: Server, open_page: Any) -> None:
     assert all(box["width"] > 20 and box["height"] > 20 for box in boxes)
 
 
+def test_partition_is_shown_until_it_heals(cache: Cache, server: Server, open_page: Any) -> None:
+    page = open_page(server)
+    cache.cut([0, 1], [2, 3, 4])
+    wait_for_text(page, "#outage", "The network is partitioned.")
+    wait_for_text(page, "#verdict", "network is partitioned")
+    wait_for_text(page, "#nodes tr:first-child", "cut from 2, 3, 4")
+
+    cache.heal()
+    page.wait_for_selector("#outage", state="hidden")
+    assert "cut from" not in page.locator("#nodes").text_content()
+
+
 def test_charts_update_with_traffic(cache: Cache, server: Server, open_page: Any) -> None:
     page = open_page(server)
     ended = threading.Event()

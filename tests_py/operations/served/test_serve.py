@@ -87,6 +87,17 @@ def test_every_path_answers(path: str, server: Server) -> None:
     assert ask(server, path, "HEAD")[::2] == (200, b"")
 
 
+def test_stats_route_shows_a_partition_until_it_heals() -> None:
+    def cuts() -> list[list[int] | None]:
+        return [node.get("cut_from") for node in json.loads(ask(server, "/api/stats.json")[2])["nodes"]]
+
+    with Cache(4, 2, gossip_interval=None) as cache, cache.serve() as server:
+        cache.cut([0], [1, 2])
+        assert cuts() == [[1, 2], [0], [0], None]
+        cache.heal()
+        assert cuts() == [None] * 4
+
+
 @pytest.mark.parametrize("path", [*PATHS, "/nothing", "/api/explain.json"])
 def test_every_response_is_private_and_not_cacheable(path: str, server: Server) -> None:
     _, headers, _ = ask(server, path)
