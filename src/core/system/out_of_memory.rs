@@ -284,7 +284,7 @@ unsafe impl GlobalAlloc for WithReserve {
 /// retains. Call it after freeing a lot at once.
 pub fn release_freed_memory() {
     mapped::release_cached();
-    recycled::release();
+    recycled::release(usize::MAX);
 
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     // Safety: it may be called at any time, by any thread.

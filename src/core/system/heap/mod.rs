@@ -146,12 +146,13 @@ impl<const MOVES: bool> Heap<MOVES> {
         self.bytes - (self.free_bytes - self.resident_bytes)
     }
 
-    /// The limit on free memory: an eighth of the used memory, plus one pool. Below that, blocks of varying sizes
-    /// would often land in released pages.
+    /// The limit on free memory: an eighth of the used memory, plus one pool. Below that, values of varying sizes
+    /// would often land in released pages. A sixteenth in the other heaps, whose blocks are alike.
     #[inline]
     fn free_bytes_max(&self) -> usize {
         let used_bytes = self.bytes - self.free_bytes;
-        used_bytes / 8 + self.pool_bytes
+        let divisor = if MOVES || self.recycles { 8 } else { 16 };
+        used_bytes / divisor + self.pool_bytes
     }
 
     /// Whether the resident free memory exceeds the limit.

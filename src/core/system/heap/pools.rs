@@ -35,8 +35,14 @@ impl<const MOVES: bool> Heap<MOVES> {
             return false;
         }
 
-        let map = if self.recycles { recycled::take } else { pages::map };
-        let Some(start) = map(bytes) else { return false };
+        let start = if self.recycles {
+            recycled::take(bytes)
+        } else {
+            // If small values replace large ones, the pages of those must not stay beside the new pools.
+            recycled::release(bytes);
+            pages::map(bytes)
+        };
+        let Some(start) = start else { return false };
         let length = bytes - POOL_OVERHEAD_BYTES;
         let pool = Pool {
             start,

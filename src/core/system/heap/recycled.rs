@@ -40,6 +40,10 @@ struct FreeRanges(Vec<Range>);
 impl FreeRanges {
     const EMPTY: Self = Self(Vec::new());
 
+    fn bytes(&self) -> usize {
+        self.0.iter().map(|range| range.bytes).sum()
+    }
+
     /// Removes up to `bytes_max` bytes from the shortest range that has `bytes_min`.
     fn take(&mut self, bytes_min: usize, bytes_max: usize) -> Option<Range> {
         let long_enough = self
@@ -79,7 +83,7 @@ impl FreeRanges {
             return self.take(0, usize::MAX);
         }
 
-        let kept_bytes: usize = self.0.iter().map(|range| range.bytes).sum();
+        let kept_bytes = self.bytes();
         (kept_bytes > bytes_max).then(|| self.take(0, kept_bytes - bytes_max))?
     }
 
@@ -98,7 +102,7 @@ pub(super) fn take(bytes: usize) -> Option<*mut u8> {
     let reused = KEPT.try_lock().and_then(|mut kept| kept.take(bytes, bytes));
     let start = reused.map(|range| range.start as *mut u8);
     let start = start.or_else(|| pages::map_pages(bytes)).or_else(|| {
-        release();
+        release(usize::MAX);
         pages::map_pages(bytes)
     })?;
 
@@ -127,11 +131,13 @@ pub(super) unsafe fn give(start: *mut u8, bytes: usize) {
     unsafe { kept.unmap_excess(bytes_max) };
 }
 
-/// Returns all kept pages to the operating system, unless another thread is just using some.
-pub(crate) fn release() {
+/// Returns up to this many kept bytes to the operating system, unless another thread has the lock.
+pub(crate) fn release(bytes: usize) {
     if let Some(mut kept) = KEPT.try_lock() {
+        let page_bytes = pages::page_bytes();
+        let bytes_max = kept.bytes().saturating_sub(bytes) / page_bytes * page_bytes;
         // Safety: every range was given here, and no part of it has been taken since.
-        unsafe { kept.unmap_excess(0) };
+        unsafe { kept.unmap_excess(bytes_max) };
     }
 }
 
@@ -223,7 +229,7 @@ mod tests {
                 }
 
                 prop_assert!(kept.len() <= bytes_max && ranges.0.len() <= RANGES_MAX);
-                prop_assert_eq!(ranges.0.iter().map(|range| range.bytes).sum::<usize>(), kept.len());
+                prop_assert_eq!(ranges.bytes(), kept.len());
             }
         }
     }
