@@ -29,9 +29,6 @@ use dcc_core::system::warn_once::warn_once;
 /// The TTL of a tombstone that has a delete record. A guarded set reads that record if its miss is older than a second.
 pub(crate) const RECORDED_TOMBSTONE_MS: u64 = 10_000;
 
-/// The TTL of a tombstone beyond all budgets.
-pub const MOMENTARY_TOMBSTONE_MS: u64 = 1;
-
 /// The records of `_transactions/history.py` that matter only to open transactions.
 const TRANSACTION_RECORDS: [&[u8]; 2] = [b"dcc:deleted:", b"dcc:committed:"];
 

@@ -443,7 +443,7 @@ def test_replica_that_has_missed_deletes_beyond_the_budget_undoes_none(start, ev
         assert set(reader.get_many([*revoked, "valid"], read_quorum="all")) == {"valid"}
 
 
-@pytest.mark.parametrize("guard_sets", [True], ids=["native commands"])
+@pytest.mark.parametrize("guard_sets", [True, False], ids=["native commands", "script"])
 def test_released_lock_beyond_all_budgets_leaves_no_lasting_tombstone(start, guard_sets):
     server = start()
     backend = cachelib.Cache(server.url, guard_sets=guard_sets, timeout=TIMEOUT_SECONDS)

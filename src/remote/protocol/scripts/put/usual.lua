@@ -18,7 +18,7 @@ local function put_usual(answers, count, before, by_clock, cleared, options_step
     local key, record, only = KEYS[fleet_condition and place + 1 or place], arguments[before + place], 'NX'
     local at = before + count + 1 + options_step * (place - 1)
     local keep_ms, condition = arguments[at], fleet_condition or arguments[at + 1]
-    if fleet_condition and keep_ms == '0' then break end
+    if fleet_condition and (keep_ms == '0' or keep_ms == '-') then break end
 
     local needs_record, holder, swapped = condition == 'existing', nil, nil
     if needs_record then condition = 'current' end
@@ -65,8 +65,8 @@ local function put_usual(answers, count, before, by_clock, cleared, options_step
     end
 
     if needs_record and held == '' then break end
-    if keep_ms ~= '0' or held ~= '' then
-      if keep_ms == '0' then keep_ms = '$BRIEF_TOMBSTONE_MS' end
+    if keep_ms ~= '0' and keep_ms ~= '-' or held ~= '' then
+      if keep_ms == '0' then keep_ms = '$BRIEF_TOMBSTONE_MS' elseif keep_ms == '-' then keep_ms = '1' end
       local done
       if keep_ms == '' then
         done = redis.pcall('SET', key, record, only)
