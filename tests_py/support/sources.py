@@ -75,11 +75,12 @@ def _unpack(folder: Path, parts: tuple[str, ...]) -> None:
     # Older archives have capitals, as in Django-4.2.tar.gz.
     (path,) = (path for path in PLACE.iterdir() if path.name.lower() == f"{folder.name}.tar.gz".lower())
     with tarfile.open(path) as archive:
+        # Older Pythons know no filters.
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)
         for member in archive:
             member.name = member.name.partition("/")[2]
             if member.name and member.name.startswith(parts):
-                # Older Pythons know no filters.
-                archive.extract(member, folder, **({"filter": "data"} if hasattr(tarfile, "data_filter") else {}))
+                archive.extract(member, folder)
 
 
 def beside(name: str, *packages: str) -> Path:

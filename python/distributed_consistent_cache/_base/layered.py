@@ -35,18 +35,25 @@ class LayeredTable(Generic[K, V]):
         # How often it was changed since it last got an heir.
         self._writes = 0
         self._top: OrderedDict[K, V | None] = OrderedDict()
-        self.get: Callable[[K], V | None]
-        self.size: int = inherited.size if inherited else 0
-        self._set_below(inherited._share() if inherited else ())
+        self._below: tuple[OrderedDict[K, V | None], ...] = ()
         # How many of the lowest layers are those of its ancestors.
-        self._inherited = len(self._below)
+        self._inherited = 0
+        self.get: Callable[[K], V | None] = self._top.get
+        self.size: int = 0
+
+        if inherited is not None:
+            self.size = inherited.size
+            self._set_below(inherited._share())
+            self._inherited = len(self._below)
 
     def set(self, key: K, value: V) -> None:
         """Make this the latest entry."""
         if self._is_shared or self._below:
             self._prepare()
-        self.size += self.get(key) is None
-        self._top.pop(key, None)
+        if self.get(key) is None:
+            self.size += 1
+        if key in self._top:
+            self._top.move_to_end(key)
         self._top[key] = value
 
         if not self._below and self.size > self._size_max:
@@ -57,9 +64,12 @@ class LayeredTable(Generic[K, V]):
         """Remove an entry, and return its value."""
         if (value := self.get(key)) is None:
             return None
+        if not (self._is_shared or self._below):
+            del self._top[key]
+            self.size -= 1
+            return value
 
-        if self._is_shared or self._below:
-            self._prepare()
+        self._prepare()
         self.size -= self.get(key) is not None
         if self._below:
             self._top[key] = None

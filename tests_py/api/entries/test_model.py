@@ -16,6 +16,7 @@ from distributed_consistent_cache import CacheError
 from distributed_consistent_cache._tracking.ending import end, run_now
 from distributed_consistent_cache._tracking.tracked import track
 from distributed_consistent_cache._transactions.state import Outcome, Transaction
+from distributed_consistent_cache.contrib.django import _backend
 from distributed_consistent_cache.testing import failing
 from support import servers
 from support.connecting import TIMEOUT_SECONDS, wait_until_live
@@ -40,6 +41,12 @@ SETUPS = {
 WRITES = ("set", "add", "put", "replace", "compare_and_put")
 OTHERS = ("get", "get", "get", "peek", "touch", "touch_as_hit", "fail_to_remove")
 RANDOM_STEPS = 120
+
+
+@pytest.fixture(autouse=True)
+def _no_read_back(monkeypatch):
+    """The model has no clock, and Django's read of its own rejected set depends on one: see test_rejected_sets.py."""
+    monkeypatch.setattr(_backend, "_STALENESS_SECONDS", 0)
 
 
 class Run:

@@ -257,7 +257,7 @@ def test_every_kind_of_miss_and_delete_in_django_counts(site):
         assert not slow.has_key(key)
         delete(site.request(), key)
         fill(site, key, "new")
-        assert (slow.set(key, "old"), slow.get(key)) == (False, None), key
+        assert (slow.set(key, "old"), site.request().get(key)) == (False, None), key
 
 
 @on_one_server("django", "async django")
@@ -385,7 +385,7 @@ def test_delete_counts_after_the_refill_has_gone(site):
     site.request().delete("key")
     site.request().set("key", "new", 0.001)
     time.sleep(1.1)
-    assert (slow.set("key", "old"), slow.get("key")) == (False, None)
+    assert (slow.set("key", "old"), site.request().get("key")) == (False, None)
 
 
 @on_one_server("django", "Cache")
@@ -417,7 +417,7 @@ def test_delete_that_is_retried_after_an_outage_still_counts():
         server.start()
         wait_until(lambda: server.ask("KEYS", "*:1:key"))
         wait_until(lambda: site.request().set("key", "new"))
-        assert (slow.set("key", "old"), slow.get("key")) == (False, None)
+        assert (slow.set("key", "old"), site.request().get("key")) == (False, None)
     server.kill()
 
 

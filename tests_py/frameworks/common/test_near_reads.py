@@ -96,4 +96,4 @@ def test_miss_in_a_batch_guards_a_set_until_a_hit(backend, get_many, reads_again
         assert get_many(["price"]) == {"price": "other"}
 
     backend.set("price", "new")
-    assert backend.get("price") == expected
+    assert elsewhere(backend.get, "price") == expected

@@ -22,6 +22,7 @@ from django.conf import settings
 from django.core.cache import caches
 from django.db import connection, transaction
 
+from distributed_consistent_cache.contrib.django import _backend
 from support import servers
 
 from .guarded_reference import Guarded, Row
@@ -34,6 +35,9 @@ ALIASES = ("unguarded", "plain", "tracked", "tracked without a near cache")
 
 
 def configure(server, database):
+    # A caller's read of its own rejected set depends on the clock. `test_rejected_sets.py` covers it.
+    _backend._STALENESS_SECONDS = 0
+
     ours = {"BACKEND": "distributed_consistent_cache.contrib.django.Cache", "LOCATION": server.url}
     options = [{"guard_sets": False}, {}, {"track_transactions": True}, {"track_transactions": True, "near": None}]
     entries = {

@@ -76,7 +76,6 @@ def log_ignored_settings(entry_name: str, location: str | Iterable[str], options
         _LOG.log(logging.WARNING if may_matter or is_check else logging.INFO, "%s: %s", entry_name, message)
 
 
-@checks.register(checks.Tags.caches)
 def _check_ignored_settings(**_: Any) -> list[checks.CheckMessage]:
     """Report the same to a program that runs the checks itself. An `Info` fails no `check --fail-level WARNING`."""
     messages = []
@@ -86,3 +85,6 @@ def _check_ignored_settings(**_: Any) -> list[checks.CheckMessage]:
             ignored = _ignored(entry.get("LOCATION", ""), entry.get("OPTIONS", {}))
             messages += [checks.Info(f"CACHES[{alias!r}]: {message}", id="dccache.I001") for _, message in ignored]
     return messages
+
+
+checks.register(_check_ignored_settings, checks.Tags.caches)

@@ -107,7 +107,7 @@ def delete_matching(
     # The scan reports a cache that cannot be opened.
     with contextlib.suppress(CacheError):
         cache = shared.cache()
-        misses.forget_misses(cache, (), filter(compile_pattern(pattern).fullmatch, misses.lost_counters(cache)))
+        misses.forget_misses(cache, (), filter(compile_pattern(pattern).fullmatch, misses.lost_keys(cache)))
         all_changes = [transaction.changes_of(cache) for transaction in open_for(cache)]
         repeat_at_end(cache, (delete_matching, pattern), delete_again, only_if_written=True)
 
