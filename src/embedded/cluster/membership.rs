@@ -16,6 +16,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use super::scan::rate_limited;
 use super::view::{Member, State, View};
 use super::{Cluster, ViewGuard};
+use crate::node::Backfill;
 use crate::protocol::recency::UseTime;
 use crate::protocol::{Peer, Request};
 use crate::runtime::Runtime;
@@ -60,6 +61,7 @@ impl<R: Runtime> Cluster<R> {
         // The caller's reads count, whichever node answered them.
         self.flush_touches_of(member.peer, UseTime::MAX, &mut || true);
         if state == State::Failed {
+            self.share_fullness(&self.view());
             self.stop(id);
         }
         self.change_member(Member {
@@ -342,9 +344,22 @@ impl<R: Runtime> Cluster<R> {
     pub(super) fn publish(&self, next: View) {
         let before: ViewGuard = self.view();
         self.doubt_before_change(&before, &next);
+        self.share_fullness(&next);
         self.announce_view(Some(&before), &next);
         self.routes.publish(&next);
         self.view.store(Arc::new(next));
+    }
+
+    /// Tells every node that the cache is full, if one knows it. A node that has restarted, or has loaded a snapshot,
+    /// may not have evicted yet.
+    pub(super) fn share_fullness(&self, view: &View) {
+        let is_full = |member: Member| self.with_node(member.peer, |node| node.is_cache_full) == Ok(true);
+        if view.members().any(is_full) {
+            for member in view.members() {
+                // A node that has crashed learns it when it recovers.
+                let _ = self.with_node(member.peer, |node| node.is_cache_full = true);
+            }
+        }
     }
 
     /// Sends each live node the current incarnations, the compression dictionaries, and the partitions that it holds
@@ -409,8 +424,7 @@ impl<R: Runtime> Cluster<R> {
 
         let mut transferred = SyncReport::default();
         // A concurrent write can invalidate a pull. And a former owner that retires an incarnation in the last exchange
-        // is ahead of the owners again. It must not keep its partition: a full fallback has seen writes that it did not
-        // store, and would pass that on if it became an owner.
+        // is ahead of the owners again. It should not keep its partition, which takes the space of its own entries.
         for _ in 0..PULLS_MAX {
             let view = self.view();
             let is_missing = |&node: &NodeId| self.needs_pull(&view, node);
@@ -419,7 +433,7 @@ impl<R: Runtime> Cluster<R> {
                 transferred.add(&self.pull_all(&view, node, false, should_continue));
             }
 
-            self.release_handed_over();
+            transferred.add(&self.finish_round(Backfill::Due, should_continue));
             if missing.is_empty() || !should_continue() {
                 break;
             }

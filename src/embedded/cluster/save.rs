@@ -28,6 +28,7 @@ use dcc_core::model::dictionary::DictionaryId;
 use dcc_core::model::error::{Error, Need};
 use dcc_core::model::hash::KeyHash;
 use dcc_core::model::ids::{NodeId, PartitionId};
+use dcc_core::model::key::Key;
 use dcc_core::model::known::Known;
 use dcc_core::model::node_set::NodeSet;
 use dcc_core::model::version::Kind;
@@ -238,6 +239,8 @@ struct Gathered {
     found: Vec<NewestRecord>,
     /// Keys and records.
     buffer: Vec<u8>,
+    /// A node has lost markers in the partition of one of these keys.
+    has_losses: bool,
 }
 
 /// The newest record of a key found so far.
@@ -259,6 +262,7 @@ impl Gathered {
         Self {
             found: rows.iter().map(|_| NewestRecord::default()).collect(),
             buffer: Vec::with_capacity(bytes),
+            has_losses: false,
         }
     }
 
@@ -349,7 +353,8 @@ impl<R: Runtime> Cluster<R> {
         for found in gathered.iter(rows.len()) {
             let Some(known) = found.known else { continue };
             let Some(version) = known.version() else { continue };
-            if self.is_expired(version.lifetime) {
+            let is_suspect = || self.is_suspect(Key::stored(&gathered.buffer[found.key.clone()]), version);
+            if self.is_expired(version.lifetime) || (gathered.has_losses && is_suspect()) {
                 continue;
             }
 
@@ -394,6 +399,7 @@ impl<R: Runtime> Cluster<R> {
                 let visited = self.runtime.visit(view.peer(node), Wait::Blocking, &mut |node| {
                     for &index in &held_rows {
                         is_complete &= node.vector(partition(&rows[index])).is_some();
+                        gathered.has_losses |= node.lost_watermark(partition(&rows[index])).is_some();
                         for stored in node.stored(rows[index].hash) {
                             gathered.keep_newest(index, &stored);
                         }

@@ -24,8 +24,10 @@ use crate::runtime::Runtime;
 use dcc_core::model::hash::KeyHash;
 use dcc_core::model::ids::PartitionId;
 use dcc_core::model::internal_key::is_internal;
+use dcc_core::model::key::Key;
 use dcc_core::model::known::Known;
 use dcc_core::model::node_set::NodeSet;
+use dcc_core::model::version::Version;
 use dcc_core::store::{Keys, ShouldContinue};
 use dcc_core::system::workers;
 
@@ -55,6 +57,8 @@ struct ScannedKeys {
     known: Vec<(Known, bool)>,
     /// At least one synced node was queried.
     has_authority: bool,
+    /// At least one node has lost markers.
+    has_losses: bool,
 }
 
 impl ScannedKeys {
@@ -62,14 +66,19 @@ impl ScannedKeys {
     fn add(&mut self, node: &Node, id: PartitionId, map_state: impl Fn(Known) -> Known) {
         let is_synced = node.is_synced(id);
         self.has_authority |= is_synced;
+        self.has_losses |= node.lost_watermark(id).is_some();
         node.keys(id, |key, known, _| {
             self.keys.push(key);
             self.known.push((map_state(known), is_synced));
         });
     }
 
-    /// The distinct keys whose newest state, among those that `is_counted` accepts, is a live value.
-    fn live(&self, is_counted: impl Fn(&[u8], Known, bool) -> bool) -> Keys {
+    /// The distinct keys whose newest state, among those that `is_counted` accepts, is live and not suspect.
+    fn live(
+        &self,
+        is_counted: impl Fn(&[u8], Known, bool) -> bool,
+        is_suspect: impl Fn(Key<'_>, Version) -> bool,
+    ) -> Keys {
         let key = |index: usize| self.keys.get(index).unwrap_or_default();
         let hash = |&(index, _): &(usize, Known)| KeyHash::of(key(index)).0;
         let mut newest: HashTable<(usize, Known)> = HashTable::with_capacity(self.known.len());
@@ -89,7 +98,9 @@ impl ScannedKeys {
 
         let mut keys = Keys::default();
         for &(index, known) in &newest {
-            if known.is_live() {
+            if let Known::Live(version) = known
+                && !(self.has_losses && is_suspect(Key::stored(key(index)), version))
+            {
                 keys.push(key(index));
             }
         }
@@ -254,14 +265,17 @@ impl<R: Runtime> Cluster<R> {
         let scanned = self.scan_holders(id, ScanTargets::ReadTargets, ScannedKeys::default, collect);
         // A value on an unsynced node is ignored if a synced node replied. Its markers and expired entries still count.
         let is_counted = |known: Known, is_synced| is_synced || !scanned.has_authority || !known.is_live();
-        scanned.live(|key, known, is_synced| is_wanted(key) && is_counted(known, is_synced))
+        scanned.live(
+            |key, known, is_synced| is_wanted(key) && is_counted(known, is_synced),
+            |key, version| self.is_suspect(key, version),
+        )
     }
 
     /// Every key of a partition that has a value on any holder, authoritative or not, so that none is missed.
     pub(super) fn stored_keys(&self, id: PartitionId) -> Keys {
         let collect = |scanned: &mut ScannedKeys, node: &mut Node, _| scanned.add(node, id, |known| known);
         self.scan_holders(id, ScanTargets::All, ScannedKeys::default, collect)
-            .live(|_, known, _| known.is_live())
+            .live(|_, known, _| known.is_live(), |_, _| false)
     }
 
     /// Visits the holders of a partition in one view, and starts over if the membership changed meanwhile. The last

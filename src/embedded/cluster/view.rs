@@ -14,7 +14,7 @@ use std::sync::{Arc, OnceLock};
 
 use crate::node::entry_bytes_max;
 use crate::protocol::Peer;
-use crate::protocol::version_vector::Incarnation;
+use crate::protocol::version_vector::{Incarnation, VersionVector};
 use dcc_core::model::config::Config;
 use dcc_core::model::error::Error;
 use dcc_core::model::ids::{NODES_MAX, NodeId, PartitionId};
@@ -80,6 +80,8 @@ pub struct View {
     holders: Vec<NodeSet>,
     /// The holders that still serve: former owners that have stayed live, while not every owner has pulled.
     serving: Vec<NodeSet>,
+    /// The writes that the owners must pull from those holders, recorded on first use.
+    handovers: Arc<[OnceLock<VersionVector>]>,
     /// The nodes that each node cannot reach because of a network partition.
     cuts: Vec<NodeSet>,
     entry_bytes_max: u64,
@@ -127,6 +129,7 @@ impl View {
             owners: Vec::new(),
             holders: vec![NodeSet::new(); usize::from(partitions)],
             serving: vec![NodeSet::new(); usize::from(partitions)],
+            handovers: Arc::default(),
             cuts: vec![NodeSet::new(); usize::from(NODES_MAX)],
             entry_bytes_max: 0,
             node_bytes_max: 0,
@@ -144,6 +147,7 @@ impl View {
         let mut view = self.clone();
         view.view_number += 1;
         view.partners = OnceLock::new();
+        view.handovers = (0..self.partitions).map(|_| OnceLock::new()).collect();
 
         change(&mut view.members);
         if weights(&view.members) != weights(&self.members) {
@@ -308,6 +312,11 @@ impl View {
         self.serving[usize::from(partition)]
     }
 
+    /// The writes that a partition's owners must pull before its former owners stop serving.
+    pub(super) fn handover(&self, partition: PartitionId) -> &OnceLock<VersionVector> {
+        &self.handovers[usize::from(partition)]
+    }
+
     /// The nodes to query for a partition: its owners, and the former owners that still serve. Together they have every
     /// acknowledged write at any stage of a planned membership change.
     pub fn read_targets(&self, partition: PartitionId) -> impl Iterator<Item = NodeId> + '_ {
@@ -395,7 +404,7 @@ impl View {
     }
 
     /// Computes all partners: other owners first, then former owners. A fallback node that was full has ghosts in place
-    /// of some values. A node that pulled such a ghost first would not take the value from an owner later.
+    /// of some values. A node that pulled such a ghost first would need a backfill to get the value.
     fn all_partners(&self) -> Vec<Partners> {
         let mut owners = vec![Partners::new(); usize::from(NODES_MAX)];
         let mut former_owners = owners.clone();

@@ -4,16 +4,19 @@
 //! used entries, in whichever order they arrive.
 //!
 //! A fallback is more careful, because what it evicts may be the last copy, and the failed node may be back soon. It
-//! evicts only for the more recently used half of its entries, and only if writes have made it evict before. So a
-//! failure costs a full cache some of its oldest entries, and costs nothing to a cache whose data fits.
+//! evicts only for the more recently used half of its entries, and only if the cache is full. So a failure costs a full
+//! cache some of its oldest entries, and costs nothing to a cache whose data fits.
 
 use super::Node;
-use super::partition::PartitionIndex;
-use super::slot::{SLOT_BYTES, State};
+use super::partition::{Backfill, PartitionIndex};
+use super::slot::{SLOT_BYTES, SlotId, State};
 use crate::protocol::recency::UseTime;
 
 /// The number of slots from which the median last use is estimated, to within 3 % of the entries.
 const MEDIAN_SAMPLE_LEN: usize = 256;
+
+/// How many of the oldest entries are searched for a fallback copy: some microseconds of work.
+const SPARE_SEARCH_MAX: usize = 1024;
 
 /// Where an item goes in the LRU list, and whether it may evict.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -52,7 +55,7 @@ impl Node {
         if !self.partitions[index].is_fallback {
             return UseTime::MIN;
         }
-        if self.stats.evictions == self.stats.evictions_for_clocks {
+        if !self.is_cache_full {
             return UseTime::MAX;
         }
 
@@ -60,6 +63,33 @@ impl Node {
         sample
             .get(sample.len() / 2)
             .map_or(UseTime::MIN, |&(last_use, _)| last_use)
+    }
+
+    /// Evicts an entry for a repaired item. A backfill brings it back if space returns. The eviction shows that the
+    /// cache is full, unless a fallback partition takes the space.
+    pub(super) fn evict_for_repair(&mut self, slot_id: SlotId) {
+        self.is_cache_full = self.is_cache_full || !self.partitions.iter().any(|partition| partition.is_fallback);
+        self.request_backfill(self.memory.partition(slot_id), Backfill::Postponed);
+        self.evict(slot_id);
+    }
+
+    /// Evicts an entry for metadata. False if there is none. If the cache's data fits, a fallback copy goes first:
+    /// otherwise all replicas would give up the same oldest entries when they take over a failed node's partitions.
+    pub(super) fn evict_for_metadata(&mut self) -> bool {
+        let is_victim = |&slot_id: &SlotId| self.is_cache_full || self.partition_of_slot(slot_id).is_fallback;
+        let victim = self
+            .memory
+            .oldest_first(State::Live)
+            .take(SPARE_SEARCH_MAX)
+            .find(is_victim);
+        let Some(slot_id) = victim.or_else(|| self.memory.oldest(State::Live)) else {
+            return false;
+        };
+
+        self.stats.evictions_for_clocks += 1;
+        self.request_backfill(self.memory.partition(slot_id), Backfill::Postponed);
+        self.evict(slot_id);
+        true
     }
 
     /// Makes room for a repaired entry. Expired entries go first.
@@ -97,7 +127,7 @@ impl Node {
             // The least recently used entry may have come with the same batch.
             self.memory.merge_unsorted();
             match (self.memory.oldest(State::Live), admission) {
-                (Some(slot_id), Admission::Repair(_)) => self.evict(slot_id),
+                (Some(slot_id), Admission::Repair(_)) => self.evict_for_repair(slot_id),
                 _ => return false,
             }
         }

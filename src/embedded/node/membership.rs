@@ -6,7 +6,7 @@
 //! ```
 //! Invariant: the node keeps its last dot counter of a released partition, so that no dot is issued twice.
 
-use super::partition::{Partition, PartitionIndex};
+use super::partition::{Backfill, Partition, PartitionIndex};
 use super::{NOT_HELD, Node};
 use crate::protocol::version_vector::{Incarnation, VersionVector};
 use crate::protocol::{Peer, Reply};
@@ -86,6 +86,12 @@ impl Node {
         self.view_number = view_number;
         // Their requesters may be gone.
         self.pull_lists.clear();
+        // The change may bring space or a peer.
+        for partition in &mut self.partitions {
+            if partition.backfill == Backfill::Postponed {
+                partition.backfill = Backfill::Due;
+            }
+        }
         for &peer in incarnations {
             self.record_incarnation(peer);
         }
@@ -137,6 +143,12 @@ impl Node {
         }
         let freed_bytes = partition.accounted_bytes + partition.table.allocation_size();
         self.memory.account(freed_bytes, 0);
+        // The node may have evicted entries for the released ones.
+        if self.stats.evictions > 0 {
+            self.partitions
+                .iter_mut()
+                .for_each(|partition| partition.backfill = Backfill::Due);
+        }
 
         let before = self.membership_bytes();
         let last_seen = partition.vector.last_of(self.peer.incarnation);

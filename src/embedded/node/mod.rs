@@ -12,6 +12,7 @@
 mod admission;
 mod allocators;
 mod audit;
+mod backfill;
 mod blocks;
 mod convergence;
 mod dictionaries;
@@ -32,6 +33,7 @@ mod replicate;
 mod requests;
 mod shared_reads;
 mod slot;
+mod suspect_values;
 mod table;
 mod tally;
 mod touches;
@@ -58,6 +60,7 @@ use touches::TouchProgress;
 
 pub use eviction::{entry_bytes, entry_bytes_max};
 pub(crate) use inventory::PartitionSample;
+pub(crate) use partition::Backfill;
 pub use partition::partition_bytes;
 pub use tally::Tally;
 
@@ -103,6 +106,8 @@ pub struct Node {
     last_clear: Timestamp,
     /// The node's metadata exceeded its capacity, which ended this incarnation.
     has_overflowed: bool,
+    /// This node or another has had to evict, so the cache's data does not fit (rule 4).
+    pub(crate) is_cache_full: bool,
     /// Space that writes keep free, because the decoded values of hot entries take it outside the node.
     lent_kib: u32,
     /// The compression dictionaries that stored values may need.
@@ -140,6 +145,7 @@ impl Node {
             entry_bytes_limit: 0,
             last_clear: Timestamp::default(),
             has_overflowed: false,
+            is_cache_full: false,
             lent_kib: 0,
             dictionaries: Vec::new(),
             removal_log: None,

@@ -1,0 +1,93 @@
+"""Overlapping quorums find no deleted or replaced value, even after full nodes have lost the markers that hide it."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from distributed_consistent_cache import Cache
+
+KEYS = [f"session:{number}" for number in range(60)]
+PAGE = bytes(200)
+
+
+@pytest.fixture(params=["deleted", "replaced"])
+def cache(request: pytest.FixtureRequest) -> Iterator[Cache]:
+    """A full cache in which only the third replica of each key has a value, and that value is outdated."""
+    with Cache(
+        node_capacity=128 << 10,
+        write_quorum="majority",
+        read_quorum="majority",
+        compression=None,
+        gossip_interval=None,
+    ) as cache:
+        cache.put_many({f"page:{number}": PAGE for number in range(1_000)})
+        cache.put_many(dict.fromkeys(KEYS, 7))
+        cache.sync()
+        # Enough reads to make the values hot.
+        for key in KEYS * 20:
+            assert cache.get(key)[0] == 7
+
+        for key in KEYS:
+            if request.param == "deleted":
+                cache.delete(key)
+            else:
+                cache.set(key, 8)
+        for number in range(3_000):
+            if request.param == "deleted":
+                cache.delete(f"absent:{number}")
+            else:
+                write_beside_the_old_values(cache, f"other:{number}")
+
+        assert any(cache.node(cache.owners(key)[2]).get(key)[0] == 7 for key in KEYS)
+        yield cache
+
+
+def write_beside_the_old_values(cache: Cache, key: str) -> None:
+    """Writes a key unless node 0 would get it, so that node 0 evicts nothing."""
+    if 0 not in cache.owners(key)[:2]:
+        cache.set(key, PAGE)
+
+
+def test_reads_miss_a_value_that_a_lost_marker_has_replaced(cache: Cache) -> None:
+    assert [key for key in KEYS if cache.get(key)[0] == 7] == []
+    assert [key for key in KEYS if cache.get(key, read_quorum="all")[0] == 7] == []
+    assert sorted(cache.get_many(KEYS)) == sorted(key for key in KEYS if cache.get(key)[0] == 8)
+
+
+def test_scans_list_only_the_keys_that_a_read_finds(cache: Cache) -> None:
+    listed = set(cache)
+    assert len(cache) == len(listed)
+    assert [key for key in KEYS if key in listed] == [key for key in KEYS if cache.get(key)[0] == 8]
+
+
+def test_snapshot_leaves_out_a_value_that_a_lost_marker_has_replaced(cache: Cache, tmp_path: Path) -> None:
+    cache.save(tmp_path / "snapshot")
+    with Cache.load(tmp_path / "snapshot", node_capacity=1 << 20) as loaded:
+        assert [key for key in KEYS if loaded.get(key)[0] == 7] == []
+        assert len(loaded) == len(cache) > 300
+
+
+def test_conditional_calls_treat_a_replaced_value_as_absent(cache: Cache) -> None:
+    outdated = [key for key in KEYS if cache.get(key)[0] != 8 and cache.node(cache.owners(key)[2]).get(key)[0] == 7]
+    assert len(outdated) >= 3
+
+    assert not cache.touch(outdated[0], 60)
+    assert cache.add(outdated[1], 1)
+    assert cache.incr(outdated[2]) == 1
+
+
+def test_new_node_brings_back_no_value_that_a_lost_marker_has_replaced(cache: Cache) -> None:
+    cache.add_node()
+    assert [key for key in KEYS if cache.get(key)[0] == 7] == []
+
+
+def test_value_that_was_written_after_the_loss_hits_although_a_replica_lacks_it(cache: Cache) -> None:
+    # Write times are rounded, so move away from the loss.
+    for _ in range(200):
+        cache.put("filler", 0)
+
+    keys = [f"late:{number}" for number in range(20)]
+    for key in keys:
+        cache.node(cache.owners(key)[2]).put(key, 1)
+    assert len(cache.get_many(keys)) == len(keys)
