@@ -173,6 +173,9 @@ impl World<'_> {
             }
         }
 
+        if self.cluster.backfill_all() > 0 {
+            self.observe_all();
+        }
         self.cluster.release_handed_over();
 
         let new_view = self.cluster.view();

@@ -31,10 +31,10 @@ use dcc_embedded::runtime::embedded::Embedded;
 use dcc_embedded::runtime::{Runtime, Wait};
 
 /// A temporary folder, removed with its contents on drop.
-struct TempDir(PathBuf);
+pub(crate) struct TempDir(PathBuf);
 
 impl TempDir {
-    fn new() -> std::io::Result<Self> {
+    pub(crate) fn new() -> std::io::Result<Self> {
         static NUMBER: AtomicU64 = AtomicU64::new(0);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
         let directory = std::env::temp_dir().join(format!("simulated-cache-{}-{number}", std::process::id()));
@@ -42,7 +42,7 @@ impl TempDir {
         Ok(Self(directory))
     }
 
-    fn file(&self) -> PathBuf {
+    pub(crate) fn file(&self) -> PathBuf {
         self.0.join("cache.snapshot")
     }
 }
