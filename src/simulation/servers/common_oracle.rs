@@ -38,6 +38,8 @@ impl Counter {
 #[derive(Default)]
 pub(super) struct DatedRow {
     pub(super) next_version: u64,
+    /// A put has raised, so the journal may retry it.
+    pub(super) has_failed: bool,
     /// When the last put ended. `u64::MAX` while it runs.
     pub(super) ended_us: u64,
 }

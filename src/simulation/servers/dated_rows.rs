@@ -22,11 +22,14 @@ impl<S: CallObserver> Process<S> {
             .put(key, &started, Timestamp::new(first_timestamp + version))
             .await?;
         let is_rejected = ended.result == Ok(false);
+        let has_failed = ended.result.is_err();
         self.report_end(&started, ended);
 
         let at_us = self.now_us();
         let oracle = &mut self.network.borrow_mut().common_oracle;
-        oracle.dated_rows.entry(key.bytes().to_vec()).or_default().ended_us = at_us;
+        let row = oracle.dated_rows.entry(key.bytes().to_vec()).or_default();
+        row.ended_us = at_us;
+        row.has_failed |= has_failed;
         if is_rejected {
             let name = key.bytes().escape_ascii();
             oracle.violation.get_or_insert(Violation {
@@ -46,8 +49,8 @@ impl<S: CallObserver> Process<S> {
             return None;
         }
 
-        // Other runs can lose a clear.
-        if network.is_calm && row.ended_us < oracle.acknowledged_clear_us {
+        // Other runs can lose a clear. A retry can pass a clear that its client has yet to learn of: see `src/limits.md`.
+        if network.is_calm && !row.has_failed && row.ended_us < oracle.acknowledged_clear_us {
             row.next_version = 0;
         }
         row.ended_us = u64::MAX;
