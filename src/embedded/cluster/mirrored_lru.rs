@@ -23,10 +23,26 @@ use dcc_core::system::short_call;
 /// The most touches that a call delivers with the GIL, to all nodes together: about a millisecond of work.
 const SHORT_DELIVERIES_MAX: usize = 4096;
 
+/// A batch of up to a quarter of the cache may be written in any order.
+const UNORDERED_SHARE_DIVISOR: u64 = 4;
+
 impl<R: Runtime> Cluster<R> {
     /// Whether every live node owns every key, so that the cache has one LRU order.
     pub fn is_one_lru(&self) -> bool {
         self.view().live().len() <= usize::from(self.routes.replicas())
+    }
+
+    /// Whether a batch must be written in its order, and not on all cores. If it takes much of the cache, an earlier
+    /// entry on a slower core would evict the last ones.
+    pub fn needs_write_order(&self, entries: usize, bytes: u64) -> bool {
+        let view = self.view();
+        let live = view.members().filter(|member| view.live().contains(member.peer.node));
+        let bytes_max: u64 = live.map(|member| member.bytes_max).sum();
+        let entries_max = self.config.entries_of_a_node();
+        let entries_max = entries_max.map_or(u64::MAX, |max| u64::from(max.get()) * view.live().len() as u64);
+
+        let is_large = |size: u64, max: u64| size * u64::from(view.replicas()) > max / UNORDERED_SHARE_DIVISOR;
+        self.is_one_lru() || is_large(bytes, bytes_max) || is_large(entries as u64, entries_max)
     }
 
     /// Sends all reads to all nodes, if a write could otherwise evict an entry that was read on another node.

@@ -144,6 +144,17 @@ def test_large_batch_is_used_in_its_order(nodes):
         assert set(cache) == set(keys[-100:])
 
 
+@pytest.mark.parametrize("limit", [{"node_entries": 100}, {"node_capacity": "64KiB"}], ids=["entries", "bytes"])
+def test_batch_that_overflows_a_sharded_cache_keeps_its_last_rows(limit):
+    keys = [f"row:{number}" for number in range(4000)]
+    with Cache(5, 3, **limit) as cache:
+        cache.put_many(dict.fromkeys(keys, random.Random(0).randbytes(500)), 1)
+        cache.sync()
+
+        assert len(cache.get_many(keys[-80:])) == 80
+        assert cache.get_many(keys[:-400]) == {}
+
+
 def test_thousands_of_pending_reads_decide_the_next_eviction():
     keys = [f"row:{number}" for number in range(3000)]
     with Cache(node_entries=len(keys)) as cache:
