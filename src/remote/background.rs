@@ -49,6 +49,7 @@ impl Servers {
         match spawn("cache-fleet", move || run(&servers, &initial, &woken)) {
             Ok(_) => *background = Some(wake),
             Err(error) => {
+                drop(background);
                 log::warn!(target: LOG_TARGET, "cannot start the heartbeat thread, so calls send heartbeats themselves: {error}")
             }
         }

@@ -33,6 +33,7 @@ use crate::near::{Near, Scope};
 use dcc_core::model::atomic::UpdateIf;
 use dcc_core::model::hybrid_clock::steady_now_us;
 use dcc_core::model::key::Key;
+use dcc_core::system::deferred_logs::defer_logs;
 use dcc_core::system::lock::{Mutex, RawLock, raw};
 use dcc_core::system::signals::spawn;
 use dcc_core::system::warn_once::warn_once;
@@ -115,6 +116,7 @@ impl Trackers {
         let transport = backend.transport();
         let scope = near.scope_to_track();
 
+        let _deferred = defer_logs();
         let mut trackers = self.0.lock();
         stop_unneeded(&mut trackers, &roster, &scope, transport);
 

@@ -37,7 +37,7 @@ PREVIOUS_RELEASE = ROOT / "target/released/767527d4/site"
 
 PACKAGES = (
     "gunicorn", "celery", "uvicorn", "mkdocs", "cachetools", "cashews", "diskcache", "django_redis", "flask_caching",
-    "gevent", "PyInstaller", "Cython", "nuitka",
+    "gevent", "eventlet", "PyInstaller", "Cython", "nuitka",
 )  # fmt: skip
 
 

@@ -54,8 +54,8 @@ class HubCalls:
                 eventlet.spawn_n(queue.popleft())
             eventlet.sleep(_POLL_SECONDS)
 
-    def run(self, function: Callable[[], None]) -> None:
-        """Call `function`, which must not raise, and wait until it has returned."""
+    def run(self, function: Callable[[], None], begin_seconds: float = _BEGIN_SECONDS) -> None:
+        """Call `function`, which must not raise, and wait until it has returned. -1 waits for the hub without limit."""
         if self._submit is None:
             return function()
 
@@ -72,7 +72,7 @@ class HubCalls:
                     finished.release()
 
         self._submit(run_once)
-        if not finished.acquire(timeout=_BEGIN_SECONDS):
+        if not finished.acquire(timeout=begin_seconds):
             run_once()
             finished.acquire()
         return None

@@ -5,23 +5,35 @@ So callbacks are called from Python, and each of our threads begins with `run_as
 """
 
 import _thread
+import contextlib
 import contextvars
 import logging
+import os
 import signal
 import sys
 import threading
 import traceback
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from .._base.text import escape_text
 from .._core import _park_at_exit
-from .green import unpatched
+from .green import on_new_hub, unpatched
+from .hub_calls import HubCalls
 
 if TYPE_CHECKING:
     from types import TracebackType
 
     from .._core import Event, _Feed
+
+# How long a background record waits for a busy hub of gevent. Then the log thread runs the handlers itself.
+_HUB_SECONDS: Final = 0.5
+# The longest that a stuck log handler delays a fork.
+_FORK_SECONDS: Final = 1.0
+
+# Held while the log thread runs handlers. A child that is forked then would inherit their locks, such as stderr's.
+_log_lock: Any
+_log_calls: HubCalls
 
 
 def start_thread(name: str, target: Callable[..., object], *args: Any) -> None:
@@ -73,8 +85,48 @@ def log_raised(message: str, error: BaseException | None = None) -> None:
     logger.handle(record)
 
 
+def start_log_thread(has_records: Callable[[], bool], flush: Callable[[], None]) -> None:
+    """Start the thread that logs the queued records, and then ends."""
+
+    def flush_between_forks() -> None:
+        with _log_lock:
+            flush()
+
+    def run() -> None:
+        # The locks of eventlet lose a wakeup that comes from another thread, so only its hub may run handlers.
+        patcher = sys.modules.get("eventlet.patcher")
+        is_eventlet = patcher is not None and patcher.is_monkey_patched("socket")
+        while has_records():
+            _log_calls.run(flush_between_forks, -1 if is_eventlet else _HUB_SECONDS)
+
+    try:
+        start_thread("cache-log", run)
+    except RuntimeError:
+        # From Python 3.12 on, no thread starts once the exit has begun.
+        run()
+
+
+def log_on_this_hub() -> None:
+    """In a monkey-patched program, let this thread's hub run the handlers: they use its locks and sockets."""
+    _log_calls.attach()
+
+
+def _reset_log() -> None:
+    global _log_lock, _log_calls  # noqa: PLW0603 - a forked child needs new ones
+    _log_lock = unpatched("_thread", "RLock")()
+    _log_calls = HubCalls()
+    # The program may be patched later, as a worker of gunicorn is.
+    on_new_hub.add(_log_calls)
+
+
+def _resume_log() -> None:
+    # The fork may have given up waiting for the lock.
+    with contextlib.suppress(RuntimeError):
+        _log_lock.release()
+
+
 def log_background(name: str, level_name: str, message: str) -> None:
-    """Log a record of a background thread. This runs between any two instructions of the program's threads.
+    """Log a record of a background thread. This runs concurrently with the program's threads.
 
     One of them may be iterating over all loggers, as `Logger.setLevel` does. So a missing logger is not registered: the
     record goes to the handlers that it would inherit.
@@ -105,3 +157,10 @@ def is_of_signal(error: BaseException, raised_in: "TracebackType | None") -> boo
     handlers = [handler for number in signal.valid_signals() if callable(handler := signal.getsignal(number))]
     codes = {getattr(getattr(handler, "__func__", handler), "__code__", None) for handler in handlers}
     return any(frame.f_code in codes for frame, _ in traceback.walk_tb(raised_in))
+
+
+_reset_log()
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(
+        before=lambda: _log_lock.acquire(timeout=_FORK_SECONDS), after_in_parent=_resume_log, after_in_child=_reset_log
+    )

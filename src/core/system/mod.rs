@@ -6,6 +6,7 @@
 //!              signals: blocked in the cache's threads    stack: a spare stack for small threads    parker: one wait
 //!              stripes: per-thread state    read_mostly: parallel reads of an LRU cache
 //!              short_call: waits of a thread that holds the GIL    channel: fork-safe messages
+//!   logging    warn_once: one record for each text    deferred_logs: no handlers under a lock
 //!   exit       termination: postpones SIGTERM
 //!   fork       fork: the handlers    close_on_fork: sockets that a child must not keep
 //! ```
@@ -13,6 +14,7 @@
 pub mod block_on;
 pub mod channel;
 pub mod close_on_fork;
+pub mod deferred_logs;
 pub mod fork;
 pub mod heap;
 pub mod lock;

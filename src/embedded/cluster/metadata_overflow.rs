@@ -7,6 +7,7 @@ use crate::node::partition_bytes;
 use crate::protocol::Peer;
 use crate::runtime::{Runtime, Wait};
 use dcc_core::model::ids::PartitionId;
+use dcc_core::system::deferred_logs::defer_logs;
 use dcc_core::telemetry::events::EventKind;
 
 const LOG_TARGET: &str = "distributed_consistent_cache::embedded::cluster::membership";
@@ -25,6 +26,7 @@ impl<R: Runtime> Cluster<R> {
 
     /// [`Cluster::handle_metadata_overflow`] for a caller that holds `membership_lock`.
     pub(super) fn replace_overflowed_nodes(&self) -> bool {
+        let _deferred = defer_logs();
         let overflowed: Vec<Member> = self
             .view()
             .members()

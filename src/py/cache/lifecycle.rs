@@ -145,7 +145,7 @@ impl Cache {
     }
 
     fn __reduce__(&self) -> PyResult<()> {
-        let message = "a Cache cannot be pickled: it belongs to this process; pickle its contents, or create a Cache in the other process. To send a function that uses a cache to a worker, define both in a module that the worker can import";
+        let message = "a Cache cannot be pickled: it belongs to this process; pickle its contents, or create a Cache in the other process. Each process has its own Cache(); to share entries, open Cache.from_url('local://name') in each. To send a function that uses a cache to a worker, define both in a module that the worker can import";
         Err(PyTypeError::new_err(message))
     }
 

@@ -1,29 +1,40 @@
-//! Forwards the core's log records, from Info up, to the Python logger `distributed_consistent_cache`. A Python thread
-//! logs directly. Other threads queue up to 256 records, which the main thread logs when it next runs Python code.
+//! Forwards the core's log records, from Info up, to the Python logger `distributed_consistent_cache`.
 //!
-//! Invariant: a non-Python thread never acquires the GIL, so it neither waits for Python nor hangs in it at exit.
+//! A Python thread logs directly, inside its call of the cache. Where no handler may run, up to 256 records are queued.
+//! The next call that has waited logs them before it returns. If none does so within 10 ms, the thread `cache-log`
+//! does, which exists only while records are queued.
+//!
+//! Invariants: no handler runs between two bytecodes of the program, which may be holding that handler's lock. A thread
+//! that does the cache's work never acquires the GIL, so it neither waits for Python nor hangs in it at exit.
 
 use std::collections::VecDeque;
 use std::ffi::{c_int, c_void};
-use std::panic::catch_unwind;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
 
 use pyo3::exceptions::PyKeyboardInterrupt;
 use pyo3::prelude::*;
 
+use super::native::imported_modules;
 use super::package::PackageModule;
 use super::unwinding::Run;
 use super::{interpreter, own_threads};
 use crate::simulation::seeds;
 use dcc_core::model::escape::EscapedInFull;
 use dcc_core::system::block_on::has_scheduler;
+use dcc_core::system::deferred_logs::are_logs_deferred;
 use dcc_core::system::lock::{Mutex, RawLock, raw};
-use dcc_core::system::stack;
+use dcc_core::system::{signals, stack};
 
 /// The queue's limit. Non-Python threads log little.
 const QUEUE_MAX: usize = 256;
 
+/// How long the log thread leaves a record to the call that may have caused it.
+const CALLER_HEAD_START: Duration = Duration::from_millis(10);
+
 static QUEUE: Mutex<VecDeque<BackgroundRecord>> = Mutex::new(VecDeque::new());
+/// Whether the log thread runs, is being started, or must never start. While it is set, callers look for queued records.
+static HAS_LOG_THREAD: AtomicBool = AtomicBool::new(false);
 /// Exceptions that signal handlers raised during logging.
 static RAISED: Mutex<Vec<PyErr>> = Mutex::new(Vec::new());
 
@@ -46,10 +57,11 @@ pub(crate) fn in_child(is_consistent: bool) {
     if is_consistent {
         QUEUE.lock().clear();
     }
+    HAS_LOG_THREAD.store(false, Ordering::SeqCst);
     LOGGING_THREADS.store(0, Ordering::SeqCst);
 }
 
-/// A record of one of our threads, or one that waits for the main thread.
+/// A record of one of our threads, or one that was queued.
 struct BackgroundRecord {
     level: log::Level,
     target: String,
@@ -57,7 +69,7 @@ struct BackgroundRecord {
 }
 
 impl BackgroundRecord {
-    /// Bypasses pyo3-log, which would register a new logger in the middle of the main thread's code.
+    /// Bypasses pyo3-log, which would register a new logger while another thread may be iterating over them.
     fn log(&self, py: Python<'_>) -> PyResult<()> {
         let name = self.target.replace("::", ".");
         let text = EscapedInFull(&self.text).to_string();
@@ -66,19 +78,23 @@ impl BackgroundRecord {
         threads.run_method("log_background", (name, self.level.as_str(), text))?;
         Ok(())
     }
-
-    fn log_or_enqueue(self) {
-        if may_run_handlers() {
-            run_handlers(|py| self.log(py).unwrap_or_else(|error| error.restore(py)));
-        } else {
-            enqueue(self);
-        }
-    }
 }
 
 /// Starts forwarding. Levels and handlers can change at any time, so only the loggers are cached. Looking one up takes
 /// logging's global lock, which Python never releases if a signal handler raises at the wrong moment.
 pub(crate) fn start(py: Python<'_>) {
+    // uWSGI's master forks without the GIL. If a thread of ours held or awaited it then, the new worker would hang.
+    let master_pid = || {
+        imported_modules(py)?
+            .as_any()
+            .get_item("uwsgi")?
+            .run_method("masterpid", ())?
+            .extract()
+    };
+    if master_pid().is_ok_and(|pid: u32| pid == std::process::id()) {
+        HAS_LOG_THREAD.store(true, Ordering::SeqCst);
+    }
+
     let Ok(logger) = pyo3_log::Logger::new(py, pyo3_log::Caching::Loggers) else {
         return;
     };
@@ -91,8 +107,7 @@ pub(crate) fn start(py: Python<'_>) {
 
 /// Handles an exception raised during logging, which must not fail the caller's operation. One from a signal handler is
 /// raised again after the call (Ctrl-C is sent again). Any other is reported as unraisable.
-fn handle_exception(py: Python<'_>) {
-    let Some(raised) = PyErr::take(py) else { return };
+fn handle_exception(py: Python<'_>, raised: PyErr) {
     if raised.is_instance_of::<PyKeyboardInterrupt>(py)
         && py
             .import("_thread")
@@ -157,15 +172,20 @@ impl log::Log for PythonLogger {
         }
 
         if may_run_handlers() && !own_threads::is_own() {
+            // Older records go first.
+            flush_after_wait();
             return run_handlers(|_| self.log_escaped(record));
         }
 
-        let background = BackgroundRecord {
+        enqueue(BackgroundRecord {
             level: record.level(),
             target: record.target().to_owned(),
             text: record.args().to_string(),
-        };
-        background.log_or_enqueue();
+        });
+
+        if own_threads::is_own() {
+            flush_queue();
+        }
     }
 
     fn flush(&self) {
@@ -175,16 +195,24 @@ impl log::Log for PythonLogger {
 
 /// A log handler could switch to another greenlet, and must not run on the spare stack.
 fn may_run_handlers() -> bool {
-    interpreter::is_python_thread() && !has_scheduler() && !stack::is_on_spare()
+    interpreter::is_python_thread() && !has_scheduler() && !stack::is_on_spare() && !are_logs_deferred()
 }
 
 /// Calls Python's logging, unless another thread has begun the shutdown. `log` may leave an exception set.
 fn run_handlers(log: impl FnOnce(Python<'_>)) {
     LOGGING_THREADS.fetch_add(1, Ordering::SeqCst);
     if !interpreter::is_shutting_down_elsewhere() {
-        Python::attach(|py| {
+        Python::try_attach(|py| {
+            // A destructor may log while an exception of the program propagates.
+            let propagating = PyErr::take(py);
+
             log(py);
-            handle_exception(py);
+            if let Some(raised) = PyErr::take(py) {
+                handle_exception(py, raised);
+            }
+            if let Some(propagating) = propagating {
+                propagating.restore(py);
+            }
         });
     }
     LOGGING_THREADS.fetch_sub(1, Ordering::SeqCst);
@@ -199,21 +227,66 @@ fn enqueue(queued: BackgroundRecord) {
 
     queue.push_back(queued);
     drop(queue);
-    interpreter::call_soon(log_queued);
-}
 
-/// Logs the queued records. Each is tried once: an interpreter that is being finalized puts it back into the queue.
-pub(crate) fn flush_queue() {
-    // Do not hold the lock while Python code runs.
-    let queued = std::mem::take(&mut *QUEUE.lock());
-    for record in queued {
-        record.log_or_enqueue();
+    if !HAS_LOG_THREAD.swap(true, Ordering::SeqCst) && signals::spawn("cache-log", start_log_thread).is_err() {
+        HAS_LOG_THREAD.store(false, Ordering::SeqCst);
     }
 }
 
-/// Called by the main thread, with the GIL.
-extern "C" fn log_queued(_: *mut c_void) -> c_int {
-    // The panic hook has already reported a panic.
-    let _ = catch_unwind(flush_queue);
-    0
+/// Starts a Python thread for the queued records. Handlers on this native one would leave a dummy in `threading`.
+fn start_log_thread() {
+    own_threads::park_at_exit();
+    std::thread::sleep(CALLER_HEAD_START);
+    if !keep_log_thread() {
+        return;
+    }
+
+    run_handlers(|py| {
+        let start = || {
+            let functions = (
+                wrap_pyfunction!(keep_log_thread, py)?,
+                wrap_pyfunction!(flush_queue, py)?,
+            );
+            PackageModule::Threads
+                .get(py)?
+                .run_method("start_log_thread", functions)
+        };
+        if let Err(error) = start() {
+            HAS_LOG_THREAD.store(false, Ordering::SeqCst);
+            error.restore(py);
+        }
+    });
+}
+
+/// Whether the log thread has more to do. If not, it must end, and the next record starts another.
+#[pyfunction]
+fn keep_log_thread() -> bool {
+    let queue = QUEUE.lock();
+    let has_work = !queue.is_empty() && !interpreter::is_shutting_down();
+    HAS_LOG_THREAD.store(has_work, Ordering::SeqCst);
+    has_work
+}
+
+/// Logs the queued records on a caller's thread, so that a call's records are in the log when it returns.
+#[inline]
+pub(crate) fn flush_after_wait() {
+    if HAS_LOG_THREAD.load(Ordering::Relaxed) && !own_threads::is_own() {
+        flush_queue();
+    }
+}
+
+/// Logs the queued records, if this thread may run handlers.
+#[pyfunction]
+pub(crate) fn flush_queue() {
+    if !may_run_handlers() {
+        return;
+    }
+
+    run_handlers(|py| {
+        // Do not hold the lock while Python code runs.
+        let queued = std::mem::take(&mut *QUEUE.lock());
+        for error in queued.iter().filter_map(|record| record.log(py).err()) {
+            handle_exception(py, error);
+        }
+    });
 }

@@ -8,6 +8,7 @@ use pyo3::exceptions::PyRecursionError;
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
 
+use super::logging;
 use super::once::{Once, intern};
 use dcc_core::system::stripes::FREE_THREADED;
 use dcc_core::system::{short_call, stack};
@@ -23,7 +24,7 @@ thread_local! {
 
 /// The replacement for pyo3's `detach`.
 pub(crate) trait WithoutGil {
-    /// Releases the GIL, and runs `run` with enough stack.
+    /// Releases the GIL, and runs `run` with enough stack. Log handlers may run afterwards.
     fn without_gil<T: Send>(self, run: impl FnOnce() -> T + Send) -> T;
 }
 
@@ -33,7 +34,10 @@ impl WithoutGil for Python<'_> {
         if !FREE_THREADED {
             GIL_RELEASES.set(GIL_RELEASES.get() + 1);
         }
-        self.detach(|| short_call::outside(|| stack::with_room(run)))
+
+        let result = self.detach(|| short_call::outside(|| stack::with_room(run)));
+        logging::flush_after_wait();
+        result
     }
 }
 

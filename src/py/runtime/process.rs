@@ -4,7 +4,7 @@
 //! * A forked child gets a copy of each cache. Its threads restart with the first call.
 //! * Exit functions still find caches open. A cache dropped after them does not wait for its threads.
 //!
-//! Invariant: only Python's own threads run Python code or acquire the GIL.
+//! Invariant: only Python's own threads run the program's code. One native thread acquires the GIL: see [`logging`].
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock, Weak};

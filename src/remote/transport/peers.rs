@@ -25,6 +25,7 @@ use crate::protocol::request::Request;
 use crate::protocol::transport::ServerBatch;
 use dcc_core::model::hybrid_clock::steady_now_us;
 use dcc_core::model::ids::NodeId;
+use dcc_core::system::deferred_logs::defer_logs;
 use dcc_core::system::signals::spawn;
 use dcc_core::system::warn_once::warn_once;
 use dcc_resp::wire::{
@@ -533,6 +534,8 @@ impl Peers {
             None => named.with_credentials_of(&given.iter().find(is_same_server).or(given.first())?.1),
         };
         if self.only_local && !endpoint.is_local() {
+            // The caller may hold the lock of the layout.
+            let _deferred = defer_logs();
             warn_once(&format!("{}: {NOT_LOCAL}", endpoint.url()));
             return None;
         }
