@@ -196,6 +196,22 @@ def test_namespace_whose_record_has_a_dropped_signature_is_empty(make_cache: Mak
     assert (shop.get_value("price"), shop.get_many(["price"]), "price" in shop) == (None, {}, False)
 
 
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_prefix_that_only_reads_raises_for_a_wrong_key_and_clears_nothing(
+    make_cache: MakeCache, reopen: MakeCache, style: Any, is_nested: bool
+) -> None:
+    def carts(cache: Any) -> Any:
+        return (cache.namespace("shop") if is_nested else cache).namespace("carts")
+
+    old = make_cache(signing_key=OLD)
+    carts(old).set("7", "tea")
+
+    script = reopen(old, signing_key=NEW)
+    with pytest.raises(SerializationError):
+        style.run(carts(style.of(script)).prefix(only_reads=True))
+    assert carts(reopen(script, signing_key=OLD)).get_value("7") == "tea"
+
+
 def test_clears_work_on_records_that_were_signed_again(make_cache: MakeCache, reopen: MakeCache) -> None:
     def use(cache: Cache[Any], key: str) -> None:
         cache.namespace("shop").set(key, 7)
