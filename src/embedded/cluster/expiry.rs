@@ -18,7 +18,7 @@ use dcc_core::model::key::Key;
 use dcc_core::model::known::Known;
 use dcc_core::model::lifetime::{Lifetime, RemainingTtl, Ttl};
 use dcc_core::model::value::Value;
-use dcc_core::model::version::Version;
+use dcc_core::model::version::{Timestamp, Version};
 use dcc_core::model::write::Write;
 use dcc_core::values::ValueCodec;
 use dcc_core::values::borrowed::BorrowedValue;
@@ -99,6 +99,14 @@ impl<R: Runtime> Cluster<R> {
     /// # Errors
     /// Those of a read and of a write.
     pub fn touch(&self, key: Key<'_>, ttl: Ttl) -> Result<bool, Error> {
+        self.touch_if(key, ttl, None)
+    }
+
+    /// Like [`Cluster::touch`], but leaves alone a value whose timestamp is not the `expected` one.
+    ///
+    /// # Errors
+    /// Those of a read and of a write.
+    pub fn touch_if(&self, key: Key<'_>, ttl: Ttl, expected: Option<Timestamp>) -> Result<bool, Error> {
         for _ in 0..TOUCH_ATTEMPTS_MAX {
             let clear_count = self.clear_count();
             let mut kept = None;
@@ -108,6 +116,9 @@ impl<R: Runtime> Cluster<R> {
             let (Some(version), Some(kept)) = (self.read_newest(key, keep)?, kept) else {
                 return Ok(false);
             };
+            if expected.is_some_and(|expected| expected != version.timestamp) {
+                return Ok(false);
+            }
 
             let Some(lifetime) = self.lifetime(ttl).after(version.lifetime) else {
                 return Ok(false);
