@@ -153,7 +153,11 @@ impl Query {
                 set_once(name, &mut self.fleet.replicas, replicas)?;
             }
             "write_quorum" => set_once(name, &mut self.fleet.write_quorum, parse_quorum(&value)?)?,
-            "timeout" => self.timeout = parse_seconds(name, &value)?,
+            // A URL may be shared with a client that writes `5s` or `-1`.
+            "timeout" => match parse_seconds(name, &value) {
+                Ok(timeout) => self.timeout = timeout,
+                Err(_) => self.fleet.ignores_timeout = true,
+            },
             "socket_timeout" => self.socket_timeout = parse_seconds(name, &value)?,
             "socket_connect_timeout" => self.connect_timeout = parse_seconds(name, &value)?,
             "ssl" if self.ssl == Some(true) && !parse_boolean(name, &value)? => {

@@ -79,6 +79,8 @@ def test_fleet_with_mixed_databases_keeps_its_members_and_data(fleet, connect, l
     [
         ("redis://one,redis://two,redis://three?write_quorum=majority", True),
         ("redis://one?socket_timeout=none", True),
+        ("redis://one?timeout=5s", True),
+        ("redis://one?timeout=5s&socket_timeout=5", False),
         ("redis://one,redis://two?TIMEOUT=10", False),
         ("local://shop?timeout=10", False),
     ],
@@ -86,6 +88,13 @@ def test_fleet_with_mixed_databases_keeps_its_members_and_data(fleet, connect, l
 def test_backends_wait_in_a_stall_unless_the_url_has_a_timeout(location, waits):
     shared = Shared(location, {})
     assert shared.add_backend(waits=True) is shared._stalls_by_waits[waits]
+
+
+@pytest.mark.parametrize("value", ["5s", "500ms", "-1", "inf", "PT5S"])
+def test_timeout_of_another_client_is_ignored_with_a_warning(start_server, connect, caplog, value):
+    cache = connect(f"{start_server().url}?timeout={value}")
+    assert cache.incr("visits") == 1
+    wait_until(lambda: "timeout= in the URL is ignored" in caplog.text)
 
 
 @pytest.mark.fault
