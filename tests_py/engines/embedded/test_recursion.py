@@ -1,15 +1,17 @@
 """In the process, an invalidation reaches exactly the results that used the key, and makes no recursion exponential."""
 
 import asyncio
+import contextvars
 import logging
 import math
 import random
 import threading
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from distributed_consistent_cache import Cache
+from distributed_consistent_cache import Cache, ManualClock
 from support.helpers import functions_called, wait_until
 from support.seeds import seeds
 
@@ -237,6 +239,87 @@ def test_results_beyond_the_memory_for_edges_hit_and_are_invalidated_together():
         # The edges are dropped, so the last day takes an earlier one along.
         graph.change(5999, "invalidate")
         assert graph.functions["plain"].key_for(5998) not in cache
+
+
+class Shop:
+    """Each product has a recursion of 41 results, with about 1,000 edges."""
+
+    def __init__(self, cache):
+        self.costs = Counter()
+        self.computed = set()
+
+        @cache.memoize(ttl=60, ignore=["self"])
+        def price(product, length):
+            self.computed.add(product)
+            return self.costs[product, length] + max((price(product, less) for less in range(length)), default=0)
+
+        self.price = price
+
+    def prices(self, products):
+        return [self.price(product, 40) for product in products]
+
+    def edit(self, product):
+        self.costs[product, 0] += 1
+        self.price.invalidate(product, 0)
+        self.computed.clear()
+
+
+def test_edges_borrow_free_capacity_and_return_it_when_the_cache_fills():
+    with Cache(1, node_capacity="4MiB") as cache:
+        shop = Shop(cache)
+        shop.prices(range(30))
+        shop.edit(0)
+        assert shop.prices(range(30)) == [1] + [0] * 29
+        assert shop.computed == {0}
+
+        for number in range(5000):
+            cache.set(f"filler:{number}", bytes(1000))
+            shop.prices(range(30))
+        assert shop.computed == {0}
+
+        # The edges are dropped, so an edit takes the other products along.
+        shop.edit(1)
+        assert shop.prices(range(30)) == [1, 1] + [0] * 28
+        assert len(shop.computed) == 30
+
+
+def test_edges_of_expired_results_go_first_unless_a_live_result_has_used_them():
+    clock = ManualClock()
+    with Cache(1, node_capacity="2MiB", clock=clock) as cache:
+        shop = Shop(cache)
+        runs = []
+
+        @cache.memoize(ttl=10**6, ignore=["runs", "shop"])
+        def page():
+            runs.append(1)
+            return shop.price("featured", 40)
+
+        for first in range(0, 120, 3):
+            assert (page(), len(runs)) == (0, 1)
+            clock.advance(100)
+            products = range(first, first + 3)
+            shop.prices(products)
+            shop.edit(first)
+            assert (shop.prices(products), shop.computed) == ([1, 0, 0], {first})
+
+        shop.edit("featured")
+        assert page() == 1
+
+
+def test_running_computation_is_not_stale_after_the_edges_of_its_inputs_have_expired():
+    clock = ManualClock()
+    with Cache(1, node_capacity="2MiB", clock=clock) as cache:
+        shop = Shop(cache)
+
+        def slow_page():
+            price = sum(shop.prices([0, 1, 2]))
+            clock.advance(100)
+            contextvars.Context().run(shop.prices, range(3, 20))
+            return price
+
+        cache.get_or_compute("page", slow_page, ttl=600)
+        shop.edit(0)
+        assert cache.get_or_compute("page", slow_page, ttl=600) == 1
 
 
 def test_clear_frees_the_edges_of_earlier_results():
