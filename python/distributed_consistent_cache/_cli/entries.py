@@ -167,7 +167,7 @@ def _get(cache: Cache[Any], arguments: argparse.Namespace) -> Outcome:
         raise SerializationError(f"{error}. {advice}") from error
 
     is_hit = timestamp >= 0
-    misses = {} if is_hit else cache.stats().misses_by_reason
+    misses = {} if is_hit else cache._quick_stats().misses_by_reason
     for reason, doubt in _DOUBTS.items():
         if misses.get(reason):
             raise CacheError(f"{doubt}, so its value is unknown. See dccache fleet status")

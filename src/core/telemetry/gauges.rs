@@ -4,6 +4,9 @@ use std::time::Duration;
 
 use crate::model::version::Timestamp;
 
+/// A cache with up to so many keys is small: its statistics are counted at once, and not estimated.
+pub const COUNTED_KEYS_MAX: u64 = 10_000;
+
 /// How many of a node's entries count as in use: the most recently used third. A full cache is about to evict the
 /// oldest ones, so their replicas say little about the cost of a failure.
 pub const fn in_use_len(entries: usize) -> usize {

@@ -4,6 +4,7 @@
 use std::sync::OnceLock;
 
 use pyo3::prelude::*;
+use pyo3::types::PyWeakrefReference;
 
 use dcc_core::model::ids::NodeId;
 use dcc_core::observe::Count;
@@ -40,38 +41,44 @@ pub(crate) type CountAll = fn(&Bound<'_, PyAny>) -> PyResult<Option<Contents>>;
 pub(crate) struct Counts {
     /// From the time of `stats()`.
     first: Contents,
-    /// The cache to count, if `first` is an estimate.
-    cache: Option<(Py<PyAny>, CountAll)>,
-    later: OnceLock<Contents>,
+    /// The cache to count, if `first` is an estimate. Statistics do not keep it alive.
+    cache: Option<(Py<PyWeakrefReference>, CountAll)>,
+    /// `None` inside if the count has failed.
+    later: OnceLock<Option<Contents>>,
 }
 
 impl Counts {
-    pub(crate) fn new(cache: &Bound<'_, PyAny>, count: Count, report: &Statistics, count_all: CountAll) -> Self {
+    pub(crate) fn new(
+        cache: &Bound<'_, PyAny>,
+        count: Count,
+        report: &Statistics,
+        count_all: CountAll,
+    ) -> PyResult<Self> {
         let cache = match count {
             Count::Exact(_) => None,
-            Count::Estimate(_) => Some((cache.clone().unbind(), count_all)),
+            Count::Estimate(_) => Some((PyWeakrefReference::new(cache)?.unbind(), count_all)),
         };
-        Self {
+        Ok(Self {
             first: Contents::new(count.gauges(), report),
             cache,
             later: OnceLock::new(),
-        }
+        })
     }
 
-    /// The exact counts. Those of a cache that is closed by now stay an estimate.
+    /// The exact counts. They stay an estimate if the cache is closed, dropped or unreachable by now.
     pub(super) fn exact(&self, py: Python<'_>) -> PyResult<&Contents> {
         if let Some((cache, count_all)) = self.cache.as_ref().filter(|_| self.later.get().is_none())
-            && let Some(contents) = count_all(cache.bind(py))?
+            && let Some(cache) = cache.bind(py).upgrade()
         {
-            // Another thread may have counted meanwhile.
-            let _ = self.later.set(contents);
+            // Servers that do not answer look empty. Another thread may have counted meanwhile.
+            let _ = self.later.set(count_all(&cache)?.filter(|later| later.gauges.keys > 0));
         }
-        Ok(self.later.get().unwrap_or(&self.first))
+        Ok(self.later.get().and_then(Option::as_ref).unwrap_or(&self.first))
     }
 
     /// The best gauges that need no count.
     pub(super) fn known(&self) -> Count {
-        match self.later.get() {
+        match self.later.get().and_then(Option::as_ref) {
             None if self.cache.is_some() => Count::Estimate(self.first.gauges),
             later => Count::Exact(later.unwrap_or(&self.first).gauges),
         }

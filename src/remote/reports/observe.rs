@@ -16,15 +16,13 @@ use dcc_core::observe::{Count, Observe, RingMember, RingReport};
 use dcc_core::store::{ShouldContinue, Store, throttled};
 use dcc_core::system::block_on::block_on;
 use dcc_core::telemetry::counters::Call;
+use dcc_core::telemetry::gauges::COUNTED_KEYS_MAX;
 use dcc_core::telemetry::servers::{FleetReport, ServerReport};
 use dcc_core::telemetry::stats::{Gauges, NodeReport, NodeStats, Statistics};
 
 /// Scan steps per server for frequent callers such as `/metrics`. The cost does not depend on the number of keys, and
 /// the count is exact up to two thousand keys.
 const SAMPLE_SCAN_STEPS: usize = 2;
-
-/// Up to so many keys on all servers together, of any program, quick gauges are exact.
-const COUNTED_KEYS_MAX: u64 = 10_000;
 
 impl Servers {
     fn count(&self, steps_max: usize, should_continue: ShouldContinue<'_>) -> Result<Option<Gauges>, Error> {
@@ -187,8 +185,14 @@ impl Observe for Servers {
 
         // The sample may be an earlier one, but the counters must be current.
         block_on(self.count_evictions());
-        let recent = self.recent_gauges(should_continue)?;
-        Ok(recent.map(|(gauges, _)| Count::Estimate(gauges)))
+        let sample = match self.recent_gauges(should_continue)? {
+            // A cache that has grown since must not be taken for small, and counted.
+            Some((gauges, age)) if gauges.keys <= COUNTED_KEYS_MAX && !age.is_zero() => {
+                self.count(SAMPLE_SCAN_STEPS, should_continue)?
+            }
+            recent => recent.map(|(gauges, _)| gauges),
+        };
+        Ok(sample.map(Count::Estimate))
     }
 
     fn recent(&self) -> &GaugeCache {

@@ -1,10 +1,12 @@
 """Watching a cache visits no more keys as it grows, and a resync survives stalls and the end of its process."""
 
 import contextlib
+import gc
 import re
 import subprocess
 import sys
 import time
+import weakref
 
 import pytest
 from opentelemetry.sdk.metrics import MeterProvider
@@ -69,6 +71,84 @@ def test_count_is_an_estimate_after_close(server_and_cache):
 def test_count_is_exact_if_the_program_has_dropped_the_cache(server_and_cache):
     server, _ = server_and_cache
     assert open_cache(server.url).stats().keys == KEYS
+
+
+@pytest.mark.skipif(sys.version_info >= (3, 14), reason="a temporary cache looks like a local variable")
+def test_temporary_cache_is_counted_at_once(server_and_cache):
+    server, _ = server_and_cache
+    # Not in the assertion, where pytest would keep the cache.
+    stats = open_cache(server.url).stats()
+    assert stats.keys == KEYS
+
+
+def test_neither_stats_nor_instruments_keep_a_large_cache_alive(server_and_cache):
+    server, _ = server_and_cache
+    cache = open_cache(server.url)
+    reader = InMemoryMetricReader()
+    provider = MeterProvider([reader], shutdown_on_exit=False)
+    otel.instrument(cache, meter_provider=provider)
+    reader.get_metrics_data()
+    stats = cache.stats()
+
+    dropped = weakref.ref(cache)
+    del cache
+    gc.collect()
+    assert dropped() is None
+    assert (stats.keys, stats.nodes[0].entries) == pytest.approx((KEYS, KEYS), rel=0.2)
+
+
+def test_count_is_an_estimate_after_the_server_has_failed(server_and_cache):
+    server, cache = server_and_cache
+    stats = cache.stats()
+    server.kill()
+    assert (stats.keys, stats.entries) == pytest.approx((KEYS, KEYS), rel=0.2)
+
+
+def test_unseen_writes_of_servers_need_no_scan(server_and_cache):
+    server, cache = server_and_cache
+    stats = cache.stats()
+    before = calls(server, "scan")
+    assert (stats.unseen_writes, stats.oldest_unseen) == (0, None)
+    assert calls(server, "scan") == before
+
+
+def add_other_keys(server, count):
+    server.ask("EVAL", f"for n = 1, {count} do redis.call('SET', 'other:' .. n, '') end", 0, seconds=60)
+
+
+def test_small_cache_among_many_other_keys_is_counted_at_once(start_server, connect):
+    server = start_server()
+    add_other_keys(server, 100_000)
+    with connect(server.url) as cache:
+        before = cache.stats()
+        cache.put_many({f"row:{number}": number for number in range(10)})
+        after = cache.stats()
+        assert export(cache) == 10
+
+    assert (before.keys, after.keys, after.entries, after.nodes[0].entries) == (0, 10, 10, 10)
+
+
+def test_cache_that_has_just_grown_large_is_not_counted(start_server, connect):
+    server = start_server()
+    add_other_keys(server, 20_000)
+    cache = connect(server.url, near=None)
+    assert cache.stats().keys == 0
+    fill(cache)
+
+    before = calls(server, "scan")
+    assert cache.stats().hits == 0
+    assert calls(server, "scan") - before <= 2
+
+
+@pytest.mark.slow
+def test_export_does_not_scan_a_huge_server_for_a_small_cache(start_server, connect):
+    server = start_server()
+    add_other_keys(server, 1_000_001)
+    cache = connect(server.url)
+
+    before = calls(server, "scan")
+    export(cache)
+    assert calls(server, "scan") - before < 50
 
 
 def test_small_cache_is_counted_at_once(start_server, connect):
