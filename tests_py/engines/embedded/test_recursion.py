@@ -287,39 +287,38 @@ def test_edges_of_expired_results_go_first_unless_a_live_result_has_used_them():
     clock = ManualClock()
     with Cache(1, node_capacity="2MiB", clock=clock) as cache:
         shop = Shop(cache)
-        runs = []
+        graph = Graph(cache, tree(341))
 
-        @cache.memoize(ttl=10**6, ignore=["runs", "shop"])
         def page():
-            runs.append(1)
-            return shop.price("featured", 40)
+            return cache.get_or_compute("page", lambda: graph.total(0), ttl=10**6)
 
         for first in range(0, 120, 3):
-            assert (page(), len(runs)) == (0, 1)
-            clock.advance(100)
+            assert (page(), graph.runs) == (341, 341)
+            clock.advance(1000)
             products = range(first, first + 3)
             shop.prices(products)
             shop.edit(first)
             assert (shop.prices(products), shop.computed) == ([1, 0, 0], {first})
 
-        shop.edit("featured")
-        assert page() == 1
+        graph.change(340, "invalidate")
+        assert page() == 342
 
 
 def test_running_computation_is_not_stale_after_the_edges_of_its_inputs_have_expired():
     clock = ManualClock()
     with Cache(1, node_capacity="2MiB", clock=clock) as cache:
         shop = Shop(cache)
+        graph = Graph(cache, tree(341))
 
         def slow_page():
-            price = sum(shop.prices([0, 1, 2]))
-            clock.advance(100)
-            contextvars.Context().run(shop.prices, range(3, 20))
-            return price
+            total = sum(map(graph.total, graph.children[0]))
+            clock.advance(1000)
+            contextvars.Context().run(shop.prices, range(20))
+            return total
 
-        cache.get_or_compute("page", slow_page, ttl=600)
-        shop.edit(0)
-        assert cache.get_or_compute("page", slow_page, ttl=600) == 1
+        assert cache.get_or_compute("page", slow_page, ttl=10**6) == 340
+        graph.change(340, "invalidate")
+        assert cache.get_or_compute("page", slow_page, ttl=10**6) == 341
 
 
 def test_clear_frees_the_edges_of_earlier_results():
