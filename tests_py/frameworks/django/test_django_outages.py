@@ -15,7 +15,7 @@ from django.views.decorators.cache import cache_page
 
 from distributed_consistent_cache import CacheError, NoLiveNodeError
 from distributed_consistent_cache.contrib import _stalls
-from distributed_consistent_cache.contrib.django import Cache
+from distributed_consistent_cache.contrib.django import Cache, Migration
 from support import servers
 from support.connecting import TIMEOUT_SECONDS
 from support.helpers import wait_until
@@ -195,6 +195,21 @@ def test_unread_session_is_empty_and_is_not_saved_with_ignore_exceptions(server,
     session["theme"] = "dark"
     call(style, session, "save")
     assert SessionStore(key).load() == {"user": "ada"}
+
+
+def test_session_is_empty_with_ignore_exceptions_during_a_migration(server, style, wait):
+    wait(0.1)
+    old = {"BACKEND": "django.core.cache.backends.redis.RedisCache", "LOCATION": server.url}
+    session = SessionStore("a-session-key")
+    with override_settings(CACHES={"default": old, "old of sessions": old}):
+        params = {"FROM": "old of sessions", "OPTIONS": {"IGNORE_EXCEPTIONS": True}}
+        session._cache = migration = Migration(server.url, params)
+    migration._old_store.set_switched(migration._prefix, is_switched=True)
+    migration.set("up", True)
+
+    server.kill()
+    assert call(style, session, "get", "user") is None
+    assert session.session_key == "a-session-key"
 
 
 def test_creating_a_session_in_an_outage_fails_at_the_first_call(server, style, wait):

@@ -48,7 +48,7 @@ def _writing(name: str, version_at: int) -> Callable[..., Any]:
     """Return a method that writes one key. version_at: the position of `version` among its other arguments."""
 
     def write(self: Migration, /, key: str, *args: Any, **kwargs: Any) -> Any:
-        full_key = self.make_key(key, _version_argument(version_at, args, kwargs))
+        full_key = self._new.make_key(key, _version_argument(version_at, args, kwargs))
         return self._write(lambda backend: getattr(backend, name)(key, *args, **kwargs), [full_key])
 
     return write
@@ -82,11 +82,9 @@ class Migration(BaseCache):
         self._prefix = str(lower_case(params.get("OPTIONS", {})).get("prefix", "dcc:"))
 
         problem = f"the entry of CACHES that migrates from {self._alias!r} is invalid"
-        if _own_key_parts(self) != _own_key_parts(self._old):
-            raise SettingsError(f"{problem}: give both a subclass with the same `make_key`, `key_prefix` or `version`")
-        if _own_key_parts(self):
-            self._new.make_key = self.make_key  # type: ignore[method-assign]
-        elif _key_settings(self) != _key_settings(self._old):
+        if _makes_own_keys(self) and not _makes_own_keys(self._old):
+            raise SettingsError(f"{problem}: only its class makes its own keys. Add that code after the migration")
+        if not _makes_own_keys(self._old) and _key_settings(self) != _key_settings(self._old):
             raise SettingsError(f"{problem}: give it the KEY_PREFIX, VERSION and KEY_FUNCTION of that entry")
         if not self._new._shared.is_multiprocess:
             raise SettingsError(f"{problem}: its cache is private to each process. Set LOCATION to a server")
@@ -104,6 +102,10 @@ class Migration(BaseCache):
         from redis import RedisError
 
         self._errors = (CacheError, RedisError)
+        # Entries are copied under their full keys, so the old backend makes those of both caches.
+        self._new.make_key = self._old_store.make_key  # type: ignore[method-assign]
+        # `_sessions.py` reads this too.
+        self._ignores_exceptions = self._new._ignores_exceptions
 
     def __setattr__(self, name: str, value: Any) -> None:
         super().__setattr__(name, value)
@@ -181,17 +183,17 @@ class Migration(BaseCache):
         return await in_thread(self.incr, key, delta, version)
 
     def set_many(self, data: Mapping[str, Any], *args: Any, **kwargs: Any) -> Any:
-        keys = [self.make_key(key, _version_argument(1, args, kwargs)) for key in data]
+        keys = [self._new.make_key(key, _version_argument(1, args, kwargs)) for key in data]
         return self._write(lambda backend: backend.set_many(data, *args, **kwargs), keys)
 
     def delete_many(self, keys: Iterable[str], version: int | None = None) -> Any:
         keys = list(keys)
-        full_keys = [self.make_key(key, version) for key in keys]
+        full_keys = [self._new.make_key(key, version) for key in keys]
         return self._write(lambda backend: backend.delete_many(keys, version=version), full_keys)
 
     def incr_version(self, key: str, delta: int = 1, version: int | None = None) -> Any:
         old_version = self.version if version is None else version
-        keys = self.make_key(key, old_version), self.make_key(key, old_version + delta)
+        keys = self._new.make_key(key, old_version), self._new.make_key(key, old_version + delta)
         return self._write(lambda backend: backend.incr_version(key, delta, version), keys)
 
     def delete_pattern(self, *args: Any, **kwargs: Any) -> Any:
@@ -203,7 +205,7 @@ class Migration(BaseCache):
         try:
             self._old_store.clear()
         except self._errors:
-            if not self._new._ignores_exceptions:
+            if not self._ignores_exceptions:
                 raise
         self._new.clear()
 
@@ -211,8 +213,9 @@ class Migration(BaseCache):
         self._new.close(**kwargs)
 
     def _copy_all(self) -> int:
-        # Nothing is known about the keys of a KEY_FUNCTION.
-        pattern = f"{escape(self.key_prefix)}:*" if self.key_func is default_key_func else "*"
+        # Nothing is known about the keys that the site's code makes.
+        has_default_keys = self.key_func is default_key_func and not _makes_own_keys(self._old)
+        pattern = f"{escape(self.key_prefix)}:*" if has_default_keys else "*"
         new = NewStore(self._new._shared.cache())
 
         # The new cache may be in the same database. Its records cannot be decoded, but its leases read as numbers.
@@ -255,10 +258,10 @@ def _key_settings(backend: BaseCache) -> tuple[object, ...]:
     return backend.key_prefix, backend.version, backend.key_func
 
 
-def _own_key_parts(backend: BaseCache) -> list[str]:
-    """Return which parts of Django's keys the class of a backend replaces."""
+def _makes_own_keys(backend: BaseCache) -> bool:
+    """Return whether the class of a backend replaces a part of Django's keys."""
     names = ("make_key", "key_prefix", "version")
-    return [name for name in names if getattr(type(backend), name, None) is not getattr(BaseCache, name, None)]
+    return any(getattr(type(backend), name, None) is not getattr(BaseCache, name, None) for name in names)
 
 
 def _version_argument(position: int, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:

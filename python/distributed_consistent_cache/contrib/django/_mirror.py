@@ -49,6 +49,10 @@ class OldStore:
 
         self._redis = client.get_client(write=True)
 
+    def make_key(self, key: str, version: int | None = None) -> str:
+        """Return the full key that the backend uses. django-redis leaves that to its client."""
+        return str(getattr(self._backend, "client", self._backend).make_key(key, version=version))
+
     def read(self, key: str) -> Entry | None:
         """Return a key's entry, or None if it is absent or no cached value."""
         data, ttl_ms = self._redis.pipeline(transaction=False).get(key).pttl(key).execute()
