@@ -262,8 +262,9 @@ def test_get_or_set_computes_if_a_mocked_get_always_misses(style):
     assert call(style, cache, "get_or_set", "key", lambda: "computed") == "computed"
 
 
-def test_get_or_set_keeps_its_stampede_protection_under_sentry(entry):
-    cache = watched(backend(**entry), "get", "set", "get_many", "set_many")
+@pytest.mark.parametrize("more", [(), ("add",)], ids=["Sentry", "Datadog"])
+def test_get_or_set_keeps_its_stampede_protection_when_instrumented(entry, more):
+    cache = watched(backend(**entry), "get", "set", "get_many", "set_many", *more)
     runs = []
 
     def compute():
@@ -291,6 +292,59 @@ def test_result_depends_on_a_patched_get_or_set(entry, style, patched, was_cache
     assert cache.has_key("page")
     cache.delete("price")
     assert not cache.has_key("page")
+
+
+class Wrapping(Cache):
+    """Stores each value in a list, with half its timeout."""
+
+    def get(self, key, default=None, version=None):
+        return super().get(key, [default], version)[0]
+
+    def add(self, key, value, timeout=None, version=None):
+        return super().add(key, [value], timeout / 2, version)
+
+
+WITH_OWN_CODE = {
+    "patched add": lambda entry: watched(backend(**entry), "get", "add"),
+    "own add": lambda entry: backend(Wrapping, **entry),
+    "prefix property": lambda entry: backend(PrefixProperty, **entry),
+}
+
+
+@pytest.mark.parametrize("make", WITH_OWN_CODE.values(), ids=WITH_OWN_CODE)
+def test_result_of_get_or_set_is_invalidated_with_one_that_it_used(entry, style, make):
+    cache = make(entry)
+    assert call(style, cache, "get_or_set", "page", lambda: cache.get_or_set("price", lambda: 3, 60), 60) == 3
+    assert cache.get("page") == 3
+    cache.delete("price")
+    assert cache.get("page") is None
+
+
+@pytest.mark.parametrize("make", WITH_OWN_CODE.values(), ids=WITH_OWN_CODE)
+def test_computed_count_loses_to_a_delete_during_its_computation(entry, style, make):
+    cache = make(entry)
+
+    def count():
+        with ThreadPoolExecutor(1) as editor:
+            editor.submit(cache.delete, "count").result()
+        return 7
+
+    assert call(style, cache, "get_or_set", "count", count, 60) == 7
+    assert cache.get("count") is None
+
+
+def test_get_or_set_stores_the_value_and_timeout_of_an_overridden_add(entry, style):
+    cache = backend(Wrapping, **entry)
+    assert call(style, cache, "get_or_set", "key", lambda: "tea", 1000) == "tea"
+    assert Cache.get(cache, "key") == ["tea"]
+    assert 400 < cache.ttl("key") <= 500
+
+
+def test_get_or_set_stores_nothing_if_a_mocked_add_does_not(entry, style):
+    cache = backend(**entry)
+    cache.add = mock.Mock(return_value=False)
+    assert call(style, cache, "get_or_set", "key", lambda: "tea") == "tea"
+    assert (cache.add.call_count, cache.get("key")) == (1, None)
 
 
 @pytest.mark.parametrize("patched", ["get", "add", "get_or_set", "make_key"])
@@ -389,6 +443,10 @@ class OwnRedis(RedisCache):
         return super().make_key(f"{tenant()}:{key}", version)
 
 
+class PrefixRedis(RedisCache):
+    key_prefix = property(lambda self: self.site + tenant(), lambda self, site: setattr(self, "site", site))
+
+
 @pytest.fixture
 def migration():
     def open_migration(new, old):
@@ -403,9 +461,10 @@ def migration():
 
 
 @outside.needs("server")
-@pytest.mark.parametrize("way", ["make_key", "assigned prefix"])
+@pytest.mark.parametrize("way", ["make_key", "old make_key", "old prefix", "assigned prefix"])
 def test_migration_keeps_tenants_apart_before_and_after_its_switch(migration, become, way):
-    cache = migration(OwnMigration, OwnRedis) if way == "make_key" else migration(Migration, RedisCache)
+    old = {"assigned prefix": RedisCache, "old prefix": PrefixRedis}.get(way, OwnRedis)
+    cache = migration(OwnMigration if way == "make_key" else Migration, old)
     prefix = cache.key_prefix
     for is_switched in False, True:
         cache._old_store.set_switched(cache._prefix, is_switched=is_switched)
@@ -418,6 +477,6 @@ def test_migration_keeps_tenants_apart_before_and_after_its_switch(migration, be
 
 
 @outside.needs("server")
-def test_migration_is_refused_if_only_the_old_backend_overrides_make_key(migration):
-    with pytest.raises(ImproperlyConfigured, match="make_key"):
-        migration(Migration, OwnRedis)
+def test_migration_is_refused_if_it_would_bypass_its_own_make_key(migration):
+    with pytest.raises(ImproperlyConfigured, match="its own keys"):
+        migration(OwnMigration, RedisCache)

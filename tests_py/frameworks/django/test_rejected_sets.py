@@ -1,5 +1,6 @@
 """The caller of a rejected `set` can read its value back once, as django-cacheback does. No other caller can."""
 
+import asyncio
 import contextvars
 import uuid
 
@@ -59,6 +60,36 @@ def test_rejected_value_is_dropped(cache, clock, event):
     else:
         getattr(cache, event)(*["report"] * event.startswith("delete"))
     assert cache.get("report") is None
+
+
+@pytest.mark.parametrize("event", ["delete", "delete_many", "delete_pattern", "clear", "close", "get"])
+@pytest.mark.parametrize("reader", ["task", "creator"])
+def test_rejected_value_is_dropped_for_a_task_and_its_creator_alike(cache, event, reader):
+    assert not cache.set("report", "rows")
+    task = contextvars.copy_context()
+    args = {"delete_many": [["report"]], "clear": [], "close": []}.get(event, ["report"])
+    if reader == "task":
+        getattr(cache, event)(*args)
+        assert task.run(cache.get, "report") is None
+    else:
+        task.run(getattr(cache, event), *args)
+        assert cache.get("report") is None
+
+
+def test_has_key_leaves_a_rejected_value_to_the_next_read(cache):
+    assert not cache.set("report", "rows")
+    assert "report" in cache
+    assert asyncio.run(cache.ahas_key("report"))
+    assert (cache.get("report"), "report" in cache) == ("rows", False)
+
+
+def test_later_computation_does_not_get_a_rejected_value(cache):
+    assert not cache.set("report", "outdated")
+    assert cache.get_or_set("page", lambda: cache.get("report", "current")) == "current"
+
+
+def test_computation_reads_its_own_rejected_set_back(cache):
+    assert cache.get_or_set("page", lambda: (cache.set("report", "rows"), cache.get("report"))) == (False, "rows")
 
 
 def test_incr_does_not_store_a_rejected_value_that_is_no_counter(cache):

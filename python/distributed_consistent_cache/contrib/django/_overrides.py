@@ -9,11 +9,12 @@ Invariant: methods are checked at each call, because Sentry and mocks patch a ba
 
 from __future__ import annotations
 
-from types import MethodType
 from typing import TYPE_CHECKING, Any, Final
 
 from asgiref.sync import sync_to_async
 from django.core.cache.backends.base import BaseCache
+
+from ..._base.subclasses import is_method
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -25,12 +26,7 @@ STOCK_METHODS: Final[dict[str, object]] = {}
 class _Overrides(BaseCache):
     def _overrides(self, name: str) -> bool:
         """Return whether a subclass, or a patch of the class or of this object, has replaced a method."""
-        # A look at `self.__dict__` would make CPython load all attributes of this object more slowly.
-        method = getattr(self, name)
-        # A proxy, such as wrapt's, has the `__func__` of the method that it wraps.
-        return (
-            type(method) is not MethodType or method.__func__ is not STOCK_METHODS[name] or method.__self__ is not self
-        )
+        return not is_method(self, name, STOCK_METHODS[name])
 
 
 async def in_thread(method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

@@ -1,0 +1,43 @@
+"""Lets `get_or_set` store a computed result through a site's override of `add`, such as Datadog's.
+
+The override is called inside the computation. The backend's own `add` then hands its value to that computation, which
+stores it. A plain `add` would store no dependencies, so the result would outlive the results that it has used.
+"""
+
+from __future__ import annotations
+
+from contextvars import ContextVar
+from typing import Any, Final
+
+HANDOVER: Final[ContextVar[Handover | None]] = ContextVar("dcc_handover", default=None)
+
+
+class NothingHandedOverError(Exception):
+    """Ends a computation without a result, because the override has not passed its key on to `add`."""
+
+
+class Handover:
+    """The `with` block around the override. Afterwards, `value` and `ttl` are those that it has chosen."""
+
+    value: Any
+
+    def __init__(self, full_key: str, ttl: float) -> None:
+        self.full_key = full_key
+        self.ttl = ttl
+
+    def __enter__(self) -> None:
+        self._token = HANDOVER.set(self)
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        HANDOVER.reset(self._token)
+        if kind is None and not hasattr(self, "value"):
+            raise NothingHandedOverError
+
+    def take(self, full_key: str, value: Any, ttl: float) -> bool:
+        """Take the value of an `add`, if it is the one that the computation waits for. Returns whether it is."""
+        if full_key != self.full_key or hasattr(self, "value"):
+            return False
+
+        self.value = value
+        self.ttl = ttl
+        return True
