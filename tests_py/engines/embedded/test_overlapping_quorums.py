@@ -91,3 +91,54 @@ def test_value_that_was_written_after_the_loss_hits_although_a_replica_lacks_it(
     for key in keys:
         cache.node(cache.owners(key)[2]).put(key, 1)
     assert len(cache.get_many(keys)) == len(keys)
+
+
+@pytest.mark.parametrize("swap", ["put", "remove"])
+def test_swap_of_a_deleted_or_replaced_value_fails_and_changes_nothing(cache: Cache, swap: str) -> None:
+    copies = {key: cache.node(cache.owners(key)[2]).get(key) for key in KEYS}
+    outdated = {key: timestamp for key, (value, timestamp) in copies.items() if value == 7}
+    assert len(outdated) >= 20
+
+    for key, seen in outdated.items():
+        before = cache.get(key)
+        assert not (cache.compare_and_put(key, 9, seen) if swap == "put" else cache.compare_and_remove(key, seen))
+        assert cache.get(key) == before
+
+
+@pytest.mark.parametrize("call", ["replace", "pop"])
+def test_replace_and_pop_act_only_on_the_value_that_a_read_finds(cache: Cache, call: str) -> None:
+    for key in KEYS:
+        value, _ = cache.get(key)
+        if call == "replace":
+            assert cache.replace(key, 9) == (value == 8)
+        else:
+            assert cache.pop(key)[0] == value != 7
+
+
+def test_swap_fails_when_only_the_first_replica_has_missed_a_write() -> None:
+    with Cache(3, 3, write_quorum=1, read_quorum="all", gossip_interval=None) as cache:
+        cache.put("key", "old", 1, write_quorum="all")
+        cache.node(cache.owners("key")[1]).put("key", "new", 2)
+
+        assert not cache.compare_and_put("key", "from old", 1)
+        assert not cache.compare_and_remove("key", 1)
+        assert cache.get("key") == ("new", 2)
+        assert (cache.stats().puts_refused, cache.stats().removes_refused) == (1, 1)
+
+
+@pytest.mark.parametrize("swap", ["put", "remove"])
+def test_swap_fails_when_only_the_first_replica_has_evicted_a_newer_value(swap: str) -> None:
+    with Cache(3, 2, node_capacity=64 << 10, compression=None, gossip_interval=None) as cache:
+        cache.put("key", "old")
+        _, seen = cache.get("key")
+        cache.put("key", "new")
+        cache.sync()
+
+        first, second = cache.owners("key")
+        for key in map(str, range(3_000)):
+            if second not in cache.owners(key):
+                cache.put(key, PAGE)
+        assert cache.node(first).get("key") == (None, -1)
+
+        assert not (cache.compare_and_put("key", 9, seen) if swap == "put" else cache.compare_and_remove("key", seen))
+        assert cache.get_value("key") == "new"
