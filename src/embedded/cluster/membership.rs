@@ -355,10 +355,15 @@ impl<R: Runtime> Cluster<R> {
     pub(super) fn share_fullness(&self, view: &View) {
         let is_full = |member: Member| self.with_node(member.peer, |node| node.is_cache_full) == Ok(true);
         if view.members().any(is_full) {
-            for member in view.members() {
-                // A node that has crashed learns it when it recovers.
-                let _ = self.with_node(member.peer, |node| node.is_cache_full = true);
-            }
+            self.mark_full(view);
+        }
+    }
+
+    /// Tells every node that the cache is full.
+    pub(super) fn mark_full(&self, view: &View) {
+        for member in view.members() {
+            // A node that has crashed learns it when it recovers.
+            let _ = self.with_node(member.peer, |node| node.is_cache_full = true);
         }
     }
 

@@ -18,6 +18,9 @@ const MEDIAN_SAMPLE_LEN: usize = 256;
 /// How many of the oldest entries are searched for a fallback copy: some microseconds of work.
 const SPARE_SEARCH_MAX: usize = 1024;
 
+/// The snapshot of a full node leaves less than this part free when it is loaded: the space of ghosts and metadata.
+const NEARLY_FULL_DIVISOR: usize = 16;
+
 /// Where an item goes in the LRU list, and whether it may evict.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Admission {
@@ -63,6 +66,13 @@ impl Node {
         sample
             .get(sample.len() / 2)
             .map_or(UseTime::MIN, |&(last_use, _)| last_use)
+    }
+
+    /// Whether the node has next to no room left, in bytes or in entries, beyond one entry of `bytes`.
+    pub(crate) fn is_nearly_full(&self, bytes: usize) -> bool {
+        let entries_max = self.entries_max.get() as usize;
+        self.free_bytes() <= bytes + self.bytes_max / NEARLY_FULL_DIVISOR
+            || self.memory.count(State::Live) >= entries_max - entries_max / NEARLY_FULL_DIVISOR
     }
 
     /// Evicts an entry for a repaired item. A backfill brings it back if space returns. The eviction shows that the

@@ -142,3 +142,36 @@ def test_repeated_failures_lose_nothing_when_all_data_fits() -> None:
                 cache.recover_node(node)
             cache.sync()
             assert missing_copies(cache, keys) == 0
+
+
+def reload(cache: Cache, path: Path) -> Cache:
+    with cache:
+        cache.save(path)
+    return Cache.load(path, gossip_interval=None)
+
+
+@pytest.mark.parametrize("failing", list(itertools.permutations(range(3), 2)))
+def test_newest_entries_survive_two_failures_after_a_load_that_evicted_nothing(
+    failing: tuple[int, int], tmp_path: Path
+) -> None:
+    cache = make_cache(3, 2)
+    keys = overfill(cache)
+    # This leaves a little room on every node.
+    for key in [key for key in keys if key in cache][:20]:
+        cache.delete(key)
+
+    with reload(cache, tmp_path / "snapshot") as loaded:
+        assert loaded.stats().evictions == 0
+        for node in failing:
+            loaded.fail_node(node)
+            assert loaded.sync().converged
+        assert [key for key in keys[-100:] if key not in loaded] == []
+
+
+def test_failure_loses_nothing_after_a_load_when_all_data_fits(tmp_path: Path) -> None:
+    cache = make_cache(3, 2)
+    keys = fill_without_evicting(cache)
+    with reload(cache, tmp_path / "snapshot") as loaded:
+        loaded.fail_node(0)
+        loaded.sync()
+        assert len(loaded) == len(keys)
