@@ -12,5 +12,6 @@ mod node_operations;
 mod recency;
 mod replication;
 mod replication_faults;
+mod resize_quorums;
 mod unique_dots;
 mod write_times;
