@@ -39,8 +39,8 @@ pub(crate) struct BackfillRequest {
 pub(crate) struct Offer {
     pub(crate) items: Items,
     vector: VersionVector,
-    /// No entry was left out for lack of space.
-    is_complete: bool,
+    /// `Postponed` if an entry was left out for lack of space.
+    state: Backfill,
 }
 
 impl Node {
@@ -85,7 +85,7 @@ impl Node {
         let mut offer = vector.covers(&request.vector).then(|| Offer {
             items: Items::default(),
             vector: vector.clone(),
-            is_complete: true,
+            state: Backfill::Done,
         })?;
 
         let is_lacking =
@@ -100,7 +100,7 @@ impl Node {
             if bytes <= free_bytes && offer.items.try_push(item, self.memory.last_use(slot_id)).is_ok() {
                 free_bytes -= bytes;
             } else {
-                offer.is_complete = false;
+                offer.state = Backfill::Postponed;
             }
         }
         Some(offer)
@@ -115,7 +115,7 @@ impl Node {
         };
 
         let mut stored = 0;
-        let mut is_complete = offer.is_complete;
+        let mut state = offer.state;
         for (item, last_use) in offer.items.with_last_uses() {
             let slot_id = self.memory.find(&self.partitions[index].table, item.key);
             let is_lacking = slot_id.is_none_or(|slot_id| self.known(slot_id) == Known::Marker(item.version));
@@ -127,7 +127,7 @@ impl Node {
             let bytes = Payload::bytes_for(item.key.bytes().len() + LIFETIME_BYTES + item.content.value_bytes().len());
             let expires = item.version.lifetime.expires();
             if self.is_at_entry_limit() || !self.fits_below(self.bytes_for_entries(), index, bytes, expires) {
-                is_complete = false;
+                state = Backfill::Postponed;
                 continue;
             }
             self.install_or_leave_marker(index, item, item.content, Admission::FreeSpace(last_use));
@@ -138,14 +138,7 @@ impl Node {
         self.memory.merge_unsorted();
         self.account(index);
         self.enforce_capacity();
-        (
-            stored,
-            if is_complete {
-                Backfill::Done
-            } else {
-                Backfill::Postponed
-            },
-        )
+        (stored, state)
     }
 
     fn live_dots(&self, index: PartitionIndex) -> impl Iterator<Item = (SlotId, Dot)> + '_ {
