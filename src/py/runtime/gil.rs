@@ -105,24 +105,27 @@ impl Sum for Work {
 }
 
 thread_local! {
-    /// Whether a step has released the GIL for the value that this thread is decoding.
-    static HAS_RELEASED: Cell<bool> = const { Cell::new(false) };
+    /// How much longer the long steps of the value that this thread is decoding may keep the GIL.
+    static HOLD_NS_LEFT: Cell<u64> = const { Cell::new(0) };
 }
 
 /// Begins the decoding of a value whose steps may be long.
 pub(crate) fn begin_decoding() {
-    HAS_RELEASED.set(false);
+    HOLD_NS_LEFT.set(0);
 }
 
 /// Runs one step of decoding a value, such as decompressing it or copying one of its arrays. The first long step
-/// releases the GIL.
+/// releases the GIL. Further ones keep it, until they add up to a switch interval.
 #[inline]
 pub(crate) fn decoding_step<T: Send>(py: Python<'_>, work: Work, step: impl FnOnce() -> T + Send) -> T {
-    if work.is_long() && (!HAS_RELEASED.replace(true) || work.is_long_as_further_step()) {
-        py.without_gil(step)
-    } else {
-        step()
+    if work.is_long() {
+        let ns_left = HOLD_NS_LEFT.get().checked_sub(work.0);
+        HOLD_NS_LEFT.set(ns_left.unwrap_or(FURTHER_STEP_NS_MAX));
+        if ns_left.is_none() {
+            return py.without_gil(step);
+        }
     }
+    step()
 }
 
 /// Runs native work that may wait for nodes in this process.

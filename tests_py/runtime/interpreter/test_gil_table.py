@@ -268,6 +268,12 @@ def test_copy_that_outlasts_a_switch_interval_releases_the_gil_again() -> None:
         assert releases(partial(cache.get, "key")) == 2
 
 
+def test_many_short_copies_release_the_gil_once_per_switch_interval() -> None:
+    with Cache[Any](1, 1, "64MiB", gossip_interval=None, compression=None) as cache:
+        cache.put("key", [pickle.PickleBuffer(bytearray(1_000_000)) for _ in range(40)])
+        assert releases(partial(cache.get, "key")) == 3
+
+
 @pytest.mark.parametrize("name", with_rule(ON_NODES, "held, unless the batch is large"))
 def test_large_batch_releases_the_gil(name: str) -> None:
     with in_process() as cache:
