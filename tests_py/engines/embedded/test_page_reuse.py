@@ -77,6 +77,35 @@ print(resident() - before)
     assert closed < 4 * MIB
 
 
+def test_kept_pages_are_returned_when_small_values_replace_large_ones() -> None:
+    emptied, refilled = printed_by("""
+cache, large, small = new(20), samples(100_000, 100_000), samples(1_000, 1_000)
+before = resident()
+write(cache, large, 40 << 20)
+cache.remove_many(list(cache))
+print(resident() - before)
+write(cache, small, 2 << 20)
+print(resident() - before)
+""")
+    assert emptied > KEPT_BYTES_MAX - MIB
+    assert refilled < 6 * MIB
+
+
+@pytest.mark.slow
+def test_many_small_nodes_take_35_percent_more_and_the_kept_pages_when_sizes_shift() -> None:
+    [peak] = printed_by("""
+phases = [samples(size // 2, size) for size in (200, 3_000, 40_000, 200)]
+before, peak = resident(), 0
+cache = new(100)
+for values in phases:
+    for _ in range(20):
+        write(cache, values, 5 << 20)
+        peak = max(peak, resident() - before)
+print(peak)
+""")
+    assert 100 * MIB < peak < 1.35 * 100 * MIB + KEPT_BYTES_MAX
+
+
 @pytest.mark.parametrize("sizes", [(11_000, 11_000), (8_000, 16_000), (16_500, 16_500), (16_000, 200_000)], ids=str)
 def test_many_small_nodes_take_a_quarter_more_than_their_capacity_and_the_kept_pages(sizes: tuple[int, int]) -> None:
     [taken] = printed_by(f"""

@@ -32,6 +32,9 @@ const BLOCK_BYTES_MIN: usize = 32;
 const POOL_OVERHEAD_BYTES: usize = 16;
 /// How many blocks are tried in a list whose blocks may be too short.
 const PROBES_MAX: usize = 4;
+/// Whenever small values have filled this much fresh memory, four times as much of [`recycled`] is released. They evict
+/// large values as they grow, so releasing only as much would leave it full. Releasing all would end most reuse.
+const FRESH_STEP_BYTES: usize = 32 * 1024;
 
 // A header, from its lowest bit: three flags, the pool's index, the length in units and, if blocks move, the owner's
 // id.
@@ -146,12 +149,12 @@ impl<const MOVES: bool> Heap<MOVES> {
         self.bytes - (self.free_bytes - self.resident_bytes)
     }
 
-    /// The limit on free memory: an eighth of the used memory, plus one pool. Below that, values of varying sizes
-    /// would often land in released pages. A sixteenth in the other heaps, whose blocks are alike.
+    /// The limit on free memory: an eighth of the used memory, plus one pool. A sixteenth if blocks do not move,
+    /// because releasing their pages copies nothing.
     #[inline]
     fn free_bytes_max(&self) -> usize {
         let used_bytes = self.bytes - self.free_bytes;
-        let divisor = if MOVES || self.recycles { 8 } else { 16 };
+        let divisor = if MOVES { 8 } else { 16 };
         used_bytes / divisor + self.pool_bytes
     }
 
@@ -194,6 +197,10 @@ impl<const MOVES: bool> Heap<MOVES> {
         // Safety: `find` returns a free, listed block that is long enough.
         #[expect(unsafe_code, reason = "blocks are raw memory")]
         unsafe {
+            if MOVES && *block & PURGED != 0 && block.addr() % FRESH_STEP_BYTES < needed {
+                recycled::release(4 * FRESH_STEP_BYTES);
+            }
+
             self.unlink(block);
             let length = Self::length(block);
             let rest_bytes = length - needed;
@@ -488,6 +495,16 @@ mod tests {
         assert!(fixed.grow(1));
         assert!(fixed.allocate(usize::MAX).is_none());
         assert!(!fixed.grow(usize::MAX));
+    }
+
+    #[test]
+    fn long_block_gets_its_own_pool_only_while_indexes_are_plentiful() {
+        for (pools, is_own) in [(0, true), (pools::OWN_POOLS_MAX, false)] {
+            let mut heap = Heap::<false>::recycling(1 << 30);
+            heap.pools.resize_with(pools, || None);
+            assert!(heap.grow(300_000));
+            assert_eq!(heap.bytes < heap.pool_bytes, is_own);
+        }
     }
 
     #[test]

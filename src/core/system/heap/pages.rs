@@ -32,56 +32,19 @@ pub(super) fn mapped_bytes_min() -> usize {
     page_bytes().max(32 * 1024)
 }
 
-/// Allocates `bytes` bytes, or returns `None`.
-pub(super) fn map(bytes: usize) -> Option<*mut u8> {
-    if bytes >= mapped_bytes_min() {
-        map_pages(bytes)
-    } else {
-        allocate(bytes)
+/// Allocates `bytes` bytes, or returns `None`. On Unix, divisible memory is always a mapping, however small.
+#[cfg_attr(not(unix), expect(unused_variables, reason = "nothing is mapped there"))]
+pub(super) fn map(bytes: usize, is_divisible: bool) -> Option<*mut u8> {
+    #[cfg(unix)]
+    if is_divisible || bytes >= mapped_bytes_min() {
+        let protection = libc::PROT_READ | libc::PROT_WRITE;
+        let flags = libc::MAP_PRIVATE | libc::MAP_ANON;
+        // Safety: it requests fresh memory at any address.
+        #[expect(unsafe_code, reason = "raw memory management")]
+        let start = unsafe { libc::mmap(std::ptr::null_mut(), bytes, protection, flags, -1, 0) };
+        return (start != libc::MAP_FAILED).then_some(start.cast());
     }
-}
 
-/// Releases a whole allocation of `map`.
-///
-/// # Safety
-/// `map` returned `start` for this size, and the memory is no longer used.
-#[expect(unsafe_code, reason = "raw memory management")]
-pub(super) unsafe fn unmap(start: *mut u8, bytes: usize) {
-    // Safety: it came from the same source with this length, and is no longer used.
-    unsafe {
-        if bytes >= mapped_bytes_min() {
-            unmap_pages(start, bytes);
-        } else {
-            deallocate(start, bytes);
-        }
-    }
-}
-
-/// Maps fresh pages, however few, or returns `None`.
-#[cfg(unix)]
-pub(super) fn map_pages(bytes: usize) -> Option<*mut u8> {
-    let protection = libc::PROT_READ | libc::PROT_WRITE;
-    let flags = libc::MAP_PRIVATE | libc::MAP_ANON;
-    // Safety: it requests fresh memory at any address.
-    #[expect(unsafe_code, reason = "raw memory management")]
-    let start = unsafe { libc::mmap(std::ptr::null_mut(), bytes, protection, flags, -1, 0) };
-    (start != libc::MAP_FAILED).then_some(start.cast())
-}
-
-/// # Safety
-/// The pages came from `map_pages`, and are no longer used. Only on Unix may they be parts of several mappings.
-#[cfg(unix)]
-#[expect(unsafe_code, reason = "raw memory management")]
-pub(super) unsafe fn unmap_pages(start: *mut u8, bytes: usize) {
-    // Safety: guaranteed by the caller.
-    unsafe { libc::munmap(start.cast(), bytes) };
-}
-
-#[cfg(not(unix))]
-pub(super) use self::{allocate as map_pages, deallocate as unmap_pages};
-
-/// Allocates from the process allocator.
-pub(super) fn allocate(bytes: usize) -> Option<*mut u8> {
     let layout = Layout::from_size_align(bytes, 16).ok().filter(|_| bytes > 0)?;
     // Safety: the size is not zero.
     #[expect(unsafe_code, reason = "a fallible allocation")]
@@ -89,20 +52,35 @@ pub(super) fn allocate(bytes: usize) -> Option<*mut u8> {
     (!start.is_null()).then_some(start)
 }
 
+/// Releases memory of `map`.
+///
 /// # Safety
-/// `allocate` returned `start` for this size, and the memory is no longer used.
+/// `map` returned `start` for these arguments, and the memory is no longer used. On Unix, divisible memory may be any
+/// whole pages of such allocations.
 #[expect(unsafe_code, reason = "raw memory management")]
-pub(super) unsafe fn deallocate(start: *mut u8, bytes: usize) {
+#[cfg_attr(not(unix), expect(unused_variables, reason = "nothing is mapped there"))]
+pub(super) unsafe fn unmap(start: *mut u8, bytes: usize, is_divisible: bool) {
+    #[cfg(unix)]
+    if is_divisible || bytes >= mapped_bytes_min() {
+        // Safety: the pages are mapped, and no longer used.
+        unsafe {
+            libc::munmap(start.cast(), bytes);
+        }
+        return;
+    }
+
     if let Ok(layout) = Layout::from_size_align(bytes, 16) {
         // Safety: it was allocated with this layout, and is no longer used.
-        unsafe { dealloc(start, layout) };
+        unsafe {
+            dealloc(start, layout);
+        }
     }
 }
 
 /// Returns the whole pages within a range to the operating system. False if that fails or is not supported.
 ///
 /// # Safety
-/// The range lies in an allocation of `map` or `map_pages`, and its contents are not needed.
+/// The range lies in an allocation of `map`, and its contents are not needed.
 #[expect(unsafe_code, reason = "raw memory management")]
 pub(super) unsafe fn purge(start: *mut u8, bytes: usize) -> bool {
     #[cfg(unix)]

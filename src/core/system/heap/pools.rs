@@ -15,6 +15,8 @@ use super::{
 
 /// A shorter free block is not worth a system call.
 const PURGE_BYTES_MIN: usize = 16 * 1024;
+/// With more pools, no block gets a short pool of its own. A node of 64 GiB would run out of pool indexes.
+pub(super) const OWN_POOLS_MAX: usize = 1 << (POOL_BITS - 3);
 
 impl<const MOVES: bool> Heap<MOVES> {
     /// Adds a pool with room for at least `len` bytes. Returns false, and changes nothing, if there is no memory.
@@ -38,9 +40,7 @@ impl<const MOVES: bool> Heap<MOVES> {
         let start = if self.recycles {
             recycled::take(bytes)
         } else {
-            // If small values replace large ones, the pages of those must not stay beside the new pools.
-            recycled::release(bytes);
-            pages::map(bytes)
+            pages::map(bytes, false)
         };
         let Some(start) = start else { return false };
         let length = bytes - POOL_OVERHEAD_BYTES;
@@ -74,7 +74,8 @@ impl<const MOVES: bool> Heap<MOVES> {
     /// The size of a new pool for a block of this size. Room that is too short for another such block would be wasted:
     /// a pool of 32 KiB holds only two blocks of 11 KiB.
     fn next_pool_bytes(&self, block_bytes: usize) -> usize {
-        let blocks_bytes = if self.recycles && block_bytes > (self.pool_bytes / 4).max(4 * pages::page_bytes()) {
+        let is_long = block_bytes > (self.pool_bytes / 4).max(4 * pages::page_bytes());
+        let blocks_bytes = if self.recycles && is_long && self.pools.len() < OWN_POOLS_MAX {
             // In a pool of its own, all its pages can be reused when it is freed. Rounding adds less than a quarter.
             block_bytes
         } else if block_bytes > pages::PAGE_BYTES_MIN && self.bytes >= 4 * self.pool_bytes {
@@ -197,9 +198,12 @@ impl<const MOVES: bool> Heap<MOVES> {
     /// The pool is of this heap, and is never used again.
     #[expect(unsafe_code, reason = "the caller must know that it is unused")]
     pub(super) unsafe fn release_pages(&self, pool: &Pool) {
-        let unmap = if self.recycles { recycled::give } else { pages::unmap };
-        // Safety: `grow` took the pool from the same source, with this size.
-        unsafe { unmap(pool.start, pool.bytes) };
+        if self.recycles {
+            // Safety: `grow` took the pool from there, with this size.
+            return unsafe { recycled::give(pool.start, pool.bytes) };
+        }
+        // Safety: `grow` mapped the pool with this size.
+        unsafe { pages::unmap(pool.start, pool.bytes, false) };
     }
 
     fn purge_pool(&mut self, pool_index: usize) {

@@ -18,7 +18,8 @@ use crate::system::lock::{Mutex, OnlyThread, raw};
 
 /// Five full nodes of 1 MiB then need no fresh pages for values of any size. With 6 MiB, 2 % of their pages are fresh.
 const SPARE_BYTES: usize = 8 << 20;
-/// Many values of varying sizes leave gaps between them. With a heap's own free eighth, a tenth stays within a quarter.
+/// Many values of varying sizes leave gaps between them. Without this share, five nodes of 16 MiB need fresh pages for
+/// 18 % of their bytes instead of 4 %. With a heap's own free sixteenth, a tenth stays within a quarter.
 const USED_BYTES_PER_KEPT_BYTE: usize = 10;
 /// More ranges would only hold fragments that are too short to use.
 const RANGES_MAX: usize = 128;
@@ -90,9 +91,10 @@ impl FreeRanges {
     /// # Safety
     /// The ranges are mapped and unused.
     unsafe fn unmap_excess(&mut self, bytes_max: usize) {
+        let bytes_max = bytes_max - bytes_max % pages::page_bytes();
         while let Some(Range { start, bytes }) = self.take_excess(bytes_max) {
             // Safety: guaranteed by the caller.
-            unsafe { pages::unmap_pages(start as *mut u8, bytes) };
+            unsafe { pages::unmap(start as *mut u8, bytes, true) };
         }
     }
 }
@@ -101,9 +103,9 @@ impl FreeRanges {
 pub(super) fn take(bytes: usize) -> Option<*mut u8> {
     let reused = KEPT.try_lock().and_then(|mut kept| kept.take(bytes, bytes));
     let start = reused.map(|range| range.start as *mut u8);
-    let start = start.or_else(|| pages::map_pages(bytes)).or_else(|| {
+    let start = start.or_else(|| pages::map(bytes, true)).or_else(|| {
         release(usize::MAX);
-        pages::map_pages(bytes)
+        pages::map(bytes, true)
     })?;
 
     USED_BYTES.fetch_add(bytes, Ordering::Relaxed);
@@ -116,26 +118,24 @@ pub(super) fn take(bytes: usize) -> Option<*mut u8> {
 /// `take` returned `start` for this size, and the memory is no longer used.
 pub(super) unsafe fn give(start: *mut u8, bytes: usize) {
     let used_bytes = USED_BYTES.fetch_sub(bytes, Ordering::Relaxed) - bytes;
-    // Whole mebibytes are whole pages.
-    let bytes_max = SPARE_BYTES + ((used_bytes / USED_BYTES_PER_KEPT_BYTE) >> 20 << 20);
 
     // Only Unix can unmap a part of an allocation.
     let Some(mut kept) = KEPT.try_lock().filter(|_| cfg!(unix)) else {
         // Safety: guaranteed by the caller.
-        return unsafe { pages::unmap_pages(start, bytes) };
+        return unsafe { pages::unmap(start, bytes, true) };
     };
 
     let start = start as usize;
     kept.insert(Range { start, bytes });
     // Safety: every range was given here, and no part of it has been taken since.
-    unsafe { kept.unmap_excess(bytes_max) };
+    unsafe { kept.unmap_excess(SPARE_BYTES + used_bytes / USED_BYTES_PER_KEPT_BYTE) };
 }
 
 /// Returns up to this many kept bytes to the operating system, unless another thread has the lock.
+#[cold]
 pub(crate) fn release(bytes: usize) {
     if let Some(mut kept) = KEPT.try_lock() {
-        let page_bytes = pages::page_bytes();
-        let bytes_max = kept.bytes().saturating_sub(bytes) / page_bytes * page_bytes;
+        let bytes_max = kept.bytes().saturating_sub(bytes);
         // Safety: every range was given here, and no part of it has been taken since.
         unsafe { kept.unmap_excess(bytes_max) };
     }
