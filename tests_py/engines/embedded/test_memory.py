@@ -221,8 +221,8 @@ def test_a_process_takes_a_quarter_more_than_the_capacity_at_most(sizes, reads, 
     run = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=300, check=True)
     peak, used, closed = map(float, run.stdout.split())
     assert used > 50, "the nodes were not full"
-    # 8 MiB for threads and what they have in hand.
-    assert peak < 64 * 1.25 + 8
+    # 8 MiB of freed pages that are kept for reuse, and 8 MiB for threads and what they have in hand.
+    assert peak < 64 * 1.25 + 8 + 8
     assert closed < 16, "a closed cache keeps memory, though a variable names it"
 
 
