@@ -35,6 +35,18 @@ def test_bulk_load_with_a_write_majority_keeps_its_newest_rows_on_all_replicas(s
         assert [copies(cache, f"row:{number}") for number in range(3900, 4000)] == [3] * 100
 
 
+@pytest.mark.parametrize("nodes", [3, 5])
+def test_bulk_load_that_overflows_the_cache_keeps_its_namespaces(nodes: int) -> None:
+    keys = [f"row:{number}" for number in range(20_000)]
+    with Cache(nodes, 3, node_entries=4000) as cache:
+        rows = cache.namespace("shop").namespace("rows")
+        assert rows.put_many(dict.fromkeys(keys, VALUE), 1) == []
+        cache.sync()
+
+        assert len(rows.get_many(keys[-500:])) == 500
+        assert (cache.stats().hits, cache.stats().misses) == (500, 0)
+
+
 @each_shape
 def test_acknowledged_put_has_as_many_copies_as_its_quorum_while_a_node_is_unreachable(shape: Shape) -> None:
     with Cache(5, 3, "64KiB", write_quorum=3, gossip_interval=None) as cache:
