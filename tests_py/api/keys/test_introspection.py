@@ -70,7 +70,7 @@ def describe(function):
         inspect.signature(function),
         inspect.signature(function, eval_str=True),
         inspect.getfullargspec(function),
-        (inspect.isfunction(function), inspect.ismethod(function), inspect.iscoroutinefunction(function)),
+        (inspect.isroutine(function), inspect.ismethod(function), inspect.iscoroutinefunction(function)),
         (function.__name__, function.__qualname__, function.__defaults__, function.__code__.co_varnames),
         pydantic.TypeAdapter(function).json_schema(),
     )
@@ -134,3 +134,11 @@ def test_mock_of_a_memoized_function_has_its_methods(memoize, kind):
         double.cache_clear()
         double.cache_clear.assert_called_once_with()
         assert inspect.iscoroutinefunction(double.invalidate) == (kind == "async def")
+
+
+@pytest.mark.parametrize("kind", ["def", "async def"])
+def test_autospec_of_a_memoized_function_is_a_mock_of_its_kind(memoize, kind):
+    double = mock.create_autospec(define(memoize, kind, "int")["function"])
+
+    assert isinstance(double, mock.MagicMock if kind == "def" else mock.AsyncMock)
+    assert inspect.iscoroutinefunction(double) == (kind == "async def")
