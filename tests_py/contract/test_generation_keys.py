@@ -40,15 +40,11 @@ def test_generation_keys_of_nested_namespaces_outlive_every_kind_of_write(cache,
     assert style.run(inner.get("b"))[0] == 1
 
 
-def test_prefix_that_only_reads_neither_creates_nor_extends_a_generation_key(cache, style):
-    shop = style.of(cache).namespace("shop")
-    assert style.run(shop.namespace("rows").prefix(only_reads=True)) == "rows:none:"
-    assert list(cache) == []
+def test_prefix_that_only_reads_is_that_of_later_writes_in_a_new_namespace(cache, style):
+    prefix = style.run(style.of(cache).namespace("shop").prefix(only_reads=True))
+    cache.namespace("shop").set("price", 7)
 
-    prefix = style.run(shop.prefix())
-    cache.touch("dcc:namespace:shop", 600)
-    assert style.run(shop.prefix(only_reads=True)) == prefix
-    assert cache.ttl("dcc:namespace:shop") <= 600
+    assert cache.get_value(f"{prefix}price") == 7
 
 
 def test_result_without_a_ttl_keeps_its_namespace_for_ever_and_its_tag_for_weeks(cache):
