@@ -135,7 +135,19 @@ def level_of(rows):
     return pd.MultiIndex(levels=[labels, ["a"]], codes=[codes, [0] * len(rows)])
 
 
+def behind_null_structs(rows):
+    structs = pa.StructArray.from_arrays([pa.array(rows)], ["id"], mask=pa.array(mask_of(rows)))
+    return in_pandas(pa.ListArray.from_arrays([0, len(rows)], structs))
+
+
+def behind_null_lists(rows):
+    lists = pa.ListArray.from_arrays(list(range(len(rows) + 1)), pa.array(rows), mask=pa.array(mask_of(rows)))
+    return in_pandas(pa.ListArray.from_arrays([0, len(rows)], lists))
+
+
 INTEGER_HOLDERS = {
+    "arrow nulls behind null structs": behind_null_structs,
+    "arrow nulls behind null lists": behind_null_lists,
     "masked": lambda rows: np.ma.array(filled(rows), mask=mask_of(rows)),
     "records": lambda rows: np.rec.fromarrays([filled(rows), mask_of(rows)]),
     "nullable": lambda rows: pd.arrays.IntegerArray(filled(rows), np.array(mask_of(rows))),
@@ -173,6 +185,9 @@ def test_large_integers_beside_nulls_have_different_keys(key_for, holder):
         (lambda: in_pandas(pa.array([{"id": 1}, {"id": None}])), "e2981843"),
         (lambda: in_pandas(pa.array([["a", None]])), "d37adcda"),
         (lambda: in_pandas(pa.array(["a"], pa.string_view()).dictionary_encode()), "46eb95f3"),
+        (lambda: in_pandas(pa.array([{"price": 1.5}, {"price": None}])), "4947789e"),
+        (lambda: in_pandas(pa.array([[{"id": LARGE}, None]])), "c0e16370"),
+        (lambda: in_pandas(pa.array([[None, [0.5]]], pa.list_(pa.list_(pa.float64(), 1)))), "96f57624"),
         (lambda: level_of([1, None]), "742c39e7"),
         (lambda: pd.CategoricalIndex(["a", None]), "1eff3720"),
     ],
