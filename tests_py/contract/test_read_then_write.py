@@ -100,6 +100,26 @@ def test_get_and_touch_returns_the_value_that_a_subclass_has_touched():
         assert set(touched) == {"session"}
 
 
+def test_get_and_touch_without_a_race_calls_each_method_of_a_subclass_once(style):
+    calls = []
+
+    class Audited(Cache[Any]):
+        def get(self, *args, **kwargs):
+            calls.append("get")
+            return super().get(*args, **kwargs)
+
+        def touch(self, key, ttl):
+            calls.append("touch")
+            return super().touch(key, ttl)
+
+    with Audited(nodes=1) as cache:
+        cache.set("session", "first", 600)
+        calls.clear()
+
+        assert style.run(style.of(cache).get_and_touch("session", 3600))[0] == "first"
+        assert (calls, cache.stats().hits) == (["get", "touch"], 1)
+
+
 def test_setdefault_keeps_a_value_that_is_added_after_its_read_missed(cache):
     class Raced:
         add = cache.add
