@@ -100,7 +100,7 @@ def test_get_and_touch_returns_the_value_that_a_subclass_has_touched():
         assert set(touched) == {"session"}
 
 
-def test_get_and_touch_without_a_race_calls_each_method_of_a_subclass_once(style):
+def test_get_and_touch_without_a_race_calls_each_method_of_a_subclass_once():
     calls = []
 
     class Audited(Cache[Any]):
@@ -116,7 +116,7 @@ def test_get_and_touch_without_a_race_calls_each_method_of_a_subclass_once(style
         cache.set("session", "first", 600)
         calls.clear()
 
-        assert style.run(style.of(cache).get_and_touch("session", 3600))[0] == "first"
+        assert cache.get_and_touch("session", 3600)[0] == "first"
         assert (calls, cache.stats().hits) == (["get", "touch"], 1)
 
 

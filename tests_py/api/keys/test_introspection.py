@@ -133,7 +133,7 @@ def test_mock_of_a_memoized_function_has_its_methods(memoize, kind):
     for double in (mock.create_autospec(function), mock.Mock(spec=function)):
         double.cache_clear()
         double.cache_clear.assert_called_once_with()
-        assert inspect.iscoroutinefunction(double.invalidate) == (kind == "async def")
+        assert isinstance(double.invalidate, mock.AsyncMock) == (kind == "async def")
 
 
 @pytest.mark.parametrize("kind", ["def", "async def"])
