@@ -35,6 +35,21 @@ def test_bulk_load_with_a_write_majority_keeps_its_newest_rows_on_all_replicas(s
         assert [copies(cache, f"row:{number}") for number in range(3900, 4000)] == [3] * 100
 
 
+@each_shape
+@pytest.mark.parametrize("quorum", ["one", "majority"])
+def test_restore_into_full_lagging_nodes_keeps_its_newest_rows(shape: Shape, quorum: str, tmp_path) -> None:
+    with Cache(5, 3, "128KiB", write_quorum=quorum, gossip_interval=None) as cache:
+        for number in range(8000):
+            cache.put(f"row:{number}", VALUE, shape(number, 0))
+            if number == 3999:
+                cache.save(tmp_path / "snapshot")
+
+        cache.restore(tmp_path / "snapshot")
+
+        assert cache.sync().converged
+        assert [copies(cache, f"row:{number}") for number in range(3900, 4000)] == [3] * 100
+
+
 @pytest.mark.parametrize("nodes", [3, 5])
 def test_bulk_load_that_overflows_the_cache_keeps_its_namespaces(nodes: int) -> None:
     keys = [f"row:{number}" for number in range(20_000)]
