@@ -40,8 +40,8 @@ def export(cache):
     reader = InMemoryMetricReader()
     otel.instrument(cache, meter_provider=MeterProvider([reader], shutdown_on_exit=False))
     (scope,) = reader.get_metrics_data().resource_metrics[0].scope_metrics
-    (entries,) = (metric for metric in scope.metrics if metric.name == "cache.entry.count")
-    return entries.data.data_points[0].value
+    counts = {metric.name: metric.data.data_points[0].value for metric in scope.metrics}
+    return counts.get("cache.entry.count")
 
 
 def test_watching_reads_a_sample_and_counts_stay_exact(server_and_cache):
@@ -73,12 +73,19 @@ def test_count_is_exact_if_the_program_has_dropped_the_cache(server_and_cache):
     assert open_cache(server.url).stats().keys == KEYS
 
 
-@pytest.mark.skipif(sys.version_info >= (3, 14), reason="a temporary cache looks like a local variable")
 def test_temporary_cache_is_counted_at_once(server_and_cache):
     server, _ = server_and_cache
     # Not in the assertion, where pytest would keep the cache.
     stats = open_cache(server.url).stats()
     assert stats.keys == KEYS
+
+
+def test_cache_in_a_local_variable_is_not_counted_at_once(server_and_cache):
+    server, _ = server_and_cache
+    cache = open_cache(server.url)
+    before = calls(server, "scan")
+    cache.stats()
+    assert calls(server, "scan") - before <= 2
 
 
 def test_neither_stats_nor_instruments_keep_a_large_cache_alive(server_and_cache):
@@ -141,13 +148,14 @@ def test_cache_that_has_just_grown_large_is_not_counted(start_server, connect):
 
 
 @pytest.mark.slow
-def test_export_does_not_scan_a_huge_server_for_a_small_cache(start_server, connect):
+def test_export_neither_scans_a_huge_server_nor_calls_a_small_cache_empty(start_server, connect):
     server = start_server()
     add_other_keys(server, 1_000_001)
     cache = connect(server.url)
+    cache.set("row", 1)
 
     before = calls(server, "scan")
-    export(cache)
+    assert export(cache) != 0
     assert calls(server, "scan") - before < 50
 
 
