@@ -34,6 +34,8 @@ _FORK_SECONDS: Final = 1.0
 # Held while the log thread runs handlers. A child that is forked then would inherit their locks, such as stderr's.
 _log_lock: Any
 _log_calls: HubCalls
+# `logging` refers to handlers weakly.
+_exit_handlers: Final[list[logging.Handler]] = []
 
 
 def start_thread(name: str, target: Callable[..., object], *args: Any) -> None:
@@ -104,6 +106,17 @@ def start_log_thread(has_records: Callable[[], bool], flush: Callable[[], None])
     except RuntimeError:
         # From Python 3.12 on, no thread starts once the exit has begun.
         run()
+
+
+def flush_at_log_shutdown(flush_queue: Callable[[], None]) -> None:
+    """Log the records that later exit functions queue, as by dropping a cache. No log thread starts for them."""
+
+    # `logging.shutdown` flushes the newest handler first, while the others are still open.
+    class ExitHandler(logging.NullHandler):
+        def flush(self) -> None:
+            flush_queue()
+
+    _exit_handlers.append(ExitHandler())
 
 
 def log_on_this_hub() -> None:

@@ -33,7 +33,9 @@ const QUEUE_MAX: usize = 256;
 const CALLER_HEAD_START: Duration = Duration::from_millis(10);
 
 static QUEUE: Mutex<VecDeque<BackgroundRecord>> = Mutex::new(VecDeque::new());
-/// Whether the log thread runs, is being started, or must never start. While it is set, callers look for queued records.
+/// Whether the queue has records. Written under its lock.
+static HAS_RECORDS: AtomicBool = AtomicBool::new(false);
+/// Whether the log thread runs, is being started, or must never start.
 static HAS_LOG_THREAD: AtomicBool = AtomicBool::new(false);
 /// Exceptions that signal handlers raised during logging.
 static RAISED: Mutex<Vec<PyErr>> = Mutex::new(Vec::new());
@@ -226,6 +228,7 @@ fn enqueue(queued: BackgroundRecord) {
     }
 
     queue.push_back(queued);
+    HAS_RECORDS.store(true, Ordering::Relaxed);
     drop(queue);
 
     if !HAS_LOG_THREAD.swap(true, Ordering::SeqCst) && signals::spawn("cache-log", start_log_thread).is_err() {
@@ -270,7 +273,7 @@ fn keep_log_thread() -> bool {
 /// Logs the queued records on a caller's thread, so that a call's records are in the log when it returns.
 #[inline]
 pub(crate) fn flush_after_wait() {
-    if HAS_LOG_THREAD.load(Ordering::Relaxed) && !own_threads::is_own() {
+    if HAS_RECORDS.load(Ordering::Relaxed) && !own_threads::is_own() {
         flush_queue();
     }
 }
@@ -284,7 +287,11 @@ pub(crate) fn flush_queue() {
 
     run_handlers(|py| {
         // Do not hold the lock while Python code runs.
-        let queued = std::mem::take(&mut *QUEUE.lock());
+        let queued = {
+            let mut queue = QUEUE.lock();
+            HAS_RECORDS.store(false, Ordering::Relaxed);
+            std::mem::take(&mut *queue)
+        };
         for error in queued.iter().filter_map(|record| record.log(py).err()) {
             handle_exception(py, error);
         }

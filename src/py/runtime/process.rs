@@ -15,6 +15,7 @@ use pyo3::types::PyDict;
 use pyo3::{ffi, prelude::*};
 
 use super::native::{WithoutGil, imported_modules};
+use super::package::PackageModule;
 use super::unwinding::Run;
 use super::{interpreter, logging, requests};
 use crate::admin::events::Listeners;
@@ -171,7 +172,7 @@ pub(crate) fn deliver_pending(py: Python<'_>) {
 /// have finished logging. Caches stay open, because exit functions
 /// registered earlier run later.
 #[pyfunction]
-fn at_exit(py: Python<'_>) {
+fn at_exit(py: Python<'_>) -> PyResult<()> {
     deliver_pending(py);
     interpreter::begin_shutdown();
     let caches = live_caches();
@@ -196,6 +197,9 @@ fn at_exit(py: Python<'_>) {
     });
 
     logging::flush_queue();
+    let threads = PackageModule::Threads.get(py)?;
+    threads.run_method("flush_at_log_shutdown", (wrap_pyfunction!(logging::flush_queue, py)?,))?;
+    Ok(())
 }
 
 /// The part of a cache outside its Python object: its background work, and the state that survives a fork.

@@ -86,6 +86,45 @@ def test_record_that_a_call_causes_is_logged_when_the_call_returns(run, start_se
     assert run(program, library) == "1\n"
 
 
+def test_call_logs_a_queued_record_if_no_thread_can_start(run, monkeypatch):
+    # No machine has room for such a stack.
+    monkeypatch.setenv("RUST_MIN_STACK", str(2**60))
+    program = """
+        cache, records = Cache(3, 3, "16KiB", gossip_interval=None), []
+        on_record("dropped all its entries", records.append)
+        cache.fail_node(2, lose_memory=False)
+        for _ in range(400):
+            cache.put_many((f"k{number}", b"value") for number in range(36))
+            cache.sync()
+            cache.fail_node(1)
+            cache.recover_node(1)
+        print(bool(records))
+    """
+    assert run(program) == "True\n"
+
+
+@pytest.mark.fault
+def test_cache_that_a_late_exit_function_drops_logs_its_lost_invalidations(run_program, start_server):
+    server = start_server()
+    program = f"""
+        import atexit, logging, os, signal, sys
+        logging.basicConfig(stream=sys.stdout)
+
+        # It runs after the package's own exit function.
+        @atexit.register
+        def clean_up():
+            cache = Cache.connect({server.url!r}, timeout=0.3)
+            os.kill({server.process.pid}, signal.SIGSTOP)
+            try:
+                cache.remove("price")
+            except CacheError:
+                pass
+
+        from distributed_consistent_cache import Cache, CacheError
+    """
+    assert "did not acknowledge" in run_program(textwrap.dedent(program))
+
+
 def test_log_thread_ends_after_its_records(run, start_server):
     server = start_server()
     program = f"""
@@ -189,6 +228,29 @@ def test_handler_may_change_the_nodes_when_one_has_outgrown_its_capacity(run):
         wait_until(lambda: joined)
     """
     assert run(program, seconds=30) == ""
+
+
+def test_handler_does_not_wait_for_a_computation_that_needs_its_lock(run):
+    program = """
+        cache, started, handling = Cache(), threading.Event(), threading.Event()
+
+        def load_level():
+            started.set()
+            handling.wait()
+            logging.warning("the level is loaded")
+            return "high"
+
+        def alert(_):
+            handling.set()
+            print(cache.get_or_compute("level", load_level, ttl=60))
+
+        on_record("the disk is full", alert)
+        on_record("is slow or hangs", print)
+        threading.Thread(target=lambda: cache.get_or_compute("level", load_level, ttl=60)).start()
+        started.wait()
+        logging.warning("the disk is full")
+    """
+    assert run(program) == "high\n"
 
 
 def test_error_for_pickling_a_cache_names_the_shared_alternative():
