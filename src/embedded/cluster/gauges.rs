@@ -5,7 +5,7 @@
 //!                        otherwise: scan or sample the keys ->  keys, replicas, unseen writes
 //! ```
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use super::Cluster;
@@ -40,6 +40,7 @@ struct ReplicaState {
     /// The node has pulled the writes that it missed.
     is_synced: bool,
     vector: VersionVector,
+    has_losses: bool,
     /// The library's own keys have no fingerprint. They count only as unseen writes.
     entries: Vec<(Option<KeyFingerprint>, Known, Dot)>,
 }
@@ -241,6 +242,7 @@ impl<R: Runtime> Cluster<R> {
                     owns,
                     is_synced,
                     vector: vector.clone(),
+                    has_losses: node.lost_watermark(id).is_some(),
                     entries: Vec::new(),
                 };
                 node.keys(id, |key, known, dot| {
@@ -282,6 +284,12 @@ impl<R: Runtime> Cluster<R> {
         let lag_on = |replica: &ReplicaState| self.lag_on(replica.peer, id, usize::MAX, is_unseen);
 
         newest.remove(&None);
+        if replicas.iter().any(|replica| replica.has_losses) {
+            // A read misses a value that a lost marker may have replaced, so its key does not count.
+            let readable: HashSet<_> = self.live_keys(id).iter().map(KeyFingerprint::of).collect();
+            newest.retain(|key, _| key.is_some_and(|key| readable.contains(&key)));
+        }
+
         let live = newest.values().filter(|(known, _)| known.is_live());
         Gauges {
             keys: live.clone().count() as u64,

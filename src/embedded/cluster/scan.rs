@@ -255,7 +255,7 @@ impl<R: Runtime> Cluster<R> {
     }
 
     /// The live keys of a partition: those that a get would find, except the library's own.
-    fn live_keys(&self, id: PartitionId) -> Keys {
+    pub(super) fn live_keys(&self, id: PartitionId) -> Keys {
         self.live_keys_where(id, |key| !is_internal(key))
     }
 
