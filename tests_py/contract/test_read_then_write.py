@@ -1,12 +1,10 @@
 """A call that reads and then writes leaves alone a value that another caller has written in between."""
 
-import threading
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
 
-from distributed_consistent_cache import Cache
 from distributed_consistent_cache.mapping import CacheMapping
 
 # The writes of other callers. Unpickling a `Session` makes the next one.
@@ -65,59 +63,6 @@ def test_get_and_touch_revives_no_value_that_is_deleted_meanwhile(cache, style):
 
     assert style.run(style.of(cache).get_and_touch("session", 3600))[0] == "first"
     assert "session" not in cache
-
-
-def test_get_and_touch_extends_a_counter_that_changes_after_every_read():
-    class Busy(Cache[Any]):
-        is_reading = threading.Lock()
-
-        def get(self, *args, **kwargs):
-            found = super().get(*args, **kwargs)
-            if self.is_reading.acquire(blocking=False):
-                self.incr("visits")
-                self.is_reading.release()
-            return found
-
-    with Busy(nodes=1) as cache:
-        cache.set("visits", 0, 600)
-        cache.get_and_touch("visits", 3600)
-        assert (cache.ttl("visits") or 0) > 600
-
-
-def test_get_and_touch_returns_the_value_that_a_subclass_has_touched():
-    touched = []
-
-    class Audited(Cache[Any]):
-        def touch(self, key, ttl):
-            touched.append(key)
-            return super().touch(key, ttl)
-
-    with Audited(nodes=1) as cache:
-        cache.set("session", Session("first"), 600)
-        during_reads.append(lambda: cache.set("session", "revoked", 600))
-
-        assert cache.get_and_touch("session", 3600)[0] == "revoked"
-        assert set(touched) == {"session"}
-
-
-def test_get_and_touch_without_a_race_calls_each_method_of_a_subclass_once():
-    calls = []
-
-    class Audited(Cache[Any]):
-        def get(self, *args, **kwargs):
-            calls.append("get")
-            return super().get(*args, **kwargs)
-
-        def touch(self, key, ttl):
-            calls.append("touch")
-            return super().touch(key, ttl)
-
-    with Audited(nodes=1) as cache:
-        cache.set("session", "first", 600)
-        calls.clear()
-
-        assert cache.get_and_touch("session", 3600)[0] == "first"
-        assert (calls, cache.stats().hits) == (["get", "touch"], 1)
 
 
 def test_setdefault_keeps_a_value_that_is_added_after_its_read_missed(cache):

@@ -74,8 +74,9 @@ def test_miss_guards_a_set_through_the_other_alias(two_aliases):
     with ThreadPoolExecutor() as pool:
         pool.submit(contextvars.Context().run, first.delete, "price").result()
 
-    second.set("price", "stale")
-    assert second.get("price") is None
+    assert second.set("price", "stale") is False
+    # The caller would read its own value back once, so another request reads.
+    assert contextvars.Context().run(second.get, "price") is None
 
 
 def test_cachelib_and_requests_cache_share_their_cache(start_server):
