@@ -6,10 +6,10 @@ use std::cell::Cell;
 
 use pyo3::exceptions::PyRecursionError;
 use pyo3::prelude::*;
-use pyo3::types::PyDict;
 
 use super::logging;
 use super::once::{Once, intern};
+use super::package::imported_modules;
 use dcc_core::system::stripes::FREE_THREADED;
 use dcc_core::system::{short_call, stack};
 
@@ -61,15 +61,6 @@ fn may_leave_own_stack(py: Python<'_>) -> bool {
     // A switch between greenlets copies a range of the thread's own stack.
     let has_greenlets = imported_modules(py).and_then(|modules| modules.contains(intern!(py, "greenlet")));
     !checks_bounds && matches!(has_greenlets, Ok(false))
-}
-
-/// `sys.modules`.
-#[inline]
-pub(crate) fn imported_modules(py: Python<'_>) -> PyResult<&Bound<'_, PyDict>> {
-    static MODULES: Once<Py<PyDict>> = Once::new();
-    let modules =
-        MODULES.get_or_try_init(|| PyResult::Ok(py.import("sys")?.getattr("modules")?.cast_into()?.unbind()))?;
-    Ok(modules.bind(py))
 }
 
 /// Raises RecursionError if the stack has no room to compute a missing value.

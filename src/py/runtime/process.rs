@@ -14,8 +14,8 @@ use pyo3::exceptions::PyImportError;
 use pyo3::types::PyDict;
 use pyo3::{ffi, prelude::*};
 
-use super::native::{WithoutGil, imported_modules};
-use super::package::PackageModule;
+use super::native::WithoutGil;
+use super::package::{PackageModule, imported_modules};
 use super::unwinding::Run;
 use super::{interpreter, logging, requests};
 use crate::admin::events::Listeners;

@@ -12,8 +12,9 @@ use super::report::ScenarioReport;
 use super::scenario::{
     SECONDS_MAX, SIGNAL_CHECK_INTERVAL, invalid_step, microseconds, parse_rows, parse_ttl, parse_until, permille,
 };
-use super::seeds::{self, Violation, seconds, without_logging};
+use super::seeds::{self, Violation, seconds};
 use crate::arguments::convert;
+use crate::runtime::logging::without_logging;
 
 use crate::errors::raise;
 use crate::runtime::native::WithoutGil;

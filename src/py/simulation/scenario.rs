@@ -9,10 +9,11 @@ use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyString, PyTuple};
 
 use super::report::ScenarioReport;
-use super::seeds::{self, NODES_MAX, Violation, seconds, without_logging};
+use super::seeds::{self, NODES_MAX, Violation, seconds};
 use crate::arguments::convert;
 use crate::arguments::repr::shown;
 use crate::errors::raise;
+use crate::runtime::logging::without_logging;
 use crate::runtime::native::WithoutGil;
 use crate::runtime::unwinding::Run;
 use dcc_core::model::config::{Config, Quorum, check_node_bytes};

@@ -1,7 +1,6 @@
 //! Runs the seeded simulators. Each seed runs on its own thread without the GIL, and the results are added up in seed
 //! order. The calling thread checks signals and reports progress meanwhile.
 
-use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
@@ -10,6 +9,7 @@ use std::sync::atomic::AtomicBool;
 use pyo3::prelude::*;
 
 use crate::arguments::convert;
+use crate::runtime::logging::without_logging;
 use crate::runtime::unwinding::Run;
 use dcc_core::system::workers;
 use dcc_simulation::servers::{Workload, deployment, fleet};
@@ -211,24 +211,6 @@ pub(crate) fn shrink(
 
     let line = |(at_us, fault): &(u64, dcc_simulation::Fault)| format!("{:.6} s: {fault}", *at_us as f64 / 1e6);
     Ok(shrunken.map(|(trial, _)| trial.faults.iter().map(line).collect()))
-}
-
-thread_local! {
-    /// Whether this thread is running a simulation.
-    static IS_SIMULATING: Cell<bool> = const { Cell::new(false) };
-}
-
-/// Whether this thread is running a simulation.
-pub(crate) fn is_simulating() -> bool {
-    IS_SIMULATING.get()
-}
-
-/// Runs a simulation with logging muted. It must not panic.
-pub(crate) fn without_logging<T>(run: impl FnOnce() -> T) -> T {
-    IS_SIMULATING.set(true);
-    let result = run();
-    IS_SIMULATING.set(false);
-    result
 }
 
 /// A seed: an `int` from 0 to 2**63-1.
