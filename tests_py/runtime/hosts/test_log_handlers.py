@@ -289,9 +289,12 @@ def test_program_that_logs_through_a_queue_survives_100_restarts(run, library):
         server = servers.Server()
         caches = [open_cache(server.url, prefix=f"part{number}:") for number in range(6)]
         for restart in range(1, 101):
-            downs, ups = Count.downs, Count.ups
+            downs = Count.downs
             server.kill()
             log_until("downs", downs + 1)
+
+            # Until now, slower caches could report the previous restart.
+            ups = Count.ups
             server.start()
             log_until("ups", ups + 1)
         print(restart)
