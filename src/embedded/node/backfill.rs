@@ -118,9 +118,17 @@ impl Node {
         let mut state = offer.state;
         for (item, last_use) in offer.items.with_last_uses() {
             let slot_id = self.memory.find(&self.partitions[index].table, item.key);
-            let is_lacking = slot_id.is_none_or(|slot_id| self.known(slot_id) == Known::Marker(item.version));
+            // The version here can be older: a former replica may have offered its outdated value first.
+            let is_outdated = slot_id.is_some_and(|slot_id| self.memory.version(slot_id) < item.version);
+            let is_lacking =
+                is_outdated || slot_id.is_none_or(|slot_id| self.known(slot_id) == Known::Marker(item.version));
             if !is_lacking || !item.content.is_live() || item.version.lifetime.is_expired(self.now_ms()) {
                 continue;
+            }
+
+            // If the newer of two versions does not fit, an audit delivers it (rule 12).
+            if is_outdated || self.partitions[index].may_be_old(item.version.timestamp) {
+                self.schedule_full_audit(index);
             }
 
             // Check first: an install that does not fit would drop the key's ghost, and other markers.
