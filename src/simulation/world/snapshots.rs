@@ -193,6 +193,7 @@ impl World<'_> {
                 && self.oracle.must_survive(key, before)
                 && saved[key] < Some(before)
                 && (saved[key].is_some() || !self.oracle.was_removed(key, before..after))
+                && (saved[key].is_some() || !self.is_behind_lost_marker(key, after))
             {
                 let saved = saved[key];
                 self.oracle.fail("I21", || {
@@ -200,6 +201,28 @@ impl World<'_> {
                 });
             }
         }
+    }
+
+    /// Whether a live node lacks this value, and has lost a marker that may have replaced it. A save must leave such a
+    /// value out, or a restore could bring back a removed key (rule 11).
+    fn is_behind_lost_marker(&self, key: KeyIndex, version: Version) -> bool {
+        let Ok(key) = Key::new(&self.oracle.keys()[key]) else {
+            return false;
+        };
+        let view = self.cluster.view();
+        let partition = key.hash().partition(view.partitions());
+
+        let mut is_behind = false;
+        for node in view.live().iter().map(|node| view.peer(node)) {
+            let _ = self.cluster.runtime().visit(node, Wait::Blocking, &mut |node| {
+                let mut has_value = false;
+                node.keys(partition, |stored, known, _| {
+                    has_value |= stored == key.bytes() && known == Known::Live(version);
+                });
+                is_behind |= !has_value && node.lost_watermark(partition) >= Some(version.timestamp);
+            });
+        }
+        is_behind
     }
 
     /// Loads a snapshot into a new cache, which must hold only saved records, and all of them if there is room.
