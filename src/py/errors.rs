@@ -32,8 +32,8 @@ use crate::engine::Engine;
 use crate::runtime::exit_hooks;
 use crate::runtime::native::WithoutGil;
 use crate::runtime::unwinding::Run;
-use dcc_core::model::error::{Error, IS_REPLACED};
-use dcc_core::model::escape::{Escaped, EscapedInFull};
+use dcc_model::error::{Error, IS_REPLACED};
+use dcc_model::escape::{Escaped, EscapedInFull};
 use dcc_remote::engine::Servers;
 
 /// The module that users see.

@@ -6,10 +6,10 @@ use pyo3::prelude::*;
 use crate::engine::Engine;
 use crate::errors::is_serialization;
 use crate::runtime::uncounted;
-use dcc_core::model::internal_key::is_internal;
-use dcc_core::model::key::Key;
-use dcc_core::model::tokens;
 use dcc_core::telemetry::counters::Miss;
+use dcc_model::internal_key::is_internal;
+use dcc_model::key::Key;
+use dcc_model::tokens;
 use dcc_remote::client::counting::HitSource;
 
 const LOG_TARGET: &str = "distributed_consistent_cache";

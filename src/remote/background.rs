@@ -15,10 +15,10 @@ use super::protocol::monitoring::Monitoring;
 use super::protocol::transport::Transport;
 use super::reports::events::ServerEvents;
 use super::reports::status::log_advice;
-use dcc_core::model::ids::NodeId;
 use dcc_core::system::block_on::{block_on, block_on_while};
 use dcc_core::system::channel::{Receiver, RecvTimeoutError, channel};
 use dcc_core::system::signals::spawn;
+use dcc_model::ids::NodeId;
 
 const LOG_TARGET: &str = "distributed_consistent_cache::remote::background";
 

@@ -22,9 +22,6 @@ pub use super::reports::status::ServerStatus;
 use super::selection::SelectedBackend;
 use super::tracking::Trackers;
 use crate::near::Near;
-use dcc_core::model::dictionary::Dictionary;
-use dcc_core::model::error::Error;
-use dcc_core::model::ids::NodeId;
 use dcc_core::observe::gauge_cache::GaugeCache;
 use dcc_core::observe::services::Services;
 use dcc_core::store::{ShouldContinue, WarnOnce, throttled};
@@ -32,6 +29,9 @@ use dcc_core::system::block_on::{block_on, block_on_while};
 use dcc_core::system::lock::{Mutex, OnlyThread, RawLock, raw, reset_dataless};
 use dcc_core::telemetry::events::Events;
 use dcc_core::telemetry::profile::Profile;
+use dcc_model::dictionary::Dictionary;
+use dcc_model::error::Error;
+use dcc_model::ids::NodeId;
 use dcc_resp::wire::Target;
 
 /// A cache on Valkey or Redis servers. Any number of threads may share it.

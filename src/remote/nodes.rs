@@ -8,16 +8,16 @@ use super::engine::Servers;
 use super::protocol::member::{RebalanceRole, State};
 use super::protocol::request::{Request, Response};
 use super::protocol::transport::{ServerBatch, Transport};
-use dcc_core::model::error::Error;
-use dcc_core::model::ids::NodeId;
-use dcc_core::model::key::Key;
-use dcc_core::model::known::{Known, Read};
-use dcc_core::model::value::Value;
 use dcc_core::store::{Found, ShouldContinue, Visit, throttled};
 use dcc_core::system::block_on::{block_on, block_on_while};
 use dcc_core::telemetry::events::EventKind;
 use dcc_core::telemetry::stats::SyncReport;
 use dcc_core::values::borrowed::BorrowedValue;
+use dcc_model::error::Error;
+use dcc_model::ids::NodeId;
+use dcc_model::key::Key;
+use dcc_model::known::{Known, Read};
+use dcc_model::value::Value;
 
 impl Servers {
     /// The reachable servers that own a key, in read order.

@@ -30,14 +30,14 @@ use super::protocol::transport::{ServerBatch, Transport};
 use super::recovery::journal::RepeatReason;
 use super::reports::status::ServerStatus;
 use super::transport::RespTransport;
-use dcc_core::model::config::Quorum;
-use dcc_core::model::error::Error;
-use dcc_core::model::ids::{NodeId, PartitionId};
-use dcc_core::model::key::Key;
-use dcc_core::model::lifetime::Lifetime;
-use dcc_core::model::node_set::NodeSet;
-use dcc_core::model::write::Write;
 use dcc_core::system::lock::RawLock;
+use dcc_model::config::Quorum;
+use dcc_model::error::Error;
+use dcc_model::ids::{NodeId, PartitionId};
+use dcc_model::key::Key;
+use dcc_model::lifetime::Lifetime;
+use dcc_model::node_set::NodeSet;
+use dcc_model::write::Write;
 use dcc_resp::wire::ConnectionError;
 
 /// The backend of every cache on servers, real or simulated.

@@ -6,7 +6,7 @@ use super::backend::Backend;
 use super::backend::fresh::Requests;
 use super::engine::Servers;
 use super::transport::Availability;
-use dcc_core::model::key::Key;
+use dcc_model::key::Key;
 
 impl Servers {
     /// From now on, a write that cannot be repeated waits for its reply through a stall, on a connection of its own.

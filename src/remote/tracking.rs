@@ -30,13 +30,13 @@ use super::protocol::transport::Transport;
 use super::transport::barriers::{Barriers, Registration};
 use super::transport::{RespTransport, run_of};
 use crate::near::{Near, Scope};
-use dcc_core::model::atomic::UpdateIf;
-use dcc_core::model::hybrid_clock::steady_now_us;
-use dcc_core::model::key::Key;
 use dcc_core::system::deferred_logs::defer_logs;
 use dcc_core::system::lock::{Mutex, RawLock, raw};
 use dcc_core::system::signals::spawn;
 use dcc_core::system::warn_once::warn_once;
+use dcc_model::atomic::UpdateIf;
+use dcc_model::hybrid_clock::steady_now_us;
+use dcc_model::key::Key;
 use dcc_resp::codec::{Commands, List, Reply};
 use dcc_resp::wire::{ConnectionError, ErrorEffect, Server, ServerError, ServerInfo};
 

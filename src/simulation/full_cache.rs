@@ -6,17 +6,17 @@
 use std::collections::HashSet;
 
 use super::oracle::Violation;
-use dcc_core::model::config::Config;
-use dcc_core::model::error::Error;
-use dcc_core::model::ids::NodeId;
-use dcc_core::model::key::Key;
-use dcc_core::model::value::Value;
-use dcc_core::model::version::Timestamp;
-use dcc_core::model::write::Write;
 use dcc_embedded::cluster::Cluster;
 use dcc_embedded::runtime::embedded::Embedded;
 use dcc_embedded::runtime::simulated::Rng;
 use dcc_embedded::runtime::{Runtime, Wait};
+use dcc_model::config::Config;
+use dcc_model::error::Error;
+use dcc_model::ids::NodeId;
+use dcc_model::key::Key;
+use dcc_model::value::Value;
+use dcc_model::version::Timestamp;
+use dcc_model::write::Write;
 
 const NODE_BYTES: u64 = 128 << 10;
 const VALUE_BYTES_MAX: usize = 200;

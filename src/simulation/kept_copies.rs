@@ -7,20 +7,20 @@ use std::collections::HashSet;
 
 use super::oracle::Violation;
 use super::world::TempDir;
-use dcc_core::model::config::{Config, Quorum};
-use dcc_core::model::error::Error;
-use dcc_core::model::ids::NodeId;
-use dcc_core::model::key::Key;
-use dcc_core::model::known::Known;
-use dcc_core::model::value::Value;
-use dcc_core::model::version::Timestamp;
-use dcc_core::model::write::Write;
 use dcc_embedded::cluster::Cluster;
 use dcc_embedded::cluster::view::State;
-use dcc_embedded::node::entry_bytes;
 use dcc_embedded::runtime::embedded::Embedded;
 use dcc_embedded::runtime::simulated::Rng;
 use dcc_embedded::runtime::{Runtime, Wait};
+use dcc_model::config::{Config, Quorum};
+use dcc_model::error::Error;
+use dcc_model::ids::NodeId;
+use dcc_model::key::Key;
+use dcc_model::known::Known;
+use dcc_model::value::Value;
+use dcc_model::version::Timestamp;
+use dcc_model::write::Write;
+use dcc_node::storage::entry_bytes;
 
 const NODE_BYTES: u64 = 96 << 10;
 

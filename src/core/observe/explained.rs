@@ -4,12 +4,12 @@
 #[cfg(feature = "monitor")]
 use serde::Serialize;
 
-use crate::model::ids::{NodeId, PartitionId};
-use crate::model::key::Key;
-use crate::model::version::Timestamp;
 use crate::store::Found;
 use crate::store::clears::{ClearRejections, may_be_late};
 use crate::telemetry::counters::Miss;
+use dcc_model::ids::{NodeId, PartitionId};
+use dcc_model::key::Key;
+use dcc_model::version::Timestamp;
 
 /// The reason for the miss of a value whose tag or other dependency was invalidated.
 pub const INVALIDATED: &str = "invalidated";

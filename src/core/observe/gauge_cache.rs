@@ -5,9 +5,9 @@
 
 use std::time::{Duration, Instant};
 
-use crate::model::error::Error;
 use crate::system::lock::{Mutex, OnlyThread, RawLock, raw, reset_dataless};
 use crate::telemetry::stats::Gauges;
+use dcc_model::error::Error;
 
 /// The shortest time between two computations.
 const INTERVAL_MIN: Duration = Duration::from_secs(1);

@@ -14,11 +14,11 @@ use std::time::Duration;
 #[cfg(feature = "monitor")]
 use serde::Serialize;
 
-use crate::model::error::Error;
-use crate::model::ids::NodeId;
-use crate::model::key::Key;
 use crate::store::{ShouldContinue, Store};
 use crate::telemetry::stats::{Gauges, Statistics};
+use dcc_model::error::Error;
+use dcc_model::ids::NodeId;
+use dcc_model::key::Key;
 use explained::Explanation;
 use gauge_cache::GaugeCache;
 use services::{Service, Services};

@@ -8,10 +8,10 @@
 use xxhash_rust::xxh3::Xxh3;
 
 use super::{SnapshotError, Totals, read_u32, read_u64, record};
-use crate::model::dictionary::{DICTIONARY_BYTES_MAX, Dictionary};
-use crate::model::value::Value;
-use crate::model::version::Version;
-use crate::model::write::Write;
+use dcc_model::dictionary::{DICTIONARY_BYTES_MAX, Dictionary};
+use dcc_model::value::Value;
+use dcc_model::version::Version;
+use dcc_model::write::Write;
 
 /// The size of a block's header.
 pub const HEAD_BYTES: usize = 24;

@@ -26,8 +26,8 @@ use std::num::NonZeroU32;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::model::config::{Compression, Config, Quorum};
-use crate::model::error::{Error, Need};
+use dcc_model::config::{Compression, Config, Quorum};
+use dcc_model::error::{Error, Need};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The magic bytes. No text starts with them, and a transfer that converts line ends or strips bit 8 corrupts them.

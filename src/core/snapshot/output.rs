@@ -12,9 +12,9 @@ use super::block::SealedBlock;
 use super::file::AtomicFile;
 use super::writer::Writer;
 use super::{Header, SnapshotError};
-use crate::model::error::Error;
-use crate::model::escape::Escaped;
 use crate::telemetry::stats::SaveReport;
+use dcc_model::error::Error;
+use dcc_model::escape::Escaped;
 
 const LOG_TARGET: &str = "distributed_consistent_cache::snapshot::output";
 

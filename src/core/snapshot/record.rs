@@ -9,11 +9,11 @@
 //!   key, value   as a node stores them
 //! ```
 
-use crate::model::key::{KEY_BYTES_MAX, Key};
-use crate::model::lifetime::Lifetime;
-use crate::model::value::{Form, VALUE_BYTES_MAX, Value};
-use crate::model::version::{Kind, Timestamp, Version};
-use crate::model::write::Write;
+use dcc_model::key::{KEY_BYTES_MAX, Key};
+use dcc_model::lifetime::Lifetime;
+use dcc_model::value::{Form, VALUE_BYTES_MAX, Value};
+use dcc_model::version::{Kind, Timestamp, Version};
+use dcc_model::write::Write;
 
 /// A value that is stored as it was given.
 const RAW: u8 = 0;

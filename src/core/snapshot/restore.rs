@@ -20,14 +20,14 @@ use super::block::{Block, StoredBlock};
 use super::reader::Reader;
 use super::verify::{Verifier, read_batch};
 use super::{Info, SnapshotError};
-use crate::model::dictionary::Dictionary;
-use crate::model::error::Error;
-use crate::model::escape::Quoted;
-use crate::model::generation_key::is_generation_key;
-use crate::model::version::Timestamp;
-use crate::model::write::Write;
 use crate::system::workers;
 use crate::telemetry::stats::RestoreReport;
+use dcc_model::dictionary::Dictionary;
+use dcc_model::error::Error;
+use dcc_model::escape::Quoted;
+use dcc_model::generation_key::is_generation_key;
+use dcc_model::version::Timestamp;
+use dcc_model::write::Write;
 
 const LOG_TARGET: &str = "distributed_consistent_cache::snapshot::restore";
 

@@ -13,8 +13,8 @@ use super::block::{BLOCK_BYTES, StoredBlock};
 use super::file::Source;
 use super::reader::{Next, Reader};
 use super::{Info, SnapshotError, Totals};
-use crate::model::error::Error;
 use crate::system::workers;
+use dcc_model::error::Error;
 
 /// The blocks read in one step and decompressed on all cores: a few milliseconds of work.
 const BLOCKS_PER_STEP: usize = 16;

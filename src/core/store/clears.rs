@@ -6,11 +6,11 @@
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 
-use crate::model::escape::Quoted;
-use crate::model::hash;
-use crate::model::hybrid_clock::{LATE_MAX_US, is_past_clock_timestamp};
-use crate::model::key::Key;
-use crate::model::version::Timestamp;
+use dcc_model::escape::Quoted;
+use dcc_model::hash;
+use dcc_model::hybrid_clock::{LATE_MAX_US, is_past_clock_timestamp};
+use dcc_model::key::Key;
+use dcc_model::version::Timestamp;
 
 const LOG_TARGET: &str = "distributed_consistent_cache::store::clears";
 

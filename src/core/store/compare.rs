@@ -1,9 +1,9 @@
 //! The timestamps of compare-and-swap, on every engine.
 
-use crate::model::hybrid_clock::is_clock_timestamp;
-use crate::model::key::Key;
-use crate::model::version::Timestamp;
-use crate::model::write::{Condition, Write};
+use dcc_model::hybrid_clock::is_clock_timestamp;
+use dcc_model::key::Key;
+use dcc_model::version::Timestamp;
+use dcc_model::write::{Condition, Write};
 
 /// Chooses the timestamp of a conditional put: the clock's, or the user's version plus one. Either is above the
 /// expected one. The flag says whether it is the clock's.

@@ -1,12 +1,12 @@
 //! The parts of a fill, the storing of a computed value, that are the same on every engine.
 
-use crate::model::error::Error;
-use crate::model::key::Key;
-use crate::model::lifetime::{Lifetime, RemainingTtl};
-use crate::model::value::{Form, Value};
-use crate::model::version::Timestamp;
-use crate::model::write::Write;
 use crate::values::{Packed, ValueCodec};
+use dcc_model::error::Error;
+use dcc_model::key::Key;
+use dcc_model::lifetime::{Lifetime, RemainingTtl};
+use dcc_model::value::{Form, Value};
+use dcc_model::version::Timestamp;
+use dcc_model::write::Write;
 
 /// What a caller learns when a fill begins.
 #[derive(Clone, Copy, Debug)]

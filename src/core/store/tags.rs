@@ -1,11 +1,11 @@
 //! The check of a value's stamps, one generation key after another. Reads from servers check them in one batch instead.
 
-use crate::model::generation_key::Dependency;
-use crate::model::key::Key;
-use crate::model::value::Value;
-use crate::model::version::Timestamp;
-use crate::model::write::{Condition, Write};
 use crate::values::{layout, tags};
+use dcc_model::generation_key::Dependency;
+use dcc_model::key::Key;
+use dcc_model::value::Value;
+use dcc_model::version::Timestamp;
+use dcc_model::write::{Condition, Write};
 
 /// The remove for a value whose tag was invalidated. It is a copy of that invalidation, and so cancels no fill.
 pub fn stale_value_removal(key: Key<'_>, seen: Timestamp) -> Write<'_> {

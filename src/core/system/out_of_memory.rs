@@ -18,9 +18,9 @@ use std::cell::UnsafeCell;
 use std::ptr::NonNull;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use crate::model::error::{Error, Need};
 use crate::system::heap::{Heap, recycled};
 use crate::system::mapped::{self, System};
+use dcc_model::error::{Error, Need};
 
 /// The size of the reserve. It takes address space, but no memory until it is used.
 const RESERVE_BYTES: usize = 16 << 20;

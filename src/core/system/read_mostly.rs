@@ -19,10 +19,10 @@ use std::time::Instant;
 
 use hashbrown::HashTable;
 
-use crate::model::atomic::UpdateIf;
-use crate::model::hash::KeyHash;
 use crate::system::lock::{Mutex, MutexGuard, RawLock, raw};
 use crate::system::stripes::{self, FREE_THREADED, Striped};
+use dcc_model::atomic::UpdateIf;
+use dcc_model::hash::KeyHash;
 
 /// The bit of the state that means shared mode. Each lower bit is a stripe that has read in this period of it.
 const SHARED: u64 = 1 << 63;

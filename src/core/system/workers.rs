@@ -17,10 +17,10 @@ use std::time::Duration;
 use arc_swap::ArcSwapOption;
 use rayon::{ThreadPool, ThreadPoolBuilder};
 
-use crate::model::atomic::UpdateIf;
 use crate::system::channel::{RecvTimeoutError, channel};
 use crate::system::fork;
 use crate::system::signals::block_signals;
+use dcc_model::atomic::UpdateIf;
 
 /// How often a caller that waits for the workers is asked whether to continue.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

@@ -7,8 +7,8 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
-use crate::model::ids::NodeId;
 use crate::system::lock::{Condvar, Mutex, OnlyThread, RawLock, raw};
+use dcc_model::ids::NodeId;
 
 /// The capacity of the queue.
 const QUEUED_MAX: usize = 1024;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::model::version::Timestamp;
+use dcc_model::version::Timestamp;
 
 /// A cache with up to so many keys is small: its statistics are counted at once, and not estimated.
 pub const COUNTED_KEYS_MAX: u64 = 10_000;

@@ -25,9 +25,9 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use crate::system::lock::{Mutex, RawLock, raw};
 use crate::system::stripes::{STRIPES, Striped, stripe};
 
-use crate::model::hash::KeyHash;
 use crate::telemetry::counters::ON;
 use crate::telemetry::number_map::NumberMap;
+use dcc_model::hash::KeyHash;
 
 /// One use in this many is watched. The first rate is high, for a quick first estimate.
 const WARM_UP_INTERVAL: u32 = 16;
@@ -131,7 +131,7 @@ impl ReuseSampler {
         }
 
         // A random gap, so that no periodic workload falls in step with the sampling.
-        let next = 1 + crate::model::hash::point(&[key.0, tracker.now]) % (2 * tracker.interval() - 1);
+        let next = 1 + dcc_model::hash::point(&[key.0, tracker.now]) % (2 * tracker.interval() - 1);
         tracker.countdowns[stripe] = next as u32;
         countdown.store(next as u32, Ordering::Relaxed);
     }

@@ -3,12 +3,12 @@
 
 use std::fmt;
 
-use crate::model::config::Compression;
-use crate::model::ids::NodeId;
 use crate::telemetry::counters::declared::{Miss, each_counter};
 pub use crate::telemetry::gauges::Gauges;
 use crate::telemetry::near::{NearReport, ScopeReport};
 use crate::telemetry::servers::{FleetReport, ServerReport};
+use dcc_model::config::Compression;
+use dcc_model::ids::NodeId;
 
 /// The categories of memory use.
 pub const MEMORY_KINDS: [&str; 5] = ["values", "keys", "overhead", "markers", "clocks"];

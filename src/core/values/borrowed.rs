@@ -4,11 +4,11 @@
 //!                               later:   a reference to a large value, copied after the lock is released
 //! ```
 
-use crate::model::known::Read;
-use crate::model::value::{Form, Value};
-use crate::model::version::Version;
 use crate::system::shared::SharedBytes;
 use crate::values::layout::tags_of;
+use dcc_model::known::Read;
+use dcc_model::value::{Form, Value};
+use dcc_model::version::Version;
 
 /// A value borrowed from a locked node.
 #[derive(Clone)]

@@ -13,9 +13,9 @@
 use super::ValueCodec;
 use super::layout::{COUNTER, COUNTER_START, SIGNED};
 use super::sign::SignedFields;
-use crate::model::key::Key;
-use crate::model::value::Form;
-use crate::model::version::{DIGEST_BITS, Version};
+use dcc_model::key::Key;
+use dcc_model::value::Form;
+use dcc_model::version::{DIGEST_BITS, Version};
 
 /// The last opcode of a pickle.
 const STOP: u8 = b'.';

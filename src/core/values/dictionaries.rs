@@ -15,10 +15,10 @@ use arc_swap::ArcSwap;
 use zstd::zstd_safe::{CDict, DDict};
 
 use super::codec::{Contexts, LEVEL};
-use crate::model::config::{Compression, Config};
-use crate::model::dictionary::{DICTIONARY_BYTES_MAX, Dictionary, DictionaryId, DictionaryRegistry};
 use crate::system::lock::{Mutex, OnlyThread, RawLock, raw, reset_dataless};
 use crate::telemetry::stats::DictionaryState;
+use dcc_model::config::{Compression, Config};
+use dcc_model::dictionary::{DICTIONARY_BYTES_MAX, Dictionary, DictionaryId, DictionaryRegistry};
 
 /// A dictionary takes a 64th of a node, within these bounds. A smaller one captures too little, and a larger one gains
 /// little (the ratio is 2.8 with 16 KiB, and 2.9 with 32 KiB).

@@ -8,8 +8,8 @@
 //! ```
 //! Invariant: parsing guarantees only that all parts are present, and that the codec can produce the declared size.
 
-use crate::model::dictionary::DictionaryId;
-use crate::model::value::{Form, VALUE_BYTES_MAX, Value};
+use dcc_model::dictionary::DictionaryId;
+use dcc_model::value::{Form, VALUE_BYTES_MAX, Value};
 
 /// 128 bits: a forger who tries 2^40 values has one chance in 2^88.
 pub const SIGNATURE_BYTES: usize = 16;

@@ -10,10 +10,10 @@
 //! Invariant: a value with a bad signature is not processed further. The first key signs and all keys verify, which
 //! allows key rotation. A replay of a signed value is not detected.
 
-use crate::model::config::SigningKey;
-use crate::model::version::{Kind, Timestamp, Version};
 use crate::system::stack;
 use crate::values::layout::{COUNTER, SIGNATURE_BYTES, SIGNED};
+use dcc_model::config::SigningKey;
+use dcc_model::version::{Kind, Timestamp, Version};
 
 /// The domain separator, which distinguishes these keys from others derived from the same secret.
 const CONTEXT: &str = "distributed-consistent-cache 2026-11 signatures of values";

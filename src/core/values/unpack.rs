@@ -13,13 +13,13 @@ use super::codec::Contexts;
 use super::dictionaries::PreparedDictionary;
 use super::sign::SignedFields;
 use super::{NOT_SIGNED, ValueCodec, codec};
-use crate::model::dictionary::DictionaryRegistry;
-use crate::model::error::{Error, Need};
-use crate::model::escape::Quoted;
-use crate::model::key::Key;
-use crate::model::value::{Form, Value};
-use crate::model::version::Version;
 use crate::values::layout::{CORRUPT, COUNTER, Codec, Parts};
+use dcc_model::dictionary::DictionaryRegistry;
+use dcc_model::error::{Error, Need};
+use dcc_model::escape::Quoted;
+use dcc_model::key::Key;
+use dcc_model::value::{Form, Value};
+use dcc_model::version::Version;
 
 /// A declared size is trusted up to this many bytes, or up to `TRUSTED_RATIO_MAX` the compressed size. For a larger
 /// one, a prefix is decompressed first.

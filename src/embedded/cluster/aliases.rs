@@ -5,10 +5,10 @@ use std::time::Duration;
 use super::Cluster;
 use super::generation_keys::GenerationKeys;
 use crate::runtime::Runtime;
-use dcc_core::model::error::Error;
-use dcc_core::model::hash::KeyHash;
-use dcc_core::model::key::Key;
-use dcc_core::model::version::Timestamp;
+use dcc_model::error::Error;
+use dcc_model::hash::KeyHash;
+use dcc_model::key::Key;
+use dcc_model::version::Timestamp;
 
 impl<R: Runtime> Cluster<R> {
     #[doc(hidden)]

@@ -21,15 +21,15 @@
 //! Invariant: each step is self-contained. If a message is lost or a node fails, the exchange ends with nothing half
 //! done, and the next round starts over.
 
-use crate::gossip::Comparison;
-use crate::protocol::anti_entropy::{
+use crate::runtime::SendError;
+use dcc_core::telemetry::stats::SyncReport;
+use dcc_model::ids::PartitionId;
+use dcc_node::gossip::Comparison;
+use dcc_node::protocol::anti_entropy::{
     AuditResult, Delta, Listing, OutdatedKeys, PartitionSummary, PullStart, VectorDigest,
 };
-use crate::protocol::version_vector::VersionVector;
-use crate::protocol::{Peer, Reply, Request};
-use crate::runtime::SendError;
-use dcc_core::model::ids::PartitionId;
-use dcc_core::telemetry::stats::SyncReport;
+use dcc_node::protocol::version_vector::VersionVector;
+use dcc_node::protocol::{Peer, Reply, Request};
 use std::borrow::Cow;
 
 /// The approximate size of one chunk of a pull. It bounds how long a node is locked to copy the items.

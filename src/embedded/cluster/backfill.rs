@@ -3,12 +3,12 @@
 
 use super::Cluster;
 use super::view::View;
-use crate::node::Backfill;
-use crate::protocol::Peer;
 use crate::runtime::{ReadError, Runtime};
-use dcc_core::model::ids::{NodeId, PartitionId};
 use dcc_core::store::ShouldContinue;
 use dcc_core::telemetry::stats::SyncReport;
+use dcc_model::ids::{NodeId, PartitionId};
+use dcc_node::protocol::Peer;
+use dcc_node::storage::Backfill;
 
 impl<R: Runtime> Cluster<R> {
     /// Runs the backfills of [`Cluster::sync`] alone, for the simulator. Returns how many entries were stored.

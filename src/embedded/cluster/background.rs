@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use super::Cluster;
 use crate::runtime::Runtime;
-use dcc_core::model::ids::NodeId;
 use dcc_core::system::channel::{RecvTimeoutError, Sender, channel};
 use dcc_core::system::out_of_memory;
 use dcc_core::system::signals::{join, spawn};
+use dcc_model::ids::NodeId;
 
 const LOG_TARGET: &str = "distributed_consistent_cache::embedded::cluster::background";
 
@@ -99,7 +99,7 @@ impl<R: Runtime> Cluster<R> {
     }
 
     /// Closes the cache, and waits for its services and for background work in progress. Gossip stops, and every later
-    /// call fails with [`Error::Closed`](dcc_core::model::error::Error::Closed).
+    /// call fails with [`Error::Closed`](dcc_model::error::Error::Closed).
     pub fn close(&self) {
         for thread in self.signal_shutdown() {
             join(thread);

@@ -13,12 +13,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::Cluster;
 use super::view::{State, View};
-use crate::protocol::{Reply, Request};
 use crate::runtime::{Runtime, Wait};
-use dcc_core::model::atomic::UpdateIf;
-use dcc_core::model::dictionary::{Dictionary, DictionaryId, DictionaryRegistry};
-use dcc_core::model::ids::NodeId;
 use dcc_core::values::layout;
+use dcc_model::atomic::UpdateIf;
+use dcc_model::dictionary::{Dictionary, DictionaryId, DictionaryRegistry};
+use dcc_model::ids::NodeId;
+use dcc_node::protocol::{Reply, Request};
 
 impl<R: Runtime> Cluster<R> {
     /// The dictionaries that values may need.

@@ -10,20 +10,20 @@
 use std::sync::atomic::Ordering;
 
 use super::Cluster;
-use crate::protocol::{Peer, Request};
 use crate::runtime::{Runtime, Wait};
-use dcc_core::model::error::Error;
-use dcc_core::model::generation_key;
-use dcc_core::model::key::Key;
-use dcc_core::model::known::Known;
-use dcc_core::model::lifetime::{Lifetime, RemainingTtl, Ttl};
-use dcc_core::model::value::Value;
-use dcc_core::model::version::{Timestamp, Version};
-use dcc_core::model::write::Write;
 use dcc_core::values::ValueCodec;
 use dcc_core::values::borrowed::BorrowedValue;
 use dcc_core::values::layout::tags_of;
 use dcc_core::values::tags;
+use dcc_model::error::Error;
+use dcc_model::generation_key;
+use dcc_model::key::Key;
+use dcc_model::known::Known;
+use dcc_model::lifetime::{Lifetime, RemainingTtl, Ttl};
+use dcc_model::value::Value;
+use dcc_model::version::{Timestamp, Version};
+use dcc_model::write::Write;
+use dcc_node::protocol::{Peer, Request};
 
 /// How often `touch` retries when it keeps losing to newer writes.
 const TOUCH_ATTEMPTS_MAX: u32 = 40;

@@ -16,19 +16,19 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use super::scan::rate_limited;
 use super::view::{Member, State, View};
 use super::{Cluster, ViewGuard};
-use crate::node::Backfill;
-use crate::protocol::recency::UseTime;
-use crate::protocol::{Peer, Request};
 use crate::runtime::Runtime;
-use dcc_core::model::atomic::UpdateIf;
-use dcc_core::model::config::check_node_bytes;
-use dcc_core::model::error::{Error, Need};
-use dcc_core::model::ids::{NODES_MAX, NodeId, PartitionId};
-use dcc_core::model::node_set::NodeSet;
 use dcc_core::store::ShouldContinue;
 use dcc_core::system::out_of_memory;
 use dcc_core::telemetry::events::EventKind;
 use dcc_core::telemetry::stats::SyncReport;
+use dcc_model::atomic::UpdateIf;
+use dcc_model::config::check_node_bytes;
+use dcc_model::error::{Error, Need};
+use dcc_model::ids::{NODES_MAX, NodeId, PartitionId};
+use dcc_model::node_set::NodeSet;
+use dcc_node::protocol::recency::UseTime;
+use dcc_node::protocol::{Peer, Request};
+use dcc_node::storage::Backfill;
 
 const LOG_TARGET: &str = "distributed_consistent_cache::embedded::cluster::membership";
 

@@ -3,12 +3,12 @@
 
 use super::Cluster;
 use super::view::{Member, State};
-use crate::node::partition_bytes;
-use crate::protocol::Peer;
 use crate::runtime::{Runtime, Wait};
-use dcc_core::model::ids::PartitionId;
 use dcc_core::system::deferred_logs::defer_logs;
 use dcc_core::telemetry::events::EventKind;
+use dcc_model::ids::PartitionId;
+use dcc_node::protocol::Peer;
+use dcc_node::storage::partition_bytes;
 
 const LOG_TARGET: &str = "distributed_consistent_cache::embedded::cluster::membership";
 

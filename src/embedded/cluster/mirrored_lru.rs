@@ -13,12 +13,12 @@ use std::sync::atomic::Ordering;
 use super::Cluster;
 use super::view::View;
 use super::writing::Progress;
-use crate::protocol::recency::{ReadHorizon, Touch, UseTime};
-use crate::protocol::{Reply, Request};
 use crate::runtime::{ReadError, Runtime, SendError, Wait};
-use dcc_core::model::ids::{NodeId, PartitionId};
-use dcc_core::model::write::Write;
 use dcc_core::system::short_call;
+use dcc_model::ids::{NodeId, PartitionId};
+use dcc_model::write::Write;
+use dcc_node::protocol::recency::{ReadHorizon, Touch, UseTime};
+use dcc_node::protocol::{Reply, Request};
 
 /// The most touches that a call delivers with the GIL, to all nodes together: about a millisecond of work.
 const SHORT_DELIVERIES_MAX: usize = 4096;

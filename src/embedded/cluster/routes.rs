@@ -10,10 +10,10 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use super::view::View;
-use crate::protocol::Peer;
-use crate::protocol::version_vector::Incarnation;
-use dcc_core::model::ids::{NODES_MAX, NodeId, PartitionId};
-use dcc_core::model::node_set::NodeSet;
+use dcc_model::ids::{NODES_MAX, NodeId, PartitionId};
+use dcc_model::node_set::NodeSet;
+use dcc_node::protocol::Peer;
+use dcc_node::protocol::version_vector::Incarnation;
 
 /// No owner.
 const NO_OWNER: u64 = 0;

@@ -19,17 +19,17 @@ use rayon::prelude::*;
 
 use super::view::View;
 use super::{Cluster, OPTIMISTIC_RESTARTS_MAX};
-use crate::node::{Node, Tally};
 use crate::runtime::Runtime;
-use dcc_core::model::hash::KeyHash;
-use dcc_core::model::ids::PartitionId;
-use dcc_core::model::internal_key::is_internal;
-use dcc_core::model::key::Key;
-use dcc_core::model::known::Known;
-use dcc_core::model::node_set::NodeSet;
-use dcc_core::model::version::Version;
 use dcc_core::store::{Keys, ShouldContinue};
 use dcc_core::system::workers;
+use dcc_model::hash::KeyHash;
+use dcc_model::ids::PartitionId;
+use dcc_model::internal_key::is_internal;
+use dcc_model::key::Key;
+use dcc_model::known::Known;
+use dcc_model::node_set::NodeSet;
+use dcc_model::version::Version;
+use dcc_node::storage::{Node, Tally};
 
 /// Long operations run in steps of about this length, and check for Ctrl-C between steps.
 pub(super) const STEP: Duration = Duration::from_millis(10);

@@ -5,11 +5,11 @@
 //! read then finds the old value on the third, and no marker that hides it.
 
 use super::Cluster;
-use crate::node::Node;
 use crate::runtime::{ReadError, Runtime, Wait};
-use dcc_core::model::key::Key;
-use dcc_core::model::node_set::NodeSet;
-use dcc_core::model::version::Version;
+use dcc_model::key::Key;
+use dcc_model::node_set::NodeSet;
+use dcc_model::version::Version;
+use dcc_node::storage::Node;
 
 /// Whether a lost marker may have replaced a value.
 #[derive(Clone, Copy, PartialEq, Eq)]

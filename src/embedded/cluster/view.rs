@@ -12,14 +12,14 @@
 
 use std::sync::{Arc, OnceLock};
 
-use crate::node::entry_bytes_max;
-use crate::protocol::Peer;
-use crate::protocol::version_vector::{Incarnation, VersionVector};
-use dcc_core::model::config::Config;
-use dcc_core::model::error::Error;
-use dcc_core::model::ids::{NODES_MAX, NodeId, PartitionId};
-use dcc_core::model::node_set::NodeSet;
-use dcc_core::ring::{Ring, Slicing};
+use dcc_model::config::Config;
+use dcc_model::error::Error;
+use dcc_model::ids::{NODES_MAX, NodeId, PartitionId};
+use dcc_model::node_set::NodeSet;
+use dcc_model::ring::{Ring, Slicing};
+use dcc_node::protocol::Peer;
+use dcc_node::protocol::version_vector::{Incarnation, VersionVector};
+use dcc_node::storage::entry_bytes_max;
 
 /// The state of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

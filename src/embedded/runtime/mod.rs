@@ -8,15 +8,15 @@ pub mod embedded;
 pub mod simulated;
 mod timeline;
 
-use crate::node::{Node, Visitor};
-use crate::protocol::recency::{ReadHorizon, UseTime};
-use crate::protocol::version_vector::Incarnation;
-use crate::protocol::{Peer, Reply, Request};
-use dcc_core::model::error::Error;
-use dcc_core::model::ids::NodeId;
-use dcc_core::model::key::Key;
-use dcc_core::model::known::Read;
 use dcc_core::system::lock::RawLock;
+use dcc_model::error::Error;
+use dcc_model::ids::NodeId;
+use dcc_model::key::Key;
+use dcc_model::known::Read;
+use dcc_node::protocol::recency::{ReadHorizon, UseTime};
+use dcc_node::protocol::version_vector::Incarnation;
+use dcc_node::protocol::{Peer, Reply, Request};
+use dcc_node::storage::{Node, Visitor};
 
 /// Whether a message may wait for a node that is busy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

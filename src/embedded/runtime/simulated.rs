@@ -7,8 +7,8 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-use dcc_core::model::ids::{NODES_MAX, NodeId};
-use dcc_core::model::node_set::NodeSet;
+use dcc_model::ids::{NODES_MAX, NodeId};
+use dcc_model::node_set::NodeSet;
 
 /// A seeded pseudorandom generator: SplitMix64 (Steele, Lea and Flood, 2014).
 #[derive(Clone, Debug)]

@@ -5,7 +5,7 @@
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
-use crate::protocol::recency::UseTime;
+use dcc_node::protocol::recency::UseTime;
 
 /// The rings have steps of 1 ms, 4 ms, 16 ms and so on. The last one spans two years.
 const RINGS: usize = 16;

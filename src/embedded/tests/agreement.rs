@@ -1,15 +1,15 @@
 //! A read that goes around the first replica gives what that replica would, or declines.
 
-use dcc_core::model::config::{Config, Quorum};
-use dcc_core::model::key::Key;
-use dcc_core::model::value::Value;
-use dcc_core::model::version::Timestamp;
-use dcc_core::model::write::Write;
 use dcc_embedded::cluster::get::ReadResult;
 use dcc_embedded::cluster::{Cluster, WriteAction};
 use dcc_embedded::runtime::embedded::Embedded;
 use dcc_embedded::runtime::simulated::Rng;
 use dcc_embedded::runtime::{Runtime, Wait};
+use dcc_model::config::{Config, Quorum};
+use dcc_model::key::Key;
+use dcc_model::value::Value;
+use dcc_model::version::Timestamp;
+use dcc_model::write::Write;
 
 const NODES: usize = 5;
 

@@ -3,13 +3,13 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use dcc_core::model::config::{Config, Quorum};
-use dcc_core::model::key::Key;
-use dcc_core::model::value::Value;
-use dcc_core::model::version::Timestamp;
-use dcc_core::model::write::Write;
 use dcc_embedded::cluster::Cluster;
 use dcc_embedded::runtime::embedded::Embedded;
+use dcc_model::config::{Config, Quorum};
+use dcc_model::key::Key;
+use dcc_model::value::Value;
+use dcc_model::version::Timestamp;
+use dcc_model::write::Write;
 
 type Nodes = Cluster<Embedded>;
 

@@ -12,20 +12,20 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use dcc_core::model::config::Config;
-use dcc_core::model::error::Error;
-use dcc_core::model::ids::NodeId;
-use dcc_core::model::key::Key;
-use dcc_core::model::known::{Known, Read};
-use dcc_core::model::value::Value;
-use dcc_core::model::version::Timestamp;
-use dcc_core::model::write::Write;
 use dcc_embedded::cluster::get::ReadResult;
 use dcc_embedded::cluster::{Cluster, Progress};
-use dcc_embedded::node::{Node, Visitor};
-use dcc_embedded::protocol::version_vector::Incarnation;
-use dcc_embedded::protocol::{Peer, Reply, Request};
 use dcc_embedded::runtime::{ReadError, Runtime, SendError, Wait};
+use dcc_model::config::Config;
+use dcc_model::error::Error;
+use dcc_model::ids::NodeId;
+use dcc_model::key::Key;
+use dcc_model::known::{Known, Read};
+use dcc_model::value::Value;
+use dcc_model::version::Timestamp;
+use dcc_model::write::Write;
+use dcc_node::protocol::version_vector::Incarnation;
+use dcc_node::protocol::{Peer, Reply, Request};
+use dcc_node::storage::{Node, Visitor};
 use shuttle::scheduler::RandomScheduler;
 use shuttle::sync::{Mutex, MutexGuard, TryLockError};
 

@@ -3,11 +3,11 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use dcc_core::model::config::Config;
-use dcc_core::model::key::Key;
 use dcc_embedded::cluster::Cluster;
 use dcc_embedded::runtime::embedded::Embedded;
 use dcc_embedded::runtime::{Runtime, Wait};
+use dcc_model::config::Config;
+use dcc_model::key::Key;
 
 /// Starts `call` while the only node is locked, and returns the count of waits after it. The node stays locked until a
 /// wait is counted, or for `hold_max`.

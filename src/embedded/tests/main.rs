@@ -4,11 +4,10 @@
 
 mod agreement;
 mod convergence;
-mod lattice;
 mod lock_waits;
 mod metadata_overflow;
-mod node_memory;
 mod node_operations;
+mod operations;
 mod recency;
 mod replication;
 mod replication_faults;

@@ -1,17 +1,17 @@
 //! Touches: reads on one owner keep entries alive on the others, so a replica that takes over has the hot set.
 
-use dcc_core::model::config::Config;
-use dcc_core::model::ids::NodeId;
-use dcc_core::model::key::Key;
-use dcc_core::model::value::Value;
-use dcc_core::model::version::Timestamp;
-use dcc_core::model::write::Write;
 use dcc_core::values::borrowed::BorrowedValue;
 use dcc_embedded::cluster::Cluster;
 use dcc_embedded::cluster::get::ReadResult;
 use dcc_embedded::runtime::Wait;
 use dcc_embedded::runtime::embedded::Embedded;
 use dcc_embedded::runtime::simulated::Rng;
+use dcc_model::config::Config;
+use dcc_model::ids::NodeId;
+use dcc_model::key::Key;
+use dcc_model::value::Value;
+use dcc_model::version::Timestamp;
+use dcc_model::write::Write;
 
 const KEYS: usize = 100_000;
 

@@ -1,14 +1,14 @@
 //! Majority reads find every majority write while a new node has pulled from only some replicas (rules 11 and 14).
 
-use dcc_core::model::config::{Config, Quorum};
-use dcc_core::model::error::Error;
-use dcc_core::model::key::Key;
-use dcc_core::model::value::Value;
-use dcc_core::model::version::Timestamp;
-use dcc_core::model::write::Write;
 use dcc_embedded::cluster::Cluster;
 use dcc_embedded::runtime::embedded::Embedded;
 use dcc_embedded::runtime::{Runtime, Wait};
+use dcc_model::config::{Config, Quorum};
+use dcc_model::error::Error;
+use dcc_model::key::Key;
+use dcc_model::value::Value;
+use dcc_model::version::Timestamp;
+use dcc_model::write::Write;
 
 const KEYS: u16 = 600;
 const NEW_NODE: u8 = 3;

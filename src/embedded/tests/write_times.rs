@@ -4,16 +4,16 @@
 use std::sync::Barrier;
 use std::thread;
 
-use dcc_core::model::config::{Config, Quorum};
-use dcc_core::model::error::Error;
-use dcc_core::model::known::Known;
-use dcc_core::model::write::{Condition, Write};
 use dcc_embedded::cluster::{Cluster, WriteAction};
-use dcc_embedded::protocol::recency::WriteTime;
-use dcc_embedded::protocol::{Reply, Request, WriteReply};
 use dcc_embedded::runtime::embedded::Embedded;
 use dcc_embedded::runtime::simulated::Rng;
 use dcc_embedded::runtime::{Runtime, Wait};
+use dcc_model::config::{Config, Quorum};
+use dcc_model::error::Error;
+use dcc_model::known::Known;
+use dcc_model::write::{Condition, Write};
+use dcc_node::protocol::recency::WriteTime;
+use dcc_node::protocol::{Reply, Request, WriteReply};
 
 use crate::replication_faults::{at, key, put};
 

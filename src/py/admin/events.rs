@@ -18,13 +18,13 @@ use crate::errors::instantiated;
 use crate::runtime::native::WithoutGil;
 use crate::runtime::package::PackageModule;
 use crate::runtime::unwinding::{self, Run};
-use dcc_core::model::ids::NodeId;
-use dcc_core::model::tokens;
 use dcc_core::system::lock::{Mutex, RawLock, raw};
 use dcc_core::system::signals::block_signals;
 use dcc_core::telemetry::events::{self, EventKind, Events, ServerTransition};
 use dcc_embedded::cluster::Cluster;
 use dcc_embedded::runtime::embedded::Embedded;
+use dcc_model::ids::NodeId;
+use dcc_model::tokens;
 
 const LOG_TARGET: &str = "distributed_consistent_cache::py::events";
 

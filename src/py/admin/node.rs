@@ -12,8 +12,8 @@ use crate::errors::raise;
 use crate::pickle::decode::{FetchedValue, hit};
 use crate::runners::green::wait_for;
 use crate::runtime::gil::KeepingGil;
-use dcc_core::model::ids::NodeId;
 use dcc_core::values::borrowed::BorrowedValue;
+use dcc_model::ids::NodeId;
 
 /// A client of one node of a cache. Its reads return that node's current state.
 /// On servers, `put` and `remove` raise CacheError.

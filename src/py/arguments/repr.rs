@@ -12,8 +12,8 @@ use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyBytes, PyFloat, PyInt, PyList, PySlice, PyString, PyTuple, PyType};
 
 use crate::runtime::unwinding::Run;
-use dcc_core::model::escape::Escaped;
-use dcc_core::model::tokens;
+use dcc_model::escape::Escaped;
+use dcc_model::tokens;
 
 /// An int with more bits is not printed: that takes quadratic time, and Python refuses it.
 const BITS_MAX: usize = 4096;

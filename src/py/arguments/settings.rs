@@ -12,7 +12,7 @@ use pyo3::types::PyString;
 
 use crate::arguments::convert::Given;
 use crate::arguments::repr::shown;
-use dcc_core::model::text::{parse_bool, trim};
+use dcc_model::text::{parse_bool, trim};
 use dcc_remote::targets::mask_urls;
 
 /// How a setting is written. With `OrOff`, a word such as "off" also means `None`.

@@ -19,11 +19,11 @@ use crate::errors::raise;
 use crate::runners::green::{hub_sleep, wait_and_catch, wait_for};
 use crate::runtime::native::WithoutGil;
 use crate::runtime::unwinding::Run;
-use dcc_core::model::internal_key::is_internal;
 use dcc_core::store::{Keys, Store};
 use dcc_core::system::block_on::block_on;
 use dcc_core::system::fork::generation;
 use dcc_core::system::lock::Mutex;
+use dcc_model::internal_key::is_internal;
 use dcc_remote::client::key_scan::KeyScan;
 use dcc_remote::engine::Servers;
 

@@ -14,13 +14,13 @@ use crate::errors::raise;
 use crate::hit::lookup::{Lookup, Options, Reader};
 use crate::runtime::once::{Once, intern};
 use crate::runtime::unwinding::Run;
-use dcc_core::model::key::Key;
-use dcc_core::model::known::Read;
-use dcc_core::model::lifetime::RemainingTtl;
 use dcc_core::values::borrowed::BorrowedValue;
 use dcc_core::values::layout::tags_of;
 use dcc_embedded::cluster::get::ReadResult;
 use dcc_embedded::runtime::Wait;
+use dcc_model::key::Key;
+use dcc_model::known::Read;
+use dcc_model::lifetime::RemainingTtl;
 
 /// `Cache.get`, before a program can replace it.
 static NATIVE_GET: Once<Py<PyAny>> = Once::new();

@@ -6,7 +6,7 @@ use pyo3::prelude::*;
 use pyo3::types::PyString;
 
 use crate::cache::Cache;
-use dcc_core::model::config::Quorum;
+use dcc_model::config::Quorum;
 use dcc_remote::targets::{self, Target, Verification};
 
 /// The servers that URLs name.

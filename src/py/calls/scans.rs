@@ -7,8 +7,8 @@ use crate::cache::Cache;
 use crate::engine::Engine;
 use crate::errors::raise;
 use crate::runners::green::wait_for;
-use dcc_core::model::key::Key;
 use dcc_core::system::block_on::block_on;
+use dcc_model::key::Key;
 
 /// Finds the keys of a cache on servers.
 #[pyclass(frozen, name = "_ScanOps", module = "distributed_consistent_cache")]

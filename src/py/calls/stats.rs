@@ -7,8 +7,8 @@ use crate::arguments::convert;
 use crate::cache::Cache;
 use crate::engine::Engine;
 use crate::recount::{Rejection, is_counted};
-use dcc_core::model::key::Key;
 use dcc_core::telemetry::counters::Miss;
+use dcc_model::key::Key;
 use dcc_remote::client::counting::HitSource;
 use dcc_remote::engine::Servers;
 

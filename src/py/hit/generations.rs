@@ -10,13 +10,13 @@ use crate::errors::is_cache_error;
 use crate::hit::key_text::KeyText;
 use crate::hit::lookup::Reader;
 use crate::pickle::decode::FetchedValue;
-use dcc_core::model::hash::KeyHash;
-use dcc_core::model::key::{KEY_BYTES_MAX, Key};
-use dcc_core::model::known::Read;
-use dcc_core::model::version::{Timestamp, Version};
 use dcc_core::telemetry::counters::Usage;
 use dcc_core::values::borrowed::BorrowedValue;
 use dcc_embedded::cluster::get::ReadResult;
+use dcc_model::hash::KeyHash;
+use dcc_model::key::{KEY_BYTES_MAX, Key};
+use dcc_model::known::Read;
+use dcc_model::version::{Timestamp, Version};
 
 /// The 16 bytes of a generation, as two little-endian words, which stay in registers.
 type Generation = (u64, u64);

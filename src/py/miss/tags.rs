@@ -9,9 +9,9 @@ use crate::errors::{is_cache_error, raise};
 use crate::hit::lookup::Reader;
 use crate::runtime::gil::KeepingGil;
 use crate::runtime::unwinding::Run;
-use dcc_core::model::key::Key;
-use dcc_core::model::write::Condition;
 use dcc_core::store::fill::Computed;
+use dcc_model::key::Key;
+use dcc_model::write::Condition;
 
 /// A longer tag is shortened by `stored_tag` in `_operations/generation_keys.py`.
 const TAG_BYTES_MAX: usize = 255;

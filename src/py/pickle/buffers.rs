@@ -26,8 +26,8 @@ use super::byte_arrays::ByteArrayCopies;
 use super::objects::LARGE_BYTES;
 use crate::errors::raise;
 use crate::runtime::unwinding::{Run, call};
-use dcc_core::model::error::Need;
 use dcc_core::system::out_of_memory;
+use dcc_model::error::Need;
 
 /// The first byte of a pickle with out-of-band buffers. No pickle begins with it.
 pub(super) const TAG: u8 = 0;

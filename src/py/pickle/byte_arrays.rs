@@ -12,9 +12,9 @@ use pyo3::types::PyByteArray;
 use super::opcodes as op;
 use crate::errors::raise;
 use crate::runtime::unwinding::Run;
-use dcc_core::model::error::Need;
 use dcc_core::system::lock::Mutex;
 use dcc_core::system::out_of_memory;
+use dcc_model::error::Need;
 
 /// The bytearrays of the value that is being pickled, by address: each original, which keeps its address taken, and its copy.
 #[pyclass(frozen)]

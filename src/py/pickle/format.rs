@@ -24,12 +24,12 @@ use crate::arguments::repr::type_name;
 use crate::errors::{raise, serialization};
 use crate::runtime::native::serializing;
 use crate::runtime::unwinding::call;
-use dcc_core::model::escape::Quoted;
-use dcc_core::model::key::Key;
-use dcc_core::model::known::Read;
-use dcc_core::model::value::{Form, Value};
 use dcc_core::values::ValueCodec;
 use dcc_core::values::borrowed::BorrowedValue;
+use dcc_model::escape::Quoted;
+use dcc_model::key::Key;
+use dcc_model::known::Read;
+use dcc_model::value::{Form, Value};
 
 /// How a cache's values become bytes and values again.
 pub(crate) enum Format {

@@ -10,7 +10,7 @@ use pyo3::types::PyBytes;
 use pyo3::{PyTraverseError, PyVisit};
 
 use crate::runtime::once::Once;
-use dcc_core::model::value::Form;
+use dcc_model::value::Form;
 
 /// The bytes of a value, which several writes can use without a copy.
 pub(crate) enum SharedBytes {

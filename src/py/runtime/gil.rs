@@ -11,10 +11,10 @@ use std::ops::Add;
 use pyo3::prelude::*;
 
 use super::native::WithoutGil;
-use dcc_core::model::value::Value;
 use dcc_core::system::stripes::FREE_THREADED;
 use dcc_core::system::{short_call, stack};
 use dcc_core::values::ValueCodec;
+use dcc_model::value::Value;
 
 /// Longer work on one value releases the GIL. Without a GIL, detaching costs no turn, and lets a collection begin.
 const VALUE_NS_MAX: u64 = if FREE_THREADED { 5_000 } else { 150_000 };

@@ -19,11 +19,11 @@ use pyo3::prelude::*;
 use super::package::{PackageModule, imported_modules};
 use super::unwinding::Run;
 use super::{interpreter, own_threads};
-use dcc_core::model::escape::EscapedInFull;
 use dcc_core::system::block_on::has_scheduler;
 use dcc_core::system::deferred_logs::are_logs_deferred;
 use dcc_core::system::lock::{Mutex, RawLock, raw};
 use dcc_core::system::{signals, stack};
+use dcc_model::escape::EscapedInFull;
 
 /// The queue's limit. Non-Python threads log little.
 const QUEUE_MAX: usize = 256;

@@ -11,7 +11,7 @@ use pyo3::prelude::*;
 use super::once::{Once, intern};
 use super::uncounted;
 use super::unwinding::call;
-use dcc_core::model::hybrid_clock::steady_now_us;
+use dcc_model::hybrid_clock::steady_now_us;
 use dcc_remote::backend::fresh::{Freshness, Requests};
 use dcc_remote::client::locks::Holder;
 

@@ -19,7 +19,7 @@ use crate::runtime::logging::without_logging;
 use crate::errors::raise;
 use crate::runtime::native::WithoutGil;
 use crate::runtime::unwinding::Run;
-use dcc_core::model::value::Value;
+use dcc_model::value::Value;
 use dcc_simulation::servers::Call;
 use dcc_simulation::servers::fleet::{self, Fault, RestartData};
 

@@ -16,14 +16,14 @@ use crate::errors::raise;
 use crate::runtime::logging::without_logging;
 use crate::runtime::native::WithoutGil;
 use crate::runtime::unwinding::Run;
-use dcc_core::model::config::{Config, Quorum, check_node_bytes};
-use dcc_core::model::ids::{self, NodeId};
-use dcc_core::model::key::Key;
-use dcc_core::model::lifetime::Ttl;
-use dcc_core::model::value::Value;
 use dcc_core::values::borrowed::BorrowedValue;
 use dcc_embedded::runtime::Wait;
 use dcc_embedded::runtime::simulated::NetworkFaults;
+use dcc_model::config::{Config, Quorum, check_node_bytes};
+use dcc_model::ids::{self, NodeId};
+use dcc_model::key::Key;
+use dcc_model::lifetime::Ttl;
+use dcc_model::value::Value;
 use dcc_simulation::{Fault, Operation, World};
 
 /// The latest time of a step: one day.

@@ -6,9 +6,9 @@ use std::sync::OnceLock;
 use pyo3::prelude::*;
 use pyo3::types::PyWeakrefReference;
 
-use dcc_core::model::ids::NodeId;
 use dcc_core::observe::Count;
 use dcc_core::telemetry::stats::{Gauges, Statistics};
+use dcc_model::ids::NodeId;
 
 /// The result of a count.
 pub(crate) struct Contents {

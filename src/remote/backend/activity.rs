@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use super::HEARTBEAT_MS;
-use dcc_core::model::hash::point;
+use dcc_model::hash::point;
 
 /// A client is idle after this time without a call. Waking costs it about one read from a server.
 pub(crate) const IDLE_AFTER: Duration = Duration::from_secs(3);

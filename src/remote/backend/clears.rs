@@ -17,7 +17,7 @@
 use super::Backend;
 use crate::protocol::record::{Header, OFFSET_JITTER_US};
 use crate::protocol::transport::Transport;
-use dcc_core::model::version::Timestamp;
+use dcc_model::version::Timestamp;
 
 /// How often a clear is repeated when it loses to a concurrent clear.
 pub(crate) const TRIES: u32 = 4;

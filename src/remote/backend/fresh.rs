@@ -10,10 +10,10 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 
-use dcc_core::model::hash::KeyHash;
-use dcc_core::model::ids::NodeId;
-use dcc_core::model::known::Known;
 use dcc_core::system::lock::Mutex;
+use dcc_model::hash::KeyHash;
+use dcc_model::ids::NodeId;
+use dcc_model::known::Known;
 
 /// A request remembers this many reads, and then starts again.
 const READS_MAX: usize = 10_000;

@@ -7,10 +7,10 @@ use smallvec::SmallVec;
 
 use crate::protocol::record::Header;
 use crate::protocol::request::{FILL_LEASE_MS, Request};
-use dcc_core::model::ids::NodeId;
-use dcc_core::model::key::Key;
-use dcc_core::model::lifetime::Lifetime;
 use dcc_core::system::lock::{Mutex, RawLock, raw};
+use dcc_model::ids::NodeId;
+use dcc_model::key::Key;
+use dcc_model::lifetime::Lifetime;
 
 /// A lease is renewed this often, so that two renewals may fail.
 const RENEW_EVERY_US: u64 = FILL_LEASE_MS * 1000 / 4;

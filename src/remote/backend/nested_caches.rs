@@ -12,8 +12,8 @@ use super::Backend;
 use crate::protocol::keyspace::{NESTED_METADATA_PATTERN, nested_metadata_key, nested_prefix_of};
 use crate::protocol::request::{Request, Response};
 use crate::protocol::transport::{ServerBatch, Transport, send_request};
-use dcc_core::model::ids::NodeId;
-use dcc_core::model::key::Key;
+use dcc_model::ids::NodeId;
+use dcc_model::key::Key;
 
 /// The most `SCAN` pages of one background step, of about a thousand keys each. Limits the load on a shared server.
 const PAGES_MAX: usize = 20;

@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use crate::protocol::member::WrongServer;
-use dcc_core::model::escape::Escaped;
+use dcc_model::escape::Escaped;
 use dcc_resp::wire::ServerError;
 
 /// A problem with a server. `Display` says what is wrong and what to do.

@@ -2,9 +2,9 @@
 //!
 //! Invariant: [`ReplicaSets::covers_every_key`] is the only rule for whether failures have left a key without a replica.
 
-use dcc_core::model::config::Quorum;
-use dcc_core::model::node_set::NodeSet;
-use dcc_core::ring::Ring;
+use dcc_model::config::Quorum;
+use dcc_model::node_set::NodeSet;
+use dcc_model::ring::Ring;
 
 /// The distinct sets of owners on a fleet's rings.
 #[derive(Debug)]

@@ -5,8 +5,8 @@
 use super::nested_caches::NestedCaches;
 use super::{Backend, Roster, ServerState};
 use crate::protocol::progress::ScanPosition;
-use dcc_core::model::ids::NodeId;
-use dcc_core::model::node_set::NodeSet;
+use dcc_model::ids::NodeId;
+use dcc_model::node_set::NodeSet;
 
 /// The position of a scan.
 #[derive(Debug)]

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64};
 
 use crate::protocol::request::{AHEAD_MAX_MS, Request, Response};
 use crate::protocol::transport::{ServerBatch, Transport};
-use dcc_core::model::ids::NodeId;
+use dcc_model::ids::NodeId;
 
 /// A server's clock counts for the [`ClockSpread`] for at least this long. Its timestamps are in the past by then.
 const PERIOD_US: u64 = 2 * AHEAD_MAX_MS * 1000;

@@ -21,10 +21,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use super::outcome::{Allowance, Retention, WriteOptions};
 use super::write_kind::{Tombstone, WriteKind};
 use crate::protocol::budget::Term;
-use dcc_core::model::generation_key;
-use dcc_core::model::write::Write;
 use dcc_core::store::guarded_set::{RECORD_MS, is_delete_record, is_overflow_record};
 use dcc_core::system::warn_once::warn_once;
+use dcc_model::generation_key;
+use dcc_model::write::Write;
 
 /// The TTL of a tombstone that has a delete record. A guarded set reads that record if its miss is older than a second.
 pub(crate) const RECORDED_TOMBSTONE_MS: u64 = 10_000;

@@ -16,9 +16,9 @@ use crate::backend::tombstones::{TombstoneTtl, warn_of_spent_budget};
 use crate::backend::{Allowance, Backend, Replica, ServerState, WriteOptions};
 use crate::protocol::budget::{Reservation, Term};
 use crate::protocol::request::{Memory, Request, Response};
-use dcc_core::model::key::Key;
-use dcc_core::model::write::Write;
 use dcc_core::store::guarded_set::{Overflow, is_delete_record, overflow_name, record_writes};
+use dcc_model::key::Key;
+use dcc_model::write::Write;
 
 /// The server memory of a tombstone, without its key.
 const TOMBSTONE_BYTES: u64 = 120;

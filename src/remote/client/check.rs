@@ -10,10 +10,10 @@ use super::Client;
 use crate::backend::scan::Scan;
 use crate::backend::{Backend, Replica, ReplicaContent};
 use crate::protocol::transport::Transport;
-use dcc_core::model::error::Error;
-use dcc_core::model::hash::KeyFingerprint;
-use dcc_core::model::ids::NodeId;
-use dcc_core::model::key::Key;
+use dcc_model::error::Error;
+use dcc_model::hash::KeyFingerprint;
+use dcc_model::ids::NodeId;
+use dcc_model::key::Key;
 
 /// The report names at most this many keys that differ.
 const NAMED_MAX: usize = 10;

@@ -13,12 +13,12 @@ use crate::protocol::monitoring::Monitoring;
 use crate::protocol::request::{Request, Response};
 use crate::protocol::slot::{SLOTS, Slot};
 use crate::protocol::transport::{ServerBatch, Transport};
-use dcc_core::model::error::Error;
-use dcc_core::model::hash::KeyFingerprint;
-use dcc_core::model::ids::NodeId;
-use dcc_core::model::internal_key::is_internal;
-use dcc_core::model::key::Key;
 use dcc_core::telemetry::gauges::{ReplicaSample, in_use_len};
+use dcc_model::error::Error;
+use dcc_model::hash::KeyFingerprint;
+use dcc_model::ids::NodeId;
+use dcc_model::internal_key::is_internal;
+use dcc_model::key::Key;
 
 /// Each server is asked for the idle times of about this many keys. Fewer than half of them end up in the sample.
 const IDLE_TIMES_PER_SERVER: usize = 1000;

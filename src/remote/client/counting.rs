@@ -7,17 +7,17 @@ use super::Client;
 use crate::backend::fresh::Requests;
 use crate::backend::{Backend, Lookup, WriteOutcome};
 use crate::near::{NearLookup, Usage};
-use dcc_core::model::error::Error;
-use dcc_core::model::generation_key::Dependency;
-use dcc_core::model::internal_key::{is_callers_write, is_internal};
-use dcc_core::model::key::Key;
-use dcc_core::model::known::{Known, Read};
-use dcc_core::model::value::Value;
-use dcc_core::model::write::Write;
 use dcc_core::store::{Found, Outcome, Visit};
 use dcc_core::telemetry::counters::Miss;
 use dcc_core::telemetry::profile::Sampled;
 use dcc_core::values::borrowed::BorrowedValue;
+use dcc_model::error::Error;
+use dcc_model::generation_key::Dependency;
+use dcc_model::internal_key::{is_callers_write, is_internal};
+use dcc_model::key::Key;
+use dcc_model::known::{Known, Read};
+use dcc_model::value::Value;
+use dcc_model::write::Write;
 
 /// Where a hit was counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -11,11 +11,11 @@
 
 use super::Client;
 use crate::backend::{Backend, NativeDelete, Retention, WriteKind, WriteOptions, Writes};
-use dcc_core::model::error::Error;
-use dcc_core::model::key::Key;
-use dcc_core::model::write::Write;
 use dcc_core::store::Outcome;
 use dcc_core::store::guarded_set::{Deletion, record_writes};
+use dcc_model::error::Error;
+use dcc_model::key::Key;
+use dcc_model::write::Write;
 
 impl<B: Backend> Client<B> {
     /// Removes keys, and returns how many had a value. `deletions` says why each is deleted, and is empty if no delete

@@ -27,12 +27,12 @@ use crate::recovery::delivery::{CallKind, Delivery, FailedCall, OwnWrites, Settl
 use crate::recovery::failed_puts::Finding;
 use crate::recovery::invalidation::Invalidation;
 use crate::recovery::journal::{PendingInvalidation, RepeatReason};
-use dcc_core::model::error::Error;
-use dcc_core::model::key::Key;
-use dcc_core::model::node_set::NodeSet;
-use dcc_core::model::version::Timestamp;
-use dcc_core::model::write::{Condition, Write};
 use dcc_core::values::counter::may_be_sum;
+use dcc_model::error::Error;
+use dcc_model::key::Key;
+use dcc_model::node_set::NodeSet;
+use dcc_model::version::Timestamp;
+use dcc_model::write::{Condition, Write};
 
 /// The most keys that one round trip inspects, so that it ends well within the timeout.
 const INSPECTED_KEYS_MAX: usize = 1_000;
@@ -334,8 +334,8 @@ pub(super) fn after_write(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use dcc_core::model::value::Form;
-    use dcc_core::model::version::Version;
+    use dcc_model::value::Form;
+    use dcc_model::version::Version;
 
     #[test]
     fn sum_settles_a_put_that_the_journal_has_dated_just_before_its_call() {

@@ -5,14 +5,14 @@ use super::Client;
 use super::put::VALUE_BYTES_MAX;
 use crate::backend::{Backend, Lookup, ReadOutcome, WriteOptions};
 use crate::protocol::record::Record;
-use dcc_core::model::dictionary::{Dictionary, DictionaryId, DictionaryRegistry};
-use dcc_core::model::error::Error;
-use dcc_core::model::key::Key;
-use dcc_core::model::lifetime::{Lifetime, Ttl};
-use dcc_core::model::value::Value;
-use dcc_core::model::version::Timestamp;
-use dcc_core::model::write::{Condition, Write};
 use dcc_core::values::{Packed, ValueCodec};
+use dcc_model::dictionary::{Dictionary, DictionaryId, DictionaryRegistry};
+use dcc_model::error::Error;
+use dcc_model::key::Key;
+use dcc_model::lifetime::{Lifetime, Ttl};
+use dcc_model::value::Value;
+use dcc_model::version::Timestamp;
+use dcc_model::write::{Condition, Write};
 
 /// What [`Client::read_and_add`] did to one key.
 pub enum ReadOrAdded {

@@ -7,7 +7,7 @@ use super::Client;
 use crate::backend::{Backend, Roster, ServerState};
 use crate::protocol::request::{Request, Response};
 use crate::protocol::transport::{ServerBatch, Transport};
-use dcc_core::model::ids::NodeId;
+use dcc_model::ids::NodeId;
 
 const LOG_TARGET: &str = "distributed_consistent_cache::remote::client::exit";
 

@@ -10,8 +10,8 @@
 use super::Client;
 use crate::backend::Backend;
 use crate::recovery::delivery::{CallKind, Delivery, FailedCall, Settlement};
-use dcc_core::model::error::Error;
-use dcc_core::model::key::Key;
+use dcc_model::error::Error;
+use dcc_model::key::Key;
 
 /// How far a failed call has come with one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -19,14 +19,14 @@ use crate::backend::{Backend, Replica, Shared, WriteKind, WriteOptions};
 use crate::near::{NearLookup, Usage};
 use crate::protocol::record::Record;
 use crate::protocol::transport::Transport;
-use dcc_core::model::config::Quorum;
-use dcc_core::model::error::Error;
-use dcc_core::model::key::Key;
-use dcc_core::model::lifetime::{RemainingTtl, Ttl};
-use dcc_core::model::version::Timestamp;
 use dcc_core::store::fill::{Computed, FillStart};
 use dcc_core::store::guarded_set::histories_for_snapshots;
 use dcc_core::values::{Packed, ValueCodec, tags};
+use dcc_model::config::Quorum;
+use dcc_model::error::Error;
+use dcc_model::key::Key;
+use dcc_model::lifetime::{RemainingTtl, Ttl};
+use dcc_model::version::Timestamp;
 
 /// Each renewal is a script call, and a round trip must end well within the timeout.
 const RENEWALS_PER_TRIP: usize = 500;

@@ -16,13 +16,13 @@ use crate::backend::leases::{Renewal, TtlExtension};
 use crate::backend::{Backend, Lookup, Shared, WriteKind, WriteOptions};
 use crate::protocol::record::{Header, Record};
 use crate::protocol::transport::Transport;
-use dcc_core::model::generation_key;
-use dcc_core::model::key::Key;
-use dcc_core::model::known::Known;
-use dcc_core::model::lifetime::{Lifetime, Ttl};
-use dcc_core::model::value::Value;
-use dcc_core::model::write::{Condition, Write};
 use dcc_core::values::ValueCodec;
+use dcc_model::generation_key;
+use dcc_model::key::Key;
+use dcc_model::known::Known;
+use dcc_model::lifetime::{Lifetime, Ttl};
+use dcc_model::value::Value;
+use dcc_model::write::{Condition, Write};
 
 /// The idle TTL for the generation key of an inner result. There are many, and losing one costs few misses.
 const IDLE_TTL_OF_KEYS: Duration = Duration::from_secs(86_400);

@@ -7,15 +7,15 @@ use super::dependencies::TaggedValue;
 use super::{Client, single};
 use crate::backend::{Backend, Lookup};
 use crate::protocol::record::{Header, Record};
-use dcc_core::model::config::Quorum;
-use dcc_core::model::error::Error;
-use dcc_core::model::key::Key;
-use dcc_core::model::known::{Known, Read};
-use dcc_core::model::lifetime::RemainingTtl;
-use dcc_core::model::value::Value;
 use dcc_core::store::{Found, Visit};
 use dcc_core::telemetry::counters::Miss;
 use dcc_core::values::borrowed::{BorrowedValue, Entry, Kept, OwnedValue, entry};
+use dcc_model::config::Quorum;
+use dcc_model::error::Error;
+use dcc_model::key::Key;
+use dcc_model::known::{Known, Read};
+use dcc_model::lifetime::RemainingTtl;
+use dcc_model::value::Value;
 
 /// How the keys of locks begin. Their readers confirm a miss themselves.
 const LOCK_PREFIX: &[u8] = b"dcc:lock:";

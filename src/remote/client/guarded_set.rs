@@ -7,14 +7,14 @@ use super::Client;
 use crate::backend::{Backend, WriteOptions};
 use crate::protocol::slot::suffix_for;
 use crate::recovery::invalidation::Invalidation;
-use dcc_core::model::error::Error;
-use dcc_core::model::key::Key;
-use dcc_core::model::version::{Kind, Timestamp, Version};
-use dcc_core::model::write::{Condition, Write};
 use dcc_core::store::Outcome;
 use dcc_core::store::guarded_set::{
     Deletion, GuardedStore, Versions, is_delete_record, is_recent, record_name, record_writes,
 };
+use dcc_model::error::Error;
+use dcc_model::key::Key;
+use dcc_model::version::{Kind, Timestamp, Version};
+use dcc_model::write::{Condition, Write};
 
 impl<B: Backend> GuardedStore for Client<B> {
     fn clock(&self) -> Timestamp {

@@ -9,12 +9,12 @@ use crate::backend::{Backend, WriteOptions, WriteOutcome, writes};
 use crate::protocol::record::{Header, Record};
 use crate::recovery::invalidation::Invalidation;
 use crate::recovery::journal::{AcknowledgedWrite, KEPT_BYTES_MAX, KeptRecord, PendingInvalidation};
-use dcc_core::model::error::Error;
-use dcc_core::model::generation_key;
-use dcc_core::model::key::Key;
-use dcc_core::model::value::Value;
-use dcc_core::model::version::{Timestamp, Version};
-use dcc_core::model::write::{Condition, Write};
+use dcc_model::error::Error;
+use dcc_model::generation_key;
+use dcc_model::key::Key;
+use dcc_model::value::Value;
+use dcc_model::version::{Timestamp, Version};
+use dcc_model::write::{Condition, Write};
 
 /// The record of a put, unless it is too large for the journal. A computed result is never written again: a server
 /// that has lost it may have lost the clear of its tag too.

@@ -10,14 +10,14 @@ use super::Client;
 use crate::backend::nested_caches::NestedCaches;
 use crate::backend::scan::Scan;
 use crate::backend::{Backend, Fetch, Lookup, Roster};
-use dcc_core::model::error::Error;
-use dcc_core::model::generation_key;
-use dcc_core::model::hash::KeyFingerprint;
-use dcc_core::model::ids::NodeId;
-use dcc_core::model::key::Key;
-use dcc_core::model::node_set::NodeSet;
 use dcc_core::store::Keys;
 use dcc_core::telemetry::counters::Miss;
+use dcc_model::error::Error;
+use dcc_model::generation_key;
+use dcc_model::hash::KeyFingerprint;
+use dcc_model::ids::NodeId;
+use dcc_model::key::Key;
+use dcc_model::node_set::NodeSet;
 
 /// Why a scan fails.
 pub(super) const NOT_SCANNED: &str = "it does not answer, and may have keys that no other server has";

@@ -9,8 +9,8 @@ use crate::near::UsedKey;
 use crate::protocol::member::State;
 use crate::protocol::request::{Request, Response};
 use crate::protocol::transport::{ServerBatch, Transport};
-use dcc_core::model::error::Error;
-use dcc_core::model::key::Key;
+use dcc_model::error::Error;
+use dcc_model::key::Key;
 
 /// A call sends at most this many touches ahead of its own request. They delay it by about a microsecond each.
 const KEYS_PER_CALL: usize = 200;

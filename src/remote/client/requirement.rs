@@ -4,7 +4,7 @@ use crate::backend::{Replica, ReplicaContent};
 use crate::protocol::record::Header;
 use crate::recovery::invalidation::Invalidation;
 use crate::recovery::journal::{PendingInvalidation, RepeatReason};
-use dcc_core::model::version::{Timestamp, Version};
+use dcc_model::version::{Timestamp, Version};
 
 /// What the replicas of a key need for an invalidation to hold.
 pub(super) enum Requirement {

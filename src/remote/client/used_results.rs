@@ -6,9 +6,9 @@ use std::time::Duration;
 use super::Client;
 use super::dependencies::NewGenerationKey;
 use crate::backend::Backend;
-use dcc_core::model::key::Key;
 use dcc_core::store::dependencies::{Stamp, UsedResult};
 use dcc_core::values::ValueCodec;
+use dcc_model::key::Key;
 
 /// Hits are confirmed in one batch when the computation ends. One that expires sooner than this might be gone by then.
 pub const DEFERRED_TTL_MIN: Duration = Duration::from_secs(10);

@@ -10,11 +10,11 @@ use crate::protocol::record::{Header, Record};
 use crate::protocol::transport::Transport;
 use crate::recovery::invalidation::Invalidation;
 use crate::recovery::journal::{PendingInvalidation, RepeatReason};
-use dcc_core::model::error::Error;
-use dcc_core::model::generation_key;
-use dcc_core::model::key::Key;
 use dcc_core::store::tags::stale_value_removal;
 use dcc_core::telemetry::counters::Miss;
+use dcc_model::error::Error;
+use dcc_model::generation_key;
+use dcc_model::key::Key;
 
 /// The longest wait for a quarantine: enough for two in a row.
 const WAIT_MAX_US: u64 = 3_000_000;

@@ -21,8 +21,8 @@ use crate::protocol::record::Header;
 use crate::protocol::request::{ClearState, LeaseKind, MetadataKey, Request, Response, Sweep};
 use crate::protocol::slot::slot_of;
 use crate::protocol::transport::{ServerBatch, Transport, TransportError};
-use dcc_core::model::error::Error;
-use dcc_core::model::ids::NodeId;
+use dcc_model::error::Error;
+use dcc_model::ids::NodeId;
 
 /// The sweep lease is renewed every second. If its holder dies, another client continues after this time.
 const LEASE_MS: u64 = 3_000;

@@ -20,8 +20,8 @@ use crate::protocol::member::State;
 use crate::protocol::request::{ClusterNode, Request, SlotReport};
 use crate::protocol::slot::{SLOTS, Slot, slot_of};
 use crate::protocol::transport::{ServerBatch, Transport};
-use dcc_core::model::ids::NODES_MAX;
 use dcc_core::system::warn_once::warn_once;
+use dcc_model::ids::NODES_MAX;
 
 /// While no primary serves, a seed is dialled again in one of this many heartbeats. It may be a load balancer.
 const REDIAL_ROUNDS: u64 = 4;

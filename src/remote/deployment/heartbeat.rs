@@ -16,9 +16,9 @@ use crate::protocol::member::{MemberId, State};
 use crate::protocol::request::{Hello, Request};
 use crate::protocol::transport::{ServerBatch, Transport};
 use crate::recovery::observation::Observation;
-use dcc_core::model::hash::point;
-use dcc_core::model::ids::{NODES_MAX, NodeId};
 use dcc_core::system::warn_once::warn_once;
+use dcc_model::hash::point;
+use dcc_model::ids::{NODES_MAX, NodeId};
 
 /// Heartbeat rounds that may follow each other at once: the known cluster is gone, a seed reveals another, its map
 /// reveals the primaries, and they are asked in turn.

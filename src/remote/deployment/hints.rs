@@ -17,7 +17,7 @@ use super::slot_map::OwnerState;
 use crate::protocol::member::State;
 use crate::protocol::request::{ClusterNode, NodeName, Request};
 use crate::protocol::transport::ServerBatch;
-use dcc_core::model::hash::{digest, point};
+use dcc_model::hash::{digest, point};
 
 /// A hint that has not changed the map is followed again after this time.
 pub(super) const HINT_VALID_US: u64 = 30_000_000;

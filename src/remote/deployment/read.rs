@@ -9,10 +9,10 @@ use crate::protocol::member::State;
 use crate::protocol::record::{Header, Record};
 use crate::protocol::request::{Request, Response};
 use crate::protocol::transport::Transport;
-use dcc_core::model::error::Error;
-use dcc_core::model::generation_key::{KEY_BYTES_MAX, is_in_slot, key_of};
-use dcc_core::model::key::Key;
 use dcc_core::telemetry::counters::Miss;
+use dcc_model::error::Error;
+use dcc_model::generation_key::{KEY_BYTES_MAX, is_in_slot, key_of};
+use dcc_model::key::Key;
 
 /// A record that is dated ahead by less only shows the jitter of the clients' estimates.
 const CLOCK_STEP_MIN_MS: u64 = 100;

@@ -15,7 +15,7 @@ use crate::protocol::member::State;
 use crate::protocol::record::Header;
 use crate::protocol::request::{Request, Response};
 use crate::protocol::transport::{BatchReply, ServerBatch, Transport, TransportError};
-use dcc_core::model::ids::NodeId;
+use dcc_model::ids::NodeId;
 
 /// This many rounds follow redirects without a pause, even past the timeout. A key that is migrating needs at most
 /// three.

@@ -14,8 +14,8 @@ use crate::backend::{Backend, Problem};
 use crate::protocol::member::State;
 use crate::protocol::request::{Request, Response};
 use crate::protocol::transport::{ServerBatch, Transport, TransportError};
-use dcc_core::model::hash::{digest, point};
-use dcc_core::model::ids::NodeId;
+use dcc_model::hash::{digest, point};
+use dcc_model::ids::NodeId;
 
 /// The connections to a service address. Most services have this many Sentinels.
 const SERVICE_CONNECTIONS: usize = 3;

@@ -6,7 +6,7 @@
 use crate::backend::{WriteOptions, writes};
 use crate::protocol::record::Header;
 use crate::protocol::request::PutResult;
-use dcc_core::model::write::{Condition, Write};
+use dcc_model::write::{Condition, Write};
 
 /// One try of a write.
 pub(super) struct SentWrite<'a> {

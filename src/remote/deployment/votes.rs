@@ -7,7 +7,7 @@
 use std::cmp::Reverse;
 use std::sync::Arc;
 
-use dcc_core::model::ids::NodeId;
+use dcc_model::ids::NodeId;
 
 /// An outvoted claim counts again when the primary is down and no Sentinel has named it for this long. After a
 /// failover, Sentinels take about this long to turn the old primary into a replica.

@@ -13,7 +13,7 @@ use crate::protocol::member::State;
 use crate::protocol::record::Header;
 use crate::protocol::request::{Request, Response};
 use crate::protocol::transport::{ServerBatch, Transport, TransportError};
-use dcc_core::model::ids::NodeId;
+use dcc_model::ids::NodeId;
 
 /// The requests of one round trip, grouped by server.
 #[derive(Default)]

@@ -6,7 +6,7 @@
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use crate::backend::HEARTBEAT_AGE_MAX_MS;
-use dcc_core::model::key::Key;
+use dcc_model::key::Key;
 
 /// A prime, so that every byte of a key affects its slot.
 const SLOTS: usize = 251;

@@ -14,10 +14,10 @@ use crate::protocol::member::State;
 use crate::protocol::record::Header;
 use crate::protocol::request::{LeaseKind, Request, Response};
 use crate::protocol::transport::Transport;
-use dcc_core::model::hash::KeyFingerprint;
-use dcc_core::model::key::Key;
-use dcc_core::model::version::Version;
-use dcc_core::model::write::Write;
+use dcc_model::hash::KeyFingerprint;
+use dcc_model::key::Key;
+use dcc_model::version::Version;
+use dcc_model::write::Write;
 
 /// The index of the first extension's requests. It is above those of all writes.
 const EXTENSIONS_INDEX: usize = usize::MAX / 2;

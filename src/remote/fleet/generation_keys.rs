@@ -16,10 +16,10 @@ use crate::protocol::member::{RebalanceRole, State};
 use crate::protocol::record::Header;
 use crate::protocol::request::{Request, Response};
 use crate::protocol::transport::Transport;
-use dcc_core::model::generation_key;
-use dcc_core::model::key::Key;
-use dcc_core::model::node_set::NodeSet;
-use dcc_core::model::write::Write;
+use dcc_model::generation_key;
+use dcc_model::key::Key;
+use dcc_model::node_set::NodeSet;
+use dcc_model::write::Write;
 
 /// How the keys of `Cache.lock` begin (`_operations/locks.py`). No result depends on one.
 const LOCK_PREFIX: &[u8] = b"dcc:lock:";

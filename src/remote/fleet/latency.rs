@@ -6,9 +6,9 @@
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
 
 use crate::protocol::transport::ServerBatch;
-use dcc_core::model::atomic::UpdateIf;
-use dcc_core::model::ids::{NODES_MAX, NodeId};
-use dcc_core::model::node_set::NodeSet;
+use dcc_model::atomic::UpdateIf;
+use dcc_model::ids::{NODES_MAX, NodeId};
+use dcc_model::node_set::NodeSet;
 
 /// The latency is the second lowest of this many samples, so that a few pauses of the client move no reads.
 const SAMPLES: usize = 5;

@@ -17,15 +17,15 @@ use crate::protocol::member::State;
 use crate::protocol::record::{Header, Record};
 use crate::protocol::request::{HintState, Request, Response};
 use crate::protocol::transport::Transport;
-use dcc_core::model::config::Quorum;
-use dcc_core::model::generation_key::{is_generation_key, key_of};
-use dcc_core::model::hash::KeyHash;
-use dcc_core::model::ids::NodeId;
-use dcc_core::model::key::Key;
-use dcc_core::model::node_set::NodeSet;
-use dcc_core::model::value::Form;
-use dcc_core::model::version::{Timestamp, Version};
-use dcc_core::model::write::{Condition, Write};
+use dcc_model::config::Quorum;
+use dcc_model::generation_key::{is_generation_key, key_of};
+use dcc_model::hash::KeyHash;
+use dcc_model::ids::NodeId;
+use dcc_model::key::Key;
+use dcc_model::node_set::NodeSet;
+use dcc_model::value::Form;
+use dcc_model::version::{Timestamp, Version};
+use dcc_model::write::{Condition, Write};
 
 /// Concurrent writes reach a stand-in out of order, so one can be dated this long before the first hint.
 const REORDERED_MS: u64 = HEARTBEAT_MS;

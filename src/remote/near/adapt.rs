@@ -12,10 +12,10 @@ use std::sync::atomic::Ordering;
 
 use super::Near;
 use super::scope::Scope;
-use dcc_core::model::ids::NodeId;
-use dcc_core::model::key::Key;
-use dcc_core::model::tokens;
 use dcc_core::telemetry::near::ScopeReport;
+use dcc_model::ids::NodeId;
+use dcc_model::key::Key;
+use dcc_model::tokens;
 
 impl Near {
     /// The keys that are cached.

@@ -3,10 +3,10 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use dcc_core::model::key::Key;
-use dcc_core::model::version::Version;
 use dcc_core::system::lock::{Mutex, RawLock, raw};
 use dcc_core::telemetry::near::{STALE_BOUNDS_MS, Staleness};
+use dcc_model::key::Key;
+use dcc_model::version::Version;
 
 /// The most samples that wait for comparison. Further ones are dropped.
 const PENDING_MAX: usize = 32;

@@ -10,9 +10,9 @@ use super::policy::{Pace, Policy, ScopeDecision, ShrinkCause, Window};
 use super::prices::Prices;
 use super::sampler::{Sampler, ticket};
 use super::scope::Scope;
-use dcc_core::model::ids::NodeId;
-use dcc_core::model::key::Key;
 use dcc_core::system::lock::{Mutex, RawLock, raw};
+use dcc_model::ids::NodeId;
+use dcc_model::key::Key;
 
 /// A push of many keys counts once for each this many: the message costs far more than a key in it.
 const KEYS_PER_PUSH: usize = 32;

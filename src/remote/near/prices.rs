@@ -2,7 +2,7 @@
 //!
 //! Invariant: a busy server never raises that worth. Otherwise its slow replies would attract still more listeners.
 
-use dcc_core::model::ids::NodeId;
+use dcc_model::ids::NodeId;
 
 /// A hit saves the server and the process about as much CPU time as two pushes cost them.
 const PUSHES_PER_HIT: f64 = 2.0;

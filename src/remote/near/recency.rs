@@ -9,8 +9,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 
 use super::second_touches::SecondTouches;
-use dcc_core::model::key::Key;
 use dcc_core::system::lock::{Mutex, RawLock, raw};
+use dcc_model::key::Key;
 
 /// A short period is 2^19 microseconds, half a second. A server's LRU clock counts whole seconds.
 const SHORT_SHIFT: u32 = 19;

@@ -15,7 +15,7 @@
 
 use std::collections::BTreeMap;
 
-use dcc_core::model::generation_key;
+use dcc_model::generation_key;
 
 /// The generation keys that values of any family may depend on. Without them, a near hit would still need a round trip.
 const GENERATION_KEY_PREFIXES: [&[u8]; 2] = [generation_key::TAG, generation_key::NAMESPACE.as_bytes()];

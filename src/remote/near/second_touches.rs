@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
-use dcc_core::model::generation_key;
 use dcc_core::system::lock::{Mutex, RawLock, raw};
+use dcc_model::generation_key;
 
 /// The turnover between a use and its touch. With twice as much, the unused keys cost more hits than the touches gain.
 const DELAY: f64 = 0.15;

@@ -8,8 +8,8 @@
 //! A late clear still covers the value that was used, and must then invalidate the results that have used it.
 
 use super::record::Header;
-use dcc_core::model::generation_key;
-use dcc_core::model::write::{Condition, Write};
+use dcc_model::generation_key;
+use dcc_model::write::{Condition, Write};
 
 /// A server stores a new generation key only for this long after its timestamp, apart from the spread of the clocks.
 pub const DEADLINE_US: u64 = 1_000_000;

@@ -17,7 +17,7 @@ use super::member::MemberId;
 use super::monitoring::Period;
 use super::request::{LeaseKind, MetadataKey, Request};
 use super::slot::{Slot, plain_tag_for, slot_of, tag_for};
-use dcc_core::model::hash::KeyFingerprint;
+use dcc_model::hash::KeyFingerprint;
 
 /// The first byte of our own keys, after the prefix.
 const INTERNAL: u8 = b'~';

@@ -10,8 +10,8 @@
 use std::fmt;
 
 use super::member::Rank;
-use dcc_core::model::ids::{NODES_MAX, NodeId};
-use dcc_core::model::node_set::NodeSet;
+use dcc_model::ids::{NODES_MAX, NodeId};
+use dcc_model::node_set::NodeSet;
 
 const FORMAT: &str = "1";
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::member::{MemberId, Rank};
 use super::record::Header;
 use super::slot::Slot;
-use dcc_core::model::hash::{digest, point};
+use dcc_model::hash::{digest, point};
 
 /// The writes that a member missed, as another server reports them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

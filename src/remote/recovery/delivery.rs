@@ -2,7 +2,7 @@
 //!
 //! Invariant: a deleted value is reported to at most one caller.
 
-use dcc_core::model::version::Timestamp;
+use dcc_model::version::Timestamp;
 
 /// The kind of a failed write. It decides which later writes prevent a second try.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -14,9 +14,9 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use crate::protocol::durability::StoredEpoch;
-use dcc_core::model::ids::NodeId;
 use dcc_core::system::lock::{Mutex, RawLock, raw};
 use dcc_core::telemetry::servers::EpochCause;
+use dcc_model::ids::NodeId;
 
 /// How long a new client leaves the decision to the others. They notice a change with their next heartbeat.
 const DECISION_US: u64 = 1_200_000;

@@ -23,10 +23,10 @@ use super::delivery::Delivery;
 use super::failed_puts::FailedPuts;
 use super::invalidation::Invalidation;
 use crate::protocol::record::{Header, Record};
-use dcc_core::model::key::Key;
-use dcc_core::model::version::Timestamp;
 use dcc_core::system::lock::{Mutex, RawLock, raw};
 use dcc_core::telemetry::servers::{EpochCause, JournalReport};
+use dcc_model::key::Key;
+use dcc_model::version::Timestamp;
 
 /// The journal's memory limit: about 60,000 keys of 20 bytes.
 pub const JOURNAL_BYTES_MAX: usize = 8 << 20;
@@ -591,8 +591,8 @@ impl Journal {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use dcc_core::model::value::Form;
-    use dcc_core::model::version::Version;
+    use dcc_model::value::Form;
+    use dcc_model::version::Version;
 
     const CLOCK: u64 = 1_800_000_000_000_000;
 

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use super::epoch::OutdatedServer;
 use crate::protocol::durability::{EpochReport, Persistence, Promotion, Replication, StoredEpoch};
 use crate::protocol::request::MetadataKey;
-use dcc_core::model::hash::point;
-use dcc_core::model::ids::{NodeId, PartitionId};
 use dcc_core::telemetry::servers::EpochCause;
+use dcc_model::hash::point;
+use dcc_model::ids::{NodeId, PartitionId};
 
 /// Heartbeats that are sent within this time can overlap. Beyond it, an earlier server time is a step of that clock.
 const OVERLAP_US: u64 = 250_000;

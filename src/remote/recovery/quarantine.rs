@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::observation::Observation;
 use crate::protocol::record::Header;
-use dcc_core::model::ids::{NodeId, PartitionId};
+use dcc_model::ids::{NodeId, PartitionId};
 
 /// The quarantine after an outage. Clients that saw it reconnect within 250 ms, send a heartbeat within 200 ms, and
 /// repeat.

@@ -8,8 +8,8 @@ use crate::protocol::member::State;
 use crate::protocol::request::{Request, Response};
 use crate::protocol::transport::{ServerBatch, Transport};
 use crate::transport::balancers::BALANCER_ADVICE;
-use dcc_core::model::ids::NodeId;
 use dcc_core::system::block_on::block_on;
+use dcc_model::ids::NodeId;
 use dcc_resp::wire::ErrorEffect;
 
 /// A cache's own keys have no TTL either: its metadata, its member list and its hints.

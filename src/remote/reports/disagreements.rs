@@ -5,7 +5,7 @@ use super::shortfalls;
 use crate::backend::{Backend, Roster};
 use crate::engine::Servers;
 use crate::protocol::member::RebalanceRole;
-use dcc_core::model::escape::Escaped;
+use dcc_model::escape::Escaped;
 use dcc_resp::wire::{Endpoint, Target};
 
 const LOG_TARGET: &str = "distributed_consistent_cache::remote::status";

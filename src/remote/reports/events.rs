@@ -6,9 +6,9 @@
 use super::status::{LOG_TARGET, ServerStatus};
 use crate::backend::Roster;
 use crate::protocol::member::State;
-use dcc_core::model::escape::Escaped;
-use dcc_core::model::ids::NodeId;
 use dcc_core::telemetry::events::{EventKind, Events, ServerTransition};
+use dcc_model::escape::Escaped;
+use dcc_model::ids::NodeId;
 
 /// The states that were last reported.
 pub(crate) struct ServerEvents {

@@ -10,16 +10,16 @@ use crate::near::{Near, NearLookup, Usage};
 use crate::protocol::member::State;
 use crate::protocol::monitoring::Monitoring;
 use crate::protocol::record::HEADER_BYTES;
-use dcc_core::model::error::Error;
-use dcc_core::model::hybrid_clock::age;
-use dcc_core::model::key::Key;
-use dcc_core::model::value::Value;
 use dcc_core::observe::explained::{Explanation, INVALIDATED, OwnerReport};
 use dcc_core::store::tags::why_invalid;
 use dcc_core::system::block_on::block_on;
 use dcc_core::telemetry::counters::Miss;
 use dcc_core::values::layout::tags_of;
 use dcc_core::values::tags;
+use dcc_model::error::Error;
+use dcc_model::hybrid_clock::age;
+use dcc_model::key::Key;
+use dcc_model::value::Value;
 
 impl Servers {
     /// The message for an [`Error::Quorum`]. It names the servers that have failed.

@@ -10,10 +10,10 @@ use crate::protocol::monitoring::Monitoring;
 use crate::protocol::record::{HEADER_BYTES, Header};
 use crate::protocol::request::{Request, Response};
 use crate::protocol::transport::{ServerBatch, Transport};
-use dcc_core::model::generation_key;
-use dcc_core::model::ids::NodeId;
-use dcc_core::model::key::Key;
 use dcc_core::store::guarded_set::is_delete_record;
+use dcc_model::generation_key;
+use dcc_model::ids::NodeId;
+use dcc_model::key::Key;
 
 /// With so many, a share of the keys is within about three percentage points.
 const SAMPLES_PER_SERVER: usize = 1000;

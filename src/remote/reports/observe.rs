@@ -7,8 +7,6 @@ use super::status::ServerStatus;
 use crate::backend::Backend;
 use crate::engine::Servers;
 use crate::protocol::member::RebalanceRole;
-use dcc_core::model::error::Error;
-use dcc_core::model::key::Key;
 use dcc_core::observe::explained::Explanation;
 use dcc_core::observe::gauge_cache::GaugeCache;
 use dcc_core::observe::services::Services;
@@ -19,6 +17,8 @@ use dcc_core::telemetry::counters::Call;
 use dcc_core::telemetry::gauges::COUNTED_KEYS_MAX;
 use dcc_core::telemetry::servers::{FleetReport, ServerReport};
 use dcc_core::telemetry::stats::{Gauges, NodeReport, NodeStats, Statistics};
+use dcc_model::error::Error;
+use dcc_model::key::Key;
 
 /// Scan steps per server for frequent callers such as `/metrics`. The cost does not depend on the number of keys, and
 /// the count is exact up to two thousand keys.

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use crate::backend::{Backend, Roster, ServerState};
 use crate::protocol::member::RebalanceRole;
 use crate::transport::endpoint;
-use dcc_core::model::node_set::NodeSet;
+use dcc_model::node_set::NodeSet;
 
 /// The servers that hold keys whose replicas are all on one host. None if the whole fleet runs on one host, which is
 /// no accident.

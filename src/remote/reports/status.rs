@@ -3,9 +3,9 @@
 use crate::backend::Problem;
 use crate::protocol::member::State;
 use crate::protocol::request::{AHEAD_MAX_MS, Memory};
-use dcc_core::model::escape::Escaped;
-use dcc_core::model::ids::NodeId;
 use dcc_core::system::warn_once::log_once;
+use dcc_model::escape::Escaped;
+use dcc_model::ids::NodeId;
 use dcc_resp::wire::{ConnectionError, ErrorEffect, Health, ServerError, ServerErrorKind};
 
 pub(super) const LOG_TARGET: &str = "distributed_consistent_cache::remote::status";

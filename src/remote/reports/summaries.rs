@@ -16,9 +16,9 @@ use crate::protocol::monitoring::{Monitoring, PERIOD_MS, Period};
 use crate::protocol::request::{Request, Response};
 use crate::protocol::slot::slot_of;
 use crate::protocol::transport::{ServerBatch, Transport};
-use dcc_core::model::ids::NodeId;
 use dcc_core::telemetry::near::{ScopeReport, Staleness};
 use dcc_core::telemetry::profile::{KeysSummary, Profile};
+use dcc_model::ids::NodeId;
 
 /// A summary that a full server evicts is published again for this long after the process was last used.
 const REPUBLISH_US: u64 = 15_000_000;

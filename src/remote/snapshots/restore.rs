@@ -5,17 +5,17 @@ use std::path::Path;
 
 use crate::backend::{Backend, WriteKind, WriteOptions};
 use crate::engine::Servers;
-use dcc_core::model::dictionary::Dictionary;
-use dcc_core::model::error::Error;
-use dcc_core::model::generation_key::{KEY_BYTES_MAX, key_of};
-use dcc_core::model::value::{Form, Value};
-use dcc_core::model::version::Timestamp;
-use dcc_core::model::write::Write;
 use dcc_core::snapshot::restore::{RestoreOutcome, Restorer, Target, Writes};
 use dcc_core::store::Store;
 use dcc_core::system::block_on::block_on;
 use dcc_core::telemetry::stats::RestoreReport;
 use dcc_core::values::{ValueCodec, layout};
+use dcc_model::dictionary::Dictionary;
+use dcc_model::error::Error;
+use dcc_model::generation_key::{KEY_BYTES_MAX, key_of};
+use dcc_model::value::{Form, Value};
+use dcc_model::version::Timestamp;
+use dcc_model::write::Write;
 
 /// Servers as the target of a restore.
 pub struct RestoreTarget<'s> {

@@ -12,18 +12,18 @@ use crate::backend::Backend;
 use crate::backend::scan::Scan;
 use crate::engine::Servers;
 use crate::protocol::record::Record;
-use dcc_core::model::config::Config;
-use dcc_core::model::error::Error;
-use dcc_core::model::hash::KeyFingerprint;
-use dcc_core::model::key::Key;
-use dcc_core::model::value::{Form, Value};
-use dcc_core::model::version::Version;
 use dcc_core::snapshot::block::{BLOCK_BYTES, Builder};
 use dcc_core::snapshot::output::Output;
 use dcc_core::snapshot::{Header, record};
 use dcc_core::store::Store;
 use dcc_core::system::block_on::block_on;
 use dcc_core::telemetry::stats::SaveReport;
+use dcc_model::config::Config;
+use dcc_model::error::Error;
+use dcc_model::hash::KeyFingerprint;
+use dcc_model::key::Key;
+use dcc_model::value::{Form, Value};
+use dcc_model::version::Version;
 
 /// The most keys that one message reads.
 const STEP_KEYS_MAX: usize = 500;

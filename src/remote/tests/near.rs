@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use dcc_core::model::key::Key;
-use dcc_core::model::lifetime::Lifetime;
-use dcc_core::model::value::Value;
-use dcc_core::model::version::Timestamp;
-use dcc_core::model::write::Write;
 use dcc_core::telemetry::counters::Miss;
+use dcc_model::key::Key;
+use dcc_model::lifetime::Lifetime;
+use dcc_model::value::Value;
+use dcc_model::version::Timestamp;
+use dcc_model::write::Write;
 use dcc_remote::near::{FillToken, Near, NearLookup, Pace, Settings, Usage};
 
 const SECOND: u64 = 1_000_000;

@@ -13,7 +13,7 @@ use arc_swap::ArcSwap;
 use super::silence::Silence;
 use crate::protocol::keyspace::Keyspace;
 use crate::protocol::member::{Member, MemberId, WrongServer, listed_addresses};
-use dcc_core::model::hybrid_clock::steady_now_us;
+use dcc_model::hybrid_clock::steady_now_us;
 use dcc_resp::codec::Commands;
 use dcc_resp::wire::{Admit, Ask, ConnectionError, ServerError, ServerErrorKind, ServerInfo};
 

@@ -12,9 +12,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU8, AtomicU64};
 use std::thread::JoinHandle;
 
-use dcc_core::model::escape::Escaped;
 use dcc_core::system::signals::spawn;
 use dcc_core::system::warn_once::warn_once;
+use dcc_model::escape::Escaped;
 use dcc_resp::wire::{ConnectionError, Endpoint, Mode, Server, Settings};
 
 pub(crate) const BALANCER_ADVICE: &str = "this address reaches several servers, as a load balancer does, so reads can \

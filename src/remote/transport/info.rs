@@ -4,7 +4,7 @@ use std::str::FromStr;
 
 use crate::protocol::durability::{Persistence, Promotion, Replication};
 use crate::protocol::request::{ClusterInfo, Memory};
-use dcc_core::model::hash::digest;
+use dcc_model::hash::digest;
 use dcc_resp::wire::ServerInfo;
 
 fn text<'i>(info: &'i str, name: &str) -> Option<&'i str> {

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
 use crate::protocol::record::HEADER_BYTES;
 use crate::protocol::request::Request;
-use dcc_core::model::hash::digest;
+use dcc_model::hash::digest;
 
 /// At 100 Mbit/s, such a value holds a connection for 40 ms.
 pub(super) const LARGE_BYTES: usize = 500_000;

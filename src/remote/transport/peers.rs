@@ -23,11 +23,11 @@ use crate::protocol::keyspace::Keyspace;
 use crate::protocol::member::Member;
 use crate::protocol::request::Request;
 use crate::protocol::transport::ServerBatch;
-use dcc_core::model::hybrid_clock::steady_now_us;
-use dcc_core::model::ids::NodeId;
 use dcc_core::system::deferred_logs::defer_logs;
 use dcc_core::system::signals::spawn;
 use dcc_core::system::warn_once::warn_once;
+use dcc_model::hybrid_clock::steady_now_us;
+use dcc_model::ids::NodeId;
 use dcc_resp::wire::{
     Accepts, Admit, ConnectionError, Endpoint, OnPush, Server, ServerErrorKind, ServerInfo, Settings,
 };

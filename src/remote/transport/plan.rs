@@ -20,9 +20,9 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use crate::protocol::edit::{Change, Claim, Edited};
 use crate::protocol::record::{Header, Record};
 use crate::protocol::request::{AHEAD_MAX_MS, PutRequest, PutResult, Request, Response};
-use dcc_core::model::atomic::UpdateIf;
-use dcc_core::model::hybrid_clock::steady_now_us;
-use dcc_core::model::write::Condition;
+use dcc_model::atomic::UpdateIf;
+use dcc_model::hybrid_clock::steady_now_us;
+use dcc_model::write::Condition;
 use dcc_resp::codec::Reply;
 use dcc_resp::wire::{ConnectionError, ErrorEffect, ServerError, ServerInfo};
 

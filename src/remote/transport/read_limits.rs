@@ -23,7 +23,7 @@ use super::read_queue::{Admission, Demand, SharedReplies, Turn};
 use crate::protocol::edit::Change;
 use crate::protocol::request::{Request, Response};
 use crate::protocol::transport::ServerBatch;
-use dcc_core::model::write::Condition;
+use dcc_model::write::Condition;
 
 /// A batch of this many requests reads with `MGET`, which takes a key of another type for a missing one.
 pub(super) const BULK_READS_MIN: usize = 32;

@@ -11,8 +11,8 @@ use arc_swap::ArcSwap;
 
 use super::read_queue::ReadQueue;
 use crate::protocol::request::Memory;
-use dcc_core::model::hash::digest;
-use dcc_core::model::hybrid_clock::steady_now_us;
+use dcc_model::hash::digest;
+use dcc_model::hybrid_clock::steady_now_us;
 
 /// The bytes of values that may be in flight, at first and at the least. 8 MiB fill 10 Gbit/s at a distance of 6 ms.
 pub(super) const REPLY_BUDGET: usize = 8 << 20;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use crate::protocol::edit::Change;
 use crate::protocol::request::Request;
-use dcc_core::model::generation_key::is_generation_key;
+use dcc_model::generation_key::is_generation_key;
 use dcc_resp::wire::{ConnectionError, ServerErrorKind};
 
 /// A server that is silent for longer has an outage. It covers a fork for a snapshot, a slow command and a restart.

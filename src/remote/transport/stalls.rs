@@ -11,7 +11,7 @@ use super::peers::BatchKind;
 use super::silence::{Availability, STALL_MAX, may_be_stall, needs_first_reply};
 use crate::protocol::request::Request;
 use crate::protocol::transport::{ServerBatch, Transport, TransportError};
-use dcc_core::model::ids::NodeId;
+use dcc_model::ids::NodeId;
 
 impl RespTransport {
     /// From now on, a write that cannot be repeated waits for its reply through a stall, if `call_waits` says so

@@ -18,10 +18,10 @@ use super::event_loop::EventLoop;
 use super::server::Server;
 use super::settings::ServerInfo;
 use crate::codec::Commands;
-use dcc_core::model::hybrid_clock::steady_now_us;
 use dcc_core::system::fork::generation;
 use dcc_core::system::lock::Mutex;
 use dcc_core::system::parker::Parker;
+use dcc_model::hybrid_clock::steady_now_us;
 
 /// This many `PING`s fit into the send buffer of any socket, so sending does not block an event loop.
 const UNANSWERED_MAX: u32 = 128;

@@ -6,7 +6,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Instant;
 
-use dcc_core::model::text::trim;
+use dcc_model::text::trim;
 
 /// What a connection authenticates with.
 #[derive(Clone, PartialEq, Eq)]

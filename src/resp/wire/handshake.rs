@@ -19,8 +19,8 @@ use super::server_error::{ErrorEffect, ServerError, ServerErrorKind};
 use super::settings::{Accepts, HandshakeTime, Mode, ServerInfo, Settings};
 use super::stream::Stream;
 use crate::codec::{Commands, Reply};
-use dcc_core::model::hybrid_clock::steady_now_us;
-use dcc_core::model::text::{file_artifact, trim};
+use dcc_model::hybrid_clock::steady_now_us;
+use dcc_model::text::{file_artifact, trim};
 
 /// A fleet's hinted handoff uses `HRANDFIELD`. Everything else needs only RESP3, which came with Redis 6.0.
 const FLEET_VERSION_MIN: (u32, u32) = (6, 2);

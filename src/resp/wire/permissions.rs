@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use arc_swap::ArcSwapOption;
 
 use super::settings::{Admit, HandshakeTime};
-use dcc_core::model::hybrid_clock::steady_now_us;
+use dcc_model::hybrid_clock::steady_now_us;
 
 /// For this long after `INFO` was denied, handshakes leave it out. A program may start an event loop for each request.
 const INFO_PAUSE_US: u64 = 30_000_000;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use super::connection_error::ConnectionError;
 use super::server_error::ServerError;
 use crate::codec::{Commands, List, REPLY_BYTES_MAX};
-use dcc_core::model::hash::digest;
+use dcc_model::hash::digest;
 
 /// A long request or reply is transferred in steps of this many bytes, each with a deadline of its own. So a large value may take
 /// long, and a stalled transfer is still detected.

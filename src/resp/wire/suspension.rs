@@ -7,7 +7,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use dcc_core::model::hybrid_clock::steady_now_us;
+use dcc_model::hybrid_clock::steady_now_us;
 
 /// Two heartbeat intervals.
 const GAP_MAX_US: u64 = 2_000_000;

@@ -16,7 +16,7 @@ use std::str::FromStr;
 use super::credentials::Credentials;
 use super::endpoint::{Address, Endpoint, FleetOptions, Spelling, Target};
 use super::url_query::{Query, database, decode, has_option, is_secret};
-use dcc_core::model::text::BYTE_ORDER_MARK;
+use dcc_model::text::BYTE_ORDER_MARK;
 
 const DEFAULT_PORT: u16 = 6379;
 const SENTINEL_PORT: u16 = 26379;

@@ -8,9 +8,9 @@ use std::time::Duration;
 use percent_encoding::percent_decode_str;
 
 use super::endpoint::{Address, FleetOptions, TlsOptions, Verification};
-use dcc_core::model::config::{NO_ENTRY_LIMIT_ON_SERVERS, Quorum};
-use dcc_core::model::ids::NODES_MAX;
-use dcc_core::model::text::{ZONE_NAME_RULE, is_zone_name, parse_bool, trim};
+use dcc_model::config::{NO_ENTRY_LIMIT_ON_SERVERS, Quorum};
+use dcc_model::ids::NODES_MAX;
+use dcc_model::text::{ZONE_NAME_RULE, is_zone_name, parse_bool, trim};
 
 /// Options that have an effect.
 const SUPPORTED: [&str; 22] = [

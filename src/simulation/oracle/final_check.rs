@@ -4,10 +4,10 @@
 //! ```
 
 use super::{AcknowledgedWrite, KeyIndex, Oracle};
-use dcc_core::model::known::Known;
-use dcc_core::model::version::{Kind, Version};
-use dcc_embedded::protocol::Peer;
-use dcc_embedded::protocol::version_vector::Incarnation;
+use dcc_model::known::Known;
+use dcc_model::version::{Kind, Version};
+use dcc_node::protocol::Peer;
+use dcc_node::protocol::version_vector::Incarnation;
 
 impl Oracle {
     /// Checks the converged state. `running` lists the running incarnations, and `owners_of` gives a key's live owners.

@@ -4,8 +4,8 @@ use std::cell::Cell;
 
 use super::call::Change;
 use super::process::{CallObserver, Process, RECOVERY_US};
-use dcc_core::model::error::Error;
-use dcc_core::model::key::Key;
+use dcc_model::error::Error;
+use dcc_model::key::Key;
 use dcc_remote::backend::Backend;
 use dcc_remote::client::failed_calls::Progress;
 use dcc_remote::recovery::delivery::{CallKind, FailedCall};

@@ -3,10 +3,10 @@
 use std::ops::Range;
 
 use super::decisions::Decision;
-use dcc_core::model::config::Quorum;
-use dcc_core::model::version::Version;
 use dcc_core::store::guarded_set::Deletion;
 use dcc_embedded::runtime::simulated::Rng;
+use dcc_model::config::Quorum;
+use dcc_model::version::Version;
 
 /// The generation key of the tag that all tagged values have. A put of it invalidates the tag.
 pub(super) const GENERATION_KEY: &[u8] = b"dcc:tag:tag";

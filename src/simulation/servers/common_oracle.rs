@@ -16,8 +16,8 @@ use super::call::{Change, PendingChange, Row, Span};
 use super::decisions::{History, Turns};
 use super::fresh_oracle::{FreshLimits, FreshOracle};
 use crate::Violation;
-use dcc_core::model::version::{Timestamp, Version};
 use dcc_core::store::guarded_set::Deletion;
+use dcc_model::version::{Timestamp, Version};
 
 #[derive(Default)]
 struct Counter {

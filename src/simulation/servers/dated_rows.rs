@@ -6,9 +6,9 @@
 use super::call::Change;
 use super::process::{CallObserver, Process};
 use crate::Violation;
-use dcc_core::model::error::Error;
-use dcc_core::model::key::Key;
-use dcc_core::model::version::Timestamp;
+use dcc_model::error::Error;
+use dcc_model::key::Key;
+use dcc_model::version::Timestamp;
 
 impl<S: CallObserver> Process<S> {
     /// Puts the next version of a row, unless the previous put is still running.

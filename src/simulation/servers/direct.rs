@@ -10,7 +10,7 @@ use std::rc::Rc;
 
 use super::model::Server;
 use super::network::EPOCH_US;
-use dcc_core::model::ids::NodeId;
+use dcc_model::ids::NodeId;
 use dcc_remote::protocol::member::Member;
 use dcc_remote::protocol::request::{Request, Response};
 use dcc_remote::protocol::transport::{BatchReply, ServerBatch, Transport, TransportError};

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use dcc_core::model::hash::point;
+use dcc_model::hash::point;
 
 /// A client makes calls in half of the periods of this length. Near caches stop serving within one or two.
 const PERIOD_US: u64 = 1_700_000;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::fresh_oracle::push_delay_us;
 use super::network::{Event, Network, ServerSet};
 use super::tracking::{Listener, Push, Stream};
-use dcc_core::model::key::Key;
+use dcc_model::key::Key;
 use dcc_remote::backend::activity::Activity;
 use dcc_remote::backend::{Backend, ServerState};
 use dcc_remote::protocol::member::MemberId;

@@ -5,10 +5,10 @@
 
 use super::trial::{ClockJump, Options, TimestampPattern, Trial};
 use crate::world::Fault;
-use dcc_core::model::config::{Config, Quorum};
-use dcc_core::model::error::Error;
-use dcc_core::model::ids::NodeId;
 use dcc_embedded::runtime::simulated::{NetworkFaults, Rng};
+use dcc_model::config::{Config, Quorum};
+use dcc_model::error::Error;
+use dcc_model::ids::NodeId;
 
 /// The streams that pick seeds with snapshots and with colliding keys. They too preserve the seeds that found bugs.
 pub(super) const SNAPSHOT_STREAM: u64 = 0x1091;

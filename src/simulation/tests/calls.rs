@@ -2,11 +2,11 @@
 
 use super::connections::{TestClient, keyspace};
 use super::recovery::{codec, key};
-use dcc_core::model::error::Error;
-use dcc_core::model::key::Key;
-use dcc_core::model::value::Value;
-use dcc_core::model::write::{Condition, Write};
 use dcc_core::system::block_on::block_on;
+use dcc_model::error::Error;
+use dcc_model::key::Key;
+use dcc_model::value::Value;
+use dcc_model::write::{Condition, Write};
 use dcc_remote::backend::{Backend, Lookup, WriteOptions};
 use dcc_remote::client::Client;
 use dcc_remote::protocol::slot::SLOTS;

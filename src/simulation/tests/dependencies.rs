@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use super::recovery::{codec, connect, connect_to_fleet, key, put, settle, store_result};
-use dcc_core::model::key::Key;
-use dcc_core::model::lifetime::Ttl;
-use dcc_core::model::value::{Form, Value};
-use dcc_core::model::version::Timestamp;
-use dcc_core::model::write::{Condition, Write};
 use dcc_core::system::block_on::block_on;
+use dcc_model::key::Key;
+use dcc_model::lifetime::Ttl;
+use dcc_model::value::{Form, Value};
+use dcc_model::version::Timestamp;
+use dcc_model::write::{Condition, Write};
 use dcc_remote::backend::{Backend, Lookup, WriteOptions};
 use dcc_remote::client::Client;
 use dcc_remote::client::dependencies::NewGenerationKey;

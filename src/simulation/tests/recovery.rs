@@ -2,19 +2,19 @@
 
 use std::rc::Rc;
 
-use dcc_core::model::config;
-use dcc_core::model::key::Key;
-use dcc_core::model::lifetime::{Lifetime, Ttl};
-use dcc_core::model::value::{Form, Value};
-use dcc_core::model::version::Timestamp;
-use dcc_core::model::write::{Condition, Write};
 use dcc_core::store::fill::Computed;
+use dcc_core::store::operations::IncrementOutcome;
 use dcc_core::system::block_on::block_on;
 use dcc_core::telemetry::counters::Miss;
 use dcc_core::values::ValueCodec;
+use dcc_model::config;
+use dcc_model::key::Key;
+use dcc_model::lifetime::{Lifetime, Ttl};
+use dcc_model::value::{Form, Value};
+use dcc_model::version::Timestamp;
+use dcc_model::write::{Condition, Write};
 use dcc_remote::backend::{Backend, Lookup, Settings, WriteOptions};
 use dcc_remote::client::Client;
-use dcc_remote::client::increment::IncrementOutcome;
 use dcc_remote::deployment::{Config, Seeds};
 use dcc_remote::fleet::membership::topology::Topology;
 use dcc_remote::protocol::keyspace::Keyspace;

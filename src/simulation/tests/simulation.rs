@@ -5,14 +5,14 @@
 
 use std::time::Duration;
 
-use dcc_core::model::config::Config;
-use dcc_core::model::key::Key;
-use dcc_core::model::value::Value;
-use dcc_core::model::version::Timestamp;
-use dcc_core::model::write::Write;
 use dcc_embedded::cluster::Cluster;
 use dcc_embedded::runtime::embedded::Embedded;
 use dcc_embedded::runtime::simulated::NetworkFaults;
+use dcc_model::config::Config;
+use dcc_model::key::Key;
+use dcc_model::value::Value;
+use dcc_model::version::Timestamp;
+use dcc_model::write::Write;
 use dcc_simulation::{Fault, Operation, Options, World, full_cache, repair_loss, run, run_with, trial};
 
 /// A fixed sample. Each seed once found a fault, but any new message changes a run, so none guards its fix. The tests

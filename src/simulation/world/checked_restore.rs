@@ -7,17 +7,17 @@
 use std::cell::OnceCell;
 use std::iter;
 
-use dcc_core::model::dictionary::Dictionary;
-use dcc_core::model::error::{Error, quote_key};
-use dcc_core::model::key::Key;
-use dcc_core::model::known::Known;
-use dcc_core::model::version::{Timestamp, Version};
 use dcc_core::snapshot::restore::{RestoreOutcome, Target, Writes};
 use dcc_embedded::cluster::Cluster;
 use dcc_embedded::cluster::restore::ClusterTarget;
-use dcc_embedded::protocol::Peer;
 use dcc_embedded::runtime::embedded::Embedded;
 use dcc_embedded::runtime::{Runtime, Wait};
+use dcc_model::dictionary::Dictionary;
+use dcc_model::error::{Error, quote_key};
+use dcc_model::key::Key;
+use dcc_model::known::Known;
+use dcc_model::version::{Timestamp, Version};
+use dcc_node::protocol::Peer;
 
 /// The cluster's own target, which gets one record at a time.
 pub(super) struct CheckedTarget<'c> {

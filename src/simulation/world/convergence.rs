@@ -6,20 +6,20 @@
 
 use super::{Counts, Fault, Transferred, World};
 use crate::oracle::Violation;
-use dcc_core::model::config::Quorum;
-use dcc_core::model::ids::NodeId;
-use dcc_core::model::key::Key;
-use dcc_core::model::known::Known;
-use dcc_core::model::value::Value;
-use dcc_core::model::version::Timestamp;
-use dcc_core::model::write::Write;
 use dcc_embedded::cluster::Cluster;
 use dcc_embedded::cluster::view::State;
-use dcc_embedded::protocol::Peer;
 use dcc_embedded::runtime::Runtime;
 use dcc_embedded::runtime::Wait;
 use dcc_embedded::runtime::embedded::Embedded;
 use dcc_embedded::runtime::simulated::NetworkFaults;
+use dcc_model::config::Quorum;
+use dcc_model::ids::NodeId;
+use dcc_model::key::Key;
+use dcc_model::known::Known;
+use dcc_model::value::Value;
+use dcc_model::version::Timestamp;
+use dcc_model::write::Write;
+use dcc_node::protocol::Peer;
 
 /// The limit on gossip rounds after the faults end: a base, and an amount per node. Within it, all nodes must converge
 /// and then stay idle until each pair has met twice.

@@ -7,10 +7,10 @@
 use std::fmt;
 
 use super::{Event, World};
-use dcc_core::model::ids::{NODES_MAX, NodeId};
 use dcc_embedded::cluster::view::State;
-use dcc_embedded::protocol::Peer;
 use dcc_embedded::runtime::{Runtime, Wait};
+use dcc_model::ids::{NODES_MAX, NodeId};
+use dcc_node::protocol::Peer;
 
 /// An event that affects nodes or the network between them.
 #[derive(Clone, Debug, PartialEq, Eq)]

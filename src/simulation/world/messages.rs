@@ -4,12 +4,12 @@
 //! ```
 
 use crate::oracle::Scope;
-use dcc_core::model::key::Key;
-use dcc_core::model::known::Read;
 use dcc_embedded::cluster::Cluster;
-use dcc_embedded::protocol::{Reply, Request};
 use dcc_embedded::runtime::SendError;
 use dcc_embedded::runtime::embedded::Embedded;
+use dcc_model::key::Key;
+use dcc_model::known::Read;
+use dcc_node::protocol::{Reply, Request};
 use std::borrow::Cow;
 use std::time::Duration;
 

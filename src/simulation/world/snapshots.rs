@@ -16,19 +16,19 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use super::checked_restore::CheckedTarget;
 use super::{START_MS, World};
 use crate::oracle::KeyIndex;
-use dcc_core::model::error::Error;
-use dcc_core::model::key::Key;
-use dcc_core::model::known::Known;
-use dcc_core::model::version::{Kind, Version};
 use dcc_core::snapshot::SnapshotError;
 use dcc_core::snapshot::reader::{Next, Reader};
 use dcc_core::snapshot::restore::Restorer;
 use dcc_core::telemetry::stats::NodeStats;
 use dcc_embedded::cluster::Cluster;
-use dcc_embedded::protocol::Peer;
-use dcc_embedded::protocol::version_vector::Dot;
 use dcc_embedded::runtime::embedded::Embedded;
 use dcc_embedded::runtime::{Runtime, Wait};
+use dcc_model::error::Error;
+use dcc_model::key::Key;
+use dcc_model::known::Known;
+use dcc_model::version::{Kind, Version};
+use dcc_node::protocol::Peer;
+use dcc_node::protocol::version_vector::Dot;
 
 /// A temporary folder, removed with its contents on drop.
 pub(crate) struct TempDir(PathBuf);

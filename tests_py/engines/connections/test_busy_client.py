@@ -1,6 +1,6 @@
 """A busy client blames no healthy server, and still notices a silent one.
 
-These tests use real load. `tests_rs/busy_client.rs` forces each delay in turn.
+These tests use real load. `src/resp/tests/busy_client.rs` forces each delay in turn.
 """
 
 import json

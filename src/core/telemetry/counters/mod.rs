@@ -22,10 +22,10 @@ use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
 
-use crate::model::ids::{NODES_MAX, NodeId};
 use crate::system::lock::{Mutex, RawLock, raw};
 use crate::system::stripes::Striped;
 use crate::telemetry::stats::{Activity, Latency, NodeStats};
+use dcc_model::ids::{NODES_MAX, NodeId};
 
 use declared::each_counter;
 pub use declared::{Call, Miss, ON};
@@ -328,7 +328,7 @@ impl Counters {
         latencies.saturating_record(nanoseconds.min(NANOSECONDS_MAX));
 
         // The lowest bits of a clock are random enough here.
-        let random = crate::model::hash::point(&[nanoseconds, latencies.len()]);
+        let random = dcc_model::hash::point(&[nanoseconds, latencies.len()]);
         let gap = random as u32 % (2 * TIMED_EVERY - 1);
         sampler.countdown.own().store(gap, Ordering::Relaxed);
     }

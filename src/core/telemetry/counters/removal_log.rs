@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::declared::ON;
-use crate::model::hash::KeyHash;
+use dcc_model::hash::KeyHash;
 
 /// Why a key's entry is gone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -10,10 +10,10 @@ use std::collections::HashSet;
 
 use smallvec::SmallVec;
 
-use crate::model::generation_key::Dependency;
-use crate::model::hash::{digest, point};
-use crate::model::internal_key::is_internal;
-use crate::model::tokens;
+use dcc_model::generation_key::Dependency;
+use dcc_model::hash::{digest, point};
+use dcc_model::internal_key::is_internal;
+use dcc_model::tokens;
 
 /// How the keys of frameworks start, where no colon follows. The first match counts.
 const FRAMEWORK_STEMS: [&[u8]; 9] = [

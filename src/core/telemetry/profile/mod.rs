@@ -13,10 +13,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use super::counters::Miss;
-use crate::model::generation_key::Dependency;
-use crate::model::key::Key;
 use crate::system::lock::{Mutex, RawLock, raw};
 use crate::system::stripes::{STRIPES, Striped, stripe};
+use dcc_model::generation_key::Dependency;
+use dcc_model::key::Key;
 use group::{Group, Names};
 use sampler::Sampler;
 pub use tally::KeysSummary;

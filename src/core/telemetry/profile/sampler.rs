@@ -3,7 +3,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use crate::model::hash::point;
+use dcc_model::hash::point;
 
 /// This many calls after a restart are all recorded, so that the counts of a quiet process are exact.
 const EXACT_CALLS: u64 = 1000;

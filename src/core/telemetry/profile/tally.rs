@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 
 use super::group::{Group, Label};
 use super::trace::{self, Trace, TraceSummary};
-use crate::model::hash::digest;
-use crate::model::tokens;
 use crate::telemetry::number_map::NumberMap;
+use dcc_model::hash::digest;
+use dcc_model::tokens;
 
 /// The most groups that are counted, and how many of them may be mere key prefixes. The rest are counted as one.
 const GROUPS_MAX: usize = 512;

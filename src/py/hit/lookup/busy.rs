@@ -1,11 +1,11 @@
 //! The read of a key whose first replica was busy.
 
-use dcc_core::model::config::Quorum;
-use dcc_core::model::key::Key;
 use dcc_core::store::{Found, Store, Visit};
 use dcc_core::telemetry::counters::Usage;
 use dcc_embedded::cluster::Cluster;
 use dcc_embedded::runtime::embedded::Embedded;
+use dcc_model::config::Quorum;
+use dcc_model::key::Key;
 
 /// Reads another replica if that gives the same answer, and otherwise waits. Call it within `keeping_gil`.
 #[cold]

@@ -8,12 +8,12 @@ use crate::hit::hot::{Admission, Call};
 use crate::hit::key_text::KeyText;
 use crate::pickle::decode::FetchedValue;
 use crate::runtime::uncounted;
-use dcc_core::model::key::Key;
-use dcc_core::model::known::Read;
-use dcc_core::model::lifetime::Lifetime;
-use dcc_core::model::version::Timestamp;
 use dcc_core::values::borrowed::BorrowedValue;
 use dcc_embedded::cluster::get::ReadResult;
+use dcc_model::key::Key;
+use dcc_model::known::Read;
+use dcc_model::lifetime::Lifetime;
+use dcc_model::version::Timestamp;
 
 /// Writes the cache key of a call to an empty text. Returns false if it cannot.
 type WriteKey<'a> = &'a dyn Fn(&mut KeyText) -> PyResult<bool>;

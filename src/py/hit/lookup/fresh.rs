@@ -2,9 +2,9 @@
 
 use super::Reader;
 use crate::runtime::requests;
-use dcc_core::model::key::Key;
 use dcc_core::store::Visit;
 use dcc_core::telemetry::counters::Usage;
+use dcc_model::key::Key;
 use dcc_remote::engine::Servers;
 use dcc_remote::near::NearLookup;
 

@@ -3,10 +3,10 @@
 use super::Reader;
 use crate::pickle::decode::FetchedValue;
 use crate::runtime::uncounted;
-use dcc_core::model::key::Key;
 use dcc_core::store::tags::all_stamps_match;
 use dcc_core::values::borrowed::{BorrowedValue, Entry, entry};
 use dcc_embedded::cluster::get::ReadResult;
+use dcc_model::key::Key;
 
 impl Reader<'_, '_> {
     /// The entries of the keys before the first one for which the servers must be asked.

@@ -2,11 +2,11 @@
 
 use super::Reader;
 use crate::runtime::requests;
-use dcc_core::model::key::Key;
-use dcc_core::model::known::Read;
-use dcc_core::model::lifetime::RemainingTtl;
 use dcc_core::store::tags::all_stamps_match;
 use dcc_core::values::borrowed::BorrowedValue;
+use dcc_model::key::Key;
+use dcc_model::known::Read;
+use dcc_model::lifetime::RemainingTtl;
 use dcc_remote::engine::Servers;
 
 impl Reader<'_, '_> {

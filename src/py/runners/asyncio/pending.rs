@@ -8,10 +8,10 @@ use std::time::Instant;
 use pyo3::prelude::*;
 
 use crate::errors::raise;
-use dcc_core::model::error::Error;
 use dcc_core::store::Store;
 use dcc_core::system::lock::Mutex;
 use dcc_core::telemetry::counters::Call;
+use dcc_model::error::Error;
 use dcc_remote::backend::fresh::Requests;
 use dcc_remote::engine::Servers;
 use dcc_remote::executor::LocalExecutor;

@@ -24,11 +24,11 @@ use crate::fleet::view::View;
 use crate::protocol::mandate::{KeyGroup, Mandate, StandInRequest};
 use crate::protocol::request::{Request, Response};
 use crate::protocol::transport::Transport;
-use dcc_core::model::generation_key::is_generation_key;
-use dcc_core::model::hash::KeyHash;
-use dcc_core::model::ids::NodeId;
-use dcc_core::model::key::Key;
-use dcc_core::model::node_set::NodeSet;
+use dcc_model::generation_key::is_generation_key;
+use dcc_model::hash::KeyHash;
+use dcc_model::ids::NodeId;
+use dcc_model::key::Key;
+use dcc_model::node_set::NodeSet;
 
 /// The keys of one replica share 256 announcements, which take about 25 kB on its stand-ins. A collision can only make a
 /// write raise, and the decisions on other replicas cause none.

@@ -17,8 +17,8 @@ use crate::fleet::view::View;
 use crate::protocol::member::{MemberId, State};
 use crate::protocol::request::{Lag, Request, Response};
 use crate::protocol::transport::Transport;
-use dcc_core::model::key::Key;
-use dcc_core::model::node_set::NodeSet;
+use dcc_model::key::Key;
+use dcc_model::node_set::NodeSet;
 
 /// The index of a check's requests in the round trip of a read.
 pub(crate) const CHECK_INDEX: usize = usize::MAX;

@@ -23,9 +23,9 @@ use crate::protocol::mandate::{Mandate, Seniority};
 use crate::protocol::member::State;
 use crate::protocol::record::EXPIRED_GRACE_MIN_MS;
 use crate::protocol::transport::Transport;
-use dcc_core::model::hash::KeyHash;
-use dcc_core::model::ids::NodeId;
-use dcc_core::model::node_set::NodeSet;
+use dcc_model::hash::KeyHash;
+use dcc_model::ids::NodeId;
+use dcc_model::node_set::NodeSet;
 
 /// How long a call waits for a heartbeat of a server that has just answered. After a stall, reconnecting takes up to a
 /// quarter of this.

@@ -11,7 +11,7 @@ use crate::protocol::mandate::Seniority;
 use crate::protocol::record::Header;
 use crate::protocol::request::{Request, Response};
 use crate::protocol::transport::Transport;
-use dcc_core::model::ids::NodeId;
+use dcc_model::ids::NodeId;
 
 impl<T: Transport> Fleet<T> {
     /// Ranks a server after all others. `None` if it has not accepted that.

@@ -16,8 +16,8 @@ use crate::fleet::Fleet;
 use crate::protocol::member::{Alias, LATER_FORMAT, Member, Rank, State};
 use crate::protocol::request::{Heartbeat, Request, Response};
 use crate::protocol::transport::{ServerBatch, Transport, send_request};
-use dcc_core::model::ids::NodeId;
-use dcc_core::model::node_set::NodeSet;
+use dcc_model::ids::NodeId;
+use dcc_model::node_set::NodeSet;
 
 /// A membership record that may not be followed.
 pub(crate) struct ForeignRecord {

@@ -9,9 +9,9 @@ use crate::protocol::member::{MemberId, Rank, State};
 use crate::protocol::request::{Heartbeat, MissedWrites, Request, Response, ResyncTarget};
 use crate::protocol::transport::{ServerBatch, Transport};
 use crate::recovery::observation::Observation;
-use dcc_core::model::ids::NodeId;
-use dcc_core::model::node_set::NodeSet;
 use dcc_core::telemetry::servers::EpochCause;
+use dcc_model::ids::NodeId;
+use dcc_model::node_set::NodeSet;
 
 /// A heartbeat response, and how it arrived.
 pub(super) struct TimedHeartbeat {

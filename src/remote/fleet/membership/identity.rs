@@ -16,7 +16,7 @@ use crate::fleet::view::View;
 use crate::protocol::member::{LATER_FORMAT, Rank, WrongServer};
 use crate::protocol::request::{Heartbeat, MissedWrites, Request, ResyncTarget};
 use crate::protocol::transport::{ServerBatch, Transport, send_request};
-use dcc_core::model::ids::NodeId;
+use dcc_model::ids::NodeId;
 
 /// Whether two heartbeats are from one server process, which has had no resync in between.
 fn is_same_sync(one: &Heartbeat, other: &Heartbeat) -> bool {

@@ -27,10 +27,10 @@ use crate::backend::{Backend, Problem, RepairReport};
 use crate::protocol::member::{Consent, Member, MemberId, RebalanceRole, has_later_format};
 use crate::protocol::request::{LeaseKind, Request, Response};
 use crate::protocol::transport::{Transport, send_request};
-use dcc_core::model::error::Error;
-use dcc_core::model::escape::Escaped;
-use dcc_core::model::ids::NodeId;
-use dcc_core::model::node_set::NodeSet;
+use dcc_model::error::Error;
+use dcc_model::escape::Escaped;
+use dcc_model::ids::NodeId;
+use dcc_model::node_set::NodeSet;
 use topology::Topology;
 
 /// How often a change is tried if it gets no lease or no majority. The pause grows with each try.

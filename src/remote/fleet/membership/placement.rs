@@ -9,8 +9,8 @@ use crate::backend::placement::{Forecast, Placement, Plan, ServerLoad};
 use crate::fleet::Fleet;
 use crate::protocol::member::{RebalanceRole, group_by_zone};
 use crate::protocol::transport::Transport;
-use dcc_core::model::error::Error;
-use dcc_core::model::node_set::NodeSet;
+use dcc_model::error::Error;
+use dcc_model::node_set::NodeSet;
 
 impl Topology {
     /// This first record with a zone for each address.

@@ -16,8 +16,8 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwapOption;
 
-use dcc_core::model::ids::NodeId;
-use dcc_core::model::node_set::NodeSet;
+use dcc_model::ids::NodeId;
+use dcc_model::node_set::NodeSet;
 
 /// By how many partitions a donor must be fuller than the taker, in successive rounds. The large differences go first,
 /// so that few partitions pass through a server that is near the mean.

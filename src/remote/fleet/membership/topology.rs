@@ -10,12 +10,12 @@ mod text;
 
 use super::spread::spread;
 use crate::protocol::member::{Member, MemberId, RebalanceRole, group_by_zone};
-use dcc_core::model::error::Error;
-use dcc_core::model::escape::Quoted;
-use dcc_core::model::ids::{NODES_MAX, NodeId};
-use dcc_core::model::node_set::NodeSet;
-use dcc_core::model::text::{ZONE_NAME_RULE, is_zone_name};
-use dcc_core::ring::Ring;
+use dcc_model::error::Error;
+use dcc_model::escape::Quoted;
+use dcc_model::ids::{NODES_MAX, NodeId};
+use dcc_model::node_set::NodeSet;
+use dcc_model::ring::Ring;
+use dcc_model::text::{ZONE_NAME_RULE, is_zone_name};
 
 const ADDRESS_BYTES_MAX: usize = 512;
 /// Partitions cost only client time in scans. With this many, even 100 servers get equal shares.

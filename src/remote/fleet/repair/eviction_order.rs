@@ -16,9 +16,9 @@ use crate::fleet::batch::FanOut;
 use crate::protocol::eviction::UsageMetric;
 use crate::protocol::request::{Request, Response};
 use crate::protocol::transport::Transport;
-use dcc_core::model::hash::KeyHash;
-use dcc_core::model::ids::NodeId;
-use dcc_core::model::node_set::NodeSet;
+use dcc_model::hash::KeyHash;
+use dcc_model::ids::NodeId;
+use dcc_model::node_set::NodeSet;
 
 /// The most memory for keys that are sorted together: about a million.
 const BACKLOG_BYTES_MAX: usize = 64 << 20;

@@ -26,9 +26,9 @@ use crate::protocol::member::State;
 use crate::protocol::progress::ScanProgress;
 use crate::protocol::request::{LeaseKind, Request};
 use crate::protocol::transport::Transport;
-use dcc_core::model::hash::{KeyFingerprint, KeyHash};
-use dcc_core::model::ids::NodeId;
-use dcc_core::model::node_set::NodeSet;
+use dcc_model::hash::{KeyFingerprint, KeyHash};
+use dcc_model::ids::NodeId;
+use dcc_model::node_set::NodeSet;
 
 /// After this long, a server's LRU clock has advanced. It counts seconds, and is updated ten times a second.
 const LRU_TICK_MS: u64 = 1_100;

@@ -9,8 +9,8 @@ use crate::fleet::view::{View, is_up};
 use crate::protocol::member::MemberId;
 use crate::protocol::request::{HINTS_MAX, Request, Response};
 use crate::protocol::transport::Transport;
-use dcc_core::model::hash::KeyHash;
-use dcc_core::model::ids::NodeId;
+use dcc_model::hash::KeyHash;
+use dcc_model::ids::NodeId;
 
 impl<T: Transport> Fleet<T> {
     /// The members for which server `holder` holds hints that can be processed now.

@@ -9,7 +9,7 @@ use crate::fleet::view::{MemberState, View, is_up};
 use crate::protocol::member::State;
 use crate::protocol::request::LeaseKind;
 use crate::protocol::transport::Transport;
-use dcc_core::model::hash::point;
+use dcc_model::hash::point;
 
 /// The TTL of the repair lease. It is renewed every second, so repair pauses this long after its holder dies.
 pub(super) const LEASE_MS: u64 = 3_000;

@@ -23,10 +23,10 @@ use crate::protocol::member::{MemberId, State};
 use crate::protocol::record::Header;
 use crate::protocol::request::{Request, Response, ResyncTarget};
 use crate::protocol::transport::{ServerBatch, Transport};
-use dcc_core::model::hash::KeyHash;
-use dcc_core::model::ids::NodeId;
-use dcc_core::model::node_set::NodeSet;
-use dcc_core::model::version::Timestamp;
+use dcc_model::hash::KeyHash;
+use dcc_model::ids::NodeId;
+use dcc_model::node_set::NodeSet;
+use dcc_model::version::Timestamp;
 
 const LOG_TARGET: &str = "distributed_consistent_cache::remote::fleet::rebalance";
 

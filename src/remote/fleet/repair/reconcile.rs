@@ -35,10 +35,10 @@ use crate::protocol::member::State;
 use crate::protocol::record::{Header, Record};
 use crate::protocol::request::{Memory, PutRequest, PutResult, Request, Response};
 use crate::protocol::transport::Transport;
-use dcc_core::model::hash::KeyHash;
-use dcc_core::model::ids::NodeId;
-use dcc_core::model::key::Key;
-use dcc_core::model::node_set::NodeSet;
+use dcc_model::hash::KeyHash;
+use dcc_model::ids::NodeId;
+use dcc_model::key::Key;
+use dcc_model::node_set::NodeSet;
 
 /// The most keys in one batch.
 const BATCH_KEYS_MAX: usize = 1_000;

@@ -17,9 +17,9 @@ use crate::protocol::member::State;
 use crate::protocol::progress::ScanProgress;
 use crate::protocol::request::{Request, Response, ResyncTarget};
 use crate::protocol::transport::{ServerBatch, Transport};
-use dcc_core::model::hash::point;
-use dcc_core::model::ids::NodeId;
-use dcc_core::model::node_set::NodeSet;
+use dcc_model::hash::point;
+use dcc_model::ids::NodeId;
+use dcc_model::node_set::NodeSet;
 
 /// A resync that a server needs. A full comparison ends it.
 #[derive(Clone, Copy)]

@@ -10,8 +10,8 @@ use crate::protocol::member::State;
 use crate::protocol::record::Header;
 use crate::protocol::request::{Request, Response};
 use crate::protocol::transport::Transport;
-use dcc_core::model::hash::KeyHash;
-use dcc_core::model::ids::NodeId;
+use dcc_model::hash::KeyHash;
+use dcc_model::ids::NodeId;
 
 /// The time that one tick spends on looking for nested caches, which also delays the next heartbeat.
 const SEARCH_US: u64 = 100_000;

@@ -12,10 +12,10 @@ use crate::fleet::view::View;
 use crate::protocol::mandate::StandInRequest;
 use crate::protocol::request::{Request, Response};
 use crate::protocol::transport::Transport;
-use dcc_core::model::error::Error;
-use dcc_core::model::generation_key::is_generation_key;
-use dcc_core::model::node_set::NodeSet;
-use dcc_core::model::version::Timestamp;
+use dcc_model::error::Error;
+use dcc_model::generation_key::is_generation_key;
+use dcc_model::node_set::NodeSet;
+use dcc_model::version::Timestamp;
 
 impl PendingWrite<'_> {
     /// Whether its condition is about to be decided on a key's only replica. A lock's release may come after any write.

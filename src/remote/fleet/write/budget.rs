@@ -13,7 +13,7 @@ use crate::fleet::view::View;
 use crate::protocol::member::State;
 use crate::protocol::request::Request;
 use crate::protocol::transport::Transport;
-use dcc_core::model::ids::NodeId;
+use dcc_model::ids::NodeId;
 
 impl PendingWrite<'_> {
     /// How long a server keeps the write. A value that no replica gets stays as long as a tombstone, even after it has

@@ -23,10 +23,10 @@ use crate::protocol::member::State;
 use crate::protocol::record::{EXPIRED_GRACE_MIN_MS, Header};
 use crate::protocol::request::{Request, Response};
 use crate::protocol::transport::Transport;
-use dcc_core::model::generation_key::is_generation_key;
-use dcc_core::model::node_set::NodeSet;
-use dcc_core::model::write::Condition;
 use dcc_core::values::counter::may_be_sum;
+use dcc_model::generation_key::is_generation_key;
+use dcc_model::node_set::NodeSet;
+use dcc_model::write::Condition;
 
 impl<'a> PendingWrite<'a> {
     /// Whether the decider is to remove whatever it holds in this round.

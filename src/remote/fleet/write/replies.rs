@@ -6,7 +6,7 @@ use crate::fleet::batch::{ReplicaReply, newest};
 use crate::fleet::view::View;
 use crate::protocol::member::State;
 use crate::protocol::request::{PutResult, Response};
-use dcc_core::model::ids::NodeId;
+use dcc_model::ids::NodeId;
 
 impl PendingWrite<'_> {
     /// Records one server's response in a round that was sent with this view.

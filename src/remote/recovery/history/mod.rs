@@ -30,8 +30,8 @@ use super::observation::Observation;
 use super::quarantine::{ClockReading, Quarantine};
 use crate::protocol::durability::Checkpoint;
 use crate::protocol::request::MetadataKey;
-use dcc_core::model::ids::NodeId;
 use dcc_core::system::lock::{Mutex, RawLock, raw};
+use dcc_model::ids::NodeId;
 
 /// An invalidation that is delayed by less than this still arrives within the staleness bound of two seconds.
 const TOLERATED_US: u64 = 1_500_000;

@@ -10,7 +10,7 @@ use crate::recovery::quarantine::{
     AFTER_OUTAGE_US, ClockReading, Quarantine, QuarantinePeriod, QuarantineScope, WITHOUT_OUTAGE_US, first_quarantine,
     written_us_of,
 };
-use dcc_core::model::ids::{NodeId, PartitionId};
+use dcc_model::ids::{NodeId, PartitionId};
 
 /// A quarantine is kept this long after its end, for the reads that began in it and are still running.
 const QUARANTINE_RETENTION_US: u64 = 600_000_000;

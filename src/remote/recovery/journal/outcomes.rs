@@ -7,8 +7,8 @@ use crate::protocol::record::Header;
 use crate::recovery::delivery::{Delivery, FailedCall, OwnWrites};
 use crate::recovery::failed_puts::Finding;
 use crate::recovery::invalidation::Invalidation;
-use dcc_core::model::key::Key;
-use dcc_core::model::version::{Timestamp, Version};
+use dcc_model::key::Key;
+use dcc_model::version::{Timestamp, Version};
 
 impl Journal {
     /// Records a put that a backend may ask about. Call it before [`Journal::note_failed`].

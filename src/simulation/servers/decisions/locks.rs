@@ -14,10 +14,10 @@ use std::time::Duration;
 
 use crate::Violation;
 use crate::servers::process::{CallObserver, Process};
-use dcc_core::model::error::Error;
-use dcc_core::model::key::Key;
-use dcc_core::model::lifetime::Ttl;
-use dcc_core::model::value::Value;
+use dcc_model::error::Error;
+use dcc_model::key::Key;
+use dcc_model::lifetime::Ttl;
+use dcc_model::value::Value;
 use dcc_remote::backend::Backend;
 use dcc_remote::client::locks::Holder;
 

@@ -4,8 +4,8 @@ use std::ops::Range;
 
 use super::locks::Usage;
 use crate::servers::call::{Call, pick, pick_weighted, random_index};
-use dcc_core::model::config::Quorum;
 use dcc_embedded::runtime::simulated::Rng;
+use dcc_model::config::Quorum;
 
 /// A key that holds a number.
 #[derive(Clone, Copy, Debug)]

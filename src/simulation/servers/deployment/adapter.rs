@@ -14,7 +14,7 @@ use crate::servers::model::Server;
 use crate::servers::network::{Message, Network, ServerSet, SimulatedTransport, TIMEOUT_US};
 use crate::servers::process::{CallObserver, ChangeResult, Process, ReadResult, SimulatedClient};
 use crate::servers::world::{ClientPlan, Simulator, World};
-use dcc_core::model::key::Key;
+use dcc_model::key::Key;
 use dcc_remote::backend::{Backend, Settings};
 use dcc_remote::deployment::{Config, Seeds};
 use dcc_remote::protocol::request::{Request, Response};

@@ -4,8 +4,8 @@
 use super::fault::{Fault, RestartData, Zones};
 use super::scenario::Scenario;
 use crate::servers::call::{Call, Nested, Workload, pick, random_index};
-use dcc_core::model::error::Error;
 use dcc_embedded::runtime::simulated::Rng;
+use dcc_model::error::Error;
 
 /// The clients that make the usual calls. One more client has this number.
 pub(super) const CALLERS: usize = 2;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::{KEYS_MAX, Server};
-use dcc_core::model::generation_key;
+use dcc_model::generation_key;
 use dcc_remote::protocol::member::MemberId;
 use dcc_remote::protocol::progress::ScanProgress;
 use dcc_remote::protocol::record::Header;

@@ -1,7 +1,7 @@
 //! The model of `lib/mandate.lua` and `announce.lua`, and of the metadata fields that they read.
 
 use super::Server;
-use dcc_core::model::version::Timestamp;
+use dcc_model::version::Timestamp;
 use dcc_remote::protocol::mandate::{KeyGroup, Mandate, StandInRequest};
 use dcc_remote::protocol::member::MemberId;
 use dcc_remote::protocol::record::Header;

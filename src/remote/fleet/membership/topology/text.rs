@@ -25,7 +25,7 @@ use std::sync::Arc;
 
 use super::Topology;
 use crate::protocol::member::{Member, PLACEMENT_FORMAT, Rank, RebalanceRole};
-use dcc_core::model::hash;
+use dcc_model::hash;
 
 /// The size limit of a record: enough for 100 servers with long addresses and zones.
 const BYTES_MAX: usize = 80 * 1024;

@@ -20,10 +20,10 @@ use crate::protocol::record::Header;
 use crate::protocol::request::{HintState, Request, Response};
 use crate::protocol::transport::Transport;
 use crate::recovery::invalidation::Invalidation;
-use dcc_core::model::generation_key;
-use dcc_core::model::ids::NodeId;
-use dcc_core::model::key::Key;
-use dcc_core::model::write::Write;
+use dcc_model::generation_key;
+use dcc_model::ids::NodeId;
+use dcc_model::key::Key;
+use dcc_model::write::Write;
 
 impl Reconciliation {
     /// Whether an owner may have served a value after a write had replaced it.

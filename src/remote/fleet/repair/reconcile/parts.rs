@@ -13,7 +13,7 @@ use crate::fleet::view::View;
 use crate::protocol::monitoring::Monitoring;
 use crate::protocol::request::{Request, Response};
 use crate::protocol::transport::Transport;
-use dcc_core::model::ids::NodeId;
+use dcc_model::ids::NodeId;
 
 const PART_BYTES_MAX: u64 = 4 << 20;
 

@@ -23,8 +23,8 @@ use crate::protocol::member::State;
 use crate::protocol::record::{EXPIRED_GRACE_MIN_MS, Header};
 use crate::protocol::request::{HintState, Request, Response};
 use crate::protocol::transport::Transport;
-use dcc_core::model::ids::NodeId;
-use dcc_core::model::node_set::NodeSet;
+use dcc_model::ids::NodeId;
+use dcc_model::node_set::NodeSet;
 
 /// One server's record, and what the hints say about it.
 #[derive(Clone, Copy)]

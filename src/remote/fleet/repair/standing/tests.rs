@@ -1,6 +1,6 @@
 use super::*;
-use dcc_core::model::value::Form;
-use dcc_core::model::version::{Timestamp, Version};
+use dcc_model::value::Form;
+use dcc_model::version::{Timestamp, Version};
 
 const CLOCK_MS: u64 = 1_800_000_000_000;
 

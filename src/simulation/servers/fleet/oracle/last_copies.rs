@@ -6,8 +6,8 @@ use super::custody::latest_ms;
 use super::{Network, Oracle, name, record};
 use crate::servers::fleet::nodes::members;
 use crate::servers::network::Message;
-use dcc_core::model::generation_key::is_generation_key;
-use dcc_core::model::version::{Kind, Version};
+use dcc_model::generation_key::is_generation_key;
+use dcc_model::version::{Kind, Version};
 use dcc_remote::protocol::request::Request;
 
 /// A value that a message may delete from its server.
