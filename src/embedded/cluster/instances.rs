@@ -12,5 +12,6 @@ use crate::runtime::embedded::Embedded;
 #[inline(never)]
 pub fn instantiate() {
     black_box(Cluster::<Embedded>::check_packed as *const ());
+    black_box(Cluster::<Embedded>::confirm_hit as *const ());
     black_box(Cluster::<Embedded>::mirror_reads_if_evicting as *const ());
 }
