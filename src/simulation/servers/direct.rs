@@ -26,6 +26,8 @@ pub struct Direct {
     pub now_us: Rc<Cell<u64>>,
     /// The servers that this client cannot reach.
     pub cut_off_from: Rc<RefCell<Vec<usize>>>,
+    /// This client's links fail after so many more requests, even within a message.
+    pub requests_left: Rc<Cell<Option<usize>>>,
     /// Clients take an unreachable server for stalled, not for dead.
     pub has_stalls: Rc<Cell<bool>>,
     last_ticket: Rc<Cell<u64>>,
@@ -62,6 +64,7 @@ impl Direct {
         Self {
             members: Rc::default(),
             cut_off_from: Rc::default(),
+            requests_left: Rc::default(),
             ..self.clone()
         }
     }
@@ -110,15 +113,22 @@ impl Direct {
             .ok_or(TransportError::Down)?;
 
         let now_us = EPOCH_US + self.now_us.get();
-        let responses = batch
+        let left = self.requests_left.get();
+        self.requests_left
+            .set(left.map(|left| left.saturating_sub(batch.requests.len())));
+        let responses: Vec<_> = batch
             .requests
             .iter()
+            .take(left.unwrap_or(usize::MAX))
             .cloned()
             .map(|request| match request {
                 Request::Memory => Response::Memory(None),
                 other => server.answer(other.into_owned(), now_us),
             })
             .collect();
+        if responses.len() < batch.requests.len() {
+            return Err(TransportError::Silent);
+        }
         Ok(BatchReply {
             link: server.run,
             took_us: 0,

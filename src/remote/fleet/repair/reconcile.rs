@@ -5,8 +5,8 @@
 //!   Head        the owners, and the server where the key was found: which version is the newest?
 //!               `sources.rs` leaves out the records that do not count
 //!   Read        one server that has it
-//!   Put         owners that have an older version or none, which then rank it for eviction as its source does
-//!   Discard     a leftover, just before its server's copy; and a server that has the key but does not own it
+//!   Put         owners that have an older version, a leftover or none; they rank it for eviction as its source does
+//!   Discard     a leftover that no value replaces; and a server that has the key but does not own it
 //! ```
 //!
 //! Invariant: safe with concurrent writes, because each write and delete is conditional on the version. A copy is also sent
@@ -19,7 +19,6 @@ mod tombstones;
 mod usage;
 
 use std::borrow::Cow;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::standing::is_recent;
@@ -250,7 +249,8 @@ impl Reconciliation {
         let may_be_undone = self.missed.is_some() && self.found_on.is_none() && server_ttl_ms != Some(0);
 
         for &(id, held) in &self.headers {
-            let is_older = held.is_some_and(|held| held.version < newest.version);
+            // A server without a record may have the placeholder of a fill, which the missed write must cancel.
+            let is_older = held.map_or(self.missed.is_some(), |held| held.version < newest.version);
             let is_newest = held.is_some_and(|held| held.version >= newest.version);
             let key: Cow<'_, [u8]> = Cow::Owned(self.key.clone());
             let leftover = self.leftover_on(id);
@@ -260,12 +260,9 @@ impl Reconciliation {
                 Some(record) if self.wants_copy(id, held, newest, view) => {
                     let limit = Some(limit.for_bytes(record.value.len()));
                     let mandate = view.mandate_of(source.unwrap_or(id));
-                    let mandate = mandate.map(|mandate| view.limited(mandate, id, limit));
-                    if let Some((leftover, mandate)) = leftover.zip(mandate.as_ref()) {
-                        fan_out.add(id, index, Request::Discard(key.clone(), leftover, Arc::clone(mandate)));
-                    }
                     let copy = PutRequest {
-                        mandate,
+                        mandate: mandate.map(|mandate| view.limited(mandate, id, limit)),
+                        leftover,
                         ..PutRequest::copy(key, record.clone(), server_ttl_ms, view.cleared)
                     };
                     fan_out.add(id, index, Request::Put(copy));
@@ -281,13 +278,9 @@ impl Reconciliation {
     }
 
     fn on_repair_reply(&mut self, reply: &ReplicaReply) {
-        let leftover = self.leftover_on(reply.from).map(|leftover| leftover.version);
+        let has_leftover = self.leftover_on(reply.from).is_some();
         match reply.response {
-            // The reply to the copy tells whether a leftover is gone.
-            Some(Response::Done) if leftover.is_some() => {}
-            Some(Response::Put(PutResult::Before(Some(held)))) if leftover == Some(held.version) => {
-                self.on_failure(reply)
-            }
+            Some(Response::Put(PutResult::Cleared(_))) if has_leftover => self.on_failure(reply),
             // A record that was cleared is not missing.
             Some(Response::Put(PutResult::Before(_) | PutResult::Cleared(_)) | Response::Done) => {
                 self.result.up_to_date.insert(reply.from);

@@ -100,8 +100,9 @@ impl Reconciliation {
         let lacks_it = held.is_none_or(|held| held.version < evidence.header.version);
         // A handoff may have ended since they sent their headers.
         let all_lagged = self.present.iter().all(|id| !self.live.contains(id));
-        let all_lag =
-            view.has_majorities() && (all_lagged || self.present.iter().all(|id| current.state(id) < State::Live));
+        let none_is_live = all_lagged || self.present.iter().all(|id| current.state(id) < State::Live);
+        let both_sides_lag = self.present.contains(evidence.server) && self.present.difference(self.lagging).is_empty();
+        let all_lag = view.has_majorities() && none_is_live || both_sides_lag;
         let state = match self.state_of(owner) {
             // Its later record may be a leftover itself, so it vouches for nothing.
             State::Live | State::Behind
@@ -109,7 +110,7 @@ impl Reconciliation {
             {
                 State::Behind
             }
-            // Each holder of a majority's write has its hints, so those for this key suffice.
+            // After a partition, no owner may be live. If this one had missed the record, the holder would have a hint.
             state if all_lag && state >= State::Behind && current.state(owner) >= State::Behind => State::Live,
             State::Live if lacks_it => current.state(owner).max(State::Cold),
             state => state,
