@@ -1,4 +1,4 @@
-"""Builds the release files, and tests them as a user would install them: `make release-check`.
+"""Builds the release files, and tests them as a user would install them. It is a step of `make release`.
 
     sources ---> sdist ---> wheel, which must equal the one below
        |           `------> smoke tests --------------------------------.
@@ -237,7 +237,7 @@ def installed(built: Path, version: str, python: Path | None) -> str:
 
 
 def without_gil(built: Path | None = None) -> str:
-    """Test a cp314t wheel on free-threaded Python. By default, it is the unoptimised one of `make test-full`."""
+    """Test a cp314t wheel on free-threaded Python. By default, it is the unoptimised one of `make test-slow`."""
     found = (python for version, python in pythons(without_gil=True).items() if version.startswith("3.14."))
     python = shutil.which(os.environ.get("PYTHON_FREE_THREADED", "")) or next(found, None)
     python = Path(python or conda("python-freethreading=3.14") / "python")

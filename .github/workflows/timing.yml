@@ -1,4 +1,4 @@
-# The checks that block no merge: `make test-timing`, which a busy runner can fail, and the long `make test-full`.
+# The checks that block no merge: `make test-slow` is long, and a busy runner can fail it.
 name: timing
 
 on:
@@ -28,7 +28,7 @@ jobs:
     steps:
       - uses: actions/checkout@v7
         with:
-          # `make test-full` builds the previous release from the history.
+          # `make test-slow` builds the previous release from the history.
           fetch-depth: 0
       - uses: actions/setup-python@v7
         with:
@@ -49,6 +49,4 @@ jobs:
         run: sudo apt-get update && sudo apt-get install --yes redis-server prometheus
       - if: runner.os == 'macOS'
         run: brew install valkey
-      - run: make test-timing PYTHON=python
-      - if: ${{ !cancelled() }}
-        run: make test-full PYTHON=python
+      - run: make test-slow PYTHON=python

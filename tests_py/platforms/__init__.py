@@ -1,1 +1,1 @@
-"""Other platforms: the fork rules of macOS, and the helpers of `make test-platforms`."""
+"""Other platforms: the fork rules of macOS, and the helpers of tools/platforms."""

@@ -278,7 +278,7 @@ def everyday_cases(test: str, engine: type[Engine]) -> int:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark the other combinations as slow, so that `make test-full` runs them. Each engine has its own fixed sample."""
+    """Mark the other combinations as slow, so that `make test-slow` runs them. Each engine has its own fixed sample."""
     cases = collections.defaultdict(list)
     for item in items:
         engine = item.callspec.params.get("engine") if hasattr(item, "callspec") else None

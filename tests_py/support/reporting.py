@@ -28,21 +28,16 @@ class Reporter:
         terminal.flush()
 
     def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
-        """List what is not installed. For `make`, append that to $LEFT_OUT, and the tests' ids to $LEFT_OUT-tests."""
-        tests_by_reason = collections.defaultdict(list)
+        """List what is not installed. For `make`, also append that to $LEFT_OUT."""
+        counts: collections.Counter[str] = collections.Counter()
         for report in terminalreporter.stats.get("skipped", []):
             _, _, reason = report.longrepr
             if LEFT_OUT in reason:
-                tests_by_reason[reason.partition(LEFT_OUT)[2].strip()].append(report.nodeid)
+                counts[reason.partition(LEFT_OUT)[2].strip()] += 1
 
-        for reason, tests in sorted(tests_by_reason.items()):
-            line = f"== {LEFT_OUT} {len(tests)} test{'s' if len(tests) > 1 else ''}: {reason}"
+        for reason, count in sorted(counts.items()):
+            line = f"== {LEFT_OUT} {count} test{'s' if count > 1 else ''}: {reason}"
             terminalreporter.line(line)
             if path := os.environ.get("LEFT_OUT"):
-                _append(Path(path), [line])
-                _append(Path(f"{path}-tests"), tests)
-
-
-def _append(path: Path, lines: list[str]) -> None:
-    with path.open("a", encoding="utf-8") as file:
-        file.writelines(f"{line}\n" for line in lines)
+                with Path(path).open("a", encoding="utf-8") as file:
+                    print(line, file=file)

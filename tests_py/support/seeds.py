@@ -1,4 +1,4 @@
-"""Splits the seeds of a randomised test between `make test` and `make test-full`."""
+"""Splits the seeds of a randomised test between the everyday runs and `make test-slow`."""
 
 from typing import Any
 
@@ -6,5 +6,5 @@ import pytest
 
 
 def seeds(count: int, *, everyday: int) -> list[Any]:
-    """Seeds for `parametrize`. `make test` runs the first `everyday`, and `make test-full` the others."""
+    """Seeds for `parametrize`. All but the first `everyday` are marked `slow`."""
     return [pytest.param(seed, marks=[pytest.mark.slow] if seed >= everyday else []) for seed in range(count)]

@@ -138,6 +138,7 @@ fn no_node_holds_much_more_than_its_share() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn adding_or_removing_a_node_moves_little_more_than_its_own_replicas() {
     for nodes in 2..=100 {
         for replicas in replicas_of(nodes) {
@@ -162,7 +163,7 @@ fn adding_or_removing_a_node_moves_little_more_than_its_own_replicas() {
 }
 
 #[test]
-#[ignore = "25,000 rings take two minutes: cargo test --release -- --ignored"]
+#[ignore = "slow: 25,000 rings take minutes"]
 fn removing_any_node_moves_little_more_than_its_own_replicas() {
     for nodes in 2..=100 {
         for replicas in replicas_of(nodes) {

@@ -115,6 +115,7 @@ fn short_timeout_ends_a_wait_behind_a_reader_with_a_long_one() {
 }
 
 #[test]
+#[ignore = "needs an idle machine"]
 fn timing_caller_that_comes_late_to_a_silent_server_does_not_wait_again() {
     let server = server(&slow_server(Vec::new(), 0, Duration::ZERO));
     let sent = server.send_with_timeout(&commands(&[&[b"PING"]]), SHORT).expect("sent");
@@ -142,6 +143,7 @@ fn blocked_loop_reads_before_it_times_out() {
 }
 
 #[test]
+#[ignore = "needs an idle machine"]
 fn timing_loop_times_a_queued_request_from_its_write() {
     with_each(&[], |real| {
         let (event_loop, server) = connected_loop(&real.url());
@@ -159,6 +161,7 @@ fn timing_loop_times_a_queued_request_from_its_write() {
 }
 
 #[test]
+#[ignore = "needs an idle machine"]
 fn timing_server_that_works_through_a_queue_is_not_silent() {
     const CALLS: usize = 12;
     let server = server(&slow_server(b"+PONG\r\n".to_vec(), CALLS, SHORT / 4));
@@ -179,6 +182,7 @@ fn timing_server_that_works_through_a_queue_is_not_silent() {
 }
 
 #[test]
+#[ignore = "needs an idle machine"]
 fn timing_call_ends_although_the_server_keeps_answering() {
     const REPLIES: usize = 400;
     let server = server(&slow_server(b"+PONG\r\n".to_vec(), REPLIES, SHORT / 4));
@@ -191,6 +195,7 @@ fn timing_call_ends_although_the_server_keeps_answering() {
 }
 
 #[test]
+#[ignore = "needs an idle machine"]
 fn timing_server_that_trickles_bytes_is_silent() {
     let server = server(&slow_server(b"+".to_vec(), 400, SHORT / 4));
     server.connect(Instant::now() + LONG).expect("it is up");
@@ -201,6 +206,7 @@ fn timing_server_that_trickles_bytes_is_silent() {
 }
 
 #[test]
+#[ignore = "needs an idle machine"]
 fn timing_loop_receives_a_long_reply_in_small_parts() {
     const PARTS: usize = 12;
     const PART_BYTES: usize = 32 * 1024;

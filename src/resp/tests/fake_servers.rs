@@ -57,6 +57,7 @@ fn password_echoed_by_a_server_is_not_in_the_error() {
 }
 
 #[test]
+#[ignore = "needs an idle machine"]
 fn timing_late_reply_is_not_given_to_a_later_request() {
     let url = fake(|number, mut stream| {
         receive(&mut stream);
@@ -183,6 +184,7 @@ fn unusable_server_gives_a_specific_error_with_advice() {
 }
 
 #[test]
+#[ignore = "needs an idle machine"]
 fn timing_long_reply_does_not_time_out_while_it_makes_progress() {
     const PARTS: usize = 6;
     // The server sends `parts` parts of a reply, each after half the call's timeout.

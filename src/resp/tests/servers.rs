@@ -2,7 +2,7 @@
 //! `tests_rs/` uses this file too.
 //!
 //! `DCC_SERVERS` lists the server programs, separated by colons; the default is those on the PATH. If there is none, a
-//! test prints a note and passes.
+//! test passes, and the run says that it was left out.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -10,11 +10,35 @@ use std::net::TcpListener;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::Once;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 /// The available server programs, one of each kind.
 pub(crate) fn programs() -> Vec<PathBuf> {
+    static REPORT: Once = Once::new();
+
+    let programs = find_programs();
+    if programs.is_empty() {
+        REPORT.call_once(report_left_out);
+    }
+    programs
+}
+
+fn report_left_out() {
+    let line = "== left out: the Rust tests on servers: there is no valkey-server or redis-server on PATH\n";
+    // The test harness hides what a passing test prints with `eprintln!`, but not this.
+    std::io::stderr().write_all(line.as_bytes()).expect("stderr is open");
+
+    // nextest hides both, so `make` also collects such lines in a file.
+    if let Some(path) = std::env::var_os("LEFT_OUT").filter(|path| !path.is_empty()) {
+        let file = fs::File::options().create(true).append(true).open(path);
+        file.and_then(|mut file| file.write_all(line.as_bytes()))
+            .expect("LEFT_OUT names a writable file");
+    }
+}
+
+fn find_programs() -> Vec<PathBuf> {
     if let Some(named) = std::env::var_os("DCC_SERVERS") {
         return std::env::split_paths(&named).collect();
     }
@@ -32,11 +56,7 @@ pub(crate) fn programs() -> Vec<PathBuf> {
 
 /// Runs a test with each kind of server.
 pub(crate) fn with_each(options: &[&str], test: impl Fn(&RealServer)) {
-    let programs = programs();
-    if programs.is_empty() {
-        println!("nothing was tested: there is no valkey-server and no redis-server");
-    }
-    for program in programs {
+    for program in programs() {
         println!("with {}", program.display());
         test(&RealServer::start(&program, options));
     }

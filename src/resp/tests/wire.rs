@@ -88,6 +88,7 @@ fn large_values_arrive_intact_during_other_calls() {
 }
 
 #[test]
+#[ignore = "needs an idle machine"]
 fn timing_hung_server_delays_one_call_and_is_reconnected() {
     with_each(&[], |real| {
         let server = server(&real.url());

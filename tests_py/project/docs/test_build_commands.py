@@ -9,6 +9,7 @@ import re
 import shlex
 import subprocess
 import sys
+import tomllib
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -39,10 +40,11 @@ def targets_of_ci() -> set[str]:
     return {*steps, *scheduled}
 
 
-def test_ci_runs_each_documented_make_command_except_develop() -> None:
+def test_ci_runs_each_documented_make_command() -> None:
     documented = {shlex.join(call) for name in PAGES for call in commands(name, "make")}
 
-    assert documented - targets_of_ci() == {"develop"}
+    assert documented
+    assert documented - targets_of_ci() == set()
 
 
 @pytest.mark.slow
@@ -64,7 +66,7 @@ def test_the_documented_pip_install_passes_a_dry_run() -> None:
 
 @pytest.mark.slow
 def test_the_documented_fault_commands_name_known_scenarios_and_flags() -> None:
-    help_call, *runs = commands(CONTRIBUTING, "python")
+    help_call, *runs = commands("../tests_py/README", "python")
     assert "--help" in help_call
     flags = re.findall(r"--\w+", output_of([sys.executable, *help_call], TESTS))
 
@@ -72,8 +74,15 @@ def test_the_documented_fault_commands_name_known_scenarios_and_flags() -> None:
     assert words - {*flags, *SCENARIOS} == {"-m", "faults"}
 
 
-def test_the_documented_pytest_command_names_existing_files() -> None:
-    ((wrapper, *_, test_file),) = commands(CONTRIBUTING, "python3")
+def test_the_documented_editable_install_brings_the_test_tools() -> None:
+    _, install = commands(CONTRIBUTING, "pip")
+    groups = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["dependency-groups"]
 
-    assert (ROOT / wrapper).is_file()
-    assert (ROOT / test_file).is_file()
+    assert {"include-group": "test"} in groups[install[install.index("--group") + 1]]
+
+
+def test_the_documented_pytest_commands_name_existing_paths() -> None:
+    paths = [word for call in commands(CONTRIBUTING, "pytest") for word in call if word.startswith("tests_py")]
+
+    assert paths
+    assert [path for path in paths if not (ROOT / path).exists()] == []

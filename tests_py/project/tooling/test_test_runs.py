@@ -80,7 +80,6 @@ def test_unmarked_tests_that_need_a_missing_server_are_skipped_and_listed(tmp_pa
     assert (tmp_path / "left-out").read_text() == (
         "== left out: 4 tests: there is no Valkey or Redis server (conda install -c conda-forge valkey-server)\n"
     )
-    assert "test_new.py::test_local\n" in (tmp_path / "left-out-tests").read_text()
 
 
 @pytest.mark.slow
@@ -137,7 +136,7 @@ def test_a_failed_group_stops_no_other_and_fails_the_report(checkout):
 
 
 def test_the_command_that_repeats_a_failed_group_runs_the_same_seeds_on_the_same_build(checkout):
-    run(["tools/run-tests", "simulators"], checkout, FIRST_SEED="", SEEDS="8", EXTENSION="wheel", TESTS="")
+    run(["tools/run-tests", "simulators"], checkout, FIRST_SEED="", SEEDS="8", EXTENSION="wheel")
 
     first_seed = (checkout / "calls").read_text().partition("--first-seed ")[2].split()[0]
     advice = (checkout / "target/stages/failed").read_text().splitlines()[-1]

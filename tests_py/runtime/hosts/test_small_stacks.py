@@ -8,7 +8,7 @@ import pytest
 from support import outside, servers
 from support.tls import certificates
 
-# The quick build of `make test` has larger stack frames than the limits allow for.
+# The test build has larger stack frames than the limits allow for.
 needs_release_build = pytest.mark.slow
 
 
