@@ -1,6 +1,7 @@
 """Full nodes keep their recent entries, and report the truth about them, whatever the callers' timestamps look like."""
 
 import re
+import time
 from collections.abc import Callable
 
 import pytest
@@ -130,3 +131,41 @@ def test_explain_tells_an_entry_that_a_repair_has_dropped_from_an_evicted_one() 
         for number in range(400):
             cache.put(f"other:{number}", VALUE, 2)
         assert cache.explain("row").reason == "evicted"
+
+
+def expired_only_on_the_first_replica(timestamp: int) -> Cache:
+    """The key "k" has expired, and only its first replica has reclaimed it."""
+    clock = ManualClock()
+    cache = Cache(3, 2, node_entries=1, clock=clock, gossip_interval=None)
+    first, second = cache.owners("k")
+    other = next(key for key in map(str, range(99)) if first in cache.owners(key) and second not in cache.owners(key))
+
+    cache.put("k", "old", timestamp, ttl=1)
+    clock.advance(2)
+    cache.put(other, 0)
+    return cache
+
+
+@pytest.mark.parametrize(
+    "create",
+    [
+        pytest.param(lambda cache: cache.add("k", 1), id="add"),
+        pytest.param(lambda cache: cache.incr("k"), id="incr"),
+        pytest.param(lambda cache: cache.compare_and_put("k", 1, -1), id="compare_and_put"),
+    ],
+)
+def test_a_created_key_is_stored_after_a_value_from_the_future_has_expired(create) -> None:
+    cache = expired_only_on_the_first_replica(time.time_ns() // 1000 + 60_000_000)
+
+    assert create(cache)
+    assert cache.get_value("k") == 1
+    assert not cache.add("k", 2)
+
+
+@pytest.mark.filterwarnings("ignore::distributed_consistent_cache.TimestampWarning")
+def test_add_returns_true_only_if_it_stores_after_a_value_in_nanoseconds_has_expired() -> None:
+    cache = expired_only_on_the_first_replica(time.time_ns())
+
+    is_stored = cache.add("k", 1)
+
+    assert cache.get_value("k") == (1 if is_stored else None)
