@@ -2,8 +2,9 @@
 
 Used by `celery.py`. A broker may deliver a task twice, and a worker may die between any two writes.
 
-Invariant: every delivery changes the counter, as a new member or as a repeat. A repeat may stand for a member whose
-first worker died before it was counted, so members plus repeats is an upper bound of the members that have finished.
+Invariant: every delivery is counted, as a new member or as a repeat. A worker may set a member's flag and die before it
+counts the member. The second delivery then finds the flag, and counts as a repeat. So members plus repeats is an upper
+bound of the members that have finished.
 """
 
 from __future__ import annotations
@@ -74,7 +75,11 @@ class Chord:
             self._remove(self._claim_key)
 
     def set_size(self, size: int) -> None:
-        """Record the number of members, once. From then on, the count ends at the `results` given to `start`."""
+        """Record the number of members, once.
+
+        Celery waits until the count equals the `results` given to `start`. A result may be a group of several members,
+        so the count is offset to reach that number with the last member.
+        """
         while True:
             counter, timestamp = self._read([self.key]).get(self.key, (0, -1))
             if timestamp >= 0 and _unpack(counter)[0] > -_UNSENT // 2:

@@ -23,7 +23,7 @@ ALL_PAGES: Final = "pages"
 _STATUSES: Final = {200, 203, 204, 300, 301, 302, 307, 308, 404, 405, 410, 414, 501}
 # Statuses that `stale-if-error` applies to.
 ERROR_STATUSES: Final = {500, 502, 503, 504}
-# Statuses that say that a URL has no page for any client, and those that refuse or redirect at least this client.
+# "Gone" means that the URL has no page for any client. A refusal or a redirect may apply to this client only.
 _GONE_STATUSES: Final = {404, 410, 451}
 REFUSAL_STATUSES: Final = _GONE_STATUSES | {301, 302, 303, 307, 308, 401, 402, 403}
 # Statuses that bring new content.
@@ -220,7 +220,7 @@ class Request:
         return "no-cache" not in self.cache_control and (limit is None or now < page.stale_at + _parse_seconds(limit))
 
     def withdraws(self, page: Page, status: int, now: float) -> bool:
-        """Return whether the app's response to this request ends a stored page of its URL, for use after errors too."""
+        """Return whether the app's response to this request deletes a stored page, even one kept for stale-if-error."""
         if self.matches(page):
             return status in REFUSAL_STATUSES or status in _CONTENT_STATUSES
 

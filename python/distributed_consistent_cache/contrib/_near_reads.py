@@ -1,4 +1,4 @@
-"""The start of a backend's `get_many`: reads that need no server, and so none of the rules for stalls.
+"""The fast path of a backend's `get_many`: reads the keys that this process has cached, without a server.
 
 The general path of a batch costs as much as thirty hits, and most batches have a few keys.
 """
@@ -17,9 +17,10 @@ _KEYS_MAX: Final = 32
 
 
 def read_near(scope: Any, keys: Collection[str], found: dict[str, tuple[Any, int]]) -> list[str]:
-    """Add the entries that this process has to `found`. Returns the keys from the first one that needs a server on.
+    """Add the entries that this process has to `found`. Stops at the first key that needs a server.
 
-    scope: a `Cache` or a namespace. A value that cannot be verified or unpickled counts as absent.
+    Returns that key and all later ones. scope: a `Cache` or a namespace. A value that cannot be verified or unpickled
+    counts as absent.
     """
     if len(keys) > _KEYS_MAX:
         return list(keys)

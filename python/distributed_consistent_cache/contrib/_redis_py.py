@@ -82,7 +82,7 @@ def _cluster_client(deployment: _Deployment, arguments: dict[str, Any], pool_cla
     first, *others = (node_class(node.host, node.port) for node in deployment.data_nodes)
     host = f"[{first.host}]" if ":" in first.host else first.host
 
-    # It refuses any `db`, and uses the two classes only if it is given a URL.
+    # `RedisCluster` refuses even `db=0`. It uses the connection class and the pool class only if it is given a URL.
     if not arguments["db"]:
         del arguments["db"]
     url = f"redis://{host}:{first.port}"
@@ -106,7 +106,8 @@ def _connection_arguments(endpoint: _Endpoint, *, trims_login: bool) -> dict[str
         arguments["username"], arguments["password"] = login
 
     if endpoint.has_tls:
-        # The class does not need the other arguments, but some packages copy them to a client of their own.
+        # The connection class ignores the `ssl_*` arguments. They are for packages that copy the pool's arguments to a
+        # client of their own.
         arguments |= {
             "connection_class": _tls_connection_class(endpoint, redis.SSLConnection),
             "ssl_ca_certs": endpoint.ca_file,
@@ -120,7 +121,10 @@ def _connection_arguments(endpoint: _Endpoint, *, trims_login: bool) -> dict[str
 
 
 class _RotatingLogin(redis.CredentialProvider):
-    """Fetches the credentials for each new connection. The cache's may be old: a forked child may never use it."""
+    """Calls the credentials function for each new connection.
+
+    The cache's last credentials may have expired: a forked child that uses only this client never refreshes them.
+    """
 
     def __init__(self, credentials: Callable[[], object], endpoint: _Endpoint, *, is_trimmed: bool) -> None:
         self._credentials = credentials

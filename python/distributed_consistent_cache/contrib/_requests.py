@@ -1,7 +1,7 @@
-"""Makes each request of a web framework a fresh request for the caches of its backends.
+"""Makes each request of a web framework a *fresh request*: its reads see every earlier write, as in `Cache.fresh`.
 
-A fresh request lasts until the next one in its context, so it also covers a streamed response. A cache that
-is opened during a request needs no hook, because all its entries are read after that request began.
+A fresh request lasts until the next one in its context, so it also covers a streamed response. A cache that is opened
+during a request needs no hook, because all its entries are read after that request began.
 """
 
 from __future__ import annotations

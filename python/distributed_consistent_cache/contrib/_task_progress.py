@@ -28,7 +28,7 @@ _Entries = dict[str, tuple[Any, int]]
 _SLOTS: Final = 1000
 _STATE_SECONDS: Final = 60.0
 _COUNT_SECONDS: Final = 3600.0
-# A caller that waits again after a timeout gets no state twice, for this many tasks.
+# For this many tasks, the process remembers which states it has reported. A second wait does not repeat them.
 _CURSORS_MAX: Final = 10_000
 
 
@@ -95,7 +95,8 @@ class Progress:
 
     def unseen(self, keys: list[str]) -> dict[str, list[str | bytes]]:
         """Return each key's payloads that no earlier call has returned, in order. Some may be final states."""
-        # In this order: a state that has no count afterwards was never logged.
+        # Read the states before the counts. A worker writes the count first, so a state without a count was never
+        # logged.
         current = self._read(keys)
         counts = self._read([_count_key(key) for key in current])
 

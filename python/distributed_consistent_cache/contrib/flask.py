@@ -49,7 +49,7 @@ def cache(app: Flask, config: dict[str, Any], args: list[Any] | str, options: di
         older = reversed(app.config.get("SECRET_KEY_FALLBACKS") or [])
         options["signing_key"] = signing_keys((app.secret_key, *older))
 
-    # A thread serves one request after another.
+    # A thread serves one request after another, so drop its recorded misses at the end of each.
     try:
         request_tearing_down.connect(misses.reset, weak=False)
     except RuntimeError:

@@ -31,7 +31,7 @@ class _FullKeys(_Overrides):
 
     def _key_start(self, version: int | None) -> str | None:
         """Return what `make_key` puts before a key, or None if the site's code makes or validates keys."""
-        # Every call passes here, so this and the next method spell out `_overrides`.
+        # Every call passes here, so `_overrides` is inlined in this method and the next.
         make = self.make_key
         validate = self.validate_key
         if (

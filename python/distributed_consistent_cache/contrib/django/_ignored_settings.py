@@ -36,7 +36,7 @@ _SITE_WIDE: Final = {
 
 
 def _ignored(location: str | Iterable[str], options: Mapping[str, Any]) -> Iterator[tuple[bool, str]]:
-    """Yield a message for each ignored setting of an entry, after whether the site may rely on that setting."""
+    """Yield a pair for each ignored setting of an entry: whether the site may rely on it, and a message."""
     for name, reason in _SITE_WIDE.items():
         if settings.configured and getattr(settings, name, None):
             yield True, f"the setting {name} is ignored: {reason}"

@@ -36,7 +36,8 @@ _CLEAR_SECONDS: Final = 2.5
 _was_switched: dict[tuple[str, str], bool] = {}
 
 
-# These make plain functions: from Django 6.1 on, the async methods need the `__func__` of a sync one.
+# The next two functions build the methods of `Migration`. Those must be plain functions: from Django 6.1 on, an async
+# method reads the `__func__` of its sync form.
 def _reading(name: str) -> Callable[..., Any]:
     def read(self: Migration, /, *args: Any, **kwargs: Any) -> Any:
         return getattr(self._new if self._is_switched() else self._old, name)(*args, **kwargs)

@@ -63,7 +63,8 @@ class RawClients:
         client = self._make_client(deployment)
         for command in ("FLUSHALL", "FLUSHDB"):
             _after_reply(client, command, _refresh_caches)
-        # redis-py's `lock()` is a SET, whose reply does not show that it had NX.
+        # After taking a lock, the caller must see the previous holder's writes. redis-py's `lock()` is a SET with NX,
+        # which the reply does not show. So every SET counts as taking a lock.
         for command in ("SET", "SETNX"):
             _after_reply(client, command, functools.partial(_ServerOps.note_lock_taken, cache))
 
@@ -122,7 +123,7 @@ def _refuse(reason: str) -> NoReturn:
     raise NotImplementedError(message)
 
 
-# Callers such as rate limiters catch every error and go on.
+# The error is logged too, because callers such as rate limiters catch every exception and go on.
 @functools.cache
 def _log_once(message: str) -> None:
     _LOG.error("%s", message)

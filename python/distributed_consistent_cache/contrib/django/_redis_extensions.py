@@ -97,7 +97,7 @@ class _RedisExtensions(_FullKeys, _CallRunner):
         def delete(keys: list[str]) -> Any:
             return self._run(Call(Operations.delete_many, (keys,), 0))
 
-        # A failed scan is not retried.
+        # Unlike a failed delete, a failed scan is never retried. So it also raises in a request that changes data.
         is_strict = self._is_strict or (changes_data() and not self._ignores_exceptions)
         return delete_matching(self._shared, self._stalls, full_pattern, delete, is_strict=is_strict)
 

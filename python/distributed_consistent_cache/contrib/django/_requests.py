@@ -61,7 +61,10 @@ def _join_running_request() -> None:
 
 
 def begin_session_read() -> None:
-    """Let a session's read see every earlier write. The first one of a request that Django handles does already."""
+    """Let a session's read see every earlier write, by beginning a fresh request.
+
+    The first session read of a request that Django handles needs none, because that request has just begun one.
+    """
     request = DJANGO_REQUEST.get()
     if request is None or request.has_loaded_session:
         DJANGO_REQUESTS.begin()

@@ -38,7 +38,8 @@ def scan(
         deferred = deferred_keys(cache)
         yield from _batches(filter(matches, deferred))
         if with_fills:
-            # A computation that ends before this has stored its value for the scan to find.
+            # List running computations before the scan. One that has ended by now has stored its value, which the scan
+            # finds.
             yield from _batches(filter(matches, _ScanOps.being_filled_on_nodes(cache)))
 
         is_on_servers = _CacheInfo.is_on_servers(cache)

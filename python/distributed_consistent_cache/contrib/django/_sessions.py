@@ -135,7 +135,11 @@ def _is_unread(store: Any) -> bool:
 
 
 def _may_keep_older_session(store: Any) -> bool:
-    """Return whether a `cached_db` save may have followed a failed read. Its set is not retried, but a delete is."""
+    """Return whether a `cached_db` save may have left the old session in the cache.
+
+    After a failed read of the session, the save's set is not retried. The old session would be served again when the
+    server is back. So the caller deletes the key, because a delete is always retried.
+    """
     stalls = getattr(store._cache, "_stalls", None)
     return stalls is not None and stalls.has_false_misses and isinstance(store, cached_db.SessionStore)
 

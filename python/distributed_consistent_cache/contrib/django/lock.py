@@ -114,7 +114,8 @@ class Lock:
         holder = None
         try:
             holder = self._holder(has_entered=True)
-            # A forked child leaves the blocks that its parent has entered.
+            # A forked child also exits the `with` blocks that its parent had entered. It must not release the parent's
+            # lock.
             if holder is None or not holder.is_inherited():
                 self._release(holder)
         except LockError as error:
@@ -210,7 +211,10 @@ class Lock:
             raise self._not_owned("release")
 
     def _give_up(self, error: BaseException, holder: Holder | None, *, has_entered: bool = False) -> None:
-        """End a release that has raised. holder: None if an interrupt came before that was known."""
+        """Let the background retry finish a release that has raised.
+
+        holder: None if an interrupt, such as KeyboardInterrupt, came before the holder was looked up.
+        """
         if not isinstance(error, LockError | DataError | CacheError):
             holder = holder or self._holder(has_entered=has_entered)
         if holder is not None:
@@ -270,7 +274,10 @@ class Lock:
         return Holder(self._open_cache(), self.name, _as_text(token), polling, is_held=is_held)
 
     def _holder(self, *, has_entered: bool = False) -> Holder | None:
-        """Return the holder of `local.token`. has_entered: the caller leaves a block, so its attempt has not failed."""
+        """Return the holder of `local.token`, or None if the caller's own attempt to acquire the lock has failed.
+
+        has_entered: the caller is leaving a `with` block, so it has acquired the lock, and that check is skipped.
+        """
         with counting():
             token = getattr(self.local, "token", None)
             holder: Holder | None = getattr(self.local, "holder", None)
