@@ -1,8 +1,8 @@
 //! Tells the caller of a failed write what has become of it.
 //!
 //! The journal knows what its own retry has done (`recovery/delivery.rs`), and whether a put may have had any effect
-//! (`recovery/failed_puts.rs`). If it has not stored the put, the key's record decides whether that is *settled*. Only
-//! a put that is not settled is sent again.
+//! (`recovery/failed_puts.rs`). If it has not stored the put, the key's record decides whether the put is *settled*: it
+//! or a later write has taken effect, so it counts as stored.
 //!
 //! ```text
 //!   the key has, since the call began     the put may have had an effect    it has had none
@@ -14,9 +14,13 @@
 //!   a delete or a clear                   settled                           settled
 //! ```
 //!
-//! A put without effect is sent again after another value, because that may be from an `add` or an increment that found
-//! no value, and so must come first. A sum or a swap keeps the write time of the value that it changes, which shows
-//! whether that is an earlier one. After an `add`, the put has either not arrived in time, or was stored and deleted.
+//! A sum is the result of an increment, and a swap that of a compare-and-set. Both keep the write time of the value
+//! that they change, which shows whether that value is from before the call. Two examples with `add`:
+//!
+//! - A's `set` is never sent, and then B's `add` succeeds. Had the set come first, the `add` would have failed. So the
+//!   set cannot count as stored and overwritten, and it is sent again.
+//! - A's `set` gets no reply, and then B's `add` succeeds. Either the set has not arrived, or it was stored and then
+//!   deleted. Sending it again could undo that delete, and reporting success could be wrong. So the call fails.
 
 use super::Client;
 use crate::backend::{Backend, Replica, ReplicaContent, WriteKind, WriteOptions, WriteOutcome, clears, writes};
@@ -46,9 +50,11 @@ struct CallStart {
 }
 
 impl CallStart {
-    /// Whether a record that settles a set may stem from an `add`, which the set has failed to prevent.
+    /// Whether a later record leaves a set in doubt, because it may come from an `add`. That `add` found no value, so
+    /// the set may never have arrived.
     fn is_doubted_by(self, held: Header, own: OwnWrites) -> bool {
-        // A swap drops the mark of an `add`, but keeps its write time.
+        // A value that was added and then swapped is no longer marked as added. But it keeps the write time of the
+        // `add`, so any swap of a value from after the put counts too.
         let put_us = own.put.map_or(0, Timestamp::get).max(self.timestamp_us);
         let is_swap = !held.is_remove() && is_dated_back(held) && !may_be_sum(held.version);
         let is_swap_of_later_value = is_swap && held.written_ms > (put_us + OFFSET_JITTER_US) / 1000;
@@ -72,14 +78,15 @@ impl CallStart {
         !is_derived || held.written_ms >= self.earliest_base_ms(own)
     }
 
-    /// The earliest write time of a value that is no older than the call. Write times are whole milliseconds, so that of
-    /// the call counts only if the call may have stored a value with it.
+    /// A sum or a swap settles the call only if the value that it changed has at least this write time. Write times are
+    /// whole milliseconds. A value from the call's own millisecond may be older than the call, so it counts only if the
+    /// call may have stored it.
     fn earliest_base_ms(self, own: OwnWrites) -> u64 {
         if self.kind == CallKind::Change || !own.may_have_effect {
             return self.written_ms + 1;
         }
 
-        // A guarded set is dated with its miss.
+        // A guarded set has the timestamp of the miss before it, so its value can be dated before the call.
         let lead_us = own.put.map_or(0, |put| self.timestamp_us.saturating_sub(put.get()));
         let called_ms = self.written_ms.saturating_sub(lead_us.div_ceil(1000));
 
@@ -118,7 +125,8 @@ impl<B: Backend> Client<B> {
         let journal = &self.backend.shared().journal;
         let own_writes = journal.own_writes(keys, call);
 
-        // Another thread's put may have failed meanwhile. The records are then compared with that, so wait for its retry.
+        // Another thread's put of the key may have failed meanwhile. `own_writes` then describes that put, so wait
+        // until its retry is done.
         let mut pending = keys.iter().flat_map(|key| journal.pending_of(key.bytes()));
         if pending.any(|pending| pending.reason == RepeatReason::Failed) {
             return Err(Error::NoLiveNode);
@@ -126,9 +134,11 @@ impl<B: Backend> Client<B> {
         self.find_settled(keys, own_writes, call).await
     }
 
-    /// Applies callers' writes. The transport repeats a put whose connection is lost. The repeat is rejected if another
-    /// write has followed the first try, and a retry with a new timestamp would undo that. So a settled put counts as
-    /// stored.
+    /// Applies callers' writes, so that a put takes effect only once.
+    ///
+    /// A's put is stored, but the connection drops before the reply. B overwrites the value. The transport sends A's
+    /// put again, and the server rejects it as older. If A then tried again with a new timestamp, it would undo B's
+    /// write. So a rejected put counts as stored if it is settled.
     pub(super) async fn write_once(
         &self,
         writes: &[Write<'_>],
@@ -231,7 +241,8 @@ impl<B: Backend> Client<B> {
         }
 
         let finding = finding_of(pending.invalidation, replicas, tombstone);
-        // A delete that keeps the timestamp of its call is ordered among the others by that.
+        // A tombstone with the timestamp of its own delete call is not recorded. That timestamp already shows whether
+        // the delete came before or after a put.
         let tombstone = tombstone.filter(|_| tombstone != pending.invalidation.deleted_at());
         let journal = &self.backend.shared().journal;
         journal.note_retry(key.bytes(), finding, tombstone, self.backend.now_us());
@@ -288,7 +299,8 @@ fn finding_of(failed: Invalidation, replicas: &[Replica], tombstone: Option<Time
     let have_answered = !replicas.is_empty() && !replicas.iter().any(Replica::is_unknown);
     match Replica::newest(replicas) {
         Some(held) if !held.is_remove() && Some(held.version.timestamp) <= tombstone => Finding::OlderValue,
-        // An earlier round has removed a value with a tombstone just below the put.
+        // This may be the put, a later write, or the tombstone of the put's own earlier retry, whose timestamp is 1
+        // below the put's.
         Some(held) if held.version.timestamp.get() + 1 >= put.get() => Finding::Inconclusive,
         _ if have_answered => Finding::NotArrived(put),
         _ => Finding::Inconclusive,
@@ -325,7 +337,8 @@ pub(super) fn after_write(
 
     match (result, pending.invalidation.deleted_at()) {
         (Ok(outcome), Some(_)) if outcome.was_live && outcome.newest => Delivery::Deleted,
-        // A counter from before the call was incremented after it, and again since the inspection.
+        // The delete has lost to a busy counter: it was incremented after the call, and again since the inspection. The
+        // backend must send the delete again.
         (Ok(outcome), Some(called_at)) if outcome.was_live && write.version.timestamp > called_at => Delivery::Dropped,
         _ => Delivery::Invalidated,
     }
@@ -338,7 +351,7 @@ mod tests {
     use dcc_model::version::Version;
 
     #[test]
-    fn sum_settles_a_put_that_the_journal_has_dated_just_before_its_call() {
+    fn increment_of_a_retried_put_settles_it_even_if_the_retry_was_dated_a_millisecond_early() {
         const MS: u64 = 1_800_000_000_000;
         let at = |us| Timestamp::new(MS * 1000 + us).expect("in range");
         let start = CallStart {

@@ -2,8 +2,9 @@
 //! the simulators ask after each pause.
 //!
 //! The journal retries each failed set and delete with the time of the call, so it spares later writes. A second try by
-//! the backend would not: it could release the next holder's lock. So the backend waits for the journal's result, and
-//! sends only what that has left undone, such as the set of a key that has no value.
+//! the backend would not. For example, A deletes its lock, the reply is lost, and B takes the lock. A second delete
+//! would release B's lock. So the backend waits for the journal's result, and sends only what that has left undone,
+//! such as the set of a key that has no value.
 //!
 //! Invariant: no write is sent again that the journal still retries or has applied, or that a later write follows.
 
@@ -24,7 +25,7 @@ pub enum Progress {
     Deleted,
     /// The key has this write, or a later one.
     Settled,
-    /// It must neither be sent again nor count as applied.
+    /// It is unknown whether it was applied, and sending it again could undo a later write. The call fails.
     InDoubt,
 }
 
@@ -41,7 +42,8 @@ impl<B: Backend> Client<B> {
         };
         let Some(deliveries) = deliveries else { return Ok(None) };
 
-        // The error of a bulk call is that of only one key.
+        // A bulk call returns the error of only one key. Even if that says "not sent", other keys may have been
+        // written.
         call.may_have_arrived |= deliveries.iter().any(|&delivery| delivery != Delivery::Dropped);
         let by_journal = |delivery| match (call.kind, delivery) {
             (CallKind::Delete, Delivery::Deleted) => Progress::Deleted,

@@ -92,8 +92,8 @@ impl<B: Backend> Client<B> {
         }
     }
 
-    /// A key's pending invalidations. A pending clear covers every key up to its date, and the retry of a key's write
-    /// will also delete its generation key.
+    /// A key's pending invalidations. They include a pending clear, which applies to all older records. A generation
+    /// key is invalidated by any pending write of the key that it belongs to, because that retry will delete it.
     fn pending_for(&self, key: Key<'_>) -> Vec<PendingInvalidation> {
         let journal = &self.backend.shared().journal;
         let has_pending = |used: &[u8]| !journal.pending_of(used).is_empty();
@@ -132,8 +132,9 @@ impl<B: Backend> Client<B> {
         held: Header,
     ) -> Option<&'a Record<'static>> {
         let kept = pending.overwrite_of(held, self.backend.last_clear())?;
-        // A fleet also replays puts that no server has lost. If a lower version of the caller's was accepted after such a put, a
-        // newer write may have come and gone.
+        // A fleet also replays puts that no server has lost. Suppose that this client puts version 5, a later value
+        // replaces it and expires, and a caller then stores version 2. The replay must not bring version 5 back, so it
+        // only removes version 2.
         let may_be_superseded = !self.backend.decides_on_server()
             && pending.reason != RepeatReason::Failed
             && held.clock_us().is_none()
@@ -237,13 +238,14 @@ impl<B: Backend> Client<B> {
         let owners = || self.backend.owners_of(self.backend.partition_of(key));
         let is_undecided = || epoch.is_undecided() && epoch.is_undecided_for(&owners());
 
-        // A decision advances the epoch before it is settled, so look in this order. A result's timestamp is from
-        // before its computation.
+        // Check for an open decision before reading the epoch. Another thread first advances the epoch and then closes
+        // the decision, so the other order could miss both. A result's timestamp is from before its computation.
         header.version.lifetime.is_result()
             && (is_undecided() || self.is_epoch_due() || header.version.timestamp.get() <= epoch.began_us())
     }
 
-    /// Turns results of an earlier epoch into misses. It also removes them, so that scripts agree.
+    /// Turns results of an earlier epoch into misses. It also removes them from the servers, whose scripts do not check
+    /// the epoch. Otherwise an `add` would still find the value.
     pub(super) async fn remove_before_epoch(&self, keys: &[Key<'_>], outcomes: &mut Outcomes) {
         self.decide_epoch(keys).await;
 
@@ -286,7 +288,8 @@ impl<B: Backend> Client<B> {
             return false;
         }
 
-        // A failover of any shard makes the recent writes of all keys pending, also during a call.
+        // Repeat the key's pending writes now, and check again. They can have become pending during this very call: the
+        // failover of any shard makes the recent writes of all keys pending.
         let pending = self.backend.shared().journal.pending(Some(key.bytes()));
         self.repeat(pending).await;
         self.holds_hidden_value(key).await
@@ -294,7 +297,8 @@ impl<B: Backend> Client<B> {
 
     /// Whether a server holds a value of this key that reads report as a miss.
     async fn holds_hidden_value(&self, key: Key<'_>) -> bool {
-        // A write that overtakes the inspection may be pending by its end, although it has replaced the value.
+        // Get the pending writes before the inspection. A write that is made during it can replace the value and then
+        // become pending. The inspected value would look hidden, although the server no longer has it.
         let earlier = self.pending_for(key);
         let replicas = self.backend.inspect(&[key]).await.concat();
         let now_us = self.backend.now_us();

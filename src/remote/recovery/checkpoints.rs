@@ -1,13 +1,16 @@
-//! Checkpoints: show how much of its data a restarted server has kept. `history.rs` has one [`CheckpointLog`] a server.
+//! Checkpoints: show how much of its data a restarted server has kept. A client has one [`CheckpointLog`] per server.
 //!
-//! While the application writes, one client a second stores a new, higher number in the server's metadata key, in place
-//! of the lowest of four. Every heartbeat reads them. A snapshot or an append-only file holds a prefix of the server's
-//! writes, so a server that still has a checkpoint also has everything before it.
+//! While the application writes, some client stores a new, higher number in the server's metadata key about once a
+//! second. The key holds four of them, and the new one replaces the lowest. Every heartbeat reads them. A snapshot or
+//! an append-only file holds a prefix of the server's writes, so a server that still has a checkpoint also has
+//! everything before it.
 //!
-//! A counter would not do, because other clients advance it after the restart, some before they know of it.
+//! A plain counter would not work. Suppose that it is 50, and the server restarts from a snapshot that has 48. Other
+//! clients, which may not have noticed the restart, raise it to 50 again. Then nothing shows the loss.
 //!
-//! Invariant: a checkpoint is sent once, and counts only for a client that saw it appear between two heartbeats to one
-//! history. Any other proves nothing, and the client replays its whole journal.
+//! Invariant: a checkpoint is sent only once. A client trusts it only if it saw it appear between two heartbeats, with
+//! no restart or failover in between. If a restarted server has no such checkpoint, the client replays its whole
+//! journal.
 
 use std::collections::VecDeque;
 
@@ -17,7 +20,7 @@ use crate::recovery::observation::Observation;
 /// How many checkpoints a client remembers: at least a quarter of an hour.
 const KNOWN_MAX: usize = 1024;
 
-/// The shortest time between two checkpoints: a little less than a heartbeat's.
+/// The shortest time between two checkpoints: a little less than the heartbeat interval.
 const PAUSE_US: u64 = 900_000;
 
 /// A random part below this keeps the checkpoints of concurrent clients apart.
@@ -26,7 +29,7 @@ const RANDOM_PART: u64 = 1 << 20;
 #[derive(Clone, Copy)]
 struct KnownCheckpoint {
     number: u64,
-    /// It follows the writes that were acknowledged before this time of this process.
+    /// A server with this checkpoint has every write that was acknowledged before this time, by this process's clock.
     covers_us: u64,
 }
 
@@ -60,7 +63,7 @@ impl CheckpointLog {
             covers_us: last.sent_us,
         });
 
-        // One client's checkpoints serve all.
+        // Another client has stored this checkpoint. It serves this client too, so delay the next one.
         if self.sent.is_none_or(|sent| sent.number != number) {
             self.pause_until_us = current.sent_us + PAUSE_US;
         }

@@ -7,9 +7,10 @@ use dcc_model::version::Timestamp;
 /// The kind of a failed write. It decides which later writes prevent a second try.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CallKind {
-    /// A value, whatever the key holds.
+    /// An unconditional put.
     Set,
-    /// A value that is not sent again after any later one, even that of an `add`. Celery writes a task's state so.
+    /// Like `Set`, but never sent again once the key has a later value, even one from an `add`. Celery uses it, so that
+    /// the failed write of a task's state cannot overwrite its next state.
     YieldingSet,
     /// A new value or TTL for a key that has a value. It keeps that value's write time.
     Change,
@@ -24,20 +25,24 @@ pub struct FailedCall {
     pub kind: CallKind,
     /// When it began, by [`Backend::now_us`](crate::backend::Backend::now_us).
     pub since_us: u64,
-    /// False if every try has failed before it was sent. For a failed put, the journal knows better.
+    /// False if every try has failed before it was sent. If the journal has recorded the failed put, that record is
+    /// used instead.
     pub may_have_arrived: bool,
 }
 
 /// What the journal knows of this client's writes to the key of a [`FailedCall`].
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct OwnWrites {
-    /// The highest timestamp of an earlier write, or of a tombstone that a retry has written in place of a value.
+    /// Records up to this timestamp do not count as later writes. It is the highest timestamp of this client's writes
+    /// before the call, and of the tombstones that its retries have written.
     pub(crate) preceding: Option<Timestamp>,
     /// The timestamp of the call's put. That of a guarded set is the time of its miss.
     pub(crate) put: Option<Timestamp>,
-    /// The call's write may have arrived, or the journal may have replaced or removed a value for it.
+    /// The call may have changed the key: its write may have arrived, or its retry may have replaced or removed the old
+    /// value.
     pub(crate) may_have_effect: bool,
-    /// The journal may have dropped the call's put, and so does not know the tombstone of its retry.
+    /// The journal may have dropped its record of the put. A tombstone on the key may then be from the put's own retry,
+    /// so it does not count as a later delete.
     pub(crate) is_incomplete: bool,
 }
 
@@ -48,11 +53,11 @@ pub enum Settlement {
     Unsettled,
     /// It counts as stored, and must not be sent again.
     Settled,
-    /// It must neither be sent again nor count as stored.
+    /// It is unknown whether the put was stored, and sending it again could undo a later write. The call fails.
     InDoubt,
 }
 
-/// How far the writes of a key have come. Of several writes, the greatest decides.
+/// The outcome of this client's writes to a key. If their outcomes differ, the one that is listed last is reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Delivery {
     /// No write has taken effect, and the journal retries none.
@@ -66,7 +71,8 @@ pub enum Delivery {
 }
 
 impl Delivery {
-    /// Returns it for one caller.
+    /// Returns the outcome, and turns `Deleted` into `Invalidated`, so that only one caller is told that it deleted the
+    /// value.
     pub(super) fn take(&mut self) -> Self {
         match *self {
             Self::Deleted => std::mem::replace(self, Self::Invalidated),

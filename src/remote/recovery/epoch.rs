@@ -1,12 +1,22 @@
 //! The epoch: a time before which every computed result counts as a miss. Stored values ignore it.
 //!
-//! A new epoch begins when invalidations may be lost for good, because their process may have ended or its journal
-//! overflowed. Each server stores the epoch next to the id of its history, which changes with every restart and
-//! failover. Heartbeats read both. A client that saw the old history decides whether the change needs a new epoch, and
-//! stores the new id. A client that has just started cannot decide, so it drops the results that it reads until another
-//! has, or begins an epoch after a short wait. A server that has evicted keys and has no epoch may have evicted it, and
-//! a clear record with it. That begins an epoch too, unless this client saw a migration give the server another metadata
-//! key. So does the retry of a failed clear.
+//! A new epoch begins when invalidations may be lost for good. For example, a worker removes a result and exits. The
+//! server then restarts from an older snapshot, and the result is back. No journal has that remove any more, so only a
+//! new epoch can hide the result. A journal that overflows loses invalidations too.
+//!
+//! Each server stores the epoch next to the id of its history, which changes with every restart and failover.
+//! Heartbeats read both. If the stored id is outdated, a client *decides* whether a new epoch is needed, and stores the
+//! new id:
+//!
+//! - A client that saw the old history decides at once.
+//! - A client that has just started cannot tell what was lost. It treats results as misses until another client has
+//!   decided. If none does within a short wait, it decides itself.
+//!
+//! An epoch also begins in two other cases:
+//!
+//! - A server has evicted keys and has no epoch. It may have evicted its metadata key, which also records the last
+//!   clear. This does not apply if the client saw a slot migration give the server another metadata key.
+//! - A failed clear is retried.
 //!
 //! Invariant: the epoch only grows, and a client knows a server's epoch before it reads from that server.
 
@@ -26,12 +36,13 @@ const DECISION_US: u64 = 1_200_000;
 pub enum LossVerdict {
     /// None is lost, or only recent ones, which their processes replay.
     Intact,
-    /// Some may be lost whose processes have ended. That holds whatever another client has decided, which may have seen
-    /// less.
+    /// Invalidations of processes that have ended may be lost, as after a failover to a lagging replica. This client
+    /// begins an epoch even if another client, which may not have seen the lag, has decided against one.
     Lost,
     /// It has restarted, or has replaced a server that this client did not see.
     Replaced,
-    /// It has restarted with older data than this client has seen, so even an append-only file has not kept them.
+    /// It has restarted with older data than this client has seen, as from a backup. Invalidations are then lost even
+    /// if it has an append-only file.
     Restored,
     /// The server's keys were replaced, as by `SWAPDB`, or deleted.
     Swapped,
@@ -49,7 +60,7 @@ pub(crate) struct OutdatedServer {
     pub decide_at_us: Option<u64>,
     /// The cause of that epoch.
     pub cause: EpochCause,
-    /// It stores no epoch, and no other replica has its keys.
+    /// It stores no epoch, so it may have evicted its metadata key. False if other replicas have all its keys.
     pub may_be_evicted: bool,
     /// This client did not see its earlier history, so it cannot tell whether an append-only file is complete.
     pub is_unwitnessed: bool,
@@ -61,7 +72,7 @@ pub(crate) struct Epoch {
     /// By the servers' clock. 0 before the first.
     began_us: AtomicU64,
     outdated: Mutex<BTreeMap<NodeId, OutdatedServer>>,
-    /// A decision is open. Lets reads skip the lock.
+    /// Some server awaits a decision on a new epoch. Lets reads skip the lock.
     is_undecided: AtomicBool,
 }
 
@@ -94,8 +105,8 @@ impl Epoch {
         self.is_undecided.load(Ordering::Acquire)
     }
 
-    /// Whether an open decision concerns the results on these servers. A server that only lacks an epoch, as a new shard
-    /// does, casts no doubt on those that have theirs.
+    /// Whether the results on these servers count as misses until a decision is made. A possible loss on any server
+    /// affects all results. A server that merely has no epoch, such as a new shard, affects only its own.
     pub(crate) fn is_undecided_for(&self, owners: &[NodeId]) -> bool {
         let is_open = |(id, server): (&NodeId, &OutdatedServer)| {
             server.decide_at_us.is_some() || server.may_be_evicted && owners.contains(id)
@@ -119,14 +130,16 @@ impl Epoch {
             let cause = match verdict {
                 LossVerdict::Restored => EpochCause::Rollback,
                 LossVerdict::Swapped => EpochCause::Swap,
-                // Only a restart can still turn out to be lossless.
+                // An open decision keeps its cause, unless that is a restart. A restart with a complete append-only
+                // file needs no epoch, so it must not replace an earlier cause that does.
                 _ => open
                     .map(|entry| entry.cause)
                     .filter(|&cause| cause != EpochCause::Restart)
                     .unwrap_or(current.cause),
             };
             let decide_at_us = match verdict {
-                // A client that did not see the lost writes may have trusted the append-only file.
+                // Decide even if another client already has. That client may not have seen the lost writes, and so may
+                // have taken the append-only file for complete.
                 _ if cause == EpochCause::Rollback => Some(now_us),
                 _ if is_decided => None,
                 LossVerdict::Replaced => Some(now_us),
@@ -205,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn client_that_saw_the_old_history_decides_at_once() {
+    fn client_that_knew_the_server_before_its_restart_decides_on_an_epoch_at_once() {
         assert_eq!(after(&[(Some(1), LossVerdict::Replaced)]), Needs::DecisionAt(5));
         assert_eq!(after(&[(Some(1), LossVerdict::Intact)]), Needs::Write);
         assert_eq!(

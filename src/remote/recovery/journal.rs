@@ -6,8 +6,9 @@
 //!   on a stand-in ---------------------------------------------------->  pending, but no exit waits for it
 //! ```
 //!
-//! `client/recovery.rs` repeats the pending ones. Repeating one only replaces or removes what is older, which is always
-//! safe. A clear lets a key's timestamps start again, so each entry has a write time, and a later clear ends it.
+//! `client/recovery.rs` repeats the pending ones. That only replaces or removes older records, so it is safe, except
+//! after a clear. Suppose that a worker puts version 5, the cache is cleared, and version 1 is loaded. A replay of the
+//! put would remove version 1. So each entry has a write time, and is not repeated after a later clear.
 //!
 //! Invariant: the journal takes at most [`JOURNAL_BYTES_MAX`]. If an entry that is still needed has to go, an epoch
 //! begins.
@@ -37,7 +38,7 @@ pub(crate) const KEPT_BYTES_MAX: usize = 16 << 10;
 /// The record of a put, if the journal keeps it.
 pub type KeptRecord = Option<Arc<Record<'static>>>;
 
-/// The write time of an invalidation that no clear ends.
+/// The write time of an invalidation that is repeated even after a clear.
 pub(crate) const UNDATED: u64 = u64::MAX;
 
 /// What an entry takes besides its key, including the spare capacity of the queue or the tree.
@@ -68,7 +69,7 @@ pub struct PendingInvalidation {
     pub reason: RepeatReason,
     /// The record to write again, with the increments that this client has made since.
     pub kept: KeptRecord,
-    /// The latest write time that its call can have. [`UNDATED`] if no clear ends it.
+    /// The latest write time that its call can have. [`UNDATED`] if it is repeated even after a clear.
     pub written_ms: u64,
 }
 
@@ -83,15 +84,16 @@ impl PendingInvalidation {
         }
     }
 
-    /// Whether it does all that `other` does, even after a clear. An earlier call with a higher timestamp may not.
+    /// Whether repeating it makes `other` unnecessary. A higher timestamp is not enough: a clear between the two calls
+    /// cancels the earlier one, and the later one must still be repeated.
     fn includes(&self, other: &Self) -> bool {
         self.invalidation.is_same_kind(other.invalidation)
             && self.invalidation >= other.invalidation
             && self.written_ms >= other.written_ms
     }
 
-    /// The record that overwrites `held`, unless the clear `cleared` covers it. Only a value is overwritten: a key
-    /// without one may have been removed since.
+    /// The record to write over `held`. `None` if the put is from before the clear `cleared`, or is not newer than
+    /// `held`. A tombstone is never overwritten, because the key may have been removed after the put.
     pub(crate) fn overwrite_of(&self, held: Header, cleared: Option<Header>) -> Option<&Record<'static>> {
         let kept = self
             .kept
@@ -124,7 +126,7 @@ pub struct AcknowledgedWrite {
 }
 
 impl AcknowledgedWrite {
-    /// The entry of a write that was acknowledged at `at_us`. No clear ends it, unless it is [dated](Self::dated).
+    /// The entry of a write that was acknowledged at `at_us`. It has no write time until it is [dated](Self::dated).
     pub fn new(key: &[u8], invalidation: Invalidation, kept: KeptRecord, at_us: u64) -> Self {
         Self {
             key: key.into(),
@@ -156,7 +158,7 @@ impl AcknowledgedWrite {
 pub(crate) struct Repeated<'a> {
     pub(crate) key: Key<'a>,
     pub(crate) pending: &'a PendingInvalidation,
-    /// The remove that it took, if any.
+    /// The timestamp of the tombstone that was written for it, if any.
     pub(crate) tombstone: Option<Timestamp>,
     pub(crate) delivery: Delivery,
 }
@@ -171,7 +173,7 @@ struct Sum {
 struct Entries {
     /// Oldest first.
     recent: VecDeque<AcknowledgedWrite>,
-    /// Per key, none that another includes.
+    /// By key. An invalidation is left out if another of its key makes it unnecessary.
     pending: BTreeMap<Box<[u8]>, Vec<PendingInvalidation>>,
     /// Increments get no entries of their own, which would soon push out the removes.
     sums: BTreeMap<Box<[u8]>, Sum>,
@@ -185,7 +187,7 @@ struct Entries {
     is_unconfirmed: bool,
     /// When the latest clear began that has failed.
     clear_since_us: Option<u64>,
-    /// Why the servers lack an invalidation that no journal has.
+    /// Why a new epoch is needed, if one is.
     epoch_cause: Option<EpochCause>,
     /// Delivery at exit has given up on everything that is pending.
     is_given_up: bool,
@@ -200,7 +202,8 @@ impl Entries {
         self.is_unconfirmed = true;
     }
 
-    /// Gives each put the sum that this client has since made of its value, so that a replay does not undo increments.
+    /// Replaces the value of each put with the result of this client's later increments. After a put of 0 and three
+    /// increments, a replay then writes 3, and does not reset the counter.
     fn apply_sums(&mut self) {
         let sums = std::mem::take(&mut self.sums);
         for (key, sum) in &sums {
@@ -330,8 +333,8 @@ impl Journal {
         self.has_work() && self.entries.lock().has_undelivered()
     }
 
-    /// Whether there is such work since [`Journal::give_up`]. An ending process comes by several times, and should wait only
-    /// once.
+    /// [`Journal::has_undelivered`], but false after [`Journal::give_up`] until new work is added. An ending process
+    /// tries to deliver several times, and should wait only once for the same work.
     pub(crate) fn has_new_work(&self) -> bool {
         self.has_undelivered() && !self.entries.lock().is_given_up
     }
@@ -348,8 +351,8 @@ impl Journal {
         self.losses.load(Ordering::Acquire)
     }
 
-    /// Records an acknowledged write. After another loss, the server that acknowledged it may be the one that was
-    /// replaced.
+    /// Records an acknowledged write. If `losses` is outdated, a restart or a failover was noticed while the write was
+    /// in flight. The old server may have acknowledged it, so it is replayed.
     pub fn note_acknowledged(&self, write: AcknowledgedWrite, losses: u64) {
         self.change(|entries| {
             entries.remove_pending(&write.key, |pending| write.invalidation.replaces(pending.invalidation));
@@ -369,8 +372,8 @@ impl Journal {
         self.note_acknowledged(put, losses);
     }
 
-    /// Records a write that a stand-in has acknowledged. Such writes leave half of the journal to those that fail, and
-    /// beyond that rely on the stand-in's hints.
+    /// Records a write that a stand-in has acknowledged. It stays pending, unless pending entries fill half of the
+    /// journal. The rest is kept for failed writes, and this one then relies on the stand-in's hinted handoff.
     pub(crate) fn note_on_stand_in(&self, write: AcknowledgedWrite) {
         self.change(|entries| {
             entries.remove_pending(&write.key, |pending| write.invalidation.replaces(pending.invalidation));
@@ -439,7 +442,7 @@ impl Journal {
             self.losses.fetch_add(1, Ordering::AcqRel);
             entries.apply_sums();
 
-            // Those that are still pending from an earlier loss must make up for this one too.
+            // `Emptied` skips absent keys. That is not safe after this second loss, unless it has emptied a server too.
             for pending in entries.pending.values_mut().flatten() {
                 if pending.reason == RepeatReason::Emptied {
                     pending.reason = reason;
@@ -494,7 +497,8 @@ impl Journal {
         let key = repeated.key.bytes();
         self.change(|entries| {
             if losses != self.losses() || !entries.remove_pending(key, |known| known == pending) {
-                // Another thread's or a later round finishes it, but only this one knows that there was a value.
+                // Another thread has finished it, or a new loss keeps it pending. Still record a delete that found a
+                // value: no other round can report that to the caller.
                 if repeated.delivery != Delivery::Deleted {
                     return;
                 }
@@ -516,7 +520,7 @@ impl Journal {
         });
     }
 
-    /// Makes a pending put remove the older value, because the servers did not take its own.
+    /// Drops the value of a pending put that the servers have rejected. Its next retry removes the older value instead.
     pub(crate) fn drop_value(&self, key: &[u8], pending: &PendingInvalidation) {
         self.change(|entries| {
             if entries.remove_pending(key, |known| known == pending) {
@@ -660,7 +664,7 @@ mod tests {
     }
 
     #[test]
-    fn increments_of_many_counters_push_out_neither_a_put_nor_its_sum() {
+    fn replayed_put_keeps_its_later_increment_after_many_other_counters_were_incremented() {
         let record = |timestamp| Record::without_value(Header::new(Version::put(at(timestamp), 1), 0, Form::Raw));
         let journal = Journal::default();
         journal.note_acknowledged(

@@ -1,4 +1,4 @@
-//! One heartbeat's view of a primary, and what two of them say about the data in between. `history.rs` keeps them.
+//! One heartbeat's view of a primary, and what two of them say about the data in between. `history/` keeps them.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -10,13 +10,15 @@ use dcc_core::telemetry::servers::EpochCause;
 use dcc_model::hash::point;
 use dcc_model::ids::{NodeId, PartitionId};
 
-/// Heartbeats that are sent within this time can overlap. Beyond it, an earlier server time is a step of that clock.
+/// Two heartbeats that are sent within this time can reach the server out of order. If they are further apart, a lower
+/// server time means that the server's clock has stepped back.
 const OVERLAP_US: u64 = 250_000;
 
 /// A primary's answers to one heartbeat.
 #[derive(Clone, Debug)]
 pub struct Observation {
-    /// What stays the same when the server is replaced. In a cluster that is only the address.
+    /// Identifies the server across restarts and failovers. In a cluster it is the address, so a failover brings a new
+    /// name.
     pub name: Arc<str>,
     /// The server's number.
     pub server: NodeId,
@@ -38,11 +40,12 @@ pub struct Observation {
     pub metadata: Option<MetadataKey>,
     /// `None` if that was not read.
     pub epoch: Option<EpochReport>,
-    /// A new name may replace a known primary, as in a cluster.
+    /// A server with a new name may be the promoted replica of a known primary, as in a cluster.
     pub may_be_successor: bool,
-    /// If its name is new, it has joined a cluster beside all known primaries.
+    /// It has joined a cluster in addition to all known primaries, and so replaces none. Used only if its name is new.
     pub is_new_shard: bool,
-    /// Its loss of a write can leave an older record on another server.
+    /// It belongs to a fleet. Even if it restarts empty, another server may still have the record that a lost write had
+    /// replaced.
     pub is_fleet_member: bool,
     /// Each of its keys has another replica that is in sync.
     pub is_covered: bool,
@@ -87,9 +90,10 @@ impl Observation {
         point(&[self.run_id(), promotion.primary_id, promotion.first_missing_offset])
     }
 
-    /// This server, in case its stored epoch is not the current one.
+    /// The entry that `Epoch` keeps for this server if its stored epoch turns out to be outdated.
     pub(crate) fn as_outdated(&self) -> OutdatedServer {
-        // A client that may not use `INFO` must not contradict those that may.
+        // Without permission for `INFO`, a client cannot compute the history id. It keeps the stored one, or clients
+        // that do have the permission would take the wrong id for a loss of data.
         let stored_id = self
             .stored_epoch()
             .filter(|_| self.lacks_history_info())
@@ -113,8 +117,8 @@ impl Observation {
         Some(stored.is_some_and(|stored| stored.history_id == self.as_outdated().history_id))
     }
 
-    /// Whether a running server has lost or changed its stored history id: its keys were replaced. In a cluster, that
-    /// key can also migrate.
+    /// Whether the server's keys were replaced or deleted without a restart, as by `SWAPDB` or `FLUSHDB`. The stored
+    /// history id is then wrong or missing. Always false in a cluster, where a slot migration looks the same.
     pub(crate) fn is_swapped_since(&self, last: &Self) -> bool {
         let has_lost_id = last.is_decided() == Some(true) && self.is_decided() == Some(false);
         // Of two heartbeats that overlap, the later one can reach the server first.

@@ -8,8 +8,8 @@ use super::observation::Observation;
 use crate::protocol::record::Header;
 use dcc_model::ids::{NodeId, PartitionId};
 
-/// The quarantine after an outage. Clients that saw it reconnect within 250 ms, send a heartbeat within 200 ms, and
-/// repeat.
+/// The quarantine after an outage. Clients that saw the outage reconnect within 250 ms, send a heartbeat within 200 ms,
+/// and then repeat their invalidations.
 pub(super) const AFTER_OUTAGE_US: u64 = 1_000_000;
 
 /// The quarantine without an outage, when an idle client notices the change only with its next heartbeat.
@@ -60,7 +60,8 @@ pub(super) enum QuarantineScope {
     /// A fleet's member has only stalled, but the others may have acknowledged writes meanwhile. So it applies to all
     /// records, until a heartbeat finds every member in sync.
     AllUntilInSync,
-    /// The server has lost nothing, so only writes that raised are missing. Plain Redis would never get those.
+    /// Only computed results. The server has lost nothing, and lacks only the writes that failed with an error. Stored
+    /// values do not wait for those, because plain Redis would never get them.
     Results,
 }
 
@@ -81,8 +82,9 @@ pub(super) fn written_us_of(header: Header) -> u64 {
         .map_or(written_us, |clock_us| clock_us.min(written_us))
 }
 
-/// The quarantine that a client begins with. It joins that of the others. If it is the first to reach a restarted
-/// server, they have yet to replay their writes.
+/// The quarantine of a client that reads this server for the first time. If other clients have stored one, it lasts
+/// until theirs ends. If this client is the first to reach a restarted server, it begins a full one, because the others
+/// have yet to replay their writes.
 pub(super) fn first_quarantine(current: &Observation, time: ClockReading) -> Option<QuarantinePeriod> {
     let is_reloaded = !current.is_promoted() && !current.is_empty();
     if is_reloaded && current.is_decided() == Some(false) && current.stored_epoch().is_some() {

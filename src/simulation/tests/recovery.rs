@@ -121,7 +121,7 @@ fn clients_that_follow_the_same_clock_give_a_generation_key_different_timestamps
 }
 
 #[test]
-fn read_does_not_ask_another_server_to_decide_its_epoch() {
+fn read_of_a_result_sends_nothing_to_a_restarted_server_that_does_not_hold_its_key() {
     let servers = Direct::new(2);
     let client = connect_to_fleet(&servers);
     store_result(&client);
@@ -151,7 +151,7 @@ fn retry_that_is_dated_before_a_clear_cancels_a_fill() {
 }
 
 #[test]
-fn retry_without_a_timestamp_removes_a_refresh_that_lands_after_its_inspection() {
+fn retried_remove_without_a_timestamp_deletes_a_result_that_an_earlier_refresh_stores_during_the_retry() {
     let servers = Direct::new(1);
     let filler = connect(&servers);
     store_result(&filler);

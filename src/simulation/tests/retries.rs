@@ -68,7 +68,7 @@ fn increment(client: &TestClient) -> i64 {
 }
 
 #[test]
-fn retried_delete_spares_a_counter_that_has_followed_its_first_try() {
+fn retry_of_a_delete_whose_reply_was_lost_spares_a_counter_created_since() {
     // After a stall, a server can run an earlier call after a later one.
     for earlier_us in [0, 100_000] {
         let (servers, client, other) = two_clients(1);
@@ -99,7 +99,7 @@ fn retried_delete_that_was_never_sent_removes_a_counter_from_just_before() {
 }
 
 #[test]
-fn retried_put_deletes_no_value_that_is_stored_meanwhile() {
+fn retried_put_overwrites_an_older_value_that_arrives_during_the_retry() {
     let (servers, client, other) = two_clients(1);
     block_on(other.remove_by_clock(key(), None)).expect("removed");
     block_on(servers.sleep(10));
@@ -157,7 +157,7 @@ fn clear_that_one_shard_has_missed_hides_its_older_values() {
 }
 
 #[test]
-fn fill_that_replaces_a_failed_write_invalidates_the_outer_results() {
+fn dependent_results_are_invalidated_when_a_fill_makes_the_retry_of_a_failed_put_unnecessary() {
     let (servers, client, other) = two_clients(1);
     store_result(&other);
     depend_on_key(&other);
@@ -171,7 +171,7 @@ fn fill_that_replaces_a_failed_write_invalidates_the_outer_results() {
 }
 
 #[test]
-fn generation_key_is_a_miss_throughout_the_retry_of_its_keys_write() {
+fn dependent_results_stay_invalid_throughout_the_retry_of_a_failed_put() {
     let (_, client, other) = two_clients(1);
     store_result(&other);
     depend_on_key(&other);
@@ -185,7 +185,7 @@ fn generation_key_is_a_miss_throughout_the_retry_of_its_keys_write() {
 }
 
 #[test]
-fn retried_put_invalidates_outer_results_although_another_key_of_its_server_is_unreachable() {
+fn retried_put_invalidates_dependent_results_although_another_key_of_its_server_is_unreachable() {
     let (_, client, other) = two_clients(2);
     store_result(&other);
     depend_on_key(&other);
@@ -202,7 +202,7 @@ fn retried_put_invalidates_outer_results_although_another_key_of_its_server_is_u
 }
 
 #[test]
-fn add_is_rejected_without_an_error_if_reads_return_its_own_pending_put() {
+fn add_returns_false_while_the_same_clients_failed_put_of_the_key_awaits_its_retry() {
     let (_, client, _) = two_clients(2);
     put(&client, key(), "old");
     fail(&client, try_put(&client, key(), "failed"));
@@ -305,7 +305,7 @@ fn retried_put_spares_a_value_with_its_clock_timestamp_and_a_later_expiry() {
 }
 
 #[test]
-fn put_that_ties_with_a_sum_has_no_effect_before_it_is_repeated() {
+fn put_with_the_timestamp_of_an_increment_is_rejected_and_leaves_the_counter_unchanged() {
     let servers = Direct::new(1);
     let client = connect(&servers);
     let put = tied_put(&client, client.backend.next_timestamp(), "0", 100).by_clock(true);

@@ -78,7 +78,7 @@ def test_pending_remove_arrives_or_is_logged(start_server, connect, tmp_path, ho
     assert ("did not acknowledge 1 pending invalidations" in log) != is_back, log
 
 
-def test_postponed_sigterm_spares_no_forked_child_and_replaces_no_handler(run_program):
+def test_postponing_sigterm_affects_neither_a_forked_child_nor_the_programs_own_handler(run_program):
     program = """
         import os, signal
         from distributed_consistent_cache._core import _Sigterm

@@ -61,7 +61,7 @@ def test_set_after_a_miss_replaces_a_busy_counter(site):
         assert cache.get_value(key) >= HIGH
 
 
-def test_set_after_a_miss_replaces_a_sum_that_overtakes_it(start):
+def test_set_after_a_miss_overwrites_a_counter_that_is_incremented_during_the_set(start):
     site = start(1)
     other = site.connect(near=None)
     sets = itertools.count(1)
@@ -131,17 +131,17 @@ def overtaken_delete(site, overtake, held, **options):
 
 
 @pytest.mark.parametrize("overtake", [add_one, add_again])
-def test_delete_on_a_fleet_removes_what_reaches_the_decider_before_it(start, overtake):
+def test_fleet_delete_removes_a_concurrent_write_that_reaches_the_coordinator_first(start, overtake):
     assert overtaken_delete(start(2), overtake, ["decision"]) == (True, None)
 
 
-def test_delete_on_a_fleet_spares_a_value_that_overtakes_its_copy(start):
+def test_fleet_delete_spares_a_value_added_before_the_delete_reaches_the_other_replica(start):
     assert overtaken_delete(start(2), add_again, ["copy"]) == (True, "next holder")
 
 
 @pytest.mark.fault
 @pytest.mark.parametrize(("overtake", "expected"), [(add_one, (True, None)), (add_again, (False, "next holder"))])
-def test_delete_whose_decider_times_out_removes_a_sum_but_no_new_value(start, overtake, expected):
+def test_delete_that_times_out_at_the_coordinator_removes_an_increment_but_no_new_value(start, overtake, expected):
     assert overtaken_delete(start(2), overtake, ["decision", "copy"], timeout=5) == expected
 
 

@@ -141,7 +141,7 @@ def test_failed_write_of_a_row_is_retried_only_if_it_followed_the_clear(site, co
 
 
 @pytest.mark.parametrize("first", [1, month_ago_us()], ids=["version", "time"])
-def test_rows_are_stored_in_batches_after_a_clear(start, first):
+def test_put_many_with_the_callers_timestamps_needs_few_commands_after_a_clear(start, first):
     site = start(1)
     cache = site.connect(near=None)
     cache.clear()
@@ -153,7 +153,7 @@ def test_rows_are_stored_in_batches_after_a_clear(start, first):
 
 
 @pytest.mark.fault
-def test_retried_clear_covers_all_that_stems_from_before_it(site, connect):
+def test_retried_clear_also_removes_results_and_counters_derived_from_cleared_values(site, connect):
     clear = LateClear(site, connect)
     worker = site.connect(near=None)
     worker.set("price", "old")
@@ -176,7 +176,7 @@ def test_retried_clear_covers_all_that_stems_from_before_it(site, connect):
         assert reader.get_value("new counter") == 2
 
 
-def test_retried_clear_covers_a_compare_and_put_of_a_cleared_value(site, connect):
+def test_retried_clear_removes_an_old_counter_that_compare_and_put_has_updated_since(site, connect):
     clear = LateClear(site, connect)
     worker = site.connect(near=None)
     # No script adds to such a number.
@@ -194,7 +194,7 @@ def test_retried_clear_covers_a_compare_and_put_of_a_cleared_value(site, connect
 
 
 @pytest.mark.parametrize("is_retried", [False, True])
-def test_clear_of_another_client_covers_a_set_that_had_missed_before_it(start, connect, is_retried):
+def test_set_leaves_no_value_if_another_client_has_cleared_the_cache_since_its_miss(start, connect, is_retried):
     site = start(1)
     worker = site.connect(near=None, guard_sets=True)
     worker.set("price", "old")

@@ -59,7 +59,7 @@ def test_running_client_notices_a_snapshot_on_a_server_that_refuses_info(start):
     check_recovery(reader)
 
 
-def test_watermark_shows_a_rollback_that_no_connection_reveals(start):
+def test_results_are_dropped_if_a_server_without_info_rolls_back_while_connected(start):
     site = start(1, *WITHOUT_INFO)
     (server,), reader = site.servers, site.connect(near=None)
     reader.put("session", "kept")
@@ -94,7 +94,7 @@ def test_promoted_replica_that_lacks_a_remove_begins_a_failover_epoch(start, cap
     wait_until(lambda: reader.stats().epochs["failover"] > 0 and "new epoch (failover)" in caplog.text)
 
 
-def test_snapshot_of_a_primary_is_not_taken_for_a_replica_in_sync(start):
+def test_results_are_dropped_if_a_primary_with_a_replica_restarts_from_a_snapshot(start):
     site, _ = start_with_replica(start)
     reader = site.connect(near=None)
     lose_a_remove(site, site.connect)
@@ -102,7 +102,7 @@ def test_snapshot_of_a_primary_is_not_taken_for_a_replica_in_sync(start):
     check_recovery(reader)
 
 
-def test_processes_that_end_at_once_get_hits_again_after_a_restart(start):
+def test_short_lived_clients_get_hits_again_after_a_server_restart(start):
     site = start(1)
     lose_a_remove(site, site.connect)
     restart(site)

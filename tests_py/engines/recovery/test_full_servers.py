@@ -64,7 +64,7 @@ def test_invalidate_all_is_one_write_and_reaches_other_clients(site, style):
 
 
 @pytest.mark.slow
-def test_near_hits_count_as_use_and_background_work_does_not(site):
+def test_near_cache_hits_refresh_the_servers_lru_order_and_background_work_does_not(site):
     cache = site.connect()
     shop = cache.namespace("shop")
     cache.put_many(dict.fromkeys(map("unused {}".format, range(50)), random.randbytes(50_000)))
@@ -98,7 +98,7 @@ def test_volatile_policy_gets_advice_once_an_entry_has_no_ttl(start, size):
     assert "evicts only keys with a TTL" in advice(site.connect())
 
 
-def test_missing_client_limit_gets_advice(site):
+def test_server_without_maxmemory_clients_gets_advice_to_set_it(site):
     assert advice(site.connect()) == ""
     site.ask("CONFIG", "SET", "maxmemory-clients", 0)
     assert "set maxmemory-clients" in advice(site.connect())

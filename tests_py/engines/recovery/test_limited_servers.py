@@ -38,7 +38,7 @@ def start_pair(start, *options):
     [("--rename-command", "WAIT", ""), ("--user", "default", "on", "nopass", "~*", "+@all", "-wait")],
     ids=["missing", "denied"],
 )
-def test_close_without_wait_reports_only_a_replica_that_lags(start, connect, caplog, options):
+def test_close_logs_only_a_lagging_replica_if_the_wait_command_is_unavailable(start, connect, caplog, options):
     caplog.set_level(logging.ERROR)
     primary, replica = start_pair(start, *options)
     with connect(primary.url) as cache:
@@ -51,7 +51,7 @@ def test_close_without_wait_reports_only_a_replica_that_lags(start, connect, cap
     assert "has not confirmed" in caplog.text
 
 
-def test_advised_acl_rule_allows_wait(start, connect):
+def test_acl_rule_from_the_error_message_allows_the_wait_command(start, connect):
     primary, _ = start_pair(start)
     primary.ask(*USER)
     with pytest.raises(CacheError) as refusal:
@@ -87,7 +87,7 @@ def test_removed_values_stay_away_when_the_user_is_created_late_after_a_restart(
 
 
 @pytest.mark.parametrize("newcomer", ["event loop", "write connection"])
-def test_all_connections_follow_one_that_reaches_a_new_server(start, connect, socket_folder, newcomer):
+def test_all_connections_move_once_one_finds_another_server_behind_the_address(start, connect, socket_folder, newcomer):
     old, new = start(2).servers
     path = str(socket_folder / "s")
     connect(new.url).put("server", "new")

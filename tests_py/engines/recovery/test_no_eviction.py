@@ -73,7 +73,7 @@ def test_batch_of_computations_adds_nothing_to_a_full_server(site, style):
     assert computed == dict.fromkeys(rows(0, 100), 1)
 
 
-def test_full_server_removes_and_adds_no_key(site, style):
+def test_remove_works_on_a_full_server_and_adds_no_key(site, style):
     cache = site.connect(near=None)
     cache.put_many(dict.fromkeys(rows(0, 10), VALUE))
     before = keys_of(site)
@@ -121,7 +121,7 @@ class AlwaysFull(RewritingProxy):
 @pytest.mark.parametrize(
     "error", [b"ERR Out of memory", b"ERR DB capacity quota exceeded"], ids=["dragonfly", "upstash"]
 )
-def test_other_kinds_of_full_server_remove_and_give_advice(start, error, connect):
+def test_remove_works_and_put_reports_no_room_with_other_out_of_memory_errors(start, error, connect):
     site = start(1)
     reader = site.connect(near=None)
     reader.put_many(dict.fromkeys(rows(0, 3), "old"))

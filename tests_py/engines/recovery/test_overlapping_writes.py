@@ -102,7 +102,7 @@ def fleet(start):
         yield Fleet(stack, start(2))
 
 
-def test_set_that_an_increment_has_continued_is_not_repeated(fleet):
+def test_slow_set_does_not_undo_an_increment_of_its_value(fleet):
     with fleet.delaying(fleet.follower, fleet.cache.set, 200) as is_stored:
         assert fleet.other.incr(fleet.key) == 201
     assert is_stored.result()
@@ -115,7 +115,7 @@ def test_set_does_not_undo_the_delete_of_its_value(fleet):
     assert fleet.key not in fleet.other
 
 
-def test_set_beats_a_faster_clocks_value_that_the_coordinator_has_evicted(fleet):
+def test_set_overwrites_a_value_from_a_faster_clock_even_if_the_coordinator_evicted_it(fleet):
     fleet.other.put(fleet.key, "earlier", fleet.other.now() + 3_000_000)
     # A newer record from the set's own millisecond may be a swap of its value, so the set would raise.
     fleet.wait(2 * CLOCK_JITTER_US)
@@ -125,7 +125,7 @@ def test_set_beats_a_faster_clocks_value_that_the_coordinator_has_evicted(fleet)
 
 
 @pytest.mark.fault
-def test_slow_delete_reports_its_clients_value_that_the_coordinator_has_evicted(fleet):
+def test_slow_delete_returns_true_for_its_clients_value_even_if_the_coordinator_evicted_it(fleet):
     fleet.coordinator.server.ask("DEL", f"dcc:{fleet.key}")
     with fleet.follower.delaying(fleet.cache.delete, fleet.key) as is_deleted:
         # Over twice the time for which a put may be in flight.
@@ -134,13 +134,13 @@ def test_slow_delete_reports_its_clients_value_that_the_coordinator_has_evicted(
 
 
 @pytest.mark.parametrize("late", ["follower", "coordinator"])
-def test_one_of_two_deletes_reports_the_value(fleet, late):
+def test_exactly_one_of_two_concurrent_deletes_returns_true(fleet, late):
     with getattr(fleet, late).delaying(fleet.cache.delete, fleet.key) as first:
         second = fleet.other.delete(fleet.key)
     assert first.result() != second
 
 
-def test_value_that_has_failed_an_add_can_be_read(fleet):
+def test_client_whose_add_was_rejected_can_read_the_winning_value(fleet):
     fleet.cache.delete(fleet.key)
     with fleet.delaying(fleet.follower, fleet.cache.add, "holder"):
         assert not fleet.other.add(fleet.key, "second")
@@ -166,14 +166,14 @@ def test_delete_does_not_lose_to_a_replace(fleet, is_contended):
     assert fleet.key not in fleet.other
 
 
-def test_sets_of_other_keys_still_go_to_all_replicas_at_once(fleet):
+def test_contention_on_one_key_does_not_make_sets_of_others_wait_for_the_coordinator(fleet):
     fleet.contend()
     with fleet.coordinator.delaying(fleet.cache.set, "page:1", "text"):
         wait_until(lambda: fleet.follower.record("page:1"))
 
 
 @pytest.mark.fault
-def test_late_copy_does_not_bring_back_a_value_whose_successor_has_expired(fleet):
+def test_delayed_repair_does_not_restore_an_old_value_after_the_newer_one_has_expired(fleet):
     def lose_and_repair(key):
         fleet.follower.server.ask("DEL", f"dcc:{key}")
         fleet.cache.sync()

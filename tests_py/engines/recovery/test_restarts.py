@@ -196,7 +196,7 @@ def test_counter_that_began_as_a_result_survives_a_new_epoch(start):
 
 
 @pytest.mark.parametrize(("on_data_loss", "expected"), [("clear", None), ("replay", "saved")])
-def test_on_data_loss_decides_about_a_snapshot_that_no_client_outlived(site, on_data_loss, expected):
+def test_on_data_loss_applies_to_a_restart_that_happened_while_no_client_was_running(site, on_data_loss, expected):
     with site.connect(on_data_loss=on_data_loss) as cache:
         cache.put("row", "saved")
         assert cache.get("row")[0] == "saved"

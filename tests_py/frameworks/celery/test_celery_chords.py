@@ -180,7 +180,7 @@ def test_redelivery_takes_over_from_a_worker_that_died_with_the_claim(canvas, mo
 
 
 @pytest.mark.parametrize("step", ["is_finished", "count"])
-def test_repeat_that_is_overtaken_by_the_last_member_reports_no_error(canvas, monkeypatch, step):
+def test_redelivered_member_reports_no_error_if_the_chord_finishes_meanwhile(canvas, monkeypatch, step):
     first, last = canvas.start(2)
     canvas.succeed(first)
     original = getattr(Chord, step)
@@ -242,7 +242,7 @@ def test_lost_result_fails_the_callback_despite_repeats(canvas):
         (states.STARTED, states.SUCCESS, True),
     ],
 )
-def test_write_that_loses_to_a_clock_ahead_is_an_error_only_if_its_outcome_is_lost(
+def test_result_rejected_for_a_newer_timestamp_raises_only_if_the_tasks_outcome_is_lost(
     canvas, monkeypatch, theirs, ours, is_error
 ):
     backend, task_id = canvas.app.backend, uuid.uuid4().hex

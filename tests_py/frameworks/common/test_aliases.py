@@ -52,7 +52,7 @@ def two_aliases(request, start_server):
     return alias(server, IGNORE_EXCEPTIONS=request.param), alias(server, IGNORE_EXCEPTIONS=not request.param)
 
 
-def test_aliases_that_differ_in_ignore_exceptions_share_their_objects(two_aliases):
+def test_aliases_that_differ_in_ignore_exceptions_share_one_cache_and_its_failure_counts(two_aliases):
     first, second = two_aliases
 
     assert first.cache is second.cache
@@ -115,7 +115,7 @@ def test_result_depends_on_a_result_of_another_alias(start_server, is_outer_firs
     assert outer.get("page") is None
 
 
-def test_client_stays_open_while_any_of_its_objects_is_left():
+def test_alias_still_works_after_the_original_cache_is_garbage_collected():
     owner = distributed_consistent_cache.Cache()
     kept = _ServerOps.alias_of(owner)
     _ServerOps.alias_of(owner).put("key", "value", 1)
@@ -179,7 +179,7 @@ def test_alias_waits_in_a_stall_on_a_cache_that_an_ignoring_alias_has_opened(sta
 
 
 @pytest.mark.fault
-def test_ignoring_alias_gives_up_in_a_stall_after_a_waiting_call_of_its_thread(start_server):
+def test_alias_with_ignore_exceptions_does_not_wait_after_its_thread_used_a_waiting_alias(start_server):
     server = start_server()
     waiting = alias(server)
     waiting.set("count", 7)

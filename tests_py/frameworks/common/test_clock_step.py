@@ -69,7 +69,7 @@ def site(request, server, worker):
         yield site
 
 
-def test_set_replaces_a_value(site):
+def test_set_replaces_a_value_from_before_the_clock_stepped_back(site):
     values = {"one": "new", "large": "new" * 50_000, "awaited": "new", "a": "new", "b": "new", "c": "new"}
     site.django.set_many(dict.fromkeys(values, "old"), TTL)
     site.step_back()
@@ -81,7 +81,7 @@ def test_set_replaces_a_value(site):
     assert site.django.get_many(values) == values
 
 
-def test_deleted_results_are_cached_again(site):
+def test_deleted_results_are_cached_again_after_the_clock_stepped_back(site):
     for key in ("before", "after"):
         site.django.get_or_set(key, lambda: "old", TTL)
     site.django.delete("before")
@@ -92,7 +92,7 @@ def test_deleted_results_are_cached_again(site):
         assert site.django.get_or_set(key, lambda: "new", TTL) == site.django.get(key) == "new"
 
 
-def test_released_locks_can_be_taken(site):
+def test_released_locks_can_be_taken_after_the_clock_stepped_back(site):
     assert (site.django.add("released", 1, TTL), site.django.delete("released")) == (True, True)
     assert site.django.lock("held", timeout=TTL).acquire(token="mine")
     site.step_back()
@@ -107,7 +107,7 @@ def test_released_locks_can_be_taken(site):
 
 
 @pytest.mark.parametrize("api", ["django", "flask"])
-def test_set_after_a_miss_loses_to_no_earlier_delete_or_clear(site, api):
+def test_set_after_a_miss_is_stored_despite_a_delete_or_clear_before_the_clock_step(site, api):
     getattr(site, api).clear()
     getattr(site, api).delete("deleted")
     site.step_back()
@@ -154,7 +154,7 @@ def test_result_is_cached_again_after_its_tag_was_cleared(site):
     assert site.cache.get_value("page") == "new"
 
 
-def test_compare_and_put_loses_to_a_set_with_a_lower_timestamp(site):
+def test_compare_and_put_fails_if_the_key_was_set_after_the_clock_stepped_back(site):
     site.cache.set("key", "old")
     _, timestamp = site.cache.get("key")
     site.step_back()

@@ -66,7 +66,7 @@ def add_beyond_the_budget(server, cache, key, value):
     ("taker", "refill", "expected"),
     [("own", "add", "next"), ("other", "add", "next"), ("other", "put", None), ("other", "result", None)],
 )
-def test_commit_spares_only_the_next_holder_of_a_lock_beyond_the_budget(start, taker, refill, expected):
+def test_commit_repeats_a_delete_but_spares_a_new_lock_when_the_budget_is_used_up(start, taker, refill, expected):
     server = start()
     lags = weakref.WeakKeyDictionary()
     caller = contextvars.Context()
@@ -130,7 +130,7 @@ class Interrupting(Proxy):
 
 
 @pytest.mark.parametrize("follows_miss", [False, True])
-def test_commit_spares_a_holder_that_has_yet_to_write_its_record(start, follows_miss):
+def test_commit_spares_a_lock_whose_next_holder_is_still_in_its_add(start, follows_miss):
     server = start()
     with (
         Interrupting(server, b"dcc:added:", b"dcc:gone:o") as proxy,
@@ -151,7 +151,9 @@ def test_commit_spares_a_holder_that_has_yet_to_write_its_record(start, follows_
 
 @pytest.mark.parametrize("is_extended", [False, True])
 @pytest.mark.parametrize(("refill", "expected"), [("add", "next"), ("put", None)])
-def test_commit_spares_only_a_holder_that_comes_just_before_its_delete(start, is_extended, refill, expected):
+def test_commit_spares_a_lock_but_no_other_value_stored_just_before_it_repeats_a_delete(
+    start, is_extended, refill, expected
+):
     server = start()
     with (
         Interrupting(server, b"dcc:gone:") as proxy,
@@ -223,7 +225,7 @@ def test_restart_from_a_snapshot_undoes_no_delete_beyond_the_budget(start, repli
 
 @pytest.mark.parametrize("count", [1, 2], ids=["server", "fleet"])
 @pytest.mark.parametrize("version", [None, 7], ids=["clock", "version number"])
-def test_swap_loses_to_a_delete_beyond_the_budget_after_its_tombstone(start, count, version):
+def test_compare_and_put_fails_after_an_over_budget_delete_whose_tombstone_has_expired(start, count, version):
     members = [start() for _ in range(count)]
     with open_cache(" ".join(member.url for member in members)) as cache:
         wait_until_live(cache)
@@ -238,7 +240,7 @@ def test_swap_loses_to_a_delete_beyond_the_budget_after_its_tombstone(start, cou
 
 
 @pytest.mark.parametrize("version", [None, 7], ids=["clock", "version number"])
-def test_delayed_swap_loses_to_a_delete_beyond_the_budget_in_a_cleared_cache(start, version):
+def test_delayed_compare_and_put_fails_after_an_over_budget_delete_in_a_cleared_cache(start, version):
     server = start()
     with (
         Interrupting(server, b"revived") as proxy,
@@ -260,7 +262,7 @@ def test_delayed_swap_loses_to_a_delete_beyond_the_budget_in_a_cleared_cache(sta
 
 @pytest.mark.parametrize("restored_index", [0, 1])
 @pytest.mark.parametrize("version", [None, 7], ids=["clock", "version number after a clear"])
-def test_swap_ignores_a_deleted_value_in_a_replicas_snapshot(start, restored_index, version):
+def test_compare_and_put_fails_on_a_deleted_value_that_a_replicas_snapshot_restores(start, restored_index, version):
     members = [start(), start()]
     restored = members[restored_index]
     live = members[1 - restored_index]
@@ -282,7 +284,7 @@ def test_swap_ignores_a_deleted_value_in_a_replicas_snapshot(start, restored_ind
 
 
 @pytest.mark.parametrize("count", [1, 2], ids=["server", "fleet"])
-def test_swap_replaces_an_evicted_value(start, count):
+def test_compare_and_put_succeeds_if_the_value_was_only_evicted(start, count):
     members = [start() for _ in range(count)]
     with open_cache(" ".join(member.url for member in members)) as cache:
         wait_until_live(cache)
@@ -297,7 +299,7 @@ def test_swap_replaces_an_evicted_value(start, count):
 
 @pytest.mark.parametrize("count", [1, 2], ids=["server", "fleet"])
 @pytest.mark.parametrize("is_evicted", [False, True])
-def test_swap_fails_after_another_process_has_cleared_its_tag(start, count, is_evicted):
+def test_compare_and_put_fails_after_another_process_has_cleared_its_tag(start, count, is_evicted):
     members = [start() for _ in range(count)]
     url = " ".join(member.url for member in members)
     with open_cache(url) as cache, open_cache(url) as other:
@@ -317,7 +319,7 @@ def test_swap_fails_after_another_process_has_cleared_its_tag(start, count, is_e
 @pytest.mark.parametrize("tags", [[], ["user"]], ids=["plain", "tagged"])
 @pytest.mark.parametrize("is_evicted", [False, True])
 @pytest.mark.parametrize("call", ["compare_and_put", "replace"])
-def test_swap_brings_back_no_value_that_another_process_has_cleared(start, count, tags, is_evicted, call):
+def test_compare_and_put_brings_back_no_value_that_another_process_has_cleared(start, count, tags, is_evicted, call):
     members = [start() for _ in range(count)]
     url = " ".join(member.url for member in members)
     # Without a near cache, only the next heartbeat tells a client of the clear.
@@ -345,7 +347,7 @@ def test_tombstone_beyond_the_budget_lasts_one_second(start):
         assert server.ask("PTTL", "dcc:lock") <= 1000
 
 
-def test_fleet_keeps_the_budget_for_locks_while_a_replica_is_down(start):
+def test_over_budget_lock_release_leaves_a_short_tombstone_while_a_replica_is_down(start):
     live = start()
     down = start()
     numbers = itertools.count()
@@ -363,7 +365,7 @@ def test_fleet_keeps_the_budget_for_locks_while_a_replica_is_down(start):
         wait_until(leaves_a_brief_tombstone)
 
 
-def test_generation_keys_keep_the_budget_while_a_replica_is_down(start):
+def test_tombstones_of_generation_keys_stay_within_the_budget_while_a_replica_is_down(start):
     live = start()
     down = start()
     with open_cache([live.url, down.url]) as cache:

@@ -75,7 +75,7 @@ def take_and_release(lock):
     ],
     ids=["delete", "adelete", "timeout 0", "add and delete", "lock", "user's timestamp"],
 )
-def test_ttls_of_what_a_django_delete_leaves(server, backend, delete, expected):
+def test_django_delete_leaves_short_lived_keys_unless_it_has_a_users_timestamp(server, backend, delete, expected):
     delete(backend)
     assert ttls(server) == expected
 
@@ -83,7 +83,7 @@ def test_ttls_of_what_a_django_delete_leaves(server, backend, delete, expected):
 @pytest.mark.parametrize(
     ("options", "expected"), [({}, [10, 70]), ({"guard_sets": False}, [70]), ({"remember_removes": 3600}, [70, 3600])]
 )
-def test_ttls_of_what_a_flask_delete_leaves(server, options, expected):
+def test_flask_delete_leaves_keys_whose_ttls_follow_the_options(server, options, expected):
     backend = cachelib.Cache(server.url, **OPTIONS, **options)
     with backend.cache:
         backend.delete("key")
@@ -97,7 +97,7 @@ def test_dogpile_delete_leaves_one_short_tombstone(server):
         assert ttls(server) == [70]
 
 
-def test_invalidated_results_leave_short_tombstones_and_remove_a_long_one(server, cache):
+def test_tombstone_is_short_lived_for_an_invalidated_result_and_long_lived_for_remove(server, cache):
     cache.memoize(ttl=86_400)(lambda number: number).invalidate(1)
     cache.get_or_compute("page", int, ttl=86_400, tags=["news"])
     cache.clear_tag("news")

@@ -160,7 +160,7 @@ def test_rejected_set_deletes_another_value_and_keeps_an_equal_one(site):
 
 
 @everywhere()
-def test_set_after_a_miss_loses_to_nothing_else(site):
+def test_set_after_a_miss_is_stored_unless_another_request_has_deleted_the_key_since(site):
     first, second, other = site.request(), site.request(), site.request()
     other.delete("earlier")
     assert (first.get("earlier"), first.set("earlier", 1), other.get("earlier")) == (None, True, 1)
@@ -212,7 +212,7 @@ def test_two_callers_that_have_missed_do_not_both_take_a_lock(site):
 
 
 @on_one_server()
-def test_delete_of_a_row_that_was_added_is_no_release(site):
+def test_add_after_a_miss_loses_to_the_delete_of_a_row_that_was_cached_with_add(site):
     slow, editor = site.request(), site.request()
     assert (slow.get("row"), editor.get("row"), editor.add("row", {"role": "admin"})) == (None, None, True)
     editor.delete("row")
@@ -220,7 +220,7 @@ def test_delete_of_a_row_that_was_added_is_no_release(site):
 
 
 @on_one_server()
-def test_set_loses_to_a_release_too(site):
+def test_set_after_a_miss_loses_even_to_a_delete_that_releases_a_lock(site):
     slow, editor = site.request(), site.request()
     assert (slow.get("row"), editor.add("row", "admin"), editor.delete("row")) == (None, True, True)
     fill(site, "row", "guest")
@@ -245,7 +245,7 @@ def test_bulk_set_stores_the_keys_that_were_not_deleted(site):
 
 
 @on_one_server("django", "async django")
-def test_every_kind_of_miss_and_delete_in_django_counts(site):
+def test_set_after_has_key_loses_to_a_delete_by_a_zero_timeout_or_incr_version(site):
     deletes = {
         "set": lambda request, key: request.set(key, 1, 0),
         "set_many": lambda request, key: request.set_many({key: 1}, 0),
@@ -303,7 +303,7 @@ def test_rejected_counter_does_not_outlive_its_ttl(site):
 
 
 @everywhere()
-def test_attempt_after_a_reset_counts_once_in_every_idiom(site):
+def test_rate_limiter_counts_an_attempt_once_if_its_key_was_deleted_since_its_miss(site):
     for start, delta in [(0, 1), (1, 1), (0, 5), (5, 5), (10, -1)]:
         total = start + delta
 
@@ -370,7 +370,7 @@ def test_option_must_be_a_bool():
 
 
 @on_one_server("django")
-def test_delete_by_a_plain_cache_counts_until_the_refill(site):
+def test_set_or_add_after_a_miss_loses_to_a_remove_on_the_underlying_cache(site):
     for method in ("set", "add"):
         slow = site.request()
         assert slow.get(method) is None
@@ -379,7 +379,7 @@ def test_delete_by_a_plain_cache_counts_until_the_refill(site):
 
 
 @on_one_server("django")
-def test_delete_counts_after_the_refill_has_gone(site):
+def test_set_after_a_miss_loses_to_a_delete_even_after_a_newer_value_has_expired(site):
     slow = site.request()
     assert slow.get("key") is None
     site.request().delete("key")
@@ -407,7 +407,7 @@ def test_delete_record_is_in_the_slot_of_its_key_and_expires_soon(cluster, prefi
             node.ask("DEL", record)
 
 
-def test_delete_that_is_retried_after_an_outage_still_counts():
+def test_set_after_a_miss_loses_to_a_delete_that_is_retried_after_an_outage():
     server = servers.Server()
     with contextlib.closing(Site("django", server.url)) as site:
         slow = site.request()
@@ -421,7 +421,7 @@ def test_delete_that_is_retried_after_an_outage_still_counts():
     server.kill()
 
 
-def test_retried_delete_counts_although_its_key_was_filled_before_the_retry(server):
+def test_set_after_a_miss_loses_to_a_retried_delete_even_if_the_key_was_refilled_first(server):
     options = {"prefix": f"guarded{next(NUMBERS)}:", "guard_sets": True, "decode": "plain", "timeout": TIMEOUT_SECONDS}
     with (
         Proxy(str(server.socket)) as proxy,

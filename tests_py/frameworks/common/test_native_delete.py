@@ -52,7 +52,7 @@ def test_delete_runs_no_script(server, backend):
     assert scripts_on(server, b"doomed") == []
 
 
-def test_delete_takes_the_timestamp_of_a_version_number_or_of_a_later_write(backend, cache):
+def test_delete_of_a_value_with_the_callers_timestamp_lets_the_next_timestamp_be_stored(backend, cache):
     later = cache.now() + 3_600_000_000
     for key, timestamp in (("numbered", 7), ("postdated", later)):
         assert cache.put(f":1:{key}", "old", timestamp)
@@ -60,7 +60,7 @@ def test_delete_takes_the_timestamp_of_a_version_number_or_of_a_later_write(back
         assert (cache.put(f":1:{key}", "old", timestamp), cache.put(f":1:{key}", "new", timestamp + 1)) == (False, True)
 
 
-def test_delete_finds_no_value_behind_a_clear_and_leaves_its_tombstone(backend, cache):
+def test_delete_of_a_cleared_key_returns_false_and_leaves_a_tombstone(backend, cache):
     backend.set("key", "old")
     cache.clear()
 

@@ -81,7 +81,7 @@ def test_hot_batch_runs_no_coroutine(backend, get_many):
 
 @pytest.mark.parametrize("framework", ["django", "cachelib", "cachelib with a key prefix"])
 @pytest.mark.parametrize(("reads_again", "expected"), [(False, None), (True, "new")])
-def test_miss_in_a_batch_guards_a_set_until_a_hit(backend, get_many, reads_again, expected):
+def test_set_after_a_get_many_miss_loses_to_a_delete_unless_a_later_read_hits(backend, get_many, reads_again, expected):
     elsewhere = contextvars.Context().run
     backend.set("hot", 1)
     for _ in range(3):

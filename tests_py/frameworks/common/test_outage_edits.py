@@ -57,7 +57,7 @@ each_framework = pytest.mark.parametrize(
 
 @each_framework
 @pytest.mark.parametrize("method", ["POST", "DELETE"])
-def test_set_after_a_failed_read_raises_in_an_edit(start_server, backend, in_request, method):
+def test_set_after_a_failed_read_raises_in_a_request_that_changes_data(start_server, backend, in_request, method):
     cache = backend(start_server().url)
     cache.set("version", 7)
 
@@ -80,7 +80,7 @@ def test_write_falls_back_in_a_get_or_if_exceptions_are_ignored(start_server, ba
 
 
 @each_framework
-def test_delete_of_an_edit_is_retried_and_a_page_falls_back(start_server, backend, in_request):
+def test_post_request_in_an_outage_retries_a_delete_and_skips_a_page_without_raising(start_server, backend, in_request):
     cache = backend(start_server().url)
     cache.set("key", 1)
     page = "template.cache.menu" if backend is django_backend else "_template_fragment_cache_menu"
@@ -92,7 +92,7 @@ def test_delete_of_an_edit_is_retried_and_a_page_falls_back(start_server, backen
 
 
 @pytest.mark.parametrize("servers", [1, 3], ids=["single", "fleet"])
-def test_each_write_of_django_raises_in_an_edit_only(start_server, style, servers):
+def test_django_writes_raise_in_an_outage_only_in_a_request_that_changes_data(start_server, style, servers):
     cache = django_backend([start_server().url for _ in range(servers)])
     cache.set("key", 1)
     calls = [("set", "key", 2), ("add", "new", 1), ("incr", "key"), ("touch", "key"), ("incr_version", "key")]
@@ -107,7 +107,7 @@ def test_each_write_of_django_raises_in_an_edit_only(start_server, style, server
         assert cache.set("key", 2) is False
 
 
-def test_set_of_an_edit_raises_if_the_outage_has_ended_since_its_read(start_server, monkeypatch):
+def test_set_in_a_post_raises_after_a_failed_read_even_if_the_outage_has_ended(start_server, monkeypatch):
     monkeypatch.setattr(_stalls, "_REACTION_US", 60_000_000)
     cache = Cache(start_server().url, {})
     cache.set("version", 7)
@@ -139,7 +139,7 @@ from distributed_consistent_cache.testing import failing
 
 
 @pytest.mark.parametrize("interface", ["wsgi", "asgi"])
-def test_handlers_of_django_tell_the_method_from_the_first_request_on(socket_folder, run_program, interface):
+def test_failed_set_fails_a_post_but_no_get_even_in_djangos_first_request(socket_folder, run_program, interface):
     program = SITE.format(url=f"unix://{socket_folder}/absent")
     program += f"""
 from django.core.asgi import get_asgi_application

@@ -132,7 +132,7 @@ def test_failed_delete_of_an_absent_key_reports_no_earlier_value(workers):
         assert not first.delete("key")
 
 
-def test_failed_delete_resets_a_counter_that_has_gone_on(workers):
+def test_failed_delete_removes_a_counter_that_was_incremented_before_the_retry(workers):
     first, second = workers(django_backend)
     first.set("key", 100)
 
@@ -175,7 +175,7 @@ CREATIONS = {
 
 @pytest.mark.parametrize("when", ["before_retry", "after_retry"])
 @pytest.mark.parametrize("create", CREATIONS.values(), ids=CREATIONS)
-def test_unsent_set_of_a_missing_key_follows_a_write_that_found_none(workers, create, when):
+def test_unsent_set_overwrites_a_key_that_another_worker_has_created_meanwhile(workers, create, when):
     first, second = workers(django_backend)
 
     with interrupted(first, **{when: lambda: wait_until(lambda: create(second))}):
@@ -198,7 +198,7 @@ class LosingRequest(Proxy):
 
 
 @pytest.mark.fault
-def test_set_that_the_journal_finds_lost_follows_a_later_add(start_server, monkeypatch):
+def test_set_that_never_arrived_is_sent_again_and_overwrites_a_later_add(start_server, monkeypatch):
     async def pause(_wait):
         proxy.heal()
         assert first.cache.wait_for_invalidations(60)
@@ -301,7 +301,7 @@ def share_millisecond(server, patch):
     patch.setattr(_stalls.FailedWrite, "resume", redated)
 
 
-def test_unsent_set_follows_the_increment_of_a_value_from_its_own_millisecond(start_server, monkeypatch):
+def test_unsent_set_overwrites_an_incremented_counter_created_in_the_same_millisecond(start_server, monkeypatch):
     server = start_server()
     options = {"timeout": TIMEOUT_SECONDS, "unsigned": True}
     first = django_backend(server.url, **options)
@@ -485,7 +485,9 @@ def test_replace_whose_reply_is_lost_spares_a_later_write(start_server, later, r
 
 @pytest.mark.fault
 @pytest.mark.parametrize("case", ["replace", "incr"])
-def test_replace_is_in_doubt_even_if_the_value_before_it_is_from_its_own_millisecond(start_server, monkeypatch, case):
+def test_unanswered_replace_spares_a_later_write_if_the_old_value_has_the_same_write_time(
+    start_server, monkeypatch, case
+):
     later, result, left = AFTER_A_REPLACE[case]
     server = start_server()
     share_millisecond(server, monkeypatch)
@@ -523,7 +525,7 @@ class Overtaking(Proxy):
 
 
 @pytest.mark.parametrize("then", ["an earlier delete", "an eviction"])
-def test_set_is_stored_if_the_delete_that_has_overtaken_it_is_gone(start_server, then):
+def test_set_rejected_by_a_concurrent_delete_is_stored_if_that_tombstone_disappears(start_server, then):
     server = start_server()
     options = {"timeout": TIMEOUT_SECONDS, "unsigned": True, "near": None}
     with Overtaking(server.socket, f"{server.socket}-proxy") as proxy:
@@ -580,7 +582,7 @@ def test_failed_put_of_celery_takes_effect_once(workers, monkeypatch, case):
 
 
 @pytest.mark.fault
-def test_delete_releases_one_lock_after_a_connection_reset(start_server):
+def test_delete_after_a_connection_reset_releases_its_own_lock_but_not_the_next_holders(start_server):
     server = start_server()
     with Proxy(server.socket, f"{server.socket}-proxy") as proxy, ThreadPoolExecutor(1) as pool:
         first = django_backend(f"{server.url}-proxy", unsigned=True)

@@ -247,7 +247,7 @@ def test_process_that_starts_in_a_stall_writes_and_loses_nothing(start_server, b
 
 @pytest.mark.timing
 @pytest.mark.parametrize("fault", [stalled, writes_paused, restarting])
-def test_five_seconds_belong_to_the_server_and_not_to_each_call(start_server, fault):
+def test_calls_to_a_silent_server_wait_five_seconds_in_total_and_not_each(start_server, fault):
     server = start_server()
     cache = django_backend(server.url, near=None)
     assert cache.add("key", 1)
@@ -259,7 +259,7 @@ def test_five_seconds_belong_to_the_server_and_not_to_each_call(start_server, fa
 
 
 @pytest.mark.timing
-def test_pages_results_and_explicit_options_do_not_wait(start_server):
+def test_pages_results_and_backends_with_a_timeout_or_ignore_exceptions_do_not_wait(start_server):
     server = start_server()
     cache = django_backend(server.url)
     store = BACKENDS["cachelib-prefix"](server.url)
@@ -294,7 +294,7 @@ def test_server_that_was_never_reached_is_an_outage_at_once(start_server, backen
 
 @pytest.mark.timing
 @pytest.mark.parametrize("backend", ["django", "cachelib-prefix"])
-def test_stall_does_not_hold_reads_for_another_second(start_server, backend):
+def test_waiting_read_returns_within_a_second_after_a_stall_ends(start_server, backend):
     server = start_server()
     cache = BACKENDS[backend](server.url, near=None)
     assert cache.set("key", 1)
@@ -308,7 +308,7 @@ def test_stall_does_not_hold_reads_for_another_second(start_server, backend):
 
 @pytest.mark.timing
 @pytest.mark.parametrize("topology", ["fleet"], indirect=True)
-def test_stall_of_a_fleet_for_a_second_does_not_cost_two(topology):
+def test_one_second_stall_of_a_fleet_delays_a_read_by_less_than_two_seconds(topology):
     url, servers = topology
     cache = django_backend(url, near=None)
     assert cache.set("key", 1)
@@ -449,7 +449,7 @@ def test_write_that_some_servers_have_taken_waits_for_the_others(topology):
 
 @pytest.mark.fault
 @pytest.mark.parametrize("topology", ["single", "fleet"], indirect=True)
-def test_task_that_is_the_first_to_meet_a_restart_waits_for_it(topology):
+def test_async_get_waits_for_a_restart_that_no_other_call_has_noticed(topology):
     url, servers = topology
     cache = django_backend(url, near=None)
     assert cache.add("key", 7)

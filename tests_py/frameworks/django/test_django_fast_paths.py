@@ -98,7 +98,7 @@ def test_add_over_an_unreadable_value_stores_its_own(backend, follows_miss):
     assert (backend.add("key", "first"), backend.add("key", "second"), backend.get("key")) == (True, False, "first")
 
 
-def test_add_over_an_unreadable_value_handles_each_value_once(backend, call):
+def test_add_over_an_unreadable_value_pickles_and_unpickles_only_once(backend, call):
     backend.set("key", Unreadable())
 
     assert call("add", "key", Lazy()) is True

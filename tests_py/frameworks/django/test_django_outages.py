@@ -113,7 +113,7 @@ def test_absent_key_is_a_miss_without_a_wait(server, style, wait):
 
 
 @pytest.mark.parametrize("alias", ["sessions", "raising"])
-def test_calls_raise_after_the_wait(server, style, wait, alias):
+def test_calls_of_a_strict_alias_raise_if_the_server_stays_down(server, style, wait, alias):
     wait(0.1)
     cache = caches[alias]
     server.kill()
@@ -128,7 +128,7 @@ def test_calls_raise_after_the_wait(server, style, wait, alias):
 
 
 @pytest.mark.parametrize("alias", ["default", "ignoring"])
-def test_other_entries_raise_only_for_sessions(server, style, wait, alias):
+def test_other_aliases_raise_in_an_outage_only_for_calls_of_the_session_engine(server, style, wait, alias):
     wait(0.1)
     cache = caches[alias]
     server.kill()

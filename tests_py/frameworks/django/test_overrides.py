@@ -236,7 +236,7 @@ def test_get_or_set_and_incr_version_use_get_set_and_add(entry, style):
     assert (cache.get("new"), cache.get("new", version=2)) == (None, "tea")
 
 
-def test_batches_in_the_process_use_the_single_methods_as_on_locmem(style):
+def test_in_process_batches_call_overridden_single_key_methods_as_locmem_does(style):
     cache = backend(Encoding)
     assert call(style, cache, "set_many", {"a": "tea", "b": "tea"}) == []
     assert call(style, cache, "delete_many", ["b"]) == 1

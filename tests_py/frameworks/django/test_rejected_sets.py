@@ -53,7 +53,7 @@ def test_only_the_callers_next_read_gets_a_rejected_value(cache, read, is_batch)
 
 
 @pytest.mark.parametrize("event", ["staleness", "ttl", "delete", "delete_pattern", "clear", "close"])
-def test_rejected_value_is_dropped(cache, clock, event):
+def test_rejected_value_cannot_be_read_back_after_a_delete_or_an_expiry(cache, clock, event):
     assert not cache.set("report", "rows", 1 if event == "ttl" else 300)
     if event in {"staleness", "ttl"}:
         clock.advance(2.5 if event == "staleness" else 1.5)

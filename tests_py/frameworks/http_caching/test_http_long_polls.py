@@ -71,7 +71,7 @@ def test_request_does_not_wait_for_the_poll_of_another_client(inbox, poller, oth
         pytest.param([{"Cache-Control": "public, max-age=60"}, {"Cache-Control": "private"}], id="no longer public"),
     ],
 )
-def test_earlier_page_that_users_cannot_share_makes_none_wait(inbox, earlier):
+def test_user_does_not_wait_for_anothers_long_poll_if_the_earlier_page_was_not_public(inbox, earlier):
     async def main():
         for inbox.headers in earlier:
             for worker in (0, 1):

@@ -109,7 +109,7 @@ def test_page_that_became_private_replaces_no_error(site):
 
 
 @pytest.mark.parametrize(("status", "after_error"), [(410, 503), (404, 503), (403, "1"), (200, "1"), (429, "1")])
-def test_response_to_a_user_withdraws_the_page_of_visitors_only_if_it_is_gone(site, status, after_error):
+def test_response_to_a_logged_in_user_deletes_the_anonymous_page_only_if_the_url_is_gone(site, status, after_error):
     site.get("/")
     site.age = 100
     site.status = status
@@ -140,7 +140,7 @@ def test_stale_if_error_alone_does_not_make_a_response_cacheable(site, directive
     assert site.get("/") == [503]
 
 
-def test_pages_wait_for_one_slow_function(site, monkeypatch):
+def test_concurrent_pages_share_one_call_of_a_slow_memoized_function(site, monkeypatch):
     monkeypatch.setattr(wait_limits, "_HOLDER_SECONDS", 0)
     calls = []
 

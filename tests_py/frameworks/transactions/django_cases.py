@@ -262,7 +262,7 @@ print(*cache.get_many(["stored", "computed"]))
 
 @pytest.mark.parametrize("begin", ["atomic", "manual"])
 @pytest.mark.parametrize(("sql", "kept"), [(READ, ["stored"]), (WRITE, [])], ids=["read", "write"])
-def test_first_use_inside_a_transaction_keeps_state_and_caches_no_row(begin, sql, kept):
+def test_cache_first_used_inside_a_transaction_keeps_stored_values_and_caches_no_row(begin, sql, kept):
     database = settings.DATABASES[KINDS[-1]]
     command = [sys.executable, "-c", FIRST_USE, KINDS[-1], str(PORT or database["NAME"]), begin, sql]
     assert subprocess.check_output(command, cwd=TESTS, text=True, timeout=120).split() == kept

@@ -86,7 +86,7 @@ def test_caught_error_undoes_only_its_statement(db, cache, sql, block, expected)
     assert (db.value(), cache.get_value("row")) == (expected, expected)
 
 
-def test_locked_row_keeps_the_set_unless_the_server_rolls_back(db, cache, other):
+def test_set_survives_a_caught_row_lock_error_unless_the_database_rolls_back(db, cache, other):
     lock_scratch_rows(other)
     with db.transaction() as current:
         rolls_back = current.run("SELECT @@innodb_rollback_on_timeout")
@@ -242,7 +242,7 @@ class LikeMySQLConnector:
 
 @pytest.mark.parametrize("autocommit", [False, True])
 @pytest.mark.parametrize("change", ["statement", "driver"])
-def test_autocommit_that_is_a_query_is_read_once_for_each_change(cache, autocommit, change):
+def test_autocommit_mode_of_mysql_connector_is_queried_again_only_after_it_changes(cache, autocommit, change):
     driver = LikeMySQLConnector(autocommit=autocommit)
     engine = sa.create_engine("mysql+pymysql://", creator=lambda: driver)
     track_transactions(cache, engine)

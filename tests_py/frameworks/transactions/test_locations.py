@@ -67,7 +67,7 @@ OTHERS = {
 
 @pytest.mark.parametrize("is_open", [True, False], ids=["open before", "opened inside the transaction"])
 @pytest.mark.parametrize("difference", OTHERS.values(), ids=OTHERS)
-def test_other_backend_is_tracked(engine, backend, difference, is_open):
+def test_tracking_one_backend_also_tracks_another_with_the_same_location(engine, backend, difference, is_open):
     first = backend()
     other = backend(**difference)
     if is_open:

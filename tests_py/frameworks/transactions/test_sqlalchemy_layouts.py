@@ -204,7 +204,7 @@ def test_session_on_a_given_connection_repeats_its_invalidation(db, value):
 
 
 @pytest.mark.parametrize("race", ["old row", "invalidation before commit"])
-def test_later_request_that_gets_a_row_from_a_shared_session_knows_its_transaction(db, value, race):
+def test_no_stale_result_is_cached_when_a_later_request_reuses_a_sessions_loaded_row(db, value, race):
     def later_request():
         if race == "old row":
             db.elsewhere(change_and_invalidate, db, value)

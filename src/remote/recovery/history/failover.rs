@@ -13,7 +13,8 @@ impl HistoryState {
             .filter(move |position| position.id == id)
     }
 
-    /// The last heartbeat whose writes a promoted server has, and whether it was the last one to the old primary.
+    /// The time of the last heartbeat up to which a promoted server has all writes of its old primary. The flag is true
+    /// if that was this client's last heartbeat to the old primary.
     pub(super) fn inherited_until_us(&self, promotion: Promotion) -> Option<(u64, bool)> {
         let last_inherited = |known: &ServerHistory| {
             let position = known.positions.iter().rfind(|position| {
@@ -24,8 +25,9 @@ impl HistoryState {
         self.known.values().filter_map(last_inherited).max()
     }
 
-    /// Whether a promoted server lacks at most the last moments of its old primary, in which no process has ended.
-    /// `None` if this client never saw that primary.
+    /// Whether running processes can replay all that a failover has lost. That holds if the promoted server lagged by
+    /// at most `TOLERATED_US`, and no process ended in that time: it would have advanced the watermark. `None` if this
+    /// client never saw the old primary.
     pub(super) fn was_in_sync(&self, promotion: Promotion) -> Option<bool> {
         let last = self
             .positions(promotion.primary_id)
@@ -39,8 +41,11 @@ impl HistoryState {
         }))
     }
 
-    /// The last heartbeat that was certainly before the promotion. A replaced primary refuses writes, so its offset
-    /// stands still while clients check their invalidations against its outdated records.
+    /// The time of the last heartbeat that was certainly before the promotion. The replay starts there.
+    ///
+    /// A heartbeat that found the old primary's final offset may be from after the promotion, because a replaced
+    /// primary refuses writes. A retry in that time may have found nothing to remove there, while the new primary had a
+    /// stale record. So it must be replayed too.
     pub(super) fn before_promotion_us(&self, promotion: Promotion) -> Option<u64> {
         self.positions(promotion.primary_id)
             .filter(|position| position.offset + 1 < promotion.first_missing_offset)

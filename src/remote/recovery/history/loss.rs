@@ -12,17 +12,18 @@ use crate::recovery::observation::Observation;
 pub struct DataLoss {
     /// Writes that were acknowledged from this time on must be replayed.
     pub replay_from_us: u64,
-    /// Stale records can only stem from writes after this time. `None` if no stale record can be served.
+    /// The server has every write up to this time. `None` if it cannot serve a stale record.
     pub intact_until_us: Option<u64>,
     /// Which kind of replay it needs.
     pub reason: RepeatReason,
 }
 
 impl HistoryState {
-    /// Whether the server is not the one, or does not have the data, that the client last knew there.
+    /// Whether the server has restarted, failed over or gone back to older data since this client's last heartbeat.
     pub(super) fn has_changed(&self, current: &Observation) -> bool {
         let Some(ServerHistory { last, .. }) = self.known.get(&current.name) else {
-            // A primary that is found at the start may have been promoted long ago.
+            // A new address counts as a failover only if it appears after this client's first heartbeats, or replaces a
+            // known primary. One that is there from the start may have been promoted long ago.
             let is_late = self
                 .first_us
                 .is_some_and(|first_us| current.sent_us > first_us + TOLERATED_US);
@@ -40,7 +41,8 @@ impl HistoryState {
         current.run_id() != last.run_id() || current.is_rolled_back_since(last) || is_newly_promoted
     }
 
-    /// Whether a new shard has got its metadata key from another primary, with the id of that one's history.
+    /// Whether a slot migration has moved another primary's metadata key to a new shard. The history id in that key is
+    /// then the other primary's, and is no sign of a restart.
     pub(super) fn has_imported_epoch(&self, current: &Observation) -> bool {
         let is_new_shard = self
             .known
@@ -67,7 +69,8 @@ impl HistoryState {
         let restarted = known.filter(|_| !current.is_promoted());
         let kept_us = restarted.and_then(|known| known.checkpoints.kept_until_us(current));
         let replicated_us = promotion.and_then(|from| self.before_promotion_us(from));
-        // Other clients may have filled an empty server while this one still used its predecessor.
+        // A server that started empty needs only the writes since its start. It does need those: other clients may have
+        // stored values on it while this client still sent its invalidations to the old server.
         let empty_until_us = current
             .replication
             .filter(|_| current.is_empty() && !current.is_fleet_member)

@@ -2,8 +2,8 @@
 //! failed. Backends feed it from their heartbeats, before they use a server.
 //!
 //! Every client then repeats its own invalidations (`journal.rs`). It cannot know when the other clients have done so.
-//! It therefore *quarantines* the server for as long as they need: computed results from before are misses, and reads
-//! of stored values wait. After an outage of a server that has kept its data, they do not.
+//! It therefore *quarantines* the server for as long as they need: older computed results are misses, and reads of
+//! older stored values wait. Those reads do not wait if the server was only unreachable, and has kept its data.
 //!
 //! | file | job |
 //! |---|---|
@@ -36,7 +36,8 @@ use dcc_model::ids::NodeId;
 /// An invalidation that is delayed by less than this still arrives within the staleness bound of two seconds.
 const TOLERATED_US: u64 = 1_500_000;
 
-/// The time for storing the epoch under a server's new metadata key, from the last heartbeat that did not miss it.
+/// When a slot migration gives a server another metadata key, clients have this long to store the epoch in it. Until
+/// then, the missing epoch is no sign of an eviction.
 const METADATA_MOVE_US: u64 = 4_000_000;
 
 #[derive(Default)]
@@ -131,8 +132,8 @@ impl History {
         self.servers.lock().last_of(server)?.alone_since_us
     }
 
-    /// Whether only its watermark would show a loss on this server, and no client has advanced that since the last
-    /// heartbeat.
+    /// Whether this client should advance a server's watermark. A server without `INFO` shows a rollback by a lower
+    /// watermark, so that must keep growing. True once after each heartbeat that found it unchanged.
     pub(crate) fn take_idle_watermark(&self, server: NodeId) -> bool {
         let mut servers = self.servers.lock();
         let mut without_info = servers

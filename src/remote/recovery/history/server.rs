@@ -38,7 +38,8 @@ pub(super) struct ServerHistory {
     pub(super) is_watermark_idle: bool,
     /// A heartbeat has read its stored epoch. The first ones to a cluster node may not know where that is.
     pub(super) has_shown_epoch: bool,
-    /// The metadata key that last held its epoch in this history, and the last heartbeat that did not miss the epoch.
+    /// The metadata key that last held its epoch, and the time of the last heartbeat before the epoch was found
+    /// missing. A restart or a failover resets it.
     pub(super) epoch_location: Option<(MetadataKey, u64)>,
     pub(super) checkpoints: CheckpointLog,
     /// This client saw it join its cluster, in its current history.

@@ -57,8 +57,8 @@ impl HistoryState {
                 scope: self.scope_of(current, has_changed),
                 ..time.quarantine_for(quarantine_us)
             }),
-            // No record is suspect, but heartbeats stay frequent: only they show a clear record that is stored
-            // again.
+            // This quarantine hides no record, and only keeps heartbeats frequent. The failover may have lost a clear,
+            // and only a heartbeat shows that another client has stored it again.
             None if has_changed => Some(QuarantinePeriod {
                 before_us: 0,
                 until_us: now_us + WITHOUT_OUTAGE_US,
@@ -70,8 +70,8 @@ impl HistoryState {
         }
     }
 
-    /// What a server's new quarantine applies to. Even in its known history it may lack acknowledged writes, if the
-    /// outage has interrupted the replays after a loss.
+    /// Which records a server's new quarantine applies to. A server that was only unreachable has usually lost nothing.
+    /// But if it had restarted just before, the outage has interrupted the replays, and it still lacks those writes.
     fn scope_of(&self, current: &Observation, has_changed: bool) -> QuarantineScope {
         let Some(known) = self.known.get(&current.name) else {
             return QuarantineScope::All;

@@ -122,7 +122,7 @@ fn failover_replays_from_the_last_heartbeat_that_the_replica_had() {
 }
 
 #[test]
-fn only_a_restart_or_a_lagging_replica_calls_for_a_new_epoch() {
+fn only_a_restart_or_a_failover_to_a_lagging_replica_needs_a_new_epoch() {
     let history = History::default();
     assert_eq!(history.verdict(&observation(1, 1, 7, 10, None)), LossVerdict::Unknown);
     history.observe(&observation(0, 1, 7, 0, None), at(0), false);
@@ -152,7 +152,7 @@ fn only_a_restart_or_a_lagging_replica_calls_for_a_new_epoch() {
 }
 
 #[test]
-fn short_lag_calls_for_a_new_epoch_if_a_process_ended_during_it() {
+fn failover_with_a_short_lag_needs_a_new_epoch_if_a_process_ended_during_the_lag() {
     let history = History::default();
     for (second, watermark) in [(1, 4), (2, 4), (3, 5)] {
         let epoch = Some(EpochReport {
@@ -302,7 +302,7 @@ fn outage_counts_from_the_last_answer_before_its_first_failed_heartbeat() {
 }
 
 #[test]
-fn heartbeat_that_has_overtaken_the_previous_one_shows_no_swap() {
+fn heartbeats_that_reach_the_server_out_of_order_are_not_taken_for_a_swapdb() {
     let heartbeat = |sent_us, server_us, is_decided: bool| {
         let base = observation(0, 1, 7, 0, None);
         let stored = StoredEpoch {

@@ -47,7 +47,8 @@ impl Journal {
                 continue;
             };
 
-            // The retry of a later put may have removed this one's value.
+            // A later put of the key has failed, and its retry may have removed this value. So do not report it as
+            // stored.
             let is_outdated = || Some(write.invalidation.timestamp()) < entries.failed_puts.last(&write.key, since_us);
             let reported = match write.delivery {
                 Delivery::Stored if is_outdated() => Delivery::Invalidated,
