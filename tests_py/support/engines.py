@@ -266,6 +266,11 @@ HEAVY = {
     "test_exactly_one_value_wins_a_timestamp_tie",
     "test_two_threads_share_one_iteration",
     "test_explain_agrees_with_get_and_with_the_miss_counters",
+    "test_add_and_incr_report_a_tombstone_in_another_timestamp_unit",
+    "test_iteration_yields_each_unchanged_key_once_and_ends",
+    "test_recursion_reaches_depth_200",
+    "test_rejected_add_keeps_the_existing_value",
+    "test_without_a_timestamp_writes_are_newer_in_the_order_of_the_calls",
 }
 
 
