@@ -242,6 +242,8 @@ OF_CONVERSION = {
 OF_CLIENT_REPLICAS = {"test_quorums"}
 
 
+# Otherwise the ids of the cases would depend on whether the command names their folder or one above it.
+@pytest.hookimpl(tryfirst=True)
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     """Each test runs on each engine; those of methods awaited as well."""
     if "engine" in metafunc.fixturenames:
