@@ -103,7 +103,12 @@ impl Reconciliation {
         let none_is_live = all_lagged || self.present.iter().all(|id| current.state(id) < State::Live);
         let both_sides_lag = self.present.contains(evidence.server) && self.present.difference(self.lagging).is_empty();
         let all_lag = view.has_majorities() && none_is_live || both_sides_lag;
+        let has_it = |&id: &NodeId| self.lagging.contains(id) && self.headers.contains(&(id, Some(evidence.header)));
+        let is_on_majority =
+            view.has_majorities() && 2 * self.present.iter().filter(has_it).count() > self.present.len();
         let state = match self.state_of(owner) {
+            // B and C have the record, so a later write would have reached one of them. That A lacks it says nothing.
+            _ if is_on_majority && held.is_none() => State::Down,
             // Its later record may be a leftover itself, so it vouches for nothing.
             State::Live | State::Behind
                 if all_lag && held.is_some_and(|held| held.version > evidence.header.version) =>
