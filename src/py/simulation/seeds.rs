@@ -12,6 +12,7 @@ use crate::arguments::convert;
 use crate::runtime::logging::without_logging;
 use crate::runtime::unwinding::Run;
 use dcc_core::system::workers;
+use dcc_simulation::quality::Quality;
 use dcc_simulation::servers::{Workload, deployment, fleet};
 use dcc_simulation::{Counts, Options};
 
@@ -131,6 +132,7 @@ fn run_seeds(
     }
 
     let mut report = SimulationReport::default();
+    let mut quality = Quality::default();
     let mut unreported = 0;
     let mut raised = None;
     let progress = progress.map(|progress| progress.clone().unbind());
@@ -155,6 +157,9 @@ fn run_seeds(
             if let Some((seed, result)) = result {
                 waiting.insert(seed, result);
                 while let Some(result) = waiting.remove(&next) {
+                    if let Ok(counts) = &result {
+                        quality.add(next, &counts.quality);
+                    }
                     report.add(next, result);
                     next += 1;
                 }
@@ -174,6 +179,7 @@ fn run_seeds(
     }
 
     report_progress(py, &mut unreported)?;
+    report.check_budgets(&quality);
     Ok(report)
 }
 
@@ -248,7 +254,7 @@ pub(crate) struct Violation {
     /// The seed of the failing run.
     seed: u64,
     /// The invariant, such as "I1" for nodes, "F1" for a fleet and
-    /// "D1" for a deployment, or "a panic". See
+    /// "D1" for a deployment, "a budget" or "a panic". See
     /// src/simulation/README.md.
     invariant: &'static str,
     /// When it was seen, in seconds of virtual time.
@@ -323,6 +329,9 @@ pub(crate) struct SimulationReport {
     reads_at_risk: u64,
     /// Those of `reads_at_risk` that the oracle would have let be stale.
     reads_excused: u64,
+    /// A fleet's misses and errors: what is counted -> (bad calls, all calls,
+    /// the most bad calls that the budget allows).
+    budgets: BTreeMap<String, (u64, u64, u64)>,
     /// Virtual seconds, summed over the nodes of all clusters.
     node_seconds: f64,
     /// Gossip rounds until convergence after the last fault, as a sorted
@@ -331,11 +340,22 @@ pub(crate) struct SimulationReport {
     /// A hash of everything that happened, in the order of the seeds: the
     /// same for the same arguments.
     trace: u64,
-    /// The first violation of each failing seed, in seed order.
+    /// The first violation of each failing seed, in seed order. Then each
+    /// exceeded budget, with the seed that has used most of it.
     violations: Vec<Violation>,
 }
 
 impl SimulationReport {
+    fn check_budgets(&mut self, quality: &Quality) {
+        for budget in quality.budgets() {
+            let violation = budget.violation();
+            self.violations
+                .extend(violation.map(|violation| Violation::new(budget.worst_seed, violation)));
+            self.budgets
+                .insert(budget.name, (budget.bad, budget.calls, budget.allowed));
+        }
+    }
+
     fn add(&mut self, seed: u64, result: Result<Counts, dcc_simulation::Violation>) {
         self.seeds += 1;
         let trace = match result {

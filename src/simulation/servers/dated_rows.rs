@@ -43,6 +43,7 @@ impl<S: CallObserver> Process<S> {
 
     fn begin_version(&self, key: Key<'_>) -> Option<u64> {
         let network = &mut *self.network.borrow_mut();
+        let known_from_us = S::fresh_from_us(network, key.bytes());
         let oracle = &mut network.common_oracle;
         let row = oracle.dated_rows.entry(key.bytes().to_vec()).or_default();
         if row.ended_us == u64::MAX {
@@ -50,7 +51,9 @@ impl<S: CallObserver> Process<S> {
         }
 
         // Other runs can lose a clear. A retry can pass a clear that its client has yet to learn of: see `src/limits.md`.
-        if network.is_calm && !row.has_failed && row.ended_us < oracle.acknowledged_clear_us {
+        // So can a new put, on a replica that the clear could not reach.
+        let is_cleared = row.ended_us < oracle.acknowledged_clear_us && known_from_us <= oracle.acknowledged_clear_us;
+        if network.is_calm && !row.has_failed && is_cleared {
             row.next_version = 0;
         }
         row.ended_us = u64::MAX;

@@ -63,6 +63,8 @@ struct ChangeRecord {
     started: PendingChange,
     /// When it returned with success. `u64::MAX` until then.
     applied_us: u64,
+    /// When it returned or raised. `u64::MAX` until then.
+    ended_us: u64,
 }
 
 /// The clears, and the changes of the keys that requests read, by their numbers.
@@ -74,13 +76,15 @@ impl FreshOracle {
         let record = ChangeRecord {
             started: started.clone(),
             applied_us: u64::MAX,
+            ended_us: u64::MAX,
         };
         self.0.insert(started.number, record);
     }
 
-    pub(super) fn note_applied(&mut self, number: u64, now_us: u64) {
+    pub(super) fn end_change(&mut self, number: u64, is_applied: bool, now_us: u64) {
         if let Some(record) = self.0.get_mut(&number) {
-            record.applied_us = now_us;
+            record.ended_us = now_us;
+            record.applied_us = if is_applied { now_us } else { u64::MAX };
         }
     }
 
@@ -105,7 +109,8 @@ impl FreshOracle {
         // before the last recovery has been retried.
         let is_shown = |change: &PendingChange| found == (change.change == Change::Put).then_some(&change.value[..]);
         let may_be_later = |record: &ChangeRecord| {
-            record.applied_us >= latest.began_us && record.started.began_us + NOTICE_US >= from_us
+            let is_since_recovery = record.started.began_us + NOTICE_US >= from_us || record.ended_us >= from_us;
+            record.applied_us >= latest.began_us && is_since_recovery
         };
         let is_fresh = changes().any(|record| may_be_later(record) && is_shown(&record.started));
 

@@ -49,17 +49,11 @@ pub(super) struct ChangeResult {
     pub(super) result: Result<bool, Error>,
     /// The version that a put, a remove or a fill wrote or tried.
     pub(super) version: Option<Version>,
-    /// How many servers hold a put or a remove.
-    pub(super) reached: u8,
 }
 
 impl From<Result<bool, Error>> for ChangeResult {
     fn from(result: Result<bool, Error>) -> Self {
-        Self {
-            result,
-            version: None,
-            reached: 0,
-        }
+        Self { result, version: None }
     }
 }
 
@@ -72,6 +66,14 @@ pub(super) trait CallObserver: ServerSet {
 
     fn end_change(process: &Process<Self>, started: &PendingChange, ended: &ChangeResult);
 
+    /// An `add`, an increment or a swap of `decisions/` has ended.
+    fn end_decision(_network: &mut Network<Self>, _span: Span, _has_raised: bool) {}
+
+    /// A guarded set has lost without a reason (S5). Returns whether that only counts against a budget.
+    fn count_lost_set(_network: &mut Network<Self>, _span: Span) -> bool {
+        false
+    }
+
     fn check_read(process: &Process<Self>, span: Span, key: Key<'_>, seen: &ReadResult);
 
     /// The journal has delivered a failed write, for which a framework's backend has waited.
@@ -83,11 +85,6 @@ pub(super) trait CallObserver: ServerSet {
     /// Whether the oracle lets a read return a value that only a fill has replaced.
     fn allows_refills() -> bool {
         false
-    }
-
-    /// The version that a row inside an outer result stands for. Computing the row again does not invalidate that result.
-    fn version_after_refills(_network: &Network<Self>, _key: &[u8], version: Version) -> Version {
-        version
     }
 
     /// The events that limit what a fresh request sees of a key.
@@ -238,9 +235,8 @@ impl<S: CallObserver> Process<S> {
         let mut network = self.network.borrow_mut();
         network.counts.refused += u64::from(ended.result.is_err());
         network.common_oracle.end_change(started, client_ms, span.ended_us);
-        if ended.result == Ok(true) {
-            network.common_oracle.fresh.note_applied(*number, span.ended_us);
-        }
+        let fresh = &mut network.common_oracle.fresh;
+        fresh.end_change(*number, ended.result == Ok(true), span.ended_us);
         let name = started.key.as_deref().unwrap_or(b"all").escape_ascii();
         network.log(|| format!("{span:?} {change:?} {number} of {name}, TTL {ttl_ms:?}: {ended:?}"));
     }

@@ -5,6 +5,7 @@ use std::pin::pin;
 use super::history::CallId;
 use super::order::{Content, Effect};
 use super::plan::{Decision, Release, Subject};
+use crate::servers::call::Span;
 use crate::servers::process::{CallObserver, Process, ReadResult};
 use dcc_core::store::compare;
 use dcc_core::store::guarded_set::Deletion;
@@ -282,6 +283,15 @@ impl<S: CallObserver> Caller<'_, S> {
     /// Records what a call has done, or with `None` that this is unknown.
     fn end(&self, call: CallId, effect: Option<Effect>) {
         let network = &mut *self.process.network.borrow_mut();
+        if let Some(began_us) = network.common_oracle.decisions.start_of_decision(call) {
+            let span = Span {
+                client: self.process.number,
+                began_us,
+                ended_us: network.events.now_us(),
+            };
+            S::end_decision(network, span, effect.is_none());
+        }
+
         let history = &mut network.common_oracle.decisions;
         history.end(call, effect, network.events.now_us());
 

@@ -170,14 +170,31 @@ fn violation_lists_the_calls_and_marks_the_one_without_an_explanation() {
 }
 
 #[test]
-fn key_must_have_a_value_if_no_delete_can_have_followed_an_acknowledged_write() {
-    let must_have_value = |calls: &[_]| history_of(calls).must_have_value(KEY);
+fn set_may_take_effect_twice_only_in_a_fault_and_before_it_returns() {
+    let is_explained = |set_ended_us, fault_us| {
+        let mut history = history_of(&[(0, set_ended_us, Set(A)), (2, 3, sum(A + 1)), (6, 7, sum(A + 1))]);
+        history.allow_repeats(fault_us);
+        history.violation().is_none()
+    };
 
-    assert!(must_have_value(&[(0, 1, sum(1))]));
-    assert!(must_have_value(&[(0, 1, Delete), (2, 3, Add(A))]));
-    assert!(!must_have_value(&[(0, RAISED, Set(A))]));
-    assert!(!must_have_value(&[(0, 3, Delete), (2, 4, Set(A))]));
-    assert!(!must_have_value(&[(0, RAISED, Delete), (2, 3, Set(A))]));
+    assert!(is_explained(5, 1));
+    assert!(!is_explained(5, 6));
+    assert!(!is_explained(1, 0));
+}
+
+#[test]
+fn false_refusal_needs_a_fault_and_an_attempt_that_can_be_undone() {
+    let is_explained = |calls: &[_], fault_us| {
+        let mut history = history_of(calls);
+        history.allow_false_refusals(fault_us);
+        history.violation().is_none()
+    };
+    let undone = [(0, RAISED, Add(A)), (2, 3, AddRefused), (4, 5, Add(B))];
+
+    assert!(is_explained(&undone, 0));
+    assert!(!is_explained(&undone, 4));
+    assert!(!is_explained(&[(0, 1, Add(A)), (2, 3, Delete), (4, 5, AddRefused)], 0));
+    assert!(!is_explained(&[(0, 3, Add(A)), (2, 4, Add(B))], 0));
 }
 
 #[test]

@@ -41,7 +41,7 @@ fn growth(seed: u64, rng: &mut Rng) -> Result<(Scenario, u64), Error> {
     {
         let network = &mut *scenario.0.network.borrow_mut();
         let list = &network.nodes.seed_list;
-        network.oracle.get_mut().membership = Some((list.clone(), list.rings().0));
+        network.oracle.timeline.membership = Some(list.clone());
         network.nodes.starts_as_single_server = true;
     }
 

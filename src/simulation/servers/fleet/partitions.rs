@@ -40,3 +40,28 @@ pub(super) fn add_partitions(scenario: &Scenario, rng: &mut Rng, clients: usize,
     }
     healed_us
 }
+
+/// Like [`add_partitions`], but the links also fail one by one, and some stay up.
+pub(super) fn add_broken_links(scenario: &Scenario, rng: &mut Rng, clients: usize, servers: usize) -> u64 {
+    let mut healed_us = 1_500_000;
+
+    for _ in 0..2 + rng.below(2) {
+        let zone = random_index(rng, ZONES);
+        let spread_us = pick(rng, &[500_000, 2_000_000]);
+        let from_us = healed_us + pick(rng, &[300_000, 2_000_000]);
+        let until_us = from_us + spread_us + pick(rng, &[0, 800_000, 2_000_000]);
+        let broken_permille = pick(rng, &[300, 700, 1000]);
+
+        for client in 0..clients {
+            let is_across = |server: &usize| (client % ZONES == zone) != (server % ZONES == zone);
+            for server in (0..servers).filter(is_across) {
+                if rng.permille(broken_permille) {
+                    scenario.fault(from_us + rng.below(spread_us), Fault::Partition(client, server, true));
+                    scenario.fault(until_us + rng.below(spread_us), Fault::Partition(client, server, false));
+                }
+            }
+        }
+        healed_us = until_us + spread_us;
+    }
+    healed_us
+}

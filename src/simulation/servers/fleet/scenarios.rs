@@ -7,6 +7,8 @@ use super::outlines::calm_scenario;
 use super::{Fault, Scenario};
 use crate::servers::call::{Call, GENERATION_KEY, GENERATION_TTL_MS};
 use crate::servers::{Decision, Subject};
+use dcc_core::store::guarded_set::Deletion;
+use dcc_model::config::Quorum;
 use dcc_model::key::Key;
 use dcc_model::version::Timestamp;
 use dcc_remote::backend::Backend;
@@ -68,31 +70,109 @@ fn oracle_expects_no_result_whose_tag_was_cleared() {
     assert_no_violation_after_a_join(scenario, 4_500);
 }
 
+/// The invariant that a run violates by its end.
+fn violated_invariant(mut scenario: Scenario) -> Option<&'static str> {
+    scenario.run_until(10_000_001);
+    scenario.settle().err().map(|violation| violation.invariant)
+}
+
+fn get(key: &[u8]) -> Call {
+    let keys = vec![key.to_vec()];
+    Call::Get { keys }
+}
+
+/// Deletes a key from the only server, without a call that the oracle sees.
+fn lose(scenario: &Scenario, key: &[u8]) {
+    let process = scenario.0.process(0).expect("connected");
+    let delete = Request::DeleteUpTo(key.into(), Header::clear(Timestamp::MAX, u64::MAX));
+    let batch = ServerBatch::new(0, vec![delete]);
+    process.backend().transport().send_no_reply(vec![batch]);
+}
+
 #[test]
-fn oracle_notices_at_once_that_the_last_copy_of_a_value_is_deleted() {
+fn oracle_notices_that_a_value_or_a_counter_is_lost() {
     let increment = Call::Decide {
         decision: Decision::Increment(Subject::Counter),
         quorum: None,
     };
-    for (key, call) in [("key", Call::put(b"key", None, false)), ("visits 0", increment)] {
+    let cases = [
+        ("key", Call::put(b"key", None, false), get(b"key"), "F5"),
+        ("visits 0", increment.clone(), increment, "S8"),
+    ];
+    for (key, before, after, invariant) in cases {
         let mut scenario = calm_fleet();
-        scenario.call(3_000_000, 0, call);
+        scenario.call(3_000_000, 0, before);
         scenario.run_until(4_000_000);
+        lose(&scenario, key.as_bytes());
+        scenario.call(5_000_000, 0, after);
 
-        let process = scenario.0.process(0).expect("connected");
-        let delete = Request::DeleteUpTo(key.as_bytes().into(), Header::clear(Timestamp::MAX, u64::MAX));
-        process
-            .backend()
-            .transport()
-            .send_no_reply(vec![ServerBatch::new(0, vec![delete])]);
-        scenario.run_until(4_010_000);
-
-        assert_eq!(
-            scenario.0.result().err().map(|violation| violation.invariant),
-            Some("F10"),
-            "{key}"
-        );
+        assert_eq!(violated_invariant(scenario), Some(invariant), "{key}");
     }
+}
+
+#[test]
+fn oracle_notices_that_a_value_or_a_result_returns_after_any_invalidation() {
+    let key = b"key".to_vec();
+    let fill = Call::Fill {
+        key: key.clone(),
+        compute_us: 1_000,
+    };
+    let remove = Call::Remove {
+        key: key.clone(),
+        timestamp: None,
+    };
+    let framework_delete = Call::Delete {
+        key: key.clone(),
+        deletion: Deletion::Invalidation,
+    };
+
+    for store in [Call::put(&key, None, false), fill] {
+        for invalidation in [Call::put(&key, None, false), remove.clone(), framework_delete.clone()] {
+            let mut scenario = calm_scenario(1, 1).expect("valid");
+            scenario.call(3_000_000, 0, store.clone());
+            scenario.run_until(3_500_000);
+            let old = scenario.0.network.borrow().nodes.all[0].memory.clone();
+
+            scenario.call(4_000_000, 0, invalidation.clone());
+            scenario.run_until(4_500_000);
+            scenario.0.network.borrow_mut().nodes.all[0].memory = old;
+            scenario.call(7_000_000, 1, get(&key));
+
+            assert_eq!(violated_invariant(scenario), Some("F2"), "{store:?}, {invalidation:?}");
+        }
+    }
+}
+
+#[test]
+fn misses_of_a_value_that_is_written_again_fail_no_seed_and_exceed_the_budget() {
+    let mut scenario = calm_fleet();
+    scenario.call(3_000_000, 0, Call::put(b"key", None, false));
+    scenario.run_until(4_000_000);
+    lose(&scenario, b"key");
+    for read in 0..1_000 {
+        scenario.call(6_000_000 + read * 1_000, 0, get(b"key"));
+    }
+    scenario.call(8_000_000, 0, Call::put(b"key", None, false));
+    scenario.run_until(10_000_001);
+
+    let budgets = scenario.settle().expect("no promise is broken").quality.budgets();
+    let exceeded = budgets.iter().filter(|budget| budget.violation().is_some());
+    let exceeded: Vec<_> = exceeded.map(|budget| (&budget.name[..], budget.bad)).collect();
+    assert_eq!(exceeded, [("values missed, in tolerated faults", 1_000)]);
+}
+
+#[test]
+fn set_that_overlaps_a_computation_does_not_raise_on_a_healthy_fleet() {
+    let scenario = calm_scenario(1, 3).expect("valid");
+    scenario.0.network.borrow_mut().write_quorum = Quorum::Majority;
+    for turn in 0..1_000 {
+        let key = format!("key {turn}").into_bytes();
+        let at_us = 3_000_000 + turn * 6_000;
+        scenario.call(at_us + turn % 40 * 150, 1, Call::put(&key, None, false));
+        scenario.call(at_us, 0, Call::Fill { key, compute_us: 100 });
+    }
+
+    assert_eq!(violated_invariant(scenario), None);
 }
 
 /// Races one put of each of many new keys with two deletes. Returns the keys whose results have no order.
