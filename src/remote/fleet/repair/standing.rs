@@ -197,7 +197,7 @@ pub(crate) fn standing(holding: &Holding, witnesses: &[Witness]) -> Standing {
     // an outdated value, which must not replace the acknowledged write.
     let is_rival = !is_known
         && !is_on_live_owner
-        && (place != Place::Outsider && holding.state == State::Behind && holding.may_have_missed)
+        && (place != Place::Outsider && holding.state <= State::Behind && holding.may_have_missed)
         && any(&|other| other.is_informed() && other.has_never_had(header));
     let is_undecided = !is_known && any(&|other| other.is_decider && other.is_informed() && other.is_below(header));
 
