@@ -4,6 +4,8 @@ import os
 import re
 import shutil
 import subprocess
+import tomllib
+from pathlib import Path
 
 import pytest
 
@@ -107,3 +109,22 @@ def test_seeds_change_only_with_the_commit(clone):
     clone.commit()
     _, (_, next_seed) = clone.release("seeds")
     assert int(next_seed) != int(seed)
+
+
+def locked_crates(folder: Path) -> dict[str, tuple[str, list[str]]]:
+    """Return the version of each of our crates in a lock file, and which of the others it uses."""
+    packages = tomllib.loads((folder / "Cargo.lock").read_text(encoding="utf-8"))["package"]
+    ours = {package["name"]: package for package in packages if "source" not in package}
+    return {
+        name: (package["version"], [used for used in package["dependencies"] if used in ours])
+        for name, package in ours.items()
+    }
+
+
+def test_lock_file_of_the_fuzz_targets_has_the_crates_of_the_workspace() -> None:
+    """Otherwise only `make lint` and `make release` would fail, and CI runs neither."""
+    of_fuzz = locked_crates(ROOT / "fuzz")
+    del of_fuzz["distributed-consistent-cache-fuzz"]
+    of_workspace = locked_crates(ROOT)
+
+    assert of_fuzz == {name: of_workspace.get(name) for name in of_fuzz}, "see CONTRIBUTING.md, on Cargo.lock"
