@@ -204,6 +204,7 @@ def test_small_request_asks_only_the_owners_among_many_servers(connect):
             assert request(keys) == {value}
         # On a busy machine, one replica can count as slow for a few heartbeats, and is left out meanwhile.
         wait_until(lambda: links.cost(lambda: request(keys[:1])) == (1, 2))
+        assert links.cost(lambda: request(keys))[0] <= 3
         # If the listeners' heartbeats fall into a request, they serve as its barriers and save the third call.
         wait_until(lambda: links.cost(lambda: request(keys))[0] == 3)
 
