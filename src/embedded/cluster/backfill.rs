@@ -1,5 +1,5 @@
-//! Runs the backfills of `node/backfill.rs` between replicas (rule 19). Used after each gossip round, and after the
-//! pulls of a membership change.
+//! Runs the backfills of `node/storage/backfill.rs` between replicas (rule 19). Used after each gossip round, and after
+//! the pulls of a membership change.
 
 use super::Cluster;
 use super::view::View;

@@ -5,7 +5,7 @@
 //!                       +--------------- again --------------------+
 //!   partition 1  ->  ...
 //!
-//!   to count:  its nodes have equal tallies (node/tally.rs)  ->  that count;  otherwise  ->  its keys, each once
+//!   to count:  its nodes have equal tallies (node/storage/tally.rs)  ->  that count;  otherwise  ->  its keys, each once
 //! ```
 //! Invariant: a key that is live throughout a scan is returned exactly once. Each partition is scanned in one view, and
 //! scanned again if a node did not reply or the membership changed.
