@@ -163,13 +163,22 @@ fn misses_of_a_value_that_is_written_again_fail_no_seed_and_exceed_the_budget() 
 
 #[test]
 fn set_that_overlaps_a_computation_does_not_raise_on_a_healthy_fleet() {
-    let scenario = calm_scenario(1, 3).expect("valid");
+    let mut scenario = calm_scenario(1, 3).expect("valid");
     scenario.0.network.borrow_mut().write_quorum = Quorum::Majority;
     for turn in 0..1_000 {
         let key = format!("key {turn}").into_bytes();
         let at_us = 3_000_000 + turn * 6_000;
-        scenario.call(at_us + turn % 40 * 150, 1, Call::put(&key, None, false));
-        scenario.call(at_us, 0, Call::Fill { key, compute_us: 100 });
+        scenario.run_until(at_us - 1);
+
+        // Only the set's messages are late, so that the result of a later computation can reach a replica first.
+        for server in 0..3 {
+            let network = &mut *scenario.0.network.borrow_mut();
+            network
+                .slow
+                .insert(server, (network.events.rng.below(6_000), at_us + 1));
+        }
+        scenario.call(at_us, 1, Call::put(&key, None, false));
+        scenario.call(at_us + 1_000, 0, Call::Fill { key, compute_us: 100 });
     }
 
     assert_eq!(violated_invariant(scenario), None);
