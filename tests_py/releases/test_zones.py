@@ -27,7 +27,7 @@ def formats(fleet):
 
 
 @pytest.mark.slow
-def test_an_old_worker_follows_new_zones_and_the_way_back_keeps_every_key(start_server, connect):
+def test_an_old_worker_keeps_every_key_when_zones_are_added_and_removed_again(start_server, connect):
     fleet = ZonedServers(start_server, "abc")
 
     with Worker(OLD, fleet.servers) as old:

@@ -131,7 +131,7 @@ impl<T: Transport> Fleet<T> {
             has_read = true;
         }
 
-        // Until the check that follows a lock, the request must not use the near cache.
+        // This lets the request use the near cache. After a lock, that must wait for the check in `lock_holders.rs`.
         if has_read && self.shared.freshness.unchecked_lock().is_none() {
             self.confirm_last_clear();
         }

@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn overlap_counts_briefly_and_only_for_keys_of_its_kind() {
+    fn keys_of_one_pattern_are_contended_for_a_short_time_after_an_overlap() {
         let contention = Contention::default();
         contention.note(Key::stored(b":1:visits:17"), 0);
 

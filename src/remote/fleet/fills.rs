@@ -1,5 +1,5 @@
-//! What goes along with the values of fills: the release of their leases, and longer TTLs for their generation keys.
-//! `write/rounds.rs` adds these requests to its first round.
+//! Requests that share a round trip with the values of fills: the release of their leases, and *extensions* of their
+//! generation keys' TTLs. `write/rounds.rs` adds them to its first round.
 //!
 //! Invariant: on each server, a release follows the values. An extension that any replica may lack is handed back to the
 //! client, which reads the key and leaves hints.
@@ -83,7 +83,8 @@ impl<'a> FillEnding<'a> {
         for (extension, answers) in self.options.extensions.iter().zip(self.answers.unwrap_or_default()) {
             let before_ms = match answers {
                 Answers::Agree(_) => continue,
-                // The replica that the client reads may be one that has the new TTL.
+                // Some replicas may have the new TTL already. If the client reads one of those, it must still extend
+                // the others.
                 Answers::Unfinished if extension.is_due => extension.lifetime.expires_at_ms() + 1,
                 _ => extension.before_ms,
             };
@@ -117,7 +118,8 @@ impl<T: Transport> Fleet<T> {
         }
     }
 
-    /// Extends a generation key on all its owners if that is due. Otherwise it costs them less to read one header.
+    /// Extends a generation key on all its owners if it is known to expire too soon. Otherwise only reads its header
+    /// from one owner, which is cheaper.
     fn queue_extension(&self, extension: &TtlExtension, index: usize, view: &View, fan_out: &mut FanOut<'_>) {
         let hash = Key::stored(&extension.key).hash();
         if view.owners(hash).any(|id| view.state(id) != State::Live) {

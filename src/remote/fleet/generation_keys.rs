@@ -76,8 +76,9 @@ impl GenerationKeySearch {
                 Acceptance::OnStandIn => true,
             };
 
-            // A silent owner may have the only replica. Assuming so for every put would double the hints of an outage.
-            // So a put trusts a live owner, and the handoff removes a generation key which that owner has missed.
+            // A silent owner may have the only copy of the generation key. Removing it just in case, on every put,
+            // would double the hints of an outage. So a put believes a live owner that has none. If that owner had
+            // missed the generation key, the handoff removes it later.
             if lookup.is_found || lookup.unanswered > 0 && (lookup.is_remove || was_result || !lookup.has_live_answer) {
                 dependents.generation_keys.push(lookup.generation_key);
                 if lookup.is_found || lookup.has_majorities && !lookup.has_live_answer {
@@ -117,9 +118,10 @@ impl<T: Transport> Fleet<T> {
         }
     }
 
-    /// Whether this is a key's generation key that proves nothing until the handoff (rule 14). Its own replicas may have
-    /// missed its removal, as a minority does. Or those of its key may have confirmed a value that a stand-in has
-    /// replaced. One that some client's writes do not remove proves nothing either (rule 30).
+    /// Whether this generation key must read as a miss, because it could validate a stale result (rule 14). X removes
+    /// it on a majority, and Y reads it from the minority. Or X replaces its key's value on a stand-in, and Y computes
+    /// from the old value on a lagging replica. It is also a miss if some client's writes would not remove it (rule
+    /// 30).
     ///
     /// `read_view` has chosen the replicas that were asked. A heartbeat since then does not make their answers newer.
     pub(super) fn is_doubted_generation_key(&self, key: Key<'_>, read_view: &View) -> bool {

@@ -17,19 +17,20 @@ const SAMPLES: usize = 5;
 const SAMPLE_BITS: usize = 12;
 const SAMPLE_MS_MAX: u64 = (1 << SAMPLE_BITS) - 1;
 
-/// A server is slow if it takes twice as long as the quickest, and this much more. A neighbouring zone is not.
+/// A server is slow if it takes twice as long as the quickest, plus this margin, which allows for a neighbouring zone.
 const SLOW_MARGIN_MS: u64 = 10;
 
 /// The time of a longer batch says more about its size than about the server.
 const SAMPLED_REQUESTS_MAX: usize = 8;
 
-/// A read's key is queued for a touch only after its reply, which can be one round of touches later.
+/// A read that skips a slow server queues its key for `TOUCH` (rule 23) only after the reply, which can be after the
+/// next round of those. So the skip is remembered for two rounds.
 const REMEMBERED_ROUNDS: u32 = 2;
 
 pub(super) struct Latencies {
     /// The latest reply times of each server, packed into one word.
     samples: [AtomicU64; NODES_MAX as usize],
-    /// For how many more rounds of touches [`Latencies::was_any_slow`] holds.
+    /// For how many more rounds of `TOUCH` [`Latencies::was_any_slow`] holds.
     slow_rounds: AtomicU32,
 }
 
@@ -95,7 +96,7 @@ impl Latencies {
         slow
     }
 
-    /// Whether a recent read may have left a slow server. Call it once for each round of touches.
+    /// Whether a recent read may have skipped a slow server. Call it once for each round of `TOUCH`.
     pub(super) fn was_any_slow(&self) -> bool {
         let count_down = |rounds: u32| rounds.checked_sub(1);
         self.slow_rounds.update_if(Relaxed, Relaxed, count_down).is_ok()

@@ -2,8 +2,8 @@
 //! puts and removes, with a hint for each owner. This is Dynamo's sloppy quorum, narrowed to that one case. `write.rs`
 //! sends such writes, `read.rs` and `repair/` ask here, and hinted handoff returns the keys.
 //!
-//! A stand-in also holds records that say nothing about the key: a rebalance leaves them behind, and so does a handoff to
-//! only some of the owners. Later writes have passed those by.
+//! A stand-in can also hold outdated records: a rebalance leaves them behind, and so does a handoff to only some of the
+//! owners. Later writes have gone to the owners, and have not replaced them.
 //!
 //! Invariant: a stand-in's record counts only while every owner is known to have missed it.
 
@@ -61,7 +61,7 @@ impl StandInReport {
         is_outranked || self.may_have_forgotten(header)
     }
 
-    /// Whether such a write may have left neither a record nor a hint.
+    /// Whether a stand-in may have taken a later write than this header, and have lost both its record and its hint.
     pub(super) fn may_have_forgotten(&self, header: Header) -> bool {
         self.newest.is_none() && self.forgotten_since_ms > Some(header.written_ms)
     }
@@ -75,12 +75,13 @@ impl StandInReport {
             }
         }
 
-        // Even a record from before the known start of the loss may be a write that the owners have missed.
+        // If the hints were lost, any record here may be a write that the owners have missed, even one from before the
+        // loss. So it makes their older values misses.
         if let Some(record) = answer.record.as_ref().filter(|_| answer.lost_since_ms().is_some()) {
             self.hinted = newest(self.hinted, record.header);
         }
 
-        // Doubting a key's generation key only costs computations.
+        // Lost hints alone put a generation key in doubt: dropping one only makes results be computed again.
         let validates_results = key_of(key.bytes()).is_some();
         if let Some(since_ms) = answer.lost_since_ms()
             && (validates_results || answer.has_evicted || since_ms + view.topology.tombstone_ms <= now_ms)
@@ -176,7 +177,7 @@ impl View {
             return self.stand_ins_for(hash, heard);
         }
 
-        // This one may have taken a write since its last heartbeat.
+        // Also ask the stand-in that would take a write now. It may have taken one since its last heartbeat.
         let current = self.next_stand_in(hash, NodeSet::new());
         current.into_iter().chain(self.stand_ins_for(hash, owners)).collect()
     }
@@ -202,8 +203,9 @@ impl View {
 }
 
 impl<T: Transport> Fleet<T> {
-    /// Deletes from the stand-ins what this client has overwritten since its heartbeat at `since_us`, which may not have
-    /// shown their hints. Such a value would return if the later write expired or was evicted before the handoff.
+    /// Deletes from the stand-ins the values that this client has overwritten since its heartbeat at `since_us`. X puts
+    /// 1 on a stand-in. Y has not heard of that yet, and puts 2 on the owner. If the 2 expired or was evicted before
+    /// the handoff, the 1 would return.
     pub(super) fn delete_overwritten(&self, since_us: u64) {
         let view = self.view();
         let out_of_sync = view.members().iter().filter(|member| member.state != State::Live);
@@ -281,7 +283,7 @@ impl<T: Transport> Fleet<T> {
     /// Finds the stand-ins that have lost their hints, and have room now but have evicted keys. Deleting the hints
     /// alone can make that room.
     async fn ask_for_evictions(&self, answers: &mut [Answer], is_background: bool, view: &View) {
-        // A joining server has evicted them before it was emptied.
+        // A joining server's count of evictions is from before it was emptied, so it does not apply.
         let is_in_doubt = |answer: &&Answer| {
             !answer.has_evicted && answer.lost_since_ms().is_some() && !view.topology.is_joining(answer.server)
         };
@@ -289,7 +291,8 @@ impl<T: Transport> Fleet<T> {
 
         for server in servers {
             let evictions = self.request(server, Request::Evictions).await;
-            // Without an answer a read is a miss. A repair deletes nothing, and is repeated.
+            // Without an answer, a read assumes evictions, and misses. A repair assumes none, so it deletes nothing,
+            // and is repeated.
             let is_assumed = evictions.is_none() && !is_background;
             for answer in answers.iter_mut().filter(|answer| answer.server == server) {
                 answer.has_evicted = is_assumed || matches!(evictions, Some(Response::Number(Some(1..))));

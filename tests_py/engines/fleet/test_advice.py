@@ -79,7 +79,7 @@ def test_a_missing_permission_is_answered_with_the_documented_rule(
     assert "sesame" not in str(raised.value)
 
 
-def test_keys_that_are_not_allowed_are_named(start_server: Start) -> None:
+def test_error_names_the_acl_rule_that_a_denied_prefix_needs(start_server: Start) -> None:
     server = start_server("--user", "app", "on", ">sesame", *RIGHTS)
     with pytest.raises(NoLiveNodeError, match=r"the rule ~other:\*"):
         Cache.connect(server.url.replace("unix://", "unix://app:sesame@"), prefix="other:", connect_timeout=20)

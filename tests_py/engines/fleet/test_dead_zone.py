@@ -150,7 +150,7 @@ def test_locks_do_not_raise_when_a_zone_falls_silent_during_their_calls(zone, fl
 @pytest.mark.timing
 @pytest.mark.parametrize("zone", "abc")
 @pytest.mark.parametrize("layout", [("abc", 3)])
-def test_a_release_that_meets_a_silent_zone_reports_an_expired_lock(zone, fleet, connect):
+def test_releasing_an_expired_lock_raises_not_owned_while_a_zone_is_silent(zone, fleet, connect):
     cache = connect(write_quorum="majority", read_quorum="majority", timeout=2)
     wait_until_live(cache)
     expired = cache.lock("job", 0.2)

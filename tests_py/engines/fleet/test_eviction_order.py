@@ -201,7 +201,7 @@ def test_key_in_use_gets_its_evicted_replica_back(idle_fleet, connect):
 @pytest.mark.parametrize(
     ("policy", "metric", "step"), [("allkeys-lru", "IDLETIME", HOUR), ("allkeys-lfu", "FREQ", 40)], ids=["lru", "lfu"]
 )
-def test_resync_keeps_usage_ttl_and_removes(start_fleet, policy, metric, step):
+def test_resync_preserves_eviction_rank_and_ttl_and_restores_no_removed_key(start_fleet, policy, metric, step):
     fleet = start_fleet("--maxmemory-policy", policy)
     fleet.skip_if_repair_counts_as_use()
     cache = fleet.connect()

@@ -44,7 +44,7 @@ def export(cache):
     return counts.get("cache.entry.count")
 
 
-def test_watching_reads_a_sample_and_counts_stay_exact(server_and_cache):
+def test_printing_or_exporting_stats_scans_a_sample_and_reading_a_count_is_exact(server_and_cache):
     server, cache = server_and_cache
     for watch in (lambda: cache.stats().hits, lambda: repr(cache.stats()), lambda: str(cache.stats())):
         before = calls(server, "scan")
@@ -73,14 +73,14 @@ def test_count_is_exact_if_the_program_has_dropped_the_cache(server_and_cache):
     assert open_cache(server.url).stats().keys == KEYS
 
 
-def test_temporary_cache_is_counted_at_once(server_and_cache):
+def test_stats_of_a_temporary_cache_object_have_an_exact_key_count(server_and_cache):
     server, _ = server_and_cache
     # Not in the assertion, where pytest would keep the cache.
     stats = open_cache(server.url).stats()
     assert stats.keys == KEYS
 
 
-def test_cache_in_a_local_variable_is_not_counted_at_once(server_and_cache):
+def test_stats_do_not_scan_all_keys_of_a_cache_that_a_local_variable_holds(server_and_cache):
     server, _ = server_and_cache
     cache = open_cache(server.url)
     before = calls(server, "scan")
@@ -111,7 +111,7 @@ def test_count_is_an_estimate_after_the_server_has_failed(server_and_cache):
     assert (stats.keys, stats.entries) == pytest.approx((KEYS, KEYS), rel=0.2)
 
 
-def test_unseen_writes_of_servers_need_no_scan(server_and_cache):
+def test_reading_the_unseen_writes_statistic_does_not_scan_the_server(server_and_cache):
     server, cache = server_and_cache
     stats = cache.stats()
     before = calls(server, "scan")
@@ -135,7 +135,7 @@ def test_small_cache_among_many_other_keys_is_counted_at_once(start_server, conn
     assert (before.keys, after.keys, after.entries, after.nodes[0].entries) == (0, 10, 10, 10)
 
 
-def test_cache_that_has_just_grown_large_is_not_counted(start_server, connect):
+def test_stats_do_not_scan_all_keys_of_a_cache_that_has_just_grown_large(start_server, connect):
     server = start_server()
     add_other_keys(server, 20_000)
     cache = connect(server.url, near=None)

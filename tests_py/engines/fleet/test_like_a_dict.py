@@ -119,7 +119,7 @@ def test_no_old_value_returns_after_a_server_was_added(start_server, connect):
 
 @pytest.mark.timing
 @pytest.mark.parametrize("replicas", [1, 2, 3])
-def test_random_resizes_and_failures_leave_a_dict(start_server, connect, replicas):
+def test_cache_behaves_like_a_dict_through_random_resizes_and_failures(start_server, connect, replicas):
     history = History(start_server, connect, seed=random.random(), replicas=replicas, timeout=1)
     resizes = history.rng.sample([history.add, history.remove], 2)
 

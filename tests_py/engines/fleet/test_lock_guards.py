@@ -76,7 +76,7 @@ def test_task_gets_an_error_instead_of_a_false_miss_while_it_holds_a_lock(site):
     asyncio.run(run())
 
 
-def test_lock_that_has_expired_guards_no_read(site):
+def test_read_in_an_outage_misses_instead_of_raising_once_the_lock_has_expired(site):
     cache = AsyncCache(site.cache)
 
     async def run():
@@ -91,13 +91,13 @@ def test_lock_that_has_expired_guards_no_read(site):
     asyncio.run(run())
 
 
-def test_lock_guards_no_read_of_another_cache(site, start_server, connect):
+def test_read_in_an_outage_misses_instead_of_raising_under_the_lock_of_another_cache(site, start_server, connect):
     site.kill()
     with connect(start_server().url).lock("job", ttl=600):
         assert site.cache.get_value("stock") is None
 
 
-def test_lock_that_is_left_to_expire_guards_only_its_own_request(site):
+def test_unreleased_lock_makes_reads_raise_in_an_outage_only_in_its_own_request(site):
     cache = site.cache
     with cache.fresh():
         assert cache.lock("digest", ttl=600).acquire(blocking=False)
@@ -123,7 +123,9 @@ def django_requests(url):
 
 
 @pytest.mark.parametrize("requests", [flask_requests, django_requests])
-def test_next_request_of_a_framework_ends_the_guard_of_a_lock_without_a_block(start_server, connect, requests):
+def test_lock_from_an_earlier_request_makes_reads_raise_in_an_outage_only_inside_its_with_block(
+    start_server, connect, requests
+):
     next_request = requests(start_server().url)
     servers = start_server(), start_server()
     left, held = (connect(server.url, near=None) for server in servers)

@@ -89,7 +89,7 @@ def test_lost_majority_is_replaced_by_force(start_fleet, start_server):
 
 
 @pytest.mark.fault
-def test_minority_without_a_member_list_goes_on_by_force(start_server, connect):
+def test_dead_server_is_removed_only_by_force_if_no_member_list_was_ever_stored(start_server, connect):
     dead, kept = sorted((start_server(), start_server()), key=lambda server: server.url)
     dead.kill()
     cache = connect([dead.url, kept.url])

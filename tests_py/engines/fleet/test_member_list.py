@@ -119,7 +119,7 @@ def test_put_command_on_some_empty_servers_does_not_shrink_the_applications_flee
     assert (len(cache.servers()), cache.replicas, cache.get("probe")[0]) == (3, 3, "1")
 
 
-def test_put_command_does_not_open_an_applications_cache_to_more_servers(start_server, connect):
+def test_put_command_does_not_let_a_longer_url_list_grow_an_existing_cache(start_server, connect):
     servers = [start_server(), start_server()]
     connect(servers[0].url)
     assert dccache("put", "probe", "1", "--server", servers[0].url).stderr == ""

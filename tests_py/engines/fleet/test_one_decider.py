@@ -24,7 +24,7 @@ def start_fleet(start_server, count, *options):
 
 @pytest.mark.fault
 @pytest.mark.parametrize("replicas", [1, 2])
-def test_clients_that_take_turns_agree_through_a_resize(start_server, connect, replicas):
+def test_counters_locks_and_reads_stay_consistent_between_clients_during_a_resize(start_server, connect, replicas):
     _, urls = start_fleet(start_server, 3)
     operator, *clients = (connect(urls[:2], replicas=replicas) for _ in range(3))
     wait_until_live(operator)
@@ -76,7 +76,7 @@ def test_client_that_has_not_noticed_a_stall_sees_the_locks_sums_and_writes_from
 
 
 @pytest.mark.timing
-def test_decisions_on_the_only_replica_continue_the_writes_that_its_stand_in_took(start_server, connect):
+def test_incr_swap_and_add_on_the_only_replica_see_the_writes_that_its_stand_in_took(start_server, connect):
     (stalled, _, _), urls = start_fleet(start_server, 3)
     noticing = connect(urls, replicas=1, timeout=0.3)
     unaware = connect(urls, replicas=1, timeout=10)
@@ -104,7 +104,7 @@ def test_decisions_on_the_only_replica_continue_the_writes_that_its_stand_in_too
 
 
 @pytest.mark.fault
-def test_writes_to_a_healthy_server_do_not_cost_a_stalled_one_its_sessions(start_server, connect):
+def test_stalled_server_keeps_its_values_despite_many_writes_to_a_healthy_one(start_server, connect):
     # Under this policy the metadata key stays. Without it, nothing shows which writes the stalled server has missed.
     options = ("--maxmemory", "12mb", "--maxmemory-policy", "volatile-lru")
     (stalled, healthy), urls = start_fleet(start_server, 2, *options)
@@ -178,7 +178,7 @@ class Callers:
 
 @pytest.mark.timing(alone=True)
 @pytest.mark.parametrize("event", ["resize", "stall"])
-def test_overlapping_callers_keep_one_decider(start_server, connect, event):
+def test_concurrent_conditional_writes_stay_consistent_through_stalls_and_resizes(start_server, connect, event):
     servers, urls = start_fleet(start_server, 4)
     operator = connect(urls[:3])
     wait_until_live(operator)

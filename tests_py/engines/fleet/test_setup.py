@@ -94,7 +94,9 @@ def test_conflicting_or_invalid_query_is_refused(connect, first, last, options, 
         ("abc", {"replicas": 3, "read_quorum": "majority"}, "turns the near cache off"),
     ],
 )
-def test_shortfall_is_logged_once_by_the_check_or_the_client(connect, caplog, prefix, zones, options, warning):
+def test_weak_fleet_setup_is_logged_once_by_the_django_check_or_the_client(
+    connect, caplog, prefix, zones, options, warning
+):
     backend = django_backend(zoned(zones), prefix=prefix, **options)
     assert caplog.text.count(warning) == 1
     backend.cache.close()
@@ -120,12 +122,12 @@ def test_check_warns_without_connecting(caplog, prefix, location, options, warni
     assert caplog.text.count(warning) == 1
 
 
-def test_zone_on_the_only_server_is_a_shortfall(connect, caplog, prefix):
+def test_client_warns_of_a_zone_on_the_only_server(connect, caplog, prefix):
     connect(zoned().partition(",")[0], prefix=prefix)
     wait_until(lambda: "it is the only server" in caplog.text)
 
 
-def test_fleet_that_was_founded_in_mixed_databases_is_a_shortfall(start_server, connect, caplog):
+def test_client_warns_of_a_fleet_that_was_founded_in_mixed_databases(start_server, connect, caplog):
     first, second = ZonedServers(start_server, "ab").urls
     connect([f"{first}&db=2", second])
     connect([f"{first}&db=2", f"{second}&db=2"])

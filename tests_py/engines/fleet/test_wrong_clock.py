@@ -17,7 +17,7 @@ SCRIPT = """
 
 
 @pytest.mark.parametrize("silent", [0, 2])
-def test_silent_member_does_not_put_a_new_client_behind(start_server, tmp_path, silent, connect):
+def test_new_client_follows_the_servers_clock_although_a_member_is_silent(start_server, tmp_path, silent, connect):
     members = [start_server() for _ in range(3)]
     urls = [member.url for member in members]
     connect(urls, unsigned=True).close()

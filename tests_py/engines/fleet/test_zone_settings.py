@@ -117,7 +117,7 @@ def test_backends_with_and_without_zones_have_the_same_entries(urls):
 
 
 @pytest.mark.parametrize("theirs", [(None, None, None), ("a", "b", "x")], ids=["none", "another"])
-def test_the_fleet_wins_over_the_urls_with_one_warning(theirs, urls, prefix, connect, caplog):
+def test_stored_zones_override_those_in_the_urls_with_one_warning(theirs, urls, prefix, connect, caplog):
     run_background_ticks(connect(urls, prefix=prefix), 2)
     assert DISAGREE not in caplog.text
 

@@ -117,7 +117,7 @@ def test_command_does_not_create_a_missing_cache(three: list[servers.Server], gi
     assert three[0].ask("DBSIZE") == 0
 
 
-def test_a_missing_prefix_is_asked_for(three: list[servers.Server]) -> None:
+def test_status_suggests_the_prefix_option_if_the_default_prefix_has_no_cache(three: list[servers.Server]) -> None:
     open_cache(three[0].url, prefix="shop:").close()
     done = run("status", "--server", three[0].url)
     assert (done.returncode, "--prefix" in done.stderr) == (1, True)

@@ -1,7 +1,8 @@
 //! Keeps a conditional write on a key's only replica from undoing a write that a stand-in took (rule 22).
 //!
-//! No second replica is there to refuse that *decision*. So both calls go to the stand-in. Each stores its own record
-//! there, and then looks for the other's, so at least one of them sees the other.
+//! X cannot reach the replica, and sets a counter to 100 on a stand-in. Y still reaches it, and increments the old 7.
+//! The 8 would replace the 100, and no second replica is there to refuse that *decision*. So both calls go to the
+//! stand-in. Each stores its own record there, and then looks for the other's, so at least one of them sees the other.
 //!
 //! ```text
 //!   a decision          announces its timestamp  ->  finds a hint: delivers that write first  ->  goes to the replica
@@ -53,14 +54,15 @@ impl View {
         sole(self.present_owners(hash))
     }
 
-    /// The same once the rebalance, if there is one, has ended.
+    /// A key's replica after any rebalance has ended, if it will have only one.
     pub(crate) fn sole_next_owner(&self, hash: KeyHash) -> Option<NodeId> {
         sole(self.next_owners(hash))
     }
 }
 
 impl<T: Transport> Fleet<T> {
-    /// The servers to which other clients may be sending the writes of a key whose only replica this client still uses.
+    /// The servers that other clients may be using as stand-ins for a key's only replica, which this client still
+    /// reaches.
     pub(super) fn unseen_stand_ins(&self, key: Key<'_>, view: &View) -> NodeSet {
         let hash = key.hash();
         let is_decided = |_: &NodeId| view.decider(hash).is_some() && !is_generation_key(key.bytes());

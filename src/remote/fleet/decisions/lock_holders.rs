@@ -1,9 +1,11 @@
 //! Lets the holder of a lock read what the previous holder wrote (rule 12).
 //!
-//! That write may have passed by a replica which stalled too briefly for this client to notice. Its hints were stored
-//! before the lock was released. So the first read after a lock also asks every server for hints that the view lacks.
-//! The read before an `add` asks the stand-ins in the same way, if its key has one replica. One of them may have its delete.
-//! A put that was overtaken asks its replicas too (`write/overtaken.rs`), and so does a contended swap (`write/decisions.rs`).
+//! X writes under a lock while replica A stalls, so B stores a hint. Y takes the lock next. It has not noticed the
+//! stall, and would read the old value from A. So the first read after a lock also asks every server for hints that the
+//! view lacks.
+//!
+//! Three writes use the same check: an `add` with one replica, whose key a stand-in may have deleted; a put that was
+//! overtaken (`write/overtaken.rs`); and a contended swap (`write/decisions.rs`).
 //!
 //! Invariant: between a lock and that check, no value is returned from the servers or from the near cache.
 
@@ -91,7 +93,8 @@ impl<T: Transport> Fleet<T> {
     pub(crate) fn check_before_add(&self, keys: &[Key<'_>], view: &View) -> Option<ViewCheck> {
         let mut asked: NodeSet = keys.iter().flat_map(|&key| self.unseen_stand_ins(key, view)).collect();
         let mut owners: NodeSet = keys.iter().filter_map(|key| view.sole_owner(key.hash())).collect();
-        // A replica that has handed its keys over keeps their old records for a while, and their new one may be silent.
+        // The rebalance may have ended unnoticed. A former owner then keeps a value that others have since deleted, and
+        // that would fail the `add`. So the owners are asked for their membership record too.
         if view.topology.is_rebalancing() {
             let present = keys.iter().flat_map(|key| view.present_owners(key.hash()));
             owners = owners.union(present.filter(|&id| view.state(id) > State::Down).collect());

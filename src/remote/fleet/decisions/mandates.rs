@@ -8,9 +8,9 @@
 //!   A resumes.  Y: "A decides"               ->  A decides  ->  B refuses the copy  ->  `disputes.rs`
 //! ```
 //!
-//! Why that is enough: a decision is acknowledged only after every reachable replica has accepted it under its mandate.
-//! With one server silent, the old and the new decider therefore meet on a server, which accepts the old mandate only
-//! before the new one. What it has accepted by then is in the record on which the new decider builds.
+//! Why that is enough: a decision is acknowledged only after every reachable replica has accepted it. If Y's copy
+//! reaches B before X's mandate, B's decision builds on it. If it comes later, B refuses it. So both calls cannot
+//! succeed on the same old value.
 //!
 //! Invariant: after a replica has decided for a key, it accepts no copy under a mandate that ranked another one first.
 
@@ -91,7 +91,8 @@ impl View {
         self.coordinator(self.present_owners(hash))
     }
 
-    /// The replica that would decide for a key if all were live. Another one that had decided since would be more senior.
+    /// The replica that would decide for a key if all were live. No other is known to have decided since, because its
+    /// mandate would have ranked this one lower.
     pub(crate) fn last_decider(&self, hash: KeyHash) -> Option<NodeId> {
         self.present_owners(hash).max_by_key(|&id| self.seniority(id))
     }
@@ -126,7 +127,7 @@ impl View {
 
 impl<T: Transport> Fleet<T> {
     /// The limit for a decision that is sent now. A stalled server must not decide after the client has stopped waiting,
-    /// because no client would copy that decision or take it back. Nor must it decide when it is too late for a copy: the
+    /// because no client would copy that decision or undo it. Nor must it decide when it is too late for a copy: the
     /// call could only raise, and until its undo the decision would make other conditions fail.
     pub(crate) fn decision_limit(&self) -> Option<TimeLimit> {
         let for_copy = copy_limit(self.transport.now_us());
@@ -136,9 +137,11 @@ impl<T: Transport> Fleet<T> {
         })
     }
 
-    /// A view from which to choose a decider. It has the hints that were stored under the previous membership record.
+    /// A view from which to choose a decider. After a change of members, a new heartbeat must first show the hints that
+    /// were stored under the previous membership record.
     pub(crate) async fn view_for_decisions(&self) -> Arc<View> {
-        // A refused decision cannot be told from a missed write if its replica has hints for the others.
+        // A holds hints for B. If A decided on an outdated view and was refused, repair could take its record for a
+        // write that B has missed, and spread it. So the view is checked first.
         if self.view().has_majorities() && self.view().members().iter().any(|member| member.state == State::Behind) {
             Box::pin(self.check_view()).await;
         }

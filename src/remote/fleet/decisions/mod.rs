@@ -4,7 +4,7 @@
 //!   mandates.rs        one replica decides a key; step_back.rs hands that role over
 //!   quorums.rs         a minority writes nothing, and a replica that may lack a write decides nothing
 //!   disputes.rs        settles a refused decision
-//!   announcements.rs   with one replica, a decision and a write to its stand-in do not pass each other by
+//!   announcements.rs   with one replica, a decision does not overwrite a write that a stand-in took
 //!   counters.rs        increments
 //!   lock_holders.rs    reads after a lock see the previous holder's writes
 //! ```

@@ -1,6 +1,6 @@
-//! A planned handover: a server that is about to stop becomes the most junior replica, so no decision is under way on it.
+//! A planned handover: a server that is about to stop ranks last as a decider, so no decision is under way on it.
 //!
-//! Invariant: the server stores its new time as it does for any mandate's junior (rule 22), so that time never goes back.
+//! Invariant: the server's in-sync time never goes back, because an ordinary mandate stores it (rule 22).
 
 use std::borrow::Cow;
 use std::sync::Arc;

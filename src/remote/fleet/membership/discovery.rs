@@ -67,7 +67,8 @@ impl<T: Transport> Fleet<T> {
 
             let response = send_request(&self.transport, server, record_request(heartbeat)).await;
             if response.is_none() && heartbeat.synced_member_id().is_none() {
-                // It may hold a backup, whose record would pass for our fleet's after a resync.
+                // Its record could not be fetched, and may be from another fleet's backup. A resync would make that
+                // look like ours, so the server counts as down.
                 for (id, reply) in replies.iter_mut() {
                     reply.take_if(|_| *id == server);
                 }
@@ -134,8 +135,9 @@ impl<T: Transport> Fleet<T> {
     async fn accept(&self, topology: &Topology, replies: &[HeartbeatReply]) -> bool {
         let ours = Arc::clone(&self.view().topology);
         if ours.number > 0 {
-            // All of our servers may have been replaced while this process was frozen. One that got in sync in its
-            // current run holds no backup, and `identity.rs` has dropped the servers of other fleets.
+            // While this process was frozen, the fleet may have replaced every server that we know, so that the record
+            // names none of them. It is still ours if its holder is in sync: a restored backup is not, and
+            // `identity.rs` has dropped the servers of other fleets.
             let has_own_record = heartbeats(replies).any(|(_, heartbeat)| {
                 heartbeat.known_topology() == topology.rank() && heartbeat.synced_member_id().is_some()
             });
@@ -250,8 +252,8 @@ impl<T: Transport> Fleet<T> {
         aliases
     }
 
-    /// The member of `stored` that a server is, by its sync state. That names its run and its member id. A copy of its
-    /// data has the same sync state but another run.
+    /// Finds which member of `stored` a server is, by the run and member id under which it was last in sync. A restored
+    /// backup matches none, because it is in another run.
     async fn synced_member<'t>(
         &self,
         server: NodeId,
@@ -285,7 +287,8 @@ impl<T: Transport> Fleet<T> {
         for (server, batch) in given.members.iter().zip(self.transport.execute(batches).await) {
             match batch.reply.as_ref().map(|reply| &reply.responses[..]) {
                 Ok([Response::Topology(Some(_)), ..]) => return,
-                // Only a deployment's clients store a sweep.
+                // Fleets record no sweep (the deletion of cleared entries). So a sweep shows that this was used as a
+                // single server.
                 Ok([_, Response::ClearState(state)]) if state.sweep.is_some() || state.has_legacy_clients => {
                     in_use = in_use.or(Some(server))
                 }

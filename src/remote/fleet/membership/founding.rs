@@ -88,8 +88,8 @@ impl<T: Transport> Fleet<T> {
         }
     }
 
-    /// Returns `newer`, unless it has replaced the first record of a larger fleet on servers that had lost that. The
-    /// result is then a record that restores the larger fleet.
+    /// Returns `newer`, or a record that overrules it. A fleet has A, B and C. A and B restart empty, and a client that
+    /// lists only those two stores a new first record. The result then restores the fleet of three.
     pub(super) async fn prefer_larger_fleet(&self, newer: Topology, replies: &[HeartbeatReply]) -> Topology {
         if newer.number > 1 {
             return newer;

@@ -46,8 +46,8 @@ fn is_emptied(before: &Heartbeat, current: &Heartbeat, observation: &Observation
     current.run != before.run && observation.is_empty() || has_lost_record && current.has_room
 }
 
-/// The members whose hints a server may have lost without knowing since when. `before` is its state in `view`, and
-/// `answered` has the servers that have answered the `current` heartbeat.
+/// The members whose hints a server may have evicted, along with its record of when they began. `before` is its state
+/// in `view`, and `answered` has the servers that have answered the `current` heartbeat.
 fn forgotten_members(view: &View, before: &MemberState, current: &Heartbeat, answered: NodeSet) -> Vec<MemberId> {
     let holder = before.member_id.id;
     let is_same_run = before.heartbeat.run == current.run;
@@ -59,7 +59,8 @@ fn forgotten_members(view: &View, before: &MemberState, current: &Heartbeat, ans
     let is_recent = current.time_us.abs_diff(before.heartbeat.time_us) < SETTLED_MS * 1000;
 
     let is_forgotten = |member: &MemberId| {
-        // The loss would otherwise be dated when the resync begins, which puts all values until then in doubt.
+        // The server reports lost hints, but has lost their date. Record the loss now: if the resync dated it later,
+        // the values written until then would be distrusted too.
         let lost = MissedWrites {
             member_id: *member,
             keys: None,
@@ -72,7 +73,8 @@ fn forgotten_members(view: &View, before: &MemberState, current: &Heartbeat, ans
             || current.caught_up.iter().any(|(caught_up, _)| caught_up == member);
         let had_hints = is_same_run && view.missed_on(holder, member.id).is_some();
         let was_down = view.state(member.id) == State::Down || !answered.contains(member.id);
-        // A resync of the holder has needed every member, even one that this client cannot reach yet.
+        // Older knowledge still counts if the member is silent and the holder is out of sync. If the holder is in sync,
+        // its resync has reached every member, even one that this client cannot reach yet.
         let may_be_pending = is_recent || current.synced_as.is_none() && !answered.contains(member.id);
         member.id != holder && !is_named && may_be_pending && (had_hints || has_evicted_metadata && was_down)
     };
@@ -118,8 +120,9 @@ impl<T: Transport> Fleet<T> {
         }
     }
 
-    /// If every server that answers has lost its metadata key, a pause of this client counts as their outage. It may have
-    /// missed a clear, whose record other clients can restore during the quarantine.
+    /// X pauses, Y clears the cache, and the servers lose their metadata keys with the clear record. X could then serve
+    /// cleared values. So if no server that answers is still in sync, X treats its pause as an outage of the servers.
+    /// During the quarantine that follows, Y can restore the record.
     pub(super) fn note_lost_clear_records(&self, view: &View, replies: &[HeartbeatReply]) {
         if heartbeats(replies).any(|(_, heartbeat)| heartbeat.synced_as.is_some()) {
             return;
@@ -143,7 +146,7 @@ impl<T: Transport> Fleet<T> {
         replies: &mut [HeartbeatReply],
         sent_us: u64,
     ) {
-        // No read relies on a joining server, so its state must not cost the computed results.
+        // No read relies on a joining server, so its being out of sync must not invalidate the computed results.
         let is_joining = |id| view.topology.is_joining(id);
         let out_of_sync: NodeSet = out_of_sync(view, replies).filter(|&id| !is_joining(id)).collect();
         let mut emptied = NodeSet::new();
@@ -152,7 +155,8 @@ impl<T: Transport> Fleet<T> {
         for (index, (member, batch)) in view.topology.members.iter().zip(batches).enumerate() {
             let (_, timed) = &mut replies[index];
             let (Some(TimedHeartbeat { heartbeat, link, .. }), Ok(reply)) = (timed, &batch.reply) else {
-                // A later answer may be from after the outage.
+                // The outage is dated from the server's last answer before this heartbeat. A later one may be from
+                // after its end.
                 let answered_us = Some(self.transport.answered_us(batch.server)).filter(|&at_us| at_us <= sent_us);
                 let history = &self.shared.history;
                 history.note_failure_after(&member.address, answered_us.unwrap_or(0));
@@ -206,8 +210,9 @@ impl<T: Transport> Fleet<T> {
         self.begin_epoch_for_lost_hints(emptied, view, replies);
     }
 
-    /// Begins an epoch if these servers had hints. Those may have been the only trace of an invalidation. A resync of their
-    /// member or an epoch that came after the last sight of them makes that needless.
+    /// Begins an epoch, which makes all computed results misses, if these emptied servers had hints. A hint may have
+    /// been the only trace of an invalidation. That is needless if the hinted members were resynced, or an epoch began,
+    /// after this client last saw the hints.
     fn begin_epoch_for_lost_hints(&self, emptied: NodeSet, view: &View, replies: &[HeartbeatReply]) {
         let has_lost_invalidation = |MemberState { heartbeat: before, .. }: &MemberState| {
             let is_resynced = |missed: &MissedWrites| {
@@ -231,8 +236,8 @@ impl<T: Transport> Fleet<T> {
     /// A full server may evict its metadata key like any other. If it held no hints, nothing is lost and no resync is
     /// needed.
     fn restore_evicted_sync_state(&self, before: &MemberState, current: &mut Heartbeat, link: u64) {
-        // A flushed server has room. One that was filled again since the last heartbeat is like one that evicted
-        // everything.
+        // A flushed server has room, and an evicting one has none. One that was flushed and filled again between two
+        // heartbeats counts as having evicted everything.
         let is_evicted = current.synced_as.is_none() && !current.has_room && link == before.link;
         if !is_evicted
             || before.state != State::Live

@@ -23,7 +23,8 @@ fn is_same_sync(one: &Heartbeat, other: &Heartbeat) -> bool {
     (one.run, one.synced_as, one.synced_since_s) == (other.run, other.synced_as, other.synced_since_s)
 }
 
-/// Whether a server may hold the record of another fleet. To join one, a member of ours would have needed a resync.
+/// Whether a server may hold the record of another fleet. One that had ours and has stayed in sync since does not:
+/// joining another fleet takes a resync.
 fn may_be_stranger(id: NodeId, heartbeat: &Heartbeat, view: &View) -> bool {
     let is_unchanged = view.member(id).is_some_and(|before| {
         let was_ours = before.heartbeat.known_topology() == view.topology.rank();
@@ -46,8 +47,8 @@ impl<T: Transport> Fleet<T> {
         self.resync_bypassed(view, replies).await;
     }
 
-    /// Marks the hints as lost for each member whose writes a wrong server has taken. Those writes have left none, and
-    /// other clients may have brought the member in sync before them.
+    /// Forces a resync of each member whose address has led to a wrong server, by marking its hints as lost. That
+    /// server accepted the member's writes, so no hint records that the member has missed them.
     async fn resync_bypassed(&self, view: &View, replies: &mut [HeartbeatReply]) {
         if self.shared.settings.read_only || heartbeats(replies).count() < 2 {
             return;

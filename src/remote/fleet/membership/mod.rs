@@ -132,7 +132,8 @@ impl<T: Transport> Fleet<T> {
         is_done: &dyn Fn(&Topology) -> bool,
         next_topology: &dyn Fn(&Topology) -> Result<Topology, Error>,
     ) -> Result<(), Error> {
-        // Not the process's ticket: its background thread may be ending a rebalance.
+        // This call needs its own lease id. With the process's, it would share the lease with the background thread,
+        // which may be ending a rebalance.
         let holder = self.transport.ticket();
         let next_unless_done = |current: &Topology| (!is_done(current)).then(|| next_topology(current));
 
@@ -264,7 +265,8 @@ impl<T: Transport> Fleet<T> {
             // Their record may spell its address differently.
             let is_newcomer =
                 |member: &Member| member.address == newcomer.address || Some(member.member_id) == synced_as;
-            // One record would replace the other. That is harmless for a former member, and for a single server.
+            // If it joins, the higher of the two fleets' records replaces the other. That is harmless only if ours is
+            // the higher, and the server has left its fleet or was alone in it.
             let has_peers = theirs.members.len() > 1 && theirs.members.iter().any(is_newcomer);
             return (has_peers || theirs.rank() > next.rank()).then(|| OTHER_FLEET.to_owned());
         }

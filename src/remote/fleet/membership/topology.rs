@@ -360,7 +360,7 @@ impl Topology {
         }
 
         next.tombstone_ms = wanted.tombstone_ms;
-        // More replicas change no present owner only if every member already holds every key.
+        // The number of replicas can rise at once, without a rebalance, only if every member already holds every key.
         if self.members.len() <= usize::from(self.replicas) {
             next.replicas = self.replicas.max(wanted.replicas);
             next.next_replicas = next.replicas;

@@ -23,7 +23,7 @@ use dcc_model::node_set::NodeSet;
 /// The most memory for keys that are sorted together: about a million.
 const BACKLOG_BYTES_MAX: usize = 64 << 20;
 
-/// The least share of the older half, where the ages allow a choice.
+/// The older part of a split gets at least this percentage of the keys, if their ages allow it.
 const OLDER_PERCENT_MIN: usize = 45;
 
 /// How a scan keeps the eviction order.
@@ -47,7 +47,7 @@ pub(super) struct ScannedKey {
 pub(super) struct Backlog {
     keys: Vec<ScannedKey>,
     bytes: usize,
-    /// The servers whose order the repair disturbs.
+    /// The servers on which the repair's reads or copies count as use, and so change the eviction order.
     disturbed: NodeSet,
     /// Identifies this scan as the holder of the lease for sorting.
     pub(crate) ticket: u64,

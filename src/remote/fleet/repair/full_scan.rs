@@ -83,13 +83,13 @@ pub(super) struct FullScan<'a, T: Transport> {
     progress: ScanProgress,
     /// The servers that it no longer waits for.
     given_up: NodeSet,
-    /// Those of them that were down then.
+    /// The servers in `given_up` that were down when the scan gave them up.
     down: NodeSet,
     upkeep_us: u64,
 }
 
 impl<'a, T: Transport> FullScan<'a, T> {
-    /// It gives up the servers that are down in `view`: whether they need a resync is unknown.
+    /// A scan that does not wait for the servers that are down in `view`: whether they need a resync is unknown.
     pub(crate) fn new(fleet: &'a Fleet<T>, view: &'a View, plan: &'a Plan, repaired: &'a mut RepairReport) -> Self {
         let members: NodeSet = view.members().iter().map(|member| member.member_id.id).collect();
         let down = members.difference(view.up().collect());
@@ -107,7 +107,7 @@ impl<'a, T: Transport> FullScan<'a, T> {
         }
     }
 
-    /// Reconciles the keys that `matters` selects. With `yields`, it ends as soon as only another scan can be complete.
+    /// Reconciles the keys that `matters` selects. With `yields`, it stops early once a new scan is needed anyway.
     pub(crate) async fn run(mut self, matters: impl Fn(NodeId, &[u8]) -> bool, yields: bool) {
         let fleet = self.fleet;
         let suspects = self.plan.suspects();
@@ -117,7 +117,8 @@ impl<'a, T: Transport> FullScan<'a, T> {
         let mut scan = scan.resumed_at(self.progress.position).without_nested_caches();
         fleet.shared.counts.set_progress(scan.progress());
 
-        // Another sorted repair has just used the oldest keys, and this one would take them for the most recent.
+        // Wait for any other sorted repair. It copies the oldest keys first, which resets their idle times, so this one
+        // would take them for the most recent.
         while let CopyOrder::OldestFirst(backlog) = &order
             && fleet.take_lease(LeaseKind::Sort, backlog.ticket, LEASE_MS).await == Some(false)
         {
@@ -162,7 +163,7 @@ impl<'a, T: Transport> FullScan<'a, T> {
         self.repaired.scanned = scan.scanned;
     }
 
-    /// Whether a server that it has given up is back, or its cursors and tickets are void.
+    /// Whether a new scan is needed: a server that was down is back, one has restarted, or the members have changed.
     fn is_outdated(&self) -> bool {
         let view = self.fleet.view();
         view.up().any(|id| self.down.contains(id)) || self.is_voided_by(&view)
@@ -173,7 +174,8 @@ impl<'a, T: Transport> FullScan<'a, T> {
         view.topology != self.view.topology || members.any(|(now, before)| now.heartbeat.run != before.heartbeat.run)
     }
 
-    /// Moves the position to that of the scan, unless a key or a server that counts was left out.
+    /// Moves the position to that of the scan, unless the scan has skipped a key or a server. A leaving server that the
+    /// rebalance does not need may be skipped.
     fn advance_to(&mut self, scan: &Scan) {
         let left_out = self.given_up.union(self.repaired.lacking);
         let dispensable = || self.fleet.dispensable_leavers(&self.fleet.view());
@@ -183,7 +185,7 @@ impl<'a, T: Transport> FullScan<'a, T> {
         }
     }
 
-    /// A lost message only costs the next scan a few pages.
+    /// Stores the position without waiting for replies. A lost message only costs the next scan a few pages.
     fn store_progress(&self, client: u64) {
         if !self.plan.is_resumable {
             return;
@@ -270,8 +272,8 @@ impl<'a, T: Transport> FullScan<'a, T> {
         self.given_up = self.given_up.union(failed);
     }
 
-    /// Waits for those of these servers that it has not given up. Returns whether they answer, and nothing has changed that
-    /// voids a cursor or a ticket.
+    /// Waits for the failed servers that the scan has not given up. Returns whether they answer again, with no restart
+    /// or change of members meanwhile.
     async fn wait_for(&mut self, failed: NodeSet) -> bool {
         let fleet = self.fleet;
         let awaited = failed.difference(self.given_up);

@@ -34,7 +34,8 @@ impl LeaseState {
     }
 
     pub(super) fn set_stuck(&self, situation: u64, until_us: u64) {
-        // A server may have been full for only a moment of the first try.
+        // Back off only after the second failure in one situation. In the first, a server may have been full for only a
+        // moment.
         let is_again = self.stuck_situation.swap(situation, Relaxed) == situation;
         self.stuck_until_us.store(if is_again { until_us } else { 0 }, Relaxed);
     }

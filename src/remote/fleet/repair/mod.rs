@@ -1,7 +1,7 @@
 //! Background repair: resync, hinted handoff, rebalancing and the anti-entropy scrub.
 //!
 //! ```text
-//!   needs resync:  BeginResync  ->  scan all servers, reconcile each key  ->  EndResync, void after a restart
+//!   needs resync:  BeginResync  ->  scan all servers, reconcile each key  ->  EndResync, unless it restarted
 //!   lagging:       read its hints in batches  ->  reconcile  ->  delete the delivered hints
 //!   rebalancing:   scan for the keys that move; `rebalance.rs` has the steps before and after
 //! ```
@@ -111,7 +111,8 @@ impl<T: Transport> Fleet<T> {
         }
     }
 
-    /// Whether this process or another one is scanning. A stall can pass the lease on meanwhile, and `sync` needs none.
+    /// Whether this process or another one is scanning. The lease does not tell: a scan can lose it during a stall, and
+    /// `sync` scans without it.
     async fn is_being_scanned(&self) -> bool {
         if self.transport.now_us() < self.lease.scanning_until_us.load(Relaxed) {
             return true;
@@ -130,7 +131,8 @@ impl<T: Transport> Fleet<T> {
             let rank = self.view().topology.rank();
             let repaired = self.repair(true).await;
 
-            // A concurrent repair may have replaced the ticket that marks a server as in sync. A rebalance waits for that.
+            // A concurrent repair may have replaced this one's resync ticket. The server then stays cold, and a
+            // rebalance cannot end, so try again.
             let view = self.view();
             let is_in_sync = view.members().iter().all(|member| member.state != State::Cold);
             let compared = repaired.scanned.difference(repaired.lacking.union(repaired.refusing));
@@ -177,7 +179,8 @@ impl<T: Transport> Fleet<T> {
             self.heartbeat().await;
         }
 
-        // The wait comes first. Data that a server loses after `view` voids the scan, also the part that it continues.
+        // Wait for the other clients first, and only then take `view`. If a server loses data after that view, the
+        // whole scan is void, including the pages of an earlier scan that it continues.
         let mut repaired = RepairReport::default();
         let first = self.view();
         if first.topology.is_rebalancing() {
@@ -206,7 +209,8 @@ impl<T: Transport> Fleet<T> {
 
         self.note_scanning();
 
-        // On a server that needs no resync, only the keys of those that do matter, and the generation keys of those.
+        // The *suspects* are the servers that need a resync. On other servers, only the keys that a suspect owns
+        // matter, and the generation keys of those keys.
         let suspects = plan.suspects();
         let has_suspect = |hash| view.owners(hash).any(|owner| suspects.contains(owner));
         let matters = |id, key: &[u8]| {

@@ -36,7 +36,8 @@ const WRITTEN_MS_MAX: u64 = (1 << 48) - 1;
 /// What a client remembers of rebalances.
 #[derive(Default)]
 pub(crate) struct RebalanceState {
-    /// When its caller last gave up the leaving servers that were down. That ends for a server when it answers.
+    /// When an operator last chose not to wait for the leaving servers that were down. A server that answers later is
+    /// waited for again.
     given_up_us: AtomicU64,
     /// It has seen a rebalance, and has not deleted the records of former owners since.
     pub(super) may_have_strays: AtomicBool,
@@ -164,7 +165,8 @@ impl<T: Transport> Fleet<T> {
                 .members()
                 .iter()
                 .all(|member| member.heartbeat.known_topology() <= rank);
-        // A silent server delays the heartbeat too, but this process may have been paused for a whole rebalance.
+        // A slow heartbeat may mean that this process was paused for a whole rebalance, so its answers do not count.
+        // But if a server is down, its timeout explains the delay.
         let is_recent = self.transport.now_us().saturating_sub(sent_us) < SETTLED_MS * 1000
             || current.up().count() < current.members().len();
         current.up().filter(|_| is_current && is_recent).collect()
@@ -172,7 +174,8 @@ impl<T: Transport> Fleet<T> {
 
     /// Publishes the next ring after a complete scan that began with this view. Returns whether the rebalance has ended.
     pub(super) async fn end_rebalance(&self, view: &View, repaired: &mut RepairReport) -> bool {
-        // The scan may have copied an older value in place of an evicted write. The hint of that write deletes it.
+        // A misses a put, and B evicts it. The scan then copies A's older value to the new owner. B's hint deletes that
+        // value, so hints are delivered before the new ring takes over.
         self.heartbeat().await;
         self.deliver_hints(repaired).await;
 
@@ -238,7 +241,7 @@ impl<T: Transport> Fleet<T> {
             }
         }
 
-        // What a failure leaves now is for the scrub.
+        // The scrub deletes any records that this pass has failed to delete.
         if is_known && self.rebalance.may_have_strays.swap(false, Relaxed) {
             // Clients with the previous record have stored more of these hints.
             self.drop_hints_for_departed(&mut repaired).await;
@@ -254,7 +257,8 @@ impl<T: Transport> Fleet<T> {
             Request::BeginResync(target, ticket, self.now_ms()),
             Request::EndResync(target, ticket),
         ];
-        // A resync that is needed only for generation keys keeps the other hints. The second one deletes them.
+        // Beginning and ending a resync deletes the hints. If only those of generation keys were lost, the first resync
+        // keeps the rest, so it is sent twice.
         self.run_on(holder, [resync.clone(), resync].concat()).await
     }
 

@@ -51,7 +51,7 @@ const RANKED_BYTES_MAX: usize = 1 << 20;
 pub(crate) enum Admission {
     /// Tombstones, missed writes, and records that move to a new owner.
     IfRoom,
-    /// The same, but no tombstone that an owner merely lacks.
+    /// Like `IfRoom`, but a tombstone is not copied merely because an owner has no record.
     Scrub,
     /// Like `IfRoom`, plus the records of a resync. They arrive in their order or with their usage, so the server
     /// evicts the right ones.
@@ -222,8 +222,9 @@ impl Reconciliation {
         is_wanted.then(|| self.best_holder(view, now_ms))?
     }
 
-    /// The holder under whose mandate the newest record is copied. A recent one may be a decision that a new decider has
-    /// refused, and would accept from a third server. By the time of a read, a lagging server may hold such a decision too.
+    /// The holder under whose mandate the newest record is copied. For a recent record that is the decider: if it has
+    /// lost that role, its successor refuses the copy, which it would accept from a third server. Otherwise a live
+    /// holder is preferred, because a lagging one may hold a refused decision by the time it is read.
     fn best_holder(&self, view: &View, now_ms: u64) -> Option<NodeId> {
         let may_be_in_flight = self.newest.is_some_and(|newest| is_recent(newest, now_ms));
         let decider = view.coordinator(self.present.iter()).filter(|_| may_be_in_flight);
@@ -245,7 +246,7 @@ impl Reconciliation {
         let record = self.record.take().filter(|_| server_ttl_ms != Some(0) && !is_deleted);
         let source = self.read_from.or_else(|| self.best_holder(view, now_ms));
         // The caller has seen this write on a server, but no hint confirms it. If it is gone now, it may have been a
-        // decision that was taken back, so older records must stay.
+        // decision that was undone, so older records must stay.
         let may_be_undone = self.missed.is_some() && self.found_on.is_none() && server_ttl_ms != Some(0);
 
         for &(id, held) in &self.headers {
@@ -432,7 +433,8 @@ impl<T: Transport> Fleet<T> {
         }
 
         for mut reply in self.execute(fan_out).await {
-            // An owner in an unknown state could not outvote a minority's record, and would be sent it.
+            // With majorities, an owner in an unknown state counts as silent. Its answer would not count against a
+            // record that only a minority has, so that record would be copied to it.
             reply
                 .response
                 .take_if(|_| view.has_majorities() && reply.state <= State::Unheard);

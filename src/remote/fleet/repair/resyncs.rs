@@ -1,4 +1,5 @@
-//! The tickets of resyncs (rule 15).
+//! Begins and ends resyncs (rule 15). A *ticket* is a token that a scan stores on a server, and that a loss of data
+//! removes.
 //!
 //! ```text
 //!   store a ticket for each resync  ->  scan  ->  mark the server in sync, if it still has its ticket
@@ -30,7 +31,7 @@ pub(super) struct Resync {
 }
 
 impl Resync {
-    /// Those of the servers that are up.
+    /// The resyncs that the reachable servers need.
     pub(super) fn all_in(view: &View) -> Vec<Self> {
         let mut resyncs = Vec::new();
         for member in view.members().iter().filter(|member| member.state > State::Down) {
@@ -57,7 +58,8 @@ impl Resync {
         }
     }
 
-    /// It depends on the run, because a server can restart with its ticket.
+    /// The ticket for this resync. It includes the server's run, because a restart from a snapshot can bring back an
+    /// old one.
     fn ticket(&self, scan: &ScanProgress) -> u64 {
         match self.target {
             ResyncTarget::Own(run, _) => point(&[scan.ticket, run]),
@@ -89,7 +91,8 @@ impl<T: Transport> Fleet<T> {
         stored.map(|progress| *progress).max_by_key(order)
     }
 
-    /// Continues the stored scan if that covers these resyncs, and otherwise begins one. `None` if a server has not said.
+    /// Continues the stored scan if that covers these resyncs, and otherwise begins one. `None` if a server does not
+    /// answer whether it has the ticket.
     pub(super) async fn resume_or_begin(&self, resyncs: Vec<Resync>, view: &View) -> Option<Plan> {
         let stored = self.stored_progress(view).await;
         let dispensable = self.dispensable_leavers(view);
@@ -131,7 +134,8 @@ impl<T: Transport> Fleet<T> {
         };
 
         let replies = self.transport.execute(resyncs.iter().map(begin).collect()).await;
-        // A silent server may store its ticket later, although this scan leaves its keys out.
+        // A silent server may still store its ticket, although this scan skips its keys. A scan that continued this one
+        // would then wrongly mark it as in sync.
         let is_resumable = replies.iter().all(|batch| batch.reply.is_ok());
         let begun = resyncs
             .into_iter()

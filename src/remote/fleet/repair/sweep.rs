@@ -16,8 +16,8 @@ use dcc_model::ids::NodeId;
 /// The time that one tick spends on looking for nested caches, which also delays the next heartbeat.
 const SEARCH_US: u64 = 100_000;
 
-/// For this long after a clear, records from before a step back of the clock count as cleared. The scrub never ends, and
-/// a later step must not delete anything.
+/// If the clock has stepped back, records from before a clear can be dated after it. For this long after a clear, the
+/// scrub deletes those too. It must not do so for ever, or a later step would delete valid records.
 const RECENT_CLEAR_US: u64 = 60_000_000;
 
 impl<T: Transport> Fleet<T> {

@@ -18,14 +18,14 @@ use dcc_model::node_set::NodeSet;
 use dcc_model::version::Timestamp;
 
 impl PendingWrite<'_> {
-    /// Whether its condition is about to be decided on a key's only replica. A lock's release may come after any write.
+    /// Whether its condition is about to be decided on a key's only replica. A lock's release needs no announcement.
     fn needs_announcement(&self, view: &View) -> bool {
         let is_decision = self.is_deciding() && self.order == Order::Condition && !self.is_release();
         is_decision && view.sole_owner(self.write.key.hash()).is_some()
     }
 
-    /// The key's only replica, now or after the rebalance, if this is a caller's put or delete that was acknowledged without
-    /// it. Other clients may already use the next ring.
+    /// For a caller's undated put or delete that was acknowledged: the key's only replica, if that has missed it. The
+    /// only replica on the next ring counts too, because other clients may already use that ring.
     fn passed_owners(&self, view: &View, options: &WriteOptions) -> NodeSet {
         let key = self.write.key;
         let is_undated = self.write.by_clock || options.kind == WriteKind::Delete;

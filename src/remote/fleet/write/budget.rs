@@ -1,9 +1,10 @@
 //! Tombstones beyond the memory budget (rule 3).
 //!
-//! Repair drops a value that a live replica lacks. So one live replica stands for the tombstone, together with its hints
-//! for those that are down.
+//! Such a tombstone gets a shorter TTL, or is not stored. That is safe while a replica is live, and stores the delete's
+//! hints. If another replica returns with the deleted value, repair sees that the live one lacks it, and drops it.
 //!
-//! Invariant: a tombstone outlasts the budget only in place of a record, or while no replica of its key is live.
+//! Invariant: a tombstone lasts longer than the budget allows only if it replaces a record, or no replica of its key is
+//! live.
 
 use super::{PendingWrite, Round, Stage};
 use crate::backend::{Allowance, Backend, HEARTBEAT_AGE_MAX_MS, WriteOptions, writes};
@@ -106,7 +107,8 @@ impl<T: Transport> Fleet<T> {
             return false;
         };
         if before.is_remove() {
-            // That tombstone may have been kept by this rule.
+            // The key was already deleted. That tombstone may have got the full TTL because a replica that is down
+            // still has the value, so this one needs it too.
             return !delete.missed.is_empty();
         }
 

@@ -1,5 +1,5 @@
-//! A delete without a timestamp (rule 6). It removes whatever the owner holds that decides, so it cannot lose to an update
-//! of the value: an increment or a compare-and-swap. The other owners then get its tombstone.
+//! A delete without a timestamp (rule 6). It removes whatever the decider holds, so it cannot lose to an update of the
+//! value: an increment or a compare-and-swap. The other owners then get its tombstone.
 //!
 //! ```text
 //!   round 1   the decider removes its record, if it has one; the other owners send their headers
@@ -7,8 +7,9 @@
 //!             it had none, or is silent: all get a tombstone that covers those headers
 //! ```
 //!
-//! In the last case, a delete that loses to a put may as well have come just before it. One that loses to an update goes
-//! to the decider again. If only another replica has the update, and the decider was silent or has changed, the call raises.
+//! That tombstone can still lose. If it loses to a put, the delete counts as having come just before it. If it loses to
+//! an update, the deleted value would live on, so the delete goes to the decider again. If only another replica has the
+//! update, and the decider was silent or has changed, the call raises.
 //!
 //! Invariant: a delete that the decider has accepted is not repeated. It could release the next holder's lock.
 
@@ -151,7 +152,9 @@ impl<T: Transport> Fleet<T> {
         }
     }
 
-    /// Keeps these deletes from reporting a put in flight. The coordinator rejects it, so its caller repeats it.
+    /// Keeps these deletes from reporting a put in flight as a removed value. X's put has reached B, but not the
+    /// coordinator A, when Y deletes the key. A then rejects the put, and X repeats it. Y must not report that it
+    /// removed that value.
     pub(super) async fn ignore_puts_in_flight(&self, batch: &mut [PendingWrite<'_>]) {
         let mut is_checked = false;
         for delete in batch {

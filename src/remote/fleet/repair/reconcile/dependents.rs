@@ -6,7 +6,8 @@
 //!   the hints for an owner were lost       both may apply to any generation key since the first hint
 //! ```
 //!
-//! Invariant: the generation key is removed after the repair. So a computation sees the write, or loses its stamp.
+//! Invariant: the generation key is removed after the repair. So a computation either reads the repaired value, or has
+//! its result invalidated.
 
 use super::Reconciliation;
 use crate::backend::{Backend, Replica, WriteOptions};
@@ -31,7 +32,8 @@ impl Reconciliation {
         let newest = self.newest.map(|newest| newest.version.timestamp);
         let is_older = |held: Header| !held.is_remove() && Some(held.version.timestamp) < newest;
 
-        // Read repair or a later fill can overwrite the old value, and a fill also its hint. So any hint counts.
+        // Any hint counts, even if the owner no longer has an older value. It may have served one before read repair or
+        // a fill replaced it.
         self.missed.is_some() || self.present_headers().any(|(_, held)| held.is_some_and(is_older))
     }
 

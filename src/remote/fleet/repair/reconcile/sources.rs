@@ -35,16 +35,16 @@ struct Evidence {
     header: Header,
     /// The owners for which its server has a hint.
     hinted: NodeSet,
-    /// One of those hints is lost, or is for an earlier write.
+    /// One of those hints does not name this very record: it is lost, or is for an earlier write.
     is_presumed: bool,
     /// Its server may have missed a write of the key.
     may_have_missed: bool,
-    /// It was there before a wait.
+    /// The record is being judged again, after a second's wait for a write in flight.
     is_watched: bool,
 }
 
 impl Evidence {
-    /// The least favourable evidence about a record. No hint can make its standing worse.
+    /// Assumes the worst about a record. If it still counts, its hints need not be read.
     const fn worst(index: usize, server: NodeId, header: Header) -> Self {
         Self {
             index,
@@ -98,7 +98,7 @@ impl Reconciliation {
 
         // That an owner lacks the record is evidence only if that owner is still in sync.
         let lacks_it = held.is_none_or(|held| held.version < evidence.header.version);
-        // A handoff may have ended since they sent their headers.
+        // The owners' states when they sent their headers count too: a handoff may have made one live since.
         let all_lagged = self.present.iter().all(|id| !self.live.contains(id));
         let none_is_live = all_lagged || self.present.iter().all(|id| current.state(id) < State::Live);
         let both_sides_lag = self.present.contains(evidence.server) && self.present.difference(self.lagging).is_empty();
@@ -109,7 +109,8 @@ impl Reconciliation {
         let state = match self.state_of(owner) {
             // B and C have the record, so a later write would have reached one of them. That A lacks it says nothing.
             _ if is_on_majority && held.is_none() => State::Down,
-            // Its later record may be a leftover itself, so it vouches for nothing.
+            // This owner has a newer record, which may itself be a refused write. So it does not count as a live
+            // witness.
             State::Live | State::Behind
                 if all_lag && held.is_some_and(|held| held.version > evidence.header.version) =>
             {
@@ -121,8 +122,9 @@ impl Reconciliation {
             state => state,
         };
 
-        // Hints can be old or lost. A record that all other owners lack was not acknowledged, or has been replaced.
-        // Or one of them has evicted it. That matters only if an older value would take its place.
+        // With majorities, a record that only one lagging owner has was never acknowledged, or has been replaced. So
+        // hints that say that the others missed it are ignored. The exception: B may have evicted it, and C has an
+        // older value, which would then take its place.
         let has_other_value = self
             .records()
             .any(|(id, held)| id != evidence.server && !held.is_remove());
@@ -174,7 +176,8 @@ impl Reconciliation {
         standing(&holding, &witnesses)
     }
 
-    /// The standing of each record, or `None` if one needs hints that were not read. Its successor may have expired since.
+    /// The standing of each record. `None` if one has come into doubt since the hints were read, as when a newer record
+    /// has expired meanwhile.
     fn standings(&self, doubts: &[Evidence], situation: &Situation<'_>) -> Option<Vec<(Evidence, Standing)>> {
         let judge = |(server, header)| {
             if let Some(doubt) = doubts
@@ -219,7 +222,8 @@ impl<T: Transport> Fleet<T> {
         }
 
         self.read_evidence(&mut doubts, items, view).await;
-        // A caller's own repair, which has no `found_on`, does not wait.
+        // Wait a second for writes in flight, and judge again. A repair within a user's call has no `found_on`, and
+        // does not wait.
         if items[0].found_on.is_some() && self.has_standing(Standing::InFlight, &doubts, items, view) {
             self.transport.sleep(EXPIRED_GRACE_MIN_MS).await;
             doubts.iter_mut().for_each(|doubt| doubt.is_watched = true);
@@ -262,7 +266,8 @@ impl<T: Transport> Fleet<T> {
         situation: &Situation<'_>,
         deletes: &mut FanOut<'_>,
     ) {
-        // If no hint confirms the record of a lagging owner, only the silent one can tell whether it counts.
+        // A lags and has a record that no hint names exactly. B lacks it, and C is stalled. Only C can tell whether a
+        // majority has acknowledged it, so the key waits for C.
         let Situation { view, .. } = *situation;
         let is_in_doubt = |doubt: &Evidence| doubt.is_presumed && item.lagging.contains(doubt.server);
         let is_awaited = |id| item.state_of(id) == State::Down && self.transport.may_resume(id);
@@ -322,7 +327,7 @@ impl<T: Transport> Fleet<T> {
         })
     }
 
-    /// The records that do not count without evidence.
+    /// The records that may not be current, so that their hints must be read.
     fn find_doubts(&self, items: &[Reconciliation], view: &View) -> Vec<Evidence> {
         let situation = Situation {
             view,
@@ -369,7 +374,7 @@ impl<T: Transport> Fleet<T> {
                 ask(position, item, doubt.server, owner);
             }
 
-            // A stand-in may have such a hint too.
+            // Ask who has a hint that this record's server missed a write of the key: the other owners, or a stand-in.
             let reporters = item
                 .present
                 .union(view.missed(doubt.server).map(|(id, _)| id).collect());
@@ -386,7 +391,8 @@ impl<T: Transport> Fleet<T> {
         for reply in self.execute(fan_out).await {
             let (position, subject) = asked[reply.index];
             let doubt = &mut doubts[position];
-            // An update has the write time of its first value, which can be from long before the hints were lost.
+            // A counter is set at 10:00, hints are lost from 10:05, and it is incremented at 10:06. The sum keeps the
+            // write time 10:00, so the lost hints are compared with the time of the change instead.
             let changed = Header {
                 written_ms: changed_ms(doubt.header),
                 ..doubt.header
@@ -398,7 +404,8 @@ impl<T: Transport> Fleet<T> {
             match reply.response {
                 Some(Response::Hint(HintState::Absent)) => {}
                 _ if subject == doubt.server => doubt.may_have_missed = true,
-                // Such a record gets no margin for writes that have arrived out of order.
+                // Lost hints usually also cover the second before their start. Not if another server has a newer record
+                // and the hinted owner has none: this record may have been replaced there.
                 Some(Response::Hint(HintState::Lost { since_ms }))
                     if may_be_replaced && changed.written_ms < since_ms => {}
                 Some(Response::Hint(state)) if has_missed(state, changed) => {

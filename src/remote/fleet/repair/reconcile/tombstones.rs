@@ -18,11 +18,13 @@ impl Reconciliation {
         self.admission == Admission::Scrub && self.stray.is_none() && !is_needed
     }
 
-    /// The record of the newest header, which is a tombstone. If no server has it, a later write may have come and gone.
-    /// With its old write time, it would then restore the fence of a fill which that write has cancelled.
+    /// The tombstone to copy. If only a hint has it, it gets a new write time. X begins a fill with this tombstone as
+    /// its fence. Y writes the key, and that record expires. If the same header came back, X would find the key
+    /// unchanged, and store a stale result.
     pub(super) fn rebuilt_tombstone(&self, mut header: Header, now_ms: u64) -> Record<'static> {
         if self.holders().next().is_none() {
-            // Each rebuild has its own time. A clear that no heartbeat has shown yet must still cover it.
+            // Each rebuild gets a new time. It is set back by a heartbeat's age, so that a clear which this client has
+            // not heard of yet still covers it.
             let known_ms = now_ms.saturating_sub(HEARTBEAT_AGE_MAX_MS);
             header.written_ms = known_ms.max(header.written_ms + 1);
         }

@@ -14,7 +14,7 @@ fn tombstone(at: u64) -> Header {
 
 #[test]
 #[rustfmt::skip]
-fn each_record_counts_stays_or_goes() {
+fn repair_judges_each_record_as_current_in_flight_unconfirmed_superseded_or_leftover() {
     use Standing::{Current, InFlight, Leftover, Superseded, Unconfirmed};
 
     // The value 5 on a server in each state.
