@@ -105,8 +105,10 @@ impl Epoch {
         self.is_undecided.load(Ordering::Acquire)
     }
 
-    /// Whether the results on these servers count as misses until a decision is made. A possible loss on any server
-    /// affects all results. A server that merely has no epoch, such as a new shard, affects only its own.
+    /// Whether the results on `owners` are misses for now, because no client has yet decided if a new epoch begins.
+    ///
+    /// If any server may have lost invalidations, this holds for all results. If a server merely stores no epoch, such
+    /// as a new shard, it holds only for the results on that server.
     pub(crate) fn is_undecided_for(&self, owners: &[NodeId]) -> bool {
         let is_open = |(id, server): (&NodeId, &OutdatedServer)| {
             server.decide_at_us.is_some() || server.may_be_evicted && owners.contains(id)

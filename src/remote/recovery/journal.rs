@@ -422,7 +422,7 @@ impl Journal {
         self.note_pending(key, PendingInvalidation::retry(invalidation, kept))
     }
 
-    /// [`Self::note_failed`] for an invalidation that may be dated.
+    /// Like [`Self::note_failed`], but the caller can set `written_ms`, so that a later clear cancels the retry.
     pub(crate) fn note_pending(&self, key: &[u8], failed: PendingInvalidation) -> bool {
         self.change(|entries| {
             entries.push_pending(key, failed);

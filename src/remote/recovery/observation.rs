@@ -56,7 +56,8 @@ impl Observation {
         self.replication?.promoted_from
     }
 
-    /// Whether it has taken over as a replica, and did not load its data from a file.
+    /// Whether the server was a replica and has been promoted to primary. A primary that restarts from its own
+    /// snapshot also reports `promoted_from`, but does not count.
     pub(crate) fn is_promoted(&self) -> bool {
         self.replication
             .is_some_and(|replication| replication.promoted_from.is_some() && !replication.is_reloaded)

@@ -151,7 +151,7 @@ fn retry_that_is_dated_before_a_clear_cancels_a_fill() {
 }
 
 #[test]
-fn retried_remove_without_a_timestamp_deletes_a_result_that_an_earlier_refresh_stores_during_the_retry() {
+fn retried_undated_remove_deletes_the_result_of_a_refresh_that_began_before_it_and_ends_during_the_retry() {
     let servers = Direct::new(1);
     let filler = connect(&servers);
     store_result(&filler);

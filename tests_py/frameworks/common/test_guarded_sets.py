@@ -342,7 +342,7 @@ def test_rejected_counter_does_not_survive_a_later_reset(site):
 
 @on_one_server("django")
 @pytest.mark.parametrize(("method", "args"), [("delete", ["attempts"]), ("clear", []), ("delete_pattern", ["att*"])])
-def test_rejected_counter_is_not_created_after_its_caller_has_deleted_it(site, method, args):
+def test_incr_after_a_rejected_set_raises_if_the_same_request_has_since_deleted_the_key(site, method, args):
     request = site.request()
     assert request.get("attempts") is None
     site.request().delete("attempts")

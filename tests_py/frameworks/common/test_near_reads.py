@@ -61,7 +61,9 @@ def get_many(framework, backend):
 
 
 @pytest.mark.parametrize("keys_max", [0, 32], ids=["general path", "key by key"])
-def test_batch_has_its_readable_values_in_order(backend, get_many, monkeypatch, keys_max):
+def test_get_many_keeps_the_order_of_its_keys_and_omits_absent_and_unreadable_values(
+    backend, get_many, monkeypatch, keys_max
+):
     monkeypatch.setattr(_near_reads, "_KEYS_MAX", keys_max)
     backend.set_many({"hot": [1], "cold": 2, "unreadable": Unreadable(), "last": 3})
     for _ in range(3):

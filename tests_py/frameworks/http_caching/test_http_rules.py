@@ -269,7 +269,7 @@ def test_partial_content_is_not_stored(site):
 
 
 @pytest.mark.parametrize("status", [200, 204, 301])
-def test_empty_body_is_complete(site, status):
+def test_response_with_an_empty_body_is_stored(site, status):
     site.status, site.parts = status, [b""]
     assert site.hit().status == status
 

@@ -69,7 +69,7 @@ def test_stale_page_of_a_healthy_app_is_made_again_once(site):
 
 
 @pytest.mark.parametrize("why", ["invalidated", "must-revalidate", "not found"])
-def test_withdrawn_page_replaces_no_error(site, why):
+def test_stale_page_is_not_served_on_an_error_after_an_invalidation_a_404_or_must_revalidate(site, why):
     site.cache_control += ", must-revalidate" * (why == "must-revalidate")
     site.get("/")
     site.age = 100

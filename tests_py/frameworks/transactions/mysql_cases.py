@@ -131,7 +131,7 @@ def test_invalidation_is_repeated_at_the_implicit_commit_and_at_the_last(db, cac
 
 
 @pytest.mark.parametrize("sql", ["DROP TABLE absent", "EXECUTE hidden"])
-def test_rollback_after_a_possible_commit_deletes_the_key(db, cache, sql):
+def test_rollback_deletes_a_key_that_was_set_before_a_statement_that_may_commit_implicitly(db, cache, sql):
     with db.rolled_back() as current:
         current.run(f"PREPARE hidden FROM '{TRUNCATE}'")
         write(current, cache)
@@ -273,7 +273,9 @@ def test_autocommit_mode_of_mysql_connector_is_queried_again_only_after_it_chang
 
 @pytest.mark.parametrize("opener", [sa.Engine.connect, Session])
 @pytest.mark.parametrize("use_pure", [False, True])
-def test_isolation_level_starts_a_transaction_of_mysql_connector_in_autocommit_mode(cache, other, opener, use_pure):
+def test_transaction_is_tracked_if_an_isolation_level_overrides_the_autocommit_of_mysql_connector(
+    cache, other, opener, use_pure
+):
     arguments = {"unix_socket": SOCKET, "autocommit": True} | ({"use_pure": True} if use_pure else {})
     engine = sa.create_engine("mysql+mysqlconnector://root@/shop", connect_args=arguments)
     track_transactions(cache, engine)

@@ -71,8 +71,10 @@ impl<T: Transport> Fleet<T> {
         }
     }
 
-    /// The members whose address has led to a server that is in sync as another member. If it is not in sync, either
-    /// address may be the wrong one, so both are dialled again.
+    /// The members whose address leads to another member's server.
+    ///
+    /// Suppose that the addresses of A and B both reach one process. If it is in sync as B, then A's address is wrong,
+    /// and A is returned. If it is in sync as neither, either address may be wrong, so the client reconnects to both.
     fn find_twins(&self, view: &View, replies: &[HeartbeatReply]) -> Vec<(NodeId, WrongServer)> {
         let mut twins = Vec::new();
         for (id, heartbeat) in heartbeats(replies) {

@@ -87,8 +87,11 @@ impl<T: Transport> Fleet<T> {
         self.remove_server_with(id, Consent::Majority).await.map(drop)
     }
 
-    /// Like [`Fleet::remove_server`]. Returns whether keys are given up, because the server is down. If it was up when
-    /// it began to leave, that needs [`Consent::Force`].
+    /// Like [`Fleet::remove_server`]. Returns true if the server was removed while it was down, so that the keys with
+    /// no other replica are lost.
+    ///
+    /// If an earlier call began the removal and the server has failed since, the rebalance waits for it to return.
+    /// Only [`Consent::Force`] then stops the wait and gives up those keys.
     ///
     /// # Errors
     /// Those of [`Fleet::remove_server`].

@@ -53,8 +53,8 @@ pub(crate) enum Admission {
     IfRoom,
     /// Like `IfRoom`, but a tombstone is not copied merely because an owner has no record.
     Scrub,
-    /// Like `IfRoom`, plus the records of a resync. They arrive in their order or with their usage, so the server
-    /// evicts the right ones.
+    /// Like `IfRoom`, plus the records of a resync, if the server evicts its least used keys. Each copy keeps its idle
+    /// time or access count, or the copies arrive oldest first. So an unused key does not displace a popular one.
     Ranked,
     /// Like `IfRoom`, plus the records that a live server has. A condition has just failed, perhaps for lack of one.
     Condition,

@@ -109,8 +109,8 @@ impl Reconciliation {
         let state = match self.state_of(owner) {
             // B and C have the record, so a later write would have reached one of them. That A lacks it says nothing.
             _ if is_on_majority && held.is_none() => State::Down,
-            // This owner has a newer record, which may itself be a refused write. So it does not count as a live
-            // witness.
+            // A live owner with a newer record confirms the one being judged. But if all owners lag, A and B may each
+            // hold a refused write, and B's newer one would confirm A's. So B counts as lagging, not as live.
             State::Live | State::Behind
                 if all_lag && held.is_some_and(|held| held.version > evidence.header.version) =>
             {
@@ -122,9 +122,12 @@ impl Reconciliation {
             state => state,
         };
 
-        // With majorities, a record that only one lagging owner has was never acknowledged, or has been replaced. So
-        // hints that say that the others missed it are ignored. The exception: B may have evicted it, and C has an
-        // older value, which would then take its place.
+        // With majorities, an acknowledged write has reached at least two of A, B and C. So if A lags and alone has a
+        // record, it was never acknowledged, or has been replaced. A's hints that B and C have missed it are ignored.
+        //
+        // The exception is an eviction. A and B acknowledge a put that C misses, and B then evicts it. If repair
+        // dropped A's record, C's older value would return. So the hints count if one owner may have evicted the key
+        // and another still has a value.
         let has_other_value = self
             .records()
             .any(|(id, held)| id != evidence.server && !held.is_remove());
