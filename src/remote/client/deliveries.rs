@@ -205,7 +205,7 @@ impl<B: Backend> Client<B> {
                 if own_writes[records.len()].may_have_effect && replicas.iter().all(is_silent) {
                     return Err(Error::NoLiveNode);
                 }
-                records.push(Replica::newest(&replicas));
+                records.push(self.settling_record(&replicas));
             }
         }
 
@@ -226,6 +226,23 @@ impl<B: Backend> Client<B> {
             }
         };
         Ok(records.into_iter().zip(own_writes).map(settlement_of).collect())
+    }
+
+    /// The newest record that can settle a failed put. A tombstone cannot while a write quorum has older records.
+    ///
+    /// A's `set` raises. B is cut off, and its delete raises too, but leaves a tombstone on one replica. Repair may
+    /// discard that. If it had settled the set, A would be told of success, and the key would keep its old value.
+    pub(super) fn settling_record(&self, replicas: &[Replica]) -> Option<Header> {
+        let newest = Replica::newest(replicas)?;
+        let headers = replicas.iter().filter_map(Replica::header);
+        let older = headers.filter(|held| held.version < newest.version);
+
+        match self.quorum_above_one() {
+            Some(quorum) if newest.is_remove() && older.clone().count() >= quorum => {
+                older.max_by_key(|held| held.version)
+            }
+            _ => Some(newest),
+        }
     }
 
     /// Tells the journal what a retry has found on these replicas, before it writes a value or this tombstone.
