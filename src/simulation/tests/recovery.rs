@@ -136,7 +136,7 @@ fn read_of_a_result_sends_nothing_to_a_restarted_server_that_does_not_hold_its_k
 }
 
 #[test]
-fn retry_that_is_dated_before_a_clear_cancels_a_fill() {
+fn retried_remove_cancels_a_running_fill_even_if_its_timestamp_is_from_before_a_clear() {
     let servers = Direct::new(1);
     let client = connect(&servers);
     let before_clear = client.backend.next_timestamp();
@@ -167,7 +167,7 @@ fn retried_undated_remove_deletes_the_result_of_a_refresh_that_began_before_it_a
 }
 
 #[test]
-fn first_put_of_a_slow_clock_is_dated_by_the_server() {
+fn first_put_of_a_client_with_a_slow_clock_gets_its_timestamp_from_the_servers_clock() {
     let servers = Direct::new(1);
     servers.servers.borrow_mut()[0].ahead_us = 60_000_000;
 

@@ -87,7 +87,7 @@ fn retry_of_a_delete_whose_reply_was_lost_spares_a_counter_created_since() {
 }
 
 #[test]
-fn retried_delete_that_was_never_sent_removes_a_counter_from_just_before() {
+fn retry_of_an_unsent_delete_removes_an_earlier_counter_although_it_was_incremented_since() {
     let (servers, client, other) = two_clients(1);
     assert_eq!(increment(&other), 1);
     fail(&client, client.remove_by_clock(key(), None));
@@ -256,7 +256,7 @@ fn store_tied(client: &Client<impl Backend>, value: &str, ttl_s: u64) {
 }
 
 #[test]
-fn replayed_put_spares_a_value_with_its_timestamp_and_a_later_expiry() {
+fn replayed_put_spares_a_value_with_the_same_timestamp_and_a_later_expiry() {
     for [loser, winner] in TIED_VALUES {
         let servers = Direct::new(2);
         let client = connect_to_fleet(&servers);
@@ -272,7 +272,7 @@ fn replayed_put_spares_a_value_with_its_timestamp_and_a_later_expiry() {
 }
 
 #[test]
-fn replayed_put_replaces_a_value_with_its_timestamp_and_an_earlier_expiry() {
+fn replayed_put_replaces_a_value_with_the_same_timestamp_and_an_earlier_expiry() {
     for [loser, winner] in TIED_VALUES {
         let (servers, client, other) = two_clients(1);
         store_tied(&other, loser, 100);
@@ -287,7 +287,7 @@ fn replayed_put_replaces_a_value_with_its_timestamp_and_an_earlier_expiry() {
 }
 
 #[test]
-fn retried_put_spares_a_value_with_its_clock_timestamp_and_a_later_expiry() {
+fn retried_put_spares_a_value_with_the_same_clock_timestamp_and_a_later_expiry() {
     for [loser, winner] in TIED_VALUES {
         let (_, client, other) = two_clients(1);
         let timestamp = client.backend.next_timestamp();

@@ -208,7 +208,7 @@ def test_one_server_with_two_names_is_reported(connect: Connect) -> None:
 
 
 @pytest.mark.fault
-def test_a_bulk_call_does_not_claim_progress_that_is_unknown() -> None:
+def test_put_many_that_times_out_says_that_the_remaining_items_may_have_been_written() -> None:
     server = servers.Server()
     with Cache.connect(server.url, timeout=3, near=None) as cache:
         # Opens the connection for writes. Without one, it is known that nothing was sent.

@@ -43,7 +43,7 @@ def test_heartbeat_takes_no_more_commands_in_a_larger_fleet(start_server, connec
 
 @pytest.mark.slow
 @pytest.mark.parametrize("quorum", ["one", "majority"])
-def test_hits_and_misses_leave_a_slow_replica_and_return_to_it(start_server, connect, socket_folder, quorum):
+def test_reads_avoid_a_slow_replica_until_it_is_fast_again(start_server, connect, socket_folder, quorum):
     servers = [start_server() for _ in range(3)]
     path = str(socket_folder / "slow")
     with Proxy(servers[0].socket, path) as proxy:

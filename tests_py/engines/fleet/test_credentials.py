@@ -48,7 +48,7 @@ def connections(server):
     )
 
 
-def test_a_password_alone_is_for_the_user_in_the_url_and_calls_never_fetch(server, connect):
+def test_password_without_a_user_logs_in_the_urls_user_and_is_not_fetched_on_each_call(server, connect):
     provider = Provider("secret-two")
     with connect(server.url.replace("//", "//two@"), credentials=provider) as cache:
         assert all(cache.put(f"key {number}", number) for number in range(100))
@@ -142,7 +142,7 @@ def test_a_forked_child_fetches_its_own_credentials(server, connect):
 
 
 @pytest.mark.parametrize("is_closed", [True, False])
-def test_the_thread_ends_when_the_cache_is_closed_or_collected(is_closed, server):
+def test_the_credentials_thread_ends_when_the_cache_is_closed_or_collected(is_closed, server):
     before = set(threading.enumerate())
     cache = open_cache(server.url, credentials=Provider(("one", "secret-one")))
     (thread,) = (thread for thread in set(threading.enumerate()) - before if thread.name == "cache-credentials")

@@ -103,7 +103,7 @@ def test_results_stay_hits_and_are_still_invalidated(fleet, cache):
 
 
 @pytest.mark.slow
-def test_a_zone_that_restarts_from_snapshots_brings_back_nothing_and_keeps_results(fleet, cache):
+def test_a_zone_that_restarts_from_snapshots_revives_no_removed_key_and_keeps_results(fleet, cache):
     def results(row):
         return {cache.get_or_compute(f"result:{key}", lambda: row, ttl=600) for key in KEYS[:40]}
 

@@ -99,7 +99,7 @@ def idle_fleet(start_fleet):
 
 @pytest.mark.parametrize("near", [None, "1MB"])
 @pytest.mark.parametrize("is_bulk", [False, True])
-def test_read_is_a_use_on_every_replica(idle_fleet, near, is_bulk, connect):
+def test_read_refreshes_the_lru_order_on_every_replica(idle_fleet, near, is_bulk, connect):
     keys = [key for key in KEYS if key.startswith("key:1")]
 
     with connect(idle_fleet.urls, near=near) as cache:
@@ -109,7 +109,7 @@ def test_read_is_a_use_on_every_replica(idle_fleet, near, is_bulk, connect):
     assert min(idle_fleet.usages("key:[^1]*")) > RECENTLY
 
 
-def test_awaited_read_is_a_use_on_every_replica(idle_fleet, connect):
+def test_awaited_read_refreshes_the_lru_order_on_every_replica(idle_fleet, connect):
     async def read(cache):
         for key in KEYS:
             await cache.get(key)
@@ -164,7 +164,7 @@ def test_memoized_hits_keep_the_result_and_its_generation_keys_in_use(start_flee
 
 
 @pytest.mark.slow
-def test_near_hits_are_a_use_on_every_replica(start_fleet):
+def test_near_cache_hits_refresh_the_lru_order_on_every_replica(start_fleet):
     fleet = start_fleet()
     cache = fleet.connect(near_adaptive=False, staleness=60)
     cache.put_many({"hot": 1, "unused": 1})

@@ -63,7 +63,9 @@ class Shop:
             self.assert_current(reader)
 
 
-def test_page_from_a_single_server_is_invalidated_while_it_grows(start_server: StartServer, connect: Connect) -> None:
+def test_page_cached_on_a_single_server_is_still_invalidated_while_a_second_server_joins(
+    start_server: StartServer, connect: Connect
+) -> None:
     cache = connect(start_server().url, near=None)
     shop = Shop()
     shop.cache_pages(cache)
@@ -142,7 +144,7 @@ def test_fleet_of_one_shares_invalidations_with_a_client_of_its_server(
 
 
 @pytest.mark.parametrize(("saved_on", "restored_on"), [(1, 2), (2, 1), (1, 1)])
-def test_page_from_the_snapshot_of_another_kind_of_cache_is_invalidated(
+def test_page_is_still_invalidated_after_a_snapshot_moves_it_between_a_server_and_a_fleet(
     saved_on: int, restored_on: int, start_server: StartServer, connect: Connect, tmp_path: Path
 ) -> None:
     source = connect([start_server().url for _ in range(saved_on)], near=None)

@@ -61,14 +61,14 @@ def test_printing_or_exporting_stats_scans_a_sample_and_reading_a_count_is_exact
     assert f"keys={KEYS}," in repr(stats)
 
 
-def test_count_is_an_estimate_after_close(server_and_cache):
+def test_stats_key_count_is_an_estimate_if_it_is_first_read_after_close(server_and_cache):
     _, cache = server_and_cache
     stats = cache.stats()
     cache.close()
     assert stats.keys == pytest.approx(KEYS, rel=0.2)
 
 
-def test_count_is_exact_if_the_program_has_dropped_the_cache(server_and_cache):
+def test_stats_key_count_is_exact_if_the_program_keeps_no_reference_to_the_cache(server_and_cache):
     server, _ = server_and_cache
     assert open_cache(server.url).stats().keys == KEYS
 
@@ -104,7 +104,7 @@ def test_neither_stats_nor_instruments_keep_a_large_cache_alive(server_and_cache
     assert (stats.keys, stats.nodes[0].entries) == pytest.approx((KEYS, KEYS), rel=0.2)
 
 
-def test_count_is_an_estimate_after_the_server_has_failed(server_and_cache):
+def test_stats_key_count_is_an_estimate_if_it_is_first_read_after_the_server_has_failed(server_and_cache):
     server, cache = server_and_cache
     stats = cache.stats()
     server.kill()
@@ -148,7 +148,7 @@ def test_stats_do_not_scan_all_keys_of_a_cache_that_has_just_grown_large(start_s
 
 
 @pytest.mark.slow
-def test_export_neither_scans_a_huge_server_nor_calls_a_small_cache_empty(start_server, connect):
+def test_export_does_not_scan_a_million_foreign_keys_or_report_a_small_cache_among_them_as_empty(start_server, connect):
     server = start_server()
     add_other_keys(server, 1_000_001)
     cache = connect(server.url)
@@ -167,7 +167,7 @@ def test_small_cache_is_counted_at_once(start_server, connect):
     assert (stats.keys, stats.entries) == (5000, 5000)
 
 
-def test_full_cache_in_the_process_is_sampled_until_a_count_is_read():
+def test_stats_of_a_full_in_process_cache_print_an_estimate_but_give_an_exact_key_count():
     with Cache(3, 2, node_capacity="4MiB") as cache:
         fill(cache, 150_000)
         stats = cache.stats()

@@ -31,7 +31,7 @@ def open_client(servers, connect):
     return open_one
 
 
-def test_put_in_a_transaction_replaces_an_older_value_by_its_first_conditional_write(open_client, monkeypatch):
+def test_put_in_a_transaction_replaces_an_older_value_without_a_retry(open_client, monkeypatch):
     """It expects a time, and no timestamp that it has read. After failed tries, it would write without a condition."""
     cache = open_client()
     lags = weakref.WeakKeyDictionary()

@@ -34,7 +34,7 @@ def addresses(cache):
     return {server.address for server in cache.servers()}
 
 
-def test_every_old_server_can_leave_at_once_but_not_the_last_new_one(start_fleet, start_server):
+def test_all_old_servers_can_be_removed_right_after_a_join_but_the_last_server_cannot(start_fleet, start_server):
     cache, _ = start_fleet(2)
     added = cache.add_server(start_server().url)
     cache.remove_server(0)
@@ -56,7 +56,7 @@ def test_member_at_a_new_address_is_not_added_a_second_time(start_fleet, connect
 
 
 @pytest.mark.fault
-def test_dead_server_of_two_is_named_and_can_be_replaced(start_fleet, start_server, caplog):
+def test_add_server_names_the_dead_one_of_two_servers_and_works_once_that_is_removed(start_fleet, start_server, caplog):
     cache, (dead, kept) = start_fleet(2)
     spare = start_server()
     dead.kill()
@@ -105,7 +105,7 @@ def test_dead_server_is_removed_only_by_force_if_no_member_list_was_ever_stored(
 
 
 @pytest.mark.fault
-def test_command_waits_for_a_leaving_server_until_it_is_forced(start_fleet):
+def test_fleet_remove_command_needs_force_if_the_leaving_server_dies_with_the_only_replicas(start_fleet):
     cache, (leaving, kept) = start_fleet(2, replicas=1)
     cache.remove_server(0)
     cache.close()
@@ -121,7 +121,7 @@ def test_command_waits_for_a_leaving_server_until_it_is_forced(start_fleet):
 
 
 @pytest.mark.timing
-def test_server_that_stalls_at_its_removal_is_not_given_up(start_fleet):
+def test_removing_a_briefly_stalled_server_loses_no_key(start_fleet):
     cache, (leaving, kept) = start_fleet(2, replicas=1, timeout=0.25)
     leaving.stop()
     threading.Timer(2, leaving.resume).start()

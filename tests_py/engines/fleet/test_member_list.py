@@ -52,7 +52,7 @@ def test_restarted_member_is_recognised_through_a_symbolic_link(start_server, co
     assert len(connect(f"{servers[0].url}-link").servers()) == 2
 
 
-def test_backup_at_the_same_port_of_another_address_is_refused(start_server, connect):
+def test_server_restored_from_a_members_backup_is_refused_at_another_ip_with_the_same_port(start_server, connect):
     needs_loopback("127.0.0.2")
     port = str(free_port())
     member = start_server("--port", port)

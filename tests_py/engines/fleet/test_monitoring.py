@@ -151,7 +151,9 @@ def test_metrics_name_servers_by_their_addresses(cache: Cache, servers: list[Ser
 
 
 @pytest.mark.parametrize("replicas", [1, 2])
-def test_dead_server_gains_no_hits_or_puts(servers: list[Server], connect: Connect, replicas: int) -> None:
+def test_metrics_count_no_hits_or_puts_for_a_dead_server(
+    servers: list[Server], connect: Connect, replicas: int
+) -> None:
     cache = connect([server.url for server in servers], replicas=replicas, near=None)
     wait_until(lambda: [server.state for server in cache.servers()] == ["live"] * 3)
     servers[0].kill()
@@ -174,7 +176,9 @@ def test_unknown_evictions_are_not_exported_as_zero(cache: Cache, servers: list[
     assert set(samples(late, "dcc_evictions_total")) == {f'{{node="{server.url}"}}' for server in servers[1:]}
 
 
-def test_clients_of_one_cache_have_the_same_info(cache: Cache, servers: list[Server], connect: Connect) -> None:
+def test_cache_info_metric_is_the_same_for_all_clients_of_one_cache(
+    cache: Cache, servers: list[Server], connect: Connect
+) -> None:
     urls = sorted(server.url for server in servers)
     name = f"{urls[0]} on {socket.gethostname()}"
 

@@ -38,7 +38,9 @@ def test_worker_that_starts_while_a_server_is_down_finds_it_at_its_new_address(m
 
 
 @pytest.mark.fault
-def test_worker_does_not_take_an_unused_url_for_a_member_that_is_down(moved, start_server, connect):
+def test_worker_does_not_mistake_the_url_of_a_non_member_for_the_new_address_of_a_dead_member(
+    moved, start_server, connect
+):
     outsider = start_server()
     moved.servers[0].kill()
     worker = connect([*moved.urls, f"{outsider.url}?zone=a"], **OPTIONS)

@@ -63,7 +63,7 @@ def test_node_reads_only_its_own_server(cache):
 
 
 @pytest.mark.slow
-def test_gauge_finds_that_the_keys_in_use_have_one_replica(cache, servers):
+def test_copies_in_use_counts_only_the_replicas_of_recently_used_keys(cache, servers):
     owners = {key: cache.owners(key) for key in KEYS}
     # An open cache would repair the replicas.
     cache.close()
@@ -82,7 +82,7 @@ def test_gauge_finds_that_the_keys_in_use_have_one_replica(cache, servers):
 
 
 @pytest.mark.parametrize("count", [1, 20])
-def test_gauge_does_not_affect_lru_order(servers, count, connect):
+def test_measuring_copies_in_use_does_not_affect_lru_order(servers, count, connect):
     if "NO-TOUCH" not in repr(servers[0].ask("CLIENT", "HELP")):
         pytest.skip("before Redis 7.2, every read counts as a use")
 
@@ -96,7 +96,7 @@ def test_gauge_does_not_affect_lru_order(servers, count, connect):
         assert all(server.ask("OBJECT", "IDLETIME", "dcc:row:0") >= HOUR - 1 for server in servers)
 
 
-def test_gauge_is_unknown_without_idle_times(cache, servers):
+def test_copies_in_use_is_none_if_the_servers_keep_no_idle_times(cache, servers):
     for server in servers:
         server.ask("CONFIG", "SET", "maxmemory-policy", "allkeys-lfu")
 

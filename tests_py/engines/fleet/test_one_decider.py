@@ -49,7 +49,7 @@ def test_counters_locks_and_reads_stay_consistent_between_clients_during_a_resiz
 
 
 @pytest.mark.timing
-def test_client_that_has_not_noticed_a_stall_sees_the_locks_sums_and_writes_from_it(start_server, connect):
+def test_client_that_has_not_noticed_a_stall_sees_the_locks_increments_and_sets_made_during_it(start_server, connect):
     servers, urls = start_fleet(start_server, 2)
     noticing = connect(urls, timeout=0.3)
     unaware = connect(urls)

@@ -42,7 +42,7 @@ def step_back(cache, server):
 
 
 @pytest.mark.parametrize("server", [0, 1])
-def test_increment_survives_the_stop_of_a_server_that_has_stepped_back(pair, connect, server):
+def test_increment_succeeds_if_a_server_stops_after_it_was_prepared_for_a_restart(pair, connect, server):
     urls, proxies = pair
     cache = connect(urls)
     step_back(cache, server)
@@ -64,7 +64,7 @@ def test_lock_survives_the_stop_of_its_decider_with_two_replicas(pair, connect, 
     assert cache.servers()[0].state == "down"
 
 
-def test_django_does_not_call_a_counter_absent_if_the_outcome_is_unknown(pair):
+def test_django_incr_raises_a_quorum_error_and_not_key_not_found_if_its_outcome_is_unknown(pair):
     if not settings.configured:
         settings.configure(SECRET_KEY="of tests")
         django.setup()
@@ -80,7 +80,7 @@ def test_django_does_not_call_a_counter_absent_if_the_outcome_is_unknown(pair):
             backend.incr("fatal")
 
 
-def test_refill_reads_few_large_values_at_once_after_many_small_ones(start_server, connect):
+def test_repair_reads_large_values_in_small_batches_even_after_many_small_values(start_server, connect):
     source, restarted = (
         start_server("--slowlog-log-slower-than", "0", "--slowlog-max-len", "100000") for _ in range(2)
     )

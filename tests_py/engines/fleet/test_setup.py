@@ -117,7 +117,9 @@ def test_weak_fleet_setup_is_logged_once_by_the_django_check_or_the_client(
         ("unix:///a?zone=a,unix:///b?zone=b", {"CLIENT_CLASS": DEFAULT_CLIENT}, "only the first URL"),
     ],
 )
-def test_check_warns_without_connecting(caplog, prefix, location, options, warning):
+def test_django_backend_warns_of_inconsistent_url_settings_without_connecting(
+    caplog, prefix, location, options, warning
+):
     django_backend(location, prefix=prefix, **options)
     assert caplog.text.count(warning) == 1
 

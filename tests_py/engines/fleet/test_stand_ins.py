@@ -93,7 +93,7 @@ def test_locks_counters_and_strict_quorums_need_a_replica(fleet):
     assert [cache.get_or_compute("key", lambda run=run: run, ttl=60) for run in range(2)] == [0, 1]
 
 
-def test_delete_on_a_stand_in_allows_the_next_version(fleet):
+def test_put_with_the_next_timestamp_is_stored_after_a_delete_on_a_stand_in(fleet):
     proxies, open_cache = fleet(3, 1)
     cache = open_cache()
     proxies[cache.owners("key")[0]].cut()
@@ -120,7 +120,7 @@ def test_process_exits_without_an_error_while_a_stand_in_has_its_write(start_ser
     assert cache.get("key") == ("value", 1)
 
 
-def test_first_hint_is_dated_in_the_metadata_key(start_server, connect):
+def test_stand_in_stores_the_write_time_of_its_first_hint_in_the_metadata_key(start_server, connect):
     """The field is stored data, which later releases must read."""
     servers = in_node_order(start_server() for _ in range(2))
     cache = connect([server.url for server in servers], replicas=1, unsigned=True)

@@ -41,7 +41,7 @@ def test_database_of_the_last_url_keeps_two_caches_apart(fleet, connect):
     assert done.returncode == 0
 
 
-def test_databases_that_are_named_stay_as_they_are(fleet, connect):
+def test_database_of_the_last_url_is_not_applied_if_another_url_names_one_or_the_same_server(fleet, connect):
     first, second, third = fleet.plain_urls
     assert databases(connect([f"{first}?db=0", second, f"{third}?db=2"])) == ["", "", "2"]
     assert databases(connect([first, f"{first}?db=3"], prefix="one:")) == ["", "3"]
@@ -91,7 +91,9 @@ def test_backends_wait_in_a_stall_unless_the_url_has_a_timeout(location, waits):
 
 
 @pytest.mark.parametrize("value", ["5s", "500ms", "-1", "inf", "PT5S"])
-def test_timeout_of_another_client_is_ignored_with_a_warning(start_server, connect, caplog, value):
+def test_url_timeout_in_the_format_of_another_redis_client_is_ignored_with_a_warning(
+    start_server, connect, caplog, value
+):
     cache = connect(f"{start_server().url}?timeout={value}")
     assert cache.incr("visits") == 1
     wait_until(lambda: "timeout= in the URL is ignored" in caplog.text)
@@ -99,7 +101,7 @@ def test_timeout_of_another_client_is_ignored_with_a_warning(start_server, conne
 
 @pytest.mark.fault
 @pytest.mark.parametrize("query", ["&timeout=30", "&timeout=0.001&socket_timeout=30"])
-def test_timeout_in_the_url_outlasts_a_stall(fleet, query):
+def test_call_waits_through_a_stall_that_is_shorter_than_the_timeout_in_the_url(fleet, query):
     with Cache.from_url(url_of(fleet, query)) as cache:
         wait_until_live(cache)
         for server in fleet.servers:

@@ -36,7 +36,7 @@ def zones_of(cache):
 
 
 @pytest.mark.parametrize("url", ["memory://?zone=a", "local://shop?zone=a", "local://shop?nodes=3&ZONE=a"])
-def test_urls_of_one_host_refuse_a_zone(url):
+def test_memory_and_local_urls_refuse_a_zone(url):
     with pytest.raises(ValueError, match="have no zones"):
         Cache.from_url(url)
 
@@ -47,7 +47,7 @@ def test_a_sentinel_url_refuses_a_zone():
 
 
 @pytest.mark.parametrize("open_cache", [Cache, lambda: open_local("zones")], ids=["in-process", "local"])
-def test_caches_on_one_host_refuse_a_change(open_cache):
+def test_in_process_and_local_caches_refuse_a_change_of_zones(open_cache):
     with open_cache() as cache, pytest.raises(CacheError):
         cache.change_placement(zones={0: "a"})
 

@@ -6,7 +6,7 @@ import time
 from distributed_consistent_cache import AsyncCache
 
 
-def test_fill_begins_when_its_reply_arrives_in_the_same_turn_of_the_loop(site):
+def test_awaited_fill_does_not_hang_if_its_reply_arrives_in_the_same_turn_of_the_loop(site):
     async def main():
         cache = AsyncCache(site.connect())
         await cache.put("connected", 1)

@@ -15,7 +15,7 @@ def churn(cache, name, count):
     cache.put_many(((f"{name}:{number}", random.randbytes(8000)) for number in range(count)), ttl=3600)
 
 
-def test_failed_bulk_call_invalidates_what_it_did_not_reach_but_keeps_stored_values(site, style):
+def test_failed_bulk_call_invalidates_its_unsent_removes_and_results_but_keeps_stored_values(site, style):
     cache, reader = site.connect(), site.connect(near=None)
     removed, put = ([f"{name} {number}" for number in range(3000)] for name in ("removed", "put"))
     cache.put_many(dict.fromkeys(removed + put, "old"))

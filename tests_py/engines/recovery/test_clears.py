@@ -96,7 +96,7 @@ def test_retried_clear_spares_a_later_put_of_a_row_with_an_old_time(site, connec
 
 @pytest.mark.parametrize("first", [1, month_ago_us()], ids=["version", "time"])
 @pytest.mark.parametrize("is_one_client", [False, True])
-def test_replay_spares_lower_versions_that_were_loaded_after_a_clear(site, first, is_one_client):
+def test_replay_of_writes_from_before_a_clear_spares_later_values_with_lower_timestamps(site, first, is_one_client):
     worker = site.connect(near=None)
     operator = worker if is_one_client else site.connect(near=None)
     run_background_ticks(worker, 2)
@@ -115,7 +115,9 @@ def test_replay_spares_lower_versions_that_were_loaded_after_a_clear(site, first
 
 @pytest.mark.parametrize("call", ["put", "remove"])
 @pytest.mark.parametrize("is_before_clear", [False, True])
-def test_failed_write_of_a_row_is_retried_only_if_it_followed_the_clear(site, connect, call, is_before_clear):
+def test_failed_write_with_an_explicit_timestamp_is_retried_only_if_it_came_after_the_last_clear(
+    site, connect, call, is_before_clear
+):
     site.ask("ACL", "SETUSER", "worker", "on", ">secret", "~*", "+@all")
     worker = connect([f"unix://worker:secret@{server.socket}" for server in site.servers], replicas=len(site.servers))
     operator = site.connect(near=None)

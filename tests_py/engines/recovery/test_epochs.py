@@ -39,7 +39,7 @@ def check_recovery(reader):
     wait_until(lambda: reader.get_or_compute("price", lambda: "new", ttl=600) == "new" == reader.get_value("price"))
 
 
-def test_new_client_notices_a_snapshot_on_a_server_without_a_run_id(start, socket_folder, connect):
+def test_new_client_notices_a_restart_from_a_snapshot_on_a_server_without_a_run_id(start, socket_folder, connect):
     site, path = start(1), str(socket_folder / "s")
     with WithoutRunId(site.servers[0].socket, path):
         lose_a_remove(site, lambda: connect(f"unix://{path}"))
@@ -48,7 +48,7 @@ def test_new_client_notices_a_snapshot_on_a_server_without_a_run_id(start, socke
             check_recovery(reader)
 
 
-def test_running_client_notices_a_snapshot_on_a_server_that_refuses_info(start):
+def test_running_client_notices_a_restart_from_a_snapshot_on_a_server_that_refuses_info(start):
     site = start(1, *WITHOUT_INFO)
     # A server that has run for a while gives out high connection ids.
     for _ in range(500):

@@ -9,7 +9,7 @@ from distributed_consistent_cache import Cache
 from support.helpers import wait_until
 
 
-def test_late_result_loses_when_a_server_has_evicted_the_tombstone(site, style):
+def test_result_is_not_stored_after_a_concurrent_remove_whose_tombstone_a_server_has_evicted(site, style):
     cache, writer = site.connect(), site.connect()
 
     def load():
@@ -21,7 +21,7 @@ def test_late_result_loses_when_a_server_has_evicted_the_tombstone(site, style):
     assert (cache.get("row"), writer.get("row"), cache.stats().fills_lost) == ((None, -1), (None, -1), 1)
 
 
-def test_late_result_loses_when_a_node_has_dropped_the_tombstone(style):
+def test_result_is_not_stored_after_a_concurrent_remove_whose_tombstone_a_node_has_dropped(style):
     with Cache(nodes=1, node_capacity="64KiB") as cache:
 
         def load():
@@ -33,7 +33,7 @@ def test_late_result_loses_when_a_node_has_dropped_the_tombstone(style):
         assert cache.get("row") == (None, -1)
 
 
-def test_late_result_loses_to_a_writer_whose_clock_is_behind(site, style):
+def test_result_is_not_stored_after_a_concurrent_remove_by_a_client_whose_clock_is_behind(site, style):
     cache, writer = site.connect(), site.connect()
 
     def load():

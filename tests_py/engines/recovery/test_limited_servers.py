@@ -65,7 +65,7 @@ def test_acl_rule_from_the_error_message_allows_the_wait_command(start, connect)
 
 
 @pytest.mark.timing
-def test_removed_values_stay_away_when_the_user_is_created_late_after_a_restart(start, connect):
+def test_removed_values_do_not_return_if_the_acl_user_is_recreated_seconds_after_a_restart(start, connect):
     site = start(1)
     (server,) = site.servers
     server.ask(*USER, "+@all")

@@ -25,7 +25,7 @@ class LosingReplies(Proxy):
         return piece
 
 
-def test_delete_whose_reply_is_lost_spares_the_next_holder(site):
+def test_lock_release_whose_reply_is_lost_does_not_delete_the_next_holders_lock(site):
     other = site.connect(near=None)
     with contextlib.ExitStack() as stack:
         proxies = [

@@ -123,7 +123,7 @@ def test_restored_append_only_file_begins_an_epoch(start, tmp_path, caplog, has_
 
 @pytest.mark.parametrize("options", [(), APPEND_ONLY], ids=["no file", "lost file"])
 @pytest.mark.parametrize("deletes", [100, pytest.param(200_000, marks=pytest.mark.timing)])
-def test_deletes_are_not_written_to_an_empty_server(start, size, options, deletes):
+def test_deletes_are_not_replayed_on_a_server_that_comes_back_empty(start, size, options, deletes):
     site = start(size, *options)
     cache = site.connect(near=None)
     wait_until(lambda: all(site.ask("HGET", METADATA_KEY, "epoch")))

@@ -84,7 +84,7 @@ def test_remove_works_on_a_full_server_and_adds_no_key(site, style):
     assert (cache.get_many(rows(0, 100)), keys_of(site)) == ({}, before)
 
 
-def test_late_result_loses_to_a_remove_on_a_full_server(site):
+def test_result_is_not_stored_after_a_concurrent_remove_on_a_full_server(site):
     cache, writer = site.connect(), site.connect()
     writer.remove("row")
 

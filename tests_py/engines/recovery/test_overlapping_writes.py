@@ -125,7 +125,7 @@ def test_set_overwrites_a_value_from_a_faster_clock_even_if_the_coordinator_evic
 
 
 @pytest.mark.fault
-def test_slow_delete_returns_true_for_its_clients_value_even_if_the_coordinator_evicted_it(fleet):
+def test_slow_delete_returns_true_even_if_the_coordinator_has_evicted_the_value(fleet):
     fleet.coordinator.server.ask("DEL", f"dcc:{fleet.key}")
     with fleet.follower.delaying(fleet.cache.delete, fleet.key) as is_deleted:
         # Over twice the time for which a put may be in flight.

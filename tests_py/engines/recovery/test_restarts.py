@@ -92,7 +92,9 @@ def test_result_is_a_miss_when_the_journal_has_dropped_what_a_restart_lost(site)
 
 
 @pytest.mark.parametrize("reader_saw_restart", [True, False])
-def test_result_is_a_miss_after_a_snapshot_when_its_invalidator_has_ended(site, style, reader_saw_restart):
+def test_removed_result_is_a_miss_after_a_restart_from_a_snapshot_although_its_remover_has_closed(
+    site, style, reader_saw_restart
+):
     with site.connect() as writer:
         writer.put("session", "kept")
         writer.get_or_compute("price", lambda: "old", ttl=600)

@@ -74,7 +74,7 @@ def test_every_kind_of_failed_invalidation_is_retried(site, style):
     assert reader.put("versioned", "next", 8)
 
 
-def test_retried_invalidation_reaches_the_closure_of_another_worker(site):
+def test_retried_invalidate_of_a_memoized_closure_removes_the_result_of_another_worker(site):
     def load_with(client, source):
         return client.memoize(ttl=600)(lambda: source["row"])
 

@@ -156,7 +156,7 @@ def test_members_of_a_nested_group_are_counted_once_each(canvas):
     assert (len(canvas.callbacks()), canvas.errors) == (1, [])
 
 
-def test_redelivery_makes_up_for_a_worker_that_died_before_counting(canvas, monkeypatch):
+def test_chord_finishes_on_redelivery_if_a_worker_died_before_counting_its_member(canvas, monkeypatch):
     first, last = canvas.start(2)
     with monkeypatch.context() as patch:
         patch.setattr(Chord, "count", die)
@@ -166,7 +166,7 @@ def test_redelivery_makes_up_for_a_worker_that_died_before_counting(canvas, monk
     assert (canvas.callbacks(), canvas.errors) == ([[0, 1]], [])
 
 
-def test_redelivery_takes_over_from_a_worker_that_died_with_the_claim(canvas, monkeypatch):
+def test_chord_finishes_on_redelivery_if_a_worker_died_just_before_sending_the_callback(canvas, monkeypatch):
     first, last = canvas.start(2)
     canvas.succeed(first)
     claim = Chord.claim
@@ -223,7 +223,7 @@ def test_lost_counter_fails_the_callback_once(canvas):
     assert [str(error) for error in canvas.errors] == ["the cache has lost the chord's count of finished tasks"]
 
 
-def test_lost_result_fails_the_callback_despite_repeats(canvas):
+def test_lost_result_fails_the_callback_even_if_its_member_was_delivered_twice(canvas):
     first, last = canvas.start(2)
     canvas.succeed(first, first)
     canvas.app.backend.forget(first.id)

@@ -56,7 +56,7 @@ def results_of(messages):
 
 
 @pytest.mark.parametrize("is_group", [False, True])
-def test_pauses_are_a_tenth_of_the_wait_up_to_the_interval(app, worker, is_group):
+def test_pause_between_polls_is_at_most_a_tenth_of_the_time_waited_and_at_most_the_interval(app, worker, is_group):
     result = app.ResultSet([new_result(app)]) if is_group else new_result(app)
     intervals = []
 
@@ -171,7 +171,7 @@ def test_task_that_another_process_forgot_reports_only_its_next_run(app, worker,
     assert follow() == [*second_run, "done"] * 2
 
 
-def test_states_from_a_worker_without_a_log_are_reported_when_they_change(app, worker):
+def test_state_changes_are_reported_even_if_the_worker_stores_only_its_latest_state(app, worker):
     result = new_result(app)
     messages = []
 

@@ -67,7 +67,7 @@ def test_track_transactions_covers_the_other_alias(two_aliases):
     assert type(second.cache) is not untracked_class
 
 
-def test_miss_guards_a_set_through_the_other_alias(two_aliases):
+def test_set_loses_to_a_delete_since_a_miss_on_another_alias(two_aliases):
     first, second = two_aliases
     assert first.get("price") is None
 
@@ -169,7 +169,7 @@ WAITING_WRITES = {
 
 @pytest.mark.fault
 @pytest.mark.parametrize("write", WAITING_WRITES.values(), ids=WAITING_WRITES)
-def test_alias_waits_in_a_stall_on_a_cache_that_an_ignoring_alias_has_opened(start_server, write):
+def test_write_waits_in_a_stall_even_if_an_alias_with_ignore_exceptions_opened_the_cache(start_server, write):
     server = start_server()
     asyncio.run(alias(server, IGNORE_EXCEPTIONS=True).aset("count", 7))
     waiting = alias(server)

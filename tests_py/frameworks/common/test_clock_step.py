@@ -117,7 +117,7 @@ def test_set_after_a_miss_is_stored_despite_a_delete_or_clear_before_the_clock_s
         assert (backend.get(key), backend.set(key, "new", TTL), backend.get(key)) == (None, True, "new")
 
 
-def test_counter_counts_and_can_be_touched_and_reset(site):
+def test_incr_touch_and_set_work_on_a_counter_after_the_clock_stepped_back(site):
     site.django.set("visits", 5, TTL)
     site.cache.delete("deleted")
     site.step_back()
@@ -164,7 +164,7 @@ def test_compare_and_put_fails_if_the_key_was_set_after_the_clock_stepped_back(s
 
 
 @pytest.mark.parametrize("worker", ["before its heartbeat", "after its heartbeat"])
-def test_clear_covers_the_values_from_before_the_step(site):
+def test_clear_removes_values_from_before_the_clock_stepped_back(site):
     site.django.set("key", "old", TTL)
     site.step_back()
 
@@ -175,7 +175,7 @@ def test_clear_covers_the_values_from_before_the_step(site):
 
 @pytest.mark.parametrize("worker", ["new"])
 @pytest.mark.parametrize("site", [3600], indirect=True)
-def test_sweep_of_a_new_worker_deletes_the_values_from_before_the_step(site):
+def test_clear_by_a_new_worker_eventually_deletes_values_from_before_the_clock_stepped_back(site):
     """The sweep recognizes only a step of over 5 s. `src/limits.md` states that."""
     site.django.set("key", "old", TTL)
     site.step_back()
@@ -187,7 +187,7 @@ def test_sweep_of_a_new_worker_deletes_the_values_from_before_the_step(site):
 
 
 @pytest.mark.parametrize("worker", ["new"])
-def test_users_timestamp_does_not_replace_a_higher_one(site):
+def test_put_with_a_lower_explicit_timestamp_is_still_rejected_after_the_clock_stepped_back(site):
     site.cache.set("key", "old")
     real_time_us = time.time_ns() // 1000
     site.step_back()

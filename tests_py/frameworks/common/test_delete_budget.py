@@ -130,7 +130,7 @@ class Interrupting(Proxy):
 
 
 @pytest.mark.parametrize("follows_miss", [False, True])
-def test_commit_spares_a_lock_whose_next_holder_is_still_in_its_add(start, follows_miss):
+def test_delete_repeated_at_commit_spares_a_lock_that_another_client_is_still_acquiring(start, follows_miss):
     server = start()
     with (
         Interrupting(server, b"dcc:added:", b"dcc:gone:o") as proxy,
@@ -151,7 +151,7 @@ def test_commit_spares_a_lock_whose_next_holder_is_still_in_its_add(start, follo
 
 @pytest.mark.parametrize("is_extended", [False, True])
 @pytest.mark.parametrize(("refill", "expected"), [("add", "next"), ("put", None)])
-def test_commit_spares_a_lock_but_no_other_value_stored_just_before_it_repeats_a_delete(
+def test_delete_repeated_at_commit_spares_a_concurrent_add_but_removes_a_concurrent_put(
     start, is_extended, refill, expected
 ):
     server = start()
@@ -167,7 +167,7 @@ def test_commit_spares_a_lock_but_no_other_value_stored_just_before_it_repeats_a
         assert other.get_value("lock") == expected
 
 
-def test_commit_deletes_a_row_that_was_added_after_a_miss_beyond_the_budget(start):
+def test_over_budget_delete_repeated_at_commit_removes_a_row_that_was_added_after_a_miss(start):
     server = start()
     with open_cache(server.url) as own, open_cache(server.url, near=None, guard_sets=True) as other:
         # The deleted value comes from a set.
@@ -179,7 +179,7 @@ def test_commit_deletes_a_row_that_was_added_after_a_miss_beyond_the_budget(star
         assert other.get_value("lock") is None
 
 
-def test_result_from_a_snapshot_loses_to_a_fleets_delete_beyond_the_budget(start):
+def test_result_is_not_stored_on_a_fleet_after_an_over_budget_delete_within_the_database_lag(start):
     members = [start(), start()]
     engine = sqlalchemy.create_engine("sqlite://")
 
@@ -394,7 +394,7 @@ def test_delete_of_an_absent_key_beyond_the_budget_leaves_only_a_hint(start, rep
     assert not live.ask("EXISTS", "dcc:absent")
 
 
-def test_delete_beyond_the_budget_leaves_a_tombstone_where_a_copy_may_still_arrive(start):
+def test_over_budget_delete_leaves_lasting_tombstones_if_one_replica_lacked_the_value(start):
     members = [start(), start()]
     with open_cache([member.url for member in members]) as cache:
         wait_until_live(cache)
@@ -413,7 +413,7 @@ def test_delete_beyond_the_budget_leaves_a_tombstone_where_a_copy_may_still_arri
 @pytest.mark.fault
 @pytest.mark.parametrize("loses_hints", [False, True], ids=["hints", "lost hints"])
 @pytest.mark.parametrize("event", ["restart", "stall", "resize"])
-def test_replica_that_has_missed_deletes_beyond_the_budget_undoes_none(start, event, loses_hints):
+def test_deleted_values_do_not_return_from_a_replica_that_missed_over_budget_deletes(start, event, loses_hints):
     live = start()
     away = start()
     urls = [live.url, away.url]

@@ -128,7 +128,7 @@ def test_deletes_of_missing_keys_evict_nothing(server, backend, policy):
 
 
 @pytest.mark.parametrize("way", ["many clients", "tracked", "fleet", "Cache"])
-def test_budget_of_deletes_holds_for_every_kind_of_client(server, engine, way):
+def test_deletes_stay_within_the_memory_budget_for_every_kind_of_client(server, engine, way):
     with contextlib.ExitStack() as stack:
         members = [server]
         if way == "fleet":
@@ -189,14 +189,16 @@ def test_add_after_a_miss_takes_a_lock_that_was_released_beyond_the_budget(backe
     assert backend.add("lock", "second", 600)
 
 
-def test_tracked_cache_keeps_its_tombstones_for_the_lag(server, backend, engine):
+def test_track_transactions_extends_the_ttl_of_tombstones_by_the_database_lag(server, backend, engine):
     track_transactions(backend.cache, engine, lag=100)
     backend.delete("key")
     assert ttls(server) == [70, 170, 170]
 
 
 @pytest.mark.parametrize("deleter", ["tracked", "untracked", "single delete", "Cache"])
-def test_result_from_a_snapshot_loses_to_a_delete_beyond_the_budget(server, backend, cache, engine, deleter):
+def test_result_is_not_stored_after_an_over_budget_delete_within_the_database_lag(
+    server, backend, cache, engine, deleter
+):
     track_transactions(cache, engine, lag=30)
     if deleter == "tracked":
         track_transactions(backend.cache, engine, lag=30)
@@ -225,7 +227,9 @@ def delete_beyond_the_budget(server, backend):
     return not server.ask("EXISTS", "dcc::1:deleted")
 
 
-def test_result_from_a_snapshot_loses_to_a_delete_whose_tombstone_has_expired(server, backend, cache, engine):
+def test_result_is_not_stored_after_a_delete_within_the_database_lag_whose_tombstone_has_expired(
+    server, backend, cache, engine
+):
     track_transactions(cache, engine, lag=30)
     backend.delete("deleted")
     assert server.ask("DEL", "dcc::1:deleted")

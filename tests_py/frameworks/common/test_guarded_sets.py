@@ -295,7 +295,7 @@ def test_float_counter_begins_at_zero_after_a_reset(site):
 
 
 @on_one_server("Cache")
-def test_rejected_counter_does_not_outlive_its_ttl(site):
+def test_incr_after_a_rejected_set_starts_from_zero_once_the_ttl_of_that_set_has_passed(site):
     request = request_after_reset(site, "attempts")
     assert not request.set("attempts", 100, 0.01)
     time.sleep(0.05)
@@ -321,14 +321,14 @@ def test_rate_limiter_counts_an_attempt_once_if_its_key_was_deleted_since_its_mi
 
 
 @on_one_server("django", "cachelib")
-def test_counter_of_a_rejected_bulk_set_still_counts(site):
+def test_incr_after_a_rejected_set_many_starts_from_the_rejected_value(site):
     request = request_after_reset(site, "quota")
     request.set_many({"quota": 10})
     assert count(site, request, "quota", -1) == 9
 
 
 @on_one_server("django", "cachelib")
-def test_rejected_counter_does_not_survive_a_later_reset(site):
+def test_incr_after_a_rejected_set_finds_no_counter_if_another_request_has_deleted_the_key_again(site):
     request = request_after_reset(site, "attempts")
     assert not request.set("attempts", 5)
     site.request().delete("attempts")
@@ -354,14 +354,14 @@ def test_incr_after_a_rejected_set_raises_if_the_same_request_has_since_deleted_
 
 
 @on_one_server()
-def test_option_turns_the_guard_off(api, url):
+def test_set_after_a_miss_is_stored_despite_a_delete_if_guard_sets_is_false(api, url):
     with contextlib.closing(Site(api, url, guard_sets=False)) as site:
         slow = site.request()
         assert (slow.get("key"), site.request().delete("key")) == (None, False)
         assert (slow.set("key", "old"), slow.get("key")) == (True, "old")
 
 
-def test_option_must_be_a_bool():
+def test_guard_sets_must_be_a_bool():
     with pytest.raises(ImproperlyConfigured, match="guard_sets must be True or False"):
         Backend("", {"OPTIONS": {"GUARD_SETS": "maybe"}})
     for make in (cachelib.Cache, Cache):
@@ -501,7 +501,7 @@ def test_flask_view_is_guarded_and_its_misses_end_with_the_request():
 
 
 @on_one_server("django")
-def test_session_is_created_saved_and_replaced_as_always(site):
+def test_saving_a_session_and_cycling_its_key_loses_no_set(site):
     def store(key=None):
         session = SessionStore(key)
         session._cache = site.target

@@ -96,7 +96,7 @@ class WithoutGetOption(RewritingProxy):
         return data.replace(b"GET\r\n$2\r\nPX", b"GOT\r\n$2\r\nPX")
 
 
-def test_delete_works_on_a_server_without_the_option_get(server):
+def test_delete_works_on_a_server_whose_set_command_lacks_the_get_option(server):
     with WithoutGetOption(server) as proxy:
         backend = Backend(proxy.url, {"OPTIONS": OPTIONS})
         with backend.cache:

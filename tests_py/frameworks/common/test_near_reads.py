@@ -75,7 +75,7 @@ def test_get_many_keeps_the_order_of_its_keys_and_omits_absent_and_unreadable_va
 
 
 @pytest.mark.parametrize("framework", ["django", "cachelib", "cachelib with a key prefix"])
-def test_hot_batch_runs_no_coroutine(backend, get_many):
+def test_get_many_of_near_cache_hits_skips_the_general_path(backend, get_many):
     backend.set_many({"a": 1, "b": 2})
     general = {"run_sync", "find_path", "_NamespaceBase.__init__"}
     wait_until(lambda: general.isdisjoint(functions_called(lambda: get_many(["a", "b"]))))

@@ -73,7 +73,9 @@ def test_set_after_a_failed_read_raises_in_a_request_that_changes_data(start_ser
 
 @each_framework
 @pytest.mark.parametrize(("method", "options"), [("GET", {}), ("POST", {"ignore_exceptions": True})])
-def test_write_falls_back_in_a_get_or_if_exceptions_are_ignored(start_server, backend, in_request, method, options):
+def test_write_in_an_outage_returns_false_in_a_get_request_or_with_ignore_exceptions(
+    start_server, backend, in_request, method, options
+):
     cache = backend(start_server().url, **options)
     with failing(cache.cache), in_request(method):
         assert (cache.get("key"), cache.set("key", 1), cache.add("new", 1)) == (None, False, False)

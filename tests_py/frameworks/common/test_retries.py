@@ -120,7 +120,7 @@ def test_failed_delete_spares_the_next_holders_lock(workers, backend, delete, re
     assert (found, second.get("key")) == (result, "second")
 
 
-def test_failed_delete_of_an_absent_key_reports_no_earlier_value(workers):
+def test_retried_delete_returns_false_if_an_earlier_retried_delete_has_removed_the_value(workers):
     first, _ = workers(django_backend)
     first.set("key", 1)
     with failing(first.cache):
@@ -257,7 +257,7 @@ def test_unanswered_set_fails_if_another_worker_has_created_its_key(start_server
 
 
 @pytest.mark.fault
-def test_large_value_is_sent_again_after_the_tombstone_of_its_retry_was_replayed(start_server):
+def test_failed_set_of_a_large_value_is_stored_although_the_server_restarts_during_its_retry(start_server):
     server = start_server()
     cache = django_backend(server.url, timeout=TIMEOUT_SECONDS, unsigned=True, near=None)
 
@@ -276,7 +276,7 @@ def test_large_value_is_sent_again_after_the_tombstone_of_its_retry_was_replayed
         assert cache.get("job") == LARGE
 
 
-def test_large_value_is_sent_again_after_its_retry_has_removed_an_overlapping_set(workers, monkeypatch):
+def test_failed_set_of_a_large_value_is_stored_although_its_retry_deleted_a_concurrent_set(workers, monkeypatch):
     first, second = workers(django_backend)
     began_us = _StallOps.now_us(first.cache)
     # As if another thread had made this set after the next one began.

@@ -204,7 +204,7 @@ def test_increment_counts_once_if_the_whole_fleet_stalls(topology, fault, replic
 
 
 @pytest.mark.parametrize("topology", ["fleet"], indirect=True)
-def test_only_replica_of_a_counter_survives_a_new_connection(topology):
+def test_counter_with_one_replica_keeps_counting_after_its_connections_are_killed(topology):
     url, servers = topology
     cache = django_backend(url, near=None, replicas=1, timeout=10)
     assert cache.add("key", 7)
@@ -343,7 +343,7 @@ def test_set_after_a_failed_read_is_not_retried_but_any_other_is(start_server, b
 
 @each_backend
 @pytest.mark.parametrize("topology", ["single", "fleet"], indirect=True)
-def test_delete_finds_no_value_after_the_retry_of_an_earlier_one(topology, backend):
+def test_delete_returns_false_once_an_earlier_failed_delete_of_the_key_has_been_retried(topology, backend):
     url, _ = topology
     cache = backend(url, timeout=TIMEOUT_SECONDS)
     assert cache.set("token", 7)
@@ -369,7 +369,9 @@ def test_set_after_a_failed_incr_is_not_retried(start_server):
 
 
 @each_backend
-def test_outage_that_ends_between_a_read_and_its_set_resets_nothing(start_server, backend, monkeypatch):
+def test_set_after_a_read_that_failed_in_an_outage_does_not_overwrite_an_existing_value(
+    start_server, backend, monkeypatch
+):
     monkeypatch.setattr(_stalls, "_REACTION_US", 60_000_000)
     cache = backend(start_server().url)
     cache.set("version", 7)

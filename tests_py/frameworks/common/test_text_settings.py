@@ -52,7 +52,7 @@ def test_django_warns_once_of_a_timeout_that_it_replaces_with_its_default(caplog
     assert caplog.text.count("TIMEOUT='1h' in CACHES is not a number") == 1
 
 
-def test_django_refuses_text_without_a_meaning():
+def test_django_refuses_a_boolean_option_whose_text_is_neither_true_nor_false():
     with pytest.raises(ImproperlyConfigured, match="'1h'"):
         DjangoBackend("", {"OPTIONS": {"IGNORE_EXCEPTIONS": "1h"}})
 
@@ -111,7 +111,7 @@ def test_dogpile_takes_text(start_server):
         assert not backend.get_mutex("key").acquire(wait=False)
 
 
-def test_a_blank_decode_does_not_make_requests_cache_unpickle():
+def test_requests_cache_does_not_unpickle_if_decode_is_an_empty_string():
     cache = requests_cache.Cache("blank-decode", decode="").cache
     cache.set("key", ValueError())
 

@@ -150,7 +150,9 @@ def test_example_workers_share_computed_values(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("was_cached", [False, True])
-def test_get_or_set_depends_on_a_nested_one(cache: Cache, was_cached: bool) -> None:
+def test_get_or_set_result_is_invalidated_when_the_key_of_a_nested_get_or_set_is_deleted(
+    cache: Cache, was_cached: bool
+) -> None:
     async def price() -> Any:
         return await cache.aget_or_set("price", lambda: 3)
 

@@ -90,7 +90,7 @@ def test_add_after_a_miss_runs_at_most_ten_python_files(backend, value):
 
 
 @pytest.mark.parametrize("follows_miss", [False, True])
-def test_add_over_an_unreadable_value_stores_its_own(backend, follows_miss):
+def test_add_replaces_an_unreadable_value(backend, follows_miss):
     backend.set("key", Unreadable())
     if follows_miss:
         assert backend.get("key") is None

@@ -128,7 +128,7 @@ def test_calls_of_a_strict_alias_raise_if_the_server_stays_down(server, style, w
 
 
 @pytest.mark.parametrize("alias", ["default", "ignoring"])
-def test_other_aliases_raise_in_an_outage_only_for_calls_of_the_session_engine(server, style, wait, alias):
+def test_non_strict_alias_raises_in_an_outage_only_for_calls_of_the_session_engine(server, style, wait, alias):
     wait(0.1)
     cache = caches[alias]
     server.kill()

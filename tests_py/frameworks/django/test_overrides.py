@@ -279,7 +279,9 @@ def test_get_or_set_keeps_its_stampede_protection_when_instrumented(entry, more)
 
 @pytest.mark.parametrize("was_cached", [False, True])
 @pytest.mark.parametrize("patched", ["get", "add", "get_or_set"])
-def test_result_depends_on_a_patched_get_or_set(entry, style, patched, was_cached):
+def test_result_is_invalidated_with_a_nested_get_or_set_even_if_backend_methods_are_patched(
+    entry, style, patched, was_cached
+):
     cache = watched(backend(**entry), patched)
     if was_cached:
         cache.set("price", 3)
@@ -321,7 +323,7 @@ def test_result_of_get_or_set_is_invalidated_with_one_that_it_used(entry, style,
 
 
 @pytest.mark.parametrize("make", WITH_OWN_CODE.values(), ids=WITH_OWN_CODE)
-def test_computed_count_loses_to_a_delete_during_its_computation(entry, style, make):
+def test_overridden_backend_stores_no_get_or_set_result_whose_key_was_deleted_meanwhile(entry, style, make):
     cache = make(entry)
 
     def count():
@@ -367,7 +369,7 @@ def test_set_in_a_thread_still_loses_to_a_delete_since_its_miss(entry):
 
 
 @pytest.mark.parametrize("cls", [Cache, type("Empty", (Cache,), {})])
-def test_backend_without_code_of_the_site_uses_no_thread(cls):
+def test_async_calls_use_no_thread_if_the_site_overrides_nothing(cls):
     cache = backend(cls, KEY_PREFIX="shop", VERSION=3)
 
     async def view():

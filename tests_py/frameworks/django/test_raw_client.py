@@ -181,7 +181,9 @@ def test_next_read_sees_a_flush_in_each_topology(backend, topology):
             assert get_redis_connection("raw").flushall()
 
 
-def test_tls_client_is_refused_if_redis_py_has_no_hook_for_the_checks(backend, start_server, pem, monkeypatch):
+def test_tls_client_is_refused_if_redis_py_has_no_hook_for_checking_certificates(
+    backend, start_server, pem, monkeypatch
+):
     _, port = start_tls(start_server, pem)
     backend(f"rediss://localhost:{port}?{tls_query(pem)}")
     for cls in redis.SSLConnection.__mro__:
@@ -203,7 +205,9 @@ def test_client_refuses_a_certificate_that_the_cache_refuses(backend, start_serv
         get_redis_connection("raw").ping()
 
 
-def test_primary_that_a_sentinel_names_by_ip_may_have_the_host_name_of_the_url(backend, start_server, pem):
+def test_client_accepts_a_certificate_for_the_urls_host_if_a_sentinel_names_the_primary_by_ip(
+    backend, start_server, pem
+):
     server, port = start_tls(start_server, pem)
     sentinel_port = servers.free_port()
     lines = [f"{name} {value}" for name, value in tls_options(pem, sentinel_port).items()]
@@ -228,7 +232,9 @@ def test_cluster_client_uses_tls(backend, start_server, pem):
 
 
 @pytest.mark.parametrize(("kind", "reason"), [("fleet", "fleet"), ("process", "no server"), ("single", "pip install")])
-def test_missing_client_raises_and_is_logged_once(backend, caplog, monkeypatch, kind, reason):
+def test_get_redis_connection_raises_and_logs_once_without_redis_py_or_a_suitable_server(
+    backend, caplog, monkeypatch, kind, reason
+):
     backend(LOCATIONS[kind]())
     monkeypatch.setitem(sys.modules, "redis", None)
 

@@ -61,7 +61,7 @@ def test_flask_cachings_own_tests_pass(place: str, stub: Path) -> None:
     assert left_out == 4
 
 
-def test_a_prefix_is_cleared_alone() -> None:
+def test_clear_removes_only_the_keys_with_its_own_key_prefix() -> None:
     pages, sessions = Cache("site", key_prefix="pages"), Cache("site")
     pages.set("key", 1)
     sessions.set("key", 2)
@@ -185,7 +185,7 @@ def test_prefix_that_changes_keeps_tenants_apart(is_function: bool) -> None:
     assert cache.get("orders") == 1
 
 
-def test_batches_in_the_process_use_overrides_as_on_simple_cache() -> None:
+def test_in_process_batches_call_overridden_single_key_methods_as_simple_cache_does() -> None:
     class Renaming(Cache):
         def get(self, key: str) -> Any:
             return super().get(f"own:{key}")

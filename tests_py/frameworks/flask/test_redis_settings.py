@@ -40,7 +40,7 @@ def stored_key(backend):
 
 
 @pytest.mark.parametrize("kind", ["url", "url and db", "host"])
-def test_server_database_and_password_are_read(stored_key, caplog, kind):
+def test_server_database_and_password_are_taken_from_the_cache_redis_settings(stored_key, caplog, kind):
     with contextlib.closing(topologies.Node(password=PASSWORD)) as node:
         url = f"redis://:{quote(PASSWORD, safe='')}@{node.address}"
         settings = {
@@ -61,14 +61,14 @@ def test_server_database_and_password_are_read(stored_key, caplog, kind):
     assert "CACHE_" not in caplog.text
 
 
-def test_cluster_is_read(stored_key):
+def test_values_go_to_the_cluster_in_cache_redis_cluster(stored_key):
     nodes = topologies.shared_cluster().primaries
     pattern = stored_key(CACHE_REDIS_CLUSTER=", ".join(f"127.0.0.1:{node.port}" for node in nodes))
 
     assert sum(len(node.ask("KEYS", pattern)) for node in nodes) == 1
 
 
-def test_sentinels_are_read(stored_key):
+def test_values_go_to_the_primary_found_through_cache_redis_sentinels(stored_key):
     service = topologies.shared_sentinels()
     pattern = stored_key(
         CACHE_REDIS_SENTINELS=[("127.0.0.1", node.port) for node in service.sentinels],

@@ -102,7 +102,7 @@ def test_client_with_credentials_does_not_end_stampede_protection_for_visitors()
     assert site.get_concurrently({"first": {}, "second": {}}) == ["first", "first"]
 
 
-def test_page_that_varies_by_all_credentials_is_stored_for_the_same_values():
+def test_page_is_reused_for_equal_credentials_only_if_vary_names_them_all():
     site = Site(vary="Cookie")
     for name, headers in clients_with("Cookie").items():
         assert site.get(name, headers) == name
@@ -121,7 +121,7 @@ def test_certificate_from_the_asgi_server_is_a_credential():
 
 @pytest.mark.parametrize("given", [["X-Shop"], "x_shop", "HTTP_X_SHOP"])
 @pytest.mark.parametrize("header", ["X-Shop", "X-API-Key"])
-def test_added_header_counts_even_if_pages_were_stored_without_it(given, header):
+def test_new_credential_header_keeps_clients_apart_even_if_pages_were_stored_before_it_was_added(given, header):
     before = Site()
     before.get("earlier client", {"X-Shop": "0"})
     site = Site(cache=before.cache, credential_headers=given)

@@ -184,7 +184,7 @@ def test_hit_keeps_the_date_of_the_app(site):
     assert site.get().headers["date"] == date(-3)
 
 
-def test_missing_date_is_left_to_the_server(site):
+def test_hit_has_no_date_header_if_the_app_sent_none(site):
     assert "date" not in site.hit().headers
 
 
@@ -407,7 +407,7 @@ def test_page_in_the_previous_format_is_a_miss_and_stays_readable_for_older_work
         (503, {"etag": '"2"'}, True),
     ],
 )
-def test_head_with_another_validator_ends_the_stored_page(site, status, changed, is_kept):
+def test_head_response_with_another_validator_invalidates_the_stored_page(site, status, changed, is_kept):
     site.headers = MINUTE | {"etag": '"1"', "last-modified": date(-20)}
     site.get()
 

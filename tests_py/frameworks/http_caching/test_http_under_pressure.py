@@ -51,7 +51,7 @@ def site(request, monkeypatch, connect, start_server):
 
 
 @pytest.mark.parametrize("status", [503, None])
-def test_stale_page_replaces_errors_for_its_period(site, status):
+def test_stale_page_is_served_on_an_error_only_within_stale_if_error(site, status):
     site.get("/")
     site.age = 100
     site.status = status
@@ -62,7 +62,7 @@ def test_stale_page_replaces_errors_for_its_period(site, status):
     assert site.get("/") == [status or 500]
 
 
-def test_stale_page_of_a_healthy_app_is_made_again_once(site):
+def test_concurrent_requests_for_a_stale_page_call_a_healthy_app_once(site):
     site.get("/")
     site.age = 100
     assert site.get(*["/"] * 10) + site.get("/") == ["2"] * 11
@@ -85,7 +85,7 @@ def test_stale_page_is_not_served_on_an_error_after_an_invalidation_a_404_or_mus
 
 @pytest.mark.parametrize("headers", [{}, {"Cookie": "_ga=1"}, {"Range": "bytes=0-"}])
 @pytest.mark.parametrize("status", [302, 403, 410, 451])
-def test_refusal_withdraws_a_public_page_also_after_an_error(site, status, headers):
+def test_stale_public_page_is_no_longer_served_on_errors_after_a_redirect_or_a_4xx(site, status, headers):
     site.cache_control += ", public"
     site.get("/")
     site.age = 100
@@ -98,7 +98,7 @@ def test_refusal_withdraws_a_public_page_also_after_an_error(site, status, heade
     assert site.get("/") == [503]
 
 
-def test_page_that_became_private_replaces_no_error(site):
+def test_stale_page_is_not_served_on_an_error_once_the_page_has_become_private(site):
     site.get("/")
     site.age = 100
     site.cache_control = "private"
@@ -119,7 +119,7 @@ def test_response_to_a_logged_in_user_deletes_the_anonymous_page_only_if_the_url
     assert site.get("/") == [after_error]
 
 
-def test_page_that_is_stale_at_once_is_stored_only_for_errors(site):
+def test_page_with_max_age_0_and_stale_if_error_is_served_only_on_errors(site):
     site.cache_control = "max-age=0, stale-if-error=600"
     assert site.get("/") + site.get("/") + site.get("/") == ["1", "2", "3"]
 

@@ -224,7 +224,9 @@ def test_transaction_in_raw_sql_is_followed(db, cache, ending, expected):
 @pytest.mark.skipif(not PORT, reason="needs PostgreSQL")
 @pytest.mark.parametrize("is_debug", [False, True])
 @pytest.mark.parametrize("how", ["select", "callproc", "copy"])
-def test_write_without_a_write_statement_is_noticed(db, cache, how, is_debug, monkeypatch):
+def test_write_through_a_sql_function_or_copy_keeps_uncommitted_results_out_of_the_cache(
+    db, cache, how, is_debug, monkeypatch
+):
     db.track(cache)
     db.run(f"CREATE OR REPLACE FUNCTION bump() RETURNS void AS '{WRITE}' LANGUAGE sql")
     monkeypatch.setattr(connections[db.kind], "force_debug_cursor", is_debug)
@@ -278,7 +280,7 @@ def test_get_or_set_with_rows_caches_no_uncommitted_one(db, wrap):
     assert backend.get("rows") is None
 
 
-def test_request_in_a_test_case_keeps_its_sets_from_before_its_first_write(db, cache):
+def test_failed_request_in_a_django_test_case_keeps_only_the_sets_before_its_first_sql_write(db, cache):
     def view(_):
         cache.incr("requests")
         cache.set("before", cache.get_value("before", 0) + 1)

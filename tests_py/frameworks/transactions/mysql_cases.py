@@ -157,7 +157,7 @@ def test_autocommit_that_sql_turns_on_commits_each_write(db, cache):
 
 
 @only_django
-def test_set_autocommit_of_django_commits(db, cache):
+def test_turning_djangos_autocommit_on_commits_and_stores_the_deferred_set(db, cache):
     connections["mysql"].set_autocommit(False)
     write(db, cache)
     connections["mysql"].set_autocommit(True)

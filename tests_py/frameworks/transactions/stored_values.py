@@ -39,7 +39,7 @@ class StoredValueCases:
         assert cache.get_value("attempts") == 1
 
     @pytest.mark.parametrize("lag", [0, 300])
-    def test_set_before_a_write_replaces_a_newer_value(self, db, cache, lag):
+    def test_set_before_the_first_sql_write_replaces_a_value_stored_since_the_transaction_began(self, db, cache, lag):
         db.track(cache, lag=lag)
         with db.transaction() as current:
             current.run(READ)
@@ -140,7 +140,7 @@ class StoredValueCases:
             assert (cache.get_value("key"), cache.get_value("untouched")) == ("first", "old")
         assert (cache.get_value("key"), cache.get_value("untouched")) == ("first", "old")
 
-    def test_commit_stores_a_set_over_everything_that_came_before_it(self, db, cache):
+    def test_deferred_set_wins_over_other_writes_and_deletes_made_before_its_commit(self, db, cache):
         db.track(cache)
         for name, change in (DELETES | STORES).items():
             cache.delete("key")
@@ -235,7 +235,7 @@ class StoredValueCases:
                 db.elsewhere(db.call, fill)
             assert cache.get_value("row") is None, read
 
-    def test_key_that_was_a_lock_before_its_last_delete_is_deleted_again(self, db, cache):
+    def test_delete_is_repeated_at_commit_even_if_the_key_was_once_used_as_a_lock(self, db, cache):
         db.track(cache)
         cache.add("key", 1)
         cache.delete("key")
@@ -256,7 +256,7 @@ class StoredValueCases:
                 db.elsewhere(cache.set, "key", "later")
             assert cache.get_value("key") == "later"
 
-    def test_put_of_a_subclass_stores_each_set(self, db, place):
+    def test_immediate_and_deferred_sets_go_through_the_overridden_put_of_a_subclass(self, db, place):
         class Shouting(Cache):
             def put(self, key, value, *args, **kwargs):
                 return super().put(key, value.upper(), *args, **kwargs)

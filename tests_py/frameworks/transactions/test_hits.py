@@ -45,7 +45,7 @@ def is_native(call):
     return not any("resolve" in name or "resume" in name or "Tracked" in name for name in functions_called(call))
 
 
-def test_hit_is_native_until_the_transaction_writes_and_after_it(engine, number_of_runs):
+def test_hits_use_the_fast_path_except_in_a_transaction_that_has_written(engine, number_of_runs):
     assert number_of_runs() == 1
     assert is_native(number_of_runs)
 
@@ -59,7 +59,7 @@ def test_hit_is_native_until_the_transaction_writes_and_after_it(engine, number_
     assert number_of_runs() == 1
 
 
-def test_unflushed_change_ends_native_hits(engine, number_of_runs):
+def test_result_is_recomputed_while_the_session_has_an_unflushed_change(engine, number_of_runs):
     assert number_of_runs() == 1
     with Session(engine) as session:
         session.get(Counter, 1).value = -1
@@ -89,7 +89,7 @@ def test_add_counts_as_a_fill_after_a_fast_path_miss_and_a_database_query(engine
     assert [own_calls.take_fill(key) for key in (prefix + "price", "total", "unread")] == [True, True, False]
 
 
-def test_subclass_still_sees_each_read(engine):
+def test_overridden_get_of_a_subclass_is_called_on_a_hit(engine):
     keys = []
 
     class Logging(Cache):

@@ -97,7 +97,7 @@ def test_delete_through_another_backend_beats_a_deferred_set(engine, backend, de
     assert other.get("price") is None
 
 
-def test_only_aliases_of_an_in_process_cache_are_tracked(engine):
+def test_tracking_an_in_process_cache_covers_its_aliases_but_no_separate_cache_of_the_same_name(engine):
     name = uuid.uuid4().hex
     track_transactions(cachelib.Cache(name).cache, engine)
 

@@ -127,7 +127,7 @@ def test_session_fills_the_cache_again_once_its_old_rows_are_gone(db, value, dro
     assert (value.cache_info().hits, type(row)) == (1, Counter)
 
 
-def test_set_beside_a_session_that_is_never_closed_is_stored_at_once(db, cache):
+def test_set_is_stored_at_once_while_a_session_that_has_only_read_stays_open(db, cache):
     def job():
         session = Session(db.engine)
         assert cache.set("key", session.scalar(sa.text(READ)))
@@ -185,7 +185,7 @@ def test_explicit_transaction_in_autocommit_mode_is_followed(db, cache, value, a
     assert (value(), cache.get_value("key"), cache.get_value("row")) == (db.value(), expected, None)
 
 
-def test_engine_is_tracked_through_its_copy(kind, address, cache):
+def test_tracking_an_execution_options_copy_of_an_engine_also_tracks_the_original(kind, address, cache):
     engine = make_engine(kind, address)
     track_transactions(cache, engine.execution_options(isolation_level="AUTOCOMMIT"))
     with engine.connect() as connection:
@@ -233,7 +233,7 @@ def test_row_that_another_session_has_loaded_is_not_cached(db, value):
 
 
 @pytest.mark.parametrize("hook", ["after_commit", "after_rollback"])
-def test_session_hook_runs_outside_the_transaction(db, cache, hook):
+def test_set_in_an_after_commit_or_after_rollback_hook_is_stored(db, cache, hook):
     with Session(db.engine) as session:
         sa.event.listen(session, hook, lambda _: (cache.delete("key"), cache.set("key", "new")))
         session.execute(sa.text(WRITE))
