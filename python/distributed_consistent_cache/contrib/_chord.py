@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 _BASE: Final = 1 << 60
 _REPEAT: Final = 1 << 42
 _UNSENT: Final = 1 << 40
-# The values of the claim.
+# The values of the claim: the entry that one worker adds, to become the only one that sends the chord's callback.
 _FINISHING: Final = "finishing"
 _FINISHED: Final = "finished"
 # How often a worker checks the claim of another.
@@ -77,8 +77,8 @@ class Chord:
     def set_size(self, size: int) -> None:
         """Record the number of members, once.
 
-        Celery waits until the count equals the `results` given to `start`. A result may be a group of several members,
-        so the count is offset to reach that number with the last member.
+        Celery waits until the count equals the `results` given to `start`, but a result may be a group of several
+        members. With 2 results and 5 members, the count is offset to start at -3, so the last member brings it to 2.
         """
         while True:
             counter, timestamp = self._read([self.key]).get(self.key, (0, -1))

@@ -23,7 +23,8 @@ ALL_PAGES: Final = "pages"
 _STATUSES: Final = {200, 203, 204, 300, 301, 302, 307, 308, 404, 405, 410, 414, 501}
 # Statuses that `stale-if-error` applies to.
 ERROR_STATUSES: Final = {500, 502, 503, 504}
-# "Gone" means that the URL has no page for any client. A refusal or a redirect may apply to this client only.
+# Statuses that can delete a stored page: see `Request.withdraws`. "Gone" means that the URL has no page for any client.
+# A refusal or a redirect may apply to this client only.
 _GONE_STATUSES: Final = {404, 410, 451}
 REFUSAL_STATUSES: Final = _GONE_STATUSES | {301, 302, 303, 307, 308, 401, 402, 403}
 # Statuses that bring new content.
@@ -182,7 +183,7 @@ class Request:
     """The parts of a request that matter for caching."""
 
     def __init__(self, scope: Mapping[str, Any], credential_headers: tuple[str, ...] = ()) -> None:
-        """scope: the ASGI connection scope. credential_headers: more than the usual ones."""
+        """scope: the ASGI connection scope. credential_headers: the site's extra headers that identify a client."""
         self.path = scope["path"]
         self.method = scope["method"]
         self.headers = by_name(scope["headers"])
@@ -195,7 +196,8 @@ class Request:
         query = scope.get("query_string", b"").decode("latin-1")
         # Change the "page2:" prefix when the fields of `Page` change: workers of two versions may share a cache. The
         # parts are quoted because the client chooses them: a host such as "shop/products" must not name another page.
-        # The last part keeps out the pages of workers that know fewer credentials, including earlier releases.
+        # `credential_headers` is in the key, because a worker that does not know one of them, such as an earlier
+        # release, could store one client's page as everyone's.
         parts = (scope.get("scheme", "http"), host, path, query, credential_headers)
         self.key = without_hash_tag(f"page2:{parts!r}")
 
@@ -273,7 +275,8 @@ class Request:
         if not (cache_control.keys() & {"s-maxage", "max-age"} or "expires" in headers):
             return None
 
-        # Stricter than 3.5, which also accepts s-maxage: apps send that for its lifetime, on protected routes too.
+        # Only `public` lets clients with different credentials share a page. Section 3.5 also accepts s-maxage, but
+        # apps send that just to set a lifetime, on protected routes too.
         if "public" not in cache_control:
             if "authorization" in self.credentials or not varies.issuperset(self.credentials):
                 return None
@@ -281,7 +284,8 @@ class Request:
 
         # A missing Date is not added: ASGI servers such as uvicorn add theirs regardless, and two would be invalid.
         date = _date_or(headers.get("date", ""), received_at)
-        # Of several ages the first counts (5.1). It is relative to the request, and Date may show a higher one (4.2.3).
+        # If Age has several values, the first counts (5.1). The page was made that long before the request, or at its
+        # Date if that is earlier (4.2.3).
         age = _parse_seconds(headers.get("age", "").partition(",")[0].strip())
         made_at = min(requested_at - age, date)
         stale_at = made_at + _freshness_lifetime(cache_control, headers, date)

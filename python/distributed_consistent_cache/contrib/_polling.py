@@ -1,7 +1,7 @@
 """When `celery.py` polls for results.
 
-Each pause is a fixed share of the time waited so far. So a result is at most that much later than a push would be, and
-the number of extra polls grows only with the logarithm of the wait: about 70 until the pause is half a second.
+Each pause is a tenth of the time waited so far. So a result is noticed at most 10 % later than with a push, and the
+number of extra polls grows only with the logarithm of the wait: about 70 until the pause is half a second.
 """
 
 from __future__ import annotations
@@ -17,7 +17,8 @@ if TYPE_CHECKING:
 
 _PAUSE_SHARE: Final = 0.1
 _PAUSE_MIN_SECONDS: Final = 0.001
-# Several times what a key costs the server, so that a large group does not keep it busy.
+# The least pause for each pending task. It is several times the server's cost of reading one key, so that polling a
+# large group does not keep the server busy.
 _PAUSE_PER_TASK_SECONDS: Final = 50e-6
 # Celery's default.
 _INTERVAL_SECONDS: Final = 0.5

@@ -56,7 +56,7 @@ def is_missing(value: Any) -> bool:
 def security_word(value: Any) -> str | None:
     """Return a word for TLS or a login in the site's own code of a class, or None if it has none."""
     custom_bases = [base for base in _bases(value) if not is_standard(base)]
-    # The name of a TLS connection class asks for nothing but TLS, which is applied.
+    # A subclass of `SSLConnection` may have "SSL" in its name. That is no reason to refuse it: the cache turns TLS on.
     names = [base.__name__ for base in custom_bases if inspect.isclass(base) and not is_tls_connection(base)]
     texts = [*names, *(text for base in custom_bases for text in _texts(base))]
     words = (word.lower() for text in texts for word in _WORD.findall(text))

@@ -72,7 +72,7 @@ def _sentinel_client(deployment: _Deployment, arguments: dict[str, Any], *, trim
     endpoint = deployment.data_nodes[0]
     if endpoint.has_tls:
         arguments["connection_class"] = _tls_connection_class(endpoint, SentinelManagedSSLConnection)
-    # Its pool never waits for a free connection.
+    # `timeout` is the wait for a free connection. A Sentinel pool never waits, and does not take it.
     arguments.pop("timeout", None)
     return manager.master_for(deployment.service, **arguments)
 
@@ -139,7 +139,7 @@ class _RotatingLogin(redis.CredentialProvider):
             log_raised("the credentials callable raised; the raw client tries the cache's last credentials")
             return last_username or "default", last_password
 
-        # The last username is the URL's, if the callable gives none.
+        # If the callable returns only a password, use the cache's username, which then comes from the URL.
         username = username or last_username or "default"
         return (_trim(username), _trim(password)) if self._is_trimmed else (username, password)
 

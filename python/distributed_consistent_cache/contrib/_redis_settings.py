@@ -42,7 +42,7 @@ def security_query(settings: Mapping[str, Any], source: str) -> dict[str, Any]:
     if is_tls_connection(settings.get("connection_class")):
         query["ssl"] = True
 
-    # False is the default of the OCSP options, which are refused.
+    # The URL parser refuses OCSP options. Leave out those that are False: that is redis-py's default, and asks nothing.
     return {name: value for name, value in query.items() if value is not None and (value or "ocsp" not in name)}
 
 

@@ -37,9 +37,9 @@ class _Cursor:
     """How far one task's states have been reported."""
 
     number: int = 0
-    # Of the last state's payload, which may be large.
+    # The hash of the last reported payload. The payload itself may be too large to keep.
     payload_hash: int | None = None
-    # The timestamps of the count, and of the state with that number, when they were read.
+    # The timestamps of KEY.states and of state `number` at the last read. They reveal a new run of the same task id.
     count_timestamp: int | None = None
     state_timestamp: int | None = None
     # The hash of the final state's payload, once that state has been reported.
@@ -130,7 +130,7 @@ class Progress:
             states = self._states(key, 1, count)
 
         new = [payload for number, (payload, _) in sorted(states.items()) if number > cursor.number]
-        # The worker may be about to write the last one.
+        # The worker increments the count before it writes the state. If that state is missing, read it again next time.
         cursor.number = count if count in states else max(cursor.number, count - 1)
         _, cursor.state_timestamp = states.get(cursor.number, (None, None))
         return new

@@ -23,7 +23,7 @@ const KNOWN_MAX: usize = 1024;
 /// The shortest time between two checkpoints: a little less than the heartbeat interval.
 const PAUSE_US: u64 = 900_000;
 
-/// A random part below this keeps the checkpoints of concurrent clients apart.
+/// Each new checkpoint adds a random number below this, so that concurrent clients do not choose the same one.
 const RANDOM_PART: u64 = 1 << 20;
 
 #[derive(Clone, Copy)]
@@ -88,7 +88,7 @@ impl CheckpointLog {
             return None;
         }
 
-        // The time keeps the numbers growing when the metadata key is lost.
+        // Start no lower than the server's time, so that the numbers keep growing even if the metadata key is lost.
         let report = last.epoch?;
         let floor = report.latest_checkpoint().number.max(last.server_us.unwrap_or(0));
         let number = floor.checked_add(1 + random() % RANDOM_PART)?;

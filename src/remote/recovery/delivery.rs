@@ -25,8 +25,8 @@ pub struct FailedCall {
     pub kind: CallKind,
     /// When it began, by [`Backend::now_us`](crate::backend::Backend::now_us).
     pub since_us: u64,
-    /// False if every try has failed before it was sent. If the journal has recorded the failed put, that record is
-    /// used instead.
+    /// Whether a server may have received it: false if every try failed before sending. Ignored if the journal has its
+    /// own record of the failed put.
     pub may_have_arrived: bool,
 }
 
@@ -36,7 +36,7 @@ pub(crate) struct OwnWrites {
     /// Records up to this timestamp do not count as later writes. It is the highest timestamp of this client's writes
     /// before the call, and of the tombstones that its retries have written.
     pub(crate) preceding: Option<Timestamp>,
-    /// The timestamp of the call's put. That of a guarded set is the time of its miss.
+    /// The timestamp of the call's put. For a guarded set, this is the time of the miss before it.
     pub(crate) put: Option<Timestamp>,
     /// The call may have changed the key: its write may have arrived, or its retry may have replaced or removed the old
     /// value.
@@ -57,7 +57,7 @@ pub enum Settlement {
     InDoubt,
 }
 
-/// The outcome of this client's writes to a key. If their outcomes differ, the one that is listed last is reported.
+/// The outcome of this client's writes to a key. If their outcomes differ, the last variant among them is reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Delivery {
     /// No write has taken effect, and the journal retries none.

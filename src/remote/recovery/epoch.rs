@@ -55,8 +55,8 @@ pub enum LossVerdict {
 pub(crate) struct OutdatedServer {
     /// The id of its current history.
     pub history_id: u64,
-    /// It may have lost invalidations. Unless another client decides first, an epoch begins at this time of this
-    /// process.
+    /// Set if it may have lost invalidations: when this client decides on a new epoch, unless another decides first.
+    /// By this process's clock.
     pub decide_at_us: Option<u64>,
     /// The cause of that epoch.
     pub cause: EpochCause,
@@ -132,8 +132,9 @@ impl Epoch {
             let cause = match verdict {
                 LossVerdict::Restored => EpochCause::Rollback,
                 LossVerdict::Swapped => EpochCause::Swap,
-                // An open decision keeps its cause, unless that is a restart. A restart with a complete append-only
-                // file needs no epoch, so it must not replace an earlier cause that does.
+                // Suppose that a server fails over, and then restarts before a client has decided. A restart with a
+                // complete append-only file needs no epoch, but the failover may. So the earlier cause is kept, unless
+                // it is itself a restart.
                 _ => open
                     .map(|entry| entry.cause)
                     .filter(|&cause| cause != EpochCause::Restart)
@@ -231,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn new_client_waits_for_the_decision_of_another() {
+    fn new_client_of_a_restarted_server_waits_for_another_client_to_decide_on_an_epoch() {
         let first = (Some(1), LossVerdict::Unknown);
         assert_eq!(
             after(&[first, (Some(1), LossVerdict::Intact)]),

@@ -44,7 +44,8 @@ pub(crate) const UNDATED: u64 = u64::MAX;
 /// What an entry takes besides its key, including the spare capacity of the queue or the tree.
 const ENTRY_BYTES: usize = 120;
 
-/// Sums are collected up to about this size, because applying them takes a pass over the whole journal.
+/// The results of increments are collected up to about this size before `apply_sums` runs, because that takes a pass
+/// over the whole journal.
 const SUMS_BYTES_MAX: usize = JOURNAL_BYTES_MAX / 8;
 
 /// Why an invalidation is repeated.
@@ -84,8 +85,9 @@ impl PendingInvalidation {
         }
     }
 
-    /// Whether repeating it makes `other` unnecessary. A higher timestamp is not enough: a clear between the two calls
-    /// cancels the earlier one, and the later one must still be repeated.
+    /// Whether repeating it makes `other` unnecessary. A higher timestamp is not enough. Suppose that a worker puts
+    /// version 5, the cache is cleared, and the worker puts version 1. The clear cancels the first put, so the second
+    /// must still be repeated.
     fn includes(&self, other: &Self) -> bool {
         self.invalidation.is_same_kind(other.invalidation)
             && self.invalidation >= other.invalidation
@@ -154,7 +156,7 @@ impl AcknowledgedWrite {
     }
 }
 
-/// A pending invalidation that the servers have now.
+/// A pending invalidation whose retry or replay has succeeded.
 pub(crate) struct Repeated<'a> {
     pub(crate) key: Key<'a>,
     pub(crate) pending: &'a PendingInvalidation,
@@ -181,11 +183,11 @@ struct Entries {
     bytes: usize,
     /// The part of `bytes` that the pending ones take.
     pending_bytes: usize,
-    /// When the newest entry was acknowledged that was dropped for room.
+    /// The latest acknowledgement time among the entries that were dropped for room.
     dropped_until_us: u64,
-    /// A write was acknowledged since the replicas were last asked to confirm.
+    /// A write was acknowledged that replicas may still lack. An exiting process waits for them (`client/exit.rs`).
     is_unconfirmed: bool,
-    /// When the latest clear began that has failed.
+    /// The start time of the latest failed clear, until a clear succeeds.
     clear_since_us: Option<u64>,
     /// Why a new epoch is needed, if one is.
     epoch_cause: Option<EpochCause>,
@@ -345,7 +347,8 @@ impl Journal {
         self.take_unconfirmed();
     }
 
-    /// Read this before a write is sent, and pass it to [`Journal::note_acknowledged`].
+    /// How often a server may have lost writes. Read this before a write is sent, and pass it to
+    /// [`Journal::note_acknowledged`].
     #[inline]
     pub fn losses(&self) -> u64 {
         self.losses.load(Ordering::Acquire)
@@ -366,14 +369,16 @@ impl Journal {
         });
     }
 
-    /// [`Self::note_acknowledged`] for an unconditional put, which a partly failed bulk call must not send again.
+    /// Like [`Self::note_acknowledged`], but marks an unconditional put as stored. If other keys of its bulk call fail,
+    /// this one is then not sent again.
     pub(crate) fn note_stored(&self, mut put: AcknowledgedWrite, losses: u64) {
         put.delivery = Delivery::Stored;
         self.note_acknowledged(put, losses);
     }
 
-    /// Records a write that a stand-in has acknowledged. It stays pending, unless pending entries fill half of the
-    /// journal. The rest is kept for failed writes, and this one then relies on the stand-in's hinted handoff.
+    /// Records a write that a stand-in has acknowledged. It stays pending, in case the stand-in fails. But half of the
+    /// journal is reserved for failed writes. Once pending entries fill the other half, the write relies on the
+    /// stand-in's hinted handoff alone.
     pub(crate) fn note_on_stand_in(&self, write: AcknowledgedWrite) {
         self.change(|entries| {
             entries.remove_pending(&write.key, |pending| write.invalidation.replaces(pending.invalidation));
@@ -442,7 +447,8 @@ impl Journal {
             self.losses.fetch_add(1, Ordering::AcqRel);
             entries.apply_sums();
 
-            // `Emptied` skips absent keys. That is not safe after this second loss, unless it has emptied a server too.
+            // A replay from an earlier loss may still be pending as `Emptied`, which writes no tombstone for an absent
+            // key. That is safe only if this loss has emptied a server too, so it takes the new reason.
             for pending in entries.pending.values_mut().flatten() {
                 if pending.reason == RepeatReason::Emptied {
                     pending.reason = reason;
@@ -497,8 +503,8 @@ impl Journal {
         let key = repeated.key.bytes();
         self.change(|entries| {
             if losses != self.losses() || !entries.remove_pending(key, |known| known == pending) {
-                // Another thread has finished it, or a new loss keeps it pending. Still record a delete that found a
-                // value: no other round can report that to the caller.
+                // Another thread has finished it, or a new loss keeps it pending. If this retry has deleted a value,
+                // record that anyway: other retries find the key empty, so the caller would be told that it was absent.
                 if repeated.delivery != Delivery::Deleted {
                     return;
                 }

@@ -142,7 +142,8 @@ impl Observation {
         last.epoch.zip(self.epoch).filter(|_| self.metadata == last.metadata)
     }
 
-    /// Whether a restarted server lacks writes that it had at the heartbeat `last`, and no epoch has begun for that.
+    /// Whether a restarted server lacks writes that it had at the heartbeat `last`, as after a restore from a backup.
+    /// False if a client has already begun a new epoch since then.
     pub(crate) fn is_restored_since(&self, last: &Self) -> bool {
         let Some((before, now)) = self.epoch_reports_since(last) else {
             return false;
@@ -153,7 +154,8 @@ impl Observation {
         !self.is_promoted() && now.is_behind(&before) && !has_new_epoch
     }
 
-    /// Whether the metadata key shows nothing from before a restart: it is missing, or a client has rewritten it.
+    /// Whether a restarted server seems to have lost all its keys, judged by its metadata key. That key has lost its
+    /// epoch, or a client has created it again and it has none of the earlier checkpoints.
     pub(crate) fn seems_emptied_since(&self, last: &Self) -> bool {
         let Some((before, now)) = self.epoch_reports_since(last) else {
             return false;

@@ -25,7 +25,7 @@ pub struct ClockReading {
 }
 
 impl ClockReading {
-    /// A quarantine of all records so far, which lasts this long.
+    /// A quarantine that begins at this moment and lasts `duration_us`. It applies to all records written so far.
     pub(super) const fn quarantine_for(self, duration_us: u64) -> QuarantinePeriod {
         QuarantinePeriod {
             before_us: self.server_us,

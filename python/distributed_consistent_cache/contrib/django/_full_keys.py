@@ -23,7 +23,7 @@ _PLAIN_COLLECTIONS: Final = frozenset({list, tuple, set, frozenset, dict, type({
 class _FullKeys(_Overrides):
     # Whether a setting of this backend runs the site's code: a property such as `key_prefix`, or its own serializer.
     _has_own_settings: bool
-    # The latest prefix and version that were not lazy, and the start of their keys.
+    # Caches the result of `_key_start`: the last prefix and version of a plain type, and the text that they give.
     _plain: tuple[object, object, str] = ("", 1, ":1:")
 
     def make_key(self, key: str, version: int | None = None) -> str:

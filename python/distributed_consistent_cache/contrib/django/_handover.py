@@ -13,11 +13,11 @@ HANDOVER: Final[ContextVar[Handover | None]] = ContextVar("dcc_handover", defaul
 
 
 class NothingHandedOverError(Exception):
-    """Ends a computation without a result, because the override has not passed its key on to `add`."""
+    """Ends a computation without a result, because the override never called the backend's `add` with that key."""
 
 
 class Handover:
-    """The `with` block around the override. Afterwards, `value` and `ttl` are those that it has chosen."""
+    """The `with` block around the override. Afterwards, `value` and `ttl` are what the override passed to `add`."""
 
     value: Any
 

@@ -1,6 +1,6 @@
 """Reports the settings of django-redis and LocMemCache that have no effect here, and a LOCATION that breaks Sentry.
 
-One that a site may rely on is logged as a warning. One that only tunes redis-py is shown by `manage.py check` alone.
+A setting that a site may rely on is logged as a warning. One that only tunes redis-py warns only in `manage.py check`.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ def log_ignored_settings(entry_name: str, location: str | Iterable[str], options
 
 
 def _check_ignored_settings(**_: Any) -> list[checks.CheckMessage]:
-    """Report the same to a program that runs the checks itself. An `Info` fails no `check --fail-level WARNING`."""
+    """List the ignored settings as a system check. They are `Info`, so `check --fail-level WARNING` still passes."""
     messages = []
     for alias, entry in settings.CACHES.items():
         backend = caches[alias]

@@ -4,7 +4,9 @@
                                    `manage.py dccache_migrate` copies all entries, and switches
   workers of `Cache`          <->  `Migration`, after the switch: uses the new cache, and copies writes to the old
 
-Invariant: workers that run together read and write the same cache first, so none misses a login or a delete of another.
+`<->` joins the workers that run side by side during a deploy.
+
+Invariant: such workers read from the same cache, and write to it first. So none misses a login or a delete of another.
 """
 
 from __future__ import annotations
@@ -32,7 +34,8 @@ _LOG: Final = logging.getLogger("distributed_consistent_cache")
 # Other processes learn of a clear within 2 s.
 _CLEAR_SECONDS: Final = 2.5
 
-# The last known state of each switch, for an outage of the old server. Django creates a backend for each thread.
+# Whether each entry had switched to the new cache at the last check. Used while the old server, which stores that, is
+# down. It is global because Django creates a backend for each thread.
 _was_switched: dict[tuple[str, str], bool] = {}
 
 
@@ -219,7 +222,8 @@ class Migration(BaseCache):
         pattern = f"{escape(self.key_prefix)}:*" if has_default_keys else "*"
         new = NewStore(self._new._shared.cache())
 
-        # The new cache may be in the same database. Its records cannot be decoded, but its leases read as numbers.
+        # The new cache may be in the same database, and its keys must not be copied. `read` skips its records, which
+        # the old backend cannot decode. Its leases would decode as numbers, so skip those by name.
         keys = (key for key in self._old_store.scan(pattern) if not key.startswith(f"{self._prefix}~"))
         return sum(copy_key(self._old_store, new, key) for key in keys if self._old_store.read(key))
 
@@ -228,7 +232,8 @@ def switch(entries: Mapping[str, Migration]) -> dict[str, int]:
     """Copy and switch the entries that have not switched yet. Returns the number of copied keys for each alias."""
     pending = {alias: entry for alias, entry in entries.items() if not entry._old_store.is_switched(entry._prefix)}
 
-    # Old workers did not copy their deletes. Entries may share a cache, so all are cleared before the first is filled.
+    # Clear the new caches, which may hold values that workers of the old backend have deleted from the old cache only.
+    # Entries of CACHES may share a cache, so clear all of them before the first copy.
     for entry in pending.values():
         entry._new._shared.cache().clear()
     if pending:

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     from ..._core import Cache
 
-# A key that changes during each of these copies has other writers, which copy it too.
+# How often `copy_key` tries. If the key changes every time, it has other writers, and each of them copies it too.
 _COPIES_MAX: Final = 10
 # A set in the old database, with the `prefix` of each entry of CACHES that has switched to the new cache.
 _SWITCHED_KEY: Final = "dccache:switched"

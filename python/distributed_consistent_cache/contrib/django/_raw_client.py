@@ -26,7 +26,7 @@ _POOL_OPTIONS: Final = frozenset(
 )
 _USE_ANOTHER_ENTRY: Final = "Use an entry of CACHES with a single server, Sentinel or a Cluster"
 
-# Each client with what it was made from. Django creates a backend for each thread, and they must share one pool.
+# Pairs of settings and the client made from them. Django creates a backend for each thread, and all must share a pool.
 _clients: Final[list[tuple[object, Any]]] = []
 
 

@@ -105,7 +105,7 @@ def delete_matching(
     async def delete_again(driver: Driver) -> None:
         await driver.in_thread(lambda: sum(map(delete_outdated, batches())))
 
-    # The scan reports a cache that cannot be opened.
+    # If the cache cannot be opened, `scan` below meets the same error, and reports it.
     with contextlib.suppress(CacheError):
         cache = shared.cache()
         misses.forget_misses(cache, (), filter(compile_pattern(pattern).fullmatch, misses.lost_keys(cache)))

@@ -26,7 +26,7 @@ from ._requests import begin_session_read
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    # A block around a method of the session store that it is given.
+    # Takes a session store, and returns the context manager in which one of its methods runs.
     Block = Callable[[Any], contextlib.AbstractContextManager[object]]
 
 SESSION_ENGINE: Final = "django.contrib.sessions.backends.cache"
@@ -130,7 +130,7 @@ def _wrap(store: Any, name: str, block: Block) -> None:
 
 
 def _is_unread(store: Any) -> bool:
-    """Return whether a save would replace a session with the empty one that stands in for it."""
+    """Return whether the session could not be read. A save would then overwrite the real one with an empty one."""
     return store.session_key is not None and store.session_key == getattr(store, "_dcc_unread_key", None)
 
 

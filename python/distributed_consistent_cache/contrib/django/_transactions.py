@@ -166,7 +166,10 @@ def _discard(connection: Any, call: Callable[[], None]) -> None:
 
 
 def _is_only_in_test_case(connection: Any) -> bool:
-    """Return whether all open atomic blocks are those of a `TestCase`. In production, the next one is a transaction."""
+    """Return whether all open atomic blocks are those of a `TestCase`.
+
+    The site's own `atomic` is then only a savepoint, although in production it would begin a transaction.
+    """
     blocks = connection.atomic_blocks
     if not blocks or not has_private(blocks[0], "_from_testcase", "a TestCase counts as a transaction of the site"):
         return False

@@ -172,7 +172,8 @@ class Lock:
         # An unreadable entry blocks the lock: its holder may be a worker that already has the next SECRET_KEY.
         attempt = functools.partial(self._through_stall, holder.take, as_ttl(self.timeout or None))
         if is_taken := run_sync(holder.acquire(driver, attempt, limit)):
-            # A transaction that deletes the key must not repeat that at its commit.
+            # Record that the key is a lock. A tracked transaction repeats its deletes at the commit, and repeating a
+            # delete of this key could release the next holder's lock.
             run_sync(note_added(driver, self.name))
         return is_taken
 

@@ -43,9 +43,9 @@ impl HistoryState {
 
     /// The time of the last heartbeat that was certainly before the promotion. The replay starts there.
     ///
-    /// A heartbeat that found the old primary's final offset may be from after the promotion, because a replaced
-    /// primary refuses writes. A retry in that time may have found nothing to remove there, while the new primary had a
-    /// stale record. So it must be replayed too.
+    /// Suppose that B replaces A. A then refuses writes, so its offset stops, and a heartbeat that finds this final
+    /// offset may be from after the promotion. A retry in that time may find nothing to remove on A, while B has a
+    /// stale record. To replay that retry too, only heartbeats with a lower offset count.
     pub(super) fn before_promotion_us(&self, promotion: Promotion) -> Option<u64> {
         self.positions(promotion.primary_id)
             .filter(|position| position.offset + 1 < promotion.first_missing_offset)

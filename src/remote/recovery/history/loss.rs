@@ -28,7 +28,8 @@ impl HistoryState {
                 .first_us
                 .is_some_and(|first_us| current.sent_us > first_us + TOLERATED_US);
             let follows_known = |promotion: Promotion| self.positions(promotion.primary_id).next().is_some();
-            // One that has restarted since its promotion no longer reports it.
+            // A server that has restarted since its promotion no longer reports the promotion. So any new address that
+            // may have a known primary's data counts.
             let has_old_data = current.may_have_inherited();
             return current.may_be_successor
                 && (is_late && has_old_data || current.promoted_from().is_some_and(follows_known));

@@ -85,7 +85,8 @@ impl History {
         self.note_failure_after(name, 0);
     }
 
-    /// [`History::note_failure`] for a server that answered another call at `answered_us`, before that heartbeat.
+    /// Like [`History::note_failure`], but the server still answered a call at `answered_us`. So its outage began no
+    /// earlier than that.
     pub(crate) fn note_failure_after(&self, name: &str, answered_us: u64) {
         if let Some(known) = self.servers.lock().known.get_mut(name) {
             known.outage_since_us.get_or_insert(known.last.sent_us.max(answered_us));
@@ -132,8 +133,10 @@ impl History {
         self.servers.lock().last_of(server)?.alone_since_us
     }
 
-    /// Whether this client should advance a server's watermark. A server without `INFO` shows a rollback by a lower
-    /// watermark, so that must keep growing. True once after each heartbeat that found it unchanged.
+    /// Whether this client should advance a server's watermark. True once after each heartbeat that found it unchanged.
+    ///
+    /// This is only for a server that refuses `INFO`. If it goes back to an older snapshot, clients notice because its
+    /// watermark falls, say from 50 to 48. A watermark that stood still would be the same in the snapshot.
     pub(crate) fn take_idle_watermark(&self, server: NodeId) -> bool {
         let mut servers = self.servers.lock();
         let mut without_info = servers

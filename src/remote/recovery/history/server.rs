@@ -9,7 +9,7 @@ use crate::protocol::request::MetadataKey;
 use crate::recovery::checkpoints::CheckpointLog;
 use crate::recovery::observation::Observation;
 
-/// An append-only file may lack the writes of this last period.
+/// After a crash, an append-only file may lack the writes that are more recent than this.
 const APPEND_DELAY_US: u64 = 3_000_000;
 
 /// Replication offsets are kept for this many heartbeats. A replica that lags more is treated as lacking everything.
@@ -30,16 +30,16 @@ pub(super) struct ServerHistory {
     pub(super) positions: VecDeque<ReplicationPosition>,
     /// A restart would bring back the writes up to this time.
     pub(super) saved_us: u64,
-    /// The first of the latest heartbeats that all found it without a replica.
+    /// Since when every heartbeat has found it without a replica. `None` if it has one, or has never replicated.
     pub(super) alone_since_us: Option<u64>,
     /// If a heartbeat has failed since `last`: the earliest time at which that outage can have begun.
     pub(super) outage_since_us: Option<u64>,
     /// The last heartbeat found the same watermark as the one before.
     pub(super) is_watermark_idle: bool,
-    /// A heartbeat has read its stored epoch. The first ones to a cluster node may not know where that is.
+    /// A heartbeat has read its stored epoch. The first heartbeats to a cluster node may not know its metadata key yet.
     pub(super) has_shown_epoch: bool,
-    /// The metadata key that last held its epoch, and the time of the last heartbeat before the epoch was found
-    /// missing. A restart or a failover resets it.
+    /// The metadata key that last held its epoch, and the time of the last heartbeat that did not find the epoch
+    /// missing. Used to tell a slot migration from an eviction of that key. A restart or a failover resets it.
     pub(super) epoch_location: Option<(MetadataKey, u64)>,
     pub(super) checkpoints: CheckpointLog,
     /// This client saw it join its cluster, in its current history.

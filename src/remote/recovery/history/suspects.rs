@@ -24,7 +24,7 @@ pub struct UnverifiedServer {
     pub history_id: u64,
     /// This client has seen it lose data.
     pub has_lost: bool,
-    /// No stale record can be served from it, so the id is only stored.
+    /// It cannot serve a stale record, for example because it started empty. So its id is stored without a clear.
     pub is_harmless: bool,
 }
 
@@ -129,7 +129,8 @@ impl History {
         now_us < self.suspect_until_us.load(Ordering::Acquire)
     }
 
-    /// Whether a record from this server and in this slot may be stale. Without a header: whether any may.
+    /// Whether the record with this header, from this server and slot, may be stale. With no header, whether any record
+    /// there may be.
     pub(crate) fn is_suspect(
         &self,
         server: NodeId,
@@ -140,7 +141,8 @@ impl History {
         self.is_suspect_as(server, slot, header, now_us, true)
     }
 
-    /// [`History::is_suspect`] for a record that is known to be a computed result, or a stored value.
+    /// Like [`History::is_suspect`], but the caller says whether the record is a computed result. Some quarantines do
+    /// not apply to stored values.
     pub(crate) fn is_suspect_as(
         &self,
         server: NodeId,

@@ -112,7 +112,7 @@ fn first_client_of_a_restarted_server_begins_a_quarantine() {
 }
 
 #[test]
-fn failover_replays_from_the_last_heartbeat_that_the_replica_had() {
+fn failover_replays_the_writes_since_the_last_heartbeat_whose_offset_the_replica_had_reached() {
     assert_eq!(after(&observation(4, 2, 8, 25, promotion(7, 26))), (loss(2, 2), true));
     assert_eq!(
         after(&observation(4, 1, 9, 25, promotion(8, 26))),
@@ -186,7 +186,7 @@ fn cluster_primary_that_restarted_after_its_promotion_is_a_loss() {
 }
 
 #[test]
-fn restart_replays_everything_and_is_intact_up_to_the_snapshot() {
+fn restart_without_a_checkpoint_replays_the_whole_journal_and_trusts_the_data_up_to_the_snapshot() {
     assert_eq!(after(&observation(4, 2, 8, 0, None)), (loss(0, 2), true));
 }
 
@@ -221,7 +221,7 @@ fn restart_replays_from_the_last_checkpoint_that_was_seen_before_it() {
 }
 
 #[test]
-fn empty_server_lacks_only_the_writes_since_its_start_unless_it_is_in_a_fleet() {
+fn server_that_restarts_empty_gets_a_replay_of_only_the_writes_since_its_start_unless_it_is_in_a_fleet() {
     for (is_fleet_member, replay_from_us) in [(false, 3 * SECOND), (true, 0)] {
         let replication = Some(Replication {
             started_empty: true,

@@ -68,8 +68,8 @@ impl Journal {
         writes.any(|write| write.invalidation == Invalidation::Put(version) && *write.key == *key)
     }
 
-    /// The keys and timestamps of the puts and removes that were acknowledged from `since_us` on, without repeats
-    /// and those from before the clear.
+    /// The keys and timestamps of the puts and removes that were acknowledged from `since_us` on. Retries and replays
+    /// are left out, and so are the writes from before the clear record `cleared`.
     pub(crate) fn acknowledged_since(&self, since_us: u64, cleared: Option<Header>) -> Vec<(Box<[u8]>, Timestamp)> {
         let entries = self.entries.lock();
         let writes = entries.recent.iter().rev().take_while(|write| write.at_us >= since_us);
