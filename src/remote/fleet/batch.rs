@@ -43,7 +43,7 @@ pub(super) fn newest(one: Option<Header>, other: Header) -> Option<Header> {
 }
 
 impl<'a> FanOut<'a> {
-    /// An empty one. With `is_background`, its requests do not count as use of their keys.
+    /// An empty fan-out. With `is_background`, its requests do not count as use of their keys.
     pub(super) fn new(is_background: bool) -> Self {
         Self {
             is_background,
@@ -113,7 +113,8 @@ impl<T: Transport> Fleet<T> {
         replies
     }
 
-    /// Executes batches of a fresh request, and reads each server's clear record after them.
+    /// Executes the batches of a call that must see the latest `clear()`. Each ends with a read of its server's clear
+    /// record.
     async fn execute_and_read_clear<'a>(&'a self, mut batches: Vec<ServerBatch<'a>>) -> Vec<ServerBatch<'a>> {
         for batch in &mut batches {
             batch.requests.push(Request::ReadClearRecord(0));
@@ -131,7 +132,8 @@ impl<T: Transport> Fleet<T> {
             has_read = true;
         }
 
-        // This lets the request use the near cache. After a lock, that must wait for the check in `lock_holders.rs`.
+        // Once the latest clear is confirmed, the caller may use the near cache. A caller that has just taken a lock
+        // must first pass the check in `lock_holders.rs`.
         if has_read && self.shared.freshness.unchecked_lock().is_none() {
             self.confirm_last_clear();
         }

@@ -1,7 +1,8 @@
 //! Remembers the kinds of keys whose writes have just overlapped with other clients'. `write/order.rs` sends their next
 //! writes to the coordinator first.
 //!
-//! Keys that differ only in their ids are of one kind, because the same code uses them. A collision costs a round trip.
+//! Keys that differ only in their ids, such as `visits:17` and `visits:18`, are of one kind, because the same code uses
+//! them. If two kinds share a slot, a write may take a needless round trip.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
@@ -28,7 +29,7 @@ impl Default for Contention {
 }
 
 impl Contention {
-    /// Records an overlap. It counts for as long as a heartbeat's report does.
+    /// Records an overlap. This kind of key then counts as contended for `HEARTBEAT_AGE_MAX_MS`.
     pub(super) fn note(&self, key: Key<'_>, now_us: u64) {
         let until_us = now_us + HEARTBEAT_AGE_MAX_MS * 1000;
         self.until_us[slot_of(key)].fetch_max(until_us, Relaxed);

@@ -30,7 +30,7 @@ enum Answers {
     None,
     /// Each had this version, which now lives long enough.
     Agree(Version),
-    /// One has failed, differs from the others, or has a key that still expires too soon.
+    /// An owner has failed, differs from the others, or has a generation key that still expires too soon.
     Unfinished,
 }
 
@@ -38,7 +38,7 @@ enum Answers {
 pub(super) struct FillEnding<'a> {
     writes: &'a [Write<'a>],
     options: &'a WriteOptions,
-    /// One for each extension, once they are queued.
+    /// The answers for each extension. `None` until the requests are queued.
     answers: Option<Vec<Answers>>,
 }
 
@@ -77,7 +77,7 @@ impl<'a> FillEnding<'a> {
         true
     }
 
-    /// The extensions that are left to the client.
+    /// The extensions that some replica may lack. The client finishes them with separate requests.
     pub(super) fn unfinished(self) -> Vec<TtlExtension> {
         let mut unfinished = Vec::new();
         for (extension, answers) in self.options.extensions.iter().zip(self.answers.unwrap_or_default()) {
@@ -98,7 +98,7 @@ impl<'a> FillEnding<'a> {
 }
 
 impl<T: Transport> Fleet<T> {
-    /// Queues the requests of `ending`, unless an earlier round has had them.
+    /// Queues the lease releases and TTL extensions of `ending`, unless an earlier round has sent them.
     pub(super) fn queue_fill_ending(&self, ending: &mut FillEnding<'_>, view: &View, fan_out: &mut FanOut<'_>) {
         if ending.answers.is_some() {
             return;

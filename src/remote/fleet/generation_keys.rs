@@ -1,6 +1,6 @@
 //! Looks for each written key's generation key in the round trip of the write. A generation key has other owners than
-//! its key, and needs a tombstone and hints like any entry. So the client removes it afterwards, and a key without
-//! dependents costs no second trip.
+//! its key, and needs a tombstone and hints like any entry. So the client removes it afterwards, in a second round
+//! trip. The lookup saves that trip for a key without dependents.
 //!
 //! A generation key's name has a cluster slot: 0 on a fleet, and that of its key on a single server. A client with one
 //! URL takes a fleet of one for a single server, so both names are in use there (rule 30).
@@ -33,7 +33,7 @@ struct GenerationKeyLookup {
     is_found: bool,
     /// The owners on the present ring. A receiver may not have got the generation key yet.
     present: NodeSet,
-    /// One of those has answered, and is in sync.
+    /// An in-sync owner on the present ring has answered.
     has_live_answer: bool,
     has_majorities: bool,
     /// How many of the generation key's owners have not answered.
@@ -46,7 +46,7 @@ pub(super) enum Acceptance {
     Accepted {
         replaced: Option<Header>,
     },
-    /// It is unknown what the write replaces on the owners.
+    /// A stand-in has accepted the write, so it is unknown what it replaces on the owners.
     OnStandIn,
 }
 
@@ -64,12 +64,14 @@ impl GenerationKeySearch {
         }
     }
 
-    /// What is left to do, given the `acceptance` of the write with each index.
+    /// Returns the invalidations that must follow these writes. `acceptance` gives the outcome of the write with each
+    /// index.
     pub(super) fn finish(self, acceptance: impl Fn(usize) -> Acceptance) -> PendingDependents {
         let mut dependents = PendingDependents::default();
         for lookup in self.0 {
             let was_result = match acceptance(lookup.write_index) {
-                // The replica that decides has applied it, even if it has failed since.
+                // An increment that no owner has confirmed may still have been applied by its decider, so the key's
+                // dependents are invalidated.
                 Acceptance::Rejected if lookup.is_increment => false,
                 Acceptance::Rejected => continue,
                 Acceptance::Accepted { replaced } => replaced.is_some_and(|header| header.version.lifetime.is_result()),
@@ -103,7 +105,8 @@ impl View {
         members.filter(|member| member.role != role).count() == 1
     }
 
-    /// Whether this is a generation key with a single server's name, on a fleet of several.
+    /// Whether this generation key is left from when the fleet was a single server. Its name has a slot other than 0,
+    /// so writes to a fleet of several do not remove it (rule 30).
     pub(super) fn is_obsolete(&self, key: &[u8]) -> bool {
         self.members().len() > 1 && generation_key::key_of(key).is_some() && !generation_key::is_in_slot(key, 0)
     }
@@ -118,12 +121,14 @@ impl<T: Transport> Fleet<T> {
         }
     }
 
-    /// Whether this generation key must read as a miss, because it could validate a stale result (rule 14). X removes
-    /// it on a majority, and Y reads it from the minority. Or X replaces its key's value on a stand-in, and Y computes
-    /// from the old value on a lagging replica. It is also a miss if some client's writes would not remove it (rule
-    /// 30).
+    /// Whether this generation key must read as a miss, because it could validate a stale result (rule 14).
     ///
-    /// `read_view` has chosen the replicas that were asked. A heartbeat since then does not make their answers newer.
+    /// In a partition, client X removes the generation key on a majority, while client Y still finds it on the
+    /// minority. Or X overwrites a key on a stand-in, while Y computes a result from the old value on a lagging
+    /// replica. A generation key is also a miss if some client's writes would not remove it (rule 30).
+    ///
+    /// `read_view` is the view in which the read began. It is checked too, because a replica that has caught up since
+    /// may have answered while it lagged.
     pub(super) fn is_doubted_generation_key(&self, key: Key<'_>, read_view: &View) -> bool {
         generation_key::key_hash_of(key.bytes()).is_some_and(|used| {
             let view = self.view();

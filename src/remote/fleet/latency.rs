@@ -23,8 +23,8 @@ const SLOW_MARGIN_MS: u64 = 10;
 /// The time of a longer batch says more about its size than about the server.
 const SAMPLED_REQUESTS_MAX: usize = 8;
 
-/// A read that skips a slow server queues its key for `TOUCH` (rule 23) only after the reply, which can be after the
-/// next round of those. So the skip is remembered for two rounds.
+/// For how many rounds of `TOUCH` (rule 23) the client remembers that a read has skipped a slow server. One is too few:
+/// the read queues its key only when the reply arrives, and a round may have passed by then.
 const REMEMBERED_ROUNDS: u32 = 2;
 
 pub(super) struct Latencies {
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn server_is_not_blamed_for_the_wait_for_an_earlier_reply() {
+    fn server_is_not_slow_if_its_reply_only_waited_behind_a_slow_one() {
         let latencies = Latencies::default();
         note(&latencies, 5, &[(0, 0), (1, 200), (2, 201)]);
         assert_eq!(slow(&latencies), [1]);

@@ -27,7 +27,8 @@ use dcc_model::value::Form;
 use dcc_model::version::{Timestamp, Version};
 use dcc_model::write::{Condition, Write};
 
-/// Concurrent writes reach a stand-in out of order, so one can be dated this long before the first hint.
+/// Concurrent writes reach a stand-in out of order. So lost hints also cover the writes that are dated up to this long
+/// before the first of those hints.
 const REORDERED_MS: u64 = HEARTBEAT_MS;
 
 /// Whether a stand-in may take the place of replicas under this quorum.
@@ -81,7 +82,9 @@ impl StandInReport {
             self.hinted = newest(self.hinted, record.header);
         }
 
-        // Lost hints alone put a generation key in doubt: dropping one only makes results be computed again.
+        // Besides its hints, the stand-in may have lost the write itself, if it has evicted keys or a tombstone can
+        // have expired. For a generation key that is always assumed, because a needless miss only makes results be
+        // computed again.
         let validates_results = key_of(key.bytes()).is_some();
         if let Some(since_ms) = answer.lost_since_ms()
             && (validates_results || answer.has_evicted || since_ms + view.topology.tombstone_ms <= now_ms)
@@ -127,7 +130,7 @@ struct Answer {
 }
 
 impl Answer {
-    /// Since when all owners have missed writes, if the hints for all of them were lost.
+    /// If the stand-in has lost its hints for every owner: the time from which all owners have missed writes.
     fn lost_since_ms(&self) -> Option<u64> {
         self.hints.iter().try_fold(0, |latest_ms: u64, state| match *state {
             HintState::Lost { since_ms } => Some(latest_ms.max(since_ms)),
@@ -150,7 +153,8 @@ impl View {
         receivers.chain(others).filter(|&id| self.state(id) > State::Down)
     }
 
-    /// The stand-in that takes a write after those in `failed`. One that is leaving would take its hints along.
+    /// The next stand-in to try for a write, after those in `failed`. A leaving server is skipped, because its hints
+    /// would leave the fleet with it.
     pub(super) fn next_stand_in(&self, hash: KeyHash, failed: NodeSet) -> Option<NodeId> {
         self.stand_ins(hash)
             .find(|&id| !failed.contains(id) && self.topology.keeps(id))
@@ -164,7 +168,8 @@ impl View {
         }
 
         let reports_all = |&server: &NodeId| owners.iter().all(|owner| self.missed_on(server, owner).is_some());
-        // That includes a joining server which was to receive the key until the members changed again.
+        // Any other server may have stood in, even a joining one that was a receiver of the key until the members
+        // changed again.
         let is_other = |&server: &NodeId| self.present_owners(hash).all(|owner| owner != server);
         self.up().filter(is_other).filter(reports_all).collect()
     }
@@ -203,9 +208,9 @@ impl View {
 }
 
 impl<T: Transport> Fleet<T> {
-    /// Deletes from the stand-ins the values that this client has overwritten since its heartbeat at `since_us`. X puts
-    /// 1 on a stand-in. Y has not heard of that yet, and puts 2 on the owner. If the 2 expired or was evicted before
-    /// the handoff, the 1 would return.
+    /// Deletes from the stand-ins the values that this client has overwritten since its heartbeat at `since_us`.
+    /// Another client puts 1 on a stand-in. This client has not heard of that yet, and puts 2 on the owner. If the 2
+    /// expired or was evicted before the handoff, the 1 would return.
     pub(super) fn delete_overwritten(&self, since_us: u64) {
         let view = self.view();
         let out_of_sync = view.members().iter().filter(|member| member.state != State::Live);
@@ -215,7 +220,7 @@ impl<T: Transport> Fleet<T> {
 
         let mut fan_out = FanOut::default();
         for (key, timestamp) in self.shared.journal.acknowledged_since(since_us, view.cleared) {
-            // The write itself may be on a stand-in.
+            // Delete only older versions: this client's own write may be on a stand-in too.
             let Some(earlier) = timestamp.get().checked_sub(1).and_then(Timestamp::new) else {
                 continue;
             };
@@ -280,8 +285,8 @@ impl<T: Transport> Fleet<T> {
         reports
     }
 
-    /// Finds the stand-ins that have lost their hints, and have room now but have evicted keys. Deleting the hints
-    /// alone can make that room.
+    /// Asks the stand-ins that have lost their hints whether they have evicted keys. Free memory does not rule that
+    /// out: the loss of the hints may itself have freed it.
     async fn ask_for_evictions(&self, answers: &mut [Answer], is_background: bool, view: &View) {
         // A joining server's count of evictions is from before it was emptied, so it does not apply.
         let is_in_doubt = |answer: &&Answer| {

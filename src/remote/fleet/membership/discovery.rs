@@ -19,7 +19,7 @@ use crate::protocol::transport::{ServerBatch, Transport, send_request};
 use dcc_model::ids::NodeId;
 use dcc_model::node_set::NodeSet;
 
-/// A membership record that may not be followed.
+/// A membership record that this client must not adopt.
 pub(crate) struct ForeignRecord {
     rank: Rank,
     /// Our servers that count as down because of it.
@@ -131,7 +131,8 @@ impl<T: Transport> Fleet<T> {
         view.topology.members.iter().any(|ours| topology.lists(&ours.address))
     }
 
-    /// Whether a record may be followed. For the first one, also matches the given servers with their stored addresses.
+    /// Whether this client may adopt a record. If it has none yet, also finds the addresses under which the record
+    /// lists the servers in the client's URLs.
     async fn accept(&self, topology: &Topology, replies: &[HeartbeatReply]) -> bool {
         let ours = Arc::clone(&self.view().topology);
         if ours.number > 0 {
@@ -145,7 +146,7 @@ impl<T: Transport> Fleet<T> {
                 return true;
             }
 
-            // Resolving the names again would delay every heartbeat.
+            // This record was rejected before. Resolving its host names again would delay every heartbeat.
             if self
                 .foreign
                 .load()
@@ -174,8 +175,9 @@ impl<T: Transport> Fleet<T> {
         is_member
     }
 
-    /// While a member is down, looks for it at the given addresses that matched none. It may have been down or out of sync
-    /// when the record was accepted.
+    /// While a member is down, looks for it at the addresses in this client's URLs that have matched no member. One may
+    /// be another route to it, which went unnoticed because the member was down or out of sync when the record was
+    /// adopted.
     pub(super) fn retry_unmatched(&self) {
         let view = self.view();
         let unmatched = self.unmatched.load();
@@ -207,8 +209,10 @@ impl<T: Transport> Fleet<T> {
         }
     }
 
-    /// Before a record is known: the newest one in database 0 that names a given server. Releases up to 0.7.0 applied a
-    /// database only to the URL that named it, and such a fleet must be found while that server is down or empty.
+    /// For a client that has no membership record yet: the newest record in database 0 that lists one of its servers.
+    ///
+    /// If only one URL named a database, releases up to 0.7.0 used database 0 on the other servers. Such a fleet must
+    /// be found even while the server of that one URL is down or empty.
     pub(super) fn record_of_mixed_fleet(&self, batches: &[ServerBatch<'_>]) -> Option<Topology> {
         let replies = batches.iter().filter_map(|batch| batch.reply.as_ref().ok());
         let responses = replies.flat_map(|reply| &reply.responses);
@@ -272,8 +276,8 @@ impl<T: Transport> Fleet<T> {
     }
 
     /// Before the first heartbeat: if one of the given servers already holds this cache as a single server, gives it a
-    /// record that lists only itself. A longer list of URLs then does not merge caches or move keys. That takes
-    /// `add_server`.
+    /// record that lists only itself. Adding URLs to a client's configuration then neither merges caches nor moves
+    /// keys. Only `add_server` grows the fleet.
     pub(crate) async fn keep_single_server_alone(&self) {
         let given = Arc::clone(&self.view().topology);
         let requests = || vec![Request::Topology, Request::ReadClearState(0)];
@@ -304,8 +308,8 @@ impl<T: Transport> Fleet<T> {
         }
     }
 
-    /// Prepares a single server for becoming a fleet. A record of one member that it may hold gets the given address,
-    /// because the stored one may lead elsewhere.
+    /// Prepares a single server for becoming a fleet. If it holds a membership record with one member, that member gets
+    /// the address from this client's URL, because the stored address may lead to another server.
     pub async fn prepare_single_server(&self) {
         let Some(given) = self.view().topology.members.first().cloned() else {
             return;

@@ -52,7 +52,8 @@ impl<T: Transport> Fleet<T> {
             holder,
             ms: CHANGE_LEASE_MS,
         };
-        // In this order: the previous holder stores its record before it releases the lease.
+        // Ask for the lease before the record. The previous holder stores its record before it releases the lease, so
+        // the next holder sees that record.
         let batch = |server| ServerBatch::new(server, vec![lease.clone(), Request::Topology]);
         let batches = self.view().up().map(batch).collect();
         let batches = self.transport.execute(batches).await;
@@ -69,7 +70,7 @@ impl<T: Transport> Fleet<T> {
     }
 
     /// Runs when this client has found its first record. So far it has placed keys by its URLs, perhaps on servers that
-    /// have left the fleet.
+    /// have left the fleet. So it replays its journal, unless the record places keys in the same way.
     pub(super) fn replay_misplaced_writes(&self, found: &Topology) {
         let is_as_given =
             found.members == self.given.members && found.replicas == self.given.replicas && !found.is_rebalancing();
@@ -89,7 +90,7 @@ impl<T: Transport> Fleet<T> {
     }
 
     /// Returns `newer`, or a record that overrules it. A fleet has A, B and C. A and B restart empty, and a client that
-    /// lists only those two stores a new first record. The result then restores the fleet of three.
+    /// lists only those two stores a new first record. This function then returns a record that lists all three again.
     pub(super) async fn prefer_larger_fleet(&self, newer: Topology, replies: &[HeartbeatReply]) -> Topology {
         if newer.number > 1 {
             return newer;
@@ -111,8 +112,9 @@ impl<T: Transport> Fleet<T> {
         newer
     }
 
-    /// Returns the given addresses that the fleet does not use, once, after its record has been found. If a command has
-    /// started the cache on only some of the given servers, the others are added first.
+    /// Returns the addresses in this client's URLs that the fleet does not use, for a warning. Only the first call
+    /// after the membership record was found returns them. If a `dccache` command has just founded the fleet on only
+    /// some of these servers, the others are added first.
     pub(crate) async fn review_given_servers(&self) -> Option<Vec<String>> {
         let found = Arc::clone(&self.view().topology);
         if found.number == 0 {
@@ -139,7 +141,8 @@ impl<T: Transport> Fleet<T> {
         self.given.replicas
     }
 
-    /// Lets a client with more URLs add its other servers, for as long as a tombstone lasts.
+    /// Marks a fleet that a `dccache` command has founded as provisional, for one tombstone TTL. In that time, a client
+    /// whose URLs list more servers adds them.
     pub(crate) async fn mark_provisional(&self) {
         self.lease_everywhere(LeaseKind::Provisional, self.transport.ticket(), self.given.tombstone_ms)
             .await;

@@ -46,8 +46,9 @@ fn is_emptied(before: &Heartbeat, current: &Heartbeat, observation: &Observation
     current.run != before.run && observation.is_empty() || has_lost_record && current.has_room
 }
 
-/// The members whose hints a server may have evicted, along with its record of when they began. `before` is its state
-/// in `view`, and `answered` has the servers that have answered the `current` heartbeat.
+/// The members for which a server, the *holder*, may have evicted its hints, together with the time of the first hint.
+/// `before` is the holder's state in `view`, and `current` is its new heartbeat. `answered` has the servers that have
+/// answered this round of heartbeats.
 fn forgotten_members(view: &View, before: &MemberState, current: &Heartbeat, answered: NodeSet) -> Vec<MemberId> {
     let holder = before.member_id.id;
     let is_same_run = before.heartbeat.run == current.run;
@@ -73,8 +74,9 @@ fn forgotten_members(view: &View, before: &MemberState, current: &Heartbeat, ans
             || current.caught_up.iter().any(|(caught_up, _)| caught_up == member);
         let had_hints = is_same_run && view.missed_on(holder, member.id).is_some();
         let was_down = view.state(member.id) == State::Down || !answered.contains(member.id);
-        // Older knowledge still counts if the member is silent and the holder is out of sync. If the holder is in sync,
-        // its resync has reached every member, even one that this client cannot reach yet.
+        // Even if `before` is not recent, the hints may be undelivered if the member is silent and the holder is out of
+        // sync. If the holder is in sync, its resync has reached every member, even one that this client cannot reach
+        // yet.
         let may_be_pending = is_recent || current.synced_as.is_none() && !answered.contains(member.id);
         member.id != holder && !is_named && may_be_pending && (had_hints || has_evicted_metadata && was_down)
     };
@@ -86,8 +88,8 @@ fn forgotten_members(view: &View, before: &MemberState, current: &Heartbeat, ans
 }
 
 impl<T: Transport> Fleet<T> {
-    /// Notes on a server, and in its reply, that it has lost hints together with its metadata key. Their member would
-    /// otherwise count as in sync.
+    /// Marks hints as lost, on their server and in its reply, if it has evicted them. B holds hints for A, and evicts
+    /// them together with its metadata key. Without the mark, A would count as in sync, although it has missed writes.
     pub(super) async fn restore_evicted_hints(&self, view: &View, replies: &mut [HeartbeatReply]) {
         if self.shared.settings.read_only || view.topology.number == 0 {
             return;
@@ -120,9 +122,10 @@ impl<T: Transport> Fleet<T> {
         }
     }
 
-    /// X pauses, Y clears the cache, and the servers lose their metadata keys with the clear record. X could then serve
-    /// cleared values. So if no server that answers is still in sync, X treats its pause as an outage of the servers.
-    /// During the quarantine that follows, Y can restore the record.
+    /// Guards against a clear that this client has never seen. Client X pauses, client Y clears the cache, and the
+    /// servers lose their metadata keys with the clear record. X could then serve cleared values. So if no server that
+    /// answers is still in sync, X treats its pause as an outage of the servers. During the quarantine that follows, Y
+    /// can restore the record.
     pub(super) fn note_lost_clear_records(&self, view: &View, replies: &[HeartbeatReply]) {
         if heartbeats(replies).any(|(_, heartbeat)| heartbeat.synced_as.is_some()) {
             return;
@@ -138,7 +141,8 @@ impl<T: Transport> Fleet<T> {
         }
     }
 
-    /// Tells the client's history about each member of `view`. Call it before the view is updated from `replies`.
+    /// Reports each member's heartbeat, or its silence, to the client's detection of restarts and outages. Call it
+    /// before the view is updated from `replies`.
     pub(super) fn observe_members(
         &self,
         view: &View,
@@ -155,8 +159,8 @@ impl<T: Transport> Fleet<T> {
         for (index, (member, batch)) in view.topology.members.iter().zip(batches).enumerate() {
             let (_, timed) = &mut replies[index];
             let (Some(TimedHeartbeat { heartbeat, link, .. }), Ok(reply)) = (timed, &batch.reply) else {
-                // The outage is dated from the server's last answer before this heartbeat. A later one may be from
-                // after its end.
+                // The outage is dated from the server's last answer before this heartbeat. An answer that came later
+                // may be from after the outage.
                 let answered_us = Some(self.transport.answered_us(batch.server)).filter(|&at_us| at_us <= sent_us);
                 let history = &self.shared.history;
                 history.note_failure_after(&member.address, answered_us.unwrap_or(0));
@@ -233,8 +237,8 @@ impl<T: Transport> Fleet<T> {
         }
     }
 
-    /// A full server may evict its metadata key like any other. If it held no hints, nothing is lost and no resync is
-    /// needed.
+    /// A full server may evict its metadata key like any other. If it held no hints, nothing is lost, so this marks it
+    /// as in sync again without a scan.
     fn restore_evicted_sync_state(&self, before: &MemberState, current: &mut Heartbeat, link: u64) {
         // A flushed server has room, and an evicting one has none. One that was flushed and filled again between two
         // heartbeats counts as having evicted everything.

@@ -1,7 +1,8 @@
 //! Finds the addresses that lead to a server of another fleet, or to another member of ours (rule 31). That happens when an
 //! IP address is reused and DNS lags. `transport/admission.rs` refuses new connections to such a server.
 //!
-//! Invariant: its heartbeat is dropped before anything is learned from it. So it counts as down, and is dialled again.
+//! Invariant: a wrong server's heartbeat is dropped before anything is learned from it. So the member counts as down,
+//! and the client reconnects to its address.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -34,7 +35,7 @@ fn may_be_stranger(id: NodeId, heartbeat: &Heartbeat, view: &View) -> bool {
 }
 
 impl<T: Transport> Fleet<T> {
-    /// Drops the replies of the servers that are not the members which they were asked as.
+    /// Drops each reply that came from a server other than the member that the address should reach.
     pub(super) async fn drop_wrong_servers(&self, view: &View, replies: &mut [HeartbeatReply]) {
         let mut wrong = self.find_strangers(view, replies).await;
         wrong.extend(self.find_twins(view, replies));
@@ -78,7 +79,8 @@ impl<T: Transport> Fleet<T> {
     fn find_twins(&self, view: &View, replies: &[HeartbeatReply]) -> Vec<(NodeId, WrongServer)> {
         let mut twins = Vec::new();
         for (id, heartbeat) in heartbeats(replies) {
-            // Two databases of one server are in sync as different members.
+            // A server that is in sync as this member is the right one, even if another member is a second database of
+            // the same process.
             let synced_as = heartbeat.synced_member_id();
             if synced_as == view.topology.member_id(id) {
                 continue;
@@ -112,7 +114,8 @@ impl<T: Transport> Fleet<T> {
         twins
     }
 
-    /// The servers whose record shares no address with ours, nor with one that most of our servers hold.
+    /// Finds the servers of other fleets. Their membership record shares no address with this client's record, nor with
+    /// a record that most of our servers hold.
     async fn find_strangers(&self, view: &View, replies: &mut [HeartbeatReply]) -> BTreeMap<NodeId, WrongServer> {
         let suspects = heartbeats(replies).filter(|&(id, heartbeat)| may_be_stranger(id, heartbeat, view));
         let suspects: Vec<_> = suspects

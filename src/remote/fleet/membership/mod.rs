@@ -102,7 +102,8 @@ impl<T: Transport> Fleet<T> {
         };
 
         if before.is_joining(id) {
-            // A joining server is dropped at once. It may have taken writes that their replicas have missed.
+            // A joining server is dropped at once, without a rebalance. So deliver its hints first: it may have taken
+            // writes that the other owners have missed.
             self.heartbeat().await;
             Box::pin(self.deliver_hints(&mut RepairReport::default())).await;
         }
@@ -211,7 +212,7 @@ impl<T: Transport> Fleet<T> {
     /// Checks and empties the servers that `next` adds. `holder` has the lease.
     async fn prepare_newcomers(&self, holder: u64, current: &Topology, next: &Topology) -> Result<(), Error> {
         for member in next.members.iter().filter(|member| !current.lists(&member.address)) {
-            // This can outlast the lease.
+            // Emptying a server can outlast the lease, so the lease and the record are checked again afterwards.
             let objection = self.prepare_newcomer(member, current, next).await;
             let renewed = self.lease_everywhere(LeaseKind::Change, holder, CHANGE_LEASE_MS).await;
             self.heartbeat().await;

@@ -55,7 +55,7 @@ impl Topology {
             return Err(invalid("replicas", replicas.to_string(), &expected));
         }
 
-        // New names that move no key need no rebalance.
+        // If the new zone names move no key, no rebalance is needed.
         let next = next.validated()?;
         let (present_ring, next_ring) = next.rings();
         if !self.is_rebalancing() && next_ring == Some(present_ring) {
@@ -115,7 +115,8 @@ impl Topology {
 }
 
 impl<T: Transport> Fleet<T> {
-    /// What this change would do, followed by the join of a `newcomer`: an address and its zone.
+    /// Previews a change of placement, and changes nothing. With `newcomer`, an address and its zone, the preview also
+    /// adds that server.
     pub(crate) fn plan(&self, placement: &Placement, newcomer: Option<(&str, Option<&str>)>) -> Result<Plan, Error> {
         let view = self.view();
         let current = &*view.topology;

@@ -76,7 +76,8 @@ impl Loads {
         from == to || owners_in(to) < owners_in(from)
     }
 
-    /// Gives the places of a partition's fuller owners to its first fallbacks that are emptier. Returns whether it did.
+    /// Swaps each owner of a partition with the first later server in its preference list that is emptier by `gap`
+    /// partitions, if the zones allow it. Returns whether any was swapped.
     fn hand_over(&mut self, list: &mut [NodeId], owner_count: usize, gap: u64) -> bool {
         let (owners, fallbacks) = list.split_at_mut(owner_count);
         let mut has_changed = false;
@@ -118,7 +119,7 @@ impl Loads {
 /// exactly one of `zones`, or there are none.
 pub(super) fn spread(lists: &mut [NodeId], replicas: u8, members: &[(NodeId, u64)], zones: &[NodeSet]) {
     let owner_count = members.len().min(replicas.into());
-    // Any placement is then spread as widely as possible, and no key needs to move.
+    // In these cases, every placement already uses as many zones as possible, so no key needs to move.
     if owner_count == 1 || owner_count == members.len() || zones.len() <= 1 || zones.len() == members.len() {
         return;
     }

@@ -368,9 +368,9 @@ impl Topology {
         Ok(next)
     }
 
-    /// If this is a first record and `rival` lists only some of its servers, or gives them other zones: a record that
-    /// outranks `rival`. Those servers have taken writes for another ring, so they get new member ids, which makes them
-    /// resync.
+    /// Returns a record with this one's servers that outranks `rival`. That requires that this is a first record, and
+    /// that `rival` lists only some of its servers, or gives them other zones. The servers in `rival` have taken writes
+    /// for another ring, so they get new member ids, which makes them resync.
     pub(super) fn overruling(&self, rival: &Self) -> Option<Self> {
         let lists_all = rival.members.iter().all(|member| self.lists(&member.address));
         let zones = self.members.iter().map(|member| &member.zone);
@@ -470,7 +470,7 @@ mod tests {
     }
 
     #[test]
-    fn concurrent_changes_have_distinct_and_stable_ranks() {
+    fn two_changes_of_one_record_get_different_and_repeatable_ranks() {
         let one = fleet(3).without(0).expect("valid");
         let other = fleet(3).without(1).expect("valid");
         assert_ne!(one.rank(), other.rank());

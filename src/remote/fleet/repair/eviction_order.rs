@@ -1,8 +1,8 @@
 //! Keeps the servers' eviction order through a resync or a rebalance (rule 24). Used by `full_scan.rs`.
 //!
-//! A server takes a copied record for one that was just used. Where it allows `RESTORE`, reconciliation corrects that,
-//! and keys can be copied in any order. Otherwise only the time of a request can rank a key. The keys then wait in a
-//! [`Backlog`], and are reconciled by age, in three groups.
+//! A server treats a copied record as just used. Where it allows `RESTORE`, reconciliation corrects that, and keys can
+//! be copied in any order. Otherwise only the time of a request can rank a key. The keys then wait in a [`Backlog`],
+//! and are reconciled by age, in three groups.
 //!
 //! Invariant: every key of the scan is reconciled, whatever is known about its use.
 
@@ -20,7 +20,7 @@ use dcc_model::hash::KeyHash;
 use dcc_model::ids::NodeId;
 use dcc_model::node_set::NodeSet;
 
-/// The most memory for keys that are sorted together: about a million.
+/// The memory limit for the keys that are sorted together. It holds about a million keys.
 const BACKLOG_BYTES_MAX: usize = 64 << 20;
 
 /// The older part of a split gets at least this percentage of the keys, if their ages allow it.
@@ -73,14 +73,16 @@ impl Backlog {
 pub(super) fn halves(keys: &[ScannedKey]) -> (&[ScannedKey], &[ScannedKey]) {
     let boundaries = (1..keys.len()).filter(|&index| keys[index - 1].idle_seconds != keys[index].idle_seconds);
 
-    // A recent part of much more than half may not fit, and a server would then evict any of its keys.
+    // Keep the recent part near half or below. A larger one may not fit on the server, which would then evict recent
+    // keys.
     let leaves_too_many = |index: usize| index * 100 < keys.len() * OLDER_PERCENT_MIN;
     let middle = boundaries.min_by_key(|&index| (leaves_too_many(index), index.abs_diff(keys.len() / 2)));
     keys.split_at(middle.unwrap_or(0))
 }
 
 impl<T: Transport> Fleet<T> {
-    /// Finds out what the servers allow, for a scan that copies records to the `suspects` or to their new owners.
+    /// Chooses how a scan keeps the eviction order, by the commands that the servers allow. The scan copies records to
+    /// the `suspects`, which need a resync, or to the new owners in a rebalance.
     pub(super) async fn choose_copy_order(&self, suspects: NodeSet) -> CopyOrder {
         let view = self.view();
         if !view.is_filling() {
@@ -156,7 +158,8 @@ impl<T: Transport> Fleet<T> {
         }
     }
 
-    /// Touches keys on the disturbed servers, so that they rank above those that were reconciled before.
+    /// Sends `TOUCH` for these keys to the servers in `backlog.disturbed`, so that they are evicted after the older
+    /// keys that were just reconciled.
     pub(super) async fn promote(&self, backlog: &Backlog, keys: &[ScannedKey]) {
         let view = self.view();
         let mut keys_by_server = BTreeMap::<_, Vec<_>>::new();

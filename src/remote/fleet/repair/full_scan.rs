@@ -56,7 +56,8 @@ const PROGRESS_COPIES: usize = 3;
 struct Compared(HashSet<KeyFingerprint>);
 
 impl Compared {
-    /// Records a key, and returns whether it needs a comparison. It always does on a server that does not own it.
+    /// Records a key, and returns whether it still needs a comparison. A key that was found on a server that does not
+    /// own it always needs one.
     fn is_new(&mut self, key: &[u8], found_on: NodeId, view: &View) -> bool {
         let owners: NodeSet = view.owners(KeyHash::of(key)).collect();
         if owners.len() == 1 || !owners.contains(found_on) {
@@ -79,7 +80,7 @@ pub(super) struct FullScan<'a, T: Transport> {
     view: &'a View,
     plan: &'a Plan,
     repaired: &'a mut RepairReport,
-    /// The last position before which nothing was left out.
+    /// Where another scan could continue: no key before this position was skipped.
     progress: ScanProgress,
     /// The servers that it no longer waits for.
     given_up: NodeSet,
@@ -117,8 +118,8 @@ impl<'a, T: Transport> FullScan<'a, T> {
         let mut scan = scan.resumed_at(self.progress.position).without_nested_caches();
         fleet.shared.counts.set_progress(scan.progress());
 
-        // Wait for any other sorted repair. It copies the oldest keys first, which resets their idle times, so this one
-        // would take them for the most recent.
+        // Wait for any other repair that sorts by idle time. It copies the oldest keys first, which resets their idle
+        // times, so this scan would mistake them for the most recent.
         while let CopyOrder::OldestFirst(backlog) = &order
             && fleet.take_lease(LeaseKind::Sort, backlog.ticket, LEASE_MS).await == Some(false)
         {
@@ -203,7 +204,8 @@ impl<'a, T: Transport> FullScan<'a, T> {
         self.fleet.send_no_reply(stores);
     }
 
-    /// Does what cannot wait for the end of the scan. Lagging replicas decide nothing until they have their hints.
+    /// Renews the lease, and once a second stores the position and delivers hints. Hints cannot wait for the end of the
+    /// scan, because a lagging replica decides no conditional write.
     async fn upkeep(&mut self) {
         self.fleet.note_scanning();
         self.fleet.renew_repair_lease().await;
@@ -239,7 +241,7 @@ impl<'a, T: Transport> FullScan<'a, T> {
         }
     }
 
-    /// Reconciles keys, and tries those again that a server has failed.
+    /// Reconciles keys, and retries those for which a server did not answer.
     async fn reconcile_page(&mut self, found_on: NodeId, mut keys: Vec<Vec<u8>>, admission: Admission) {
         self.repaired.keys += keys.len() as u64;
 
@@ -328,7 +330,7 @@ impl<'a, T: Transport> FullScan<'a, T> {
         let mut compared = Compared::default();
         for part in keys.chunks(ORDERED_KEYS) {
             self.renew_leases(backlog).await;
-            // A server that has filled up meanwhile gets no more old records.
+            // Refresh the servers' memory state, so that one that has filled up gets no more old records.
             self.fleet.heartbeat().await;
 
             for server in part.iter().map(|key| key.found_on).collect::<NodeSet>() {

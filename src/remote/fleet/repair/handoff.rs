@@ -1,6 +1,7 @@
 //! Hinted handoff (rule 14): delivers the writes that a member has missed.
 //!
-//! Invariant: an owner's hint is deleted only after it has that write, or no older one.
+//! Invariant: a hint is deleted only after the owner that it names has the missed write, or holds no older version of
+//! the key.
 
 use super::reconcile::Admission;
 use crate::backend::RepairReport;
@@ -29,14 +30,14 @@ impl<T: Transport> Fleet<T> {
             .filter(is_deliverable)
     }
 
-    /// Hinted handoff: delivers missed writes, then deletes their hints. Those for a former member count too: the
-    /// rebalance may have copied its older value.
+    /// Hinted handoff: delivers missed writes, then deletes their hints. Hints for a server that has left are processed
+    /// too, because the rebalance may have copied its outdated value to a new owner.
     pub(crate) async fn deliver_hints(&self, repaired: &mut RepairReport) {
         let view = self.view();
         for member in view.members().iter().filter(|member| is_up(member)) {
             let holder = member.member_id.id;
             if let Some(cleared) = view.cleared.filter(|_| member.heartbeat.cleared != view.cleared) {
-                // Otherwise it would keep hints for cleared keys.
+                // Send the holder the latest clear first, or it would keep hints for cleared keys.
                 self.request(holder, Request::Clear(0, cleared)).await;
             }
 
@@ -57,7 +58,8 @@ impl<T: Transport> Fleet<T> {
         view: &View,
         repaired: &mut RepairReport,
     ) {
-        // A server that lost count of its hints deletes none of them, and reports that in its next heartbeat.
+        // The loop also ends if the same hints come back. A server that has lost count of its hints deletes none of
+        // them, and reports that in its next heartbeat.
         let mut remaining = HINTS_MAX as usize;
         let mut previous = Vec::new();
 

@@ -1,4 +1,5 @@
-//! The repair lease (rule 17): which client repairs, and when it tries again what a server has blocked.
+//! The repair lease (rule 17): which client repairs, and when it retries a repair that a down or full server has
+//! blocked.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -24,7 +25,8 @@ pub(crate) struct LeaseState {
     leased_us: AtomicU64,
     /// Whether it got the lease then.
     has_lease: AtomicBool,
-    /// A scan counts as running until then. A flag would stay set after a fork or a cancelled call.
+    /// Until when this process counts as scanning. It is a deadline, because a flag would stay set after a fork or a
+    /// cancelled call.
     pub(super) scanning_until_us: AtomicU64,
 }
 
@@ -66,7 +68,8 @@ impl<T: Transport> Fleet<T> {
         has_lease
     }
 
-    /// While only the scrub is due, a client rarely asks for a lease that another one holds.
+    /// Whether to ask for the repair lease in this tick. If only the scrub is due, a client that does not hold the
+    /// lease asks rarely.
     pub(super) fn wants_repair_lease(&self) -> bool {
         let view = self.view();
         if self.yields_repair_lease(&view) {

@@ -38,8 +38,8 @@ use lease::{LEASE_MS, situation};
 use reconcile::Admission;
 use resyncs::Resync;
 
-/// A repair that is blocked twice by a down or full server is retried when the situation changes, or after this
-/// multiple of its duration.
+/// After a down or full server has blocked a repair twice, the next try waits this many times as long as the repair
+/// took. A change in the servers' state ends the wait.
 const BACKOFF_FACTOR: u64 = 10;
 
 /// After this long, every client uses a new ring: it sends a heartbeat at least every [`HEARTBEAT_AGE_MAX_MS`], and its
@@ -174,13 +174,14 @@ impl<T: Transport> Fleet<T> {
     /// Delivers hints to all servers that are up. Also compares all affected keys if a server lost data or a rebalance
     /// is pending, and all keys if `full` is set.
     pub async fn repair(&self, full: bool) -> RepairReport {
-        // A resync names its server's run, which is unknown for a member that this client has just learned of.
+        // A resync needs its server's run id. For a member that this client has just learned of, a heartbeat must fetch
+        // that first.
         if self.view().refreshed_us == 0 {
             self.heartbeat().await;
         }
 
-        // Wait for the other clients first, and only then take `view`. If a server loses data after that view, the
-        // whole scan is void, including the pages of an earlier scan that it continues.
+        // In a rebalance, wait until all clients know both rings, and only then take `view`. If a server loses data
+        // after that view, the whole scan is void, including the pages of an earlier scan that it continues.
         let mut repaired = RepairReport::default();
         let first = self.view();
         if first.topology.is_rebalancing() {

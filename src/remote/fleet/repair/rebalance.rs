@@ -39,7 +39,7 @@ pub(crate) struct RebalanceState {
     /// When an operator last chose not to wait for the leaving servers that were down. A server that answers later is
     /// waited for again.
     given_up_us: AtomicU64,
-    /// It has seen a rebalance, and has not deleted the records of former owners since.
+    /// This client has seen a rebalance, and has not yet deleted the *strays*: the records left on former owners.
     pub(super) may_have_strays: AtomicBool,
 }
 
@@ -174,8 +174,9 @@ impl<T: Transport> Fleet<T> {
 
     /// Publishes the next ring after a complete scan that began with this view. Returns whether the rebalance has ended.
     pub(super) async fn end_rebalance(&self, view: &View, repaired: &mut RepairReport) -> bool {
-        // A misses a put, and B evicts it. The scan then copies A's older value to the new owner. B's hint deletes that
-        // value, so hints are delivered before the new ring takes over.
+        // Owner A misses a put, and owner B stores it and later evicts it. The scan then copies A's older value to the
+        // new owner. Delivering B's hint for A deletes that value, so hints are delivered before the new ring takes
+        // over.
         self.heartbeat().await;
         self.deliver_hints(repaired).await;
 
@@ -198,7 +199,8 @@ impl<T: Transport> Fleet<T> {
         has_ended
     }
 
-    /// Applies and deletes the hints for the servers that have left. Heartbeats do not find those whose count was evicted.
+    /// Applies and deletes the hints for the servers that have left. Every server is asked, because one that has
+    /// evicted its count of hints does not report them in its heartbeat.
     async fn drop_hints_for_departed(&self, repaired: &mut RepairReport) {
         let view = self.view();
         for &member_id in &view.departed {
@@ -209,7 +211,8 @@ impl<T: Transport> Fleet<T> {
         }
     }
 
-    /// Whether a server has the record that ends this view's rebalance. A heartbeat would wait for the servers that are down.
+    /// Whether a server has the membership record that ends this view's rebalance. Only that server is asked, because a
+    /// heartbeat would wait for the servers that are down.
     pub(crate) async fn has_ended_rebalance(&self, server: NodeId, view: &View) -> bool {
         let held = self.request(server, Request::Topology).await;
         matches!(held, Some(Response::Topology(Some(text))) if text == view.topology.settled().to_text())
@@ -234,7 +237,8 @@ impl<T: Transport> Fleet<T> {
                     failed = failed.union(outcome.lacking).union(outcome.refusing);
                 }
             } else if !keys.is_empty() {
-                // Clients may write more of them during the wait.
+                // Clients with the previous ring may still write to former owners. Wait for them, and then scan from
+                // the start.
                 self.wait_until_known(&view).await;
                 is_known = true;
                 scan = Scan::new(&view.roster()).without_nested_caches();
@@ -243,7 +247,8 @@ impl<T: Transport> Fleet<T> {
 
         // The scrub deletes any records that this pass has failed to delete.
         if is_known && self.rebalance.may_have_strays.swap(false, Relaxed) {
-            // Clients with the previous record have stored more of these hints.
+            // Since the rebalance ended, clients with the previous record may have stored new hints for the servers
+            // that have left.
             self.drop_hints_for_departed(&mut repaired).await;
         }
         scan.scanned.len() == view.members().len() && failed.is_empty() && self.view().topology == view.topology
@@ -257,8 +262,8 @@ impl<T: Transport> Fleet<T> {
             Request::BeginResync(target, ticket, self.now_ms()),
             Request::EndResync(target, ticket),
         ];
-        // Beginning and ending a resync deletes the hints. If only those of generation keys were lost, the first resync
-        // keeps the rest, so it is sent twice.
+        // Beginning and ending a resync deletes the hints. The pair is sent twice: if the server had lost only the
+        // hints for generation keys, the first pair keeps its other hints.
         self.run_on(holder, [resync.clone(), resync].concat()).await
     }
 

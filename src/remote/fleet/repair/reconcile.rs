@@ -9,8 +9,9 @@
 //!   Discard     a leftover that no value replaces; and a server that has the key but does not own it
 //! ```
 //!
-//! Invariant: safe with concurrent writes, because each write and delete is conditional on the version. A copy is also sent
-//! under a mandate, so it is refused once its source has lost its role, or once a later write may have expired.
+//! Invariant: safe with concurrent writes, because each write and delete is conditional on the version. A copy is also
+//! sent under a mandate. So it is refused if another replica has since taken over as the decider from its source, or if
+//! it arrives so late that a newer write may have been stored and have expired.
 
 mod dependents;
 mod parts;
@@ -56,9 +57,10 @@ pub(crate) enum Admission {
     /// Like `IfRoom`, plus the records of a resync, if the server evicts its least used keys. Each copy keeps its idle
     /// time or access count, or the copies arrive oldest first. So an unused key does not displace a popular one.
     Ranked,
-    /// Like `IfRoom`, plus the records that a live server has. A condition has just failed, perhaps for lack of one.
+    /// Like `IfRoom`, plus the records that a live server has. Used after a conditional write has failed, perhaps
+    /// because a replica had evicted the record.
     Condition,
-    /// All, because they were just read. Only servers that are in sync take part.
+    /// All records, because the application has just read these keys. Only servers that are in sync take part.
     InUse,
     /// Only tombstones and missed writes. The records are old, and would displace more recent ones.
     Idle,
@@ -72,7 +74,7 @@ pub(super) type Candidate = (Vec<u8>, Option<Header>);
 pub(crate) struct ReconcileOutcome {
     /// The newest write that any server or hint reported.
     pub(crate) newest: Option<Header>,
-    /// Servers that now have that write, or have no older one.
+    /// Servers that now have that write, or at least hold no older version.
     pub(crate) up_to_date: NodeSet,
     /// Owners for which this could not be confirmed.
     pub(crate) lacking: NodeSet,
@@ -91,11 +93,12 @@ struct Reconciliation {
     headers: Vec<(NodeId, Option<Header>)>,
     /// The servers that were in sync when they sent their header.
     live: NodeSet,
-    /// Those that were only lagging.
+    /// The servers that were lagging then: they had missed writes, but had lost no data.
     lagging: NodeSet,
     /// The record on `found_on`, if that is no owner.
     stray: Option<Header>,
-    /// The records on owners that do not count, and that a copy is to replace. `headers` leaves them out.
+    /// The owners' records that `standing.rs` has judged to be leftovers, and that a copy is to replace. `headers`
+    /// leaves them out.
     leftovers: Vec<(NodeId, Header)>,
     /// The newest header that a server holds or a hint names.
     newest: Option<Header>,
@@ -109,7 +112,7 @@ struct Reconciliation {
     /// The newest value may have been invalidated by a write that has since expired or been evicted.
     is_superseded: bool,
     record: Option<Record<'static>>,
-    /// The size of the record that is to be copied, if a server has told it.
+    /// The size of the record that is to be copied, if a server has reported it.
     bytes: Option<u64>,
     /// The server from which `record` was read.
     read_from: Option<NodeId>,
@@ -177,8 +180,8 @@ impl Reconciliation {
             .map(|&(id, _)| id)
     }
 
-    /// Whether it is known what the owners should hold: the newest record, or none if that was evicted. It is not known
-    /// while the server that had the key does not respond.
+    /// Whether it is known what the owners should hold: the newest record, or none if that was evicted. That stays
+    /// unknown while `found_on`, the server that had the key, does not respond.
     fn is_settled(&self) -> bool {
         let has_answered =
             |id| self.result.up_to_date.contains(id) || self.headers.iter().any(|&(server, _)| server == id);
@@ -222,9 +225,12 @@ impl Reconciliation {
         is_wanted.then(|| self.best_holder(view, now_ms))?
     }
 
-    /// The holder under whose mandate the newest record is copied. For a recent record that is the decider: if it has
-    /// lost that role, its successor refuses the copy, which it would accept from a third server. Otherwise a live
-    /// holder is preferred, because a lagging one may hold a refused decision by the time it is read.
+    /// The holder under whose mandate the newest record is copied. For a recent record, that is the decider. Suppose
+    /// that A decided it, C has a copy, and B has since taken over as the decider. B must refuse A's late decision. It
+    /// refuses A's mandate, but would accept C's.
+    ///
+    /// For an older record, a live holder is preferred, because a lagging one may hold a refused decision by the time
+    /// it is read.
     fn best_holder(&self, view: &View, now_ms: u64) -> Option<NodeId> {
         let may_be_in_flight = self.newest.is_some_and(|newest| is_recent(newest, now_ms));
         let decider = view.coordinator(self.present.iter()).filter(|_| may_be_in_flight);
@@ -433,8 +439,8 @@ impl<T: Transport> Fleet<T> {
         }
 
         for mut reply in self.execute(fan_out).await {
-            // With majorities, an owner in an unknown state counts as silent. Its answer would not count against a
-            // record that only a minority has, so that record would be copied to it.
+            // If writes need a majority, ignore the answer of an owner that has had no heartbeat on this connection. It
+            // is no witness against a record that only a minority has, so that record would be copied to it.
             reply
                 .response
                 .take_if(|_| view.has_majorities() && reply.state <= State::Unheard);
@@ -461,7 +467,7 @@ impl<T: Transport> Fleet<T> {
         }
         let reports = self.ask_stand_ins(&asked, Fetch::Header, true, view).await;
 
-        // The resync must not end without their answers.
+        // A stand-in that has not answered counts as `lacking`, so that the resync cannot end without it.
         let current = self.view();
         let answered: NodeSet = current.up().filter(|&id| up.contains(id)).collect();
         for (item, report) in items.iter_mut().zip(reports) {
@@ -508,7 +514,7 @@ impl<T: Transport> Fleet<T> {
             }
         }
 
-        // These follow all reads, which can then share one command.
+        // Queue the usage requests after all reads, so that the reads are adjacent and can share one command.
         for (index, item) in items.iter().enumerate() {
             if item.source(view, now_ms).is_none() {
                 continue;

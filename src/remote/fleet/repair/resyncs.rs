@@ -91,8 +91,8 @@ impl<T: Transport> Fleet<T> {
         stored.map(|progress| *progress).max_by_key(order)
     }
 
-    /// Continues the stored scan if that covers these resyncs, and otherwise begins one. `None` if a server does not
-    /// answer whether it has the ticket.
+    /// Continues the stored scan if the server of every resync still has that scan's ticket. Otherwise begins a new
+    /// scan. `None` if a server does not answer the check.
     pub(super) async fn resume_or_begin(&self, resyncs: Vec<Resync>, view: &View) -> Option<Plan> {
         let stored = self.stored_progress(view).await;
         let dispensable = self.dispensable_leavers(view);

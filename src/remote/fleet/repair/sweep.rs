@@ -1,4 +1,4 @@
-//! Deletes the records that a clear covers, as the scrub comes by them.
+//! Deletes the records from before the latest clear, in each page of keys that the scrub scans.
 
 use std::borrow::Cow;
 
@@ -21,7 +21,8 @@ const SEARCH_US: u64 = 100_000;
 const RECENT_CLEAR_US: u64 = 60_000_000;
 
 impl<T: Transport> Fleet<T> {
-    /// A page of a server's keys and the next cursor, after deleting their cleared records. `None` if there is none yet.
+    /// Scans one page of a server's keys, and deletes the cleared records among them. Returns the keys and the next
+    /// cursor. `None` if the server fails, or the search for nested caches has not finished.
     pub(super) async fn swept_page(
         &self,
         searches: &NestedSearches,
@@ -54,7 +55,8 @@ impl<T: Transport> Fleet<T> {
 
         let age_us = self.time_us().checked_sub(cleared.version.timestamp.get());
         if age_us.is_some_and(|age_us| age_us < RECENT_CLEAR_US) {
-            // On all replicas at once, or the scrub would copy such a record back.
+            // Purge each key on all its replicas at once, or the scrub would copy a cleared record back from another
+            // replica.
             let view = self.view();
             let purge = clears::for_purge(self, cleared);
             for key in keys {

@@ -18,14 +18,16 @@ use dcc_model::node_set::NodeSet;
 use dcc_model::version::Timestamp;
 
 impl PendingWrite<'_> {
-    /// Whether its condition is about to be decided on a key's only replica. A lock's release needs no announcement.
+    /// Whether this is a conditional write that its key's only replica is about to decide, so that it must first be
+    /// announced to the stand-in. A lock's release needs no announcement.
     fn needs_announcement(&self, view: &View) -> bool {
         let is_decision = self.is_deciding() && self.order == Order::Condition && !self.is_release();
         is_decision && view.sole_owner(self.write.key.hash()).is_some()
     }
 
-    /// For a caller's undated put or delete that was acknowledged: the key's only replica, if that has missed it. The
-    /// only replica on the next ring counts too, because other clients may already use that ring.
+    /// The key's only replica, if this write was acknowledged without it. A decision on that replica may replace the
+    /// write, so its announcements must be checked. The only replica on the next ring counts too, because other clients
+    /// may already use that ring. Empty unless this is a caller's put or delete without a timestamp of its own.
     fn passed_owners(&self, view: &View, options: &WriteOptions) -> NodeSet {
         let key = self.write.key;
         let is_undated = self.write.by_clock || options.kind == WriteKind::Delete;
@@ -43,7 +45,8 @@ impl PendingWrite<'_> {
 }
 
 impl<T: Transport> Fleet<T> {
-    /// The view for a round that decides some of these writes. Those that cannot be announced fail.
+    /// Announces the conditional writes that need it, and returns the view in which to decide them. If the announcement
+    /// fails, those writes fail with `NoLiveNode`.
     pub(super) async fn prepare_decisions(&self, batch: &mut [PendingWrite<'_>]) -> Arc<View> {
         let view = self.view_for_decisions().await;
         let announced = batch.iter().filter(|pending| pending.needs_announcement(&view));
@@ -61,7 +64,9 @@ impl<T: Transport> Fleet<T> {
         view
     }
 
-    /// After the last round: withdraws the acknowledgement of the writes that an announced decision may replace.
+    /// After the last round: fails each write that an announced decision may replace. Client X sets a counter to 100 on
+    /// a stand-in. Client Y has announced an increment with a later timestamp, and applies it to the old 7 on the
+    /// replica. The 8 would win at the handoff, so X's call must not succeed.
     pub(super) async fn doubt_overtaken(&self, batch: &mut [PendingWrite<'_>], view: &View, options: &WriteOptions) {
         let mut fan_out = FanOut::default();
         for (index, pending) in batch.iter().enumerate() {
@@ -78,7 +83,7 @@ impl<T: Transport> Fleet<T> {
 
         for reply in Box::pin(self.execute(fan_out)).await {
             let pending = &mut batch[reply.index];
-            // An announcement that is far ahead is from before the clock stepped back.
+            // Ignore an announcement that is far in the future: it was made before the clock stepped back.
             if let Some(Response::Number(Some(announced_us))) = reply.response
                 && let Some(announced) = Timestamp::new(announced_us).filter(|&announced| !self.is_ahead(announced))
                 && announced > pending.called_at

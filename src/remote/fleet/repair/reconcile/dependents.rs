@@ -37,7 +37,8 @@ impl Reconciliation {
         self.missed.is_some() || self.present_headers().any(|(_, held)| held.is_some_and(is_older))
     }
 
-    /// Whether this generation key is from after the first of some lost hints.
+    /// Whether this generation key was created in the period that the `lost` hints covered, so that it may validate a
+    /// stale result.
     fn is_created_since(&self, lost: HintState) -> bool {
         self.newest.is_some_and(|newest| {
             let written_ms = dependency::written_ms(&self.key, newest);
@@ -47,7 +48,8 @@ impl Reconciliation {
 }
 
 impl<T: Transport> Fleet<T> {
-    /// The members that are up and whose hints were lost, with what each server knows of those.
+    /// The members that are up and whose hints were lost. Each is listed once for every server that reports the loss,
+    /// with the time from which that server's hints are missing.
     async fn lost_hints(&self, view: &View) -> Vec<(NodeId, HintState)> {
         let mut fan_out = FanOut::new(true);
         let mut lost = Vec::new();
@@ -75,7 +77,8 @@ impl<T: Transport> Fleet<T> {
         lost
     }
 
-    /// The generation key that a reconciliation has put in doubt.
+    /// The generation key to remove after this reconciliation, because it may validate a stale result. That is the
+    /// reconciled key itself, or the generation key of its dependents.
     fn doubted_generation_key(
         &self,
         item: &Reconciliation,

@@ -1,5 +1,5 @@
-//! Divides the copies of a batch into parts. The values pass through this process, and other clients of the servers wait
-//! behind them.
+//! Divides the copies of a batch into parts. One large transfer would fill this process's memory, and delay the
+//! servers' other clients.
 //!
 //! Invariant: a part is bounded by the sizes of its own values. Only a single value may exceed the bound.
 
@@ -17,7 +17,7 @@ use dcc_model::ids::NodeId;
 
 const PART_BYTES_MAX: u64 = 4 << 20;
 
-/// A part takes at most one byte in this many of a server's memory. A full server evicts entries to buffer it.
+/// A part is at most a server's memory limit divided by this, because a full server evicts entries to buffer it.
 const MEMORY_DIVISOR: u64 = 256;
 
 impl<T: Transport> Fleet<T> {

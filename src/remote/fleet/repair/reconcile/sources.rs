@@ -4,7 +4,8 @@
 //!   a record is in doubt  ->  read the key's hints  ->  read all headers again  ->  heartbeat  ->  keep or delete it
 //! ```
 //!
-//! In that order, a concurrent handoff shows as a hint or as a record, and the end of a rebalance as a new ring.
+//! The order matters. A concurrent handoff stores the record before it deletes the hint, so the client sees at least
+//! one of them. The heartbeat comes last, and shows whether a rebalance has ended meanwhile.
 //!
 //! Invariant: a value that no live owner has is copied only if the owners can have missed it.
 
@@ -35,7 +36,8 @@ struct Evidence {
     header: Header,
     /// The owners for which its server has a hint.
     hinted: NodeSet,
-    /// One of those hints does not name this very record: it is lost, or is for an earlier write.
+    /// For some owner in `hinted`, it is only presumed that it missed this record: the hints were lost, or the hint
+    /// names an earlier write.
     is_presumed: bool,
     /// Its server may have missed a write of the key.
     may_have_missed: bool,
@@ -107,7 +109,8 @@ impl Reconciliation {
         let is_on_majority =
             view.has_majorities() && 2 * self.present.iter().filter(has_it).count() > self.present.len();
         let state = match self.state_of(owner) {
-            // B and C have the record, so a later write would have reached one of them. That A lacks it says nothing.
+            // Of the owners A, B and C, the majority B and C have the record, so a later write would have reached one
+            // of them. That A lacks it proves nothing, so A is ignored as if it were down.
             _ if is_on_majority && held.is_none() => State::Down,
             // A live owner with a newer record confirms the one being judged. But if all owners lag, A and B may each
             // hold a refused write, and B's newer one would confirm A's. So B counts as lagging, not as live.
@@ -116,7 +119,8 @@ impl Reconciliation {
             {
                 State::Behind
             }
-            // After a partition, no owner may be live. If this one had missed the record, the holder would have a hint.
+            // After a partition, all owners may lag. This one then counts as live: if it had missed the record, the
+            // record's server would have a hint for it.
             state if all_lag && state >= State::Behind && current.state(owner) >= State::Behind => State::Live,
             State::Live if lacks_it => current.state(owner).max(State::Cold),
             state => state,
@@ -168,7 +172,8 @@ impl Reconciliation {
                 (false, _) => Place::Outsider,
             },
             state,
-            // A joining server was emptied, and may have stood in since.
+            // A joining server is never stale. It was emptied, so its records are new, and some may be writes that it
+            // took as a stand-in.
             is_stale: state != State::Live && view.may_be_stale(server) && !view.topology.is_joining(server),
             may_have_missed: evidence.may_have_missed,
             may_be_forgotten: self.stand_ins.may_have_forgotten(header),
@@ -269,8 +274,8 @@ impl<T: Transport> Fleet<T> {
         situation: &Situation<'_>,
         deletes: &mut FanOut<'_>,
     ) {
-        // A lags and has a record that no hint names exactly. B lacks it, and C is stalled. Only C can tell whether a
-        // majority has acknowledged it, so the key waits for C.
+        // Of three owners, A lags and has a record that no hint names exactly. B lacks it, and C is stalled. Only C can
+        // tell whether a majority has acknowledged it, so the key waits for C.
         let Situation { view, .. } = *situation;
         let is_in_doubt = |doubt: &Evidence| doubt.is_presumed && item.lagging.contains(doubt.server);
         let is_awaited = |id| item.state_of(id) == State::Down && self.transport.may_resume(id);
@@ -284,13 +289,16 @@ impl<T: Transport> Fleet<T> {
         for &(Evidence { server, header, .. }, standing) in &standings {
             match standing {
                 Standing::Current | Standing::Superseded => {}
-                // The hint stays, because it is the evidence against the record.
+                // Give up on this key for now, so that its hint is not deleted. The next repair needs that hint to
+                // judge the record.
                 Standing::InFlight if item.missed.is_some() => item.abandon(),
                 Standing::InFlight | Standing::Unconfirmed => item.leave_out(server),
                 Standing::Leftover => {
                     item.disregard(server);
 
-                    // Another client may have copied the value from an owner that has not answered this one.
+                    // Delete a leftover only if its server has confirmed the ring. On a server that is not a present
+                    // owner, it also takes an answer from every owner: another client may have copied the value from
+                    // one that this client cannot reach.
                     let is_heard = |id| confirmed.contains(id) && !item.result.lacking.contains(id);
                     let awaited = item.present.difference(self.dispensable_leavers(situation.current));
                     if !is_heard(server) || !item.present.contains(server) && !awaited.iter().all(is_heard) {
@@ -308,8 +316,8 @@ impl<T: Transport> Fleet<T> {
         };
         item.is_superseded = item.holders().next().is_some() && item.holders().all(is_superseded);
 
-        // If a value is to be copied, the leftovers stay until then. Otherwise a partition could leave their servers
-        // without an acknowledged value, and without a hint.
+        // If a value is to be copied, the leftovers stay until then. If they were deleted first and a partition then
+        // stopped the copy, their servers would lack an acknowledged value, and no hint would say so.
         if item.source(view, situation.now_ms).is_none() {
             for (server, header) in std::mem::take(&mut item.leftovers) {
                 queue_discard(item, doubts[0].index, server, header, view, deletes);
@@ -407,8 +415,9 @@ impl<T: Transport> Fleet<T> {
             match reply.response {
                 Some(Response::Hint(HintState::Absent)) => {}
                 _ if subject == doubt.server => doubt.may_have_missed = true,
-                // Lost hints usually also cover the second before their start. Not if another server has a newer record
-                // and the hinted owner has none: this record may have been replaced there.
+                // Lost hints usually also cover the second before the first of them, because writes arrive out of
+                // order. That margin does not apply if another server has a newer record and the hinted owner has none.
+                // That owner may have had this record, and then the newer one.
                 Some(Response::Hint(HintState::Lost { since_ms }))
                     if may_be_replaced && changed.written_ms < since_ms => {}
                 Some(Response::Hint(state)) if has_missed(state, changed) => {

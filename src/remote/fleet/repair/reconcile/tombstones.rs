@@ -6,8 +6,9 @@ use crate::fleet::repair::standing::is_recent;
 use crate::protocol::record::{Header, Record};
 
 impl Reconciliation {
-    /// Whether the scrub has met a tombstone that is still on its way to an owner, or that would replace nothing.
-    /// A copy has the full TTL, even if the memory budget has given the original a shorter one.
+    /// Whether the scrub should not copy this tombstone, because it may still be on its way to an owner, or would
+    /// replace nothing. A needless copy wastes memory: it gets the full TTL, even if the budget has shortened the
+    /// original's.
     pub(super) fn is_needless_tombstone(&self, now_ms: u64) -> bool {
         let Some(tombstone) = self.newest.filter(Header::is_remove) else {
             return false;
@@ -18,9 +19,9 @@ impl Reconciliation {
         self.admission == Admission::Scrub && self.stray.is_none() && !is_needed
     }
 
-    /// The tombstone to copy. If only a hint has it, it gets a new write time. X begins a fill with this tombstone as
-    /// its fence. Y writes the key, and that record expires. If the same header came back, X would find the key
-    /// unchanged, and store a stale result.
+    /// The tombstone to copy. If only a hint has it, it gets a new write time. Suppose that client X begins a fill with
+    /// this tombstone as its fence. Client Y writes the key, and that record expires. If the same header came back, X
+    /// would find the key unchanged, and store a stale result.
     pub(super) fn rebuilt_tombstone(&self, mut header: Header, now_ms: u64) -> Record<'static> {
         if self.holders().next().is_none() {
             // Each rebuild gets a new time. It is set back by a heartbeat's age, so that a clear which this client has

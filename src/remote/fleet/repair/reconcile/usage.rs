@@ -26,7 +26,7 @@ impl Reconciliation {
 }
 
 impl<T: Transport> Fleet<T> {
-    /// Gives the records that were just stored the usage of their source.
+    /// Sets the idle time or LFU count of each record that was just copied to that of its source.
     pub(super) async fn rank_copies(&self, items: &[Reconciliation], replies: &[ReplicaReply], view: &View) {
         let mut usages_by_server = BTreeMap::<_, Vec<_>>::new();
         for reply in replies {

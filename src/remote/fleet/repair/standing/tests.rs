@@ -17,7 +17,7 @@ fn tombstone(at: u64) -> Header {
 fn repair_judges_each_record_as_current_in_flight_unconfirmed_superseded_or_leftover() {
     use Standing::{Current, InFlight, Leftover, Superseded, Unconfirmed};
 
-    // The value 5 on a server in each state.
+    // The record that is judged: a value with timestamp 5, on a server in each state.
     let live = Holding {
         header: value(5),
         origin: Origin::Unknown,
@@ -38,7 +38,7 @@ fn repair_judges_each_record_as_current_in_flight_unconfirmed_superseded_or_left
     let swap = Holding { origin: Origin::Refused { is_update: true, replaced: Some(value(4)) }, ..cold };
     let aged = |holding, age| Holding { age, ..holding };
 
-    // The other owner, which decides.
+    // The witness: the key's other owner, which is its decider.
     let empty = Witness {
         state: State::Live,
         held: None,
@@ -53,7 +53,8 @@ fn repair_judges_each_record_as_current_in_flight_unconfirmed_superseded_or_left
     let silent = Witness { state: State::Down, ..empty };
     let evicting = Witness { state: State::Behind, is_evicting: true, ..empty };
 
-    // Two tokens of a lock. The holder's has the lower timestamp, and was written later.
+    // Two clients try to take a lock. The decider has the granted token, which has the lower timestamp but was written
+    // later. A lagging owner has the refused one.
     let token = |us, written_ms| Header { written_ms, ..value(CLOCK_MS * 1000 + us) };
     let refused = Holding { header: token(2, CLOCK_MS), ..lagging };
     let granting = with(token(1, CLOCK_MS + 1));
