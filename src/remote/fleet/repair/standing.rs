@@ -1,9 +1,9 @@
 //! Decides whether one server's record of a key counts, and whether it may be deleted (rule 13). Repair and the undo of a
 //! decision both ask here.
 //!
-//! The highest version that is left need not be the key's last write. Tombstones and expired values vanish, so a former
-//! owner or a server with a snapshot can hold a value that was overwritten elsewhere. And a former decider can hold a
-//! conditional write that the other replicas have refused.
+//! The highest version that is left need not be the key's last write. A is down while X deletes a key, and the
+//! tombstone on B expires: A's old value is now the only record. Or A, a former decider, holds a sum that B and C have
+//! refused. Copying either record would undo an acknowledged write.
 //!
 //! Invariant: a record may be deleted only on evidence that a later write has replaced it, or that it was never
 //! acknowledged. Without that evidence it stays, even if it does not count.
@@ -45,7 +45,7 @@ pub(crate) enum Origin {
     Unknown,
     /// A write of the key with this header was made, as a hint shows.
     Known(Header),
-    /// It is the caller's own decision, which the present decider has not got.
+    /// It is the caller's own decision, and the present decider lacks it.
     Refused {
         /// Its value was derived from the one that it has replaced, as by an increment or a swap.
         is_update: bool,
@@ -120,8 +120,9 @@ impl Witness {
         self.held.is_some_and(|held| held.version < header.version)
     }
 
-    /// Whether its lower version shows that it has never had this record. Overlapping calls can be written in either
-    /// order. A lower version that was written later is in doubt only if it may have followed an eviction.
+    /// Whether its lower version shows that it has never had this record, which would have replaced that version. A
+    /// server that evicts may have had the record, evicted it, and then taken the lower version. So there, the lower
+    /// version must also have been written first.
     fn has_never_had(&self, header: Header) -> bool {
         let is_dated_by_clock = self.held.is_some_and(|held| held.clock_us().is_some());
         self.precedes(header) || self.is_below(header) && is_dated_by_clock && !self.is_evicting
@@ -133,7 +134,7 @@ impl Witness {
             .is_some_and(|held| held.version < header.version && changed_ms(held) <= changed_ms(header))
     }
 
-    /// Whether it must have got every acknowledged write that the record's server has.
+    /// Whether it is sure to have received every acknowledged write that the record's server has.
     fn is_informed(&self) -> bool {
         self.state == State::Live && !self.is_hinted
     }
@@ -145,7 +146,8 @@ pub(crate) fn standing(holding: &Holding, witnesses: &[Witness]) -> Standing {
     let any = |test: &dyn Fn(&Witness) -> bool| witnesses.iter().any(test);
     let is_value = !header.is_remove();
 
-    // Such a server has missed no write, so its value is current even if the others have evicted it.
+    // The record's server has missed no write of the key. Its value is then current, even if the others have evicted
+    // it.
     let is_intact =
         holding.state > State::Cold && !holding.may_have_missed && !any(&|other| other.state <= State::Cold);
 
@@ -154,7 +156,8 @@ pub(crate) fn standing(holding: &Holding, witnesses: &[Witness]) -> Standing {
         Origin::Known(known) => known.version >= header.version,
         Origin::Refused { is_update, replaced } => {
             let is_replaceable = |other: &Witness| other.held.is_some() || !is_update || !is_intact;
-            // A decider that has restarted may lack writes, but the undo then loses nothing that this server had.
+            // B has restarted, and may lack writes. If it still has the value from which X computed its sum on A, the
+            // undo loses nothing but that sum.
             let has_replaced = |other: &Witness| match replaced {
                 Some(replaced) => other.held.is_some_and(|held| held.version == replaced.version),
                 None => !is_update,
@@ -176,12 +179,14 @@ pub(crate) fn standing(holding: &Holding, witnesses: &[Witness]) -> Standing {
     let is_on_live_owner = place != Place::Outsider && holding.state == State::Live
         || any(&|other| other.state == State::Live && other.has(header));
 
-    // A live owner has had the value, and has evicted it or a later write. An older tombstone says the same: repair and
-    // replays store those where a key has no record.
+    // Only lagging A has the value, and no hint says that live B has missed it. So B has had it, and has evicted it or
+    // a later write: copying it could undo that write. An older tombstone on B counts as no record, because repair and
+    // replays store those where a key has none.
     let is_dropped = is_value
         && !is_on_live_owner
         && any(&|other| other.is_informed() && other.held.is_none_or(|held| held.is_remove()));
-    // An earlier record proves a missed write, even if the hint was evicted.
+    // A server that is no owner has a record, and nothing shows that an owner has missed it. A hint would show that,
+    // and so would an owner's earlier record, even if the hint was evicted.
     let is_stray =
         place == Place::Outsider && !any(&|other| other.has(header) || other.is_hinted || other.precedes(header));
 
@@ -193,8 +198,8 @@ pub(crate) fn standing(holding: &Holding, witnesses: &[Witness]) -> Standing {
         (true, _) => return Standing::Leftover,
     }
 
-    // Its server has missed a write of the key, and has then taken one that no live owner got. That can be a decision on
-    // an outdated value, which must not replace the acknowledged write.
+    // A misses the increments from 5 to 9, or restarts from a snapshot with 5. X increments on A alone, and dies. Its 6
+    // has the highest version, but must not replace the acknowledged 9 on live B.
     let is_rival = !is_known
         && !is_on_live_owner
         && (place != Place::Outsider && holding.state <= State::Behind && holding.may_have_missed)
@@ -208,7 +213,8 @@ pub(crate) fn standing(holding: &Holding, witnesses: &[Witness]) -> Standing {
         _ => {}
     }
 
-    // An owner that has lost nothing lacks the value, and may have dropped its tombstone.
+    // A was away for long, and has a value that B lacks. B has lost no data, so the key may have been deleted, and B's
+    // tombstone may have expired or been evicted.
     let lacks_tombstone = |other: &Witness| {
         let may_have_dropped = holding.outlasts_tombstones || other.is_evicting;
         other.state > State::Down && other.held.is_none() && !other.is_stale && may_have_dropped

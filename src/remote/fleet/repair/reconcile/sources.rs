@@ -175,7 +175,8 @@ impl Reconciliation {
             // A joining server is never stale. It was emptied, so its records are new, and some may be writes that it
             // took as a stand-in.
             is_stale: state != State::Live && view.may_be_stale(server) && !view.topology.is_joining(server),
-            may_have_missed: evidence.may_have_missed,
+            // A restart loses writes for which no server has a hint. With majorities, the others have them all.
+            may_have_missed: evidence.may_have_missed || state == State::Cold && view.has_majorities(),
             may_be_forgotten: self.stand_ins.may_have_forgotten(header),
         };
 
