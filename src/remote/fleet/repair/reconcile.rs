@@ -58,7 +58,7 @@ pub(crate) enum Admission {
     /// time or access count, or the copies arrive oldest first. So an unused key does not displace a popular one.
     Ranked,
     /// Like `IfRoom`, plus the records that a live server has. Used after a conditional write has failed, perhaps
-    /// because a replica had evicted the record.
+    /// because a replica had evicted the record, and when a decision is too old to be copied directly.
     Condition,
     /// All records, because the application has just read these keys. Only servers that are in sync take part.
     InUse,
