@@ -22,7 +22,8 @@ if TYPE_CHECKING:
 
 # The counter is one int, so that one increment reads and changes all of it:
 #     _BASE + repeats * _REPEAT + members, less _UNSENT until the last task has been sent
-# A lost counter restarts at 0, far below _BASE. _UNSENT is larger than any chord. Workers of two versions may share it.
+# A lost counter restarts at 0, far below _BASE. _UNSENT is larger than any chord's size.
+# Do not change this layout: workers of two releases may share a counter.
 _BASE: Final = 1 << 60
 _REPEAT: Final = 1 << 42
 _UNSENT: Final = 1 << 40

@@ -43,7 +43,7 @@ def polls(
     next_interval = 0.0
 
     while True:
-        # A test may have frozen the clock.
+        # Count at least the time slept, so that the wait also ends if a test has frozen the clock.
         waited = max(time.monotonic() - began, slept)
         yield
 

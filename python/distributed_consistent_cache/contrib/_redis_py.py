@@ -46,7 +46,8 @@ def make_client(
             return _cluster_client(deployment, arguments, pool_class)
         return redis.Redis(connection_pool=pool_class(**_address(endpoint), **arguments))
 
-    # A password from a file may end with a newline, and only the server can tell whether that is part of it.
+    # A password from a file may end with a newline, and only the server can tell whether that is part of it. So try
+    # the trimmed login first, and then the login as it was given.
     if any(node.login(trimmed=True) != node.login(trimmed=False) for node in (endpoint, *deployment.sentinels)):
         with contextlib.suppress(redis.RedisError, redis.exceptions.RedisClusterException):
             client = build(trims_login=True)

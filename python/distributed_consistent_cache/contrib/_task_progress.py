@@ -84,7 +84,7 @@ class Progress:
 
     def unfinished(self, keys: list[str]) -> list[str]:
         """Return the keys for which `finish` has not been called."""
-        # A cursor that is evicted during a wait would have its task reported again.
+        # Make room for all these cursors. If one were evicted during a wait, its task's states would be reported again.
         self._cursors.limit = max(self._cursors.limit, 2 * len(keys))
         return [key for key in keys if self._cursor(key).final_hash is None]
 

@@ -29,7 +29,7 @@ def changes_data() -> bool:
     if (request := DJANGO_REQUEST.get()) is not None:
         return request.method.upper() not in _SAFE_METHODS
 
-    # Another thread may still be importing Flask.
+    # Another thread may still be importing Flask, so the module may not have `has_request_context` yet.
     flask = sys.modules.get("flask")
     has_request = getattr(flask, "has_request_context", None)
     return flask is not None and has_request is not None and has_request() and flask.request.method not in _SAFE_METHODS

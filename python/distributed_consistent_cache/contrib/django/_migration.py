@@ -106,7 +106,7 @@ class Migration(BaseCache):
         from redis import RedisError
 
         self._errors = (CacheError, RedisError)
-        # Entries are copied under their full keys, so the old backend makes those of both caches.
+        # Entries are copied under their full keys, so both caches must use the old backend's `make_key`.
         self._new.make_key = self._old_store.make_key  # type: ignore[method-assign]
         # `_sessions.py` reads this too.
         self._ignores_exceptions = self._new._ignores_exceptions
@@ -217,7 +217,7 @@ class Migration(BaseCache):
         self._new.close(**kwargs)
 
     def _copy_all(self) -> int:
-        # Nothing is known about the keys that the site's code makes.
+        # If the site's own code makes the keys, they need not begin with KEY_PREFIX, so all keys are scanned.
         has_default_keys = self.key_func is default_key_func and not _makes_own_keys(self._old)
         pattern = f"{escape(self.key_prefix)}:*" if has_default_keys else "*"
         new = NewStore(self._new._shared.cache())

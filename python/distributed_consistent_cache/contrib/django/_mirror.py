@@ -79,7 +79,7 @@ class OldStore:
             yield key.decode(errors="replace")
 
     def clear(self) -> None:
-        """Clear the backend. That flushes the database, so the switches are stored again."""
+        """Clear the backend. That flushes the database, so `_SWITCHED_KEY` is written back afterwards."""
         names = self._redis.smembers(_SWITCHED_KEY)
         self._backend.clear()
         if names:

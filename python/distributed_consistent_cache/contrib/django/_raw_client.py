@@ -54,7 +54,8 @@ class RawClients:
         if (deployment := _Deployment.of(cache)) is None:
             _refuse(f"the cache is on a fleet, where no server has all keys. {_USE_ANOTHER_ENTRY}")
 
-        # A server that was down at first may turn out to be a node of a Cluster.
+        # `is_cluster` can change: a server that was down at first may turn out to be a node of a Cluster, which needs
+        # a new client.
         source = (self._shared, deployment.is_cluster, self._options)
         for known_source, client in _clients:
             if known_source == source:
@@ -111,7 +112,7 @@ def _after_reply(client: Any, command: str, action: Callable[[], None]) -> None:
 def _refresh_caches() -> None:
     """Make all backends notice a flush now. Their URLs do not tell which of them use the flushed server."""
     for cache in Shared.open_caches():
-        # It may be closed.
+        # A closed cache raises CacheError, and needs no refresh.
         with contextlib.suppress(CacheError):
             if _CacheInfo.is_on_servers(cache):
                 _ServerOps.refresh(cache)

@@ -104,7 +104,7 @@ class _RedisExtensions(_FullKeys, _CallRunner):
     def _full_pattern(self, pattern: str, version: int | None, prefix: str | None) -> str:
         """Return the glob pattern for full keys."""
         if self._overrides("make_key") and prefix is None:
-            # The override may keep tenants apart.
+            # The override may add a tenant to each key. The pattern must have it too, or it would miss those keys.
             head, placeholder, tail = self.make_key(_PLACEHOLDER, version=version).partition(_PLACEHOLDER)
             if placeholder:
                 return escape(head) + pattern + escape(tail)
@@ -130,7 +130,7 @@ class _RedisExtensions(_FullKeys, _CallRunner):
 
         client: accepted for django-redis. The lock is always on the cache's servers.
         """
-        # It imports redis-py if that is installed, which is slow.
+        # Imported on demand, because `lock.py` imports redis-py if that is installed, which is slow.
         from .lock import Lock
 
         # Bad settings raise now.

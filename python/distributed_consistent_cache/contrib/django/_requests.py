@@ -43,7 +43,7 @@ def _install(begin: Callable[[], None]) -> None:
         try:
             return await original(handler, request)
         finally:
-            # The garbage collector closes an abandoned task in another context.
+            # The garbage collector closes an abandoned task in another context, where `reset` raises ValueError.
             with contextlib.suppress(ValueError):
                 DJANGO_REQUEST.reset(token)
 

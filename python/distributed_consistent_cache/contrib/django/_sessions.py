@@ -4,7 +4,8 @@ The engine catches every error of that read. It then treats the visitor as logge
 methods are therefore wrapped, to raise the error of this backend again. Other backends are not affected.
 With IGNORE_EXCEPTIONS nothing is raised: the request has an empty session, which keeps its cookie and is not saved.
 
-This engine and `cached_db` read a session freshly, also outside Django's handler, as Channels does.
+In this engine and in `cached_db`, a session's read sees every earlier write (`begin_session_read`). That also holds for
+a read outside Django's request handler, such as by Channels.
 `cached_db` has the database to fall back on, so an outage fails none of its calls.
 """
 

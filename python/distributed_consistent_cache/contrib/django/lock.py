@@ -297,7 +297,7 @@ class Lock:
         return holder
 
     def _error(self, kind: type[Exception], message: str) -> Exception:
-        # The constructor of an older redis-py takes no name.
+        # In an older redis-py, the exception's constructor takes no `lock_name`, so set the attributes afterwards.
         error = kind(message)
         vars(error).update(message=message, lock_name=self.name)
         return error
