@@ -68,7 +68,7 @@ def test_advice_is_logged_once(
     # see engines/single/test_restricted_servers.py.
     [("-info", 2), ("-getrange", 2), ("-time", 2), ("-script|load", 2), ("-time", 1), ("-script|load", 1)],
 )
-def test_a_missing_permission_is_answered_with_the_documented_rule(
+def test_error_for_a_missing_permission_names_the_documented_acl_rule(
     without: str, count: int, start_server: Start
 ) -> None:
     started = [start_server("--user", "app", "on", ">sesame", *RIGHTS, without) for _ in range(count)]

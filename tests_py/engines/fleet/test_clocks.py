@@ -48,7 +48,9 @@ def told_ahead() -> Iterator[Callable[[int], str]]:
 
 
 @pytest.mark.parametrize("verb", BY_THE_CLOCK)
-def test_a_server_refuses_a_clock_that_is_ahead(verb: str, told_ahead: Callable[[int], str], connect: Connect) -> None:
+def test_server_refuses_a_write_from_a_client_whose_clock_is_far_ahead(
+    verb: str, told_ahead: Callable[[int], str], connect: Connect
+) -> None:
     with connect(told_ahead(3600)) as cache:
         with pytest.raises(CacheError, match="its clock is more than 5 seconds behind"):
             BY_THE_CLOCK[verb](cache)
@@ -71,7 +73,7 @@ def test_servers_with_wrong_clocks_are_reported(
         assert cache.put("key", "by the middle one")
 
 
-def test_write_without_a_timestamp_follows_one_that_is_seconds_ahead(connect: Connect) -> None:
+def test_write_without_a_timestamp_overwrites_a_value_dated_seconds_ahead(connect: Connect) -> None:
     server = servers.Server()
     for number in range(3):
         prefix = f"{number}:"

@@ -112,7 +112,7 @@ def test_delete_that_overlaps_a_set_returns_true_only_if_the_value_is_gone(
 
 
 @pytest.mark.fault
-def test_delete_that_is_delayed_while_its_server_grows_reaches_the_new_one(
+def test_delayed_delete_also_reaches_a_second_server_that_is_added_meanwhile(
     start_server: StartServer, connect: Connect
 ) -> None:
     first = start_server()

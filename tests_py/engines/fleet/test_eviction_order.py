@@ -120,7 +120,7 @@ def test_awaited_read_refreshes_the_lru_order_on_every_replica(idle_fleet, conne
 
 
 @pytest.mark.parametrize("uses_gevent", [False, pytest.param(True, marks=outside.needs("gevent"))])
-def test_process_sends_its_touches_before_it_exits(idle_fleet, uses_gevent):
+def test_process_refreshes_the_lru_order_on_every_replica_before_it_exits(idle_fleet, uses_gevent):
     program = f"""
 if {uses_gevent}:
     from gevent import monkey
@@ -176,7 +176,7 @@ def test_near_cache_hits_refresh_the_lru_order_on_every_replica(start_fleet):
 @pytest.mark.parametrize(
     "options", [("--maxmemory", "0"), ("--maxmemory", "1gb"), ("--maxmemory-policy", "noeviction")], ids=" ".join
 )
-def test_reads_cost_no_touch_while_no_server_can_evict(start_fleet, options):
+def test_reads_send_no_touch_command_while_no_server_can_evict(start_fleet, options):
     fleet = start_fleet(*options)
 
     with fleet.connect(near=None) as cache:

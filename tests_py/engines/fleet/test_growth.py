@@ -159,7 +159,9 @@ def test_page_is_still_invalidated_after_a_snapshot_moves_it_between_a_server_an
     shop.assert_current(target)
 
 
-def test_set_after_a_miss_loses_to_a_delete_from_before_the_growth(start_server: StartServer, connect: Connect) -> None:
+def test_set_after_a_miss_loses_to_a_delete_made_before_a_second_server_was_added(
+    start_server: StartServer, connect: Connect
+) -> None:
     url = start_server().url
     slow, other = (connect(url, guard_sets=True, near=None) for _ in range(2))
     assert slow.get_value("price") is None

@@ -41,7 +41,7 @@ def test_database_of_the_last_url_keeps_two_caches_apart(fleet, connect):
     assert done.returncode == 0
 
 
-def test_database_of_the_last_url_is_not_applied_if_another_url_names_one_or_the_same_server(fleet, connect):
+def test_database_of_the_last_url_is_not_shared_if_another_url_has_its_own_or_a_server_is_listed_twice(fleet, connect):
     first, second, third = fleet.plain_urls
     assert databases(connect([f"{first}?db=0", second, f"{third}?db=2"])) == ["", "", "2"]
     assert databases(connect([first, f"{first}?db=3"], prefix="one:")) == ["", "3"]

@@ -112,7 +112,7 @@ def test_djangos_check_of_its_settings_finds_a_url_without_a_zone(urls):
         django_cache([urls[0].partition("?")[0], *urls[1:]])
 
 
-def test_backends_with_and_without_zones_have_the_same_entries(urls):
+def test_urls_with_and_without_zones_count_as_the_same_cache_location(urls):
     assert of_servers(urls, {}) == of_servers([url.partition("?")[0] for url in urls], {})
 
 
@@ -131,7 +131,7 @@ def test_stored_zones_override_those_in_the_urls_with_one_warning(theirs, urls, 
     assert caplog.text.count(DISAGREE) == 1
 
 
-def test_zones_in_urls_do_not_label_an_existing_fleet(urls, prefix, connect, caplog):
+def test_zones_in_urls_are_ignored_with_a_warning_if_the_existing_fleet_has_none(urls, prefix, connect, caplog):
     connect([url.partition("?")[0] for url in urls], prefix=prefix)
     cache = connect(urls, prefix=prefix)
 

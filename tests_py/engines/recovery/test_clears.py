@@ -287,7 +287,7 @@ def test_cache_neither_lists_nor_clears_one_with_a_longer_prefix(site, tmp_path)
     assert sessions.get_value("ada") == 1
 
 
-def test_fleets_repair_leaves_a_cache_with_a_longer_prefix_alone(start):
+def test_fleet_repair_keeps_the_entries_of_another_cache_with_a_longer_prefix(start):
     site = start(3)
     shop, sessions = (site.connect(prefix=prefix, replicas=1, near=None) for prefix in ("shop:", "shop:sessions:"))
     values = {f"user{number}": number for number in range(30)}

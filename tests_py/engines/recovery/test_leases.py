@@ -32,7 +32,7 @@ def test_lease_is_renewed_while_the_function_runs(start, style):
     assert other.get_or_compute("row", lambda: "twice", ttl=60) == "once"
 
 
-def test_clients_do_not_queue_for_a_failing_source(site, run_threads):
+def test_waiting_clients_compute_concurrently_once_the_function_has_failed_repeatedly(site, run_threads):
     clients, running, overlaps = [site.connect() for _ in range(5)], set(), []
 
     def call(number):

@@ -121,7 +121,7 @@ class AlwaysFull(RewritingProxy):
 @pytest.mark.parametrize(
     "error", [b"ERR Out of memory", b"ERR DB capacity quota exceeded"], ids=["dragonfly", "upstash"]
 )
-def test_remove_works_and_put_reports_no_room_with_other_out_of_memory_errors(start, error, connect):
+def test_remove_works_and_put_reports_no_room_on_a_full_dragonfly_or_upstash_server(start, error, connect):
     site = start(1)
     reader = site.connect(near=None)
     reader.put_many(dict.fromkeys(rows(0, 3), "old"))

@@ -109,7 +109,7 @@ def test_slow_set_does_not_undo_an_increment_of_its_value(fleet):
     assert fleet.other.get_value(fleet.key) == 201
 
 
-def test_set_does_not_undo_the_delete_of_its_value(fleet):
+def test_key_stays_deleted_if_an_earlier_set_reaches_one_replica_after_the_delete(fleet):
     with fleet.delaying(fleet.follower, fleet.cache.set, 200):
         assert fleet.other.delete(fleet.key)
     assert fleet.key not in fleet.other

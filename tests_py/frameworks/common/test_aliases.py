@@ -59,7 +59,7 @@ def test_aliases_that_differ_in_ignore_exceptions_share_one_cache_and_its_failur
     assert first.failures is second.failures
 
 
-def test_track_transactions_covers_the_other_alias(two_aliases):
+def test_track_transactions_on_one_alias_also_tracks_the_other(two_aliases):
     first, second = two_aliases
     untracked_class = type(second.cache)
 

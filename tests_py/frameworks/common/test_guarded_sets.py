@@ -148,7 +148,7 @@ def test_set_or_add_after_a_miss_loses_to_a_delete(site):
 
 
 @everywhere()
-def test_rejected_set_deletes_another_value_and_keeps_an_equal_one(site):
+def test_set_that_loses_to_a_delete_removes_a_refilled_value_only_if_it_differs_from_its_own(site):
     for refill, expected in (("admin", None), ("guest", "guest")):
         editor = site.request()
         assert editor.get(refill) is None
@@ -468,7 +468,7 @@ def in_thread(function):
         return pool.submit(function).result()
 
 
-def test_miss_ends_with_its_django_request():
+def test_miss_in_an_earlier_django_request_does_not_make_a_set_lose_to_a_delete():
     backend = Backend(f"requests{next(NUMBERS)}", {})
     backend.get("key")
     in_thread(lambda: backend.delete("key"))

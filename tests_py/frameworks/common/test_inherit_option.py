@@ -24,7 +24,7 @@ def flask_backend(options):
 
 
 @pytest.mark.parametrize(("options", "inherits"), SETTINGS)
-def test_get_or_set_follows_the_option(options, inherits):
+def test_outer_get_or_set_is_invalidated_with_a_nested_one_only_if_inherit_is_on(options, inherits):
     backend = django_backend(options)
     backend.get_or_set("page", lambda: backend.get_or_set("price", lambda: 3))
     asyncio.run(backend.aget_or_set("awaited", lambda: backend.aget_or_set("price", lambda: 3)))

@@ -67,7 +67,7 @@ def test_django_takes_a_default_timeout_and_dates_that_are_centuries_away(backen
     assert [backend.ttl(key) for key in ("default", "date", "ms")] == [None] * 3
 
 
-def test_a_century_is_still_a_ttl(backend):
+def test_timeout_of_exactly_one_century_is_kept_as_a_ttl(backend):
     backend.set("key", 1, CENTURY)
     assert backend.ttl("key") == pytest.approx(CENTURY, abs=3600)
 

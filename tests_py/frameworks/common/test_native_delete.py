@@ -52,7 +52,7 @@ def test_delete_runs_no_script(server, backend):
     assert scripts_on(server, b"doomed") == []
 
 
-def test_delete_of_a_value_with_the_callers_timestamp_lets_the_next_timestamp_be_stored(backend, cache):
+def test_delete_of_a_value_with_an_explicit_timestamp_rejects_that_timestamp_but_not_the_next(backend, cache):
     later = cache.now() + 3_600_000_000
     for key, timestamp in (("numbered", 7), ("postdated", later)):
         assert cache.put(f":1:{key}", "old", timestamp)

@@ -282,7 +282,7 @@ def test_pages_results_and_backends_with_a_timeout_or_ignore_exceptions_do_not_w
 
 @pytest.mark.timing
 @each_backend
-def test_server_that_was_never_reached_is_an_outage_at_once(start_server, backend):
+def test_calls_do_not_wait_for_a_server_that_the_backend_has_never_reached(start_server, backend):
     server = start_server()
     server.kill()
 

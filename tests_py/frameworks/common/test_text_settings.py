@@ -31,7 +31,7 @@ def tcp_url(start_server):
 
 
 @pytest.mark.parametrize("false", ["False", "0", "off\r\n"])
-def test_django_reads_false_as_false(false):
+def test_django_parses_the_text_false_as_a_boolean(false):
     options = dict.fromkeys(("IGNORE_EXCEPTIONS", "GUARD_SETS", "TRACK_TRANSACTIONS"), false)
     backend = DjangoBackend("\ufeffmemory://\n", {"OPTIONS": options})
 
@@ -43,7 +43,7 @@ def test_django_reads_false_as_false(false):
 @pytest.mark.parametrize(
     ("text", "seconds"), [("60", 60), ("60.0", 60), ("0.5", 1), ("0", 0), ("None", None), ("", 300)]
 )
-def test_django_timeout_takes_text(text, seconds):
+def test_django_accepts_its_timeout_as_a_string(text, seconds):
     assert DjangoBackend("", {"TIMEOUT": text}).default_timeout == seconds
 
 
@@ -57,7 +57,7 @@ def test_django_refuses_a_boolean_option_whose_text_is_neither_true_nor_false():
         DjangoBackend("", {"OPTIONS": {"IGNORE_EXCEPTIONS": "1h"}})
 
 
-def test_the_middleware_takes_text():
+def test_middleware_accepts_settings_as_strings():
     middleware = CacheMiddleware(None, Cache(), inherit="False", body_max="5")
     assert (middleware._inherit, middleware._body_max) == (False, 5)
 
@@ -73,7 +73,7 @@ def test_django_signs_values_when_unsigned_is_false(tcp_url, connect):
         Cache.connect(tcp_url, unsigned="False")
 
 
-def test_flask_takes_text():
+def test_flask_accepts_settings_as_strings():
     config = {
         "CACHE_TYPE": "distributed_consistent_cache.contrib.flask.cache",
         "CACHE_ARGS": "memory://",
@@ -87,11 +87,11 @@ def test_flask_takes_text():
     assert not backend._guards_sets
 
 
-def test_cachelib_reads_false_as_false():
+def test_cachelib_parses_the_text_false_as_a_boolean():
     assert cachelib.Cache(ignore_delete_many_errors="False").ignore_delete_many_errors is False
 
 
-def test_celery_reads_false_as_no_tls(tcp_url):
+def test_celery_uses_no_tls_if_its_ssl_setting_is_the_text_false(tcp_url):
     app = Celery(set_as_current=False)
     app.conf.update(redis_backend_use_ssl="False", cache_backend_options={"CONNECT_TIMEOUT": "20", "decode": ""})
 
@@ -103,7 +103,7 @@ def test_celery_applies_the_query_of_its_url():
     assert celery.Backend(Celery(set_as_current=False), url="memory://?nodes=2").cache.replicas == 2
 
 
-def test_dogpile_takes_text(start_server):
+def test_dogpile_accepts_settings_as_strings(start_server):
     backend = dogpile.Backend({"location": start_server().url, "lock_timeout": "60.5", "timeout": "20"})
 
     with backend.cache:

@@ -176,7 +176,7 @@ def test_incr_of_an_absent_key_raises_also_with_ignore_exceptions(server, style)
             call(style, caches["ignoring"], method, "absent")
 
 
-def test_unread_session_is_empty_and_is_not_saved_with_ignore_exceptions(server, style, wait):
+def test_with_ignore_exceptions_a_session_whose_read_failed_has_no_data_and_is_not_saved(server, style, wait):
     key = log_in()
     wait(0.1)
     session = SessionStore(key)

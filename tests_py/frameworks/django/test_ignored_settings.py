@@ -70,7 +70,7 @@ def test_tuning_option_is_shown_only_by_check(check, monkeypatch, command):
     assert ("MAX_CONNECTIONS" in messages, "MAX_CONNECTIONS" in log) == (True, command == "check")
 
 
-def test_entry_without_such_settings_has_no_message(check):
+def test_caches_entry_without_ignored_settings_causes_no_message(check):
     assert check({"IGNORE_EXCEPTIONS": True, "node_entries": 100}) == ("", "")
 
 

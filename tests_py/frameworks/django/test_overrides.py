@@ -202,7 +202,7 @@ def test_sites_serializer_runs_in_the_requests_thread(become):
     assert cache.get("set") == awaited(cache, "get_or_set", "computed", lambda: 1) == ("north", 1)
 
 
-def test_patterns_keep_to_the_tenant_of_an_overridden_make_key(entry, become):
+def test_patterns_match_only_the_current_tenants_keys_if_make_key_is_overridden(entry, become):
     cache = backend(OwnKeys, **entry)
     for name in "north", "south":
         become(name)
@@ -314,7 +314,7 @@ WITH_OWN_CODE = {
 
 
 @pytest.mark.parametrize("make", WITH_OWN_CODE.values(), ids=WITH_OWN_CODE)
-def test_result_of_get_or_set_is_invalidated_with_one_that_it_used(entry, style, make):
+def test_outer_get_or_set_is_invalidated_with_a_nested_one_on_a_customized_backend(entry, style, make):
     cache = make(entry)
     assert call(style, cache, "get_or_set", "page", lambda: cache.get_or_set("price", lambda: 3, 60), 60) == 3
     assert cache.get("page") == 3

@@ -255,7 +255,7 @@ def test_iter_keys_yields_before_the_scan_ends(backend, start_server):
 
 @pytest.mark.parametrize("kind", ["process", "single", "cluster", "fleet"])
 @pytest.mark.parametrize("key_prefix", ["", "~a*"])
-def test_patterns_match_characters_and_skip_deleted_keys(backend, kind, key_prefix):
+def test_patterns_match_characters_rather_than_bytes_and_skip_deleted_keys(backend, kind, key_prefix):
     cache = backend(LOCATIONS[kind]())
     cache.key_prefix = key_prefix
     cache.set_many(dict.fromkeys(["aé", "ab", "abc", "a*", "a\\", "a]", "ax"], 1))

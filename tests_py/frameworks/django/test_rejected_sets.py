@@ -64,7 +64,9 @@ def test_rejected_value_cannot_be_read_back_after_a_delete_or_an_expiry(cache, c
 
 @pytest.mark.parametrize("event", ["delete", "delete_many", "delete_pattern", "clear", "close", "get"])
 @pytest.mark.parametrize("reader", ["task", "creator"])
-def test_rejected_value_that_a_task_or_its_creator_drops_cannot_be_read_back_by_the_other(cache, event, reader):
+def test_task_and_its_creator_cannot_read_back_a_rejected_value_once_the_other_has_read_or_deleted_it(
+    cache, event, reader
+):
     assert not cache.set("report", "rows")
     task = contextvars.copy_context()
     args = {"delete_many": [["report"]], "clear": [], "close": []}.get(event, ["report"])

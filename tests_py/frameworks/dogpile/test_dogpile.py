@@ -71,7 +71,7 @@ def test_concurrent_misses_call_the_creator_once(run_program: RunProgram, run_th
 
 @pytest.mark.fault
 @outside.needs("server")
-def test_a_process_that_dies_while_it_creates_is_replaced(run_program: RunProgram) -> None:
+def test_another_process_creates_the_value_if_the_lock_holder_dies(run_program: RunProgram) -> None:
     location = f"local:{uuid.uuid4().hex}"
     run_program(f"""
         import os
@@ -92,7 +92,7 @@ def test_value_stored_without_a_serializer_is_a_miss_with_one() -> None:
     assert (plain.get("key"), text.get("key")) == (NO_VALUE, "one")
 
 
-def test_a_region_has_the_arguments_of_a_cache() -> None:
+def test_region_passes_its_arguments_on_to_the_cache() -> None:
     clock = ManualClock()
     plain = region("plain", arguments={"decode": "plain", "default_ttl": 60, "clock": clock})
     plain.set("key", {"rows": 12})

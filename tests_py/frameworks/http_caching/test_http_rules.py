@@ -207,7 +207,7 @@ def test_hit_has_no_date_header_if_the_app_sent_none(site):
         ("", None),
     ],
 )
-def test_dates_have_three_formats_in_any_case_and_only_gmt(text, seconds):
+def test_date_parser_accepts_the_three_http_formats_in_upper_or_lower_case_and_only_gmt(text, seconds):
     assert parse_date(text, START) == seconds
 
 

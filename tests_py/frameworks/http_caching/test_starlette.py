@@ -300,7 +300,7 @@ def test_no_visitor_gets_the_page_of_another_session() -> None:
     asyncio.run(main())
 
 
-def test_a_cache_without_nodes_fails_no_request(cache: Cache) -> None:
+def test_no_request_fails_while_all_nodes_are_down(cache: Cache) -> None:
     said = Said()
     with Cache(nodes=1) as cache, serving(said.answer, cache) as client:
         client.get("/", params=GOOD)

@@ -207,7 +207,7 @@ def test_delete_of_an_earlier_request_in_the_same_thread_beats_a_set_within_the_
 
 
 @pytest.mark.parametrize(("ending", "expected"), [("COMMIT", "new"), ("ROLLBACK", "old")])
-def test_transaction_in_raw_sql_is_followed(db, cache, ending, expected):
+def test_transaction_in_raw_sql_is_tracked(db, cache, ending, expected):
     db.track(cache)
     read, invalidate = memoized_read(cache)
     cache.set("key", "old")

@@ -166,7 +166,7 @@ def test_turning_djangos_autocommit_on_commits_and_stores_the_deferred_set(db, c
 
 @only_django
 @pytest.mark.parametrize("sql", ["SET autocommit = 0", "START TRANSACTION WITH CONSISTENT SNAPSHOT"])
-def test_transaction_that_django_does_not_know_of_is_followed(db, cache, sql):
+def test_transaction_that_django_does_not_know_of_is_tracked(db, cache, sql):
     db.run(sql)
     write(db, cache)
     db.run("ROLLBACK")

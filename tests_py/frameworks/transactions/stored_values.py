@@ -29,7 +29,7 @@ def scopes(cache):
 
 
 class StoredValueCases:
-    def test_set_before_a_write_acts_at_once_and_survives_a_rollback(self, db, cache):
+    def test_set_before_any_sql_write_is_stored_at_once_and_survives_a_rollback(self, db, cache):
         db.track(cache)
         with db.rolled_back() as current:
             current.run(READ)
@@ -49,7 +49,7 @@ class StoredValueCases:
                 assert db.elsewhere(cache.get_value, "key") == number
 
     @pytest.mark.parametrize("is_refilled", [False, True])
-    def test_set_before_a_write_loses_to_a_delete_by_another_context(self, db, cache, is_refilled):
+    def test_set_before_any_sql_write_loses_to_a_delete_by_another_context(self, db, cache, is_refilled):
         db.track(cache)
         for scope in scopes(cache):
             for name, delete in DELETES.items():

@@ -125,7 +125,7 @@ def test_set_is_published_at_the_commit_unless_its_savepoint_is_rolled_back(run)
     assert run(scenario) == {"kept"}
 
 
-def test_set_before_a_write_acts_at_once_and_loses_only_to_anothers_delete(run):
+def test_set_before_any_sql_write_is_stored_at_once_and_loses_only_to_a_delete_by_another_context(run):
     async def scenario(app):
         cache = app.cache
         with contextlib.suppress(RollbackError):
@@ -144,7 +144,7 @@ def test_set_before_a_write_acts_at_once_and_loses_only_to_anothers_delete(run):
     assert run(scenario) == {"overwritten": 1, "own": 1}
 
 
-def test_commit_spares_the_next_holder_of_a_lock_and_a_set_after_a_delete(run):
+def test_deletes_repeated_at_commit_spare_the_next_holders_lock_and_the_transactions_later_set(run):
     async def scenario(app):
         cache = app.cache
         assert await cache.add("lock", "first", 600)

@@ -174,7 +174,7 @@ def test_invalidation_before_a_statement_of_a_session_in_autocommit_mode_is_repe
 
 @pytest.mark.parametrize("opener", [Session, sa.Engine.connect], ids=["session", "connection"])
 @pytest.mark.parametrize(("ending", "expected"), [("COMMIT", "new"), ("ROLLBACK", None)])
-def test_explicit_transaction_in_autocommit_mode_is_followed(db, cache, value, autocommit, opener, ending, expected):
+def test_explicit_transaction_in_autocommit_mode_is_tracked(db, cache, value, autocommit, opener, ending, expected):
     with opener(autocommit) as owner:
         owner.execute(sa.text("BEGIN"))
         owner.execute(sa.text(WRITE))
@@ -195,7 +195,7 @@ def test_tracking_an_execution_options_copy_of_an_engine_also_tracks_the_origina
     assert cache.get_value("row") is None
 
 
-def test_session_on_a_given_connection_repeats_its_invalidation(db, value):
+def test_session_bound_to_an_existing_connection_repeats_its_invalidation_at_commit(db, value):
     with db.engine.connect() as connection, Session(connection) as session, session.begin():
         value.invalidate()
         session.execute(sa.text(WRITE))
@@ -243,7 +243,7 @@ def test_set_in_an_after_commit_or_after_rollback_hook_is_stored(db, cache, hook
 
 
 @pytest.mark.parametrize("is_committed", [True, False])
-def test_set_in_a_session_on_a_given_transaction_waits_for_that_transaction(db, cache, is_committed):
+def test_set_in_a_session_that_joins_an_outer_transaction_is_deferred_until_that_commits(db, cache, is_committed):
     with db.engine.connect() as connection:
         connection.begin()
         with Session(connection) as session:
@@ -257,7 +257,7 @@ def test_set_in_a_session_on_a_given_transaction_waits_for_that_transaction(db, 
 
 
 @pytest.mark.parametrize("arguments", [{}, {"number": object()}], ids=["missing", "unsupported"])
-def test_statement_that_was_never_sent_does_not_drop_a_set(db, cache, arguments):
+def test_deferred_set_is_stored_although_a_later_statement_fails_before_it_is_sent(db, cache, arguments):
     with Session(db.engine) as session, session.begin():
         session.execute(sa.text(WRITE))
         cache.set("key", "new")
@@ -266,7 +266,7 @@ def test_statement_that_was_never_sent_does_not_drop_a_set(db, cache, arguments)
     assert cache.get_value("key") == "new"
 
 
-def test_flush_without_a_statement_in_autocommit_mode_stores_a_set(cache, autocommit):
+def test_set_is_stored_in_autocommit_mode_although_the_flush_sends_no_sql(cache, autocommit):
     with Session(autocommit) as session:
         row = session.get(Counter, 1)
         row.value = row.value
