@@ -141,8 +141,9 @@ impl Epoch {
                     .unwrap_or(current.cause),
             };
             let decide_at_us = match verdict {
-                // Decide even if another client already has. That client may not have seen the lost writes, and so may
-                // have taken the append-only file for complete.
+                // The server has gone back to older data, so decide even if another client already has. That client may
+                // never have seen the lost writes. It would then assume an ordinary restart, which needs no epoch if
+                // the server has an append-only file.
                 _ if cause == EpochCause::Rollback => Some(now_us),
                 _ if is_decided => None,
                 LossVerdict::Replaced => Some(now_us),

@@ -659,7 +659,7 @@ mod tests {
     }
 
     #[test]
-    fn too_many_failed_puts_need_an_epoch_and_keep_the_removes() {
+    fn journal_that_overflows_with_failed_puts_requests_an_epoch_and_keeps_its_removes() {
         let journal = Journal::default();
         journal.note_failed(b"session", Invalidation::Remove(at(1)), None);
         let overflows = (0..200_000_u64)

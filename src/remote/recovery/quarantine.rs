@@ -91,7 +91,8 @@ pub(super) fn first_quarantine(current: &Observation, time: ClockReading) -> Opt
         return Some(time.quarantine_for(WITHOUT_OUTAGE_US));
     }
 
-    // A metadata key that has migrated here still shows the quarantine of the shard that it came from.
+    // This server started empty, and its metadata key lacks its history id. A quarantine in that key came with a slot
+    // migration, and belongs to the old shard. So it does not apply here.
     if current.is_empty() && current.is_decided() == Some(false) {
         return None;
     }

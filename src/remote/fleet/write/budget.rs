@@ -1,7 +1,7 @@
 //! Tombstones beyond the memory budget (rule 3).
 //!
-//! Such a tombstone gets a shorter TTL, or is not stored. That is safe while a replica is live, and stores the delete's
-//! hints. If another replica returns with the deleted value, repair sees that the live one lacks it, and drops it.
+//! Such a tombstone gets a shorter TTL, or is not stored. That is safe while a live replica stores the delete's hints.
+//! If another replica returns with the deleted value, repair sees that the live one lacks that value, and deletes it.
 //!
 //! Invariant: a tombstone lasts longer than the budget allows only if it replaces a record, or no replica of its key is
 //! live.
@@ -17,8 +17,11 @@ use crate::protocol::transport::Transport;
 use dcc_model::ids::NodeId;
 
 impl PendingWrite<'_> {
-    /// How long a server keeps the write. A value that no replica gets stays as long as a tombstone, even after it has
-    /// expired. If its hint is lost, nothing else shows that their older value was replaced.
+    /// How long a server keeps the write. If no replica gets a value, the server that takes it keeps the record for at
+    /// least a tombstone's TTL, even if the value expires sooner.
+    ///
+    /// X overwrites a key on a stand-in, with a TTL of one second. If the stand-in dropped the expired record and lost
+    /// its hint, repair could not tell that the replicas' older value was replaced.
     pub(super) fn server_ttl_ms(&self, view: &View, options: &WriteOptions) -> Option<u64> {
         let ttl_ms = writes::server_ttl_ms(self.header(), self.now_ms, self.tombstone_ms(view, options))?;
         Some(if self.is_value_without_replica(view) {
@@ -46,8 +49,8 @@ impl PendingWrite<'_> {
 }
 
 impl<T: Transport> Fleet<T> {
-    /// Keeps the values that only the receivers of a rebalance have got for as long as a stand-in would. They were sent
-    /// before it was known that the replicas would not answer.
+    /// Extends the server-side TTL of values that only the receivers of a rebalance have accepted: see `server_ttl_ms`.
+    /// The client sent them with their usual TTL, because it did not know yet that no replica would answer.
     pub(super) fn keep_on_receivers(&self, batch: &[PendingWrite<'_>], view: &View, options: &WriteOptions) {
         let needs_longer_ttl = |pending: &&PendingWrite<'_>| {
             pending.stage == Stage::Hint

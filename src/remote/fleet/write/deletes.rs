@@ -191,7 +191,9 @@ impl<T: Transport> Fleet<T> {
             return delete.decide_again();
         }
 
-        // A newer record on another server is a put on its way, unless the decider can have missed or evicted it.
+        // A newer record on another server is usually a concurrent put that has yet to reach the decider, and may stay.
+        // But the delete must remove it if it was written before the call, or if the decider may have missed or evicted
+        // it.
         let is_live = delete.decider().is_some_and(|id| view.state(id) == State::Live);
         let is_informed = is_live && delete.seen.empty.is_empty();
         let was_missed =

@@ -81,7 +81,8 @@ impl HistoryState {
         let inherited = promotion.and_then(|from| self.inherited_until_us(from));
         let intact_until_us = inherited.map(|(until_us, _)| until_us).max(saved_us).max(kept_us);
 
-        // A server with Redis 6 or an append-only file does not say that it started empty.
+        // A server with Redis 6 or an append-only file does not report that it started empty, so infer that from its
+        // metadata key.
         let seems_empty = restarted.is_some_and(|known| kept_us.is_none() && current.seems_emptied_since(&known.last));
         Some(DataLoss {
             replay_from_us: kept_us.max(replicated_us).max(empty_until_us).unwrap_or(0),

@@ -79,7 +79,8 @@ pub(super) fn store_observation(servers: &mut HistoryState, current: &Observatio
     known.epoch_location = match current.epoch {
         Some(report) if report.stored.is_some() => current.metadata.map(|key| (key, current.sent_us)),
         Some(_) => known.epoch_location,
-        // The key is migrating.
+        // The key could not be read, as during its migration. Renew the time, so that `METADATA_MOVE_US` counts from
+        // the end of the migration.
         None => known.epoch_location.map(|(key, _)| (key, current.sent_us)),
     };
 

@@ -176,7 +176,7 @@ fn planned_failover_is_replayed_without_a_quarantine() {
 }
 
 #[test]
-fn cluster_primary_that_restarted_after_its_promotion_is_a_loss() {
+fn cluster_primary_that_restarted_after_its_promotion_causes_a_full_replay_and_a_quarantine() {
     let successor = Observation {
         name: "replica".into(),
         may_be_successor: true,
