@@ -2,7 +2,8 @@
 //! writes to the coordinator first.
 //!
 //! Keys that differ only in their ids, such as `visits:17` and `visits:18`, are of one kind, because the same code uses
-//! them. If two kinds share a slot, a write may take a needless round trip.
+//! them. Kinds are hashed to the slots of a fixed table. If two kinds share a slot, a write may take a needless round
+//! trip.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 

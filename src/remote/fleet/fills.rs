@@ -1,8 +1,8 @@
 //! Requests that share a round trip with the values of fills: the release of their leases, and *extensions* of their
 //! generation keys' TTLs. `write/rounds.rs` adds them to its first round.
 //!
-//! Invariant: on each server, a release follows the values. An extension that any replica may lack is handed back to the
-//! client, which reads the key and leaves hints.
+//! Invariant: on each server, a release follows the values. An extension that any replica may lack is handed back to
+//! the client, which reads the generation key and repeats the extension as a write, with hints.
 
 use super::Fleet;
 use super::batch::{FanOut, ReplicaReply};
@@ -57,7 +57,7 @@ impl<'a> FillEnding<'a> {
             return false;
         };
         let Some(answers) = self.answers.as_mut().and_then(|answers| answers.get_mut(index)) else {
-            // A lease that was not released expires.
+            // This is the reply to a lease's release. A failure needs no retry, because the lease expires.
             return true;
         };
 

@@ -3,7 +3,7 @@
 //! trip. The lookup saves that trip for a key without dependents.
 //!
 //! A generation key's name has a cluster slot: 0 on a fleet, and that of its key on a single server. A client with one
-//! URL takes a fleet of one for a single server, so both names are in use there (rule 30).
+//! URL treats a one-server fleet as a single server, so both names are in use there (rule 30).
 //!
 //! Invariant: a generation key counts only while every client's writes remove it.
 
@@ -79,8 +79,8 @@ impl GenerationKeySearch {
             };
 
             // A silent owner may have the only copy of the generation key. Removing it just in case, on every put,
-            // would double the hints of an outage. So a put believes a live owner that has none. If that owner had
-            // missed the generation key, the handoff removes it later.
+            // would double the hints of an outage. So a put skips the removal if a live owner reports that there is no
+            // generation key. If that owner had missed the generation key, the handoff removes it later.
             if lookup.is_found || lookup.unanswered > 0 && (lookup.is_remove || was_result || !lookup.has_live_answer) {
                 dependents.generation_keys.push(lookup.generation_key);
                 if lookup.is_found || lookup.has_majorities && !lookup.has_live_answer {

@@ -65,7 +65,8 @@ impl Latencies {
         let before = samples.load(Relaxed);
         let after = (before << SAMPLE_BITS | took_ms.min(SAMPLE_MS_MAX)) & ((1 << (SAMPLES * SAMPLE_BITS)) - 1);
 
-        // Quick servers cause no write. A race loses one sample.
+        // Skip the store if nothing changes, as for a server that always answers within a millisecond. If two threads
+        // race here, one sample is lost, which is harmless.
         if after != before {
             samples.store(after, Relaxed);
         }

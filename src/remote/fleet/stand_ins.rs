@@ -209,8 +209,8 @@ impl View {
 
 impl<T: Transport> Fleet<T> {
     /// Deletes from the stand-ins the values that this client has overwritten since its heartbeat at `since_us`.
-    /// Another client puts 1 on a stand-in. This client has not heard of that yet, and puts 2 on the owner. If the 2
-    /// expired or was evicted before the handoff, the 1 would return.
+    /// Suppose that another client puts 1 on a stand-in. This client has not seen that hint yet, and puts 2 on the
+    /// owner. Without this delete, if the 2 expired or was evicted before the handoff, the 1 would return.
     pub(super) fn delete_overwritten(&self, since_us: u64) {
         let view = self.view();
         let out_of_sync = view.members().iter().filter(|member| member.state != State::Live);

@@ -67,8 +67,8 @@ impl<T: Transport> Fleet<T> {
 
             let response = send_request(&self.transport, server, record_request(heartbeat)).await;
             if response.is_none() && heartbeat.synced_member_id().is_none() {
-                // Its record could not be fetched, and may be from another fleet's backup. A resync would make that
-                // look like ours, so the server counts as down.
+                // Its record could not be fetched, and may be from another fleet's backup. A resync would mark the
+                // server as in sync, and `accept` would then trust that record. So the server counts as down.
                 for (id, reply) in replies.iter_mut() {
                     reply.take_if(|_| *id == server);
                 }
@@ -113,8 +113,9 @@ impl<T: Transport> Fleet<T> {
         parse_record(send_request(&self.transport, server, request).await?)
     }
 
-    /// Before a record is known: makes the older entries misses if a server has evicted keys. It may have evicted the
-    /// record, and their newer versions may be on servers that this client does not know.
+    /// If this client has no membership record and a server has evicted keys, treats the entries from before the client
+    /// started as misses. That server may have evicted the record, so newer versions of those entries may be on members
+    /// that this client does not know.
     pub(super) fn distrust_after_evictions(&self, batches: &[ServerBatch<'_>]) {
         let has_evicted = |batch: &ServerBatch<'_>| {
             let last = batch.reply.as_ref().ok().and_then(|reply| reply.responses.last());

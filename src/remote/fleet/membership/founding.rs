@@ -69,8 +69,9 @@ impl<T: Transport> Fleet<T> {
         claim
     }
 
-    /// Runs when this client has found its first record. So far it has placed keys by its URLs, perhaps on servers that
-    /// have left the fleet. So it replays its journal, unless the record places keys in the same way.
+    /// Runs when this client adopts a membership record for the first time. So far it has placed keys by its URLs,
+    /// perhaps on servers that have left the fleet. So it replays its journal, unless the record places keys in the
+    /// same way.
     pub(super) fn replay_misplaced_writes(&self, found: &Topology) {
         let is_as_given =
             found.members == self.given.members && found.replicas == self.given.replicas && !found.is_rebalancing();

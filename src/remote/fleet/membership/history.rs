@@ -40,15 +40,16 @@ fn out_of_sync(view: &View, replies: &[HeartbeatReply]) -> impl Iterator<Item = 
     })
 }
 
-/// Whether a server has restarted empty or was flushed. One that has evicted its metadata is full.
+/// Whether a server has restarted empty or was flushed. A server that has lost its membership record counts as flushed
+/// only if it has free memory. A full one may just have evicted the record.
 fn is_emptied(before: &Heartbeat, current: &Heartbeat, observation: &Observation) -> bool {
     let has_lost_record = current.known_topology() == Rank::default() && before.known_topology() != Rank::default();
     current.run != before.run && observation.is_empty() || has_lost_record && current.has_room
 }
 
-/// The members for which a server, the *holder*, may have evicted its hints, together with the time of the first hint.
-/// `before` is the holder's state in `view`, and `current` is its new heartbeat. `answered` has the servers that have
-/// answered this round of heartbeats.
+/// The members whose hints a server, the *holder*, may have evicted. The eviction also loses the time of the first
+/// hint. `before` is the holder's state in `view`, and `current` is its new heartbeat. `answered` has the servers that
+/// have answered this round of heartbeats.
 fn forgotten_members(view: &View, before: &MemberState, current: &Heartbeat, answered: NodeSet) -> Vec<MemberId> {
     let holder = before.member_id.id;
     let is_same_run = before.heartbeat.run == current.run;
@@ -88,8 +89,9 @@ fn forgotten_members(view: &View, before: &MemberState, current: &Heartbeat, ans
 }
 
 impl<T: Transport> Fleet<T> {
-    /// Marks hints as lost, on their server and in its reply, if it has evicted them. B holds hints for A, and evicts
-    /// them together with its metadata key. Without the mark, A would count as in sync, although it has missed writes.
+    /// If a server has evicted hints, marks them as lost, both on that server and in `replies`. Suppose that B holds
+    /// hints for A, and evicts them together with its metadata key. Without the mark, A would count as in sync,
+    /// although it has missed writes.
     pub(super) async fn restore_evicted_hints(&self, view: &View, replies: &mut [HeartbeatReply]) {
         if self.shared.settings.read_only || view.topology.number == 0 {
             return;

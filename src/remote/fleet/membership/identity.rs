@@ -94,7 +94,8 @@ impl<T: Transport> Fleet<T> {
                 && has_our_record
                 && synced_as.is_some_and(|other| view.topology.member_id(other.id) == Some(other))
             {
-                // Two addresses may be swapped.
+                // The server at this address is now in sync as another member. The two members' addresses may have been
+                // swapped, so dial this one again.
                 self.transport.reconnect(id);
             }
             for (other, _) in heartbeats(replies).filter(|&(other, theirs)| other != id && theirs.run == heartbeat.run)
@@ -141,7 +142,8 @@ impl<T: Transport> Fleet<T> {
 
         let is_ours = |record: &&Topology| self.shares_a_member(record) || is_common(record.rank());
         let ours: Vec<_> = records.values().flatten().filter(is_ours).collect();
-        // A new client's URLs may be other routes to the members.
+        // A new client's URLs may name the members by other addresses than their record does. So if no record is known
+        // to be ours yet, no server is rejected here.
         if view.topology.number == 0 && ours.is_empty() {
             return BTreeMap::new();
         }

@@ -266,7 +266,7 @@ impl<T: Transport> Fleet<T> {
 
         let theirs = Topology::parse(text)?;
         if !self.shares_a_member(&theirs) {
-            // Their record may spell its address differently.
+            // The other fleet's record may list the newcomer under another address, so compare the member id too.
             let is_newcomer =
                 |member: &Member| member.address == newcomer.address || Some(member.member_id) == synced_as;
             // If it joins, the higher of the two fleets' records replaces the other. That is harmless only if ours is

@@ -13,7 +13,7 @@ use dcc_model::error::Error;
 use dcc_model::node_set::NodeSet;
 
 impl Topology {
-    /// This first record with a zone for each address.
+    /// Gives each server in a new fleet's record the zone that `zone_of` returns for its address.
     ///
     /// # Errors
     /// [`Error::Invalid`] for an invalid name, or if only some servers get one.
@@ -25,7 +25,7 @@ impl Topology {
         self.validated()
     }
 
-    /// The next record, whose next ring has this placement. `None` if this one has it.
+    /// The next record, whose next ring has this placement. `None` if the placement would change nothing.
     ///
     /// # Errors
     /// [`Error::Invalid`] for an invalid name, if only some servers would have a zone, or for more replicas than servers.

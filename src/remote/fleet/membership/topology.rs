@@ -33,7 +33,7 @@ pub struct Topology {
     pub replicas: u8,
     /// The number of replicas on the next ring.
     pub next_replicas: u8,
-    /// The number of slices of the hash space.
+    /// The number of ring partitions.
     pub partitions: u16,
     /// The tombstone TTL.
     pub tombstone_ms: u64,
@@ -386,8 +386,8 @@ impl Topology {
         Some(next)
     }
 
-    /// The servers of which a majority must accept this record: those that stay, or else those that replace them all.
-    /// A server that this record adds has no vote.
+    /// The servers that vote on this record: a majority of them must accept it. They are the servers that stay, or the
+    /// joining ones if none stays. A server that this record adds has no vote.
     pub(super) fn voters(&self) -> NodeSet {
         let with_role = |role| -> NodeSet {
             let members = self.members.iter().filter(|member| member.role == role);

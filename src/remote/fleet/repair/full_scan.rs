@@ -8,7 +8,8 @@
 //!
 //! After giving a server up, the scan repairs what it can, but its stored position stays. The next scan continues there.
 //!
-//! Invariant: every key before the stored position was reconciled on all its owners, except those in its `lacking`.
+//! Invariant: every key before the stored position was reconciled on all its owners, except the servers in
+//! [`ScanProgress::lacking`].
 
 use std::collections::HashSet;
 

@@ -17,7 +17,8 @@ impl<T: Transport> Fleet<T> {
     /// The members for which server `holder` holds hints that can be processed now.
     pub(super) fn hinted_members<'v>(&self, view: &'v View, holder: NodeId) -> impl Iterator<Item = MemberId> + 'v {
         let missed = view.member(holder).map_or(&[][..], |member| &member.heartbeat.missed);
-        // A member that this client does not know yet must keep its hints.
+        // A member that is not in the view has either left, or joined under a newer membership record. Hints for one
+        // that has joined are skipped, or they would be deleted as if it had left.
         let is_deliverable = |member_id: &MemberId| match view.member(member_id.id) {
             Some(member) if member.member_id == *member_id => is_up(member),
             _ => member_id.since <= view.topology.number,

@@ -5,8 +5,8 @@
 //!     ->  publish the next ring alone  ->  wait again  ->  delete the records of former owners
 //! ```
 //!
-//! Invariant: the next ring takes over only after an owner that had all writes of each key was read, unless an operator has
-//! given that key up.
+//! Invariant: the next ring takes over only after each key was read from an owner that had all its writes, unless an
+//! operator has given that key up.
 
 use std::borrow::Cow;
 use std::sync::atomic::Ordering::Relaxed;
@@ -83,7 +83,7 @@ impl View {
         self.topology.is_rebalancing() && (has_receiver || has_leaver || self.is_stray(key, found_on))
     }
 
-    /// Whether a member may have lost data since an earlier view, or cannot be asked although it stays.
+    /// Whether a member may have lost data since an earlier view, or is not leaving and has not answered a heartbeat.
     fn has_lost_data_since(&self, earlier: &Self) -> bool {
         let has_lost = |(now, before): (&MemberState, &MemberState)| {
             let is_flushed = before.heartbeat.synced_as.is_some() && now.heartbeat.synced_as.is_none();
@@ -293,7 +293,8 @@ impl<T: Transport> Fleet<T> {
                 .into_iter()
                 .map(|key| Request::Purge(Cow::Owned(key), everything))
                 .collect();
-            // Another client may have added the server meanwhile.
+            // Confirm the ring before each page. If another client has added the server meanwhile, it holds valid
+            // records.
             if !purges.is_empty() && (self.confirm_ring(&view).await.is_empty() || !self.run_on(id, purges).await) {
                 return false;
             }

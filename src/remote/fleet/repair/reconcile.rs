@@ -9,9 +9,10 @@
 //!   Discard     a leftover that no value replaces; and a server that has the key but does not own it
 //! ```
 //!
-//! Invariant: safe with concurrent writes, because each write and delete is conditional on the version. A copy is also
-//! sent under a mandate. So it is refused if another replica has since taken over as the decider from its source, or if
-//! it arrives so late that a newer write may have been stored and have expired.
+//! Invariant: safe with concurrent writes, because each write and delete is conditional on the version. A copy also
+//! carries a deadline and the mandate of its source, the server that it was read from. So a server refuses it if
+//! another replica has since replaced the source as the decider, or if it arrives so late that a newer write may have
+//! been stored and have expired.
 
 mod dependents;
 mod parts;
@@ -122,8 +123,8 @@ struct Reconciliation {
 }
 
 impl Reconciliation {
-    /// Whether a reply counts. A server that has just restarted may have a value whose tombstone the others have
-    /// evicted.
+    /// Whether a reply counts. With [`Admission::InUse`], only a live server's does: one that has just restarted may
+    /// have a value whose tombstone the others have evicted.
     fn trusts(&self, reply: &ReplicaReply) -> bool {
         self.admission != Admission::InUse || reply.state == State::Live
     }
@@ -142,7 +143,8 @@ impl Reconciliation {
                 self.headers
                     .push((reply.from, header.filter(|header| !header.is_placeholder())));
             }
-            // A foreign key is left alone, and does not count as a replica.
+            // On this server, the key holds data that is not a record of this cache, such as another program's. Repair
+            // leaves that data alone, and does not count the server as a replica.
             Some(Response::ForeignData) => {}
             _ => _ = self.result.lacking.insert(reply.from),
         }
@@ -276,7 +278,8 @@ impl Reconciliation {
                 }
                 _ if leftover.is_some() || !is_settled && !is_newest => _ = self.result.lacking.insert(id),
                 _ if is_older && may_be_undone => _ = self.result.lacking.insert(id),
-                // A concurrent handoff may have moved the newest record here since the headers were read.
+                // Delete only the older versions: a concurrent handoff may have moved the newest record here since the
+                // headers were read.
                 _ if is_older => fan_out.add(id, index, Request::DeleteUpTo(key, just_before(newest))),
                 _ if is_newest || held.is_none() => _ = self.result.up_to_date.insert(id),
                 _ => {}
@@ -288,7 +291,7 @@ impl Reconciliation {
         let has_leftover = self.leftover_on(reply.from).is_some();
         match reply.response {
             Some(Response::Put(PutResult::Cleared(_))) if has_leftover => self.on_failure(reply),
-            // A record that was cleared is not missing.
+            // A server that rejects the copy because of a later clear is up to date too: it needs no record.
             Some(Response::Put(PutResult::Before(_) | PutResult::Cleared(_)) | Response::Done) => {
                 self.result.up_to_date.insert(reply.from);
             }
@@ -439,8 +442,9 @@ impl<T: Transport> Fleet<T> {
         }
 
         for mut reply in self.execute(fan_out).await {
-            // If writes need a majority, ignore the answer of an owner that has had no heartbeat on this connection. It
-            // is no witness against a record that only a minority has, so that record would be copied to it.
+            // If writes need a majority, ignore the answer of an owner that has had no heartbeat on this connection.
+            // Its state is unknown, so it cannot be a witness against a record that only a minority has. If its answer
+            // counted, repair would copy that record to it, although the write may never have been acknowledged.
             reply
                 .response
                 .take_if(|_| view.has_majorities() && reply.state <= State::Unheard);

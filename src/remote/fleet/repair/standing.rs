@@ -98,14 +98,15 @@ pub(crate) struct Witness {
     pub(crate) is_evicting: bool,
 }
 
-/// When a record was last changed. The write time of a sum or a result is dated back.
+/// When a record was last changed. The write time alone can be too early: a sum keeps that of the value that it
+/// replaces, and a result has the time at which its fill began.
 pub(super) fn changed_ms(header: Header) -> u64 {
     header.written_ms.max(header.clock_us().unwrap_or(0) / 1000)
 }
 
 /// Whether a record is from the last second. It may still be on its way to other owners, and no later write has expired.
 pub(crate) fn is_recent(header: Header, now_ms: u64) -> bool {
-    // A caller's timestamp can be far in the future.
+    // A caller's timestamp can be far in the future, and `changed_ms` with it. So check the write time too.
     let is_near = |at_ms: u64| at_ms.abs_diff(now_ms) < EXPIRED_GRACE_MIN_MS;
     is_near(changed_ms(header)) || is_near(header.written_ms)
 }
@@ -156,8 +157,8 @@ pub(crate) fn standing(holding: &Holding, witnesses: &[Witness]) -> Standing {
         Origin::Known(known) => known.version >= header.version,
         Origin::Refused { is_update, replaced } => {
             let is_replaceable = |other: &Witness| other.held.is_some() || !is_update || !is_intact;
-            // B has restarted, and may lack writes. If it still has the value from which X computed its sum on A, the
-            // undo loses nothing but that sum.
+            // Client X undoes its sum on A. The new decider B has restarted, and may lack writes. But if B still has
+            // the value from which X computed that sum, the undo loses nothing but the sum.
             let has_replaced = |other: &Witness| match replaced {
                 Some(replaced) => other.held.is_some_and(|held| held.version == replaced.version),
                 None => !is_update,

@@ -13,7 +13,8 @@ use crate::protocol::transport::Transport;
 use dcc_model::hash::KeyHash;
 use dcc_model::ids::NodeId;
 
-/// The time that one tick spends on looking for nested caches, which also delays the next heartbeat.
+/// The time that one tick spends on looking for *nested caches*: other caches whose prefix starts with this one's. The
+/// search delays the next heartbeat.
 const SEARCH_US: u64 = 100_000;
 
 /// If the clock has stepped back, records from before a clear can be dated after it. For this long after a clear, the

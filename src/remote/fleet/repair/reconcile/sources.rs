@@ -147,7 +147,7 @@ impl Reconciliation {
             is_decider: lacks_it && (decides_in(view) || decides_in(current)),
             is_hinted: evidence.hinted.contains(owner) && !is_outvoted,
             is_stale: lacks_it && view.may_be_stale(owner),
-            // During a rebalance, a full owner also lacks the records that it has handed over.
+            // During a rebalance, a missing record is no sign of an eviction: it may have moved to a new owner.
             is_evicting: !view.topology.is_rebalancing() && view.is_evicting(owner),
         }
     }
@@ -222,8 +222,8 @@ impl Reconciliation {
 }
 
 impl<T: Transport> Fleet<T> {
-    /// Takes the records that do not count out of these reconciliations. Deletes an owner's leftover unless a value
-    /// is to replace it.
+    /// Judges each record in `items` (rule 13), and excludes from the comparison those that are leftovers, unconfirmed
+    /// or in flight. Also deletes a leftover from its owner, unless the copy of a value will replace it.
     pub(super) async fn judge_records(&self, items: &mut [Reconciliation], view: &View) {
         let mut doubts = self.find_doubts(items, view);
         if doubts.is_empty() {
@@ -297,9 +297,9 @@ impl<T: Transport> Fleet<T> {
                 Standing::Leftover => {
                     item.disregard(server);
 
-                    // Delete a leftover only if its server has confirmed the ring. On a server that is not a present
-                    // owner, it also takes an answer from every owner: another client may have copied the value from
-                    // one that this client cannot reach.
+                    // Delete a leftover only if its server has confirmed the ring. If that server is not a present
+                    // owner, the present owners must have answered too: another client may have copied the value there
+                    // from an owner that this client cannot reach.
                     let is_heard = |id| confirmed.contains(id) && !item.result.lacking.contains(id);
                     let awaited = item.present.difference(self.dispensable_leavers(situation.current));
                     if !is_heard(server) || !item.present.contains(server) && !awaited.iter().all(is_heard) {
