@@ -158,6 +158,7 @@ def test_the_same_options_work_with_memory_and_local_urls(caplog):
         ("http://host", {}, "invalid URL"),
         (["127.0.0.1:1"], {}, "invalid URL"),
         ("", {"colour": 1}, "'colour' is unknown: remove it"),
+        ("", {"guard_set": False}, "write 'guard_sets'"),
         ("", {"node_capacity": "lots"}, "node_capacity"),
         ("local:shop", {"STALENES": 1}, "write 'staleness'"),
         ("local://shop?colour=1", {}, "colour"),
