@@ -102,6 +102,11 @@ impl RespTransport {
         let was_reached = peer.main.health().connections > 0;
         let is_unanswered = match peer.connection(kind).health().down {
             Some((_, why)) => may_be_stall(&why, was_reached),
+            // In a restart, a write's own connection is refused. If another call then finds the main one closed, both
+            // are replaced, and the new ones have not failed yet.
+            None if was_reached && matches!(batch.reply, Err(TransportError::Down)) => {
+                !self.is_cut_off.load(Ordering::Relaxed)
+            }
             // The breaker is closed if the server has resumed just now.
             None => waited >= self.timeout && !matches!(batch.reply, Err(TransportError::Refused(_))),
         };

@@ -182,6 +182,33 @@ def test_calls_in_a_stall_have_their_usual_results(topology, fault, seconds):
 
 
 @pytest.mark.fault
+@pytest.mark.parametrize("restart", range(12))
+def test_add_waits_for_a_restart_that_a_read_notices_at_the_same_moment(start_server, restart):
+    server = start_server()
+    # Backends with the same options would share their connections. Only the first failure of each can race.
+    backends = [cachelib.Cache(server.url, unsigned=True, near=None, default_ttl=600 + number) for number in range(32)]
+    for number, backend in enumerate(backends):
+        assert backend.add(f"old-{number}", 1)
+    is_down = threading.Event()
+
+    def when_down(call, *args):
+        assert is_down.wait(60)
+        return call(*args)
+
+    adds = []
+    with ThreadPoolExecutor(2 * len(backends)) as pool:
+        for number, backend in enumerate(backends):
+            adds.append(pool.submit(when_down, backend.add, f"new-{number}", 1))
+            pool.submit(when_down, backend.get, f"old-{number}")
+
+        with restarting([server]):
+            is_down.set()
+            time.sleep(0.15)
+
+    assert [add.result() for add in adds] == [True] * len(backends)
+
+
+@pytest.mark.fault
 @pytest.mark.parametrize("topology", ["fleet"], indirect=True)
 @pytest.mark.parametrize("fault", [stalled, writes_paused])
 @pytest.mark.parametrize("replicas", [1, 2])
