@@ -41,7 +41,7 @@ def test_celerys_own_tests_pass(place: str) -> None:
 
 
 @pytest.mark.parametrize(("query", "is_counted"), [("", True), ("?nodes=1", True), ("?nodes=3&replicas=2", False)])
-def test_chords_are_polled_on_a_local_fleet(query: str, is_counted: bool) -> None:
+def test_chords_are_polled_instead_of_counted_if_a_local_url_has_several_nodes(query: str, is_counted: bool) -> None:
     app = Celery("shop", broker="memory://", backend=f"dccache+local://shop{query}", set_as_current=False)
 
     assert app.backend.implements_incr == is_counted

@@ -69,7 +69,7 @@ def test_value_of_any_size_is_pickled_once(call, method, follows_miss, length):
 
 
 @pytest.mark.parametrize("method", ["set", "add", "get_or_set"])
-def test_failing_query_is_sent_once_and_its_error_is_raised(call, method):
+def test_storing_a_lazy_queryset_runs_its_failing_sql_once_and_raises_its_error(call, method):
     rows = Lazy(async_unsafe(lambda: fail(counted("query", OperationalError("timeout")))))
 
     with pytest.raises(OperationalError, match="timeout"):
@@ -160,7 +160,7 @@ def test_pexpire_takes_milliseconds_of_any_type(backend, milliseconds):
     assert 200 < backend.ttl("key") <= 300
 
 
-def test_timeout_that_is_no_number_changes_nothing(backend, call):
+def test_set_raises_and_keeps_the_old_value_if_its_timeout_is_no_number(backend, call):
     backend.set("key", 1)
     with pytest.raises(ValueError, match="timeout is '5m', but must be seconds or None; nothing was done"):
         call("set", "key", 2, "5m")

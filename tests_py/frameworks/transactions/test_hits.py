@@ -78,7 +78,7 @@ def test_namespace_shows_a_deferred_value_only_inside_its_transaction(engine, tr
     assert is_native(lambda: shop.get("price"))
 
 
-def test_add_counts_as_a_fill_after_a_fast_path_miss_and_a_database_query(engine, tracked):
+def test_fast_path_miss_is_remembered_across_a_database_query_so_that_an_add_is_known_to_fill_it(engine, tracked):
     shop = tracked.namespace("shop")
     prefix = shop.path()
     assert shop.get_value("price") is None

@@ -54,7 +54,7 @@ class OldStore:
         return str(getattr(self._backend, "client", self._backend).make_key(key, version=version))
 
     def read(self, key: str) -> Entry | None:
-        """Return a key's entry, or None if it is absent or no cached value."""
+        """Return a key's entry, or None if it is absent or is not a cached value."""
         data, ttl_ms = self._redis.pipeline(transaction=False).get(key).pttl(key).execute()
         if data is None or ttl_ms in (0, -2):
             return None

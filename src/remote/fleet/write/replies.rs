@@ -26,7 +26,7 @@ impl PendingWrite<'_> {
             Some(Response::Put(PutResult::ConditionFailed(held))) => self.note(Setback::Unmet(held)),
             Some(Response::Put(PutResult::Cleared(cleared))) => {
                 // The write is tried again if it is dated before the clear. So is a delete that is still with the
-                // decider, which takes a new timestamp.
+                // decider. That delete takes a new timestamp.
                 if self.written_ms <= cleared.written_ms || self.is_removing_current() {
                     self.note(Setback::MissedClear);
                 } else {
