@@ -67,7 +67,7 @@ def running(program, options):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("program", "options", "selection"),
-    [(MARIADB, [], ""), (MARIADB, ["--innodb-rollback-on-timeout"], "locked_row"), (MYSQL, [], "")],
+    [(MARIADB, [], ""), (MARIADB, ["--innodb-rollback-on-timeout"], "row_lock"), (MYSQL, [], "")],
     ids=["mariadb", "mariadb that rolls back on a timeout", "mysql"],
 )
 def test_mysql_cases_pass(program, options, selection):
