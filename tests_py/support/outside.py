@@ -128,3 +128,9 @@ def require(what: str) -> None:
     """Skip the running test where something that `why_missing` knows is missing."""
     if why := why_missing(what):
         pytest.skip(f"{LEFT_OUT} {why}")
+
+
+def require_no_touch(server):
+    """Skip the test unless this server can read a key without counting that as a use."""
+    if "NO-TOUCH" not in repr(server.ask("CLIENT", "HELP")):
+        pytest.skip("before Redis 7.2, every read counts as a use")

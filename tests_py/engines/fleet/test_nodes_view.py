@@ -7,6 +7,7 @@ import pytest
 from distributed_consistent_cache import _core
 from support.connecting import TIMEOUT_SECONDS
 from support.helpers import wait_until
+from support.outside import require_no_touch
 
 KEYS = [f"row:{number}" for number in range(300)]
 HOUR = 3600
@@ -64,6 +65,7 @@ def test_node_reads_only_its_own_server(cache):
 
 @pytest.mark.slow
 def test_copies_in_use_counts_only_the_replicas_of_recently_used_keys(cache, servers):
+    require_no_touch(servers[0])
     owners = {key: cache.owners(key) for key in KEYS}
     # An open cache would repair the replicas.
     cache.close()
@@ -83,9 +85,7 @@ def test_copies_in_use_counts_only_the_replicas_of_recently_used_keys(cache, ser
 
 @pytest.mark.parametrize("count", [1, 20])
 def test_measuring_copies_in_use_does_not_affect_lru_order(servers, count, connect):
-    if "NO-TOUCH" not in repr(servers[0].ask("CLIENT", "HELP")):
-        pytest.skip("before Redis 7.2, every read counts as a use")
-
+    require_no_touch(servers[0])
     with connect([server.url for server in servers], replicas=3, unsigned=True) as cache:
         cache.sync()
         cache.put_many(dict.fromkeys(KEYS[:count], 1), 1)

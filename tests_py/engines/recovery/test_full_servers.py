@@ -7,6 +7,7 @@ import pytest
 
 from distributed_consistent_cache import Cache
 from support.helpers import wait_until
+from support.outside import require_no_touch
 
 
 def test_result_is_not_stored_after_a_concurrent_remove_whose_tombstone_a_server_has_evicted(site, style):
@@ -65,6 +66,10 @@ def test_invalidate_all_is_one_write_and_reaches_other_clients(site, style):
 
 @pytest.mark.slow
 def test_near_cache_hits_refresh_the_servers_lru_order_and_background_work_does_not(site):
+    if len(site.servers) > 1:
+        # A fleet's repair reads every key in the background.
+        require_no_touch(site.servers[0])
+
     cache = site.connect()
     shop = cache.namespace("shop")
     cache.put_many(dict.fromkeys(map("unused {}".format, range(50)), random.randbytes(50_000)))
@@ -73,7 +78,6 @@ def test_near_cache_hits_refresh_the_servers_lru_order_and_background_work_does_
     while time.monotonic() < until:
         shop.get_or_compute("hot", int, tags=["rows"], ttl=60)
         time.sleep(0.02)
-    assert cache.stats().near.hits > 50
 
     def idle(key):
         return site.ask("OBJECT", "IDLETIME", f"dcc:{key}")
@@ -81,6 +85,8 @@ def test_near_cache_hits_refresh_the_servers_lru_order_and_background_work_does_
     for key in (f"{shop.path()}hot", "dcc:tag:rows", "dcc:namespace:shop"):
         wait_until(lambda key=key: shop.get("hot")[0] == 0 and min(idle(key)) <= 1)
     assert min(seconds for number in range(50) for seconds in idle(f"unused {number}")) >= 3
+    # This comes last: before Redis 7.2, `stats()` counts as a use of every key that it counts.
+    assert cache.stats().near.hits > 50
     assert site.calls("get") < 25
 
 
