@@ -17,6 +17,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.timing(alone=True), needs("prometheu
 
 # The longest range and the longest `for` together, after shortening.
 SETTLED_SECONDS = 40
+# The age at which an unreplicated write raises its alert: a minute, the shortened `for`, and a margin.
+UNREPLICATED_SECONDS = 80
 
 
 def fired(prometheus, sites):
@@ -99,15 +101,17 @@ def slow_server(stack):
 
 
 def without_gossip(stack):
-    """A write from two minutes ago has reached one replica."""
+    """A write has reached one replica. Its age counts from now, whatever its timestamp."""
     cache = stack.enter_context(Cache(3, 2, write_quorum="one", gossip_interval=None))
-    cache.put("key", 1, time.time_ns() // 1000 - 120_000_000)
+    cache.put("key", 1, 1)
     return Site([cache], [cache.serve()], [])
 
 
 def test_each_fault_raises_its_alerts_once(tmp_path):
+    began = time.monotonic()
     with Sites() as stack:
         sites = {
+            "no gossip": without_gossip(stack),
             "dead member": stack.of_kind("fleet"),
             "dead server": stack.of_kind("server", timeout=0.25),
             "dead shard": stack.of_kind("cluster"),
@@ -117,7 +121,6 @@ def test_each_fault_raises_its_alerts_once(tmp_path):
             "slow server": slow_server(stack),
             "no eviction": stack.on_servers([stack.server("--maxmemory-policy", "noeviction")]),
             "one zone": stack.on_servers([stack.server(), stack.server()], zones="aa"),
-            "no gossip": without_gossip(stack),
             "no metrics": stack.of_kind("server"),
         }
         # Another job with another prefix uses the same servers.
@@ -136,7 +139,7 @@ def test_each_fault_raises_its_alerts_once(tmp_path):
             sites["dead node"].workers[0].fail_node(1)
             for page in sites["no metrics"].pages:
                 page.close()
-            time.sleep(SETTLED_SECONDS)
+            time.sleep(max(SETTLED_SECONDS, began + UNREPLICATED_SECONDS - time.monotonic()))
 
             assert fired(prometheus, sites) == {
                 "dead member": ["CacheNodeDown"],
