@@ -12,6 +12,9 @@ pub(super) const SPACING: i64 = 10_000;
 /// Stands for all numbers that no call has observed.
 const UNOBSERVED: i64 = -SPACING;
 
+/// The search of all orders can take exponential time and memory, so it gives up after this many steps.
+const STEPS_MAX: usize = 500_000;
+
 /// What a key holds.
 pub(super) type Content = Option<i64>;
 
@@ -275,15 +278,22 @@ impl Search {
 /// Finds the first call that no order explains. The key starts without a value.
 pub(super) fn find_dead_end(operations: &[Operation]) -> Option<DeadEnd> {
     let search = Search::new(operations);
-    dead_end_in(&search, Scope::Promising).and_then(|_| dead_end_in(&search, Scope::All))
+    let likely = dead_end_in(&search, Scope::Promising, None)?;
+    dead_end_in(&search, Scope::All, Some(likely))
 }
 
-fn dead_end_in(search: &Search, scope: Scope) -> Option<DeadEnd> {
+/// With a `fallback`, it returns that if it has to give up: no order was found, so the history does not pass.
+fn dead_end_in(search: &Search, scope: Scope, fallback: Option<DeadEnd>) -> Option<DeadEnd> {
     let mut stack = vec![Prefix::default()];
     let mut visited: BTreeMap<_, Vec<BTreeSet<usize>>> = BTreeMap::new();
+    let mut steps = 0;
 
     while let Some(prefix) = stack.pop() {
         let due_us = search.certain.get(prefix.next)?.due_us?;
+        steps += 1;
+        if steps > STEPS_MAX && fallback.is_some() {
+            return fallback;
+        }
 
         // An uncertain call may never take effect, so a prefix that has used fewer can go wherever this one can.
         let place = (prefix.next, prefix.early.clone(), prefix.content);
