@@ -52,6 +52,9 @@ class Engine(ABC):
         found = cache.get_many(sorted(cache), on_error="return")
         return len(cache), found, {key for key in found if cache.ttl(key) is None}
 
+    def stop_scrub(self, cache: Cache[Any]) -> None:  # noqa: B027 - only a fleet has one
+        """A scrub that meets a write in flight invalidates the results that use its key. This prevents that."""
+
     def clean_up(self) -> None:
         """The test is over."""
         for cache in self.opened:
@@ -124,6 +127,10 @@ class Fleet(Remote):
 
     def primaries(self) -> Iterable[servers.Server]:
         return servers.three()
+
+    def stop_scrub(self, cache: Cache[Any]) -> None:
+        for server in self.primaries():
+            server.ask("SET", f"{self.prefixes[id(cache)]}~repairs", "another client")
 
 
 class RecommendedFleet(Fleet):
