@@ -59,10 +59,7 @@ class Fleet:
         self.ask("SET", "dcc:~repairs", "test")
 
     def skip_if_repair_counts_as_use(self):
-        try:
-            self.ask("CLIENT", "NO-TOUCH", "OFF")
-        except RuntimeError:
-            pytest.skip("the server has no CLIENT NO-TOUCH")
+        outside.require_no_touch(self.servers[0])
 
     def restart(self, number, cache):
         self.servers[number].kill()

@@ -7,17 +7,14 @@ import pytest
 from distributed_consistent_cache import Cache
 from support.connecting import Connect
 from support.helpers import wait_until
+from support.outside import require_no_touch
 from support.servers import Server
 
 
 @pytest.fixture
 def restricted(start_server: Callable[..., Server]) -> Server:
     server = start_server()
-    try:
-        server.ask("CLIENT", "NO-TOUCH", "OFF")
-    except RuntimeError:
-        pytest.skip("the server has no CLIENT NO-TOUCH")
-
+    require_no_touch(server)
     server.ask("ACL", "SETUSER", "default", "-restore")
     return server
 
