@@ -2,6 +2,7 @@
 
 import contextlib
 import socket
+import time
 from pathlib import Path
 from typing import Final
 
@@ -95,7 +96,13 @@ def count_clients(path: Path) -> int:
 
 def apply_faults(folder: Path) -> bool:
     """Wait until the servers match the fault files and the members. Returns False if no supervisor answers."""
-    return send_command(folder / CONTROL, "APPLY", seconds=START_TIMEOUT_SECONDS) == "+OK"
+    deadline = time.monotonic() + START_TIMEOUT_SECONDS
+    while send_command(folder / CONTROL, "APPLY", seconds=START_TIMEOUT_SECONDS) != "+OK":
+        # A new supervisor takes its lock before it listens, while the servers that it adopts already answer.
+        if not is_held_exclusively(folder / SUPERVISOR_LOCK) or time.monotonic() > deadline:
+            return False
+        time.sleep(0.005)
+    return True
 
 
 def is_running(folder: Path) -> bool:

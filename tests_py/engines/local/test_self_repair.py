@@ -5,6 +5,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import threading
 
 import pytest
 
@@ -112,6 +113,19 @@ def test_next_supervisor_adopts_a_node_that_is_cut_off():
         cache.recover_node(1)
         assert of_nodes("pid") == pids
         assert len(cache.get_many(ROWS)) == len(ROWS)
+
+
+def test_fail_node_waits_for_a_supervisor_that_does_not_listen_yet():
+    with open_local("shop", nodes=2, replicas=1) as cache, paused(supervisor := pid_of("supervisor.py")):
+        (_local.folder_of("shop") / folders.CONTROL).unlink()
+        resume = threading.Timer(0.3, os.kill, [supervisor, signal.SIGCONT])
+        resume.start()
+        try:
+            cache.fail_node(1, lose_memory=False)
+        finally:
+            resume.join()
+
+        assert of_nodes("state") == ["up", "cut off"]
 
 
 def test_next_client_has_the_servers_adopted_if_supervisor_and_watchdog_are_gone():
