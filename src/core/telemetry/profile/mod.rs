@@ -25,11 +25,23 @@ use tally::Tally;
 /// The misses whose cause the trace decides. A key that is being computed looks expired, so that is one of them.
 const TRACED_MISSES: [Miss; 2] = [Miss::NeverSeen, Miss::Expired];
 
-#[derive(Default)]
 struct State {
     names: Names,
     tally: Tally,
     latest: [Option<LatestSample>; STREAMS],
+}
+
+impl Default for State {
+    /// A stream's only calls may all find the lock busy. They are then counted among the other keys.
+    fn default() -> Self {
+        let group_id = Group::default().id();
+        let names_by_stream = ["near_hits", "server_hits", Miss::NeverSeen.name()];
+        Self {
+            names: Names::default(),
+            tally: Tally::default(),
+            latest: names_by_stream.map(|name| Some(LatestSample { group_id, name })),
+        }
+    }
 }
 
 /// The kinds of reads that are sampled, each by itself.
@@ -132,8 +144,10 @@ impl Profile {
 
     #[cold]
     fn sample(&self, key: Key<'_>, stream: Stream, calls: u64, name: &'static str, bytes: usize) {
-        // The next call takes the sample instead.
-        let Some(mut state) = self.state.try_lock() else { return };
+        let Some(mut state) = self.state.try_lock() else {
+            // The next call takes the sample instead, or the next summary counts this one.
+            return self.mark_dirty();
+        };
         let weight = self.samplers[stream as usize].own().take(calls);
 
         let mut latest = None;
@@ -217,7 +231,7 @@ impl Profile {
         self.is_dirty.load(Relaxed)
     }
 
-    /// Makes the next summary due, because the last one was lost.
+    /// Makes the next summary due, because the last one was lost or lacks a call.
     pub fn mark_dirty(&self) {
         self.is_dirty.store(true, Relaxed);
     }
@@ -276,6 +290,28 @@ impl Profile {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn first_reads_are_counted_although_they_find_the_lock_busy() {
+        let profile = Profile::new(true);
+        let key = Key::new(b"user:1").expect("short");
+        let own_stripe = stripe();
+        let near_hits = |stripe| u64::from(stripe == own_stripe);
+
+        let busy = profile.state.lock();
+        profile.near_hit(key, near_hits);
+        profile.read(key, Sampled::ServerHit(1));
+        profile.read(key, Sampled::NearMiss(Miss::NeverSeen));
+        drop(busy);
+
+        assert!(profile.is_dirty());
+        profile.summary(true, near_hits, 0);
+        let mut state = profile.state.lock();
+        let other_keys = state.tally.group(&Group::default());
+        for name in ["near_hits", "server_hits", "never_seen"] {
+            assert_eq!(other_keys.sum(|counted| counted == name), 1, "{name}");
+        }
+    }
 
     #[test]
     fn each_miss_is_counted_in_one_period_while_periods_end() {

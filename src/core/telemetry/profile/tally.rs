@@ -73,7 +73,7 @@ impl GroupTally {
         self.missed.extend_from_slice(truncate(key));
     }
 
-    fn sum(&self, is_chosen: impl Fn(&str) -> bool) -> u64 {
+    pub(super) fn sum(&self, is_chosen: impl Fn(&str) -> bool) -> u64 {
         self.counts
             .iter()
             .filter(|(name, _)| is_chosen(name))
