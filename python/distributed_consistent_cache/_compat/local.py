@@ -1,9 +1,0 @@
-"""`distributed_consistent_cache.local` is a deprecated alias of `_cli/local.py`."""
-
-import sys
-
-from distributed_consistent_cache._base.hints import warn_of_deprecated_module
-from distributed_consistent_cache._cli import local
-
-warn_of_deprecated_module(__name__)
-sys.modules[__name__] = local
