@@ -33,7 +33,7 @@ KUBERNETES = os.environ.get("DCC_KUBERNETES")
 DOCKER_COMPOSE = os.environ.get("DCC_DOCKER_COMPOSE")
 
 # The package of the previous release. `make test-all` builds it from the git history.
-PREVIOUS_RELEASE = ROOT / "target/released/767527d4/site"
+PREVIOUS_RELEASE = ROOT / "target/released/5c6c7027/site"
 
 PACKAGES = (
     "gunicorn", "celery", "uvicorn", "mkdocs", "cachetools", "cashews", "diskcache", "django_redis", "flask_caching",
@@ -109,7 +109,7 @@ def why_missing(what: str) -> str | None:
                 return "DCC_REDIS_8 does not name a Redis 8 server (conda-forge: redis-server=8)"
         case "previous release":
             if not PREVIOUS_RELEASE.with_name("installed").exists():
-                return "the previous release is not built (make test-all builds it if the clone has commit 767527d4)"
+                return "the previous release is not built (make test-all builds it if the clone has commit 5c6c7027)"
         case package if package in PACKAGES and importlib.util.find_spec(package) is None:
             return f"{package} is not installed (pip install {package.replace('_', '-')})"
     return None
