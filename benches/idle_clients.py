@@ -2,7 +2,7 @@
 
     python benches/idle_clients.py CASE COUNT URL...
 
-It also runs on the previous release, so it imports only public names.
+With `--baseline` it also runs on another build, so it imports only public names.
 """
 
 import itertools

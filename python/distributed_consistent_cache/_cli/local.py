@@ -40,7 +40,7 @@ SECONDS_TO_ANSWER: Final = 15.0
 # The wait if the cache is unhealthy anyway.
 SECONDS_TO_ANSWER_MIN: Final = 1.0
 
-# JSON keeps the released states. The table uses the terms of `dccache fleet status`.
+# JSON has the states' own names. The table uses the terms of `dccache fleet status`.
 _STATE_LABELS: Final = {"down": "down", "failed": "down (fail_node)", "cut off": "unreachable"}
 
 FAILED_ON_PURPOSE: Final = "After fail_node, a node stays down until a client calls recover_node, or the cache stops."

@@ -85,7 +85,7 @@ def current(folder: Path) -> Layout | None:
     if is_locked(folder / folders.LAYOUT):
         return stored(folder)
 
-    # An earlier release runs one server, and knows no layout.
+    # The file may have been deleted while the servers run. They then count as a single server.
     return Layout() if control.is_ready(folder / folders.SOCKET) else None
 
 

@@ -154,7 +154,7 @@ def _mtime_ns(path: Path) -> int:
 
 
 def _needs_no_restart(node: folders.NodeFiles) -> bool:
-    # A stalled server still holds its lock. One of an earlier release has none.
+    # A stalled server still holds its lock. One whose pid file was deleted still answers.
     return node.fault() is not None or locks.is_held_exclusively(node.pid_file) or control.is_ready(node.socket)
 
 

@@ -107,7 +107,7 @@ class Progress:
                 count, count_timestamp = counts[_count_key(key)]
                 new = self._logged(key, count, count_timestamp, cursor)
             else:
-                # Earlier releases keep no log.
+                # The log has failed or is gone, so only the latest state is known.
                 cursor.number = 0
                 new = [payload] if hash(payload) != cursor.payload_hash else []
 

@@ -384,13 +384,6 @@ def test_app_shares_the_scope_with_outer_middleware_but_sees_no_bypass_extension
     assert list(scope["extensions"]) == ["http.response.pathsend", "tls"]
 
 
-def test_page_in_the_previous_format_is_a_miss_and_stays_readable_for_older_workers(site):
-    key, page = "page:('http', 'shop', '/', '')", (200, encode(MINUTE), b"old", START, 60.0, {}, ["pages", "/"])
-    site.cache.put(key, page, ttl=60)
-    assert site.get({"host": "shop"}).body == b"page"
-    assert site.cache.get(key)[0] == page
-
-
 # ---- 4.3.5: responses without a body
 
 

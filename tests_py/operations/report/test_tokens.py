@@ -107,20 +107,6 @@ def test_summaries_and_reports_have_no_tokens(server, connect, dccache):
     assert [namespace["name"] for namespace in found["namespaces"]] == ["user:*"]
 
 
-def test_the_report_masks_the_summaries_of_earlier_releases(server, connect, report):
-    cache = connect(server.url, report_interval=120)
-    for place in (cache, cache.namespace("marker")):
-        place.get("marker:1")
-        place.put("marker:1", 1)
-    close(server, cache)
-    for name in server.ask("KEYS", "*~report:*"):
-        for process in server.ask("HKEYS", name):
-            server.ask("HSET", name, process, server.ask("HGET", name, process).replace(b"marker", KEY.encode()))
-    found = report(server.url)
-    assert not reveals(json.dumps(found))
-    assert f"{mask_tokens(KEY)}:1" in [hot["key"] for hot in found["hottest_keys"]]
-
-
 def test_errors_logs_and_events_have_no_tokens(caplog):
     events = queue.Queue()
     with Cache(nodes=1, node_capacity="1MiB", compression=None) as cache:
