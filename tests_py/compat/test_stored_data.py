@@ -83,6 +83,17 @@ def test_released_server_data_opens_whole(path):
             sample_data.check_features(cache)
 
 
+@fixtures("servers-single.json")
+def test_a_released_single_server_stays_alone_when_a_client_names_a_second_server(path):
+    facts = json.loads(path.read_bytes())
+    with server_dump.running(2) as started:
+        server_dump.load(facts["dumps"], started[:1])
+        with server_dump.connect(started) as cache:
+            assert [server.address for server in cache.servers()] == [started[0].url]
+            assert cache.sync().converged
+            sample_data.check_entries(cache, True, facts)
+
+
 def without_save_time(snapshot):
     """Return a snapshot in hex, without the time of the save and the header's checksum, which covers it."""
     return (snapshot[:12] + snapshot[20:52] + snapshot[60:]).hex(" ", -8)
