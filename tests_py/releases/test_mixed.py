@@ -352,8 +352,6 @@ def test_locks_exclude_the_other_release(workers):
         holder("rows[name].release()", name=name)
 
 
-# The previous release has no such lock on a fleet.
-@pytest.mark.parametrize("site", ["single signed"], indirect=True)
 def test_django_lock_is_released_by_its_token_in_the_other_release(workers):
     first, second = workers
     name = new_key()

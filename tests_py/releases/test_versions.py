@@ -36,7 +36,7 @@ def test_the_report_warns_when_both_releases_share_a_cache(start_server, capsys)
             worker("cache.get('key')")
         wait_until(lambda: report()["processes"] == 2)
         found = report()
-        assert sorted(worker["version"] for worker in found["workers"]) == ["0.8.0", __version__]
+        assert sorted(worker["version"] for worker in found["workers"]) == sorted(["0.9.0", __version__])
         assert found["findings"][0]["kind"] == "mixed_releases"
         read = "__import__('importlib').import_module(package.__name__ + '._report.build').read_report(cache)"
         assert old(f"{read}['calls']") == 2, "the previous release reads the new summaries"

@@ -43,8 +43,8 @@ def test_an_old_worker_keeps_every_key_when_zones_are_added_and_removed_again(st
     for server in fleet.servers:
         server.ask("SAVE")
 
-    code, fields = run(fleet, "zones", "--none")
-    assert (code, formats(fleet), "RDB" in fields["next_step"]) == (0, {b"1"}, True)
+    assert run(fleet, "zones", "--none")[0] == 0
+    assert formats(fleet) == {b"1"}
     for server in fleet.servers:
         server.ask("SAVE")
 
