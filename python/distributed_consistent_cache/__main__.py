@@ -15,7 +15,7 @@ from typing import Final, NoReturn, Protocol, TextIO
 
 from . import __version__, _core
 from ._base import text as _text
-from ._cli import bench, demo, entries, explain, fleet, local, metrics, report, simulate, snapshot, status, top
+from ._cli import bench, demo, entries, explain, fleet, local, metrics, report, snapshot, status, top
 from ._cli.examples import examples_of
 
 
@@ -48,7 +48,6 @@ COMMANDS: Final[Mapping[str, Command]] = {
     "snapshot": snapshot,
     "demo": demo,
     "bench": bench,
-    "simulate": simulate,
 }
 
 EXIT_FAILED: Final = 1

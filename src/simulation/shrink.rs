@@ -3,17 +3,12 @@
 //!   a failing trial  ->  drop half of the faults, a quarter, .. one  ->  still failing?  keep the smaller trial
 //! ```
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-
 use super::oracle::Violation;
 use super::swarm::{Options, Trial, run_with, trial};
 
-/// The seed's trial with the fewest faults that still fail, and its violation. `None` if the seed passes, or if
-/// `is_cancelled` cancels the search.
-pub fn shrink(seed: u64, options: Options, is_cancelled: &Arc<AtomicBool>) -> Option<(Trial, Violation)> {
+/// The seed's trial with the fewest faults that still fail, and its violation. `None` if the seed passes.
+pub fn shrink(seed: u64, options: Options) -> Option<(Trial, Violation)> {
     let mut trial = trial(seed, options).ok()?;
-    trial.is_cancelled = Arc::clone(is_cancelled);
     let mut violation = run_with(&trial).err()?;
 
     let faults = std::mem::take(&mut trial.faults);
@@ -25,7 +20,7 @@ pub fn shrink(seed: u64, options: Options, is_cancelled: &Arc<AtomicBool>) -> Op
     });
 
     trial.faults = faults;
-    (!is_cancelled.load(Ordering::Relaxed)).then_some((trial, violation))
+    Some((trial, violation))
 }
 
 /// Drops ever smaller chunks of `list`, as long as `fails` still holds for the rest.
@@ -60,6 +55,6 @@ mod tests {
 
     #[test]
     fn passing_seed_has_nothing_to_shrink() {
-        assert!(shrink(1, Options::default(), &Arc::default()).is_none());
+        assert!(shrink(1, Options::default()).is_none());
     }
 }

@@ -122,10 +122,9 @@ def test_page_outlives_its_inner_result_which_can_still_invalidate_it(make_cache
     assert shop.page("tea") == 4
 
 
-def test_page_of_100_results_that_expire_during_its_computation_is_computed_once(engine, make_cache):
+def test_page_of_100_results_that_expire_during_its_computation_is_computed_once(make_cache):
     clock = ManualClock()
     cache, pages = make_cache(clock=clock), []
-    engine.stop_scrub(cache)
     row = cache.memoize(ttl=2)(abs)
 
     @cache.memoize(ttl=3600, ignore=["clock"])

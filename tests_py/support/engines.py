@@ -23,7 +23,7 @@ import pytest
 from distributed_consistent_cache import Cache
 from support import helpers, servers, topologies
 from support.awaited import Awaited, Loops
-from support.connecting import TIMEOUT_SECONDS
+from support.connecting import TIMEOUT_SECONDS, wait_until_live
 from support.fixture_types import MakeCache, State
 
 
@@ -52,8 +52,8 @@ class Engine(ABC):
         found = cache.get_many(sorted(cache), on_error="return")
         return len(cache), found, {key for key in found if cache.ttl(key) is None}
 
-    def stop_scrub(self, cache: Cache[Any]) -> None:  # noqa: B027 - only a fleet has one
-        """A scrub that meets a write in flight invalidates the results that use its key. This prevents that."""
+    def allow_scrub(self) -> None:  # noqa: B027 - only a fleet has one
+        """Lets the caches that are made from now on run their anti-entropy scrub."""
 
     def clean_up(self) -> None:
         """The test is over."""
@@ -117,9 +117,14 @@ class Remote(Engine):
 
 
 class Fleet(Remote):
-    """Three independent servers."""
+    """Three independent servers.
+
+    A scrub that meets a write in flight invalidates the results that use its key, which costs a computation at an
+    arbitrary moment. So the repair lease seems to belong to another client, unless `allow_scrub` was called.
+    """
 
     name = "fleet"
+    is_scrub_allowed = False
 
     def connect(self, **arguments: Any) -> Cache[Any]:
         arguments.setdefault("replicas", 2)
@@ -128,9 +133,20 @@ class Fleet(Remote):
     def primaries(self) -> Iterable[servers.Server]:
         return servers.three()
 
-    def stop_scrub(self, cache: Cache[Any]) -> None:
-        for server in self.primaries():
-            server.ask("SET", f"{self.prefixes[id(cache)]}~repairs", "another client")
+    def allow_scrub(self) -> None:
+        self.is_scrub_allowed = True
+
+    def _open(self, prefix: str, **arguments: Any) -> Cache[Any]:
+        cache = super()._open(prefix, **arguments)
+        # New servers need a resync, for which `connect` waits only briefly. It needs the repair lease.
+        wait_until_live(cache)
+
+        if not self.is_scrub_allowed:
+            for server in self.primaries():
+                server.ask("SET", f"{prefix}~repairs", "another client")
+            # Ticks take turns, so a scrub that has already begun ends before this one.
+            helpers.run_background_ticks(cache)
+        return cache
 
 
 class RecommendedFleet(Fleet):
@@ -202,6 +218,9 @@ class Awaiting(Engine):
     def state(self, cache: Any) -> Any:
         return self.engine.state(cache.cache)
 
+    def allow_scrub(self) -> None:
+        self.engine.allow_scrub()
+
     def clean_up(self) -> None:
         super().clean_up()
         self.engine.clean_up()
@@ -247,6 +266,8 @@ OF_CONVERSION = {
 }
 # Quorums count the replicas that the client writes itself. On a deployment that is always one.
 OF_CLIENT_REPLICAS = {"test_quorums"}
+# These modules count no computations, and their writes must survive a concurrent scrub.
+WITH_SCRUB = {"test_threads_on_every_engine", "test_conditional_writes", "test_newest_wins"}
 
 
 # Otherwise the ids of the cases would depend on whether the command names their folder or one above it.
@@ -307,6 +328,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 @pytest.fixture
 def engine(request: pytest.FixtureRequest) -> Iterator[Engine]:
     engine: Engine = request.param()
+    if request.path.stem in WITH_SCRUB:
+        engine.allow_scrub()
     yield engine
     engine.clean_up()
 

@@ -34,7 +34,6 @@ _ARGUMENTS: Final[Mapping[str, tuple[str, ...]]] = {
     "snapshot verify": ("cache.snapshot",),
     "demo": ("",),
     "bench": ("--seconds 5",),
-    "simulate": ("--fleet --seeds 100",),
 }
 
 _OVERVIEW: Final = ("status", "report", "explain", "fleet add")

@@ -9,9 +9,8 @@
 //! waits for others steals more work meanwhile, which would nest simulations without limit.
 
 use std::cell::Cell;
-use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
@@ -20,7 +19,6 @@ use rayon::{ThreadPool, ThreadPoolBuilder};
 use crate::system::channel::{RecvTimeoutError, channel};
 use crate::system::fork;
 use crate::system::signals::block_signals;
-use dcc_model::atomic::UpdateIf;
 
 /// How often a caller that waits for the workers is asked whether to continue.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -96,69 +94,9 @@ pub fn run_parallel_while<T: Send>(
     }
 }
 
-/// Calls `run` for each number, on one thread per core; each thread does its own parallel work. The calling thread
-/// passes each result to `on_result`, in any order, and `None` periodically. Once that returns false, no new run
-/// starts, and running ones get their flag set and are awaited. If no thread can be spawned, the caller runs them.
-pub fn each_alone<T: Send>(
-    numbers: Range<u64>,
-    run: impl Fn(u64, &Arc<AtomicBool>) -> T + Sync,
-    mut on_result: impl FnMut(Option<T>) -> bool,
-) {
-    let next = AtomicU64::new(numbers.start);
-    let is_cancelled = Arc::new(AtomicBool::new(false));
-    let claim_number = || {
-        let advance = |number| (number < numbers.end && !is_cancelled.load(Ordering::Relaxed)).then(|| number + 1);
-        next.update_if(Ordering::Relaxed, Ordering::Relaxed, advance).ok()
-    };
-
-    let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    let (sender, receiver) = channel();
-    #[expect(clippy::disallowed_methods, reason = "each thread is joined, so it never parks")]
-    std::thread::scope(|scope| {
-        let mut threads = Vec::new();
-        for _ in 0..cores {
-            let sender = sender.clone();
-            let claim_number = &claim_number;
-            let run = &run;
-            let is_cancelled = &is_cancelled;
-            let work = move || {
-                IS_SERIAL.set(true);
-                while let Some(number) = claim_number() {
-                    sender.send(run(number, is_cancelled));
-                }
-            };
-
-            let thread = std::thread::Builder::new().name("cache-simulation".to_owned());
-            let _signals = block_signals();
-            let Ok(thread) = thread.spawn_scoped(scope, work) else {
-                break;
-            };
-            threads.push(thread);
-        }
-        drop(sender);
-
-        loop {
-            let result = match receiver.recv_timeout(POLL_INTERVAL) {
-                Ok(result) => Some(result),
-                Err(RecvTimeoutError::Timeout) => None,
-                Err(RecvTimeoutError::Disconnected) => break,
-            };
-            if !on_result(result) {
-                is_cancelled.store(true, Ordering::Relaxed);
-                break;
-            }
-        }
-
-        for thread in threads {
-            thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-        }
-    });
-
-    while let Some(number) = claim_number() {
-        if !on_result(Some(run(number, &is_cancelled))) {
-            return;
-        }
-    }
+/// From now on, the calling thread does its parallel work itself.
+pub fn keep_work_on_this_thread() {
+    IS_SERIAL.set(true);
 }
 
 /// Runs `run` with rayon's parallel iterators on this thread. A thread outside any pool would use rayon's global pool,
@@ -246,28 +184,11 @@ mod tests {
     }
 
     #[test]
-    fn each_alone_runs_every_number_once_on_a_single_thread() {
-        let run = |number, _: &_| {
-            let caller = std::thread::current().id();
-            let is_caller = |_| std::thread::current().id() == caller;
-            (number, run_parallel(|| (0..100).into_par_iter().all(is_caller)))
-        };
-        let mut done = Vec::new();
-        let on_result = |result| {
-            done.extend(result);
-            true
-        };
-        each_alone(5..500, run, on_result);
-        done.sort_unstable();
-        assert!(done.into_iter().eq((5..500).map(|number| (number, true))));
-
-        let mut received = 0;
-        let on_result = |result: Option<_>| {
-            received += usize::from(result.is_some());
-            received < 3
-        };
-        each_alone(0..u64::MAX, run, on_result);
-        assert_eq!(received, 3);
+    fn thread_can_keep_its_parallel_work() {
+        keep_work_on_this_thread();
+        let caller = std::thread::current().id();
+        let is_caller = |_| std::thread::current().id() == caller;
+        assert!(run_parallel(|| (0..100).into_par_iter().all(is_caller)));
     }
 
     #[test]

@@ -7,7 +7,6 @@
 //! Invariants: no handler runs between two bytecodes of the program, which may be holding that handler's lock. A thread
 //! that does the cache's work never acquires the GIL, so it neither waits for Python nor hangs in it at exit.
 
-use std::cell::Cell;
 use std::collections::VecDeque;
 use std::ffi::{c_int, c_void};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -60,19 +59,6 @@ pub(crate) fn in_child(is_consistent: bool) {
     }
     HAS_LOG_THREAD.store(false, Ordering::SeqCst);
     LOGGING_THREADS.store(0, Ordering::SeqCst);
-}
-
-thread_local! {
-    /// Whether this thread's records are dropped.
-    static IS_MUTED: Cell<bool> = const { Cell::new(false) };
-}
-
-/// Runs a simulation with logging muted. It must not panic.
-pub(crate) fn without_logging<T>(run: impl FnOnce() -> T) -> T {
-    IS_MUTED.set(true);
-    let result = run();
-    IS_MUTED.set(false);
-    result
 }
 
 /// A record of one of our threads, or one that was queued.
@@ -155,7 +141,7 @@ extern "C" fn raise_pending(_: *mut c_void) -> c_int {
     -1
 }
 
-/// Python's logging, muted during simulations: their nodes log a lot, and none of it is real.
+/// Passes records to Python's logging.
 struct PythonLogger(pyo3_log::Logger);
 
 impl PythonLogger {
@@ -177,7 +163,7 @@ impl PythonLogger {
 
 impl log::Log for PythonLogger {
     fn enabled(&self, metadata: &log::Metadata<'_>) -> bool {
-        metadata.level() <= log::Level::Info && !IS_MUTED.get() && !interpreter::is_shutting_down_elsewhere()
+        metadata.level() <= log::Level::Info && !interpreter::is_shutting_down_elsewhere()
     }
 
     fn log(&self, record: &log::Record<'_>) {

@@ -1,7 +1,7 @@
 //! The simulator of in-process nodes: runs are deterministic, and a fixed sample of seeds violates no
-//! invariant. `make test` runs many more seeds through the command line, from the release build.
+//! invariant. `tests_rs/simulators.rs` runs more seeds.
 //!
-//! replay: cargo run --profile simulation --example simulate -- SEED 1
+//! replay: cargo simulate --replay SEED
 
 use std::time::Duration;
 

@@ -241,9 +241,14 @@ def test_connections_end_with_their_loop_and_with_the_cache(run: Any, server: se
 
 
 def test_a_near_cache_hit_returns_at_once(server: servers.Server) -> None:
+    # Written before the reader listens, so that no late invalidation drops its copy.
+    with open_cache(server.url, near=None) as writer:
+        writer.put("key", 1, timestamp=1)
+
     async def main() -> None:
-        async with await open_async(server.url) as cache:
-            await cache.put("key", 1, timestamp=1)
+        # The near cache is flushed when its listener starts, and when that has been silent for half of `staleness`.
+        async with await open_async(server.url, staleness=60) as cache:
+            await wait_until_async(lambda: (near := cache.cache.stats().near) is not None and near.hears_all)
             while cache.cache._get_here("key", None, None) is None:
                 await cache.get("key")
             get = cache.get("key")

@@ -398,7 +398,7 @@ def test_no_server_makes_a_line_longer_than_80_columns(url: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "command", ["demo", "bench", "simulate", "snapshot info x", "status", "top", "explain x", "metrics"]
+    "command", ["demo", "bench", "snapshot info x", "status", "top", "explain x", "metrics"]
 )
 def test_wrong_usage_is_never_printed_raw(command: str) -> None:
     odd = ODD.replace("\x00", "")

@@ -50,6 +50,9 @@ pub fn new() -> f64 { old() }
 RECORDING_PYTHON = """#!/bin/sh
 if [ "$1" != -m ]; then exec "{python}" "$@"; fi
 echo "$*" >>calls
+"""
+RECORDING_CARGO = """#!/bin/sh
+echo "$*" >>calls
 case "$*" in *--fleet) exit 1 ;; esac
 """
 
@@ -106,13 +109,17 @@ def test_a_rust_warning_is_shown_and_fails_only_ci(tmp_path, tool, finding, is_c
 
 
 @pytest.fixture
-def checkout(tmp_path):
-    """A folder with the scripts, whose Python records its arguments and fails the fleet simulator."""
+def checkout(tmp_path, monkeypatch):
+    """A folder with the scripts, whose Python and cargo record their arguments. The fleet simulator fails."""
     (tmp_path / "tools").symlink_to(ROOT / "tools")
     python = tmp_path / ".venv/bin/python"
     python.parent.mkdir(parents=True)
     python.write_text(RECORDING_PYTHON.format(python=sys.executable))
     python.chmod(0o755)
+    cargo = python.with_name("cargo")
+    cargo.write_text(RECORDING_CARGO)
+    cargo.chmod(0o755)
+    monkeypatch.setenv("PATH", str(cargo.parent), prepend=os.pathsep)
 
     assert run(["tools/stage", "--begin"], tmp_path).returncode == 0
     return tmp_path

@@ -40,8 +40,7 @@ fn record(test: &str) {
 #[test] #[ignore] fn long() { record("long") }
 #[test] #[ignore] fn timing_bound() { record("timing_bound") }
 """
-# With the rest of each manifest.
-CRATES = {"dcc-py": 'dependencies.dcc-simulation.path = "../dcc-simulation"', "dcc-simulation": "features.default = []"}
+CRATES = ["dcc-py", "dcc-simulation"]
 
 
 def groups(tier: str, *, of_rust: bool) -> list[str]:
@@ -127,10 +126,10 @@ def test_each_rust_test_is_in_a_tier(project: Path, tmp_path: Path, runner: str)
     if not cargo or subprocess.run([cargo, runner, "--help"], capture_output=True, check=False).returncode:
         pytest.skip(f"{outside.LEFT_OUT} cargo {runner} is not installed (cargo install cargo-nextest)")
 
-    (project / "Cargo.toml").write_text(f'[workspace]\nresolver = "3"\nmembers = {list(CRATES)}\n')
-    for crate, rest in CRATES.items():
+    (project / "Cargo.toml").write_text(f'[workspace]\nresolver = "3"\nmembers = {CRATES}\n')
+    for crate in CRATES:
         (project / crate).mkdir(exist_ok=True)
-        manifest = f'package = {{ name = "{crate}", edition = "2024" }}\nlib.path = "lib.rs"\n{rest}\n'
+        manifest = f'package = {{ name = "{crate}", edition = "2024" }}\nlib.path = "lib.rs"\n'
         (project / crate / "Cargo.toml").write_text(manifest)
         (project / crate / "lib.rs").write_text(RUST_TESTS)
 
