@@ -62,6 +62,19 @@ class Site:
         for server in self.servers:
             server.start(saved=True)
 
+    def restart_without_checkpoints(self):
+        """The servers restart with all their data, but cannot prove that, so clients replay their whole journals."""
+        self.ask("ACL", "SETUSER", "admin", "on", ">secret", "~*", "+@all")
+        # The clients are locked out first, or a heartbeat could store another checkpoint. A restart resets the ACL.
+        self._as_admin(
+            ("ACL", "SETUSER", "default", "off"),
+            ("CLIENT", "KILL", "USER", "default"),
+            ("HDEL", "dcc:~ledger", *(f"checkpoint{number}" for number in range(4))),
+            ("SAVE",),
+        )
+        with self.down():
+            pass
+
     def replace_with(self, other):
         """The servers are killed, and those of another site take over their addresses without an outage."""
         # Otherwise repair could copy from an old server to a new one.

@@ -105,9 +105,7 @@ def test_replay_of_writes_from_before_a_clear_spares_later_values_with_lower_tim
     operator.clear()
     assert operator.put_many({"put": "restored", "removed": "restored"}, first) == []
 
-    site.ask("SAVE")
-    with site.down():
-        pass
+    site.restart_without_checkpoints()
     wait_until(lambda: worker.stats().journal["replays"] >= 2)
     assert worker.wait_for_invalidations(60)
     wait_until(lambda: len(operator.get_many(["put", "removed"])) == 2)
