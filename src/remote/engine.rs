@@ -32,6 +32,7 @@ use dcc_core::telemetry::profile::Profile;
 use dcc_model::dictionary::Dictionary;
 use dcc_model::error::Error;
 use dcc_model::ids::NodeId;
+pub use dcc_resp::wire::Health;
 use dcc_resp::wire::Target;
 
 /// A cache on Valkey or Redis servers. Any number of threads may share it.

@@ -1,5 +1,6 @@
 //! `cargo simulate`: runs seeds of a simulator, or replays one in detail.
 
+use std::io::{self, Write};
 use std::process::ExitCode;
 
 use clap::error::ErrorKind;
@@ -7,7 +8,7 @@ use clap::{CommandFactory, Parser, value_parser};
 
 use dcc_simulation::seeds::Simulator;
 use dcc_simulation::servers::{Workload, deployment, fleet};
-use dcc_simulation::{Options, shrink, trial};
+use dcc_simulation::{Options, shrink};
 
 /// Runs the real replication code under seeded faults, and checks every invariant. By default it simulates in-process
 /// nodes. A seed gives the same run on every machine. The exit code is 1 if an invariant was violated.
@@ -27,7 +28,7 @@ struct Arguments {
     #[arg(long, conflicts_with = "servers", value_parser = value_parser!(u8).range(1..=16))]
     nodes: Option<u8>,
     /// Replicas per entry, 1 to NODES [default: by seed]
-    #[arg(long, requires = "nodes", conflicts_with = "servers")]
+    #[arg(long, requires = "nodes", conflicts_with = "servers", value_parser = value_parser!(u8).range(1..=16))]
     replicas: Option<u8>,
     /// Simulate a fleet of independent servers
     #[arg(long, group = "servers")]
@@ -53,14 +54,12 @@ impl Arguments {
             return Simulator::Deployment(workload);
         }
 
-        let options = Options {
-            nodes: self.nodes,
-            replicas: self.replicas,
-        };
-        if let Err(error) = trial(self.first_seed, options) {
-            Self::command().error(ErrorKind::ValueValidation, error).exit();
+        let Self { nodes, replicas, .. } = *self;
+        if replicas > nodes {
+            let message = "--replicas must be at most --nodes";
+            Self::command().error(ErrorKind::ValueValidation, message).exit();
         }
-        Simulator::Nodes(options)
+        Simulator::Nodes(Options { nodes, replicas })
     }
 }
 
@@ -68,8 +67,9 @@ fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let simulator = arguments.simulator();
 
+    let mut lines = Vec::new();
     let report = if let Some(seed) = arguments.replay {
-        print_details(simulator, seed);
+        lines = details(simulator, seed);
         simulator.run_all(seed..=seed)
     } else {
         let seeds =
@@ -77,22 +77,21 @@ fn main() -> ExitCode {
         simulator.run_all(seeds.take(arguments.seeds as usize))
     };
 
-    println!("{}", report.describe(simulator));
+    lines.push(report.describe(simulator));
+    // A reader such as `head` may have left.
+    let _ = writeln!(io::stdout(), "{}", lines.join("\n"));
     ExitCode::from(u8::from(!report.violations.is_empty()))
 }
 
-fn print_details(simulator: Simulator, seed: u64) {
-    let lines = match simulator {
+fn details(simulator: Simulator, seed: u64) -> Vec<String> {
+    match simulator {
         Simulator::Fleet(workload) => fleet::run_with_log(seed, workload).1,
         Simulator::Deployment(workload) => deployment::run_with_log(seed, workload).1,
         Simulator::Nodes(options) => {
-            let Some((trial, _)) = shrink(seed, options) else {
-                return;
-            };
-            println!("It fails with these {} faults:", trial.faults.len());
-            let line = |(at_us, fault)| format!("{at_us:>12} us: {fault}");
-            trial.faults.into_iter().map(line).collect()
+            let faults = shrink(seed, options).into_iter().flat_map(|(trial, _)| trial.faults);
+            faults
+                .map(|(at_us, fault)| format!("needs the fault at {at_us} us: {fault}"))
+                .collect()
         }
-    };
-    lines.iter().for_each(|line| println!("{line}"));
+    }
 }

@@ -48,7 +48,8 @@ impl Simulator {
         }
     }
 
-    /// Runs these seeds, each on one thread. The report does not depend on the number of cores.
+    /// Runs these seeds, each on one thread. The report does not depend on the number of cores. A failed seed is
+    /// also named on stderr at once, so that an interrupted run does not lose it.
     pub fn run_all(self, seeds: impl Iterator<Item = u64> + Send) -> Report {
         let seeds = Mutex::new(seeds);
         let next_seed = || seeds.lock().next();
@@ -57,6 +58,9 @@ impl Simulator {
             workers::keep_work_on_this_thread();
             while let Some(seed) = next_seed() {
                 let result = self.run(seed);
+                if let Err(violation) = &result {
+                    eprintln!("{} is violated: {}", violation.invariant, self.replay_command(seed));
+                }
                 report.lock().add(seed, result);
             }
         };
@@ -107,7 +111,7 @@ impl Report {
             lines.push(format!("seed {seed}: {violation}"));
             lines.push(format!("replay: {}", simulator.replay_command(*seed)));
         }
-        lines.push(format!("{} seeds, {} violations", self.seeds, self.violations.len()));
+        lines.push(format!("seeds: {}, violations: {}", self.seeds, self.violations.len()));
         lines.join("\n")
     }
 

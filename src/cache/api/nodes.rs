@@ -33,6 +33,11 @@ impl Cache {
         Self { store: cluster, codec }
     }
 
+    /// The nodes that are up.
+    pub fn live_nodes(&self) -> Vec<NodeId> {
+        self.store.view().live().iter().collect()
+    }
+
     /// The live nodes that own a key, in read order.
     ///
     /// # Errors

@@ -24,7 +24,7 @@ fn each_simulator_runs_the_given_seeds_the_same_way_twice() {
     let outputs = simulators.map(|simulator| {
         let arguments = format!("{simulator} --first-seed 41 --seeds 3");
         let (code, output) = simulate(&arguments);
-        assert!(code == 0 && output.ends_with("\n3 seeds, 0 violations\n"), "{output}");
+        assert!(code == 0 && output.ends_with("\nseeds: 3, violations: 0\n"), "{output}");
         assert_eq!(simulate(&arguments).1, output);
         output
     });
@@ -50,14 +50,14 @@ fn violations_are_listed_in_order_with_their_replay_commands() {
     let replays: Vec<_> = text.lines().filter_map(|line| line.strip_prefix("replay: ")).collect();
     let expected = [7, 9].map(|seed| format!("cargo simulate --nodes 2 --replicas 0 --replay {seed}"));
     assert_eq!(replays, expected);
-    assert!(text.ends_with("2 seeds, 2 violations"), "{text}");
+    assert!(text.ends_with("seeds: 2, violations: 2"), "{text}");
 }
 
 #[test]
 fn wrong_usage_names_the_argument() {
     for (arguments, named) in [
         ("--nodes 17", "--nodes"),
-        ("--nodes 3 --replicas 4", "replicas"),
+        ("--nodes 3 --replicas 4", "--replicas"),
         ("--fleet --nodes 3", "--nodes"),
         ("--fleet --deployment", "--deployment"),
         ("--seeds 0", "--seeds"),
