@@ -55,6 +55,7 @@ def test_a_thousand_threads_lose_no_write_while_nodes_fail(claims: Claims) -> No
         "the nodes have converged": True,
         "all 3 replicas have the last write of every thread": True,
         "of 3,000 writes to one key, the highest timestamp won": True,
+        "30,000 increments of one counter add up exactly": True,
     }
 
 
@@ -66,7 +67,7 @@ def test_fewer_threads_run_on_a_machine_that_refuses_more(
     demo_threads.show_failures(claims)
 
     assert "refuses to start so many threads, so 10 run" in capsys.readouterr().out
-    assert list(claims.values()) == [True] * 4
+    assert list(claims.values()) == [True] * 5
 
 
 def test_nothing_is_claimed_on_a_machine_without_threads(
@@ -102,6 +103,9 @@ def test_lost_writes_make_the_claims_false(claims: Claims, monkeypatch: pytest.M
     class Lossy(Cache[Any]):
         def put(self, key: str, value: str, timestamp: int) -> bool:
             return value.endswith("thread 9") or super().put(key, value, timestamp)
+
+        def incr(self, key: str) -> int:
+            return super().incr(key, 2)
 
     monkeypatch.setattr(demo_threads, "THREADS", 10)
     monkeypatch.setattr(demo_threads, "Cache", Lossy)

@@ -23,6 +23,9 @@ REPLICAS: Final = 3
 # Another node fails in each round.
 ROUNDS: Final = 3
 SHARED_KEY: Final = "shared"
+COUNTER_KEY: Final = "counter"
+# By each thread, in each round.
+INCREMENTS: Final = 10
 # With the usual 8 MiB each, the stacks would need more address space than a small machine allows.
 STACK_BYTES: Final = 256 * 1024
 
@@ -45,7 +48,7 @@ def _skipped_without_memory() -> Iterator[None]:
 
 @_skipped_without_memory()
 def show_failures(claim: Claim) -> None:
-    """Let the threads write and read while nodes fail. Every thread has ended when it returns."""
+    """Let the threads write, read and count while nodes fail. Every thread has ended when it returns."""
     with Cache[Any](NODES, REPLICAS, gossip_interval=None) as cache, _started_workers(cache) as workers:
         count = len(workers.threads)
         if not count:
@@ -69,6 +72,8 @@ def show_failures(claim: Claim) -> None:
             _replicas_hold(cache, SHARED_KEY, _entry(count - 1, ROUNDS - 1)),
             f"of {len(results):,} writes to one key, the highest timestamp won",
         )
+        increments = len(results) * INCREMENTS
+        claim(cache.get_value(COUNTER_KEY) == increments, f"{increments:,} increments of one counter add up exactly")
 
 
 class _Workers:
@@ -161,6 +166,8 @@ def _write_and_read(cache: Cache[Any], thread: int, round_number: int) -> bool:
     entry = _entry(thread, round_number)
     cache.put(key, *entry)
     cache.put(SHARED_KEY, *entry)
+    for _ in range(INCREMENTS):
+        cache.incr(COUNTER_KEY)
     return has_survived and cache.get(key) == entry
 
 

@@ -10,6 +10,7 @@
 use std::sync::atomic::Ordering;
 
 use super::Cluster;
+use super::decisions::CONFLICTS_MAX;
 use crate::runtime::{Runtime, Wait};
 use dcc_core::values::ValueCodec;
 use dcc_core::values::borrowed::BorrowedValue;
@@ -22,10 +23,10 @@ use dcc_model::known::Known;
 use dcc_model::lifetime::{Lifetime, RemainingTtl, Ttl};
 use dcc_model::value::Value;
 use dcc_model::version::{Timestamp, Version};
-use dcc_model::write::Write;
+use dcc_model::write::{Condition, Write};
 use dcc_node::protocol::{Peer, Request};
 
-/// How often `touch` retries when it keeps losing to newer writes.
+/// How often `touch` retries when the nodes keep rejecting it.
 const TOUCH_ATTEMPTS_MAX: u32 = 40;
 
 impl<R: Runtime> Cluster<R> {
@@ -107,8 +108,8 @@ impl<R: Runtime> Cluster<R> {
     /// # Errors
     /// Those of a read and of a write.
     pub fn touch_if(&self, key: Key<'_>, ttl: Ttl, expected: Option<Timestamp>) -> Result<bool, Error> {
-        for _ in 0..TOUCH_ATTEMPTS_MAX {
-            let clear_count = self.clear_count();
+        let mut rejections = 0;
+        for _ in 0..CONFLICTS_MAX {
             let mut kept = None;
             let keep = &mut |borrowed: BorrowedValue<'_>| {
                 kept = Some(borrowed.keep());
@@ -123,11 +124,18 @@ impl<R: Runtime> Cluster<R> {
             let Some(lifetime) = self.lifetime(ttl).after(version.lifetime) else {
                 return Ok(false);
             };
-            let version = version.with_expiry(lifetime);
-            let write = Write::new(key, version, Some(kept.value()));
-            if self.rewrite(write, clear_count)?.newest {
+            let write = Write::new(key, version.with_expiry(lifetime), Some(kept.value()));
+            let Some(outcome) = self.write_derived(write.only(Condition::Copy), version, None)? else {
+                continue;
+            };
+            if outcome.newest {
                 self.extend_generation_keys(kept.value(), ttl)?;
                 return Ok(true);
+            }
+
+            rejections += 1;
+            if rejections == TOUCH_ATTEMPTS_MAX {
+                break;
             }
         }
         Ok(false)
@@ -138,7 +146,6 @@ impl<R: Runtime> Cluster<R> {
     /// # Errors
     /// Those of a read and of a write.
     pub fn sign_again(&self, codec: &ValueCodec, key: Key<'_>) -> Result<(), Error> {
-        let clear_count = self.clear_count();
         let mut kept = None;
         let held = self.read_newest(key, &mut |borrowed| kept = Some(borrowed.keep()))?;
 
@@ -148,7 +155,7 @@ impl<R: Runtime> Cluster<R> {
         {
             let value = Value::stored(&signed, kept.value().form());
             let write = Write::new(key, version.with_expiry(lifetime), Some(value));
-            self.rewrite(write, clear_count)?;
+            self.write_derived(write.only(Condition::Copy), version, None)?;
         }
         Ok(())
     }

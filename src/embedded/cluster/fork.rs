@@ -14,8 +14,9 @@ use dcc_core::system::lock::{RawLock, raw};
 impl<R: Runtime> Cluster<R> {
     /// Visits each of the cluster's locks: see [`Forked::locks`](dcc_core::system::fork::Forked::locks).
     pub fn locks(&self, each: &mut dyn FnMut(&RawLock)) {
-        // Its holder takes the other locks, so it comes first.
+        // The holders of these take the other locks, so they come first.
         each(raw(&self.membership_lock));
+        self.decisions.locks(each);
         each(raw(&self.background));
         each(raw(&self.unclaimed));
         each(self.fills.lock());

@@ -13,6 +13,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use super::decisions::Paused;
 use super::scan::rate_limited;
 use super::view::{Member, State, View};
 use super::{Cluster, ViewGuard};
@@ -60,15 +61,21 @@ impl<R: Runtime> Cluster<R> {
         let id = member.peer.node;
         // The caller's reads count, whichever node answered them.
         self.flush_touches_of(member.peer, UseTime::MAX, &mut || true);
-        if state == State::Failed {
-            self.share_fullness(&self.view());
-            self.stop(id);
-        }
-        self.change_member(Member {
+        let next = self.view_with(Member {
             state,
             is_outgrown: false,
             ..member
         });
+
+        // The node stops within the pause, so that no conditional write loses a replica of its quorum.
+        let paused = self.pause_decisions();
+        let mut stopped = None;
+        if state == State::Failed {
+            self.share_fullness(&self.view());
+            stopped = self.stop(id);
+        }
+        self.publish_during(paused, next);
+        drop(stopped);
         drop(membership_guard);
 
         log::info!(target: LOG_TARGET,
@@ -335,13 +342,21 @@ impl<R: Runtime> Cluster<R> {
     }
 
     pub(super) fn change_member(&self, member: Member) {
+        self.publish(self.view_with(member));
+    }
+
+    fn view_with(&self, member: Member) -> View {
         let index = usize::from(member.peer.node);
-        self.publish(self.view().with_members(|members| members[index] = Some(member)));
+        self.view().with_members(|members| members[index] = Some(member))
     }
 
     /// Sends the next view to every node, then makes it current. A concurrent call is rejected by a node that no longer
-    /// recognizes it, and restarts.
+    /// recognizes it, and restarts. Conditional writes wait instead.
     pub(super) fn publish(&self, next: View) {
+        self.publish_during(self.pause_decisions(), next);
+    }
+
+    fn publish_during(&self, _paused: Paused<'_>, next: View) {
         let before: ViewGuard = self.view();
         self.doubt_before_change(&before, &next);
         self.share_fullness(&next);

@@ -8,7 +8,7 @@ pub mod embedded;
 pub mod simulated;
 mod timeline;
 
-use dcc_core::system::lock::RawLock;
+use dcc_core::system::lock::{Mutex, MutexGuard, RawLock};
 use dcc_model::error::Error;
 use dcc_model::ids::NodeId;
 use dcc_model::key::Key;
@@ -23,6 +23,8 @@ use dcc_node::storage::{Node, Visitor};
 pub enum Wait {
     /// Return [`SendError::Busy`] at once, because the caller holds a lock that other threads wait for.
     Never,
+    /// In a short call, wait as long as it may keep the GIL. Then return [`SendError::Busy`], and never release the GIL.
+    Briefly,
     /// Block until the node is free.
     Blocking,
 }
@@ -126,6 +128,11 @@ pub trait Runtime: Send + Sync {
     /// or restarted since.
     fn has_overflowed(&self, _node: NodeId) -> bool {
         false
+    }
+
+    /// Takes a lock whose holder sends messages. A runtime that schedules threads itself must run the holder meanwhile.
+    fn wait_for_lock<'l>(&self, lock: &'l Mutex<()>) -> MutexGuard<'l, ()> {
+        lock.lock()
     }
 
     /// Visits the lock of each node.

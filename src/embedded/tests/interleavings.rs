@@ -1,5 +1,6 @@
 //! Concurrency tests with shuttle: calls from several threads, interleaved message by message in thousands of orders.
-//! Nothing deadlocks, reads return acknowledged writes, and in the end every owner holds them.
+//! Nothing deadlocks, reads return acknowledged writes, and in the end every owner holds them. A conditional write
+//! that succeeds has taken effect once, and one that fails has changed nothing.
 //! ```text
 //!   one thread    fail, recover, add, remove, gossip ----+
 //!   two threads   put, remove, get  ---------------------+---> [ lock ] node 0   [ lock ] node 1   [ lock ] node 2
@@ -11,18 +12,25 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
+use dcc_core::store::operations::{AddOptions, IncrementOutcome, Operations};
+use dcc_core::store::{Store, compare};
+use dcc_core::system::block_on::block_on;
+use dcc_core::system::lock;
+use dcc_core::values::ValueCodec;
 use dcc_embedded::cluster::get::ReadResult;
 use dcc_embedded::cluster::{Cluster, Progress};
 use dcc_embedded::runtime::{ReadError, Runtime, SendError, Wait};
-use dcc_model::config::Config;
+use dcc_model::config::{Config, Quorum};
 use dcc_model::error::Error;
 use dcc_model::ids::NodeId;
 use dcc_model::key::Key;
 use dcc_model::known::{Known, Read};
+use dcc_model::lifetime::{RemainingTtl, Ttl};
 use dcc_model::value::Value;
 use dcc_model::version::Timestamp;
-use dcc_model::write::Write;
+use dcc_model::write::{Condition, Write};
 use dcc_node::protocol::version_vector::Incarnation;
 use dcc_node::protocol::{Peer, Reply, Request};
 use dcc_node::storage::{Node, Visitor};
@@ -55,7 +63,7 @@ impl Interleaved {
     fn lock(&self, to: Peer, wait: Wait) -> Result<MutexGuard<'_, Option<Node>>, ReadError> {
         let cell = &self.cells[usize::from(to.node)];
         let guard = match wait {
-            Wait::Blocking => cell.lock().expect("no thread panicked"),
+            Wait::Briefly | Wait::Blocking => cell.lock().expect("no thread panicked"),
             Wait::Never => match cell.try_lock() {
                 Ok(guard) => guard,
                 Err(TryLockError::WouldBlock) => return Err(ReadError::Busy),
@@ -97,7 +105,16 @@ impl Runtime for Interleaved {
         Ok(())
     }
 
-    // No entry has a TTL here.
+    fn wait_for_lock<'l>(&self, lock: &'l lock::Mutex<()>) -> lock::MutexGuard<'l, ()> {
+        loop {
+            match lock.try_lock() {
+                Some(guard) => return guard,
+                None => shuttle::thread::yield_now(),
+            }
+        }
+    }
+
+    // No entry expires here.
     fn now_ms(&self) -> u64 {
         1
     }
@@ -360,4 +377,168 @@ fn non_blocking_write_resumes_where_it_stopped() {
     interleave(6, 500, &[busy, writes, changes], |cluster| {
         settle_and_check(cluster, &[("old", 1), ("a", 6)])
     });
+}
+
+/// The key of the conditional calls.
+fn contended() -> Key<'static> {
+    Key::new(b"contended").expect("valid")
+}
+
+fn codec(cluster: &Nodes) -> ValueCodec {
+    ValueCodec::new(cluster.config())
+}
+
+fn decider(cluster: &Nodes) -> usize {
+    cluster.owners(contended()).expect("open")[0].into()
+}
+
+/// Each way in which another node comes to decide a key's conditional writes.
+const DECIDER_CHANGES: [fn(&Nodes); 3] = [
+    |cluster| restart_decider(cluster, true),
+    |cluster| restart_decider(cluster, false),
+    |cluster| {
+        cluster.remove_node(decider(cluster)).expect("a member");
+        cluster.add_node(None).expect("room for one more");
+    },
+];
+
+fn restart_decider(cluster: &Nodes, lose_memory: bool) {
+    let node = decider(cluster);
+    cluster.fail_node(node, lose_memory).expect("a member");
+    cluster.recover_node(node).expect("a member");
+}
+
+/// Runs `threads` beside each of the changes.
+fn interleave_with_decider_changes(threads: &[fn(&Nodes)], then: fn(&Nodes)) {
+    for (seed, change) in (10..).zip(DECIDER_CHANGES) {
+        interleave(seed, 200, &[threads, &[change]].concat(), then);
+    }
+}
+
+/// How many calls of one thread succeed.
+const CALLS: i64 = 6;
+
+fn increment(cluster: &Nodes, amount: i64, quorum: Option<Quorum>) -> i64 {
+    let codec = codec(cluster);
+    loop {
+        let call = cluster.increment(&codec, contended(), amount, Some(Ttl::Forever), quorum);
+        if let IncrementOutcome::Sum(sum) = block_on(call).expect("no doubt") {
+            return sum;
+        }
+    }
+}
+
+fn count(cluster: &Nodes) {
+    (0..CALLS).for_each(|_| _ = increment(cluster, 1, None));
+}
+
+/// The one byte of the contended key, and its timestamp, by a read of all replicas.
+fn read_byte(cluster: &Nodes) -> Option<(u8, Timestamp)> {
+    let mut byte = 0;
+    let found = Store::read(cluster, contended(), false, Some(Quorum::All), &mut |_, value| {
+        byte = value.keep().value().bytes()[0];
+    });
+    found.expect("a replica is reachable").map(|seen| (byte, seen))
+}
+
+fn add_byte(cluster: &Nodes, byte: u8) -> bool {
+    let (codec, bytes) = (codec(cluster), [byte]);
+    let value = Value::new(&bytes).expect("valid");
+    let added = block_on(cluster.add(&codec, contended(), value, AddOptions::default()));
+    added.expect("no doubt").is_stored()
+}
+
+fn swap_byte(cluster: &Nodes, byte: u8, seen: Timestamp) -> bool {
+    let only = Condition::IfNothingSince(seen);
+    let (by_clock, timestamp) = compare::put_timestamp(only, || cluster.now());
+    let bytes = [byte];
+    let put = Write::put(contended(), timestamp, Value::new(&bytes).expect("valid"));
+    let written = block_on(cluster.swap(&codec(cluster), put.only(only).by_clock(by_clock), None));
+    written.expect("no doubt").0.outcome.newest
+}
+
+fn remove_if(cluster: &Nodes, only: Condition) -> bool {
+    let outcome = block_on(cluster.remove_if(contended(), only, None)).expect("no doubt");
+    outcome.newest && outcome.was_live
+}
+
+#[test]
+fn increments_count_once_while_the_decider_changes() {
+    interleave_with_decider_changes(&[count, count, count], |cluster| {
+        assert_eq!(increment(cluster, 0, None), 3 * CALLS);
+    });
+}
+
+#[test]
+fn increments_with_a_quorum_of_one_count_once_while_the_decider_changes() {
+    let count = |cluster: &Nodes| (0..CALLS).for_each(|_| _ = increment(cluster, 1, Some(Quorum::One)));
+    interleave_with_decider_changes(&[count, count], |cluster| {
+        assert_eq!(increment(cluster, 0, None), 2 * CALLS);
+    });
+}
+
+#[test]
+fn swaps_report_whether_they_wrote_while_the_decider_changes() {
+    let count_by_swaps = |cluster: &Nodes| {
+        let attempt = || match read_byte(cluster) {
+            Some((byte, seen)) => swap_byte(cluster, byte + 1, seen),
+            None => add_byte(cluster, 1),
+        };
+        (0..CALLS).for_each(|_| while !attempt() {});
+    };
+    interleave_with_decider_changes(&[count_by_swaps, count_by_swaps, count_by_swaps], |cluster| {
+        assert_eq!(read_byte(cluster).map(|(byte, _)| i64::from(byte)), Some(3 * CALLS));
+    });
+}
+
+/// Takes the contended key as a lock, extends it and releases it.
+fn hold<const TOKEN: u8>(cluster: &Nodes) {
+    let own_timestamp = || {
+        let (token, seen) = read_byte(cluster).expect("the lock is held");
+        assert_eq!(token, TOKEN, "the lock has two holders");
+        seen
+    };
+
+    for _ in 0..CALLS {
+        if add_byte(cluster, TOKEN) {
+            assert!(swap_byte(cluster, TOKEN, own_timestamp()));
+            assert!(remove_if(cluster, Condition::IfNothingSince(own_timestamp())));
+        }
+    }
+}
+
+#[test]
+fn lock_has_one_holder_while_the_decider_changes() {
+    interleave_with_decider_changes(&[hold::<1>, hold::<2>, hold::<3>], |cluster| {
+        assert_eq!(read_byte(cluster), None, "an add that failed has stored its token");
+    });
+}
+
+#[test]
+fn add_does_not_lose_to_pops_of_the_missing_key() {
+    let pops = |cluster: &Nodes| (0..CALLS).for_each(|_| assert!(!remove_if(cluster, Condition::IfAbsent)));
+    let add = |cluster: &Nodes| assert!(add_byte(cluster, 1));
+    interleave_with_decider_changes(&[pops, pops, add], |cluster| assert!(read_byte(cluster).is_some()));
+}
+
+#[test]
+fn increments_keep_the_ttl_of_a_concurrent_touch() {
+    let touch = |cluster: &Nodes| {
+        increment(cluster, 0, None);
+        assert_eq!(cluster.touch(contended(), Ttl::For(Duration::from_secs(60))), Ok(true));
+    };
+    interleave_with_decider_changes(&[count, count, touch], |cluster| {
+        let ttl = cluster.remaining_ttl(contended());
+        assert!(matches!(ttl, Ok(RemainingTtl::ExpiresIn(_))), "{ttl:?}");
+        assert_eq!(increment(cluster, 0, None), 2 * CALLS);
+    });
+}
+
+#[test]
+fn read_of_all_replicas_answers_while_a_node_fails() {
+    let reads = |cluster: &Nodes| {
+        add_byte(cluster, 1);
+        (0..2 * CALLS).for_each(|_| assert!(read_byte(cluster).is_some()));
+    };
+    interleave_with_decider_changes(&[reads], |_| {});
 }

@@ -48,6 +48,7 @@ every text was read back unchanged
 all 1,000 threads read their own writes, also after each failure
 all 3 replicas have the last write of every thread
 of 3,000 writes to one key, the highest timestamp won
+30,000 increments of one counter add up exactly
 other threads run during a long call
 """
 
