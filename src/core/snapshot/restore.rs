@@ -1,9 +1,11 @@
 //! Snapshot restore: merges a snapshot into a cache of any engine, in cancellable steps.
 //! ```text
 //!   verify   every block (verify.rs)
-//!   apply    the same blocks again, in their order: each record is a write with its saved version
+//!   compare  the same blocks again: which records does the cache supersede?
+//!   write    the other records, in their order: each is a write with its saved version
 //! ```
-//! Invariant: nothing is written until the whole file has been verified, and newer entries in the cache are kept.
+//! Invariant: nothing is written until the whole file has been verified, and no record replaces a newer version. A
+//! write alone cannot ensure that: in a full cache, the earlier records may have evicted the newer version.
 //!
 //! Blocks are decompressed on all cores but written by one thread, coldest record first. The write order becomes the
 //! eviction order, and keeping it across threads would cost more than the writes do.
@@ -26,7 +28,8 @@ use dcc_model::dictionary::Dictionary;
 use dcc_model::error::Error;
 use dcc_model::escape::Quoted;
 use dcc_model::generation_key::is_generation_key;
-use dcc_model::version::Timestamp;
+use dcc_model::key::Key;
+use dcc_model::version::{Timestamp, Version};
 use dcc_model::write::Write;
 
 const LOG_TARGET: &str = "distributed_consistent_cache::snapshot::restore";
@@ -37,7 +40,7 @@ const AHEAD_MIN: Duration = Duration::from_secs(60);
 /// Clock skew up to this many milliseconds causes no adjustment of TTLs.
 const AHEAD_MIN_MS: u64 = 1000;
 
-/// The records written in one step: a few milliseconds, even to servers.
+/// The records compared or written in one step: a few milliseconds, even to servers.
 const RECORDS_PER_STEP: usize = 1_000;
 
 /// The outcome of restoring a record.
@@ -75,6 +78,17 @@ pub trait Target {
     /// Registers a dictionary that later values may need.
     fn register_dictionary(&mut self, dictionary: &Dictionary);
 
+    /// Whether the cache is known to hold neither entries nor tombstones.
+    fn is_empty(&self) -> bool {
+        false
+    }
+
+    /// The newest version of each key on any replica, including tombstones. It changes nothing in the cache.
+    ///
+    /// # Errors
+    /// Those of a read.
+    fn newest_versions(&self, keys: &[Key<'_>]) -> Result<Vec<Option<Version>>, Error>;
+
     /// Applies these writes, each with its own version, and passes each outcome to `on_outcome`.
     ///
     /// # Errors
@@ -90,7 +104,9 @@ pub struct Restorer<T> {
     target: T,
     started: Instant,
     verifier: Verifier,
-    applying: Option<ApplyPass>,
+    pass: Option<Pass>,
+    /// The positions in the file of the superseded records that the write pass has yet to reach, in order.
+    superseded: VecDeque<u64>,
     /// How far in the future the file's save time is, in milliseconds.
     ahead_ms: u64,
     /// The record whose timestamp is furthest in the future.
@@ -107,15 +123,25 @@ pub struct Ahead {
     pub by: Duration,
 }
 
-/// The second pass over the file.
-struct ApplyPass {
+/// What a pass does with the records.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Action {
+    Compare,
+    Write,
+}
+
+/// A pass over the verified file.
+struct Pass {
+    action: Action,
     reader: Reader<BufReader<File>>,
     /// The number of blocks read; `is_at_end` is set after the last.
     blocks: usize,
     is_at_end: bool,
-    /// The blocks waiting to be written; `written` counts the finished records of the first.
+    /// The blocks that are waiting; `finished` counts the finished records of the first.
     ready: VecDeque<Block>,
-    written: usize,
+    finished: usize,
+    /// The position in the file of the next record.
+    position: u64,
 }
 
 impl<T: Target> Restorer<T> {
@@ -132,7 +158,8 @@ impl<T: Target> Restorer<T> {
             target,
             started,
             verifier,
-            applying: None,
+            pass: None,
+            superseded: VecDeque::new(),
             ahead_ms: 0,
             furthest_ahead: None,
             report,
@@ -157,11 +184,10 @@ impl<T: Target> Restorer<T> {
     /// [`Error::File`], [`Error::Snapshot`] and [`Error::Closed`]: nothing was written. [`Error::BrokenOff`]: it
     /// stopped early, and the error says how much was written. Drop the restore after an error.
     pub fn step(&mut self) -> Result<Option<RestoreReport>, Error> {
-        if self.applying.is_none() {
+        if self.pass.is_none() {
             self.target.check_open()?;
             if let Some(info) = self.verifier.step()? {
-                self.start_applying(&info)
-                    .map_err(|fault| fault.at_path(&self.verifier.path))?;
+                self.start_applying(&info)?;
             }
             return Ok(None);
         }
@@ -192,18 +218,13 @@ impl<T: Target> Restorer<T> {
         self.furthest_ahead.as_ref()
     }
 
-    fn start_applying(&mut self, info: &Info) -> Result<(), SnapshotError> {
+    fn start_applying(&mut self, info: &Info) -> Result<(), Error> {
         self.report.entries = info.totals.entries;
         self.report.removes = info.totals.removes;
         self.report.bytes = info.file_bytes;
 
-        self.applying = Some(ApplyPass {
-            reader: self.verifier.source.read()?,
-            blocks: 0,
-            is_at_end: false,
-            ready: VecDeque::new(),
-            written: 0,
-        });
+        let is_empty = self.target.is_empty();
+        self.start_pass(if is_empty { Action::Write } else { Action::Compare })?;
 
         // This cache's next clock timestamps must be newer than those of the saved cache.
         if let Some(saved_at) = Timestamp::new(info.header.saved_at_us) {
@@ -217,48 +238,70 @@ impl<T: Target> Restorer<T> {
         Ok(())
     }
 
+    fn start_pass(&mut self, action: Action) -> Result<(), Error> {
+        let reader = self.verifier.source.read();
+        self.pass = Some(Pass {
+            action,
+            reader: reader.map_err(|fault| fault.at_path(&self.verifier.path))?,
+            blocks: 0,
+            is_at_end: false,
+            ready: VecDeque::new(),
+            finished: 0,
+            position: 0,
+        });
+        Ok(())
+    }
+
     fn apply(&mut self) -> Result<Option<RestoreReport>, Error> {
-        let Some(applying) = &mut self.applying else {
+        let Some(pass) = &mut self.pass else {
             return Ok(None);
         };
 
-        if let Some(block) = applying.ready.pop_front() {
-            let start = applying.written;
+        if let Some(block) = pass.ready.pop_front() {
+            let (start, position) = (pass.finished, pass.position);
             let is_last = start + RECORDS_PER_STEP >= block.records();
-            applying.written = if is_last { 0 } else { start + RECORDS_PER_STEP };
+            pass.finished = if is_last { 0 } else { start + RECORDS_PER_STEP };
+            pass.position += (block.records() - start).min(RECORDS_PER_STEP) as u64;
 
-            self.write(&block, start)?;
-            if !is_last && let Some(applying) = &mut self.applying {
-                applying.ready.push_front(block);
+            match pass.action {
+                Action::Compare => self.compare(&block, start, position)?,
+                Action::Write => self.write(&block, start, position)?,
+            }
+            if !is_last && let Some(pass) = &mut self.pass {
+                pass.ready.push_front(block);
             }
             return Ok(None);
         }
 
-        if applying.is_at_end {
-            self.report.seconds = self.started.elapsed().as_secs_f64();
-            self.log_result();
-            return Ok(Some(self.report));
+        if !pass.is_at_end {
+            return self.read().map(|()| None);
         }
-        self.read().map(|()| None)
+        if pass.action == Action::Compare {
+            return self.start_pass(Action::Write).map(|()| None);
+        }
+
+        self.report.seconds = self.started.elapsed().as_secs_f64();
+        self.log_result();
+        Ok(Some(self.report))
     }
 
     /// Decompresses the next blocks, after checking that they have not changed since verification.
     fn read(&mut self) -> Result<(), Error> {
-        let Some(applying) = &mut self.applying else {
+        let Some(pass) = &mut self.pass else {
             return Ok(());
         };
         let path = &self.verifier.path;
-        let (stored, footer) = read_batch(&mut applying.reader).map_err(|fault| fault.at_path(path))?;
+        let (stored, footer) = read_batch(&mut pass.reader).map_err(|fault| fault.at_path(path))?;
 
-        let verified = self.verifier.checksums.get(applying.blocks..).unwrap_or_default();
+        let verified = self.verifier.checksums.get(pass.blocks..).unwrap_or_default();
         let mut pairs = stored.iter().zip(verified);
         if let Some((changed, _)) = pairs.find(|(block, checksum)| block.checksum() != **checksum) {
             return Err(
                 SnapshotError::format(changed.offset(), "the file was changed while it was read").at_path(path),
             );
         }
-        applying.blocks += stored.len();
-        applying.is_at_end = footer.is_some();
+        pass.blocks += stored.len();
+        pass.is_at_end = footer.is_some();
 
         let unpacked: Vec<Result<Block, SnapshotError>> = workers::run_parallel(|| {
             stored
@@ -268,13 +311,45 @@ impl<T: Target> Restorer<T> {
                 .collect()
         });
         for block in unpacked {
-            applying.ready.push_back(block.map_err(|fault| fault.at_path(path))?);
+            pass.ready.push_back(block.map_err(|fault| fault.at_path(path))?);
         }
         Ok(())
     }
 
-    /// Writes one batch of a block's records, starting at index `start`.
-    fn write(&mut self, block: &Block, start: usize) -> Result<(), Error> {
+    /// One batch of a block's records, starting at index `start`.
+    fn batch<'b>(
+        block: &'b Block,
+        start: usize,
+        ahead_ms: u64,
+        path: &Path,
+    ) -> impl Iterator<Item = Result<Write<'b>, Error>> {
+        block.writes().skip(start).take(RECORDS_PER_STEP).map(move |write| {
+            let mut write = write.map_err(|fault| fault.at_path(path))?;
+            write.version.lifetime = write.version.lifetime.sooner_by(ahead_ms);
+            Ok(write)
+        })
+    }
+
+    /// Notes which records of a batch the cache supersedes. The first has this position in the file.
+    fn compare(&mut self, block: &Block, start: usize, position: u64) -> Result<(), Error> {
+        if block.dictionary().is_some() {
+            return Ok(());
+        }
+
+        let writes: Vec<_> = Self::batch(block, start, self.ahead_ms, &self.verifier.path).collect::<Result<_, _>>()?;
+        let keys: Vec<_> = writes.iter().map(|write| write.key).collect();
+        let newest = self.target.newest_versions(&keys)?;
+
+        for ((position, write), newest) in (position..).zip(writes).zip(newest) {
+            if newest > Some(write.version) {
+                self.superseded.push_back(position);
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes the records of a batch that are not superseded. The first has this position in the file.
+    fn write(&mut self, block: &Block, start: usize, position: u64) -> Result<(), Error> {
         if let Some(dictionary) = block.dictionary() {
             self.target.register_dictionary(&dictionary);
             return Ok(());
@@ -283,12 +358,13 @@ impl<T: Target> Restorer<T> {
         let Self {
             target,
             verifier,
+            superseded,
             ahead_ms,
             furthest_ahead,
             report,
             ..
         } = self;
-        let batch = || block.writes().skip(start).take(RECORDS_PER_STEP);
+        let batch = || Self::batch(block, start, *ahead_ms, &verifier.path);
 
         // Check for future timestamps first, because the target is borrowed while it writes.
         for write in batch().flatten() {
@@ -309,17 +385,25 @@ impl<T: Target> Restorer<T> {
             }
         }
 
-        let mut writes = batch().map(|write| {
-            let mut write = write.map_err(|fault| fault.at_path(&verifier.path))?;
-            write.version.lifetime = write.version.lifetime.sooner_by(*ahead_ms);
-            Ok(write)
+        let mut skipped = 0;
+        let mut writes = (position..).zip(batch()).filter_map(|(position, write)| {
+            if superseded.front() != Some(&position) {
+                return Some(write);
+            }
+            superseded.pop_front();
+            skipped += 1;
+            None
         });
-        target.write(&mut writes, &mut |outcome| match outcome {
+        let result = target.write(&mut writes, &mut |outcome| match outcome {
             RestoreOutcome::Applied => report.applied += 1,
             RestoreOutcome::Expired => report.expired += 1,
             RestoreOutcome::Superseded => report.superseded += 1,
             RestoreOutcome::TooLarge => report.too_large += 1,
-        })
+        });
+        drop(writes);
+
+        report.superseded += skipped;
+        result
     }
 
     fn log_result(&self) {

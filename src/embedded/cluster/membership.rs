@@ -29,7 +29,7 @@ use dcc_model::ids::{NODES_MAX, NodeId, PartitionId};
 use dcc_model::node_set::NodeSet;
 use dcc_node::protocol::recency::UseTime;
 use dcc_node::protocol::{Peer, Request};
-use dcc_node::storage::Backfill;
+use dcc_node::storage::{Backfill, Role};
 
 const LOG_TARGET: &str = "distributed_consistent_cache::embedded::cluster::membership";
 
@@ -365,20 +365,21 @@ impl<R: Runtime> Cluster<R> {
         self.view.store(Arc::new(next));
     }
 
-    /// Tells every node that the cache is full, if one knows it. A node that has restarted, or has loaded a snapshot,
-    /// may not have evicted yet.
+    /// Tells every node that the cache is full, if one knows it: a node that has restarted may not have evicted yet.
+    /// Once all nodes are up and have room, the data fits again.
     pub(super) fn share_fullness(&self, view: &View) {
         let is_full = |member: Member| self.with_node(member.peer, |node| node.is_cache_full) == Ok(true);
-        if view.members().any(is_full) {
-            self.mark_full(view);
+        if !view.members().any(is_full) {
+            return;
         }
-    }
 
-    /// Tells every node that the cache is full.
-    pub(super) fn mark_full(&self, view: &View) {
+        let has_room = |member: Member| {
+            member.state == State::Live && self.with_node(member.peer, |node| node.is_nearly_full()) == Ok(false)
+        };
+        let fits = self.view().members().all(has_room);
         for member in view.members() {
             // A node that has crashed learns it when it recovers.
-            let _ = self.with_node(member.peer, |node| node.is_cache_full = true);
+            let _ = self.with_node(member.peer, |node| node.is_cache_full = !fits);
         }
     }
 
@@ -389,6 +390,8 @@ impl<R: Runtime> Cluster<R> {
             incarnations: next.incarnations(),
             view_number: next.epoch(),
         };
+        // New metadata may evict, so the nodes must first know which copies are spare.
+        self.assign_roles(next);
         for node in next.live().iter() {
             // A node that has just failed receives this when it recovers.
             let _ = self.send(next.peer(node), &membership);
@@ -400,12 +403,33 @@ impl<R: Runtime> Cluster<R> {
                 self.assign_partition(before, next, id);
             }
         }
+        self.assign_roles(next);
     }
 
-    /// Sends each live holder of a partition its role and its peers.
+    /// Tells each live node its role in the partitions that it holds (rule 4).
+    fn assign_roles(&self, view: &View) {
+        let down = view.members().count() - view.live().len();
+        let keepers = usize::from(view.replicas()).saturating_sub(down).max(1);
+        let homes: Vec<NodeSet> = (0..view.partitions()).map(|id| view.homes(id).collect()).collect();
+
+        for node in view.live().iter() {
+            let role_of = |id: PartitionId| {
+                let is_first = view.owners(id).iter().take(keepers).any(|&owner| owner == node);
+                match (homes[usize::from(id)].contains(node), is_first) {
+                    (true, true) => Role::Keeper,
+                    (true, false) => Role::SpareHome,
+                    (false, false) => Role::Fallback,
+                    (false, true) => Role::LastResort,
+                }
+            };
+            // A node that has just failed receives this when it recovers.
+            let _ = self.with_node(view.peer(node), |node| node.set_roles(role_of));
+        }
+    }
+
+    /// Sends each live holder of a partition its peers, and whether it serves.
     fn assign_partition(&self, before: Option<&View>, next: &View, id: PartitionId) {
         let holders = next.all_holders(id);
-        let homes: NodeSet = next.homes(id).collect();
         // A former owner that kept serving has missed no write, and may be the only node with the newest version.
         let was_read_target = |before: &View, node| {
             before
@@ -428,7 +452,6 @@ impl<R: Runtime> Cluster<R> {
                 peers: &peers,
                 maybe_stale,
                 serves,
-                is_fallback: !homes.contains(node),
             };
             // A node that has just failed receives this when it recovers.
             let _ = self.send(next.peer(node), &hold);
@@ -504,7 +527,6 @@ fn is_placement_unchanged(before: &View, next: &View, id: PartitionId) -> bool {
 
     before.all_holders(id) == holders
         && before.owners(id) == next.owners(id)
-        && before.homes(id).eq(next.homes(id))
         && before.serving(id) == next.serving(id)
         && holders.iter().all(is_up_to_date)
 }

@@ -4,21 +4,19 @@
 //! used entries, in whichever order they arrive.
 //!
 //! A fallback is more careful, because what it evicts may be the last copy, and the failed node may be back soon. It
-//! evicts only for the more recently used half of its entries, and only if the cache is full. So a failure costs a full
-//! cache some of its oldest entries, and costs nothing to a cache whose data fits.
+//! evicts only for the more recently used half of its entries. So a failure costs a full cache some of its oldest
+//! entries. A cache whose data fits gives up only spare copies (`spare_copies.rs`), and loses no entry.
 
 use super::Node;
-use super::partition::{Backfill, PartitionIndex};
-use super::slot::{SLOT_BYTES, SlotId, State};
+use super::partition::{PartitionIndex, Role};
+use super::slot::{SLOT_BYTES, State};
+use super::spare_copies::Spare;
 use crate::protocol::recency::UseTime;
 
 /// The number of slots from which the median last use is estimated, to within 3 % of the entries.
 const MEDIAN_SAMPLE_LEN: usize = 256;
 
-/// How many of the oldest entries are searched for a fallback copy: some microseconds of work.
-const SPARE_SEARCH_MAX: usize = 1024;
-
-/// The snapshot of a full node leaves less than this part free when it is loaded: the space of ghosts and metadata.
+/// A node with less than this part free may be full: an eviction frees more than it needs, and markers come and go.
 const NEARLY_FULL_DIVISOR: usize = 16;
 
 /// Where an item goes in the LRU list, and whether it may evict.
@@ -55,11 +53,8 @@ impl Admission {
 impl Node {
     /// The earliest last use for which repair may evict in a partition.
     pub(super) fn eviction_threshold(&self, index: PartitionIndex) -> UseTime {
-        if !self.partitions[index].is_fallback {
+        if self.partitions[index].role.is_home() {
             return UseTime::MIN;
-        }
-        if !self.is_cache_full {
-            return UseTime::MAX;
         }
 
         let sample = self.memory.sample_by_use(MEDIAN_SAMPLE_LEN);
@@ -68,38 +63,52 @@ impl Node {
             .map_or(UseTime::MIN, |&(last_use, _)| last_use)
     }
 
-    /// Whether the node has next to no room left, in bytes or in entries, beyond one entry of `bytes`.
-    pub fn is_nearly_full(&self, bytes: usize) -> bool {
+    /// Whether the node has next to no room left, in bytes or in entries.
+    pub fn is_nearly_full(&self) -> bool {
         let entries_max = self.entries_max.get() as usize;
-        self.free_bytes() <= bytes + self.bytes_max / NEARLY_FULL_DIVISOR
+        self.free_bytes() <= self.bytes_max / NEARLY_FULL_DIVISOR
             || self.memory.count(State::Live) >= entries_max - entries_max / NEARLY_FULL_DIVISOR
     }
 
-    /// Evicts an entry for a repaired item. A backfill brings it back if space returns. The eviction shows that the
-    /// cache is full, unless a fallback partition takes the space.
-    pub(super) fn evict_for_repair(&mut self, slot_id: SlotId) {
-        self.is_cache_full = self.is_cache_full || !self.partitions.iter().any(|partition| partition.is_fallback);
-        self.request_backfill(self.memory.partition(slot_id), Backfill::Postponed);
-        self.evict(slot_id);
-    }
+    /// Frees something for a repaired item of a partition. Except for fallback copies that give way to a home entry,
+    /// it must have been used before this time. False if there is nothing.
+    fn evict_for_repair(&mut self, index: PartitionIndex, used_before: UseTime) -> bool {
+        if !self.is_cache_full {
+            let role = self.partitions[index].role;
+            if role.is_home() && used_before > UseTime::MIN && self.free_fallback_copy() {
+                return true;
+            }
+            if role != Role::Keeper {
+                return self.evict_spare_copy(Spare::Any, used_before);
+            }
+        }
 
-    /// Evicts an entry for metadata. False if there is none. If the cache's data fits, a fallback copy goes first:
-    /// otherwise all replicas would give up the same oldest entries when they take over a failed node's partitions.
-    pub(super) fn evict_for_metadata(&mut self) -> bool {
-        let is_victim = |&slot_id: &SlotId| self.is_cache_full || self.partition_of_slot(slot_id).is_fallback;
-        let victim = self
-            .memory
-            .oldest_first(State::Live)
-            .take(SPARE_SEARCH_MAX)
-            .find(is_victim);
-        let Some(slot_id) = victim.or_else(|| self.memory.oldest(State::Live)) else {
+        let oldest = self.memory.oldest(State::Live);
+        let Some(slot_id) = oldest.filter(|&slot_id| self.memory.last_use(slot_id) < used_before) else {
             return false;
         };
-
-        self.stats.evictions_for_clocks += 1;
-        self.request_backfill(self.memory.partition(slot_id), Backfill::Postponed);
-        self.evict(slot_id);
+        self.evict_until_backfill(slot_id);
         true
+    }
+
+    /// Evicts an entry for metadata. False if there is none. If the cache's data fits, a spare copy goes first:
+    /// otherwise all replicas would give up the same oldest entries when they take over a failed node's partitions.
+    pub(super) fn evict_for_metadata(&mut self) -> bool {
+        if self.is_cache_full || !self.evict_spare_copy(Spare::Any, UseTime::MAX) {
+            let Some(slot_id) = self.memory.oldest(State::Live) else {
+                return false;
+            };
+            self.evict_until_backfill(slot_id);
+        }
+        self.stats.evictions_for_clocks += 1;
+        true
+    }
+
+    /// The limit for a partition's repaired entries. A keeper may use the reserve: after a restart it has more
+    /// metadata than when its entries were written.
+    pub(super) fn bytes_for_repair(&self, index: PartitionIndex) -> usize {
+        let reserve = self.bytes_max - self.soft_limit_bytes();
+        self.bytes_for_entries() + if self.is_keeper(index) { reserve } else { 0 }
     }
 
     /// Makes room for a repaired entry. Expired entries go first.
@@ -116,11 +125,13 @@ impl Node {
             _ => UseTime::MIN,
         };
 
-        if !self.make_room_in_count(evicts_before) {
-            return false;
+        while self.is_at_entry_limit() {
+            if !self.reclaim_first() && !self.evict_for_repair(index, evicts_before) {
+                return false;
+            }
         }
-        while !self.fits_below(self.bytes_for_entries(), index, bytes, expires) {
-            if !self.free_spare() && !self.evict_oldest(evicts_before) {
+        while !self.fits_below(self.bytes_for_repair(index), index, bytes, expires) {
+            if !self.free_spare() && !self.evict_for_repair(index, evicts_before) {
                 return false;
             }
         }
@@ -136,9 +147,8 @@ impl Node {
             }
             // The least recently used entry may have come with the same batch.
             self.memory.merge_unsorted();
-            match (self.memory.oldest(State::Live), admission) {
-                (Some(slot_id), Admission::Repair(_)) => self.evict_for_repair(slot_id),
-                _ => return false,
+            if !matches!(admission, Admission::Repair(_)) || !self.evict_for_repair(index, UseTime::MAX) {
+                return false;
             }
         }
         true

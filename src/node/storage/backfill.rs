@@ -7,8 +7,8 @@
 //! A pull cannot deliver these entries. For example, a full fallback refuses a value and still counts its dot as seen.
 //! A node that pulls from the fallback joins that version vector, so no other replica sends it the value.
 //!
-//! Invariant: a backfill evicts nothing. It takes entries only from a peer that has seen every write that the replica
-//! has seen, so it brings back no removed or overwritten value.
+//! Invariant: a backfill evicts only fallback copies, and only for a keeper's entries. It takes entries only from a peer
+//! that has seen every write that the replica has seen, so it brings back no removed or overwritten value.
 
 use std::cmp::Reverse;
 
@@ -68,14 +68,19 @@ impl Node {
     /// The request for a peer's offer. `None` if the node is full, or does not hold the partition.
     pub fn backfill_request(&self, id: PartitionId) -> Option<BackfillRequest> {
         let has_room = self.free_bytes() >= self.bytes_max / ROOM_DIVISOR && !self.is_at_entry_limit();
-        let index = self.index_of(id).filter(|_| has_room)?;
+        let index = self.index_of(id).filter(|&index| has_room || self.is_keeper(index))?;
+        let free_bytes = if self.is_keeper(index) {
+            self.bytes_max
+        } else {
+            self.free_bytes()
+        };
         let mut held: Vec<Dot> = self.live_dots(index).map(|(_, dot)| dot).collect();
         held.sort_unstable();
 
         Some(BackfillRequest {
             vector: self.partitions[index].vector.clone(),
             held,
-            free_bytes: self.free_bytes() as u64,
+            free_bytes: free_bytes as u64,
         })
     }
 
@@ -107,7 +112,7 @@ impl Node {
         Some(offer)
     }
 
-    /// Stores the offered entries in free space. Returns how many it stored, and whether more may be lacking.
+    /// Stores the offered entries that fit. Returns how many it stored, and whether more may be lacking.
     pub fn backfill(&mut self, id: PartitionId, offer: &Offer) -> (u64, Backfill) {
         // A write that arrived after the offer may be a remove, whose marker is gone already.
         let is_current = |&index: &PartitionIndex| offer.vector.covers(&self.partitions[index].vector);
@@ -135,7 +140,7 @@ impl Node {
             // Check first: an install that does not fit would drop the key's ghost, and other markers.
             let bytes = Payload::bytes_for(item.key.bytes().len() + LIFETIME_BYTES + item.content.value_bytes().len());
             let expires = item.version.lifetime.expires();
-            if self.is_at_entry_limit() || !self.fits_below(self.bytes_for_entries(), index, bytes, expires) {
+            if !self.make_room_for_backfill(index, bytes, expires) {
                 state = Backfill::Postponed;
                 continue;
             }
@@ -148,6 +153,15 @@ impl Node {
         self.account(index);
         self.enforce_capacity();
         (stored, state)
+    }
+
+    fn make_room_for_backfill(&mut self, index: PartitionIndex, bytes: usize, expires: bool) -> bool {
+        while self.is_at_entry_limit() || !self.fits_below(self.bytes_for_repair(index), index, bytes, expires) {
+            if !self.is_keeper(index) || !self.free_fallback_copy() {
+                return false;
+            }
+        }
+        true
     }
 
     fn live_dots(&self, index: PartitionIndex) -> impl Iterator<Item = (SlotId, Dot)> + '_ {

@@ -159,24 +159,14 @@ impl Node {
         self.memory.count(State::Live) >= self.entries_max.get() as usize
     }
 
-    /// Frees an expired entry or else the least recently used, if one more would exceed the entry limit. False if that
-    /// entry was not used before `evicts_before`, and so stays.
+    /// Frees an expired entry or else evicts, if one more would exceed the entry limit.
     #[inline]
-    pub(super) fn make_room_in_count(&mut self, evicts_before: UseTime) -> bool {
-        !self.is_at_entry_limit() || self.reclaim_first() || self.evict_oldest(evicts_before)
-    }
-
-    /// Evicts the least recently used entry, if it was used before this time.
-    pub(super) fn evict_oldest(&mut self, used_before: UseTime) -> bool {
-        let oldest = self.memory.oldest(State::Live);
-        let Some(slot_id) = oldest.filter(|&slot_id| self.memory.last_use(slot_id) < used_before) else {
-            return false;
-        };
-
-        if used_before == UseTime::MAX {
-            self.evict_for_write(slot_id);
-        } else {
-            self.evict_for_repair(slot_id);
+    pub(super) fn make_room_in_count(&mut self, index: PartitionIndex) -> bool {
+        while self.is_at_entry_limit() && !self.reclaim_first() {
+            let Some(slot_id) = self.memory.oldest(State::Live) else {
+                return false;
+            };
+            self.evict_for_write(index, slot_id);
         }
         true
     }
@@ -188,7 +178,7 @@ impl Node {
                 continue;
             }
             match self.memory.oldest(State::Live) {
-                Some(slot_id) => self.evict_for_write(slot_id),
+                Some(slot_id) => self.evict_for_write(index, slot_id),
                 // An entry that fits in the node reclaims the lent space.
                 None if self.lent_kib > 0 => self.lent_kib = 0,
                 None if self.drop_marker() => {}
@@ -211,11 +201,13 @@ impl Node {
         self.memory.bytes_used() < before
     }
 
-    /// Evicts an entry for a client's write, which shows that the cache is full.
+    /// Evicts the oldest entry for a client's write, which shows that the cache is full. Until then, spare copies go.
     #[inline]
-    fn evict_for_write(&mut self, slot_id: SlotId) {
-        self.is_cache_full = true;
-        self.evict(slot_id);
+    fn evict_for_write(&mut self, index: PartitionIndex, oldest: SlotId) {
+        if self.is_cache_full || !self.free_spare_copy_for_write(index) {
+            self.is_cache_full = true;
+            self.evict(oldest);
+        }
     }
 
     /// Evicts an entry.
@@ -332,7 +324,7 @@ impl Node {
     }
 
     /// Drops an entry or marker that not every replica has seen, and records the loss.
-    fn drop_unstable(&mut self, slot_id: SlotId) {
+    pub(super) fn drop_unstable(&mut self, slot_id: SlotId) {
         let index = self.index_of_slot(slot_id);
         let dot = self.partitions[index].decode_dot(self.memory.dot(slot_id));
         let timestamp = self.memory.version(slot_id).timestamp;

@@ -18,6 +18,7 @@ use dcc_model::hash::{KeyFingerprint, KeyHash};
 use dcc_model::ids::PartitionId;
 use dcc_model::key::Key;
 use dcc_model::known::Known;
+use dcc_model::version::Version;
 
 /// The number of keys prefetched at a time.
 const PREFETCH_BATCH: usize = 16;
@@ -370,6 +371,23 @@ impl Node {
             }
             if count < PREFETCH_BATCH {
                 return;
+            }
+        }
+    }
+
+    /// Visits the entries and tombstones that clients have written after `since`, a time of [`Node::use_clock`]. It
+    /// takes a step for each key that was used since then.
+    pub fn written_since(&self, since: UseTime, mut each: impl FnMut(&[u8], Version)) {
+        for state in [State::Live, State::Removed] {
+            // A trim moves unstable tombstones to the front.
+            let may_be_recent = |&slot_id: &SlotId| {
+                self.memory.last_use(slot_id) > since || (state == State::Removed && !self.is_slot_stable(slot_id))
+            };
+            for slot_id in self.memory.newest_first(state).take_while(may_be_recent) {
+                let written = self.memory.written(slot_id);
+                if !written.is_copy() && self.latest_time_of(written) > since {
+                    each(self.memory.key(slot_id), self.memory.version(slot_id));
+                }
             }
         }
     }

@@ -195,6 +195,12 @@ impl Memory {
         std::iter::successors(self.oldest(state), |&slot_id| self.next_newer(slot_id))
     }
 
+    /// The slots of a list, the most recently used first.
+    pub(super) fn newest_first(&self, state: State) -> impl Iterator<Item = SlotId> {
+        let newest = Some(self.lists[state as usize].newest).filter(|&slot_id| slot_id != NONE);
+        std::iter::successors(newest, |&slot_id| self.next_older(slot_id))
+    }
+
     /// The next more recently used slot after `slot_id`.
     pub(super) fn next_newer(&self, slot_id: SlotId) -> Option<SlotId> {
         match self.slot(slot_id).newer {

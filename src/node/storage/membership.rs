@@ -6,7 +6,7 @@
 //! ```
 //! Invariant: the node keeps its last dot counter of a released partition, so that no dot is issued twice.
 
-use super::partition::{Backfill, Partition, PartitionIndex};
+use super::partition::{Backfill, Partition};
 use super::{NOT_HELD, Node};
 use crate::protocol::version_vector::{Incarnation, VersionVector};
 use crate::protocol::{Peer, Reply};
@@ -35,8 +35,8 @@ impl ReleasedCounters {
 }
 
 impl Node {
-    /// Holds a partition together with these peers, and returns its index.
-    pub(super) fn hold(&mut self, id: PartitionId, peers: &[Peer], maybe_stale: bool, serves: bool) -> PartitionIndex {
+    /// Holds a partition together with these peers.
+    pub(super) fn hold(&mut self, id: PartitionId, peers: &[Peer], maybe_stale: bool, serves: bool) {
         let index = self.index_of(id).unwrap_or_else(|| {
             let index = self.partitions.len();
             self.partitions.reserve_exact(1);
@@ -78,7 +78,6 @@ impl Node {
         self.account(index);
         self.update_entry_limit();
         self.enforce_capacity();
-        index
     }
 
     /// Applies a membership change.

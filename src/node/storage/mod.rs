@@ -33,6 +33,7 @@ mod replicate;
 mod requests;
 mod shared_reads;
 mod slot;
+mod spare_copies;
 mod suspect_values;
 mod table;
 mod tally;
@@ -56,12 +57,12 @@ use membership::ReleasedCounters;
 use memory::Memory;
 use partition::{Partition, PartitionIndex};
 use slot::{SlotId, State};
+use spare_copies::SearchStart;
 use touches::TouchProgress;
 
 pub use eviction::{entry_bytes, entry_bytes_max};
 pub use inventory::PartitionSample;
-pub use partition::Backfill;
-pub use partition::partition_bytes;
+pub use partition::{Backfill, Role, partition_bytes};
 pub use tally::Tally;
 
 /// Receives the read's result and the live value while the node is held. It must not block.
@@ -108,6 +109,8 @@ pub struct Node {
     has_overflowed: bool,
     /// This node or another has had to evict, so the cache's data does not fit (rule 4).
     pub is_cache_full: bool,
+    /// Where the search for each kind of spare copy resumes.
+    spare_searches: [SearchStart; 2],
     /// Space that writes keep free, because the decoded values of hot entries take it outside the node.
     lent_kib: u32,
     /// The compression dictionaries that stored values may need.
@@ -146,6 +149,7 @@ impl Node {
             last_clear: Timestamp::default(),
             has_overflowed: false,
             is_cache_full: false,
+            spare_searches: [SearchStart::OLDEST; 2],
             lent_kib: 0,
             dictionaries: Vec::new(),
             removal_log: None,

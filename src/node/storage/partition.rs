@@ -46,6 +46,25 @@ pub enum Backfill {
     Done,
 }
 
+/// Why a node holds a partition. While the cache's data fits, this decides which entries go first (rule 4).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Role {
+    /// A home node whose copy must outlast the failures that the cache can still tolerate.
+    Keeper,
+    /// Any other home node. There is one for each node that is down, and is not a home of the partition.
+    SpareHome,
+    /// Not a home node: a fallback or a former owner.
+    Fallback,
+    /// The first fallback of a partition whose home nodes are all down.
+    LastResort,
+}
+
+impl Role {
+    pub(super) const fn is_home(self) -> bool {
+        matches!(self, Self::Keeper | Self::SpareHome)
+    }
+}
+
 /// One partition on one node.
 pub(super) struct Partition {
     pub(super) id: PartitionId,
@@ -57,8 +76,7 @@ pub(super) struct Partition {
     pub(super) synced: bool,
     /// The node receives every write: it owns the partition, or serves it until the new owners have pulled.
     pub(super) serves: bool,
-    /// The node is not one of the partition's home nodes.
-    pub(super) is_fallback: bool,
+    pub(super) role: Role,
     /// Markers were lost since the replicas last converged, so a stored marker may be older than a lost one.
     pub(super) maybe_stale: bool,
     /// A pull is partly applied, so the version vector may not cover all stored items.
@@ -142,7 +160,7 @@ impl Partition {
             stable: VersionVector::new(),
             synced,
             serves: true,
-            is_fallback: false,
+            role: Role::Keeper,
             maybe_stale: false,
             is_partial: false,
             backfill: Backfill::Done,

@@ -70,7 +70,6 @@ fn check(name: &str, bytes_max: u64, sizes: &[usize], expires_at_ms: impl Fn(u64
             peers: &[],
             maybe_stale: false,
             serves: true,
-            is_fallback: false,
         })
         .expect("held");
     }

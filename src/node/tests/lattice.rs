@@ -83,7 +83,6 @@ fn node() -> Node {
         peers: &[peer_of(1), peer_of(2)],
         maybe_stale: false,
         serves: true,
-        is_fallback: false,
     })
     .expect("held");
     node

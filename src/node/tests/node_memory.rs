@@ -31,7 +31,6 @@ fn node(bytes_max: u64) -> Node {
             peers: &[],
             maybe_stale: false,
             serves: true,
-            is_fallback: false,
         })
         .expect("held");
     }

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use crate::backend::{Backend, WriteKind, WriteOptions};
+use crate::backend::{Backend, Replica, ReplicaContent, WriteKind, WriteOptions};
 use crate::engine::Servers;
 use dcc_core::snapshot::restore::{RestoreOutcome, Restorer, Target, Writes};
 use dcc_core::store::Store;
@@ -13,8 +13,9 @@ use dcc_core::values::{ValueCodec, layout};
 use dcc_model::dictionary::Dictionary;
 use dcc_model::error::Error;
 use dcc_model::generation_key::{KEY_BYTES_MAX, key_of};
+use dcc_model::key::Key;
 use dcc_model::value::{Form, Value};
-use dcc_model::version::Timestamp;
+use dcc_model::version::{Timestamp, Version};
 use dcc_model::write::Write;
 
 /// Servers as the target of a restore.
@@ -106,6 +107,26 @@ impl Target for RestoreTarget<'_> {
         self.servers
             .snapshot_dictionaries
             .rcu(|known| known.iter().chain([dictionary]).cloned().collect::<Vec<_>>());
+    }
+
+    fn newest_versions(&self, keys: &[Key<'_>]) -> Result<Vec<Option<Version>>, Error> {
+        let backend = self.servers.backend();
+        block_on(backend.ready())?;
+        let replicas_by_key = block_on(backend.inspect_with_stand_ins(keys));
+        let cleared = backend.last_clear();
+
+        let newest_of = |replicas: &Vec<Replica>| {
+            if replicas
+                .iter()
+                .all(|replica| replica.content == ReplicaContent::NoAnswer)
+            {
+                return Err(backend.with_cause(Error::NoLiveNode));
+            }
+            let headers = replicas.iter().filter_map(Replica::header);
+            let current = headers.filter(|header| !header.is_cleared_by(cleared));
+            Ok(current.map(|header| header.version).max())
+        };
+        replicas_by_key.iter().map(newest_of).collect()
     }
 
     fn write(&mut self, writes: Writes<'_, '_>, report: &mut dyn FnMut(RestoreOutcome)) -> Result<(), Error> {

@@ -81,6 +81,10 @@ impl Target for CheckedTarget<'_> {
         self.target.register_dictionary(dictionary);
     }
 
+    fn newest_versions(&self, keys: &[Key<'_>]) -> Result<Vec<Option<Version>>, Error> {
+        self.target.newest_versions(keys)
+    }
+
     fn write(&mut self, writes: Writes<'_, '_>, on_outcome: &mut dyn FnMut(RestoreOutcome)) -> Result<(), Error> {
         for write in writes {
             let write = write?;

@@ -1,0 +1,131 @@
+//! Spare copies: what a node evicts while the cache's data fits, but other nodes are down (rule 4).
+//!
+//! With d nodes down, R - 1 - d more may fail. So the first R - d live replicas of a partition are its *keepers*. They
+//! are home nodes, and have room for it. All other copies are spare.
+//! ```text
+//!   a write, a repair on a home node  ->  evicts fallback copies
+//!   a repair on a fallback, metadata  ->  evicts any spare copy
+//! ```
+//! A write evicts no spare home copy for a home entry: if the home entries alone do not fit, the cache is full.
+//!
+//! Invariant: a keeper's entries stay. A failure makes no new keeper, and a recovery's backfill fills the new ones.
+
+use super::Node;
+use super::partition::{Backfill, PartitionIndex, Role};
+use super::slot::{NONE, SlotId, State};
+use crate::protocol::recency::UseTime;
+use dcc_model::ids::PartitionId;
+
+/// Which copies may be evicted.
+#[derive(Clone, Copy)]
+pub(super) enum Spare {
+    Fallback,
+    Any,
+}
+
+impl Spare {
+    fn includes(self, role: Role) -> bool {
+        role == Role::Fallback || (role == Role::SpareHome && matches!(self, Self::Any))
+    }
+}
+
+/// The last entry that a search of the LRU list has passed over. To begin at the oldest entry each time would take
+/// quadratic time.
+#[derive(Clone, Copy)]
+pub(super) struct SearchStart {
+    slot_id: SlotId,
+    /// The low bits of its last use, which show whether it is still in that place.
+    last_use: u32,
+}
+
+impl SearchStart {
+    pub(super) const OLDEST: Self = Self {
+        slot_id: NONE,
+        last_use: 0,
+    };
+}
+
+impl Node {
+    /// Sets the role of each partition that the node holds.
+    pub fn set_roles(&mut self, role_of: impl Fn(PartitionId) -> Role) {
+        for partition in &mut self.partitions {
+            partition.role = role_of(partition.id);
+        }
+        self.spare_searches = [SearchStart::OLDEST; 2];
+    }
+
+    /// Whether the node keeps a partition of a cache whose data fits, and so must hold all its entries.
+    pub(super) fn is_keeper(&self, index: PartitionIndex) -> bool {
+        !self.is_cache_full && self.partitions[index].role == Role::Keeper
+    }
+
+    /// Frees something spare for a client's write to a partition. False if there is nothing.
+    #[cold]
+    pub(super) fn free_spare_copy_for_write(&mut self, index: PartitionIndex) -> bool {
+        let is_spare = self.partitions[index].role == Role::Fallback;
+        self.free_fallback_copy() || (is_spare && self.evict_spare_copy(Spare::Any, UseTime::MAX))
+    }
+
+    /// Evicts a fallback copy, or else drops a marker of a fallback partition. False if there is neither.
+    pub(super) fn free_fallback_copy(&mut self) -> bool {
+        if self.evict_spare_copy(Spare::Fallback, UseTime::MAX) {
+            return true;
+        }
+
+        // What is left are markers, and the library's own keys.
+        let fallbacks = self
+            .partitions
+            .iter()
+            .filter(|partition| partition.role == Role::Fallback);
+        let left = fallbacks.flat_map(|partition| &partition.table).next();
+        let Some(&slot_id) = left else { return false };
+
+        match self.memory.state(slot_id) {
+            State::Live => self.evict_until_backfill(slot_id),
+            _ if self.is_slot_stable(slot_id) => self.drop_stable(slot_id),
+            _ => self.drop_unstable(slot_id),
+        }
+        true
+    }
+
+    /// Evicts the least recently used spare copy, if it was used before this time.
+    pub(super) fn evict_spare_copy(&mut self, spare: Spare, used_before: UseTime) -> bool {
+        let mut partitions = self.partitions.iter();
+        if !partitions.any(|partition| spare.includes(partition.role) && partition.tally.live() > 0) {
+            return false;
+        }
+
+        // Repair may have put a copy before the place where the first search resumes.
+        let oldest = self.next_spare_copy(spare).or_else(|| self.next_spare_copy(spare));
+        let Some(slot_id) = oldest.filter(|&slot_id| self.memory.last_use(slot_id) < used_before) else {
+            return false;
+        };
+        self.evict_until_backfill(slot_id);
+        true
+    }
+
+    /// Evicts an entry, which a backfill brings back if space returns.
+    pub(super) fn evict_until_backfill(&mut self, slot_id: SlotId) {
+        self.request_backfill(self.memory.partition(slot_id), Backfill::Postponed);
+        self.evict(slot_id);
+    }
+
+    /// Resumes the search of the LRU list. After `None`, the next search begins at the oldest entry.
+    fn next_spare_copy(&mut self, spare: Spare) -> Option<SlotId> {
+        let start = self.spare_searches[spare as usize];
+        let is_in_place = start.slot_id < self.memory.len
+            && self.memory.state(start.slot_id) == State::Live
+            && self.memory.last_use(start.slot_id).0 as u32 == start.last_use;
+        let first = is_in_place.then_some(start.slot_id).or(self.memory.oldest(State::Live));
+
+        let found = std::iter::successors(first, |&slot_id| self.memory.next_newer(slot_id))
+            .find(|&slot_id| spare.includes(self.partition_of_slot(slot_id).role));
+
+        let passed = found.and_then(|slot_id| self.memory.next_older(slot_id));
+        self.spare_searches[spare as usize] = passed.map_or(SearchStart::OLDEST, |slot_id| SearchStart {
+            slot_id,
+            last_use: self.memory.last_use(slot_id).0 as u32,
+        });
+        found
+    }
+}
