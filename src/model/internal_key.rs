@@ -40,6 +40,12 @@ pub fn is_internal(key: &[u8]) -> bool {
     key.strip_prefix(b"dcc:").is_some_and(starts_with_kind) || is_nested_namespace(key)
 }
 
+/// Whether a key is that of a `Cache.lock` (`_operations/locks.py`).
+#[inline]
+pub fn is_lock(key: &[u8]) -> bool {
+    key.starts_with(b"dcc:lock:")
+}
+
 /// Whether a write is a caller's put or remove. A copy is not: it repeats an earlier write, as `touch` does, or an
 /// invalidation, as a read does that meets a cleared tag.
 #[inline]

@@ -68,3 +68,30 @@ def test_two_threads_share_one_iteration(cache: Cache) -> None:
     for thread in threads:
         thread.join()
     assert sorted(key for some in found for key in some) == sorted(f"key {number}" for number in range(20_000))
+
+
+def test_len_and_iteration_leave_out_what_a_tag_has_invalidated(cache: Cache) -> None:
+    users = cache.namespace("users")
+    for number in range(300):
+        cache.set(f"offer {number}", number, tags=["offers", f"group {number % 3}"])
+    users.set("cleared", 1, tags=["group 0"])
+    users.set("kept", 1, tags=["group 1"])
+    cache.set("plain", 1)
+    assert len(cache) == len(list(cache)) == 303
+
+    cache.clear_tag("group 0")
+    kept = {"plain", *(f"offer {number}" for number in range(300) if number % 3)}
+    assert len(cache) == len(cache.mapping()) == len(kept) + 1
+    assert {key for key in cache if not key.startswith("users:")} == kept
+    assert (list(users), len(users)) == (["kept"], 1)
+
+
+def test_len_and_iteration_leave_out_a_result_whose_input_has_changed(cache: Cache) -> None:
+    def total() -> int:
+        return cache.get_or_compute("price", lambda: 5, ttl=600) + 1
+
+    assert cache.get_or_compute("total", total, ttl=600) == 6
+    assert sorted(cache) == ["price", "total"]
+
+    cache.remove("price")
+    assert (len(cache), list(cache)) == (0, [])

@@ -97,6 +97,9 @@ def why_missing(what: str) -> str | None:
         case "/proc":
             if not Path("/proc/self/task").exists():
                 return "this system has no /proc"
+        case "huge pages":
+            if not Path("/sys/kernel/mm/transparent_hugepage").exists():
+                return "this system has no transparent huge pages"
         case "namespaces":
             command = ["unshare", "--map-root-user", "--pid", "--fork", "--mount-proc", "true"]
             if not shutil.which("unshare") or subprocess.run(command, capture_output=True, check=False).returncode:

@@ -5,7 +5,7 @@
 //!                       +--------------- again --------------------+
 //!   partition 1  ->  ...
 //!
-//!   to count:  its nodes have equal tallies (node/storage/tally.rs)  ->  that count;  otherwise  ->  its keys, each once
+//!   to count:  its nodes have equal tallies (node/storage/tally.rs), and no stamps  ->  that count;  otherwise its keys
 //! ```
 //! Invariant: a key that is live throughout a scan is returned exactly once. Each partition is scanned in one view, and
 //! scanned again if a node did not reply or the membership changed.
@@ -19,9 +19,12 @@ use rayon::prelude::*;
 
 use super::view::View;
 use super::{Cluster, OPTIMISTIC_RESTARTS_MAX};
-use crate::runtime::Runtime;
-use dcc_core::store::{Keys, ShouldContinue};
+use crate::runtime::{Runtime, Wait};
+use dcc_core::store::tags::all_stamps_match;
+use dcc_core::store::{Keys, ShouldContinue, Store};
 use dcc_core::system::workers;
+use dcc_model::config::Quorum;
+use dcc_model::error::Error;
 use dcc_model::hash::KeyHash;
 use dcc_model::ids::PartitionId;
 use dcc_model::internal_key::is_internal;
@@ -49,6 +52,17 @@ pub(super) enum ScanTargets {
     All,
 }
 
+/// Which of the keys that have a value a listing returns.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Listed {
+    /// Those that a get would find, except the library's own.
+    Readable,
+    /// Those that are not the library's own, even if a tag has invalidated them.
+    Stored,
+    /// The library's own too.
+    All,
+}
+
 /// The keys of a partition, as collected from its nodes.
 #[derive(Default)]
 struct ScannedKeys {
@@ -59,6 +73,8 @@ struct ScannedKeys {
     has_authority: bool,
     /// At least one node has lost markers.
     has_losses: bool,
+    /// At least one node has values with stamps.
+    has_stamps: bool,
 }
 
 impl ScannedKeys {
@@ -67,17 +83,18 @@ impl ScannedKeys {
         let is_synced = node.is_synced(id);
         self.has_authority |= is_synced;
         self.has_losses |= node.lost_watermark(id).is_some();
+        self.has_stamps |= node.has_stamps();
         node.keys(id, |key, known, _| {
             self.keys.push(key);
             self.known.push((map_state(known), is_synced));
         });
     }
 
-    /// The distinct keys whose newest state, among those that `is_counted` accepts, is live and not suspect.
+    /// The distinct keys whose newest state, among those that `is_counted` accepts, is live and not a miss.
     fn live(
         &self,
         is_counted: impl Fn(&[u8], Known, bool) -> bool,
-        is_suspect: impl Fn(Key<'_>, Version) -> bool,
+        is_miss: impl Fn(Key<'_>, Version) -> bool,
     ) -> Keys {
         let key = |index: usize| self.keys.get(index).unwrap_or_default();
         let hash = |&(index, _): &(usize, Known)| KeyHash::of(key(index)).0;
@@ -99,7 +116,7 @@ impl ScannedKeys {
         let mut keys = Keys::default();
         for &(index, known) in &newest {
             if let Known::Live(version) = known
-                && !(self.has_losses && is_suspect(Key::stored(key(index)), version))
+                && !((self.has_losses || self.has_stamps) && is_miss(Key::stored(key(index)), version))
             {
                 keys.push(key(index));
             }
@@ -141,7 +158,12 @@ impl<R: Runtime> Cluster<R> {
     /// Every key that a get would find, partition by partition, in no order. A key that is live throughout the call
     /// appears exactly once.
     pub fn keys(&self) -> Vec<Vec<u8>> {
-        let scan_partition = |id| self.live_keys(id).iter().map(<[u8]>::to_vec).collect::<Vec<_>>();
+        let scan_partition = |id| {
+            self.live_keys(id, Listed::Readable)
+                .iter()
+                .map(<[u8]>::to_vec)
+                .collect::<Vec<_>>()
+        };
         workers::run_parallel(|| {
             (0..self.view().partitions())
                 .into_par_iter()
@@ -151,9 +173,14 @@ impl<R: Runtime> Cluster<R> {
     }
 
     /// The live keys of a batch of partitions starting at `from`, and the next cursor; `None` at the end.
-    /// They include the library's own.
-    pub fn some_keys(&self, from: PartitionId) -> Option<(Vec<Keys>, PartitionId)> {
-        self.key_batch(from, |id| self.live_keys_where(id, |_| true))
+    ///
+    /// # Errors
+    /// [`Error::Closed`].
+    pub fn some_keys(&self, from: PartitionId, listed: Listed) -> Result<Option<(Vec<Keys>, PartitionId)>, Error> {
+        let batch = self.key_batch(from, |id| self.live_keys(id, listed));
+        // A scan that raced with `close` is incomplete.
+        self.check_open()?;
+        Ok(batch)
     }
 
     /// Collects `keys` of partitions from `from` until a batch is full, and returns the next cursor; `None` at the end.
@@ -245,30 +272,41 @@ impl<R: Runtime> Cluster<R> {
             ScanTargets::ReadTargets,
             TallyComparison::default,
             |tallies, node, _| {
-                tallies.add(node.tally(id, now_ms));
+                tallies.add(node.tally(id, now_ms).filter(|_| !node.has_stamps()));
             },
         );
         match tallies.common() {
             Some(tally) => tally.live() as usize,
-            None => self.live_keys(id).len(),
+            None => self.live_keys(id, Listed::Readable).len(),
         }
     }
 
-    /// The live keys of a partition: those that a get would find, except the library's own.
-    pub(super) fn live_keys(&self, id: PartitionId) -> Keys {
-        self.live_keys_where(id, |key| !is_internal(key))
-    }
-
-    fn live_keys_where(&self, id: PartitionId, is_wanted: fn(&[u8]) -> bool) -> Keys {
+    /// The live keys of a partition.
+    pub(super) fn live_keys(&self, id: PartitionId, listed: Listed) -> Keys {
         let now_ms = self.runtime.now_ms();
         let collect = |scanned: &mut ScannedKeys, node: &mut Node, _| scanned.add(node, id, |known| known.at(now_ms));
         let scanned = self.scan_holders(id, ScanTargets::ReadTargets, ScannedKeys::default, collect);
         // A value on an unsynced node is ignored if a synced node replied. Its markers and expired entries still count.
         let is_counted = |known: Known, is_synced| is_synced || !scanned.has_authority || !known.is_live();
+        let checks_stamps = scanned.has_stamps && listed == Listed::Readable;
+
         scanned.live(
-            |key, known, is_synced| is_wanted(key) && is_counted(known, is_synced),
-            |key, version| self.is_suspect(key, version),
+            |key, known, is_synced| (listed == Listed::All || !is_internal(key)) && is_counted(known, is_synced),
+            |key, version| {
+                (scanned.has_losses && self.is_suspect(key, version)) || (checks_stamps && self.is_invalidated(key))
+            },
         )
+    }
+
+    /// Whether a stamp of a key's value has changed. Unlike a read, it removes nothing and is no use of any key.
+    fn is_invalidated(&self, key: Key<'_>) -> bool {
+        let mut tagged = None;
+        self.read(key, false, Some(Quorum::One), Wait::Blocking, &mut |_, value| {
+            tagged = value.tagged()
+        });
+
+        let timestamp_of = |generation_key: &[u8]| self.marker_timestamp(generation_key, false);
+        tagged.is_some_and(|stored| !all_stamps_match(stored.value(), timestamp_of))
     }
 
     /// Every key of a partition that has a value on any holder, authoritative or not, so that none is missed.

@@ -11,7 +11,9 @@ use super::Node;
 use super::partition::{PartitionIndex, Role};
 use super::slot::{SLOT_BYTES, State};
 use super::spare_copies::Spare;
+use crate::protocol::item::Item;
 use crate::protocol::recency::UseTime;
+use dcc_model::internal_key::is_lock;
 
 /// The number of slots from which the median last use is estimated, to within 3 % of the entries.
 const MEDIAN_SAMPLE_LEN: usize = 256;
@@ -31,15 +33,6 @@ pub(super) enum Admission {
 }
 
 impl Admission {
-    /// The admission of a repaired item. `threshold` is the partition's [`Node::eviction_threshold`].
-    pub(super) fn of_repair(last_use: UseTime, threshold: UseTime) -> Self {
-        if last_use >= threshold {
-            Self::Repair(last_use)
-        } else {
-            Self::FreeSpace(last_use)
-        }
-    }
-
     /// The last use of a repaired item.
     #[inline]
     pub(super) const fn last_use(self) -> Option<UseTime> {
@@ -51,6 +44,18 @@ impl Admission {
 }
 
 impl Node {
+    /// The admission of a repaired item. `threshold` is the partition's [`Node::eviction_threshold`].
+    pub(super) fn repair_admission(&self, item: Item<'_>, last_use: UseTime, threshold: UseTime) -> Admission {
+        if item.content.is_live() && is_lock(item.key.bytes()) {
+            // A lock is in use for as long as it is held.
+            Admission::Repair(last_use.max(self.use_clock()).next())
+        } else if last_use >= threshold {
+            Admission::Repair(last_use)
+        } else {
+            Admission::FreeSpace(last_use)
+        }
+    }
+
     /// The earliest last use for which repair may evict in a partition.
     pub(super) fn eviction_threshold(&self, index: PartitionIndex) -> UseTime {
         if self.partitions[index].role.is_home() {
@@ -83,7 +88,7 @@ impl Node {
             }
         }
 
-        let oldest = self.memory.oldest(State::Live);
+        let oldest = self.next_victim();
         let Some(slot_id) = oldest.filter(|&slot_id| self.memory.last_use(slot_id) < used_before) else {
             return false;
         };
@@ -95,7 +100,7 @@ impl Node {
     /// otherwise all replicas would give up the same oldest entries when they take over a failed node's partitions.
     pub(super) fn evict_for_metadata(&mut self) -> bool {
         if self.is_cache_full || !self.evict_spare_copy(Spare::Any, UseTime::MAX) {
-            let Some(slot_id) = self.memory.oldest(State::Live) else {
+            let Some(slot_id) = self.next_victim() else {
                 return false;
             };
             self.evict_until_backfill(slot_id);

@@ -19,6 +19,7 @@ use crate::protocol::version_vector::{Dot, Incarnation, VersionVector};
 use dcc_core::telemetry::counters::RemovalReason;
 use dcc_model::error::{self, Error};
 use dcc_model::hash::KeyHash;
+use dcc_model::internal_key::is_lock;
 use dcc_model::key::Key;
 use dcc_model::version::Timestamp;
 use dcc_model::write::Write;
@@ -147,7 +148,9 @@ impl Node {
             if self.memory.last_use(slot_id) >= time {
                 return true;
             }
-            missing_bytes = missing_bytes.saturating_sub(self.memory.slot(slot_id).payload_bytes());
+            if !is_lock(self.memory.key(slot_id)) {
+                missing_bytes = missing_bytes.saturating_sub(self.memory.slot(slot_id).payload_bytes());
+            }
             victim = self.memory.next_newer(slot_id);
         }
         false
@@ -163,7 +166,7 @@ impl Node {
     #[inline]
     pub(super) fn make_room_in_count(&mut self, index: PartitionIndex) -> bool {
         while self.is_at_entry_limit() && !self.reclaim_first() {
-            let Some(slot_id) = self.memory.oldest(State::Live) else {
+            let Some(slot_id) = self.next_victim() else {
                 return false;
             };
             self.evict_for_write(index, slot_id);
@@ -177,7 +180,7 @@ impl Node {
             if self.free_spare() {
                 continue;
             }
-            match self.memory.oldest(State::Live) {
+            match self.next_victim() {
                 Some(slot_id) => self.evict_for_write(index, slot_id),
                 // An entry that fits in the node reclaims the lent space.
                 None if self.lent_kib > 0 => self.lent_kib = 0,

@@ -175,6 +175,11 @@ impl Node {
         self.keys(partition, |key, known, dot| each(KeyFingerprint::of(key), known, dot));
     }
 
+    /// Whether a value may have stamps. Only their check shows whether a get would find it.
+    pub const fn has_stamps(&self) -> bool {
+        self.has_stamps
+    }
+
     /// The tally of a partition's unexpired entries. `None` when the partition is not held, or when so many entries
     /// have expired that the caller must scan the keys.
     pub fn tally(&self, id: PartitionId, now_ms: u64) -> Option<Tally> {

@@ -19,6 +19,7 @@ mod dictionaries;
 mod digest;
 mod eviction;
 mod expiry;
+mod held_locks;
 mod install;
 pub mod inventory;
 mod long_work;
@@ -53,6 +54,7 @@ use dcc_model::ids::PartitionId;
 use dcc_model::key::Key;
 use dcc_model::known::{Known, Read};
 use dcc_model::version::Timestamp;
+use held_locks::PassedLocks;
 use membership::ReleasedCounters;
 use memory::Memory;
 use partition::{Partition, PartitionIndex};
@@ -111,6 +113,9 @@ pub struct Node {
     pub is_cache_full: bool,
     /// Where the search for each kind of spare copy resumes.
     spare_searches: [SearchStart; 2],
+    passed_locks: PassedLocks,
+    /// It has stored a value with stamps, which the tallies count even if a tag has invalidated it.
+    has_stamps: bool,
     /// Space that writes keep free, because the decoded values of hot entries take it outside the node.
     lent_kib: u32,
     /// The compression dictionaries that stored values may need.
@@ -150,6 +155,8 @@ impl Node {
             has_overflowed: false,
             is_cache_full: false,
             spare_searches: [SearchStart::OLDEST; 2],
+            passed_locks: PassedLocks::default(),
+            has_stamps: false,
             lent_kib: 0,
             dictionaries: Vec::new(),
             removal_log: None,

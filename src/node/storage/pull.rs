@@ -11,7 +11,6 @@
 use std::cmp::Reverse;
 
 use super::Node;
-use super::admission::Admission;
 use super::audit::key_hashes;
 use super::partition::{Backfill, PartitionIndex};
 use super::replicate::{Sender, Source};
@@ -218,7 +217,7 @@ impl Node {
 
         let threshold = self.eviction_threshold(index);
         for (item, last_use) in unseen {
-            let admission = Admission::of_repair(last_use, threshold);
+            let admission = self.repair_admission(item, last_use, threshold);
             self.receive(index, item, Source::Delta(&delta.vector), admission);
         }
         self.memory.merge_unsorted();

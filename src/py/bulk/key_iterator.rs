@@ -19,10 +19,14 @@ use crate::errors::raise;
 use crate::runners::green::{hub_sleep, wait_and_catch, wait_for};
 use crate::runtime::native::WithoutGil;
 use crate::runtime::unwinding::Run;
-use dcc_core::store::{Keys, Store};
+use dcc_core::store::Keys;
 use dcc_core::system::block_on::block_on;
 use dcc_core::system::fork::generation;
 use dcc_core::system::lock::Mutex;
+use dcc_embedded::cluster::Cluster;
+use dcc_embedded::cluster::scan::Listed;
+use dcc_embedded::runtime::embedded::Embedded;
+use dcc_model::ids::PartitionId;
 use dcc_model::internal_key::is_internal;
 use dcc_remote::client::key_scan::KeyScan;
 use dcc_remote::engine::Servers;
@@ -50,7 +54,7 @@ pub(crate) struct KeyIterator {
 #[derive(Default)]
 struct IterState {
     /// On nodes: the first partition that has not been scanned.
-    next_partition: u64,
+    next_partition: PartitionId,
     /// On servers: the scan. A caller takes it for each step, and records the fork generation of its process.
     scan: Option<Box<KeyScan>>,
     taken_in: u32,
@@ -63,7 +67,7 @@ struct IterState {
     puts: Option<u64>,
     /// How many more keys must be found before the next is returned.
     read_ahead: u64,
-    /// Whether it also returns the keys that look like the library's own.
+    /// Whether it also returns the keys that look like the library's own, and those that a tag has invalidated.
     is_unfiltered: bool,
 }
 
@@ -111,7 +115,10 @@ impl KeyIterator {
 
     /// Includes the library's own keys. A user's key can look like one, and a scan that invalidates must not miss it.
     pub(crate) fn unfiltered(self) -> Self {
-        self.state.lock().is_unfiltered = true;
+        let mut state = self.state.lock();
+        state.is_unfiltered = true;
+        state.scan.iter_mut().for_each(|scan| scan.include_invalidated());
+        drop(state);
         self
     }
 
@@ -129,9 +136,17 @@ impl KeyIterator {
     }
 
     /// Scans a few partitions. Returns false at the end.
-    fn step_on_nodes(&self, py: Python<'_>, store: &dyn Store) -> PyResult<bool> {
-        let from = self.state.lock().next_partition;
-        let Some((batches, next)) = wait_for(py, || store.some_keys(from))?.map_err(raise)? else {
+    fn step_on_nodes(&self, py: Python<'_>, cluster: &Cluster<Embedded>) -> PyResult<bool> {
+        let state = self.state.lock();
+        let from = state.next_partition;
+        let listed = if state.is_unfiltered {
+            Listed::All
+        } else {
+            Listed::Readable
+        };
+        drop(state);
+
+        let Some((batches, next)) = wait_for(py, || cluster.some_keys(from, listed))?.map_err(raise)? else {
             return Ok(false);
         };
 
@@ -211,7 +226,7 @@ impl KeyIterator {
             self.state.lock().note_puts(puts);
 
             let has_more = match engine {
-                Engine::Nodes(_) => self.step_on_nodes(py, engine.store())?,
+                Engine::Nodes(cluster) => self.step_on_nodes(py, cluster)?,
                 Engine::Servers(servers) => self.step_on_servers(py, servers)?,
             };
             if !has_more {

@@ -12,13 +12,11 @@ use dcc_core::telemetry::counters::Miss;
 use dcc_core::values::borrowed::{BorrowedValue, Entry, Kept, OwnedValue, entry};
 use dcc_model::config::Quorum;
 use dcc_model::error::Error;
+use dcc_model::internal_key::is_lock;
 use dcc_model::key::Key;
 use dcc_model::known::{Known, Read};
 use dcc_model::lifetime::RemainingTtl;
 use dcc_model::value::Value;
-
-/// How the keys of locks begin. Their readers confirm a miss themselves.
-const LOCK_PREFIX: &[u8] = b"dcc:lock:";
 
 /// Keeps a value only if it has tags to check.
 struct OnlyTagged(Option<OwnedValue>);
@@ -177,7 +175,8 @@ impl<B: Backend> Client<B> {
         let found = self.count_read(key, promote, read, visit)?;
 
         let is_holder = || self.backend.shared().freshness.call_holds_lock();
-        if is_unanswered && found.is_none() && is_holder() && !key.bytes().starts_with(LOCK_PREFIX) {
+        // The readers of a lock confirm a miss themselves.
+        if is_unanswered && found.is_none() && is_holder() && !is_lock(key.bytes()) {
             return Err(Error::Quorum {
                 required: 1,
                 reached: 0,

@@ -43,6 +43,8 @@ pub struct KeyScan {
     pattern: Box<[u8]>,
     /// Without it, no record is read.
     is_only_live: bool,
+    /// Values that a tag has invalidated are left out.
+    checks_stamps: bool,
     pass: Option<Pass>,
     passes: u32,
     step_keys: usize,
@@ -72,6 +74,7 @@ impl KeyScan {
         Self {
             pattern: literal.chain(b"*").copied().collect(),
             is_only_live: true,
+            checks_stamps: true,
             pass: None,
             passes: 0,
             step_keys: FIRST_STEP_KEYS,
@@ -87,6 +90,11 @@ impl KeyScan {
             is_only_live: false,
             ..Self::live(b"")
         }
+    }
+
+    /// Also returns the keys whose values a tag has invalidated. No value is read then.
+    pub const fn include_invalidated(&mut self) {
+        self.checks_stamps = false;
     }
 
     /// A pattern that begins with text names its keys, as on plain Redis.
@@ -211,9 +219,11 @@ impl<B: Backend> Client<B> {
             return Ok(Some(found));
         }
 
+        let mut unchecked = Vec::new();
         let read = backend.read_many(&keys, Fetch::Header, None);
         for (key, outcome) in keys.iter().zip(self.read_validated(&keys, read).await) {
             match outcome.map(|outcome| outcome.lookup) {
+                Ok(Lookup::Hit(record)) if scan.checks_stamps => unchecked.push((*key, record.header)),
                 Ok(Lookup::Hit(_)) => found.push(key.bytes()),
                 Ok(Lookup::Miss(Miss::ServerDown)) => {
                     scan.seen.remove(&KeyFingerprint::of(key.bytes()));
@@ -221,6 +231,10 @@ impl<B: Backend> Client<B> {
                 }
                 Ok(Lookup::Miss(_)) | Err(_) => {}
             }
+        }
+
+        for key in self.without_invalidated(&unchecked).await {
+            found.push(key.bytes());
         }
         Ok(Some(found))
     }

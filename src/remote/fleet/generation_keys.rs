@@ -17,12 +17,10 @@ use crate::protocol::record::Header;
 use crate::protocol::request::{Request, Response};
 use crate::protocol::transport::Transport;
 use dcc_model::generation_key;
+use dcc_model::internal_key::is_lock;
 use dcc_model::key::Key;
 use dcc_model::node_set::NodeSet;
 use dcc_model::write::Write;
-
-/// How the keys of `Cache.lock` begin (`_operations/locks.py`). No result depends on one.
-const LOCK_PREFIX: &[u8] = b"dcc:lock:";
 
 /// The search for one write's generation key.
 struct GenerationKeyLookup {
@@ -158,7 +156,8 @@ impl<T: Transport> Fleet<T> {
     ) -> GenerationKeySearch {
         let mut lookups = Vec::new();
         for (index, write) in writes.iter().enumerate() {
-            if !writes::invalidates(write, options) || write.key.bytes().starts_with(LOCK_PREFIX) {
+            // No result depends on a lock.
+            if !writes::invalidates(write, options) || is_lock(write.key.bytes()) {
                 continue;
             }
 

@@ -130,3 +130,21 @@ for number in range(100):
 if child:
     print(os.waitpid(child, 0)[1])
 """) == [0]
+
+
+@outside.needs("huge pages")
+def test_kernel_may_not_refill_freed_pages_with_huge_ones() -> None:
+    (exempt_kib,) = printed_by("""
+cache = Cache(1, 1, "64MiB", compression=None)
+write(cache, samples(1_000, 200_000), 300 << 20)
+
+exempt_kib = 0
+for line in open("/proc/self/smaps"):
+    name, *fields = line.split()
+    if name == "Rss:":
+        resident_kib = int(fields[0])
+    elif name == "VmFlags:" and "nh" in fields:
+        exempt_kib += resident_kib
+print(exempt_kib)
+""")
+    assert exempt_kib * 1024 > 60 * MIB

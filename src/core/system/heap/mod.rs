@@ -498,13 +498,23 @@ mod tests {
     }
 
     #[test]
-    fn long_block_gets_its_own_pool_only_while_indexes_are_plentiful() {
-        for (pools, is_own) in [(0, true), (pools::OWN_POOLS_MAX, false)] {
+    fn long_block_gets_its_own_pool_only_while_the_process_has_few_pools() {
+        let has_own_pool = || {
             let mut heap = Heap::<false>::recycling(1 << 30);
-            heap.pools.resize_with(pools, || None);
             assert!(heap.grow(300_000));
-            assert_eq!(heap.bytes < heap.pool_bytes, is_own);
+            heap.bytes < heap.pool_bytes
+        };
+        assert!(has_own_pool());
+
+        let bytes = pages::page_bytes();
+        let others: Vec<_> = (0..pools::OWN_POOLS_MAX).map(|_| recycled::take(bytes)).collect();
+        assert!(!has_own_pool());
+
+        for start in others {
+            // Safety: it was taken with this size, and is unused.
+            unsafe { recycled::give(start.expect("memory"), bytes) };
         }
+        assert!(has_own_pool());
     }
 
     #[test]

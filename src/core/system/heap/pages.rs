@@ -42,7 +42,18 @@ pub(super) fn map(bytes: usize, is_divisible: bool) -> Option<*mut u8> {
         // Safety: it requests fresh memory at any address.
         #[expect(unsafe_code, reason = "raw memory management")]
         let start = unsafe { libc::mmap(std::ptr::null_mut(), bytes, protection, flags, -1, 0) };
-        return (start != libc::MAP_FAILED).then_some(start.cast());
+        if start == libc::MAP_FAILED {
+            return None;
+        }
+
+        // With transparent huge pages, the kernel would refill the pages that `purge` has released.
+        #[cfg(target_os = "linux")]
+        #[expect(unsafe_code, reason = "raw memory management")]
+        // Safety: it was mapped with this length. The call fails only on a kernel without huge pages.
+        unsafe {
+            libc::madvise(start, bytes, libc::MADV_NOHUGEPAGE);
+        }
+        return Some(start.cast());
     }
 
     let layout = Layout::from_size_align(bytes, 16).ok().filter(|_| bytes > 0)?;
@@ -64,7 +75,10 @@ pub(super) unsafe fn unmap(start: *mut u8, bytes: usize, is_divisible: bool) {
     if is_divisible || bytes >= mapped_bytes_min() {
         // Safety: the pages are mapped, and no longer used.
         unsafe {
-            libc::munmap(start.cast(), bytes);
+            // A hole needs one more mapping, which the process's limit may refuse. Then only its addresses are lost.
+            if libc::munmap(start.cast(), bytes) != 0 {
+                purge(start, bytes);
+            }
         }
         return;
     }

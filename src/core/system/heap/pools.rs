@@ -15,8 +15,9 @@ use super::{
 
 /// A shorter free block is not worth a system call.
 const PURGE_BYTES_MIN: usize = 16 * 1024;
-/// With more pools, no block gets a short pool of its own. A node of 64 GiB would run out of pool indexes.
-pub(super) const OWN_POOLS_MAX: usize = 1 << (POOL_BITS - 3);
+/// With more pools in the process, no block gets a short pool of its own. Linux allows a process 65,530 mappings by
+/// default, and a node of 64 GiB would run out of pool indexes.
+pub(super) const OWN_POOLS_MAX: usize = 8_192;
 
 impl<const MOVES: bool> Heap<MOVES> {
     /// Adds a pool with room for at least `len` bytes. Returns false, and changes nothing, if there is no memory.
@@ -75,7 +76,7 @@ impl<const MOVES: bool> Heap<MOVES> {
     /// a pool of 32 KiB holds only two blocks of 11 KiB.
     fn next_pool_bytes(&self, block_bytes: usize) -> usize {
         let is_long = block_bytes > (self.pool_bytes / 4).max(4 * pages::page_bytes());
-        let blocks_bytes = if self.recycles && is_long && self.pools.len() < OWN_POOLS_MAX {
+        let blocks_bytes = if self.recycles && is_long && recycled::allocations() < OWN_POOLS_MAX {
             // In a pool of its own, all its pages can be reused when it is freed. Rounding adds less than a quarter.
             block_bytes
         } else if block_bytes > pages::PAGE_BYTES_MIN && self.bytes >= 4 * self.pool_bytes {

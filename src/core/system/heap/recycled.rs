@@ -27,6 +27,8 @@ const RANGES_MAX: usize = 128;
 static KEPT: Mutex<FreeRanges> = Mutex::new(FreeRanges::EMPTY);
 /// The bytes that were taken and not yet given back.
 static USED_BYTES: AtomicUsize = AtomicUsize::new(0);
+/// The number of such allocations.
+static ALLOCATIONS: AtomicUsize = AtomicUsize::new(0);
 
 /// Whole pages that are mapped and unused.
 #[derive(Clone, Copy)]
@@ -109,7 +111,13 @@ pub(super) fn take(bytes: usize) -> Option<*mut u8> {
     })?;
 
     USED_BYTES.fetch_add(bytes, Ordering::Relaxed);
+    ALLOCATIONS.fetch_add(1, Ordering::Relaxed);
     Some(start)
+}
+
+/// How many allocations of [`take`] the process has. Each may be a mapping of its own, once its neighbours are freed.
+pub(super) fn allocations() -> usize {
+    ALLOCATIONS.load(Ordering::Relaxed)
 }
 
 /// Frees an allocation of [`take`].
@@ -118,6 +126,7 @@ pub(super) fn take(bytes: usize) -> Option<*mut u8> {
 /// `take` returned `start` for this size, and the memory is no longer used.
 pub(super) unsafe fn give(start: *mut u8, bytes: usize) {
     let used_bytes = USED_BYTES.fetch_sub(bytes, Ordering::Relaxed) - bytes;
+    ALLOCATIONS.fetch_sub(1, Ordering::Relaxed);
 
     // Only Unix can unmap a part of an allocation.
     let Some(mut kept) = KEPT.try_lock().filter(|_| cfg!(unix)) else {
