@@ -1,4 +1,4 @@
-"""Conditional calls on in-process nodes report the truth, while nodes fail, recover, join and leave beside many threads.
+"""Conditional calls of many threads on in-process nodes are exact, while nodes fail, recover, join and leave.
 
 The cache has its default options, and fewer than R nodes are ever down. So no call may raise, and the checks allow no
 exception. `src/embedded/tests/interleavings.rs` has the same races in seeded schedules.

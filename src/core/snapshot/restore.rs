@@ -123,6 +123,12 @@ pub struct Ahead {
     pub by: Duration,
 }
 
+/// Whether a version in the cache wins over a record. An expired one does not win a tie with another value.
+fn supersedes(known: Version, record: Version, now_ms: u64) -> bool {
+    let yields = known.lifetime.is_expired(now_ms) && record.may_supersede(known) && !record.is_same_value(known);
+    known > record && !yields
+}
+
 /// What a pass does with the records.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Action {
@@ -339,9 +345,10 @@ impl<T: Target> Restorer<T> {
         let writes: Vec<_> = Self::batch(block, start, self.ahead_ms, &self.verifier.path).collect::<Result<_, _>>()?;
         let keys: Vec<_> = writes.iter().map(|write| write.key).collect();
         let newest = self.target.newest_versions(&keys)?;
+        let now_ms = self.target.now_ms();
 
         for ((position, write), newest) in (position..).zip(writes).zip(newest) {
-            if newest > Some(write.version) {
+            if newest.is_some_and(|known| supersedes(known, write.version, now_ms)) {
                 self.superseded.push_back(position);
             }
         }

@@ -82,7 +82,7 @@ impl<R: Runtime> Cluster<R> {
     /// Pins all current and future dictionaries until the guard is dropped.
     pub(super) fn pin_dictionaries(&self) -> DictionaryPin<'_> {
         // Wait for a `forget` in progress, so that its dictionaries are gone when this returns.
-        let _membership_guard = self.membership_lock.lock();
+        let _membership_guard = self.lock_membership();
         self.dictionary_pins.fetch_add(1, Ordering::Relaxed);
         DictionaryPin {
             count: &self.dictionary_pins,
@@ -91,7 +91,7 @@ impl<R: Runtime> Cluster<R> {
 
     /// Registers a dictionary of a snapshot with every node, unless it is known. False when no node has room for it.
     pub(super) fn restore_dictionary(&self, dictionary: &Dictionary) -> bool {
-        let _membership_guard = self.membership_lock.lock();
+        let _membership_guard = self.lock_membership();
         if self.dictionaries().contains(dictionary) {
             return true;
         }
@@ -132,7 +132,7 @@ impl<R: Runtime> DictionaryRegistry for Cluster<R> {
     }
 
     fn register(&self, dictionary: &Dictionary) -> bool {
-        let _membership_guard = self.membership_lock.lock();
+        let _membership_guard = self.lock_membership();
         self.register_one(dictionary)
     }
 
@@ -178,7 +178,7 @@ impl<R: Runtime> DictionaryRegistry for Cluster<R> {
     }
 
     fn forget(&self, candidates: &[DictionaryId]) -> Vec<DictionaryId> {
-        let _membership_guard = self.membership_lock.lock();
+        let _membership_guard = self.lock_membership();
         if self.dictionary_pins.load(Ordering::Acquire) > 0 {
             return Vec::new();
         }

@@ -47,7 +47,7 @@ impl<R: Runtime> Cluster<R> {
     /// # Errors
     /// [`Error::NoSuchNode`] and [`Error::Closed`]; nothing was done.
     pub fn fail_node(&self, node: usize, lose_memory: bool) -> Result<(), Error> {
-        let membership_guard = self.membership_lock.lock();
+        let membership_guard = self.lock_membership();
         let member = self.find_member(node)?;
         let state = if lose_memory || member.state == State::Failed {
             State::Failed
@@ -125,7 +125,7 @@ impl<R: Runtime> Cluster<R> {
     /// # Errors
     /// Those of [`Cluster::recover_node`].
     pub fn readmit_node(&self, node: usize) -> Result<bool, Error> {
-        let _membership_guard = self.membership_lock.lock();
+        let _membership_guard = self.lock_membership();
         let mut member = self.find_member(node)?;
         if member.state == State::Live {
             return Ok(false);
@@ -180,7 +180,7 @@ impl<R: Runtime> Cluster<R> {
         let bytes_max = check_node_bytes("capacity", bytes_max.unwrap_or(self.config().bytes_of_a_node()))?;
         out_of_memory::check(Need::Node)?;
 
-        let _membership_guard = self.membership_lock.lock();
+        let _membership_guard = self.lock_membership();
         self.check_open()?;
         let view = self.view();
         let Some(id) = (0..NODES_MAX).find(|&node| view.member(node).is_none()) else {
@@ -243,7 +243,7 @@ impl<R: Runtime> Cluster<R> {
     /// # Errors
     /// Those of [`Cluster::remove_node`].
     pub fn retire_node(&self, node: usize) -> Result<(), Error> {
-        let _membership_guard = self.membership_lock.lock();
+        let _membership_guard = self.lock_membership();
         let member = self.find_member(node)?;
         let id = member.peer.node;
         let is_counted = |other: &Member| !other.leaving || other.peer.node == id;
@@ -276,7 +276,7 @@ impl<R: Runtime> Cluster<R> {
     /// # Errors
     /// [`Error::NoSuchNode`] and [`Error::Closed`]; nothing was done.
     pub fn dismiss_node(&self, node: usize) -> Result<(), Error> {
-        let membership_guard = self.membership_lock.lock();
+        let membership_guard = self.lock_membership();
         let id = self.find_member(node)?.peer.node;
         self.publish(self.view().with_members(|members| members[usize::from(id)] = None));
         self.stop(id);
@@ -292,7 +292,7 @@ impl<R: Runtime> Cluster<R> {
     /// # Errors
     /// [`Error::NoSuchNode`], [`Error::Invalid`] for a node on both sides, and [`Error::Closed`]; nothing was done.
     pub fn cut(&self, side_a: &[usize], side_b: &[usize]) -> Result<(), Error> {
-        let _membership_guard = self.membership_lock.lock();
+        let _membership_guard = self.lock_membership();
         self.check_open()?;
 
         let side = |nodes: &[usize]| {
@@ -329,7 +329,7 @@ impl<R: Runtime> Cluster<R> {
     /// # Errors
     /// [`Error::Closed`]; nothing was done.
     pub fn heal(&self) -> Result<(), Error> {
-        let _membership_guard = self.membership_lock.lock();
+        let _membership_guard = self.lock_membership();
         self.check_open()?;
         self.publish(self.view().with_cuts(|cuts| cuts.fill(NodeSet::new())));
         self.repeat_touches();

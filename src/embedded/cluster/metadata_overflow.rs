@@ -20,7 +20,7 @@ impl<R: Runtime> Cluster<R> {
             return false;
         }
 
-        let _membership_guard = self.membership_lock.lock();
+        let _membership_guard = self.lock_membership();
         self.replace_overflowed_nodes()
     }
 

@@ -362,7 +362,7 @@ impl<R: Runtime> Cluster<R> {
             }
 
             // A membership change holds this lock until it is published.
-            drop(self.membership_lock.lock());
+            drop(self.lock_membership());
             self.handle_metadata_overflow();
             if self.view().epoch() == view.epoch() {
                 // A node is down but the view does not show it yet, so there is no change to wait for.
@@ -371,7 +371,7 @@ impl<R: Runtime> Cluster<R> {
         }
 
         // Block membership changes for the last attempt, so that constant changes cannot starve the call.
-        let _membership_guard = self.membership_lock.lock();
+        let _membership_guard = self.lock_membership();
         let (result, _) = run(&self.view());
         result
     }

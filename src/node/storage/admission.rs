@@ -10,7 +10,6 @@
 use super::Node;
 use super::partition::{PartitionIndex, Role};
 use super::slot::{SLOT_BYTES, State};
-use super::spare_copies::Spare;
 use crate::protocol::item::Item;
 use crate::protocol::recency::UseTime;
 use dcc_model::internal_key::is_lock;
@@ -75,16 +74,15 @@ impl Node {
             || self.memory.count(State::Live) >= entries_max - entries_max / NEARLY_FULL_DIVISOR
     }
 
-    /// Frees something for a repaired item of a partition. Except for fallback copies that give way to a home entry,
+    /// Frees something for a repaired item of a partition. Except for spare copies that give way to a keeper's entry,
     /// it must have been used before this time. False if there is nothing.
     fn evict_for_repair(&mut self, index: PartitionIndex, used_before: UseTime) -> bool {
         if !self.is_cache_full {
-            let role = self.partitions[index].role;
-            if role.is_home() && used_before > UseTime::MIN && self.free_fallback_copy() {
-                return true;
+            if self.partitions[index].role != Role::Keeper {
+                return self.evict_spare_copy(used_before);
             }
-            if role != Role::Keeper {
-                return self.evict_spare_copy(Spare::Any, used_before);
+            if used_before > UseTime::MIN && self.free_spare_copy() {
+                return true;
             }
         }
 
@@ -99,7 +97,7 @@ impl Node {
     /// Evicts an entry for metadata. False if there is none. If the cache's data fits, a spare copy goes first:
     /// otherwise all replicas would give up the same oldest entries when they take over a failed node's partitions.
     pub(super) fn evict_for_metadata(&mut self) -> bool {
-        if self.is_cache_full || !self.evict_spare_copy(Spare::Any, UseTime::MAX) {
+        if self.is_cache_full || !self.evict_spare_copy(UseTime::MAX) {
             let Some(slot_id) = self.next_victim() else {
                 return false;
             };

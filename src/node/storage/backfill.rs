@@ -7,7 +7,7 @@
 //! A pull cannot deliver these entries. For example, a full fallback refuses a value and still counts its dot as seen.
 //! A node that pulls from the fallback joins that version vector, so no other replica sends it the value.
 //!
-//! Invariant: a backfill evicts only fallback copies, and only for a keeper's entries. It takes entries only from a peer
+//! Invariant: a backfill evicts only spare copies, and only for a keeper's entries. It takes entries only from a peer
 //! that has seen every write that the replica has seen, so it brings back no removed or overwritten value.
 
 use std::cmp::Reverse;
@@ -157,7 +157,7 @@ impl Node {
 
     fn make_room_for_backfill(&mut self, index: PartitionIndex, bytes: usize, expires: bool) -> bool {
         while self.is_at_entry_limit() || !self.fits_below(self.bytes_for_repair(index), index, bytes, expires) {
-            if !self.is_keeper(index) || !self.free_fallback_copy() {
+            if !self.is_keeper(index) || !(self.reclaim_first() || self.free_spare_copy()) {
                 return false;
             }
         }

@@ -164,12 +164,12 @@ impl Node {
 
     /// Frees an expired entry or else evicts, if one more would exceed the entry limit.
     #[inline]
-    pub(super) fn make_room_in_count(&mut self, index: PartitionIndex) -> bool {
+    pub(super) fn make_room_in_count(&mut self) -> bool {
         while self.is_at_entry_limit() && !self.reclaim_first() {
             let Some(slot_id) = self.next_victim() else {
                 return false;
             };
-            self.evict_for_write(index, slot_id);
+            self.evict_for_write(slot_id);
         }
         true
     }
@@ -181,7 +181,7 @@ impl Node {
                 continue;
             }
             match self.next_victim() {
-                Some(slot_id) => self.evict_for_write(index, slot_id),
+                Some(slot_id) => self.evict_for_write(slot_id),
                 // An entry that fits in the node reclaims the lent space.
                 None if self.lent_kib > 0 => self.lent_kib = 0,
                 None if self.drop_marker() => {}
@@ -206,8 +206,8 @@ impl Node {
 
     /// Evicts the oldest entry for a client's write, which shows that the cache is full. Until then, spare copies go.
     #[inline]
-    fn evict_for_write(&mut self, index: PartitionIndex, oldest: SlotId) {
-        if self.is_cache_full || !self.free_spare_copy_for_write(index) {
+    fn evict_for_write(&mut self, oldest: SlotId) {
+        if self.is_cache_full || !self.free_spare_copy() {
             self.is_cache_full = true;
             self.evict(oldest);
         }

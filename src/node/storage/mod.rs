@@ -111,8 +111,8 @@ pub struct Node {
     has_overflowed: bool,
     /// This node or another has had to evict, so the cache's data does not fit (rule 4).
     pub is_cache_full: bool,
-    /// Where the search for each kind of spare copy resumes.
-    spare_searches: [SearchStart; 2],
+    /// Where the search for a spare copy resumes.
+    spare_search: SearchStart,
     passed_locks: PassedLocks,
     /// It has stored a value with stamps, which the tallies count even if a tag has invalidated it.
     has_stamps: bool,
@@ -154,7 +154,7 @@ impl Node {
             last_clear: Timestamp::default(),
             has_overflowed: false,
             is_cache_full: false,
-            spare_searches: [SearchStart::OLDEST; 2],
+            spare_search: SearchStart::OLDEST,
             passed_locks: PassedLocks::default(),
             has_stamps: false,
             lent_kib: 0,

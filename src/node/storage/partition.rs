@@ -63,6 +63,10 @@ impl Role {
     pub(super) const fn is_home(self) -> bool {
         matches!(self, Self::Keeper | Self::SpareHome)
     }
+
+    pub(super) const fn is_spare(self) -> bool {
+        matches!(self, Self::SpareHome | Self::Fallback)
+    }
 }
 
 /// One partition on one node.

@@ -3,10 +3,9 @@
 //! With d nodes down, R - 1 - d more may fail. So the first R - d live replicas of a partition are its *keepers*. They
 //! are home nodes, and have room for it. All other copies are spare.
 //! ```text
-//!   a write, a repair on a home node  ->  evicts fallback copies
-//!   a repair on a fallback, metadata  ->  evicts any spare copy
+//!   a write, metadata, a keeper's repair  ->  evicts the oldest spare copy
+//!   any other repair                      ->  evicts spare copies that were used before its entry
 //! ```
-//! A write evicts no spare home copy for a home entry: if the home entries alone do not fit, the cache is full.
 //!
 //! Invariant: a keeper's entries stay. A failure makes no new keeper, and a recovery's backfill fills the new ones.
 
@@ -15,19 +14,6 @@ use super::partition::{Backfill, PartitionIndex, Role};
 use super::slot::{NONE, SlotId, State};
 use crate::protocol::recency::UseTime;
 use dcc_model::ids::PartitionId;
-
-/// Which copies may be evicted.
-#[derive(Clone, Copy)]
-pub(super) enum Spare {
-    Fallback,
-    Any,
-}
-
-impl Spare {
-    fn includes(self, role: Role) -> bool {
-        role == Role::Fallback || (role == Role::SpareHome && matches!(self, Self::Any))
-    }
-}
 
 /// The last entry that a search of the LRU list has passed over. To begin at the oldest entry each time would take
 /// quadratic time.
@@ -51,7 +37,7 @@ impl Node {
         for partition in &mut self.partitions {
             partition.role = role_of(partition.id);
         }
-        self.spare_searches = [SearchStart::OLDEST; 2];
+        self.spare_search = SearchStart::OLDEST;
     }
 
     /// Whether the node keeps a partition of a cache whose data fits, and so must hold all its entries.
@@ -59,16 +45,10 @@ impl Node {
         !self.is_cache_full && self.partitions[index].role == Role::Keeper
     }
 
-    /// Frees something spare for a client's write to a partition. False if there is nothing.
+    /// Evicts a spare copy, or else drops a marker of a fallback partition. False if there is neither.
     #[cold]
-    pub(super) fn free_spare_copy_for_write(&mut self, index: PartitionIndex) -> bool {
-        let is_spare = self.partitions[index].role == Role::Fallback;
-        self.free_fallback_copy() || (is_spare && self.evict_spare_copy(Spare::Any, UseTime::MAX))
-    }
-
-    /// Evicts a fallback copy, or else drops a marker of a fallback partition. False if there is neither.
-    pub(super) fn free_fallback_copy(&mut self) -> bool {
-        if self.evict_spare_copy(Spare::Fallback, UseTime::MAX) {
+    pub(super) fn free_spare_copy(&mut self) -> bool {
+        if self.evict_spare_copy(UseTime::MAX) {
             return true;
         }
 
@@ -89,14 +69,14 @@ impl Node {
     }
 
     /// Evicts the least recently used spare copy, if it was used before this time.
-    pub(super) fn evict_spare_copy(&mut self, spare: Spare, used_before: UseTime) -> bool {
+    pub(super) fn evict_spare_copy(&mut self, used_before: UseTime) -> bool {
         let mut partitions = self.partitions.iter();
-        if !partitions.any(|partition| spare.includes(partition.role) && partition.tally.live() > 0) {
+        if !partitions.any(|partition| partition.role.is_spare() && partition.tally.live() > 0) {
             return false;
         }
 
         // Repair may have put a copy before the place where the first search resumes.
-        let oldest = self.next_spare_copy(spare).or_else(|| self.next_spare_copy(spare));
+        let oldest = self.next_spare_copy().or_else(|| self.next_spare_copy());
         let Some(slot_id) = oldest.filter(|&slot_id| self.memory.last_use(slot_id) < used_before) else {
             return false;
         };
@@ -111,18 +91,18 @@ impl Node {
     }
 
     /// Resumes the search of the LRU list. After `None`, the next search begins at the oldest entry.
-    fn next_spare_copy(&mut self, spare: Spare) -> Option<SlotId> {
-        let start = self.spare_searches[spare as usize];
+    fn next_spare_copy(&mut self) -> Option<SlotId> {
+        let start = self.spare_search;
         let is_in_place = start.slot_id < self.memory.len
             && self.memory.state(start.slot_id) == State::Live
             && self.memory.last_use(start.slot_id).0 as u32 == start.last_use;
         let first = is_in_place.then_some(start.slot_id).or(self.memory.oldest(State::Live));
 
         let found = std::iter::successors(first, |&slot_id| self.memory.next_newer(slot_id))
-            .find(|&slot_id| spare.includes(self.partition_of_slot(slot_id).role));
+            .find(|&slot_id| self.partition_of_slot(slot_id).role.is_spare());
 
         let passed = found.and_then(|slot_id| self.memory.next_older(slot_id));
-        self.spare_searches[spare as usize] = passed.map_or(SearchStart::OLDEST, |slot_id| SearchStart {
+        self.spare_search = passed.map_or(SearchStart::OLDEST, |slot_id| SearchStart {
             slot_id,
             last_use: self.memory.last_use(slot_id).0 as u32,
         });

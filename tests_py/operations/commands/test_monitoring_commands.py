@@ -397,9 +397,7 @@ def test_no_server_makes_a_line_longer_than_80_columns(url: str) -> None:
             assert [line for line in done.stdout.splitlines() if len(line) > 80] == []
 
 
-@pytest.mark.parametrize(
-    "command", ["demo", "bench", "snapshot info x", "status", "top", "explain x", "metrics"]
-)
+@pytest.mark.parametrize("command", ["demo", "bench", "snapshot info x", "status", "top", "explain x", "metrics"])
 def test_wrong_usage_is_never_printed_raw(command: str) -> None:
     odd = ODD.replace("\x00", "")
     for wrong in (f"--{odd}", odd):
