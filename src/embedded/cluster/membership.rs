@@ -111,6 +111,7 @@ impl<R: Runtime> Cluster<R> {
 
         if self.readmit_node(node)? {
             transferred = self.pull_missing(missed_since, &mut rate_limited(should_continue));
+            self.share_fullness(&self.view());
             log::info!(target: LOG_TARGET, "node {node} recovered and pulled {} items", transferred.items);
             self.events().emit(|| EventKind::NodeRecovered {
                 node: node as NodeId,
@@ -363,24 +364,6 @@ impl<R: Runtime> Cluster<R> {
         self.announce_view(Some(&before), &next);
         self.routes.publish(&next);
         self.view.store(Arc::new(next));
-    }
-
-    /// Tells every node that the cache is full, if one knows it: a node that has restarted may not have evicted yet.
-    /// Once all nodes are up and have room, the data fits again.
-    pub(super) fn share_fullness(&self, view: &View) {
-        let is_full = |member: Member| self.with_node(member.peer, |node| node.is_cache_full) == Ok(true);
-        if !view.members().any(is_full) {
-            return;
-        }
-
-        let has_room = |member: Member| {
-            member.state == State::Live && self.with_node(member.peer, |node| node.is_nearly_full()) == Ok(false)
-        };
-        let fits = self.view().members().all(has_room);
-        for member in view.members() {
-            // A node that has crashed learns it when it recovers.
-            let _ = self.with_node(member.peer, |node| node.is_cache_full = !fits);
-        }
     }
 
     /// Sends each live node the current incarnations, the compression dictionaries, and the partitions that it holds

@@ -17,9 +17,6 @@ use dcc_model::internal_key::is_lock;
 /// The number of slots from which the median last use is estimated, to within 3 % of the entries.
 const MEDIAN_SAMPLE_LEN: usize = 256;
 
-/// A node with less than this part free may be full: an eviction frees more than it needs, and markers come and go.
-const NEARLY_FULL_DIVISOR: usize = 16;
-
 /// Where an item goes in the LRU list, and whether it may evict.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Admission {
@@ -67,11 +64,12 @@ impl Node {
             .map_or(UseTime::MIN, |&(last_use, _)| last_use)
     }
 
-    /// Whether the node has next to no room left, in bytes or in entries.
-    pub fn is_nearly_full(&self) -> bool {
-        let entries_max = self.entries_max.get() as usize;
-        self.free_bytes() <= self.bytes_max / NEARLY_FULL_DIVISOR
-            || self.memory.count(State::Live) >= entries_max - entries_max / NEARLY_FULL_DIVISOR
+    /// The free part of the node in permille, by bytes or by entries, whichever is less.
+    pub fn room_permille(&self) -> u64 {
+        let entries_max = u64::from(self.entries_max.get());
+        let free_entries = entries_max.saturating_sub(self.memory.count(State::Live) as u64);
+        let by_bytes = self.free_bytes() as u64 * 1000 / self.bytes_max as u64;
+        by_bytes.min(free_entries * 1000 / entries_max)
     }
 
     /// Frees something for a repaired item of a partition. Except for spare copies that give way to a keeper's entry,
