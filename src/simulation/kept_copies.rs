@@ -20,7 +20,7 @@ use dcc_model::known::Known;
 use dcc_model::value::Value;
 use dcc_model::version::Timestamp;
 use dcc_model::write::Write;
-use dcc_node::storage::entry_bytes;
+use dcc_node::storage::{Node, entry_bytes};
 
 const NODE_BYTES: u64 = 96 << 10;
 
@@ -93,6 +93,8 @@ struct Run {
     held: HashSet<(NodeId, Timestamp)>,
     /// A put or a load has made a node evict.
     is_full: bool,
+    /// The data may fit all the same (rule 4): only outages have evicted, or all nodes have had room since.
+    may_fit: bool,
     checked: Checked,
 }
 
@@ -129,6 +131,7 @@ impl Run {
             writes: 0,
             held: HashSet::new(),
             is_full: false,
+            may_fit: true,
             checked: Checked::default(),
             rng,
         })
@@ -209,7 +212,10 @@ impl Run {
             self.write(key, true)?;
             bytes = bytes.saturating_sub(self.entry_bytes(key));
         }
-        self.is_full |= self.evictions() > evictions;
+
+        let has_evicted = self.evictions() > evictions;
+        self.is_full |= has_evicted;
+        self.may_fit &= !(has_evicted && self.down().is_empty());
         Ok(())
     }
 
@@ -350,6 +356,7 @@ impl Run {
         self.cluster.restore(directory.file())?;
         self.held.clear();
         self.is_full = self.evictions() > 0;
+        self.may_fit = !self.is_full;
 
         // The load wrote each entry to all its replicas.
         for key in 0..self.current.len() as u64 {
@@ -378,7 +385,22 @@ impl Run {
         self.cluster.owners(key)?.into_iter().map(copy_on).collect()
     }
 
+    /// Whether the cache counts as full. Where rule 4 leaves that open, the nodes say it.
+    fn is_full(&self) -> bool {
+        let view = self.cluster.view();
+        let mut say_so = false;
+        for id in view.live().iter() {
+            let ask = &mut |node: &mut Node| say_so |= node.is_cache_full;
+            // The node is live.
+            let _ = self.cluster.runtime().visit(view.peer(id), Wait::Blocking, ask);
+        }
+        self.is_full && (say_so || !self.may_fit)
+    }
+
     fn record_held(&mut self) {
+        let mut nodes = self.cluster.nodes().into_iter();
+        self.may_fit |= self.down().is_empty() && nodes.all(|(_, stats)| stats.bytes_used <= NODE_BYTES / 16 * 15);
+
         let view = self.cluster.view();
         for id in view.live().iter() {
             // The node is live.
@@ -449,7 +471,7 @@ impl Run {
             .filter(|(_, stats)| stats.bytes_used + ROOM_BYTES <= stats.bytes_max)
             .map(|(member, _)| member.peer.node)
             .collect();
-        let has_fallbacks = self.is_full && !self.down().is_empty();
+        let has_fallbacks = self.is_full() && !self.down().is_empty();
         let recent: HashSet<u64> = self.recent_keys().filter(|_| has_fallbacks).collect();
 
         for key in 0..self.current.len() as u64 {
