@@ -95,7 +95,8 @@ impl Node {
     /// Evicts an entry for metadata. False if there is none. If the cache's data fits, a spare copy goes first:
     /// otherwise all replicas would give up the same oldest entries when they take over a failed node's partitions.
     pub(super) fn evict_for_metadata(&mut self) -> bool {
-        if self.is_cache_full || !self.evict_spare_copy(UseTime::MAX) {
+        // The latest use may be a write that counts this copy towards its quorum.
+        if self.is_cache_full || !self.evict_spare_copy(self.use_clock()) {
             let Some(slot_id) = self.next_victim() else {
                 return false;
             };

@@ -157,7 +157,17 @@ impl Node {
 
     fn make_room_for_backfill(&mut self, index: PartitionIndex, bytes: usize, expires: bool) -> bool {
         while self.is_at_entry_limit() || !self.fits_below(self.bytes_for_repair(index), index, bytes, expires) {
-            if !self.is_keeper(index) || !(self.reclaim_first() || self.free_spare_copy()) {
+            if !self.is_keeper(index) {
+                return false;
+            }
+            if self.reclaim_first() {
+                continue;
+            }
+
+            // An eviction that does not lead to the entry would only cost a copy.
+            let limit = self.bytes_for_repair(index);
+            let is_enough = |spare_bytes| self.fits_below(limit + spare_bytes, index, bytes, expires);
+            if !self.spare_bytes_so_far().any(is_enough) || !self.free_spare_copy() {
                 return false;
             }
         }

@@ -11,9 +11,11 @@
 
 use super::Node;
 use super::partition::{Backfill, PartitionIndex, Role};
+use super::payload::Payload;
 use super::slot::{NONE, SlotId, State};
 use crate::protocol::recency::UseTime;
 use dcc_model::ids::PartitionId;
+use dcc_model::lifetime::LIFETIME_BYTES;
 
 /// The last entry that a search of the LRU list has passed over. To begin at the oldest entry each time would take
 /// quadratic time.
@@ -66,6 +68,24 @@ impl Node {
             _ => self.drop_unstable(slot_id),
         }
         true
+    }
+
+    /// The running total of the bytes that evicting the spare copies is sure to free, in no order.
+    pub(super) fn spare_bytes_so_far(&self) -> impl Iterator<Item = usize> {
+        let spare = self.partitions.iter().filter(|partition| partition.role.is_spare());
+        let slots = spare.flat_map(|partition| partition.table.iter().map(|&slot_id| (partition.role, slot_id)));
+
+        slots.scan(0, |total, (role, slot_id)| {
+            let payload_bytes = self.memory.slot(slot_id).payload_bytes();
+            if role == Role::Fallback {
+                *total += payload_bytes;
+            } else if self.memory.state(slot_id) == State::Live {
+                // It may leave a ghost.
+                let ghost_bytes = Payload::bytes_for(self.memory.key(slot_id).len() + LIFETIME_BYTES);
+                *total += payload_bytes.saturating_sub(ghost_bytes);
+            }
+            Some(*total)
+        })
     }
 
     /// Evicts the least recently used spare copy, if it was used before this time.
