@@ -77,7 +77,11 @@ impl Node {
     fn evict_for_repair(&mut self, index: PartitionIndex, used_before: UseTime) -> bool {
         if !self.is_cache_full {
             if self.partitions[index].role != Role::Keeper {
-                return self.evict_spare_copy(used_before);
+                // A recent spare copy stays, because its write may count it towards the quorum.
+                let oldest = self.memory.oldest(State::Live);
+                let earliest = oldest.map_or(UseTime::MIN, |slot_id| self.memory.last_use(slot_id));
+                let recent_from = UseTime(earliest.0.midpoint(self.use_clock().0));
+                return self.evict_spare_copy(used_before.min(recent_from));
             }
             if used_before > UseTime::MIN && self.free_spare_copy() {
                 return true;
