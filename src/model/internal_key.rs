@@ -40,7 +40,7 @@ pub fn is_internal(key: &[u8]) -> bool {
     key.strip_prefix(b"dcc:").is_some_and(starts_with_kind) || is_nested_namespace(key)
 }
 
-/// Whether a key is that of a `Cache.lock` (`_operations/locks.py`).
+/// Whether a key is that of a `Cache.lock` (`_locks/operations.py`).
 #[inline]
 pub fn is_lock(key: &[u8]) -> bool {
     key.starts_with(b"dcc:lock:")

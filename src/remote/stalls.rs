@@ -1,4 +1,4 @@
-//! What a framework backend needs to wait out a stall. `contrib/_stalls.py` has the rules.
+//! What a framework backend needs to wait out a stall. `_backends/stalls.py` has the rules.
 
 use std::time::Duration;
 

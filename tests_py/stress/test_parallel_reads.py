@@ -15,8 +15,8 @@ from contextlib import ExitStack
 import pytest
 
 from distributed_consistent_cache import Cache, CacheError
+from distributed_consistent_cache._backends.shared import Shared
 from distributed_consistent_cache._base.context import context_variable
-from distributed_consistent_cache.contrib._shared import Shared
 from support import outside, servers
 
 

@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 
 from distributed_consistent_cache import Cache
-from distributed_consistent_cache._singleflight import queues
-from distributed_consistent_cache.contrib._shared import Shared
+from distributed_consistent_cache._backends.shared import Shared
+from distributed_consistent_cache._drivers import queues
 
 # A hang guard: a thread that is about to end, such as a background refresh, still refers to its cache.
 WAIT_SECONDS = 20.0

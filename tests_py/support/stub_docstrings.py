@@ -10,7 +10,7 @@ from typing import Any
 
 from distributed_consistent_cache import _core
 
-STUB = Path(_core.__file__).parent / "_core.pyi"
+STUBS = [Path(_core.__file__).parent / name for name in ("_core.pyi", "_call_types.pyi")]
 
 
 def docstring_of(subject: Any) -> str | None:
@@ -52,9 +52,10 @@ def with_docstrings(stub: str) -> str:
     for node in ast.parse(stub).body:
         if isinstance(node, ast.FunctionDef):
             write(node, getattr(_core, node.name))
-        elif isinstance(node, ast.ClassDef) and hasattr(_core, node.name):
-            cls = getattr(_core, node.name)
-            write(node, cls)
+        elif isinstance(node, ast.ClassDef) and (hasattr(_core, node.name) or node.name == "BlockingCalls"):
+            cls = getattr(_core, node.name, _core.Cache)
+            if node.name == cls.__name__:
+                write(node, cls)
             done = set()
             for member in node.body:
                 if isinstance(member, ast.FunctionDef) and not member.name.startswith("__") and member.name not in done:
@@ -67,5 +68,6 @@ def with_docstrings(stub: str) -> str:
 
 if __name__ == "__main__":
     # That of the sources, and not the one that is installed.
-    source = Path(__file__).parents[2] / "python" / STUB.parent.name / STUB.name
-    source.write_text(with_docstrings(source.read_text(encoding="utf-8")), encoding="utf-8")
+    for stub in STUBS:
+        source = Path(__file__).parents[2] / "python" / stub.parent.name / stub.name
+        source.write_text(with_docstrings(source.read_text(encoding="utf-8")), encoding="utf-8")

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 from .._base.context import context_variable
 from .._base.text import quoted
 from .._core import CacheError, _DependencyOps, _FactoryScope
+from .._drivers.queues import singleflight_of
 from .._operations import generation_keys
-from .._singleflight.queues import singleflight_of
 
 if TYPE_CHECKING:
     import contextvars

@@ -12,7 +12,7 @@ import contextlib
 import math
 import sys
 import weakref
-from asyncio import AbstractEventLoop, Future, get_running_loop
+from asyncio import AbstractEventLoop, Future, TimerHandle, get_running_loop
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from .._core import Cache, _LoopExecutor, _PendingCall
@@ -40,7 +40,9 @@ class LoopDriver:
         # The futures of the waiting tasks, by request number.
         self._waiting: dict[int, Future[None]] = {}
         self._is_poll_scheduled = self._is_detaching = False
-        # When the earliest timer fires, by the loop's clock.
+        # The earliest timer. It is a weak reference, because the timer refers to the loop.
+        self._timer: Callable[[], TimerHandle | None] = lambda: None
+        # When it fires, by the loop's clock.
         self._timer_at = math.inf
         loop.add_reader(self.executor.fileno(), self._poll)
 
@@ -87,16 +89,21 @@ class LoopDriver:
         timeout = turn.timeout
         # A short pause must not wait for the timer of a request's timeout.
         if timeout is not None and (deadline := loop.time() + timeout) < self._timer_at - _TIMER_SLACK_SECONDS:
-            loop.call_later(timeout, self._poll_on_timer, deadline)
+            self._cancel_timer()
+            self._timer = weakref.ref(loop.call_later(timeout, self._poll_on_timer))
             self._timer_at = deadline
 
         if self._is_detaching:
             self.detach()
 
-    def _poll_on_timer(self, deadline: float) -> None:
-        if deadline == self._timer_at:
-            self._timer_at = math.inf
+    def _poll_on_timer(self) -> None:
+        self._timer_at = math.inf
         self._poll()
+
+    def _cancel_timer(self) -> None:
+        self._timer_at = math.inf
+        if (timer := self._timer()) is not None:
+            timer.cancel()
 
     def detach(self) -> None:
         """Unregister from the loop as soon as no task is waiting."""
@@ -104,6 +111,8 @@ class LoopDriver:
         loop = self.loop()
         if not self._waiting and loop is not None:
             loop.remove_reader(self.executor.fileno())
+            # A timer would keep this driver, and so its connections, until it fires.
+            self._cancel_timer()
 
 
 class LoopDrivers:

@@ -1,1 +1,1 @@
-"""Integrations with frameworks, one module each."""
+"""Integrations with frameworks, one module or folder each. `_backends/` has what they share."""

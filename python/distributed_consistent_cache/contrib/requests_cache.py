@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any
 from requests_cache.backends.base import BaseCache, BaseStorage
 from requests_cache.serializers import dict_serializer
 
+from .._backends.shared import Shared
 from .._base.options import parse_options
 from .._core import CacheError
-from ._shared import Shared
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator

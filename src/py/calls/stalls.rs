@@ -1,4 +1,4 @@
-//! The class `_StallOps`, with which `contrib/_stalls.py` tells a stall from an outage. Only `remainder` waits.
+//! The class `_StallOps`, with which `_backends/stalls.py` tells a stall from an outage. Only `remainder` waits.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -1,4 +1,4 @@
-//! The hit path of a cache that tracks transactions. `_tracking/tracked.py` overrides its reads in Python, which most callers
+//! The hit path of a cache that tracks transactions. `_backends/tracked.py` overrides its reads in Python, which most callers
 //! do not need.
 //!
 //! Invariant: a read is native only while the caller's transactions have changed neither the database nor the cache.

@@ -1,4 +1,4 @@
-//! The retry of a framework backend's failed write: which of its keys the backend sends again. `contrib/_retries.py` and
+//! The retry of a framework backend's failed write: which of its keys the backend sends again. `_backends/retries.py` and
 //! the simulators ask after each pause.
 //!
 //! The journal retries each failed set and delete with the time of the call, so it spares later writes. A second try by

@@ -13,8 +13,8 @@ from django.conf import settings
 from api.entries import clients
 from api.entries.model import DELETES, Model
 from distributed_consistent_cache import CacheError
-from distributed_consistent_cache._tracking.ending import end, run_now
-from distributed_consistent_cache._tracking.tracked import track
+from distributed_consistent_cache._backends.ending import end, run_now
+from distributed_consistent_cache._backends.tracked import track
 from distributed_consistent_cache._transactions.state import Outcome, Transaction
 from distributed_consistent_cache.contrib.django import _backend
 from distributed_consistent_cache.testing import failing

@@ -6,8 +6,8 @@ import weakref
 import pytest
 
 from distributed_consistent_cache import Cache, ManualClock
+from distributed_consistent_cache._backends.tracked import track
 from distributed_consistent_cache._drivers.sync_driver import SyncDriver, run_sync
-from distributed_consistent_cache._tracking.tracked import track
 from distributed_consistent_cache._transactions.state import Transaction
 from distributed_consistent_cache.contrib.django._operations import Operations
 

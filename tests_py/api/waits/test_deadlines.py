@@ -6,7 +6,7 @@ import pytest
 
 from distributed_consistent_cache import AsyncCache, Cache
 from distributed_consistent_cache._compute import computation
-from distributed_consistent_cache._singleflight import abandoned_waits
+from distributed_consistent_cache._drivers import abandoned_waits
 from support.helpers import wait_until_async
 
 from .callers import GUARD_SECONDS, hanging, start, unexpected, wait_for_waiters

@@ -17,7 +17,7 @@ from types import SimpleNamespace
 import pytest
 
 from distributed_consistent_cache import AsyncCache, Cache, CacheError, NoLiveNodeError, QuorumError
-from distributed_consistent_cache._operations import lock_queue
+from distributed_consistent_cache._locks import queue as lock_queue
 from distributed_consistent_cache.testing import failing
 from faults.proxy import Proxy, calls_script
 from support.connecting import TIMEOUT_SECONDS, open_cache, wait_until_live

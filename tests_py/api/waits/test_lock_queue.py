@@ -14,7 +14,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from distributed_consistent_cache import AsyncCache, Cache, CacheError
-from distributed_consistent_cache._operations import lock_queue, locks
+from distributed_consistent_cache._locks import operations as locks
+from distributed_consistent_cache._locks import queue as lock_queue
 from distributed_consistent_cache.contrib.django import Cache as DjangoCache
 from distributed_consistent_cache.testing import failing
 from support import servers

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from distributed_consistent_cache import Cache
-from distributed_consistent_cache._singleflight.queues import SingleFlight, singleflight_of
+from distributed_consistent_cache._drivers.queues import SingleFlight, singleflight_of
 from support.helpers import wait_until
 
 from .callers import GUARD_SECONDS, start, wait_for_waiters

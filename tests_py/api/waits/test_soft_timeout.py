@@ -9,7 +9,7 @@ import flask
 import pytest
 
 from distributed_consistent_cache import AsyncCache, Cache
-from distributed_consistent_cache._singleflight import background_slots
+from distributed_consistent_cache._drivers import background_slots
 from support.helpers import wait_until, wait_until_async
 
 from .callers import GUARD_SECONDS, hanging, unexpected

@@ -11,7 +11,7 @@ import pytest
 from distributed_consistent_cache import Cache
 from distributed_consistent_cache._compute.computation import Computation
 from distributed_consistent_cache._core import _CacheInfo
-from distributed_consistent_cache._singleflight.queues import singleflight_of
+from distributed_consistent_cache._drivers.queues import singleflight_of
 from support.helpers import functions_called
 
 from .callers import start, unexpected, wait_for_waiters

@@ -11,7 +11,7 @@ import threading
 import pytest
 
 from distributed_consistent_cache import Cache
-from distributed_consistent_cache.contrib._http import Request
+from distributed_consistent_cache.contrib.starlette._http import Request
 from faults.proxy import Proxy
 from support import servers, topologies
 

@@ -6,7 +6,7 @@ import weakref
 
 import pytest
 
-from distributed_consistent_cache._tracking.tracked import track
+from distributed_consistent_cache._backends.tracked import track
 from distributed_consistent_cache._transactions import history
 from distributed_consistent_cache._transactions.state import Transaction
 from distributed_consistent_cache.aio import AsyncCache

@@ -7,7 +7,7 @@ import flask_caching
 import pytest
 
 from distributed_consistent_cache import Cache
-from distributed_consistent_cache.contrib._shared import Shared
+from distributed_consistent_cache._backends.shared import Shared
 from support.connecting import wait_until_live
 from support.helpers import wait_until
 from support.in_process import dccache

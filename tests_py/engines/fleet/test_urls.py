@@ -9,7 +9,7 @@ import time
 import pytest
 
 from distributed_consistent_cache import AsyncCache, Cache, NoLiveNodeError
-from distributed_consistent_cache.contrib._shared import Shared, wants_key
+from distributed_consistent_cache._backends.shared import Shared, wants_key
 from support import outside
 from support.connecting import TIMEOUT_SECONDS
 from support.servers import free_port

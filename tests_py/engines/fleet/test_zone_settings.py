@@ -10,9 +10,9 @@ from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 
 from distributed_consistent_cache import Cache, CacheError
+from distributed_consistent_cache._backends.locations import of_servers
 from distributed_consistent_cache.contrib import cachelib
 from distributed_consistent_cache.contrib import django as django_backend
-from distributed_consistent_cache.contrib._locations import of_servers
 from support import servers
 from support.connecting import TIMEOUT_SECONDS, open_async, open_local, wait_until_live
 from support.helpers import run_background_ticks, wait_until

@@ -13,7 +13,7 @@ from celery.app.task import Context
 from celery.exceptions import BackendStoreError, ChordError
 
 from distributed_consistent_cache.contrib import celery as backend_module
-from distributed_consistent_cache.contrib._chord import Chord
+from distributed_consistent_cache.contrib.celery._chord import Chord
 from support import servers
 from support.connecting import TIMEOUT_SECONDS
 

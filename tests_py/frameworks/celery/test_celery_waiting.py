@@ -8,7 +8,7 @@ import pytest
 from celery import Celery, exceptions
 from celery.backends.base import KeyValueStoreBackend
 
-from distributed_consistent_cache.contrib import _polling
+from distributed_consistent_cache.contrib.celery import _polling
 from support.connecting import TIMEOUT_SECONDS
 
 

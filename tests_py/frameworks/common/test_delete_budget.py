@@ -8,8 +8,8 @@ import weakref
 import pytest
 import sqlalchemy
 
-from distributed_consistent_cache._tracking.ending import end, run_now
-from distributed_consistent_cache._tracking.tracked import track
+from distributed_consistent_cache._backends.ending import end, run_now
+from distributed_consistent_cache._backends.tracked import track
 from distributed_consistent_cache._transactions.history import Event, record_key
 from distributed_consistent_cache._transactions.own_calls import note_query
 from distributed_consistent_cache._transactions.state import Outcome, Transaction

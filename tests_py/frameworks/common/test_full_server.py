@@ -10,8 +10,8 @@ from django.conf import settings
 from django.contrib.sessions.backends.cache import SessionStore
 
 from distributed_consistent_cache import CacheError
+from distributed_consistent_cache._backends.flask_sessions import wrap_session_interface
 from distributed_consistent_cache.contrib import cachelib
-from distributed_consistent_cache.contrib._flask_sessions import wrap_session_interface
 from distributed_consistent_cache.contrib.django import Cache as Backend
 from support import servers
 from support.connecting import TIMEOUT_SECONDS

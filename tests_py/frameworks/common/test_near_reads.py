@@ -8,7 +8,8 @@ import django
 import pytest
 from django.conf import settings
 
-from distributed_consistent_cache.contrib import _near_reads, cachelib
+from distributed_consistent_cache._backends import near_reads as _near_reads
+from distributed_consistent_cache.contrib import cachelib
 from distributed_consistent_cache.contrib.django import Cache
 from support import servers
 from support.connecting import TIMEOUT_SECONDS

@@ -13,7 +13,8 @@ from dogpile.cache import make_region
 from dogpile.cache.api import NO_VALUE
 
 from distributed_consistent_cache import CacheError, NoLiveNodeError
-from distributed_consistent_cache.contrib import _stalls, cachelib
+from distributed_consistent_cache._backends import stalls as _stalls
+from distributed_consistent_cache.contrib import cachelib
 from distributed_consistent_cache.contrib.django import Cache
 from distributed_consistent_cache.testing import failing
 from support.connecting import TIMEOUT_SECONDS

@@ -14,9 +14,10 @@ import pytest
 from celery import Celery
 from django.conf import settings
 
+from distributed_consistent_cache._backends import stalls as _stalls
 from distributed_consistent_cache._core import _StallOps
 from distributed_consistent_cache._drivers.driver import Driver
-from distributed_consistent_cache.contrib import _stalls, cachelib, celery
+from distributed_consistent_cache.contrib import cachelib, celery
 from distributed_consistent_cache.contrib.django import Cache, _call_runner
 from distributed_consistent_cache.testing import failing
 from faults.proxy import Proxy

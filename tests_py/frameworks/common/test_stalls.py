@@ -15,9 +15,10 @@ from django.conf import settings
 from django.core.cache.utils import make_template_fragment_key
 
 from distributed_consistent_cache import NoLiveNodeError
+from distributed_consistent_cache._backends import stalls as _stalls
 from distributed_consistent_cache._core import _StallOps
 from distributed_consistent_cache._drivers.sync_driver import SyncDriver
-from distributed_consistent_cache.contrib import _stalls, cachelib, dogpile
+from distributed_consistent_cache.contrib import cachelib, dogpile
 from distributed_consistent_cache.contrib.django import Cache
 from distributed_consistent_cache.testing import failing
 from support.connecting import TIMEOUT_SECONDS

@@ -14,7 +14,7 @@ from django.test import override_settings
 from django.views.decorators.cache import cache_page
 
 from distributed_consistent_cache import CacheError, NoLiveNodeError
-from distributed_consistent_cache.contrib import _stalls
+from distributed_consistent_cache._backends import stalls as _stalls
 from distributed_consistent_cache.contrib.django import Cache, Migration
 from support import servers
 from support.connecting import TIMEOUT_SECONDS

@@ -11,8 +11,8 @@ from starlette.responses import StreamingResponse
 
 from distributed_consistent_cache import Cache
 from distributed_consistent_cache.contrib import starlette as middleware_module
-from distributed_consistent_cache.contrib._http_date import parse_date
 from distributed_consistent_cache.contrib.starlette import CacheMiddleware
+from distributed_consistent_cache.contrib.starlette._http_date import parse_date
 
 # Tue, 14 Nov 2023 22:13:20 GMT
 START = 1_700_000_000

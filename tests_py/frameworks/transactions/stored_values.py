@@ -6,7 +6,7 @@ import logging
 import pytest
 
 from distributed_consistent_cache import Cache, ManualClock, testing
-from distributed_consistent_cache._tracking import ending
+from distributed_consistent_cache._backends import ending
 
 from .databases import READ, WRITE, RollbackError
 

@@ -9,7 +9,8 @@ import sqlalchemy as sa
 from django.conf import settings
 from sqlalchemy.orm import Session
 
-from distributed_consistent_cache.contrib import _locations, cachelib
+from distributed_consistent_cache._backends import locations as _locations
+from distributed_consistent_cache.contrib import cachelib
 from distributed_consistent_cache.contrib.django import Cache
 from distributed_consistent_cache.contrib.sqlalchemy import track_transactions
 from support import servers

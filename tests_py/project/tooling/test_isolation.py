@@ -12,8 +12,8 @@ from support.paths import TESTS
 IMPORTS = """
 import os, pytest
 from distributed_consistent_cache import Cache
-from distributed_consistent_cache._singleflight import queues
-from distributed_consistent_cache.contrib._shared import Shared
+from distributed_consistent_cache._drivers import queues
+from distributed_consistent_cache._backends.shared import Shared
 from support import isolation
 
 isolation.WAIT_SECONDS = 0

@@ -15,9 +15,9 @@ from django.conf import settings
 from django.core import checks
 from django.core.cache import caches
 
+from ..._backends.redis_classes import is_standard, path_of
+from ..._backends.shared import kind_of
 from ..._base.options import parse_options
-from .._redis_classes import is_standard, path_of
-from .._shared import kind_of
 from ._redis_options import IGNORED_OPTIONS, flattened
 
 if TYPE_CHECKING:

@@ -9,10 +9,10 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from ..._backends.shared import as_ttl
 from ..._base.counting import uncounted
 from ..._core import SerializationError, ValueTooLargeError
 from ..._transactions.view import MISS
-from .._shared import as_ttl
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -8,10 +8,10 @@ import logging
 import re
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
+from ..._backends.redis_classes import path_of
+from ..._backends.shared import Shared
 from ..._base.options import lower_case
 from ..._core import CacheError, _CacheInfo, _Deployment, _ServerOps
-from .._redis_classes import path_of
-from .._shared import Shared
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -76,7 +76,7 @@ class RawClients:
         try:
             from redis import connection
 
-            from .._redis_py import make_client
+            from ._redis_py import make_client
         except ImportError:
             _refuse("redis-py 4.5 or later is not installed. Run `pip install redis`")
 

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any, Final, SupportsFloat
 
 from django.utils.module_loading import import_string
 
+from ..._backends.shared import seconds_of
+from ..._backends.web_request import changes_data
 from ..._core import CacheError
-from .._shared import seconds_of
-from .._web_request import changes_data
 from ._call_runner import _CallRunner
 from ._full_keys import _FullKeys
 from ._operations import Call, Operations

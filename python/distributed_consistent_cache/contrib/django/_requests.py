@@ -11,14 +11,14 @@ from django.core.handlers.base import BaseHandler
 from django.core.signals import request_finished, request_started
 from django.http import HttpRequest
 
+from ..._backends.requests import RequestHooks
+from ..._backends.web_request import DJANGO_REQUEST, DjangoRequest
 from ..._operations.fresh import begin_request, end_request
-from .._requests import RequestHooks
-from .._web_request import DJANGO_REQUEST, DjangoRequest
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from .._shared import Shared
+    from ..._backends.shared import Shared
 
 
 def _install(begin: Callable[[], None]) -> None:

@@ -6,19 +6,19 @@ import contextlib
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
+from ..._backends.stalls import Stalls, Wait
 from ..._base import misses
 from ..._core import CacheError, _CacheInfo, _ScanOps, _StallOps
 from ..._drivers.sync_driver import SyncDriver, run_sync
 from ..._transactions.state import open_for, repeat_at_end
 from ..._transactions.view import deferred_keys
-from .._stalls import Stalls, Wait
 from ._patterns import compile_pattern, server_pattern
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
+    from ..._backends.shared import Shared
     from ..._drivers.driver import Driver
-    from .._shared import Shared
 
 # How many matching keys are read or deleted in one round trip.
 _BATCH_KEYS: Final = 500

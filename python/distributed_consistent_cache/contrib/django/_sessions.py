@@ -19,8 +19,8 @@ from typing import TYPE_CHECKING, Any, Final
 from django.contrib.sessions.backends import cached_db
 from django.contrib.sessions.backends.cache import SessionStore
 
+from ..._backends.web_request import DJANGO_REQUEST
 from ..._operations.false_misses import UNREACHABLE
-from .._web_request import DJANGO_REQUEST
 from ._overrides import in_thread
 from ._requests import begin_session_read
 

@@ -19,9 +19,9 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
 from django.db.backends.utils import CursorWrapper
 
+from ..._backends import ending
+from ..._backends.tracked import track
 from ..._base.foreign import has_private
-from ..._tracking import ending
-from ..._tracking.tracked import track
 from ..._transactions import mysql, own_calls
 from ..._transactions.state import Outcome, Transaction
 from ..._transactions.statements import Kind, kind_of, note_autocommit, note_failure, note_statement

@@ -1,6 +1,6 @@
 """The lock that the Django backend's `lock()` returns, with the interface of redis-py's `Lock`.
 
-It runs the operations of `Cache.lock` (`_operations/locks.py`) on a key of the backend. As in redis-py, `local.token`
+It runs the operations of `Cache.lock` (`_locks/operations.py`) on a key of the backend. As in redis-py, `local.token`
 names the holder, and a program may assign it.
 
 Invariant: no method reports success unless the server confirmed it. A stall is waited out. In an outage,
@@ -18,19 +18,19 @@ import uuid
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeAlias, TypeVar
 
+from ..._backends.shared import as_ttl
+from ..._backends.stalls import Stalls, Wait
+from ..._backends.waiting import WaitingDriver
 from ..._base.text import quoted, type_name
 from ..._core import CacheError
+from ..._drivers.queues import counting
 from ..._drivers.sync_driver import SyncDriver, run_sync
-from ..._operations import locks
-from ..._operations.lock_owners import Owners
-from ..._operations.lock_queue import Polling
-from ..._operations.locks import Holder
-from ..._singleflight.queues import counting
+from ..._locks import operations as locks
+from ..._locks.operations import Holder
+from ..._locks.owners import Owners
+from ..._locks.queue import Polling
 from ..._transactions.view import MISS
 from ..._transactions.writes import note_added
-from .._shared import as_ttl
-from .._stalls import Stalls, Wait
-from .._waiting import WaitingDriver
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

@@ -1,1 +1,0 @@
-"""Single-flight within a process: the queue of callers for each key, and the bounds on their waits."""

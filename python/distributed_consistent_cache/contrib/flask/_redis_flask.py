@@ -1,0 +1,125 @@
+"""Turns the CACHE_REDIS_* settings of Flask-Caching into a location. Used by `flask.py`.
+
+Invariant: the settings are used, or a warning names them. They never make an app fail that runs on an in-process cache.
+No message shows a value, because that may hold a password.
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+from typing import TYPE_CHECKING, Any, Final
+
+from ..._backends.redis_settings import with_query
+from ..._backends.shared import wants_key
+from ..._base.options import is_local_url, spell_out_database
+from ..._core import Cache, split_urls, urls_use_network
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+_LOG: Final = logging.getLogger("distributed_consistent_cache")
+_PREFIX: Final = "CACHE_REDIS_"
+_KNOWN: Final = {
+    "CLUSTER",
+    "DB",
+    "HOST",
+    "PASSWORD",
+    "PORT",
+    "SENTINELS",
+    "SENTINEL_MASTER",
+    "SENTINEL_PASSWORD",
+    "URL",
+}
+_PRIVATE: Final = (
+    "so each process has a private cache, and misses the deletes of the others. "
+    'Set CACHE_ARGS to ["redis://HOST:PORT"] to share it, or to ["memory://"] to keep it private'
+)
+
+
+def location_from_redis_settings(
+    config: Mapping[str, Any], options: Mapping[str, Any], *, has_secret_key: bool
+) -> str | list[str]:
+    """Return the location that CACHE_REDIS_* names. If there is no usable one, warn, and return "": a private cache."""
+    settings = _settings(config)
+    if not settings:
+        _LOG.warning("CACHE_ARGS names no location, %s", _PRIVATE)
+        return ""
+
+    if isinstance(url := settings.get("URL"), str) and is_local_url(url):
+        return url
+
+    try:
+        urls = _urls(settings)
+        _check(urls, options, has_secret_key=has_secret_key)
+    except ValueError as error:
+        _LOG.warning("%s cannot be used (%s), %s", _names(settings), error, _PRIVATE)
+        return ""
+    return urls[0] if len(urls) == 1 else urls
+
+
+def warn_if_ignored(config: Mapping[str, Any], location: object) -> None:
+    """Warn about the settings of an app that gives its own location."""
+    ignored = {name: value for name, value in _settings(config).items() if (name, value) != ("URL", location)}
+    if ignored:
+        _LOG.warning(
+            "the cache ignores %s, because CACHE_ARGS or CACHE_OPTIONS names its location. "
+            "Put the login and the database in that URL, and remove the ignored settings",
+            _names(ignored),
+        )
+
+
+def _settings(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings that have a value, without their prefix."""
+    return {name: value for name in sorted(_KNOWN) if (value := config.get(_PREFIX + name)) not in (None, "", [], ())}
+
+
+def _names(settings: Mapping[str, Any]) -> str:
+    return ", ".join(_PREFIX + name for name in settings)
+
+
+def _urls(settings: Mapping[str, Any]) -> list[str]:
+    """Read the settings as Flask-Caching's backends do. Raises ValueError."""
+    is_sentinel = any(name.startswith("SENTINEL") for name in settings)
+    if sum((is_sentinel, "CLUSTER" in settings, "URL" in settings or "HOST" in settings)) > 1:
+        raise ValueError("they name several kinds of deployment")
+    if not all(isinstance(settings.get(name, ""), str) for name in ("URL", "HOST", "CLUSTER")):
+        raise ValueError("an address is not a str")
+
+    if "URL" in settings:
+        urls = spell_out_database(split_urls(settings["URL"]))
+        return [with_query(url, {"db": settings.get("DB")}) for url in urls]
+
+    login = {"password": settings.get("PASSWORD")}
+    if "CLUSTER" in settings:
+        return [with_query(f"redis://{node.strip()}", login) for node in settings["CLUSTER"].split(",")]
+
+    query = {**login, "db": settings.get("DB")}
+    if not is_sentinel:
+        return [with_query(f"redis://{_address(settings.get('HOST', 'localhost'), settings.get('PORT', 6379))}", query)]
+
+    try:
+        hosts = ",".join(_address(host, port) for host, port in settings.get("SENTINELS", [("127.0.0.1", 26379)]))
+    except (TypeError, ValueError):
+        raise ValueError("the Sentinels are not pairs of a host and a port") from None
+
+    url = f"redis+sentinel://{hosts}/{settings.get('SENTINEL_MASTER', 'mymaster')}"
+    return [with_query(url, {**query, "sentinel_password": settings.get("SENTINEL_PASSWORD")})]
+
+
+def _address(host: str, port: object) -> str:
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def _check(urls: list[str], options: Mapping[str, Any], *, has_secret_key: bool) -> None:
+    """Raise ValueError if servers would refuse what an in-process cache accepts."""
+    # `urls_use_network` is False if a URL is invalid, or if all URLs are Unix sockets. The appended TCP URL rules out
+    # the second case, so this only checks that the URLs parse.
+    if not urls or not urls_use_network(" ".join([*urls, "redis://localhost"])):
+        raise ValueError("they do not make a valid server URL")
+    if wants_key(urls, options) and not has_secret_key:
+        raise ValueError("the app has no SECRET_KEY to sign values with")
+
+    process_only = inspect.signature(Cache).parameters.keys() - inspect.signature(Cache.connect).parameters.keys()
+    if conflicts := sorted({*process_only, "node_entries"} & options.keys()):
+        raise ValueError(f"the option {conflicts[0]} is for an in-process cache")
