@@ -10,6 +10,7 @@ import contextlib
 from typing import TYPE_CHECKING, Any
 
 from ._core import Cache, ManualClock, _ServerOps
+from ._drivers.queues import singleflight_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -39,7 +40,8 @@ def failing(cache: Cache[Any]) -> Iterator[None]:
     """Simulate an outage of all nodes or servers until the end of the block.
 
     Gets miss, puts raise NoLiveNodeError, and `get_or_compute` returns what it computes. The entries are available
-    again afterwards.
+    again afterwards, except those that were invalidated meanwhile: a delete, an overwrite or a clear that has failed
+    is retried, as on servers.
 
     cache: any cache. One on servers is cut off from them; other clients are not affected.
 
@@ -54,13 +56,30 @@ def failing(cache: Cache[Any]) -> Iterator[None]:
     """
     was_cut_off = _ServerOps.cut_off(cache, is_cut_off=True)
     live = [node.id for node in cache.nodes() if node.state == "live"] if was_cut_off is None else []
-    for node in live:
+    try:
+        with _nodes_down(cache, live) if live else contextlib.nullcontext():
+            yield
+    finally:
+        if was_cut_off is False:
+            _ServerOps.cut_off(cache, is_cut_off=False)
+
+
+@contextlib.contextmanager
+def _nodes_down(cache: Cache[Any], nodes: list[int]) -> Iterator[None]:
+    """Fail in-process nodes for a block. They have no journal, so this repeats the invalidations that fail."""
+    singleflight = singleflight_of(cache)
+    scans = singleflight.failed_scans = []
+    _ServerOps.record_failed_writes(cache, is_recording=True)
+    for node in nodes:
         cache.fail_node(node, lose_memory=False)
 
     try:
         yield
     finally:
-        if was_cut_off is False:
-            _ServerOps.cut_off(cache, is_cut_off=False)
-        for node in live:
+        singleflight.failed_scans = None
+        for node in nodes:
             cache.recover_node(node)
+
+        _ServerOps.record_failed_writes(cache, is_recording=False)
+        for scan in scans:
+            scan()

@@ -18,7 +18,7 @@ from .._operations import generation_keys
 
 if TYPE_CHECKING:
     import contextvars
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
 
     from .._core import Cache
     from .._drivers.driver import Driver
@@ -44,19 +44,14 @@ class TooManyDependencies(Warning):
     """Identifies the warning about a result that has more dependencies than it can store."""
 
 
-class Recording:
-    """The `with` block in which the factory of these keys runs."""
-
-    def __init__(self, scope: _FactoryScope, keys: Sequence[str] = (), *, is_reentrant: bool = False) -> None:
-        self._scope = scope
-        self._keys = keys
-        self._is_reentrant = is_reentrant
-
-    def __enter__(self) -> None:
-        self._token = self._scope.enter(self._keys, self._is_reentrant)
-
-    def __exit__(self, *_: object) -> None:
-        self._scope.exit(self._token)
+@contextlib.contextmanager
+def recording(scope: _FactoryScope) -> Iterator[None]:
+    """Make a scope the caller's, for a block that is not the factory of a `Fills`."""
+    token = scope.enter()
+    try:
+        yield
+    finally:
+        scope.exit(token)
 
 
 def reenters(cache: Cache[Any], key: str) -> bool:
@@ -113,20 +108,12 @@ async def _add_call(
         outer.spoil()
 
 
-async def inherited_stamps(driver: Driver, scope: _FactoryScope, key: str) -> Stamps | None:
-    """End a recording, and return its stamps, or None if it is spoiled. key: one that was computed."""
-    try:
-        if scope.close():
-            await driver.native(_DependencyOps.confirm, scope)
-    except CacheError:
-        scope.spoil()
-
-    stamps = scope.settle(driver.cache)
-    if scope.is_over_limit and singleflight_of(driver.cache).should_log(TooManyDependencies):
+def warn_over_limit(cache: Cache[Any], key: str, *, is_stored: bool) -> None:
+    """Log that a result has more dependencies than it can store."""
+    if singleflight_of(cache).should_log(TooManyDependencies):
         _LOG.warning(
             "%s has used more cached results than it can depend on, so %s. "
             "Pass inherit=False, and give such results a common tag or a short TTL. This is logged once",
             quoted(key),
-            "it is not stored" if stamps is None else "only its own key and tags invalidate it",
+            "only its own key and tags invalidate it" if is_stored else "it is not stored",
         )
-    return None if stamps is None else dict(stamps)

@@ -8,12 +8,14 @@ from collections.abc import Iterable
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from .._base.hints import missing_ttl
 from .._base.text import quoted, type_name
 from .._core import _seconds
+from .._operations.generation_keys import stored_tag
 from .._operations.generations import Path
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable
 
 # Stands in for an infinite `stale` period.
 _STALE_SECONDS_MAX: Final = 10 * 365 * 86_400.0
@@ -21,27 +23,33 @@ _STALE_SECONDS_MAX: Final = 10 * 365 * 86_400.0
 # As `ttl`, `stale` and `refresh_ahead`, this makes the native hit path leave every hit to Python code.
 NEVER_FRESH: Final = (None, 1.0, None)
 
+
+class _TtlFunction:
+    """Stands for every TTL function among options that are validated once."""
+
+    def __call__(self, _: object) -> None:
+        pass
+
+
+_any_ttl_function: Final = _TtlFunction()
+
 # Options of these classes are immutable, and keep no object of the program alive.
-PLAIN_OPTIONS: Final = frozenset({type(None), bool, int, float, str, timedelta})
+_PLAIN_OPTIONS: Final = frozenset({type(None), bool, int, float, str, timedelta, _TtlFunction})
 
 # Not the global generator: workers that share a seed would draw the same numbers.
 system_random: Final = random.SystemRandom()
 
 
 def parse_tags(tags: Any) -> tuple[str, ...]:
-    """Validate a `tags` argument. Raises TypeError unless it is an iterable of str."""
-    names = tuple(tags) if isinstance(tags, Iterable) and not isinstance(tags, (str, bytes)) else (None,)
-    if not all(isinstance(tag, str) for tag in names):
-        raise TypeError(f'tags is {quoted(tags)}, but must be strings, such as ("products",); nothing was done')
-    return names
-
-
-def require_ttl(method: str, options: Mapping[str, Any]) -> None:
-    """Raise TypeError unless these arguments of a method include a ttl."""
-    if "ttl" not in options:
+    """Return the stored names of a `tags` argument. Raises TypeError unless it is an iterable of str."""
+    is_iterable = type(tags) is list or (isinstance(tags, Iterable) and not isinstance(tags, (str, bytes)))
+    names: tuple[Any, ...] = tuple(tags) if is_iterable else (None,)
+    try:
+        return tuple(map(stored_tag, names))
+    except TypeError:
         raise TypeError(
-            f"{method}() requires ttl; nothing was done. Write ttl=60 for seconds, or ttl=None for the default_ttl"
-        )
+            f'tags is {quoted(tags)}, but must be strings, such as ("products",); nothing was done'
+        ) from None
 
 
 def seconds_or_zero(name: str, duration: Any) -> float:
@@ -84,7 +92,7 @@ class Policy(NamedTuple):
     timeout: float | None = None
     jitter: float = 0.0
     negative_ttl: float | None = None
-    # Tags by which the value can be invalidated together with others.
+    # The stored names of the tags by which the value can be invalidated together with others.
     tags: tuple[str, ...] = ()
     # The share of hits that are recomputed and compared.
     verify: float = 0.0
@@ -170,11 +178,20 @@ class Policy(NamedTuple):
         )
 
     @classmethod
-    def of_options(cls, options: Mapping[str, Any]) -> Policy:
-        """Like `of`. Each set of plain options is validated once."""
-        if PLAIN_OPTIONS.issuperset(map(type, options.values())):
-            return _of_plain(**options)
-        return cls.of(**options)
+    def of_options(cls, options: dict[str, Any]) -> Policy:
+        """Like `of`, but each set of plain options is validated once. It takes over the dict."""
+        if "ttl" not in options:
+            raise missing_ttl("get_or_compute")
+
+        tags = options.pop("tags", ())
+        if callable(ttl := options["ttl"]):
+            options["ttl"] = _any_ttl_function
+
+        is_plain = _PLAIN_OPTIONS.issuperset(map(type, options.values()))
+        policy = _of_plain(**options) if is_plain else cls.of(**options)
+        if type(tags) is not tuple or tags:
+            policy = policy._replace(tags=parse_tags(tags))
+        return policy._replace(ttl=ttl) if callable(ttl) else policy
 
     @classmethod
     def of_batch(cls, ttl: Any, tags: Any = (), **options: Any) -> Policy:
@@ -187,8 +204,8 @@ class Policy(NamedTuple):
                     f"{name} is for get_or_compute and memoize, not for get_or_compute_many; nothing was done"
                 )
         if callable(tags):
-            return cls.of(ttl, **options)._replace(tags_by_key=tags)
-        return cls.of(ttl, tags=tags, **options)
+            return cls.of_options({"ttl": ttl, **options})._replace(tags_by_key=tags)
+        return cls.of_options({"ttl": ttl, "tags": tags, **options})
 
     def tags_of(self, key: str) -> tuple[str, ...]:
         """Return the tags of a key's value."""
@@ -230,9 +247,9 @@ class Policy(NamedTuple):
 
     def storage_ttl(self, value: object) -> float | None:
         """Return the TTL to store a value with, including jitter and the stale period. 0 means not to store it."""
-        if self._is_negative(value):
+        if value is None and self._is_negative(value):
             return self.negative_ttl
-        if not (ttl := self._ttl_of(value)):
+        if not (ttl := self.ttl if type(self.ttl) is float else self._ttl_of(value)):
             return ttl
 
         if self.jitter:

@@ -1,4 +1,4 @@
-"""The keys whose waiters give up, because they are cancelled or time out. Used by computation.py.
+"""The keys whose waiters give up, because they are cancelled or time out. Used by waiting.py.
 
 Callers with short deadlines never wait long enough for a takeover (wait_limits.py), so one hung computation would fail
 them all. So their waits are counted together, and the next caller takes over, because it still has time left.

@@ -1,12 +1,24 @@
-"""Finds the running event loop, or says which ones are supported."""
+"""What the package needs of event loops without loading asyncio."""
 
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING
+import weakref
+from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
     import asyncio
+
+    from .._core import Cache
+
+# The `LoopDrivers` of each cache on servers that a task may use.
+LOOP_DRIVERS: Final[weakref.WeakKeyDictionary[Cache[Any], Any]] = weakref.WeakKeyDictionary()
+
+
+def detach_loops(cache: Cache[Any]) -> None:
+    """Have every event loop close its connections of a cache that is closed."""
+    if (drivers := LOOP_DRIVERS.get(cache)) is not None:
+        drivers.detach()
 
 
 def running_loop() -> asyncio.AbstractEventLoop:

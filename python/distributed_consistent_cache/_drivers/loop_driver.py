@@ -16,7 +16,7 @@ from asyncio import AbstractEventLoop, Future, TimerHandle, get_running_loop
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from .._core import Cache, _LoopExecutor, _PendingCall
-from .event_loop import running_loop
+from .event_loop import LOOP_DRIVERS, running_loop
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -147,16 +147,13 @@ class LoopDrivers:
                     loop.call_soon_threadsafe(driver.detach)
 
 
-_BY_CACHE: weakref.WeakKeyDictionary[Cache[Any], LoopDrivers] = weakref.WeakKeyDictionary()
-
-
 def drivers_of(cache: Cache[Any]) -> LoopDrivers:
     """Return the drivers of a cache, creating the collection on first use."""
     if sys.platform == "win32":
         return cast("LoopDrivers", ThreadFallback())
 
-    drivers = _BY_CACHE.get(cache)
+    drivers: LoopDrivers | None = LOOP_DRIVERS.get(cache)
     if drivers is None:
-        drivers = _BY_CACHE.setdefault(cache, LoopDrivers())
+        drivers = LOOP_DRIVERS.setdefault(cache, LoopDrivers())
         weakref.finalize(cache, drivers.detach).atexit = False
     return drivers

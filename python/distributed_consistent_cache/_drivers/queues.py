@@ -4,8 +4,7 @@
   followers   join  ->  sleep  . . . . . . . . .  ->  take the outcome, or become the leader if the leader left
 
 Each call that misses is a `Waiter` in the key's queue. Threads and tasks share a queue; they differ in how they wake.
-The leader of a usual miss (usual_miss.py) leaves a `_MissPlaceholder` in place of a queue, and its first follower makes
-the queue.
+A call that finds no queue only leaves a `_Claim` in its place, which is cheaper. Its first follower makes the queue.
 
 Invariant: the first waiter in the queue computes. If it leaves for any reason, the newest moves to the front, because
 it has the most time until its deadline. A follower computes only when it may wait no longer (wait_limits.py). It stays
@@ -14,6 +13,7 @@ in the queue, and the first result that is ready completes all.
 
 from __future__ import annotations
 
+import functools
 import logging
 import os
 import sys
@@ -26,11 +26,13 @@ from collections import OrderedDict
 from itertools import count
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from .._core import _FactoryScope, _MissPlaceholder
+from .._core import _Claim, _FactoryScope
 from .abandoned_waits import AbandonedWaits
 from .background_slots import BackgroundSlots, Slot
+from .event_loop import running_loop_or_none
 
 if TYPE_CHECKING:
+    from asyncio import AbstractEventLoop
     from collections.abc import Callable
     from contextlib import AbstractContextManager
 
@@ -124,21 +126,36 @@ class Waiter:
         return next(iter(self.queue), None)
 
 
-class _BlockingLeader(Waiter):
-    """The waiter of a usual miss in a thread. It never sleeps."""
+class _Claimant(Waiter):
+    """The waiter of a call that has claimed its key. It never sleeps."""
 
-    __slots__ = ()
+    __slots__ = ("_loop",)
+
+    def __init__(self, claim: _Claim) -> None:
+        super().__init__()
+        self.scope = claim.scope
+        self._loop: AbstractEventLoop | None = claim.event_loop
 
     def wake(self) -> bool:
         return True
+
+    def is_alive(self) -> bool:
+        return self._loop is None or self._loop.is_running()
+
+    def is_on_running_loop(self) -> bool:
+        return self._loop is not None and running_loop_or_none() is self._loop
 
 
 class SingleFlight:
     """The keys of one cache that are being computed, and their waiters."""
 
+    # Its callback removes this object from `_BY_CACHE`.
+    cache: weakref.ref[Cache[Any]]
+
     def __init__(self) -> None:
-        # The native steps of a usual miss use this too.
-        self.queues: dict[str, OrderedDict[Waiter, None] | _MissPlaceholder] = {}
+        self.queues: dict[str, OrderedDict[Waiter, None] | _Claim] = {}
+        # For each claim that is followed: its waiters, by key.
+        self._claimed: dict[_Claim, dict[str, Waiter]] = {}
         self.abandoned = AbandonedWaits()
         self._background = BackgroundSlots()
         # By the code of a factory that has failed because it ran in the background: the reason.
@@ -154,8 +171,8 @@ class SingleFlight:
         self.paths: dict[tuple[str, ...], Any] = {}
         # By function: the timestamp of its last in-process `invalidate_all`. The key None stands for all others.
         self._scans: dict[str | None, int] = {None: -1}
-        # See `usual_miss.recipe_of`.
-        self.recipes: dict[object, Any] = {}
+        # During `testing.failing` on nodes: the scans of `invalidate_all` to repeat afterwards.
+        self.failed_scans: list[Callable[[], object]] | None = None
         # Creates the tracing span around a computation. Set by otel.py.
         self.span: Callable[[str], AbstractContextManager[Any]] | None = None
 
@@ -169,9 +186,10 @@ class SingleFlight:
             if waiter.outcome is not None:
                 return False
 
-            # A miss that has just ended is about to remove itself.
-            while isinstance(queue := self.queues.setdefault(key, OrderedDict()), _MissPlaceholder):
-                self.leader_of(key, queue)
+            # A claim that cannot be followed is about to remove itself.
+            while isinstance(queue := self.queues.setdefault(key, OrderedDict()), _Claim):
+                if queue.follow():
+                    self.leader_of(key, queue)
             waiter.queue = queue
             queue[waiter] = None
             if waiter._leader() is waiter:
@@ -182,15 +200,23 @@ class SingleFlight:
                 _needs.setdefault(ancestor, set()).add(waiter)
             return False
 
-    def leader_of(self, key: str, miss: _MissPlaceholder) -> Waiter | None:
-        """Replace a usual miss by a queue that it leads, and return its waiter. Returns None if it has ended."""
+    def leader_of(self, key: str, claim: _Claim) -> Waiter:
+        """Replace a followed claim by a queue that it leads, and return its waiter. `leave_claim` must follow."""
         with _lock:
-            leader = miss.follow(_BlockingLeader())
-            if leader is not None and self.queues.get(key) is miss:
-                leader.scope = miss.scope
+            leader = self._claimed.setdefault(claim, {}).setdefault(key, _Claimant(claim))
+            if self.queues.get(key) is claim:
                 leader.queue[leader] = None
                 self.queues[key] = leader.queue
             return leader
+
+    def leave_claim(self, keys: list[str], claim: _Claim) -> None:
+        """`leave` for each key of a followed claim."""
+        with _lock:
+            leaders = {key: self.leader_of(key, claim) for key in keys}
+            del self._claimed[claim]
+
+        for key, leader in leaders.items():
+            self.leave(key, leader)
 
     def would_deadlock(self, waiter: Waiter) -> bool:
         """Return whether a follower's leader cannot finish while the follower waits.
@@ -381,13 +407,19 @@ class SingleFlight:
         return not was_logged
 
 
-_BY_CACHE: Final[weakref.WeakKeyDictionary[Cache[Any], SingleFlight]] = weakref.WeakKeyDictionary()
+# By the `id` of the cache. Each miss looks here, and a `WeakKeyDictionary` takes three times as long.
+_BY_CACHE: Final[dict[int, SingleFlight]] = {}
 
 
 def singleflight_of(cache: Cache[Any]) -> SingleFlight:
     """Return the `SingleFlight` of a cache, creating it on first use."""
-    known = _BY_CACHE.get(cache)
-    return _BY_CACHE.setdefault(cache, SingleFlight()) if known is None else known
+    if (known := _BY_CACHE.get(id(cache))) is not None:
+        return known
+
+    new = SingleFlight()
+    # The callback gets the reference, which here is the default of `pop`.
+    new.cache = weakref.ref(cache, functools.partial(_BY_CACHE.pop, id(cache)))
+    return _BY_CACHE.setdefault(id(cache), new)
 
 
 def _reset_after_fork() -> None:

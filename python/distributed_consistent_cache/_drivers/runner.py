@@ -1,7 +1,8 @@
 """Runs the coroutines of this package, and calls their factories for them: a trampoline.
 
-A coroutine does not call a factory itself. It suspends, the runner calls the factory, and the coroutine resumes with
-the outcome. So the ten frames between a memoized call and its function are off the stack while that function recurses.
+A coroutine does not call a factory itself. It yields an `Invocation`, the runner calls the factory, and the coroutine
+resumes with the outcome. So the frames between a memoized call and its function are off the stack while that function
+recurses. The runner of threads is native: `src/py/miss/runner.rs`.
 
 Invariant: the factory runs in the caller's thread, task and context, as if the coroutine had called it.
 """
@@ -10,21 +11,18 @@ from __future__ import annotations
 
 import functools
 import types
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
-from .._core import _check_room_for_miss
-from .awaitables import is_awaitable
+from .._core import _check_room_for_miss, _is_awaitable, _Raised, _run_sync
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Generator
 
-_Result = TypeVar("_Result")
+Raised: TypeAlias = _Raised
+run_sync: Final = _run_sync
 
-
-class Raised(NamedTuple):
-    """An exception from a factory. It is returned, because a coroutine would turn StopIteration into RuntimeError."""
-
-    error: Exception
+# A function, with its positional and its keyword arguments.
+Invocation: TypeAlias = "tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any]]"
 
 
 class Call(functools.partial[Any]):
@@ -33,101 +31,69 @@ class Call(functools.partial[Any]):
     __slots__ = ()
 
 
-class Invocation:
-    """Await it to have the runner call a factory."""
-
-    __slots__ = ("args", "error", "function", "kwargs", "value")
-
-    function: Callable[..., Any]
-    args: tuple[Any, ...]
-    value: Any
-
-    def __init__(self, factory: Callable[[], Any]) -> None:
-        # Calling a `Call` would count against the recursion limit too.
-        if type(factory) is Call:
-            self.function = factory.func
-            self.args = factory.args
-            self.kwargs = factory.keywords
-        else:
-            self.function = factory
-            self.args = ()
-            self.kwargs = {}
-        self.error: BaseException | None = None
-
-    def __await__(self) -> Generator[Invocation, None, Any]:
-        yield self
-        if self.error is None:
-            return self.value
-        try:
-            raise self.error
-        finally:
-            # Break the reference cycle between the exception, its traceback and this frame.
-            self.error = None
-
-
-def _unwrap(result: Any) -> Any:
-    if type(result) is not Raised:
-        return result
-    try:
-        raise result.error
-    finally:
-        del result
-
-
-def run_sync(coroutine: Coroutine[Any, Any, _Result | Raised]) -> _Result:
-    """Run a coroutine that suspends only for its factories. Returns its result, or raises that if it is a `Raised`."""
-    # In a list, because the result may hold an exception, which this frame must not keep.
-    results = []
-    while True:
-        try:
-            call = coroutine.send(None)
-        except StopIteration as stop:
-            results.append(stop.value)
-            break
-
-        assert type(call) is Invocation, "the coroutine suspended"
-        try:
-            call.value = call.function(*call.args, **call.kwargs)
-        except BaseException as error:  # noqa: BLE001 - raised again in the coroutine
-            call.error = error
-    return cast("_Result", _unwrap(results.pop()))
+def invocation_of(factory: Callable[[], Any]) -> Invocation:
+    """Return the call of a factory. A `Call` is unpacked, because it would count against the recursion limit too."""
+    return (factory.func, factory.args, factory.keywords) if type(factory) is Call else (factory, (), {})
 
 
 @types.coroutine
-def run_async(coroutine: Coroutine[Any, Any, Any]) -> Generator[Any, Any, Any]:
-    """Like `run_sync`, in a task. It awaits the result of a factory if that is awaitable."""
-    # In lists, because both may hold an exception, which this frame must not keep.
-    arguments: list[Any] = [None]
-    results = []
-    step: Callable[[Any], Any] = coroutine.send
-    while True:
-        try:
-            call = step(arguments.pop())
-        except StopIteration as stop:
-            results.append(stop.value)
-            break
+def invoke(invocation: Invocation) -> Generator[Invocation, Any, Any]:
+    """Have the runner make a call, and return its value."""
+    return (yield invocation)
 
-        step = coroutine.send
-        if type(call) is Invocation:
-            arguments.append(None)
+
+class TaskRun:
+    """A coroutine that runs in a task. Between two calls of `advance`, the caller makes one invocation for it."""
+
+    __slots__ = ("_coroutine", "error", "value")
+
+    def __init__(self, coroutine: Coroutine[Any, Any, Any]) -> None:
+        self._coroutine = coroutine
+        # The outcome of the last invocation. In the end, `value` is the coroutine's result.
+        self.value: Any = None
+        self.error: BaseException | None = None
+
+    @types.coroutine
+    def advance(self) -> Generator[Any, Any, Invocation | None]:
+        """Run the coroutine up to its next invocation, and return that. Returns None at its end."""
+        while True:
             try:
-                _check_room_for_miss()
-                call.value = value = call.function(*call.args, **call.kwargs)
-                if is_awaitable(value):
-                    # Nuitka's coroutines pass `isinstance` and `==`, but `yield from` rejects them.
-                    is_native = type(value) is types.CoroutineType or type(value) is types.GeneratorType
-                    call.value = yield from cast("Any", value) if is_native else value.__await__()
-            except BaseException as error:  # noqa: BLE001 - raised again in the coroutine
-                call.error = error
-            continue
+                step = self._coroutine.send(self.value) if self.error is None else self._coroutine.throw(self.error)
+            except StopIteration as stop:
+                self.value = stop.value
+                return None
+            finally:
+                # The exception's traceback has this frame, so keeping it would make a reference cycle.
+                self.error = None
 
-        # The coroutine waits for the event loop.
+            if type(step) is tuple:
+                return step
+
+            # The coroutine waits for the event loop.
+            try:
+                self.value = yield step
+            except BaseException as error:  # noqa: BLE001 - raised again in the coroutine
+                self.error = error
+
+    def result(self) -> Any:
+        """Return the coroutine's result, or raise that if it is a `Raised`."""
+        if type(self.value) is not Raised:
+            return self.value
         try:
-            arguments.append((yield call))
-        except GeneratorExit:
-            coroutine.close()
-            raise
+            raise self.value.error
+        finally:
+            self.value = None
+
+
+async def run_async(coroutine: Coroutine[Any, Any, Any]) -> Any:
+    """Like `run_sync`, in a task. It awaits the result of a factory if that is awaitable."""
+    run = TaskRun(coroutine)
+    while invocation := await run.advance():
+        function, args, kwargs = invocation
+        try:
+            _check_room_for_miss()
+            value = function(*args, **kwargs)
+            run.value = await value if _is_awaitable(value) else value
         except BaseException as error:  # noqa: BLE001 - raised again in the coroutine
-            step = coroutine.throw
-            arguments = [error]
-    return _unwrap(results.pop())
+            run.error = error
+    return run.result()

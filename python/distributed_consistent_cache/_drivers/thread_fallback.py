@@ -18,6 +18,3 @@ class ThreadFallback:
     async def call(self, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Call a native method of the cache, without an executor."""
         return await to_thread(method, *args, **kwargs)
-
-    def detach(self) -> None:
-        """Do nothing: no loop has a registration."""

@@ -1,4 +1,4 @@
-"""The callers of one process that wait for one lock. Used by `locks.py`, for threads, tasks and greenlets alike.
+"""The callers of one process that wait for one lock. Used by `operations.py`, for threads, tasks and greenlets alike.
 
   first waiter    asks the cache  ->  sleeps until the next attempt is due, or a release in this process wakes it
   the others      sleep until they are first

@@ -1,1 +1,1 @@
-"""The operations on keys, tags and namespaces. Each is written once, as a coroutine over a `Driver`."""
+"""The parts of the operations in `_entries.py`: generation keys, guards and swaps."""

@@ -4,9 +4,8 @@ The generation key of the tag "products" is the entry "dcc:tag:products". A valu
 generation keys, and is valid only while they have those timestamps. Clearing the tag overwrites its generation key.
 
 Invariant: a generation key that is missing invalidates its values, and a new one never equals an old one. So a
-generation key may be evicted or expire at any time. Each write of a value extends the TTL of its generation keys, so
-they expire soon after their last value. `src/remote/client/generation_ttls.rs` covers long computations, and results
-without a TTL.
+generation key may be evicted or expire at any time. `src/py/miss/generation_ttls.rs` decides how long one outlives its
+values. This file only decides how long a clear lasts.
 """
 
 from __future__ import annotations
@@ -14,40 +13,33 @@ from __future__ import annotations
 import contextlib
 import functools
 import hashlib
-import math
 from typing import TYPE_CHECKING, Any, Final
 
 from .._base.counting import uncounted
 from .._base.text import type_name
-from .._core import CacheError, SerializationError, _CacheInfo, _DependencyOps, _EditOps, _TagStamp
+from .._core import CacheError, SerializationError, _CacheInfo, _DependencyOps, _EditOps, _GenerationTtls, _TagStamp
 from .._transactions.state import open_for, repeat_at_end, suspended, tracked
 from . import single_trip, tag_clears
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from .._core import Cache, _Fill
+    from .._core import Cache
     from .._drivers.driver import Driver
     from .._transactions.changes import Step
 
 # The value that `clear_tag` writes to a generation key. It is a str, which almost every serializer accepts.
 CLEARED: Final = "cleared"
 
-# On servers, the TTL of a generation key that has no values yet. A running computation holds it for longer.
-_NEW_SECONDS: Final = 60.0
 # The TTL of a clear on one primary. It outlasts the minute for which a miss guards a set.
 _CLEARED_SECONDS: Final = 70.0
-# In the process nothing holds a generation key, and on a fleet a clear must outlast the outage of a replica.
-_LONG_SECONDS: Final = 3600.0
+# That TTL elsewhere. On a fleet, a clear must outlast the outage of a replica.
+_LONG_CLEARED_SECONDS: Final = 3600.0
+# A clear may expire this much earlier than the timestamps suggest.
+_CLOCK_SLACK_SECONDS: Final = 10.0
 
 # A generation key lives this long for values whose TTL is unknown.
 UNKNOWN_TTL_SECONDS: Final = 3600.0
-
-# A generation key outlives its values by at least this long, which covers the time between extending it and storing a
-# value.
-_MARGIN_SECONDS: Final = 10.0
-MARGIN_MS: Final = int(_MARGIN_SECONDS * 1000)
-_TTL_SECONDS_MAX: Final = 100 * 365 * 86_400.0
 
 # With their group keys, so many clears are one batch of `put_many`, which stops after a batch with a failure.
 _CLEARS_PER_STEP: Final = 240
@@ -73,15 +65,10 @@ def tag_key(tag: str) -> str:
     return f"dcc:tag:{stored_tag(tag)}"
 
 
-def new_seconds(cache: Cache[Any]) -> float:
-    """Return the TTL of a generation key that has no values yet."""
-    return _NEW_SECONDS if _CacheInfo.is_on_servers(cache) else _LONG_SECONDS
-
-
 def cleared_seconds(cache: Cache[Any]) -> float:
     """Return the TTL of a generation key that a clear has written."""
     if not _CacheInfo.is_on_servers(cache) or _CacheInfo.is_fleet(cache):
-        return _LONG_SECONDS
+        return _LONG_CLEARED_SECONDS
 
     lag_us = tracked.get(cache, 0)
     return _CLEARED_SECONDS + lag_us / 1e6
@@ -89,13 +76,7 @@ def cleared_seconds(cache: Cache[Any]) -> float:
 
 def may_follow_expired_clear(cache: Cache[Any], created: int, since: int) -> bool:
     """Return whether a clear after the timestamp `since` may have expired before a generation key was created."""
-    return created - since >= (cleared_seconds(cache) - _MARGIN_SECONDS) * 1e6
-
-
-def ttl_outlasting(cache: Cache[Any], seconds: float) -> float:
-    """Return a TTL for a generation key whose values have this TTL. It has some slack, so few writes extend it."""
-    ttl = 1.1 * seconds + _NEW_SECONDS / 2 if _CacheInfo.is_on_servers(cache) else 2 * seconds + _LONG_SECONDS
-    return ttl if ttl <= _TTL_SECONDS_MAX else math.inf
+    return created - since >= (cleared_seconds(cache) - _CLOCK_SLACK_SECONDS) * 1e6
 
 
 def fits_stamp(key: str) -> bool:
@@ -103,34 +84,15 @@ def fits_stamp(key: str) -> bool:
     return len(key.encode(errors="surrogatepass")) < _TAG_BYTES_MAX
 
 
-def seconds_of(cache: Cache[Any], ttl: float | None) -> float:
-    """Return how long a value with this TTL lives. None is the cache's default."""
-    return (_CacheInfo.default_ttl(cache) or math.inf) if ttl is None else ttl
-
-
-def extension(cache: Cache[Any], seconds: float) -> tuple[float, float]:
-    """Return the least TTL of a generation key whose value lives this long, and the TTL for one that has less."""
-    extended = ttl_outlasting(cache, seconds)
-    return extended if extended == math.inf else seconds + _MARGIN_SECONDS, extended
-
-
-async def outlast(
-    driver: Driver, keys: list[str] | tuple[str, ...], ttl: float | None, fill: _Fill | None = None
-) -> None:
-    """Make generation keys outlive a value that is about to be stored with this TTL. None is the cache's default.
-
-    fill: the value's. It may take the generation keys' new TTL along, which saves round trips.
-    """
-    min_ttl, extended = extension(driver.cache, seconds_of(driver.cache, ttl))
-    if fill is not None:
-        keys = fill.extend_generation_keys(keys, min_ttl, extended)
-
+async def outlast(driver: Driver, keys: list[str] | tuple[str, ...], ttl: float | None) -> None:
+    """Make generation keys outlive a value that is about to be put with this TTL. None is the cache's default."""
+    min_ttl, extended = _GenerationTtls.extension(driver.cache, ttl)
     expiring = await _with_less_ttl(driver, list(keys), min_ttl) if keys else []
     if expiring and _CacheInfo.is_on_servers(driver.cache):
         # A touch could shorten the TTL that another process has just set.
         await driver.native(_DependencyOps.extend, expiring, min_ttl, extended)
-        # That call reports no failure. A result may miss early, but a stored value must not.
-        expiring = await _with_less_ttl(driver, expiring, min_ttl) if fill is None else []
+        # That call reports no failure. A stored value must not miss early.
+        expiring = await _with_less_ttl(driver, expiring, min_ttl)
 
     for key in expiring:
         await driver.touch(key, extended)
@@ -160,7 +122,7 @@ async def overwrite(driver: Driver, key: str, value: str, min_ttl: float = 0.0) 
 
 async def invalidate(driver: Driver, key: str, seconds: float) -> None:
     """Clear a function's generation key now, and when the caller's transaction ends. seconds: its results' TTL."""
-    ttl = ttl_outlasting(driver.cache, seconds)
+    _, ttl = _GenerationTtls.extension(driver.cache, seconds)
     repeat_at_end(driver.cache, key, lambda driver: overwrite(driver, key, CLEARED, ttl))
     await overwrite(driver, key, CLEARED, ttl)
 
@@ -219,12 +181,7 @@ async def tag_stamps(driver: Driver, tags: Iterable[str], *, are_known: bool = F
     are_known: the generation keys probably exist. They are then only read, which also fills the near cache.
     """
     keys = {tag: tag_key(tag) for tag in tags}
-    stamps: dict[str, _TagStamp] = {}
-    for key in keys.values():
-        with contextlib.suppress(CacheError), uncounted():
-            value, timestamp = driver.cache._get_here(key, None, None) or (None, -1)
-            if timestamp >= 0:
-                stamps[key] = _TagStamp(key, bool(value), timestamp)
+    stamps = {key: stamp for key in keys.values() if (stamp := _DependencyOps.known_stamp(driver.cache, key))}
 
     for part in single_trip.in_parts([key for key in keys.values() if key not in stamps]):
         # The read at the end finds the keys that another caller has just created.
@@ -240,7 +197,7 @@ async def tag_stamps(driver: Driver, tags: Iterable[str], *, are_known: bool = F
 
 async def _add_on_server(driver: Driver, keys: list[str]) -> list[_TagStamp]:
     """Read generation keys and create the missing ones, if one server decides that."""
-    return await driver.native(_EditOps.read_or_create, keys, "", new_seconds(driver.cache))
+    return await driver.native(_EditOps.read_or_create, keys, "", _GenerationTtls.initial(driver.cache))
 
 
 async def _read(driver: Driver, keys: list[str]) -> list[_TagStamp]:
@@ -253,13 +210,11 @@ async def _read(driver: Driver, keys: list[str]) -> list[_TagStamp]:
 
 
 async def _create(driver: Driver, keys: list[str]) -> list[_TagStamp]:
-    """Create missing generation keys. On servers, returns the stamps of those that this call has created."""
-    ttl = new_seconds(driver.cache)
+    """Create missing generation keys on servers. Returns the stamps of those that this call has created."""
     if not _CacheInfo.is_on_servers(driver.cache):
-        for key in keys:
-            with contextlib.suppress(CacheError):
-                await driver.compare_and_put(key, "", -1, ttl, None)
         return []
 
-    created = zip(keys, await driver.native(_DependencyOps.create, keys, ttl), strict=True)
+    created = zip(
+        keys, await driver.native(_DependencyOps.create, keys, _GenerationTtls.initial(driver.cache)), strict=True
+    )
     return [_TagStamp(key, False, timestamp) for key, timestamp in created if timestamp is not None]

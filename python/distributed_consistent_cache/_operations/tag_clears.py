@@ -40,8 +40,9 @@ def group_keys(cache: Cache[Any], generation_keys: Iterable[str]) -> list[str]:
 
 async def may_have_been_cleared(driver: Driver, generation_keys: list[str], since: int) -> bool:
     """Return whether a tag may have been cleared since a timestamp. Call it after reading its generation key."""
-    if (last_clear := _DependencyOps.last_tag_clear(driver.cache)) is not None:
-        return last_clear >= since
+    if not _CacheInfo.is_on_servers(driver.cache):
+        # `_Fills.doubtful` has compared the timestamp that stands for all tags.
+        return True
 
     # All are read, so that a full server keeps them, and only one computation finds them missing.
     try:

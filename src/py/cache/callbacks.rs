@@ -11,12 +11,10 @@ use crate::runtime::unwinding::Run;
 
 /// `_core.pyi` has their types.
 pub(super) struct Callbacks {
-    /// Returns the `Recipe` of a `get_or_compute` for its options, or `None`.
-    pub(super) recipe_for: Py<PyAny>,
     /// Returns the coroutine that continues a `get_or_compute`.
     pub(super) resume: Py<PyAny>,
-    /// Runs that coroutine.
-    pub(super) run: Py<PyAny>,
+    /// Closes the connections that event loops have for a closed cache.
+    pub(super) after_close: Py<PyAny>,
     /// Keeps the caller's guarded sets from losing to its own `clear`.
     pub(super) before_clear: Py<PyAny>,
     /// Keeps closures from getting the restored results of other closures.
@@ -36,7 +34,7 @@ pub(super) fn callbacks() -> PyResult<&'static Callbacks> {
     registered.ok_or_else(|| PyImportError::new_err("distributed_consistent_cache is not fully imported"))
 }
 
-/// Hands a remove of a cache with `guard_sets` to `_operations/entries.py`, which records the delete for guarded sets.
+/// Hands a remove of a cache with `guard_sets` to `_entries.py`, which records the delete for guarded sets.
 ///
 /// `condition` is the method's second argument: a timestamp, or the expected one.
 #[cold]
@@ -55,20 +53,18 @@ pub(super) fn guarded_remove(
 
 /// Registers the functions that the native methods of `Cache` call.
 #[pyfunction(name = "_set_callbacks")]
-#[pyo3(signature = (*, recipe_for, resume, run, before_clear, after_restore, note_read, guarded_remove))]
+#[pyo3(signature = (*, resume, after_close, before_clear, after_restore, note_read, guarded_remove))]
 pub(super) fn set_callbacks(
-    recipe_for: Py<PyAny>,
     resume: Py<PyAny>,
-    run: Py<PyAny>,
+    after_close: Py<PyAny>,
     before_clear: Py<PyAny>,
     after_restore: Py<PyAny>,
     note_read: Py<PyAny>,
     guarded_remove: Py<PyAny>,
 ) {
     let callbacks = Box::new(Callbacks {
-        recipe_for,
         resume,
-        run,
+        after_close,
         before_clear,
         after_restore,
         note_read,

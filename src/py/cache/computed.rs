@@ -1,18 +1,18 @@
-//! `Cache.get_or_compute`: its hit path. `miss/` runs the usual miss, and `_compute/` everything else.
+//! `Cache.get_or_compute`: its hit path. `_compute/` has everything else.
 
 use std::sync::atomic::Ordering;
 
 use pyo3::prelude::*;
-use pyo3::types::{PyDict, PyString, PyTuple};
+use pyo3::types::{PyDict, PyString};
 
 use super::callbacks::callbacks;
 use super::{Cache, TransactionHooks};
 use crate::arguments::convert::Given;
 use crate::hit::generations::SeenGenerations;
 use crate::hit::read_through::{Freshness, NoHit, ReadThrough, is_verified};
-use crate::miss::{BlockingMiss, CallTags, MissOutcome, Recipe, plain_tags};
+use crate::miss::run_sync;
 use crate::runtime::native::check_room_for_miss;
-use crate::runtime::unwinding::{Run, call};
+use crate::runtime::unwinding::Run;
 
 #[pymethods]
 impl Cache {
@@ -105,7 +105,7 @@ impl Cache {
             hits: None,
         };
 
-        let compute = |mut no_hit| {
+        let compute = |no_hit: Bound<'py, PyAny>| {
             check_room_for_miss()?;
 
             let arguments = [
@@ -124,48 +124,22 @@ impl Cache {
                 ("background", background),
             ];
             let py = slf.py();
-            let callbacks = callbacks()?;
-
-            if let Some(tags) = tags.0.as_ref().map_or(Some(Vec::new()), plain_tags)
-                && let Ok(key) = key.cast::<PyString>()
-                && let options = options_of_recipe(py, &arguments)?
-                && let Ok(recipe) = callbacks.recipe_for.bind(py).run((slf, key, options))?.cast::<Recipe>()
-            {
-                let miss = BlockingMiss {
-                    cache: slf,
-                    key,
-                    recipe,
-                    read,
-                    tags: CallTags::Given(&tags),
-                };
-                match miss.run(no_hit, || call(factory, None))? {
-                    MissOutcome::Value(value) => return Ok(value),
-                    MissOutcome::Unusual(read) => no_hit = read,
-                }
-            }
-
-            let policy = given_arguments(py, &arguments)?;
-
-            // Two calls in a row, so that a recursive factory has one Python frame less for each level.
-            let coroutine = callbacks.resume.bind(py).run((slf, key, factory, no_hit, policy))?;
-            callbacks.run.bind(py).run((coroutine,))
+            let options = given_arguments(py, &arguments)?;
+            run_sync(&callbacks()?.resume.bind(py).run((slf, key, factory, no_hit, options))?)
         };
 
         match key.cast::<PyString>().ok().and_then(|key| key.to_str().ok()) {
-            Some(key) if !is_verified(verify) => read.find(slf, key.as_bytes(), compute),
+            Some(text) if !is_verified(verify) => read.find(slf, text.as_bytes(), |no_hit| {
+                let found = read.or_nested(slf, key, None, no_hit)?;
+                if found.is_exact_instance_of::<NoHit>() {
+                    compute(found)
+                } else {
+                    Ok(found)
+                }
+            }),
             _ => compute(NoHit::object(slf.py(), None, &SeenGenerations::default())?),
         }
     }
-}
-
-/// The name, class and value of each given option but the tags. The class is there because `True` equals 1.
-fn options_of_recipe<'py>(
-    py: Python<'py>,
-    arguments: &[(&str, Option<&Bound<'py, PyAny>>)],
-) -> PyResult<Bound<'py, PyTuple>> {
-    let given = arguments.iter().filter(|(name, _)| *name != "tags");
-    let options = given.filter_map(|&(name, value)| value.map(|value| (name, value.get_type(), value)));
-    PyTuple::new(py, Vec::from_iter(options))
 }
 
 /// The keyword arguments that the caller has passed.
@@ -201,42 +175,13 @@ impl ComputeOps {
     ) -> PyResult<Bound<'py, PyAny>> {
         let freshness = Freshness::of(ttl, stale, refresh_ahead);
         let options = cache.get().read_options(None, copy)?;
-        ReadThrough {
+        let read = ReadThrough {
             levels: None,
             freshness,
             options,
             hits: None,
-        }
-        .find_object(cache, key)
-    }
-
-    /// Continues a call from its `_NoHit` by a `Recipe`. Returns the value, or
-    /// a `_NoHit` for Python code if the factory has not run.
-    #[staticmethod]
-    fn lead_miss<'py>(
-        cache: &Bound<'py, Cache>,
-        key: &Bound<'py, PyString>,
-        factory: &Bound<'py, PyAny>,
-        no_hit: Bound<'py, PyAny>,
-        recipe: &Bound<'py, Recipe>,
-    ) -> PyResult<Bound<'py, PyAny>> {
-        check_room_for_miss()?;
-
-        let read = ReadThrough {
-            levels: None,
-            freshness: Freshness::Always,
-            options: cache.get().read_options(None, None)?,
-            hits: None,
         };
-        let miss = BlockingMiss {
-            cache,
-            key,
-            recipe,
-            read,
-            tags: CallTags::Given(&[]),
-        };
-        let (MissOutcome::Value(result) | MissOutcome::Unusual(result)) = miss.run(no_hit, || call(factory, None))?;
-        Ok(result)
+        read.or_nested(cache, key, None, read.find_object(cache, key)?)
     }
 
     /// Keeps the native hit path of a cache that tracks transactions, for the

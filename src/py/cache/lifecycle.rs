@@ -8,12 +8,14 @@ use pyo3::prelude::*;
 use pyo3::{PyTraverseError, PyVisit};
 
 use super::Cache;
+use super::callbacks::callbacks;
 use crate::arguments::convert;
 use crate::engine::Engine;
 use crate::errors::raise;
 use crate::runtime::interrupts::interruptible;
 use crate::runtime::native::WithoutGil;
 use crate::runtime::process;
+use crate::runtime::unwinding::Run;
 use dcc_core::system::block_on::block_on_while;
 
 /// The default of `wait_for_invalidations`: as long as a stall.
@@ -24,20 +26,24 @@ impl Cache {
     /// Closes the cache: background work stops, connections are closed and
     /// in-process entries are freed. Servers keep their entries. Later calls
     /// raise ClosedError. Closing it again does nothing.
-    fn close(&self, py: Python<'_>) {
+    fn close(slf: &Bound<'_, Self>) -> PyResult<()> {
+        let py = slf.py();
+        let cache = slf.get();
+
         // Do not restart threads in a forked child just to stop them. A cache that the fork left unusable has nothing
         // to close.
-        if let Some(engine) = &self.engine
-            && let Some(background) = &self.background
+        if let Some(engine) = &cache.engine
+            && let Some(background) = &cache.background
             && !background.is_lost()
         {
             py.without_gil(|| engine.store().close());
-            self.drop_hot();
+            cache.drop_hot();
             background.listeners.end();
             if let Some(refresher) = background.credentials.get() {
                 refresher.stop();
             }
         }
+        callbacks()?.after_close.bind(py).run((slf,)).map(drop)
     }
 
     /// Waits until the servers have every write, remove and clear of this
@@ -87,14 +93,13 @@ impl Cache {
 
     #[pyo3(signature = (kind, error, traceback, /))]
     fn __exit__(
-        &self,
-        py: Python<'_>,
+        slf: &Bound<'_, Self>,
         kind: &Bound<'_, PyAny>,
         error: &Bound<'_, PyAny>,
         traceback: &Bound<'_, PyAny>,
-    ) {
+    ) -> PyResult<()> {
         let _ = (kind, error, traceback);
-        self.close(py);
+        Self::close(slf)
     }
 
     /// Always True, even if the cache is empty or closed: it is a service,

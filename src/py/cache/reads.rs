@@ -177,12 +177,6 @@ impl Cache {
         )
     }
 
-    /// The cache's `copy` argument.
-    #[getter]
-    const fn _copies(&self) -> bool {
-        self.copies
-    }
-
     /// True if `get` would find the key. Does not affect LRU order.
     fn __contains__(slf: &Bound<'_, Self>, given: &Bound<'_, PyAny>) -> PyResult<bool> {
         let reader = Reader::new(slf.py(), slf.get())?;

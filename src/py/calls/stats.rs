@@ -92,12 +92,6 @@ impl StatsOps {
         Ok(())
     }
 
-    /// Adds the duration of a computation to the summary.
-    #[staticmethod]
-    fn add_compute_time(cache: &Cache, key: &Bound<'_, PyAny>, microseconds: u64) -> PyResult<()> {
-        add_to_summary(cache, key, "compute_us", microseconds)
-    }
-
     /// Counts a get that was answered without a read.
     #[staticmethod]
     #[pyo3(signature = (cache, key, *, is_hit))]

@@ -1,20 +1,18 @@
-//! The tags of a usual miss, and their stamps.
+//! The stamps of tags.
 
 use pyo3::prelude::*;
-use pyo3::types::{PyList, PySet, PyString, PyTuple};
 
-use super::inner_calls::{UNHELD_TTL, new_generation_key};
+use super::generation_ttls::new_ttl;
+use super::inner_calls::new_generation_key;
+use super::scope::from_text;
 use crate::cache::Cache;
 use crate::errors::{is_cache_error, raise};
 use crate::hit::lookup::Reader;
 use crate::runtime::gil::KeepingGil;
-use crate::runtime::unwinding::Run;
+use dcc_core::store::dependencies::Stamp;
 use dcc_core::store::fill::Computed;
 use dcc_model::key::Key;
 use dcc_model::write::Condition;
-
-/// A longer tag is shortened by `stored_tag` in `_operations/generation_keys.py`.
-const TAG_BYTES_MAX: usize = 255;
 
 /// The state of a tag's generation key when a computation began.
 #[derive(Clone)]
@@ -34,6 +32,12 @@ pub(crate) struct TagStamp {
     pub(super) timestamp: u64,
 }
 
+impl TagStamp {
+    pub(super) fn stamp(&self) -> Stamp {
+        from_text((self.key.clone(), self.timestamp))
+    }
+}
+
 #[pymethods]
 impl TagStamp {
     #[new]
@@ -50,39 +54,31 @@ pub(super) fn tag_key(tag: &str) -> String {
     ["dcc:tag:", tag].concat()
 }
 
-/// The tags of a call. `None` if Python code must check or shorten them.
-pub(crate) fn plain_tags(tags: &Bound<'_, PyAny>) -> Option<Vec<String>> {
-    if !(tags.is_exact_instance_of::<PyList>()
-        || tags.is_exact_instance_of::<PyTuple>()
-        || tags.is_exact_instance_of::<PySet>())
-    {
-        return None;
-    }
-
-    let plain = |tag: Bound<'_, PyAny>| {
-        let tag = tag.cast_exact::<PyString>().ok()?.to_str().ok()?;
-        (tag.len() <= TAG_BYTES_MAX).then(|| tag.to_owned())
-    };
-    tags.iterate().ok()?.map(|tag| plain(tag.ok()?)).collect()
-}
-
-/// The stamps of tags, if this process has their generation keys. On nodes, missing ones are created.
+/// The stamps of tags, if this process has all their generation keys, and none may need a new signature.
 pub(super) fn known_stamps<'a>(
     cache: &Bound<'_, Cache>,
-    tags: impl IntoIterator<Item = &'a String>,
+    tags: impl Iterator<Item = &'a str>,
 ) -> PyResult<Option<Vec<TagStamp>>> {
-    match tags.into_iter().map(|tag| known_stamp(cache, tag_key(tag))).collect() {
+    let is_rotating = cache.get().codec.has_second_key();
+    tags.map(|tag| {
+        if is_rotating {
+            Ok(None)
+        } else {
+            known_stamp(cache, tag_key(tag))
+        }
+    })
+    .collect()
+}
+
+/// The stamp of a tag's generation key, if this process has it. On nodes, a missing one is created.
+pub(super) fn known_stamp(cache: &Bound<'_, Cache>, name: String) -> PyResult<Option<TagStamp>> {
+    match read_or_create(cache, name) {
         Err(error) if is_cache_error(cache.py(), &error) => Ok(None),
-        stamps => stamps,
+        stamp => stamp,
     }
 }
 
-fn known_stamp(cache: &Bound<'_, Cache>, name: String) -> PyResult<Option<TagStamp>> {
-    // The generation key may need a new signature.
-    if cache.get().codec.has_second_key() {
-        return Ok(None);
-    }
-
+fn read_or_create(cache: &Bound<'_, Cache>, name: String) -> PyResult<Option<TagStamp>> {
     let reader = Reader::new(cache.py(), cache.get())?;
     let key = Key::stored(name.as_bytes());
     let mut found = reader.generation(key)?;
@@ -91,9 +87,9 @@ fn known_stamp(cache: &Bound<'_, Cache>, name: String) -> PyResult<Option<TagSta
         let store = reader.engine.store();
         let codec = &cache.get().codec;
         let new = Computed {
-            value: new_generation_key(cache, UNHELD_TTL)?.value,
+            value: new_generation_key(cache, new_ttl(reader.engine))?.value,
             timestamp: store.now(),
-            lifetime: store.lifetime(UNHELD_TTL),
+            lifetime: store.lifetime(new_ttl(reader.engine)),
             tags: Vec::new(),
         };
         let add = || {

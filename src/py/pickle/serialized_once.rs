@@ -28,17 +28,6 @@ pub(crate) struct SerializedOnce {
     pub(super) bytes: Once<SharedBytes>,
 }
 
-impl SerializedOnce {
-    /// For a value that has been serialized already.
-    pub(crate) fn with_bytes(value: Py<PyAny>, bytes: Vec<u8>, form: Form) -> Self {
-        let serialized = Self::new(value);
-        serialized
-            .bytes
-            .get_or_init(|| SharedBytes::Native(Arc::new(bytes), form));
-        serialized
-    }
-}
-
 #[pymethods]
 impl SerializedOnce {
     #[new]

@@ -1,5 +1,5 @@
-//! Marks the reads that the package's Python code makes for itself, so that they count as neither hits nor misses. They go
-//! through the public `get`, which a subclass may override, so the mark is in a context variable.
+//! Marks the reads that the package's Python code makes for itself, so that they count as neither hits nor misses. Such a
+//! read may suspend its task, so the mark is in a context variable.
 //!
 //! Invariant: while no block is open in the process, a hit does not look at that variable.
 

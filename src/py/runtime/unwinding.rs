@@ -21,6 +21,7 @@ unsafe extern "C-unwind" {
     fn PyObject_Call(callable: *mut PyObject, args: *mut PyObject, kwargs: *mut PyObject) -> *mut PyObject;
     fn PyObject_GetIter(object: *mut PyObject) -> *mut PyObject;
     fn PyIter_Next(iterator: *mut PyObject) -> *mut PyObject;
+    fn PyIter_Send(iterator: *mut PyObject, value: *mut PyObject, result: *mut *mut PyObject) -> c_int;
     fn Py_DecRef(object: *mut PyObject);
     fn PyErr_WarnEx(class: *mut PyObject, text: *const c_char, level: Py_ssize_t) -> c_int;
 }
@@ -122,6 +123,30 @@ pub(crate) fn next<'py>(iterator: &Bound<'py, PyIterator>) -> Option<CallResult<
     // exhausted.
     let item = unsafe { Bound::from_owned_ptr_or_opt(py, park_on_unwind(|| next(iterator.as_ptr()))) };
     item.map(Ok).or_else(|| PyErr::take(py).map(Err))
+}
+
+/// Where a coroutine has stopped.
+pub(crate) enum Resumed<'py> {
+    Yielded(Bound<'py, PyAny>),
+    Returned(Bound<'py, PyAny>),
+}
+
+/// `coroutine.send(value)`, without a `StopIteration` for its result.
+#[inline]
+pub(crate) fn send<'py>(coroutine: &Bound<'py, PyAny>, value: &Bound<'py, PyAny>) -> PyResult<Resumed<'py>> {
+    const PYGEN_RETURN: c_int = 0;
+    let send = black_box(PyIter_Send as Fn3<_, _, _, _>);
+    let mut result = null_mut();
+
+    // Safety: both objects are borrowed, and `result` is valid for a write.
+    let status = park_on_unwind(|| unsafe { send(coroutine.as_ptr(), value.as_ptr(), &raw mut result) });
+    // Safety: the call has left a new reference there, or null with an exception set.
+    let result = unsafe { Bound::from_owned_ptr_or_err(coroutine.py(), result) }?;
+    Ok(if status == PYGEN_RETURN {
+        Resumed::Returned(result)
+    } else {
+        Resumed::Yielded(result)
+    })
 }
 
 /// Calls with zero or one argument. 10 to 30 ns faster than [`Run::run`].

@@ -57,13 +57,11 @@ def test_the_remove_of_a_subclass_runs_once_and_releases_a_lock():
             return super().remove(key, timestamp)
 
     with Own(1, guard_sets=True) as cache:
-        for target in (cache, cache.namespace("locks")):
-            calls.clear()
-            target.get_value("lock")
-            assert as_other_caller(target.add, "lock", "token")
-            assert as_other_caller(target.delete, "lock")
-            assert len(calls) == 1
-            assert target.add("lock", "token")
+        cache.get_value("lock")
+        assert as_other_caller(cache.add, "lock", "token")
+        assert as_other_caller(cache.delete, "lock")
+        assert len(calls) == 1
+        assert cache.add("lock", "token")
 
 
 def test_the_remove_of_an_async_subclass_runs_once(connect, start_server):
@@ -78,17 +76,3 @@ def test_the_remove_of_an_async_subclass_runs_once(connect, start_server):
     cache.put("key", 1)
     assert asyncio.run(Own(cache).delete("key"))
     assert calls == ["key"]
-
-
-def test_a_namespace_calls_the_compound_methods_of_a_subclass():
-    class Own(Cache):
-        def set(self, key, value, ttl=None):
-            return super().set(key, value.upper(), ttl)
-
-    with Own(1) as cache:
-        users = cache.namespace("users")
-        assert users.set("name", "ada")
-        assert not users.add("name", "bob")
-        assert users.replace("name", users.get_and_touch("name", 60)[0] + "!")
-        assert users.pop("name")[0] == "ADA!"
-        assert (users.incr("visits", 2), users.delete("visits")) == (2, True)

@@ -139,18 +139,6 @@ def test_incr_refuses_a_value_that_is_no_int(cache, value):
     assert cache.get_value("count", "missing") == value
 
 
-def test_add_and_incr_call_the_swap_of_a_subclass():
-    class Recording(Cache):
-        def compare_and_put(self, key, value, *args, **kwargs):
-            swapped.append(value)
-            return super().compare_and_put(key, value, *args, **kwargs)
-
-    swapped = []
-    with Recording(nodes=1) as cache:
-        assert (cache.add("count", 1), cache.incr("count")) == (True, 2)
-    assert swapped == [1, 2]
-
-
 def test_write_in_a_namespace_follows_a_clear_and_extends_the_generation_key(cache):
     shop = cache.namespace("shop")
     assert shop.set("key", 1, 60)

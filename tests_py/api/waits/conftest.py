@@ -5,7 +5,7 @@ import itertools
 import pytest
 
 from distributed_consistent_cache import Cache
-from distributed_consistent_cache._compute import computation, wait_limits
+from distributed_consistent_cache._compute import wait_limits, waiting
 from support import servers
 from support.connecting import open_cache
 from support.styles import style_fixture  # noqa: F401 - a fixture
@@ -38,6 +38,6 @@ def limits(monkeypatch):
         monkeypatch.setattr(wait_limits, "_HOLDER_SECONDS", holder)
         monkeypatch.setattr(wait_limits, "_TAKEOVER_SECONDS", takeover)
 
-    monkeypatch.setattr(computation, "_LEADER_CHECK_SECONDS", 0.02)
+    monkeypatch.setattr(waiting, "_LEADER_CHECK_SECONDS", 0.02)
     set_limits()
     return set_limits

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from distributed_consistent_cache import AsyncCache, Cache
-from distributed_consistent_cache._compute import computation
+from distributed_consistent_cache._compute import waiting as waiting_module
 from distributed_consistent_cache._drivers import abandoned_waits
 from support.helpers import wait_until_async
 
@@ -21,7 +21,7 @@ async def waiting(cache, factory):
 
 
 def test_cancelled_leader_hands_over_to_the_newest_waiter(connect, monkeypatch):
-    monkeypatch.setattr(computation, "_POLL_SECONDS_MAX", computation._POLL_SECONDS)
+    monkeypatch.setattr(waiting_module, "_POLL_SECONDS_MAX", waiting_module._POLL_SECONDS)
     first = connect()
     second = connect()
 

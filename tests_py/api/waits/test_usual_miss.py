@@ -1,4 +1,4 @@
-"""The usual miss takes native steps, and Python code continues from whichever step something interferes with."""
+"""A miss that meets no other caller takes only the native steps, and gives the right result when one interferes."""
 
 import contextvars
 import gc
@@ -9,7 +9,7 @@ import weakref
 import pytest
 
 from distributed_consistent_cache import Cache
-from distributed_consistent_cache._compute.computation import Computation
+from distributed_consistent_cache._compute.waiting import Waiting
 from distributed_consistent_cache._core import _CacheInfo
 from distributed_consistent_cache._drivers.queues import singleflight_of
 from support.helpers import functions_called
@@ -36,17 +36,16 @@ def test_blocking_miss_runs_few_python_functions(connect, way):
     memoized = cache.memoize(ttl=60)(lambda key: key)
     call = memoized if way == "memoize" else lambda key: cache.get_or_compute(key, lambda: key, ttl=60)
     # The least of several, since the near cache may be without the marker for a while.
-    assert min(len(functions_called(lambda key=key: call(str(key)))) for key in range(50)) <= 10
+    least = min(len(functions_called(lambda key=key: call(str(key)))) for key in range(50))
+    assert least <= (60 if _CacheInfo.is_on_servers(cache) else 16)
     assert (call("7"), cache.stats().computed) == ("7", 50)
     assert memoized.cache_info() == ((1, 50) if way == "memoize" else (0, 0))
     assert not singleflight_of(cache).queues
 
 
-def test_miss_with_options_makes_no_computation(connect, style, monkeypatch):
+def test_miss_with_options_does_not_queue(connect, style, monkeypatch):
     cache = connect()
-    if _CacheInfo.is_fleet(cache):
-        pytest.skip("in a fleet, Python code extends the markers")
-    monkeypatch.setattr(Computation, "__init__", unexpected)
+    monkeypatch.setattr(Waiting, "__init__", unexpected)
     users = style.of(cache).namespace("users")
     options = {"ttl": 100, "jitter": 0.5, "stale": 10, "negative_ttl": 30, "tags": ["people"]}
     for key, value in (("ada", 1), ("nobody", None)):

@@ -51,18 +51,13 @@ def test_replace_raises_if_no_replica_can_say_whether_the_key_has_a_value(start_
         cache.replace("row", 2)
 
 
-class OwnDelete(AsyncCache):
-    async def delete(self, key):
-        return await super().delete(key)
-
-
 @pytest.mark.parametrize(
     "replace",
     [
         lambda cache, key: cache.namespace("users").replace(key, 2),
-        lambda cache, key: asyncio.run(OwnDelete(cache).namespace("users").replace(key, 2)),
+        lambda cache, key: asyncio.run(AsyncCache(cache).namespace("users").replace(key, 2)),
     ],
-    ids=["plain", "subclass"],
+    ids=["blocking", "awaited"],
 )
 def test_replace_raises_if_only_the_server_of_its_generation_key_is_silent(start_server, connect, replace):
     servers = [start_server() for _ in range(2)]

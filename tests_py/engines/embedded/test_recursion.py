@@ -504,15 +504,15 @@ def test_waiter_does_not_take_a_result_that_a_disturbed_recursion_has_built_from
         assert waiters[0].result() == graph.expected()[1]
 
 
-def test_nested_misses_and_hits_run_no_python_code_of_the_package(cache):
+def test_nested_hits_run_no_python_code_and_nested_misses_do_not_queue(cache):
     @cache.memoize(ttl=86_400, stale=60, tags=lambda n: [f"number:{n}"])
     def fibonacci(n):
         return n if n < 2 else fibonacci(n - 1) + fibonacci(n - 2)
 
     fibonacci(0)
-    # Without the GIL, the context variable is a Python class.
-    called = [name for name in functions_called(lambda: fibonacci(150)) if not name.startswith("_Uninherited")]
-    assert {name.rpartition(".")[2] for name in called} == {"fibonacci", "<lambda>"}
+    called = functions_called(lambda: fibonacci(150))
+    assert called.count("Memoized._resume") == 150
+    assert [name for name in called if name.startswith(("Waiting.", "Outcomes.", "Fills.", "Memoized._read"))] == []
     assert fibonacci.cache_info() == (149, 151)
 
 

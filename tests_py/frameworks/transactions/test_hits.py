@@ -89,7 +89,7 @@ def test_fast_path_miss_is_remembered_across_a_database_query_so_that_an_add_is_
     assert [own_calls.take_fill(key) for key in (prefix + "price", "total", "unread")] == [True, True, False]
 
 
-def test_overridden_get_of_a_subclass_is_called_on_a_hit(engine):
+def test_overridden_get_of_a_tracked_subclass_is_not_bypassed_by_a_hit(engine):
     keys = []
 
     class Logging(Cache):
@@ -100,7 +100,9 @@ def test_overridden_get_of_a_subclass_is_called_on_a_hit(engine):
     cache = Logging(nodes=1)
     track_transactions(cache, engine)
     cache.put("key", 1)
-    assert (cache.get_or_compute("key", int, ttl=60), keys) == (1, ["key"])
+    assert (cache.get_value("key"), keys) == (1, ["key"])
+    with pytest.raises(TypeError, match=r"overrides get\(\)"):
+        cache.get_or_compute("key", int, ttl=60)
 
 
 def test_bypassed_cache_serves_no_hit(engine):

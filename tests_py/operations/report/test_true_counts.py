@@ -7,6 +7,7 @@ import json
 import logging
 import re
 import threading
+import types
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 
@@ -152,16 +153,16 @@ def test_own_reads_of_one_task_do_not_hide_the_gets_of_another(place):
 
 
 def test_own_read_of_one_thread_does_not_hide_the_get_of_another():
-    class Interleaving(Cache):
-        def get(self, key, *args, **kwargs):
-            other = threading.Thread(target=super().get, args=["absent"])
-            other.start()
-            other.join()
-            return super().get(key, *args, **kwargs)
+    def loads(data):
+        other = threading.Thread(target=cache.get, args=["absent"])
+        other.start()
+        other.join()
+        return json.loads(data)
 
-    with Interleaving(nodes=1) as cache:
+    with Cache(nodes=1, serializer=types.SimpleNamespace(dumps=json.dumps, loads=loads)) as cache:
+        cache.set("key", 0)
         cache.replace("key", 1)
-        assert in_stats(cache) == collections.Counter(misses=1)
+        assert in_stats(cache) == collections.Counter(misses=1, puts=2)
 
 
 def test_transaction_counts_what_its_caller_gets(place):

@@ -1,12 +1,15 @@
 """A cache of the user's own class is a cache: with attributes and doubles of its own, and collected as any object."""
 
+import asyncio
 import gc
 import weakref
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from distributed_consistent_cache import Cache
+import pytest
+
+from distributed_consistent_cache import AsyncCache, Cache, Namespace
 
 
 class Counting(Cache):
@@ -77,3 +80,99 @@ def test_attributes_of_a_subclass_are_collected_with_the_cache() -> None:
     del cache, held
     gc.collect()
     assert gone() is None
+
+
+class Prefixing(Cache):
+    """Keeps its keys apart from those of other caches."""
+
+    def get(self, key, *args, **kwargs):
+        return super().get(f"tenant:{key}", *args, **kwargs)
+
+    def put(self, key, *args, **kwargs):
+        return super().put(f"tenant:{key}", *args, **kwargs)
+
+    def remove(self, key, *args, **kwargs):
+        return super().remove(f"tenant:{key}", *args, **kwargs)
+
+
+COMPOUND_CALLS = {
+    "add": lambda cache: cache.add("key", 1),
+    "replace": lambda cache: cache.replace("key", 1),
+    "incr": lambda cache: cache.incr("key"),
+    "pop": lambda cache: cache.pop("key"),
+    "get_and_touch": lambda cache: cache.get_and_touch("key", 60),
+    "get_or_compute": lambda cache: cache.get_or_compute("key", int, ttl=60),
+    "get_or_compute_many": lambda cache: cache.get_or_compute_many(["key"], dict.fromkeys, ttl=60),
+    "set": lambda cache: cache.set("key", 1, tags=["tag"]),
+    "clear_tag": lambda cache: cache.clear_tag("tag"),
+    "lock": lambda cache: cache.lock("key", 60),
+}
+
+
+def test_short_forms_call_the_overrides() -> None:
+    with Prefixing(nodes=1) as cache:
+        assert cache.set("key", 1)
+        assert (list(cache), cache.get_value("key"), cache.mapping()["key"]) == (["tenant:key"], 1, 1)
+        assert cache.delete("key")
+        assert list(cache) == []
+
+
+@pytest.mark.parametrize("name", COMPOUND_CALLS)
+def test_compound_call_that_would_bypass_an_override_raises(name: str) -> None:
+    with Prefixing(nodes=1) as cache:
+        with pytest.raises(TypeError, match=rf"Prefixing overrides \w+\(\), which {name}\(\) does not call"):
+            COMPOUND_CALLS[name](cache)
+        assert list(cache) == []
+
+
+@pytest.mark.parametrize("name", COMPOUND_CALLS)
+def test_awaited_call_that_would_bypass_an_override_raises(name: str) -> None:
+    class Own(AsyncCache):
+        async def get(self, key): ...
+        async def put(self, key, value): ...
+
+    async def main() -> None:
+        with pytest.raises(TypeError, match=rf"which {name}\(\) does not call"):
+            await COMPOUND_CALLS[name](Own(Cache(nodes=1)))
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("method", ["get", "get_value", "put", "set", "delete", "incr", "touch", "__contains__"])
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda cache: cache.memoize(ttl=60),
+        lambda cache: cache.namespace("a"),
+        lambda cache: Namespace(cache, "a"),
+        AsyncCache,
+    ],
+    ids=["memoize", "namespace", "Namespace", "AsyncCache"],
+)
+def test_what_would_bypass_any_override_raises(method: str, call: Any) -> None:
+    mixin = type("Mixin", (), {method: lambda *_: None})
+    with type("Own", (mixin, Cache), {})(nodes=1) as cache, pytest.raises(TypeError, match=f"Own overrides {method}"):
+        call(cache)
+
+
+def test_guarded_set_does_not_bypass_an_overridden_put() -> None:
+    with Prefixing(nodes=1, guard_sets=True) as cache, pytest.raises(TypeError, match=r"overrides put\(\)"):
+        cache.set("key", 1)
+
+
+def test_subclass_that_overrides_a_compound_call_too_can_use_it() -> None:
+    class Own(Prefixing):
+        def incr(self, key):
+            return super().incr(f"tenant:{key}")
+
+    with Own(nodes=1) as cache:
+        assert (cache.incr("count"), cache.get_value("count")) == (1, 1)
+
+
+def test_subclass_without_an_override_of_a_call_on_keys_has_every_feature() -> None:
+    class Own(Cache):
+        def stats(self): ...
+
+    with Own(nodes=1) as cache:
+        assert cache.namespace("a").memoize(ttl=60)(lambda: 1)() == 1
+        assert asyncio.run(AsyncCache(cache).incr("count")) == 1

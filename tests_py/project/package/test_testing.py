@@ -1,6 +1,7 @@
 """The package's utilities for its users' tests."""
 
 import asyncio
+import contextlib
 import time
 from typing import Any
 from unittest import mock
@@ -56,3 +57,50 @@ def test_a_method_of_an_async_cache_can_be_patched(cache: Cache[Any]) -> None:
     with mock.patch.object(wrapper, "delete", side_effect=NoLiveNodeError("down")), pytest.raises(NoLiveNodeError):
         asyncio.run(wrapper.delete("a"))
     assert asyncio.run(wrapper.delete("a")) is False
+
+
+INVALIDATIONS = {
+    "delete": lambda cache, price: cache.delete(price.key_for()),
+    "dated remove": lambda cache, price: cache.remove(price.key_for(), cache.now()),
+    "remove_many": lambda cache, price: cache.remove_many([price.key_for()]),
+    "overwrite": lambda cache, price: cache.set(price.key_for(), 4),
+    "clear_tag": lambda cache, _: cache.clear_tag("products"),
+    "clear": lambda cache, _: cache.clear(),
+    "invalidate": lambda _, price: price.invalidate(),
+    "invalidate_all": lambda _, price: price.invalidate_all(),
+    "refresh": lambda _, price: price.refresh(),
+}
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+@pytest.mark.parametrize("invalidate", INVALIDATIONS.values(), ids=INVALIDATIONS)
+def test_failing_retries_an_invalidation_afterwards(nodes: int, invalidate: Any) -> None:
+    prices = [3]
+    with Cache(nodes=nodes) as shop:
+        price = shop.memoize(ttl=300, tags=["products"])(lambda: prices[-1])
+        price()
+        prices.append(4)
+
+        with failing(shop), contextlib.suppress(NoLiveNodeError):
+            invalidate(shop, price)
+        assert price() == 4
+
+
+@pytest.mark.parametrize("method", ["delete", "clear"])
+def test_failing_retries_an_invalidation_in_a_namespace(cache: Cache[Any], method: str) -> None:
+    users = cache.namespace("users")
+    users.set("ada", 1)
+    cache.set("other", 2)
+
+    with failing(cache), pytest.raises(NoLiveNodeError):
+        users.delete("ada") if method == "delete" else users.clear()
+    assert (users.get_value("ada"), cache.get_value("other")) == (None, 2)
+
+
+def test_failing_keeps_the_values_that_a_failed_conditional_write_meets(cache: Cache[Any]) -> None:
+    cache.set("count", 1)
+    with failing(cache):
+        for call in (cache.add, cache.incr):
+            with contextlib.suppress(NoLiveNodeError):
+                call("count", 5)
+    assert cache.get_value("count") == 1

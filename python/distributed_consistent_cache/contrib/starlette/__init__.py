@@ -22,8 +22,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
 from ..._backends.shared import Shared, check_flag
 from ..._base.text import quoted
 from ..._compute.bypass import is_bypassed
-from ..._compute.dependencies import Recording
-from ..._compute.fills import Fills
+from ..._compute.dependencies import recording
+from ..._compute.fills import Fills, remove_older
 from ..._compute.get_or_compute import resolve
 from ..._compute.policy import Policy
 from ..._core import Cache, CacheError, _FactoryScope, _parse_setting, _StatsOps
@@ -251,16 +251,16 @@ class CacheMiddleware:
         call.key = key
         call.as_of = self.cache.cache.now()
 
-        async with Fills(self._driver, _STORE) as fills:
+        scope = _FactoryScope(self.cache.cache, inherits=self._inherit)
+        async with Fills(self._driver, _STORE, [key], scope=scope) as fills:
             # Opening a guarded fill costs a write. Skip it if such a request has lately got an uncacheable response. If
             # this response is cacheable after all, `_store_late` stores it.
             is_guarded = not self._coalescing.was_unshared(key, call.request)
             if is_guarded:
                 # A lease makes other processes wait for this response, so take one only if they could share it.
-                begin = fills.begin if self._coalescing.applies(key, call.request) else fills.begin_unleased
-                await self._or_none(begin([key]))
+                await self._or_none(fills.begin(None if self._coalescing.applies(key, call.request) else 0.0))
 
-            page = await call.begin(_FactoryScope(self.cache.cache, inherits=self._inherit, is_page=True))
+            page = await call.begin(scope)
             self._note_response(call, page)
             if page is not None:
                 await self._or_none(self._store(call, page, fills) if is_guarded else self._store_late(call, page))
@@ -280,16 +280,16 @@ class CacheMiddleware:
 
     async def _store(self, call: _AppCall, page: Page, fills: Fills) -> None:
         """Store a page, unless it is stale, or its key, a tag or a result in it was invalidated meanwhile."""
-        fills.scope = call.dependencies
-        await fills.read_generation_keys()
-        await fills.settle(page.tags)
+        await fills.read_stamps()
+        await fills.add_dependencies(page.tags)
         await fills.stage({call.key: tuple(page)})
         await fills.store()
 
     async def _store_late(self, call: _AppCall, page: Page) -> None:
         """Store a page for which no fill was open while the app ran. It is dropped if invalidated since `as_of`."""
-        async with Fills(self._driver, _STORE, since=call.as_of) as fills:
-            await fills.begin([call.key])
+        async with Fills(self._driver, _STORE, [call.key], scope=call.dependencies) as fills:
+            fills.since = call.as_of
+            await fills.begin()
             await self._store(call, page, fills)
 
     async def _call_and_withdraw(
@@ -302,7 +302,7 @@ class CacheMiddleware:
             if message["type"] == "http.response.start" and (stored or message["status"] in REFUSAL_STATUSES):
                 message["headers"] = list(message.get("headers", ()))
                 keys = _withdrawn_keys(request, stored or await self._lookup(request), message)
-                await Fills(self._driver, _STORE).remove_older(dict.fromkeys(keys, as_of))
+                await remove_older(self._driver, dict.fromkeys(keys, as_of))
             await send(message)
 
         await self.app(scope, receive, withdraw_and_send)
@@ -442,7 +442,7 @@ class _AppCall:
 
     async def _run(self) -> None:
         try:
-            with _without_bypass_extensions(self._scope), Recording(self.dependencies):
+            with _without_bypass_extensions(self._scope), recording(self.dependencies):
                 await self._app(self._scope, self._on_receive, self._on_message)
             if self.page is None:
                 # Either the response is uncacheable and nothing is buffered, or the app has returned before finishing
