@@ -14,10 +14,10 @@ Invariant: the factory and the serialization run once, whichever step meets some
 
 from __future__ import annotations
 
-import contextlib
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from .._core import Cache, CacheError, _Counter, _StatsOps
+from .._base.counting import count_event
+from .._core import Cache, _Counter
 from .._drivers.event_loop import running_loop
 from .._drivers.queues import next_sequence, singleflight_of
 from .._drivers.runner import Raised, invoke
@@ -133,10 +133,8 @@ async def wait_or_lead(driver: Driver, policy: Policy, wanted: list[PendingKey],
 
 async def compute_privately(driver: Driver, keys: list[str], factory: Factory) -> Any:
     """Like `lead`, without sharing or taking results, as for a transaction with uncommitted writes."""
-    # The cache may have been closed in the meantime.
-    with contextlib.suppress(CacheError):
-        for key in keys:
-            _StatsOps.count(driver.cache, key, _Counter.COMPUTED)
+    for key in keys:
+        count_event(driver.cache, key, _Counter.COMPUTED)
 
     try:
         return await (invoke(factory) if isinstance(factory, tuple) else factory(keys))

@@ -9,8 +9,9 @@ import contextlib
 import math
 from typing import TYPE_CHECKING, Any, Final
 
+from .._base.counting import count_event
 from .._base.text import quoted
-from .._core import CacheError, QuorumError, SerializationError, _Counter, _FactoryScope, _StatsOps
+from .._core import CacheError, QuorumError, SerializationError, _Counter, _FactoryScope
 from .._drivers.queues import Outcome, singleflight_of
 from .._drivers.runner import Raised
 from .._runtime.threads import log_raised
@@ -55,11 +56,6 @@ class Outcomes:
         self._raised = None
         return raised or self._results
 
-    def _count(self, key: str, counter: _Counter) -> None:
-        # The cache may have been closed in the meantime.
-        with contextlib.suppress(CacheError):
-            _StatsOps.count(self._driver.cache, key, counter)
-
     async def _get(self, keys: list[str]) -> dict[str, tuple[Any, int]]:
         """Return the hits among these keys. An unreadable entry is a miss: it is recomputed and overwritten."""
         try:
@@ -84,7 +80,7 @@ class Outcomes:
         if item.fallback is not None:
             self._results[item.key] = item.fallback.value
             if not item.is_refresh and self._policy.background_seconds is None:
-                self._count(item.key, _Counter.STALE_ANSWERS)
+                count_event(self._driver.cache, item.key, _Counter.STALE_ANSWERS)
         return item.fallback is not None
 
     def _complete(self, item: PendingKey, value: Any, started: int, stamps: Stamps | None, *, is_stored: bool) -> None:
@@ -136,7 +132,7 @@ class Outcomes:
     async def _take_newer(self, lost: list[str], timestamps: Mapping[str, int]) -> None:
         """Count the fills that have lost, and take the values that they have lost to."""
         for key in lost:
-            self._count(key, _Counter.FILLS_LOST)
+            count_event(self._driver.cache, key, _Counter.FILLS_LOST)
 
         for key, (value, timestamp) in (await self._get(lost)).items():
             # A value that was put during the computation is newer.

@@ -15,6 +15,7 @@ import contextlib
 import logging
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from .._base.counting import count_event
 from .._base.text import quoted
 from .._core import SerializationError, _Counter, _FactoryScope
 from .._drivers.runner import Raised
@@ -187,7 +188,7 @@ class Waiting(Outcomes):
             return False
         if not item.has_waited:
             item.has_waited = True
-            self._count(item.key, _Counter.COMPUTE_WAITS)
+            count_event(self._driver.cache, item.key, _Counter.COMPUTE_WAITS)
 
         if is_late:
             raise TimeoutError(
@@ -260,7 +261,7 @@ class Waiting(Outcomes):
             item.waiter.scope = fills.scope
         for item in turn.items:
             if item.is_refresh:
-                self._count(item.key, _Counter.REFRESHES)
+                count_event(self._driver.cache, item.key, _Counter.REFRESHES)
 
     async def _begin(self, leases: Leases, items: list[PendingKey]) -> None:
         refreshes = {item.key: item.queue_key for item in items if item.fallback is not None and not item.is_alone}

@@ -5,13 +5,13 @@ use std::sync::atomic::Ordering;
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyString};
 
-use super::callbacks::callbacks;
 use super::{Cache, TransactionHooks};
 use crate::arguments::convert::Given;
 use crate::hit::generations::SeenGenerations;
 use crate::hit::read_through::{Freshness, NoHit, ReadThrough, is_verified};
 use crate::miss::run_sync;
 use crate::runtime::native::check_room_for_miss;
+use crate::runtime::once::intern;
 use crate::runtime::unwinding::Run;
 
 #[pymethods]
@@ -125,7 +125,8 @@ impl Cache {
             ];
             let py = slf.py();
             let options = given_arguments(py, &arguments)?;
-            run_sync(&callbacks()?.resume.bind(py).run((slf, key, factory, no_hit, options))?)
+            let resume = slf.get_type().getattr(intern!(py, "_resume_miss"))?;
+            run_sync(&resume.run((slf, key, factory, no_hit, options))?)
         };
 
         match key.cast::<PyString>().ok().and_then(|key| key.to_str().ok()) {

@@ -8,7 +8,6 @@ use pyo3::prelude::*;
 use pyo3::{PyTraverseError, PyVisit};
 
 use super::Cache;
-use super::callbacks::callbacks;
 use crate::arguments::convert;
 use crate::engine::Engine;
 use crate::errors::raise;
@@ -43,7 +42,7 @@ impl Cache {
                 refresher.stop();
             }
         }
-        callbacks()?.after_close.bind(py).run((slf,)).map(drop)
+        slf.run_method("_after_close", ()).map(drop)
     }
 
     /// Waits until the servers have every write, remove and clear of this

@@ -5,7 +5,6 @@ use pyo3::types::{PyDict, PyTuple};
 use pyo3::{IntoPyObjectExt, ffi};
 
 use super::Cache;
-use super::callbacks::callbacks;
 use crate::arguments::convert;
 use crate::arguments::timestamps::seconds_left;
 use crate::calls::caller::{CacheOps, Reply};
@@ -65,7 +64,7 @@ fn get_value_through_get<'py>(
 
     if cache.get().guards_sets {
         let is_found = found.get_item(1)?.ge(0)?;
-        callbacks()?.note_read.bind(py).run((cache, key, is_found))?;
+        cache.getattr(intern!(py, "_note_read"))?.run((key, is_found))?;
     }
     found.get_item(0)
 }

@@ -1,6 +1,5 @@
 //! The methods of `Cache` that save and restore snapshots.
 
-use super::callbacks::callbacks;
 use crate::admin::snapshot;
 
 use pyo3::prelude::*;
@@ -63,11 +62,10 @@ impl Cache {
     fn restore(slf: &Bound<'_, Self>, path: &Bound<'_, PyAny>) -> PyResult<RestoreReport> {
         let py = slf.py();
         let cache = slf.get();
-        let after_restore = callbacks()?.after_restore.bind(py);
 
         let restored = snapshot::restore(py, cache.engine()?, &cache.codec, path);
         // A restore that fails may have written some entries.
-        let separated = after_restore.run((slf,));
+        let separated = slf.run_method("_after_restore", ());
 
         let (report, warned) = restored?;
         if let Some(background) = &cache.background {

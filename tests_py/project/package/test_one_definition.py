@@ -3,6 +3,8 @@
 import ast
 import asyncio
 import inspect
+import subprocess
+import sys
 from pathlib import Path
 from unittest import mock
 
@@ -36,6 +38,24 @@ def test_awaited_operation_is_declared_for_type_checkers(name):
     for overload in overloads:
         arguments = [*overload.args.args[1:], *overload.args.kwonlyargs, *filter(None, [overload.args.kwarg])]
         assert [argument.arg for argument in arguments] == [each[0] for each in parameters(getattr(AsyncCache, name))]
+
+
+def test_second_import_replaces_the_methods_of_the_native_class():
+    program = """
+import sys
+import distributed_consistent_cache
+
+for name in [name for name in sys.modules if name.startswith("distributed_consistent_cache")]:
+    if not name.endswith("._core"):
+        del sys.modules[name]
+from distributed_consistent_cache import Cache, Memoized, Namespace
+
+with Cache(nodes=1) as cache:
+    assert type(cache.namespace("users")) is Namespace
+    assert type(cache.memoize(ttl=60)(lambda: 1)) is Memoized
+    assert cache.get_or_compute("key", lambda: 1, ttl=60) == 1
+"""
+    subprocess.run([sys.executable, "-c", program], check=True)
 
 
 @pytest.mark.parametrize("guard_sets", [False, True])

@@ -138,6 +138,16 @@ def test_awaited_call_that_would_bypass_an_override_raises(name: str) -> None:
     asyncio.run(main())
 
 
+def test_awaited_hit_that_would_bypass_an_override_raises() -> None:
+    class Own(AsyncCache):
+        async def get(self, key): ...
+
+    with Cache(nodes=1) as cache:
+        cache.set("key", "another tenant's")
+        with pytest.raises(TypeError, match=r"overrides get\(\)"):
+            asyncio.run(Own(cache).get_or_compute("key", int, ttl=60))
+
+
 @pytest.mark.parametrize("method", ["get", "get_value", "put", "set", "delete", "incr", "touch", "__contains__"])
 @pytest.mark.parametrize(
     "call",
