@@ -17,6 +17,10 @@ use dcc_model::internal_key::is_lock;
 /// The number of slots from which the median last use is estimated, to within 3 % of the entries.
 const MEDIAN_SAMPLE_LEN: usize = 256;
 
+/// The spare copies in this last part of a node's span of uses are recent. With a quarter, they leave a fallback no room
+/// for the newest entries of a failed node.
+const RECENT_DIVISOR: u64 = 8;
+
 /// Where an item goes in the LRU list, and whether it may evict.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Admission {
@@ -80,7 +84,8 @@ impl Node {
                 // A recent spare copy stays, because its write may count it towards the quorum.
                 let oldest = self.memory.oldest(State::Live);
                 let earliest = oldest.map_or(UseTime::MIN, |slot_id| self.memory.last_use(slot_id));
-                let recent_from = UseTime(earliest.0.midpoint(self.use_clock().0));
+                let now = self.use_clock().0;
+                let recent_from = UseTime(now - now.saturating_sub(earliest.0) / RECENT_DIVISOR);
                 return self.evict_spare_copy(used_before.min(recent_from));
             }
             if used_before > UseTime::MIN && self.free_spare_copy() {
