@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import os
 import random
 from collections.abc import Iterable
 from datetime import timedelta
@@ -253,7 +254,8 @@ class Policy(NamedTuple):
             return ttl
 
         if self.jitter:
-            ttl *= 1 - self.jitter * system_random.random()
+            # This is `system_random.random()` with fewer bits, and without its Python frame.
+            ttl *= 1 - self.jitter * int.from_bytes(os.urandom(4)) / 2**32
         return ttl + self.stale
 
     def is_fresh(self, value: object, remaining: float | None) -> bool:

@@ -12,7 +12,7 @@ import functools
 import logging
 import weakref
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from .._base.text import escape_text
 
@@ -26,8 +26,9 @@ _KEY_ADVICE: Final = "Pass cache.make_key(key) as the key, or call cache.get_or_
 MEMOIZE_ADVICE: Final = 'Pass a key= that calls make_key, such as key=lambda number: cache.make_key(f"order:{number}")'
 
 _recent_keys: Final[ContextVar[tuple[str, ...]]] = ContextVar("dcc_made_keys", default=())
-# The caches whose keys must come from `make_key`, and the calls that each has warned about.
-_warned: Final[weakref.WeakKeyDictionary[Any, set[str]]] = weakref.WeakKeyDictionary()
+# By `id`: the caches whose keys must come from `make_key`, and the calls that each has warned about. Each miss looks
+# here, which would cost two Python calls with a `WeakKeyDictionary`.
+checked_caches: Final[dict[int, set[str]]] = {}
 
 
 def record(key: str) -> str:
@@ -43,12 +44,14 @@ def recording(make_key: Callable[..., str]) -> Callable[..., str]:
 
 def expect_made_keys(cache: object) -> None:
     """Make `check_keys` apply to a cache."""
-    _warned.setdefault(cache, set())
+    if id(cache) not in checked_caches:
+        checked_caches[id(cache)] = set()
+        weakref.finalize(cache, checked_caches.pop, id(cache), None)
 
 
 def check_keys(cache: object, call: str, keys: Collection[object], advice: str = _KEY_ADVICE) -> None:
     """Log a warning, once for each `call`, if the cache expects keys from `make_key` and none of these contains one."""
-    warned = _warned.get(cache)
+    warned = checked_caches.get(id(cache))
     if warned is None or call in warned or not keys:
         return
     if any(str(made_key) in str(key) for key in keys for made_key in _recent_keys.get()):
