@@ -149,12 +149,12 @@ def test_bulk_write_pickles_each_value_once(new_cache, style):
 
 def test_write_of_a_subclass_gets_the_value_itself(style):
     class Counting(AsyncCache if style.is_async else Cache):
-        def compare_and_put(self, key, value, *args, **kwargs):
-            return super().compare_and_put(key, counted(value, value), *args, **kwargs)
+        def put(self, key, value, *args, **kwargs):
+            return super().put(key, counted(value, value), *args, **kwargs)
 
     cache = Counting(Cache(nodes=1)) if style.is_async else Counting(nodes=1)
 
-    assert style.run(cache.add("key", "value"))
+    assert style.run(cache.set("key", "value"))
     assert dict(RUNS) == {"value": 1}
 
 

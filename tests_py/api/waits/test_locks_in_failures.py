@@ -73,12 +73,12 @@ def test_lock_is_kept_while_all_nodes_are_replaced(nodes):
     assert_kept(nodes, lock)
 
 
-def test_full_node_evicts_a_lock():
+def test_full_node_keeps_a_held_lock():
     with Cache(1, 1, compression=None) as cache:
         lock = take(cache)
         for number in range(2000):
             cache.set(f"page:{number}", bytes(1000))
-        assert_lost(cache, lock)
+        assert_kept(cache, lock)
 
 
 def test_lock_is_lost_with_its_only_server(start_server, client):

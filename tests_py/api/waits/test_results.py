@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from distributed_consistent_cache import Cache
+from distributed_consistent_cache._core import _Claim
 from distributed_consistent_cache._drivers.queues import SingleFlight, singleflight_of
 from support.helpers import wait_until
 
@@ -15,6 +16,11 @@ from .callers import GUARD_SECONDS, start, wait_for_waiters
 ROWS = ["a", "b"]
 
 pytestmark = pytest.mark.usefixtures("limits")
+
+
+def queue_length(cache, key):
+    queue = singleflight_of(cache).queues[key]
+    return 1 if isinstance(queue, _Claim) else len(queue)
 
 
 def concurrently(style, make, ttl=60):
@@ -89,7 +95,7 @@ def test_picklable_result_that_is_not_stored_is_copied_for_each_waiter(style, ma
 
     def factory():
         count = next(queued)
-        wait_until(lambda: len(singleflight_of(cache).queues["key"]) == count)
+        wait_until(lambda: queue_length(cache, "key") == count)
         return make()
 
     def request():

@@ -4,6 +4,7 @@ import asyncio
 import time
 
 from distributed_consistent_cache import AsyncCache
+from distributed_consistent_cache._compute.fills import begin_fills, end_fills
 
 
 def test_awaited_fill_does_not_hang_if_its_reply_arrives_in_the_same_turn_of_the_loop(site):
@@ -18,9 +19,9 @@ def test_awaited_fill_does_not_hang_if_its_reply_arrives_in_the_same_turn_of_the
                 time.sleep(0.01)
 
         asyncio.get_running_loop().call_soon(poll_until_answered)
-        fills = await cache._begin_fills(["row"])
+        fills = await begin_fills(cache._entries.driver, ["row"])
         assert [fill.is_granted for fill in fills] == [True]
-        await cache._end_fills(fills)
+        await end_fills(cache._entries.driver, fills)
 
     loop = asyncio.new_event_loop()
     try:

@@ -307,7 +307,8 @@ def test_no_request_fails_while_all_nodes_are_down(cache: Cache) -> None:
         with failing(cache):
             assert {answer.status_code for answer in at_once(client, 5, params=GOOD)} == {200}
             assert client.put("/").status_code == 200
-        assert client.get("/", params=GOOD).text == "1"
+        # The PUT's invalidation was retried, so the first page is gone.
+        assert int(client.get("/", params=GOOD).text) > 1
 
 
 @pytest.mark.fault

@@ -127,4 +127,9 @@ def test_lock_file_of_the_fuzz_targets_has_the_crates_of_the_workspace() -> None
     del of_fuzz["distributed-consistent-cache-fuzz"]
     of_workspace = locked_crates(ROOT)
 
+    # A lock file lists dev-dependencies only for the members of its own workspace.
+    for_tests = tomllib.loads((ROOT / "Cargo.toml").read_text(encoding="utf-8"))["dev-dependencies"]
+    version, used = of_workspace["distributed-consistent-cache"]
+    of_workspace["distributed-consistent-cache"] = version, [name for name in used if name not in for_tests]
+
     assert of_fuzz == {name: of_workspace.get(name) for name in of_fuzz}, "see CONTRIBUTING.md, on Cargo.lock"
