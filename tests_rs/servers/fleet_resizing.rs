@@ -15,9 +15,9 @@ use dcc_remote::selection::SelectedBackend;
 use dcc_simulation::servers::direct::Direct;
 use dcc_simulation::servers::model::{Memory, Server};
 
-use crate::fills::{store, try_store};
-use crate::fleet::{at, connect, get, interrupt_after, key, put, remove, second};
-use crate::fleet_membership::new_client;
+use super::fills::{store, try_store};
+use super::fleet::{at, connect, get, interrupt_after, key, put, remove, second};
+use super::fleet_membership::new_client;
 
 const KEYS: usize = 30;
 

@@ -23,8 +23,8 @@ use dcc_simulation::servers::direct::Direct;
 use dcc_simulation::servers::{Workload, fleet};
 use distributed_consistent_cache::Error;
 
-use crate::fleet::{at, client_of, interrupt_after, key, second};
-use crate::fleet_decisions::{FleetClient, add, codec, cut_off, held, incr, number, set, tick};
+use super::fleet::{at, client_of, interrupt_after, key, second};
+use super::fleet_decisions::{FleetClient, add, codec, cut_off, held, incr, number, set, tick};
 
 /// Three replicas, and two clients that write to a majority. Server 2 decides at first.
 pub(crate) fn majorities() -> (Direct, FleetClient, FleetClient) {

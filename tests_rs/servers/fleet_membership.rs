@@ -13,7 +13,7 @@ use dcc_simulation::servers::direct::Direct;
 use dcc_simulation::servers::model::{Memory, Server};
 use distributed_consistent_cache::Error;
 
-use crate::fleet::{client_of, connect, get, pair, put};
+use super::fleet::{client_of, connect, get, pair, put};
 
 const UNACKNOWLEDGED: Error = Error::Quorum {
     required: 1,

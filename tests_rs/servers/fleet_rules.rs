@@ -22,7 +22,7 @@ use dcc_simulation::servers::fleet::{Fault, RestartData, Scenario};
 use dcc_simulation::servers::model::Memory;
 use distributed_consistent_cache::Error;
 
-use crate::fleet::{at, client_of, connect, get, key, pair, put, second};
+use super::fleet::{at, client_of, connect, get, key, pair, put, second};
 
 /// Two fresh pairs with "old" under "key", one for each choice of the server that the test disturbs.
 fn either() -> impl Iterator<Item = (Direct, Client<SelectedBackend<Direct>>, usize)> {

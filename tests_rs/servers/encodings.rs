@@ -16,9 +16,9 @@ use dcc_remote::protocol::record::{Header, Record};
 use dcc_remote::protocol::request::{PutRequest, PutResult, Request, Response};
 use dcc_resp::wire::Server;
 
-use crate::fleet_servers::Compared;
-use crate::requests::{LONG, ask, server};
-use crate::servers::{RealServer, with_each_release};
+use super::fleet_servers::Compared;
+use super::real::{RealServer, with_each_release};
+use super::requests::{LONG, ask, server};
 
 const KEY: &[u8] = b"key";
 const SLOT: u16 = 7;

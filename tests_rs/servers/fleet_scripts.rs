@@ -13,9 +13,9 @@ use dcc_remote::protocol::member::MemberId;
 use dcc_remote::protocol::record::{Header, Record};
 use dcc_remote::protocol::request::{HINTS_MAX, HintState, PutRequest, Request, Response, ResyncTarget};
 
-use crate::fleet::{at, key};
-use crate::fleet_servers::{Compared, ask, edit};
-use crate::servers::with_each;
+use super::fleet::{at, key};
+use super::fleet_servers::{Compared, ask, edit};
+use super::real::with_each;
 
 const MEMBERS: [MemberId; 3] = [
     MemberId { id: 1, since: 1 },

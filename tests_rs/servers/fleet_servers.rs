@@ -34,14 +34,14 @@ use dcc_remote::transport::RespTransport;
 use dcc_simulation::servers::direct::Direct;
 use distributed_consistent_cache::{Cache, Config};
 
-use crate::fleet::client_of;
-use crate::servers::{RealServer, programs, with_each};
+use super::fleet::client_of;
+use super::real::{RealServer, programs, with_each};
 
-const TIMEOUT: Duration = crate::requests::LONG;
+const TIMEOUT: Duration = super::requests::LONG;
 
 fn transport(urls: &[String]) -> RespTransport {
     let named = urls.iter().map(|url| url.parse().expect("a URL")).collect();
-    RespTransport::new(named, "shop:", TIMEOUT, crate::requests::settings())
+    RespTransport::new(named, "shop:", TIMEOUT, super::requests::settings())
 }
 
 /// Versions that nearly tie, near the numbers at which Lua's arithmetic would lose precision.
@@ -544,7 +544,7 @@ fn scripts_match_their_model_even_with_large_numbers() {
 fn foreign_key_under_the_prefix_is_an_error_and_is_not_overwritten() {
     with_each(&[], |server| {
         let client = connect(&[server.url()], 1);
-        let plain = crate::requests::server(&server.url());
+        let plain = super::requests::server(&server.url());
         let mut commands = dcc_resp::codec::Commands::default();
         commands
             .command(b"SET", 2)
@@ -652,9 +652,9 @@ fn killed_connection_fails_neither_a_read_nor_a_put() {
     let calls = AtomicU64::new(0);
     std::thread::scope(|scope| {
         let cuts = scope.spawn(|| {
-            let other = crate::requests::server(&real.url());
+            let other = super::requests::server(&real.url());
             for _ in 0..50 {
-                crate::requests::ask(&other, &[b"CLIENT", b"KILL", b"TYPE", b"normal"], TIMEOUT).expect("done");
+                super::requests::ask(&other, &[b"CLIENT", b"KILL", b"TYPE", b"normal"], TIMEOUT).expect("done");
                 let before = calls.load(Ordering::Relaxed);
                 // The wait is bounded, because a failed call stops the calling loop.
                 (0..1_000)

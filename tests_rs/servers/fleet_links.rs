@@ -14,10 +14,10 @@ use dcc_remote::protocol::transport::Transport;
 use dcc_simulation::servers::direct::Direct;
 use distributed_consistent_cache::Error;
 
-use crate::fills::try_store;
-use crate::fleet::{interrupt_after, key};
-use crate::fleet_decisions::{FleetClient, add, codec, cut_off, fleet, held, incr, number, read, set, tick};
-use crate::fleet_majorities::{majorities, make_lag, numbers, states, try_write};
+use super::fills::try_store;
+use super::fleet::{interrupt_after, key};
+use super::fleet_decisions::{FleetClient, add, codec, cut_off, fleet, held, incr, number, read, set, tick};
+use super::fleet_majorities::{majorities, make_lag, numbers, states, try_write};
 
 pub(crate) const KEY: &str = "visits";
 

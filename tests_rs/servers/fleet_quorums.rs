@@ -7,10 +7,10 @@ use dcc_model::write::{Condition, Write};
 use dcc_remote::backend::{Backend, WriteOptions};
 use dcc_remote::protocol::transport::Transport;
 
-use crate::fleet::{interrupt_after, key};
-use crate::fleet_decisions::{codec, cut_off, held, number, set, tick};
-use crate::fleet_links::{KEY, assert_raises, break_links, deliver, drop_record, repair};
-use crate::fleet_majorities::{majorities, numbers, states, try_write};
+use super::fleet::{interrupt_after, key};
+use super::fleet_decisions::{codec, cut_off, held, number, set, tick};
+use super::fleet_links::{KEY, assert_raises, break_links, deliver, drop_record, repair};
+use super::fleet_majorities::{majorities, numbers, states, try_write};
 
 #[test]
 fn add_of_a_paused_client_is_on_a_majority_if_it_succeeds_while_its_decider_fails() {

@@ -13,8 +13,8 @@ use dcc_remote::recovery::journal::RepeatReason;
 use dcc_simulation::servers::direct::Direct;
 use distributed_consistent_cache::Error;
 
-use crate::fleet::{get, interrupt_after, key, put, second};
-use crate::fleet_decisions::{FleetClient, add, codec, cut_off, fleet, held, incr, number, read, set, tick, write};
+use super::fleet::{get, interrupt_after, key, put, second};
+use super::fleet_decisions::{FleetClient, add, codec, cut_off, fleet, held, incr, number, read, set, tick, write};
 
 /// A fleet in which "visits" is 7, a client that takes its only replica for down, and one that does not.
 fn after_stall() -> (Direct, FleetClient, FleetClient) {

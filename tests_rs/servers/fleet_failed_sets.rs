@@ -10,9 +10,9 @@ use dcc_remote::protocol::request::{PutRequest, Request};
 use dcc_remote::protocol::transport::Transport;
 use dcc_remote::recovery::delivery::{CallKind, FailedCall};
 
-use crate::fleet::{key, second};
-use crate::fleet_decisions::{cut_off, incr, set, tick};
-use crate::fleet_majorities::{majorities, try_write};
+use super::fleet::{key, second};
+use super::fleet_decisions::{cut_off, incr, set, tick};
+use super::fleet_majorities::{majorities, try_write};
 
 const KEY: &str = "visits";
 

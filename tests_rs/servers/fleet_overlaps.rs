@@ -20,8 +20,8 @@ use dcc_remote::protocol::transport::Transport;
 use dcc_simulation::servers::direct::Direct;
 use distributed_consistent_cache::Error;
 
-use crate::fleet::{at, interrupt_after, key, remove, second};
-use crate::fleet_decisions::{
+use super::fleet::{at, interrupt_after, key, remove, second};
+use super::fleet_decisions::{
     DECIDER, FOLLOWER, FleetClient, abandon_sum, add, codec, cut_off, fleet, held, incr, number, numbers, set, tick,
     write,
 };

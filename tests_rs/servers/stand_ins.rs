@@ -20,9 +20,9 @@ use dcc_simulation::servers::direct::Direct;
 use dcc_simulation::servers::model::Memory;
 use distributed_consistent_cache::Error;
 
-use crate::fills::store;
-use crate::fleet::{at, connect, get, interrupt_after, key, put, remove, second};
-use crate::fleet_decisions::codec;
+use super::fills::store;
+use super::fleet::{at, connect, get, interrupt_after, key, put, remove, second};
+use super::fleet_decisions::codec;
 
 type FleetClient = Client<SelectedBackend<Direct>>;
 

@@ -9,9 +9,9 @@ use dcc_remote::protocol::request::{PutRequest, Request};
 use dcc_remote::protocol::transport::Transport;
 use dcc_simulation::servers::direct::Direct;
 
-use crate::fills::store;
-use crate::fleet::{at, key, put, remove, second};
-use crate::fleet_decisions::{DECIDER, FOLLOWER, cut_off, fleet, held};
+use super::fills::store;
+use super::fleet::{at, key, put, remove, second};
+use super::fleet_decisions::{DECIDER, FOLLOWER, cut_off, fleet, held};
 
 /// Drops the record as its expiry would.
 fn expire(servers: &Direct, server: usize) {

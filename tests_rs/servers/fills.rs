@@ -15,8 +15,8 @@ use dcc_simulation::servers::direct::Direct;
 use distributed_consistent_cache::Config;
 use distributed_consistent_cache::Error;
 
-use crate::fleet::{at, key};
-use crate::recovery::{TestClient, connect};
+use super::fleet::{at, key};
+use super::recovery::{TestClient, connect};
 
 fn two_clients() -> [TestClient; 2] {
     let servers = Direct::new(1);

@@ -20,7 +20,7 @@ use dcc_simulation::servers::direct::Direct;
 use dcc_simulation::servers::model::Memory;
 use distributed_consistent_cache::Error;
 
-use crate::fleet::{at, client_of, get, key, put};
+use super::fleet::{at, client_of, get, key, put};
 
 type FleetClient = Client<SelectedBackend<Direct>>;
 
@@ -437,7 +437,7 @@ fn clients_that_create_the_same_fleet_with_different_zones_agree_on_the_newest_v
         put_all(&rival, "new", 2);
 
         for client in [&fleet.client, &rival, &fleet.client, &rival] {
-            crate::fleet::second(client);
+            super::fleet::second(client);
         }
         assert_eq!(
             fleet.client.backend.fleet.view().topology,
@@ -459,7 +459,7 @@ fn raising_the_number_of_replicas_needs_force_if_they_would_not_fit_on_noevictio
     use distributed_consistent_cache::servers::{Options, Servers};
     use distributed_consistent_cache::{Cache, Compression, Config};
 
-    use crate::servers::{RealServer, programs};
+    use super::real::{RealServer, programs};
 
     let Some(program) = programs().into_iter().next() else {
         return;
@@ -469,7 +469,7 @@ fn raising_the_number_of_replicas_needs_force_if_they_would_not_fit_on_noevictio
     let urls: Vec<_> = servers.iter().map(RealServer::url).collect();
     let options = Options {
         replicas: Some(1),
-        timeout: crate::requests::LONG,
+        timeout: super::requests::LONG,
         ..Options::default()
     };
 

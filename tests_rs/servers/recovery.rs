@@ -26,7 +26,7 @@ use dcc_simulation::servers::clients;
 use dcc_simulation::servers::direct::Direct;
 use distributed_consistent_cache::Error;
 
-use crate::fleet::{at, key};
+use super::fleet::{at, key};
 
 /// One client's connections to the single server "0", or to a cluster of "0" and "1". A reply arrives at the second poll.
 pub(crate) struct Connections {

@@ -13,8 +13,8 @@ use dcc_remote::selection::SelectedBackend;
 use dcc_simulation::servers::direct::Direct;
 use dcc_simulation::servers::model::Memory;
 
-use crate::fleet::{connect, interrupt_after, key, put};
-use crate::fleet_membership::new_client;
+use super::fleet::{connect, interrupt_after, key, put};
+use super::fleet_membership::new_client;
 
 const KEYS: u64 = 120;
 

@@ -8,8 +8,8 @@ use dcc_model::lifetime::Ttl;
 use dcc_remote::protocol::request::Request;
 use dcc_remote::protocol::transport::Transport;
 
-use crate::fleet::{interrupt_after, key};
-use crate::fleet_decisions::{DECIDER, FleetClient, codec, fleet, held, numbers, set, tick};
+use super::fleet::{interrupt_after, key};
+use super::fleet_decisions::{DECIDER, FleetClient, codec, fleet, held, numbers, set, tick};
 
 fn increment(client: &FleetClient, creates: Option<Ttl>) -> IncrementOutcome {
     tick(client);

@@ -23,7 +23,7 @@ use dcc_simulation::servers::direct::Direct;
 use dcc_simulation::servers::model::Memory;
 use distributed_consistent_cache::{Config, Error};
 
-use crate::fleet::{at, connect, get, interrupt_after, key, put, remove, second};
+use super::fleet::{at, connect, get, interrupt_after, key, put, remove, second};
 
 pub(crate) type FleetClient = Rc<Client<SelectedBackend<Direct>>>;
 
