@@ -29,7 +29,7 @@ from .pending_key import PendingKey
 from .waiting import Turn, Waiting
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
+    from collections.abc import Awaitable, Callable
 
     from .._core import _Fill
     from .._drivers.driver import Driver
@@ -46,12 +46,12 @@ async def lead(
     policy: Policy,
     keys: list[str],
     factory: Factory,
-    begun: Sequence[_Fill] = (),
+    begun: _Fill | None = None,
     turn: Turn | None = None,
 ) -> Any:
     """Compute keys that have missed. Returns `Raised`, the value of an invocation, or else the values by key.
 
-    begun: the fills that began with the read. turn: that of a waiting call, which also takes the outcome.
+    begun: the fill that began with the read of its key. turn: that of a waiting call, which also takes the outcome.
     """
     cache = driver.cache
     singleflight = singleflight_of(cache)
@@ -63,8 +63,8 @@ async def lead(
         else:
             event_loop = running_loop() if driver.is_task else None
             is_leader = (is_plain or not has_written(cache)) and fills.claim_keys(singleflight.queues, event_loop)
-            if begun:
-                fills.adopt(begun)
+            if begun is not None:
+                fills.adopt([begun])
             elif is_leader and not fills.try_begin():
                 await fills.begin()
 
