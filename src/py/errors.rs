@@ -120,9 +120,8 @@ static CLOSED: ExceptionClass = exception(
 
 static TIMESTAMP_WARNING: ExceptionClass = exception(
     "TimestampWarning",
-    "Writes of one key have inconsistent timestamps: in different units, or\n\
-     from a clock that is far ahead or not set. If warnings are errors, the\n\
-     message says what happened to the write or to the whole call.",
+    "A snapshot has timestamps that are ahead of this machine's clock. If\n\
+     warnings are errors, everything is restored all the same.",
     false,
 );
 

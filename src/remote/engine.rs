@@ -24,7 +24,7 @@ use super::tracking::Trackers;
 use crate::near::Near;
 use dcc_core::observe::gauge_cache::GaugeCache;
 use dcc_core::observe::services::Services;
-use dcc_core::store::{ShouldContinue, WarnOnce, throttled};
+use dcc_core::store::{ShouldContinue, throttled};
 use dcc_core::system::block_on::{block_on, block_on_while};
 use dcc_core::system::lock::{Mutex, OnlyThread, RawLock, raw, reset_dataless};
 use dcc_core::telemetry::events::Events;
@@ -41,7 +41,6 @@ pub struct Servers {
     pub client: Client<SelectedBackend>,
     targets: Vec<Target>,
     pub(super) events: Arc<Events>,
-    pub(super) warned: WarnOnce,
     pub(super) recent: GaugeCache,
     pub(super) services: Services,
     pub(super) trackers: Trackers,
@@ -77,7 +76,6 @@ impl Servers {
             },
             targets,
             events: Arc::default(),
-            warned: WarnOnce::default(),
             recent: GaugeCache::default(),
             services: Services::default(),
             trackers: Trackers::default(),

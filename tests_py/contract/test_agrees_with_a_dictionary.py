@@ -7,11 +7,10 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from distributed_consistent_cache import Cache
-from support.dictionary_model import CALLS, KEYS, VALUES, Model, Step, compare, ranks, take
+from support.dictionary_model import CALLS, KEYS, VALUES, Model, Step, compare, take
 from support.fixture_types import MakeCache
 
 # Timestamps of all units meet here on purpose.
-pytestmark = pytest.mark.filterwarnings("ignore::distributed_consistent_cache.TimestampWarning")
 
 
 def random_call(random: Random, timestamp: int) -> Step:
@@ -22,8 +21,8 @@ def random_call(random: Random, timestamp: int) -> Step:
 
 
 @pytest.fixture
-def model(make_cache: MakeCache) -> Model:
-    return Model(ranks(make_cache()))
+def model() -> Model:
+    return Model()
 
 
 @pytest.mark.slow

@@ -93,7 +93,7 @@ WITH_A_QUORUM: dict[str, Call] = {
 }
 
 
-@pytest.mark.parametrize("key", [b"a", 1, None, ["a"], ("a", 1), Like()], ids=lambda key: type(key).__name__)
+@pytest.mark.parametrize("key", [b"a", 1, None, ["a"], ("a",), Like()], ids=lambda key: type(key).__name__)
 def test_non_str_key_is_rejected(key: Any, cache: Cache, state: State) -> None:
     message = f"^key must be str, not {type(key).__name__}; nothing was done$"
     check_refused(cache, state, WITH_A_KEY, key, TypeError, message)

@@ -20,7 +20,6 @@ from distributed_consistent_cache import (
     ClosedError,
     KeyTooLargeError,
     SerializationError,
-    TimestampWarning,
 )
 from support.fixture_types import MakeCache
 from support.samples.keys import names
@@ -243,29 +242,6 @@ def test_refused_items_are_not_reported_as_written(cache: Cache) -> None:
 
     with pytest.raises(RuntimeError, match=r"300 items: they are written or refused \(200\), and nothing after them"):
         put_many(cache, keys())
-
-
-def test_warning_raised_as_an_error_reports_the_written_items(cache: Cache) -> None:
-    for old, new in ({"timestamp": 10**18}, {}), ({}, {"timestamp": 5}):
-        keys = [f"{old} {key}" for key in names(5000)]
-        known = keys[200:400]
-        cache.put_many(dict.fromkeys(known, "old"), **old)
-        with warnings.catch_warnings():
-            warnings.simplefilter("error")
-            with pytest.raises(TimestampWarning) as raised:
-                cache.put_many(((key, "new") for key in keys), **new)
-        found = re.search(
-            r"; put_many stopped after (\d+) items: they are written or refused \((\d+)\), and nothing after them$",
-            str(raised.value),
-        )
-        assert found, str(raised.value)
-        assert "nothing was written" not in str(raised.value)
-        assert len(raised.value.__notes__) == 1
-        done = keys[: int(found[1])]
-        # A batch is cut short on a slow machine, so it may end among the known keys.
-        assert {key for key in cache if key in keys} == {*done, *known}
-        assert int(found[2]) == len(set(known) & set(done)) > 0
-        assert [cache.get(key)[0] for key in done] == ["old" if key in known else "new" for key in done]
 
 
 def test_iterable_error_takes_precedence_over_a_warning_raised_as_an_error(cache: Cache) -> None:

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from distributed_consistent_cache import AsyncCache, SerializationError, TimestampWarning
+from distributed_consistent_cache import AsyncCache, SerializationError
 
 
 @pytest.fixture(params=["cache", "namespace"])
@@ -71,35 +71,3 @@ def test_short_signing_key_as_str_is_refused_and_not_shown(make_cache):
     with pytest.raises(ValueError, match="16") as raised:
         make_cache(signing_key="hunter2")
     assert "hunter2" not in str(raised.value)
-
-
-@pytest.mark.parametrize(
-    ("timestamp", "advice"),
-    [
-        (1_700_000_000, "use a finer timestamp"),
-        (1_700_000_000_000, "use a finer timestamp"),
-        (1_700_000_000_000_000, "a higher timestamp"),
-    ],
-    ids=["seconds", "milliseconds", "microseconds"],
-)
-@pytest.mark.parametrize("is_bulk", [False, True])
-def test_put_that_loses_a_tie_of_clock_times_gets_no_advice_about_ttls(cache, timestamp, advice, is_bulk):
-    def update_often():
-        for number in range(30):
-            if is_bulk:
-                cache.put_many({"user": f"update {number}"}, timestamp)
-            else:
-                cache.put("user", f"update {number}", timestamp)
-
-    with pytest.warns(TimestampWarning, match=advice) as warned:
-        update_often()
-
-    assert ["TTL" in str(warning.message) for warning in warned] == [False]
-
-
-def test_ttl_passed_as_timestamp_warns_once(cache):
-    cache.put("user", "first", 60)
-    cache.put("user", "first", 60)
-    with pytest.warns(TimestampWarning, match=r"same timestamp 60.*ttl") as warned:
-        accepted = [cache.put("user", f"update {number}", 60) for number in range(30)]
-    assert (accepted.count(False) > 1, len(warned)) == (True, 1)

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from distributed_consistent_cache import Cache, TimestampWarning
+from distributed_consistent_cache import Cache
 
 
 def test_cache_passes_cpythons_mapping_tests(make_cache: Any) -> None:
@@ -41,13 +41,6 @@ def test_mapping_entries_are_copies_and_expire(cache: Cache[Any]) -> None:
 def test_concurrent_setdefault_calls_get_the_same_value(cache: Cache[Any], run_threads: Any) -> None:
     users = cache.mapping()
     assert len(set(run_threads(16, lambda number: users.setdefault("first", number)))) == 1
-
-
-def test_assignment_raises_if_the_entry_has_a_future_timestamp(cache: Cache[Any]) -> None:
-    cache.put("row", "far", timestamp=2**62)
-    with pytest.raises(ValueError, match="timestamp in the future"), pytest.warns(TimestampWarning):
-        cache.mapping()["row"] = "near"
-    assert cache.get("row")[0] == "far"
 
 
 def test_items_skips_keys_removed_during_iteration(cache: Cache[Any]) -> None:

@@ -7,15 +7,10 @@ from typing import Any
 
 import pytest
 
-from distributed_consistent_cache import Cache, TimestampWarning
+from distributed_consistent_cache import Cache
 from support.fixture_types import MakeCache
 from support.helpers import wait_until
 from support.samples.writes import BUNCHES, STORIES, Write, do
-
-ties_on_purpose = pytest.mark.filterwarnings(
-    "ignore:.* with the same timestamp:distributed_consistent_cache.TimestampWarning"
-)
-
 
 # So many copies that each way to ask, of one or of all who have them, could say something else.
 COPIES = 3
@@ -47,7 +42,6 @@ def test_write_returns_whether_it_is_the_newest_and_reads_agree(story: str, cach
 
 
 @pytest.mark.slow
-@ties_on_purpose
 @pytest.mark.parametrize("bunch", BUNCHES)
 def test_result_is_independent_of_write_order(bunch: list[Write], cache: Cache) -> None:
     ends = set()
@@ -77,27 +71,11 @@ def wins(cache: Cache, value: Any, other: Any) -> bool:
     return cache.put(key, value, 1)
 
 
-@ties_on_purpose
-def test_exactly_one_value_wins_a_timestamp_tie(cache: Cache) -> None:
+def test_the_later_value_wins_a_timestamp_tie(cache: Cache) -> None:
     values: list[Any] = [None, True, False, 0, 1, 1.0, -1, "", "1", b"", b"1", "x" * 1000, (1,), [1], 2**70]
     for value in values:
         for other in values:
-            same = type(value) is type(other) and value == other
-            assert wins(cache, value, other) + wins(cache, other, value) == (2 if same else 1), (value, other)
-
-
-@ties_on_purpose
-def test_which_value_wins_is_a_total_order_and_does_not_depend_on_the_key(cache: Cache) -> None:
-    values = [f"value {number}" for number in range(12)]
-    ranks = [sum(wins(cache, value, other) for other in values) for value in values]
-    assert sorted(ranks) == list(range(1, 13))
-    newest = values[ranks.index(12)]
-    for key in ("", "another key", "k" * 500):
-        highest = 0
-        for value, rank in zip(values, ranks, strict=True):
-            assert cache.put(key, value, 5) is (rank > highest)
-            highest = max(highest, rank)
-        assert cache.get(key) == (newest, 5)
+            assert wins(cache, value, other), (value, other)
 
 
 def test_without_a_timestamp_writes_are_newer_in_the_order_of_the_calls(cache: Cache) -> None:
@@ -119,12 +97,11 @@ def test_the_clock_of_the_cache_counts_microseconds_since_1970(cache: Cache) -> 
     assert before - 1000 <= cache.get("key")[1] <= time.time_ns() // 1000 + 100_000
 
 
-def test_a_write_from_the_far_future_is_not_replaced_by_the_clock(cache: Cache) -> None:
+def test_a_write_without_a_timestamp_replaces_one_with_the_highest(cache: Cache) -> None:
     cache.put("key", "future", 2**63 - 1)
-    with pytest.warns(TimestampWarning, match="another unit"):
-        assert cache.put("key", "now") is False
-    assert held(cache) == ("future", 2**63 - 1)
-    # A remove without a timestamp removes what is there.
+    assert cache.put("key", "now") is True
+    assert held(cache) == ("now", 2**63 - 1)
+
     assert cache.remove("key") is True
     assert held(cache) == (None, -1)
 

@@ -8,7 +8,7 @@ from datetime import timedelta
 
 import pytest
 
-from distributed_consistent_cache import Cache, ManualClock, TimestampWarning
+from distributed_consistent_cache import Cache, ManualClock
 from support.fixture_types import MakeCache
 
 SECONDS = 1_700_000_000
@@ -22,7 +22,7 @@ def test_remove_without_a_timestamp_does_not_block_a_later_version(cache: Cache,
         assert cache.put(key, "before", timestamp=later - 1)
         assert remove(key)
         assert cache.get(key) == (None, -1)
-        assert cache.put(key, "late", timestamp=later - 1) is False
+        assert cache.put(key, "late", timestamp=later - 2) is False
         assert cache.put(key, "the next", timestamp=later)
         assert cache.get(key) == ("the next", later)
 
@@ -58,59 +58,12 @@ def test_a_late_fill_loses_to_a_put_or_remove_during_its_computation(
     assert cache.get("row")[0] == (None if meanwhile == "remove" else "the new row")
 
 
-def test_timestamps_of_two_units_give_one_warning(cache: Cache, make_cache: MakeCache) -> None:
-    cache.put("by the clock", "old")
-    with pytest.warns(TimestampWarning, match=r'"by the clock" with timestamp 1700000000 was refused'):
-        assert cache.put("by the clock", "new", timestamp=SECONDS) is False
-    with warnings.catch_warnings():
-        warnings.simplefilter("error")
-        assert cache.put("by the clock", "new", timestamp=SECONDS) is False
-        assert cache.put_many({"by the clock": "new"}, timestamp=SECONDS) == ["by the clock"]
-    cache.put("in nanoseconds", "old", timestamp=SECONDS * 10**9)
-    with pytest.warns(TimestampWarning, match="another unit"):
-        assert cache.put_many({"in nanoseconds": "new"}) == ["in nanoseconds"]
-    other = make_cache()
-    other.remove("never there")
-    with pytest.warns(TimestampWarning, match="the previous remove"):
-        assert other.put("never there", "v6", timestamp=6) is False
+def test_a_clear_with_a_timestamp_keeps_the_later_values_that_the_cache_has_dated(cache: Cache) -> None:
+    cache.put("gone", 1, SECONDS - 1)
+    cache.set("kept", 2)
 
-
-@pytest.mark.parametrize("call", ["put", "set", "put with now"])
-def test_a_clocks_timestamp_that_replaces_a_small_one_gives_one_warning(call: str, cache: Cache) -> None:
-    write = {"put": cache.put, "set": cache.set, "put with now": lambda key, value: cache.put(key, value, cache.now())}
-    cache.put_many(dict.fromkeys(["first", "second", "numbered", "removed"], "old"), 60)
-    cache.remove("removed")
-    with warnings.catch_warnings():
-        warnings.simplefilter("error")
-        assert cache.put("numbered", "new", 61)
-        for key in ("removed", "absent", "absent"):
-            assert write[call](key, "new")
-    with pytest.warns(TimestampWarning, match=r'has replaced a small one: "first" was stored.*set\(key, value, ttl\)'):
-        assert write[call]("first", "new")
-    assert cache.get_value("first") == "new"
-    with warnings.catch_warnings():
-        warnings.simplefilter("error")
-        assert write[call]("second", "new")
-
-
-@pytest.mark.parametrize("verb", ["remove", "remove_many", "clear"])
-@pytest.mark.parametrize("of_clock", [True, False])
-def test_a_remove_in_another_timestamp_unit_gives_one_warning(verb: str, of_clock: bool, cache: Cache) -> None:
-    kept, timestamp = (None, SECONDS) if of_clock else (SECONDS * 10**9, cache.now())
-    cache.put("gone", 1, timestamp - 1)
-    cache.put("kept", 2, kept)
-    remove = {
-        "remove": lambda: cache.remove("kept", timestamp),
-        "remove_many": lambda: cache.remove_many(["gone", "kept"], timestamp),
-        "clear": lambda: cache.clear(timestamp),
-    }[verb]
-    with pytest.warns(TimestampWarning) as told:
-        assert remove() == (verb != "remove")
-    assert [str(warning.message).startswith('the write of "kept" with') for warning in told] == [True]
-    with warnings.catch_warnings():
-        warnings.simplefilter("error")
-        assert remove() == 0
-    assert "kept" in cache
+    assert cache.clear(SECONDS) == 1
+    assert list(cache) == ["kept"]
 
 
 def test_a_clear_of_older_entries_gives_no_warning(cache: Cache) -> None:

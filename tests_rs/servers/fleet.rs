@@ -563,8 +563,8 @@ fn clock_timestamp_from_before_a_clear_is_rejected_but_a_write_without_one_succe
                 .newest
         );
         assert!(matches!(
-            block_on(client.why_refused(key("now"), before, true)),
-            RejectReason::ByClockAhead(_)
+            block_on(client.why_refused(key("now"), before)),
+            RejectReason::ByClockAhead
         ));
         assert!(put(client, "now", "value", client.backend.next_timestamp().get()).is_ok());
         assert_eq!(get(client, "now").as_deref(), Ok("value"), "only its timestamp was old");
@@ -656,8 +656,8 @@ fn write_stamped_before_the_clock_went_back_is_not_sent_and_must_be_retried() {
             .newest
     );
     assert_eq!(
-        block_on(client.why_refused(write.key, wrong, true)),
-        RejectReason::ByClockAhead(Duration::ZERO)
+        block_on(client.why_refused(write.key, wrong)),
+        RejectReason::ByClockAhead
     );
     assert!(
         servers

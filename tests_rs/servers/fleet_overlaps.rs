@@ -674,7 +674,7 @@ fn put_whose_ttl_ran_out_before_it_was_sent_still_replaces_the_old_value() {
     block_on(slow.write(put.by_clock(true), &WriteOptions::default())).expect("answered");
     block_on(servers.sleep(500));
     let on_follower = held(&servers, FOLLOWER, KEY).map(|held| held.header.version);
-    assert_eq!(on_follower, Some(put.version));
+    assert_eq!(on_follower, Some(put.by_cache().version));
 }
 
 #[test]

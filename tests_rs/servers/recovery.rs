@@ -271,8 +271,8 @@ fn rejected_put_is_blamed_on_a_faster_clock_if_the_winning_value_cannot_be_read(
     let outcome = block_on(put(&client, "key")).expect("answered");
     assert!(!outcome.newest);
     client.backend.transport().is_cut.set(true);
-    let reason = block_on(client.why_refused(key("key"), outcome.version.timestamp, true));
-    assert!(matches!(reason, RejectReason::ByClockAhead(_)), "{reason:?}");
+    let reason = block_on(client.why_refused(key("key"), outcome.version.timestamp));
+    assert_eq!(reason, RejectReason::ByClockAhead);
 }
 
 #[test]

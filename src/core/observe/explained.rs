@@ -51,9 +51,7 @@ impl Explanation {
         if rejections.contains(key, cleared) {
             self.reason = Some("cleared");
             self.sentence =
-                "a get misses: its write was rejected, because the timestamp was from before the last clear \
-                             and less than ten minutes old"
-                    .to_owned();
+                "a get misses: its write was rejected, because the timestamp was from before the last clear".to_owned();
         } else if may_be_late(cleared, || now_us) {
             // Only the process that made a write knows that it was rejected.
             self.sentence += ". A recent clear may also have removed it, or rejected its timestamp";

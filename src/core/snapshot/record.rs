@@ -40,7 +40,9 @@ pub fn encode(output: &mut Vec<u8>, key: &[u8], version: Version, value: Option<
             Form::Packed => PACKED,
         },
     };
-    let lifetime_tag = if version.lifetime.is_none() { 0 } else { WITH_LIFETIME };
+    // A drop is saved as a remove.
+    let has_lifetime = value.is_some() && version.lifetime != Lifetime::NONE;
+    let lifetime_tag = if has_lifetime { WITH_LIFETIME } else { 0 };
     let bytes = value.map_or(&[][..], Value::bytes);
 
     output.reserve(HEAD_BYTES_MAX + key.len() + bytes.len());
@@ -90,7 +92,7 @@ pub fn decode<'a>(input: &mut &'a [u8]) -> Result<Write<'a>, &'static str> {
     } else {
         Lifetime::NONE
     };
-    if lifetime.is_none() && has_lifetime {
+    if lifetime == Lifetime::NONE && has_lifetime {
         return Err("its expiry time is out of range");
     }
     let version = version.with_expiry(lifetime);

@@ -1,8 +1,9 @@
 //! The writes that a clear rejects for their caller's timestamp, and how the caller learns of it. Both engines use it.
 //!
 //! A program takes `as_of = cache.now()` and reads a row. Then the row changes, and the cache is cleared. The put with
-//! `as_of` must be rejected, or it would store the old row. But a timestamp can also be the time of a row's last
-//! change, and such a row must load again after a clear. Only the age tells the two apart: see [`may_be_late`].
+//! `as_of` must be rejected, or it would store the old row. A reading of the cache's clock is marked as such, and is
+//! rejected at any age. But a caller's own time can also be that of a row's last change, and such a row must load again
+//! after a clear. Only the age tells the two apart: see [`may_be_late`].
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 
@@ -50,9 +51,9 @@ impl ClearRejections {
         if index == 0 {
             let name = String::from_utf8_lossy(key.bytes());
             log::warn!(target: LOG_TARGET,
-                "the write of {} was rejected, because its timestamp {timestamp} is from before the last clear and less than \
-                 ten minutes old, so its value may be outdated; nothing changed. It is accepted once the timestamp is ten \
-                 minutes old. This is logged once",
+                "the write of {} was rejected, because its timestamp {timestamp} is from before the last clear, so its value may be \
+                 outdated; nothing changed. A timestamp that is not from cache.now() is accepted once it is ten minutes old. \
+                 This is logged once",
                 Quoted(&name)
             );
         }

@@ -12,7 +12,7 @@ pub fn put_timestamp(condition: Condition, now: impl FnOnce() -> Timestamp) -> (
         return (true, now());
     };
 
-    let next = Timestamp::new(seen.get() + 1).unwrap_or(Timestamp::MAX);
+    let next = seen.next();
     let now = is_clock_timestamp(seen).then(now).filter(|&now| now >= next);
     (now.is_some(), now.unwrap_or(next))
 }

@@ -39,6 +39,16 @@ impl Computed {
     pub fn pack<'a>(&'a self, key: Key<'a>, codec: &ValueCodec) -> Result<Packed<'a>, Error> {
         let (bytes, form) = &self.value;
         let write = Write::put_expiring(key, self.timestamp, Value::stored(bytes, *form), self.lifetime);
-        codec.pack_with(write, &self.tags)
+        codec.pack_with(write.by_cache(), &self.tags)
+    }
+
+    /// Dates it above the version that its key had when the fill began, if that is ahead of the clock. Returns whether it
+    /// was. The caller must know that the key is unchanged.
+    pub fn date_above(&mut self, held: Timestamp, now: Timestamp) -> bool {
+        let is_ahead = held >= now && self.timestamp <= held;
+        if is_ahead {
+            self.timestamp = held.next();
+        }
+        is_ahead
     }
 }

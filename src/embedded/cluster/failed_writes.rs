@@ -7,7 +7,7 @@ use super::Cluster;
 use crate::runtime::Runtime;
 use dcc_model::error::Error;
 use dcc_model::key::Key;
-use dcc_model::version::Timestamp;
+use dcc_model::version::{Timestamp, Version};
 use dcc_model::write::Write;
 
 /// The key and the timestamp of each failed write.
@@ -33,7 +33,8 @@ impl<R: Runtime> Cluster<R> {
     pub fn repeat_failed_writes(&self) -> Result<(), Error> {
         for (key, timestamp) in self.failed_writes.swap(None).unwrap_or_default().iter() {
             let key = Key::stored(key);
-            if let Some(old) = self.newest_known(key).filter(|old| old.timestamp <= *timestamp) {
+            let is_older = |old: &Version| old.timestamp <= *timestamp || old.lifetime.is_by_cache();
+            if let Some(old) = self.newest_known(key).filter(is_older) {
                 self.write(Write::remove(key, old.timestamp), None, None)?;
             }
         }

@@ -42,10 +42,7 @@ impl<B: Backend> Client<B> {
             self.record_deletes(keys, deletions).await?;
         }
 
-        let removed = self.remove_many(keys, None, None).await.into_iter();
-        Ok(Vec::from_iter(
-            removed.map(|written| written.map(|(attempt, _)| attempt.outcome)),
-        ))
+        Ok(self.remove_many(keys, &vec![None; keys.len()], None).await)
     }
 
     /// `None` if the server has become a fleet meanwhile, and nothing was sent.

@@ -317,15 +317,21 @@ impl<B: Backend> Client<B> {
         codec: &ValueCodec,
         mut fills: Vec<(Fill, Option<Computed>)>,
     ) -> Result<Vec<Result<bool, Error>>, Error> {
-        for computed in fills.iter_mut().filter_map(|(_, computed)| computed.as_mut()) {
-            computed.lifetime = computed.lifetime.marked_as_result();
-        }
-
         if fills
             .iter()
             .any(|(fill, computed)| snapshot_of(fill, computed.as_ref()).is_some())
         {
             Box::pin(self.cancel_outdated_snapshots(&mut fills)).await;
+        }
+        for (fill, computed) in &mut fills {
+            let Some(computed) = computed else { continue };
+            computed.lifetime = computed.lifetime.marked_as_result();
+
+            // The key may have a caller's timestamp that is above the clock's. The fence shows that it is unchanged.
+            let postdated = fill.fence.iter().filter(|(_, held)| held.is_postdated());
+            if let Some(held) = postdated.map(|(_, held)| held.version.timestamp).max() {
+                computed.date_above(held, fill.start.timestamp);
+            }
         }
 
         // A value that cannot be packed fails alone. The rest of the batch is still stored.

@@ -13,7 +13,7 @@ use dcc_core::store::guarded_set::{
 };
 use dcc_model::error::Error;
 use dcc_model::key::Key;
-use dcc_model::version::{Kind, Timestamp, Version};
+use dcc_model::version::{Timestamp, Version};
 use dcc_model::write::{Condition, Write};
 
 impl<B: Backend> GuardedStore for Client<B> {
@@ -55,7 +55,7 @@ impl<B: Backend> GuardedStore for Client<B> {
         let versions = self.versions_now(keys, records).await?;
 
         // After a failover, the record of the delete that a value hides may not have been replayed yet.
-        let has_value = |(_, last): &(&Key<'_>, &Option<Version>)| last.is_some_and(|last| last.kind() == Kind::Put);
+        let has_value = |(_, last): &(&Key<'_>, &Option<Version>)| last.is_some_and(|last| !last.is_removal());
         let refilled: Vec<_> = keys
             .iter()
             .zip(&versions.0)
@@ -92,7 +92,7 @@ impl<B: Backend> Client<B> {
 
             // A delete or a clear from before the server's clock stepped back is earlier than any recent miss.
             for version in &mut versions {
-                version.take_if(|version| version.kind() == Kind::Remove && self.backend.is_ahead(version.timestamp));
+                version.take_if(|version| version.is_removal() && self.backend.is_ahead(version.timestamp));
             }
             return Ok((versions, cleared.filter(|&cleared| !self.backend.is_ahead(cleared))));
         }

@@ -53,7 +53,9 @@ impl<B: Backend> Client<B> {
         let kept = || record_to_keep(write, version, written_ms);
 
         let put = write.value.map(|_| version);
-        let invalidation = put.map_or(Invalidation::Remove(timestamp), Invalidation::Put);
+        // The replay of a drop must spare the same version, which may have been put again.
+        let as_put = put.or(version.is_dropped().then_some(version));
+        let invalidation = as_put.map_or(Invalidation::Remove(timestamp), Invalidation::Put);
 
         let is_acknowledged = match result {
             Ok(outcome) => outcome.newest && (!is_fill || outcome.was_live),
@@ -85,6 +87,10 @@ impl<B: Backend> Client<B> {
                     invalidation,
                     Invalidation::RemoveResult | Invalidation::RemoveCurrent { .. } | Invalidation::RemoveOther { .. }
                 );
+                if write.by_caller && !is_removed && !generation_key::is_hidden(write.key.bytes()) {
+                    // A result may be older, although its timestamp is higher.
+                    self.retry_later(write.key, Invalidation::RemoveResult, None);
+                }
                 if deliveries::is_plain_put(write, options) {
                     let is_sent = !is_unsent && !matches!(result, Err(Error::NoLiveNode));
                     self.note_failed_put(write.key, timestamp, is_sent);
@@ -231,6 +237,7 @@ impl<B: Backend> Client<B> {
         } else if by_clock {
             self.invalidation_for_unsent_delete(timestamp)
         } else {
+            self.retry_later(key, Invalidation::RemoveResult, None);
             Invalidation::Remove(timestamp)
         };
         self.retry_later(key, invalidation, None);

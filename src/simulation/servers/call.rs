@@ -82,6 +82,8 @@ pub enum Call {
     Publish { key: Vec<u8>, is_remove: bool },
     /// A put of a row's next version, whose timestamps count up from `first_timestamp`.
     PutDated { key: Vec<u8>, first_timestamp: u64 },
+    /// The calls of a row that mixes its versions with other writes.
+    MixRow { seed: u64 },
     /// Clears the cache.
     Clear,
     /// A framework's set, which waits for its retry after a failure.
@@ -158,6 +160,7 @@ const KINDS: &[(u64, Kind)] = &[
 // A seed has such a group of calls if its choice has all of these bits.
 const NESTED_CALLS: u64 = 0b11 << 7;
 const DATED_ROWS: u64 = 1 << 10 | 1 << 27 | 1 << 33;
+const MIXED_ROWS: u64 = 0b11 << 20;
 const FRAMEWORK_DELETES: u64 = 0b1 << 40;
 const FRAMEWORK_WRITES: u64 = 0b11 << 41;
 const FRESH_REQUESTS: u64 = 0b11 << 50;
@@ -250,7 +253,11 @@ impl Workload {
             calls.extend(framework_writes(rng, clients, keys, during_us.clone()));
         }
         if has_all(DATED_ROWS) {
-            calls.extend(dated_rows(rng, clients, during_us));
+            calls.extend(dated_rows(rng, clients, during_us.clone()));
+        }
+        if has_all(MIXED_ROWS) {
+            let mix = |at_us| (at_us, random_index(rng, clients), Call::MixRow { seed: rng.bits() });
+            calls.extend(during_us.step_by(700_000).map(mix));
         }
         calls
     }

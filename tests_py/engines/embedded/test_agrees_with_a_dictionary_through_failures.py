@@ -5,7 +5,6 @@ At most R - 1 nodes are down at once: so many failures may cost no acknowledged 
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from functools import cache as remember
 from random import Random
 
 import pytest
@@ -13,16 +12,10 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from distributed_consistent_cache import Cache
-from support.dictionary_model import CALLS, KEYS, VALUES, Model, Step, compare, ranks, take
+from support.dictionary_model import CALLS, KEYS, VALUES, Model, Step, compare, take
 from support.seeds import seeds
 
 # Timestamps of all units meet here on purpose.
-pytestmark = pytest.mark.filterwarnings("ignore::distributed_consistent_cache.TimestampWarning")
-
-
-@remember
-def ranks_of_values() -> list[int]:
-    return ranks(Cache(1, gossip_interval=None))
 
 
 @dataclass
@@ -123,7 +116,7 @@ def compare_copies(cache: Cache, model: Cluster) -> None:
 def live_through(steps: Iterable[Step], start: int, replicas: int) -> None:
     """Take every step on a cache and on a dictionary, then let everyone return."""
     cache = Cache(start, replicas, node_capacity="256KiB", gossip_interval=None)
-    model = Cluster(ranks_of_values(), replicas=replicas, nodes=set(range(start)))
+    model = Cluster(replicas=replicas, nodes=set(range(start)))
     for step in steps:
         take(cache, model, step)
         change_nodes(cache, model, step)

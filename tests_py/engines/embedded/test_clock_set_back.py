@@ -35,8 +35,8 @@ SCRIPT = """
 
 
 UNSET = """
-    import os, sys, time, warnings
-    from distributed_consistent_cache import Cache, TimestampWarning
+    import os, sys, time
+    from distributed_consistent_cache import Cache
     def boot(seconds):
         open(os.environ["SHIFT_FILE"], "w").write(str(seconds - int(real)))
     real, path = time.time(), os.environ["SHIFT_FILE"] + ".snapshot"
@@ -48,35 +48,19 @@ UNSET = """
             cache.save(path)
         sys.exit()
     boot(30)
-    def told(write):
-        with warnings.catch_warnings(record=True) as caught:
-            warnings.simplefilter("always")
-            answer = write(Cache.load(path, gossip_interval=None))
-        return answer, [str(warning.message) for warning in caught if warning.category is TimestampWarning]
-    for key, write, refused in [
-        ("put", lambda cache: cache.put("put", "new"), False),
-        ("put many", lambda cache: cache.put_many({"new": 1, "put many": "new"}), ["put many"]),
-        ("removed", lambda cache: cache.put("removed", "new"), False),
-    ]:
-        answer, (text,) = told(write)
-        assert answer == refused
-        assert f'the write of "{key}" with ' in text and " 9 minutes ahead of the clock here" in text, text
-    answer, texts = told(lambda cache: cache.remove("remove") and cache.remove("remove"))
-    assert not answer and not texts, "what is there is removed"
-    answer, texts = told(lambda cache: cache.put("other", 1) and cache.put("other", 2) and cache.remove("other"))
-    assert answer and not texts, "what this clock wrote is not ahead of it"
-    answer, texts = told(lambda cache: cache.put("put", "new") or cache.put("put", "new"))
-    assert not answer and len(texts) == 1, "it is told once"
-    cache = Cache(gossip_interval=None)
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")
-        cache.put("key", "by a clock that is set", timestamp=int(real * 1e6))
-        assert cache.put("key", "new") and cache.get("key")[0] == "new", "the clock goes on from it"
+    cache = Cache.load(path, gossip_interval=None)
+    assert cache.put("put", "new") and cache.put("removed", "new")
+    assert cache.put_many({"new": "new", "put many": "new"}) == []
+    assert cache.remove("remove") and not cache.remove("remove")
+    assert dict(cache.mapping()) == dict.fromkeys(["put", "removed", "new", "put many"], "new")
+
+    cache.put("key", "by a clock that is set", timestamp=int(real * 1e6))
+    assert cache.put("key", "new") and cache.get("key")[0] == "new", "the clock goes on from it"
 """
 
 
 @NEEDS_A_SHIM
-def test_a_write_that_loses_because_of_an_unset_clock_is_reported(tmp_path: Path) -> None:
+def test_writes_by_an_unset_clock_take_effect(tmp_path: Path) -> None:
     """A board without a clock of its own begins in 1970 whenever it is switched on."""
     for step in ("save", "load"):
         run_shifted(UNSET, tmp_path, step)

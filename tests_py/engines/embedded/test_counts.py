@@ -64,7 +64,6 @@ MOVES: dict[Move, int] = {
 }
 
 
-@pytest.mark.filterwarnings("ignore:.* with the same timestamp:distributed_consistent_cache.TimestampWarning")
 @pytest.mark.parametrize("seed", seeds(40, everyday=8))
 def test_all_key_counts_agree(seed: int) -> None:
     chance, clock = random.Random(seed), ManualClock()

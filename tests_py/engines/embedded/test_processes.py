@@ -489,7 +489,6 @@ assert inside.wait(20)
         "cache.put('a', [pickle.PickleBuffer(bytearray(200_000)), Unpickled()]) and cache.get('a')",
         "cache.put('a', 1, spins('__index__'))",
         "cache.put('a', 1, ttl=spins('__float__'))",
-        "cache.put('a', 1) and cache.put('a', 1, 1)",
         "cache.put_many(spins('items', collections.UserDict))",
         "cache.put_many(spins('__len__', collections.UserDict))",
         "cache.put_many(spins('__iter__'))",

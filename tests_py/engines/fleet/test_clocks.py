@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from distributed_consistent_cache import AsyncCache, Cache, CacheError, TimestampWarning
+from distributed_consistent_cache import AsyncCache, Cache, CacheError
 from support import servers
 from support.connecting import Connect
 from support.helpers import wait_until
@@ -91,13 +91,13 @@ def test_write_without_a_timestamp_overwrites_a_value_dated_seconds_ahead(connec
             assert cache.get("c")[0] == "new"
 
 
-def test_an_entry_from_a_wrong_clock_gives_a_warning_and_can_be_removed(connect: Connect) -> None:
+def test_an_entry_from_a_wrong_clock_can_be_replaced_and_removed(connect: Connect) -> None:
     server = servers.Server()
     with connect(server.url) as cache:
-        assert cache.put("key", "old", cache.now() + 36 * 3600 * SECOND)
-        with pytest.warns(TimestampWarning, match=r"36\.0 hours ahead of the clock here"):
-            assert not cache.put("key", "new")
-        assert cache.get("key")[0] == "old"
+        ahead = cache.now() + 36 * 3600 * SECOND
+        assert cache.put("key", "old", ahead)
+        assert cache.put("key", "new")
+        assert cache.get("key") == ("new", ahead + 1)
         assert cache.remove("key")
         assert cache.get("key") == (None, -1)
 
@@ -120,7 +120,6 @@ def test_a_clear_from_a_clock_far_ahead_does_not_block_later_writes(
         assert list(cache) == ["after"]
 
 
-@pytest.mark.filterwarnings("ignore::distributed_consistent_cache.TimestampWarning")
 @pytest.mark.parametrize("is_awaited", [False, True])
 def test_tags_and_namespaces_are_cleared_despite_generation_keys_from_the_future(
     connect: Connect, *, is_awaited: bool

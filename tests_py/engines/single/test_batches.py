@@ -21,7 +21,6 @@ def has_msetex(server):
     return server.ask("COMMAND", "INFO", "MSETEX") != [None]
 
 
-@pytest.mark.filterwarnings("ignore::distributed_consistent_cache.TimestampWarning")
 def test_batches_have_the_results_of_single_writes(each_release, connect):
     rng = random.Random(1)
     url = each_release.url

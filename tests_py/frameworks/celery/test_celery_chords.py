@@ -231,7 +231,6 @@ def test_lost_result_fails_the_callback_even_if_its_member_was_delivered_twice(c
     assert (canvas.callbacks(), canvas.result.state) == ([], states.FAILURE)
 
 
-@pytest.mark.filterwarnings("ignore::distributed_consistent_cache.TimestampWarning")
 @pytest.mark.parametrize("url", ["server"], indirect=True)
 @pytest.mark.parametrize(
     ("theirs", "ours", "is_error"),

@@ -10,8 +10,6 @@ import pytest
 from distributed_consistent_cache import Cache, ClosedError
 from support.threads import RunThreads
 
-pytestmark = pytest.mark.filterwarnings("ignore::distributed_consistent_cache.TimestampWarning")
-
 # The objects below cannot carry the cache they are put into, so they find it here.
 CACHES: list[Cache] = []
 

@@ -25,13 +25,15 @@ if not has_value and keep_ms == 'no' then return '0' end
 
 -- The stamp of the sum. A stamp is twice its timestamp.
 local high, low = stamp_words(new)
+local is_counted_up
 if held then
   local held_high, held_low = stamp_words(held)
   local is_later = held_high > high or held_high == high and held_low >= low
   local is_too_far_ahead = not has_value and (held_high - high) * 2^32 + held_low - low > 2 * $AHEAD_MAX_US
   if is_later and (is_too_far_ahead or held_high == 2^32 - 1) then return '0' .. header_in(held) end
   -- A user's version number goes up by one.
-  if is_later or has_value and has_version_number(held) then
+  is_counted_up = is_later or has_value and has_version_number(held)
+  if is_counted_up then
     low = held_low - held_low % 2 + 2
     high, low = held_high + math.floor(low / 2^32), low % 2^32
   end
@@ -53,8 +55,12 @@ if has_value then
   sum_low = sum_low + base_low
   sum_high, sum_low = sum_high + base_high + math.floor(sum_low / 2^32), sum_low % 2^32
   if sum_high >= 2^31 or sum_high < -2^31 then return '0' .. header_in(held) end
-  -- A counter is a stored value, also if it began as a computed result.
-  lifetime = stored_lifetime_bytes(held)
+  -- See `Lifetime::derived_by_cache`. A sum that counts up from a caller's version stays on that caller's scale.
+  lifetime = lifetime_bytes(held)
+  if is_result(held) or not is_counted_up and not is_by_cache(held) then
+    local count, at_ms = $CACHE_MARK, expires_ms(held)
+    lifetime = lifetime_bytes_of(count, at_ms)
+  end
   -- A clear that is unknown or has yet to arrive must cover the sum if it covers the counter.
   written = written_bytes(held)
 end

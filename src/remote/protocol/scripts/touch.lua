@@ -15,9 +15,9 @@ if not held or cleared ~= '' and is_cleared(held, cleared) or is_over(held, now_
 local sent_ms = math.max(now_ms, cleared ~= '' and written_ms(cleared) or 0)
 if written_ms(held) > sent_ms + $TOUCH_SLACK_MS then return '0' .. held end
 
-local shortened = times_shortened(held) + (ends_ms < expires_ms(held) and 1 or 0)
-if has_tags(held) or shortened > $SHORTENED_MAX or expires_ms(held) >= before_ms then return '0' .. held end
-set_lifetime(key, shortened, ends_ms)
+local count = counted(held, ends_ms < expires_ms(held) and 1 or 0)
+if has_tags(held) or not count or expires_ms(held) >= before_ms then return '0' .. held end
+redis.call('SETRANGE', key, '$LIFETIME_OFFSET', lifetime_bytes_of(count, ends_ms))
 if ends_ms == $NEVER_MS then
   redis.call('PERSIST', key)
 else

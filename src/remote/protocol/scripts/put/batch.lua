@@ -25,16 +25,17 @@ local function check_batch(stored, before, condition, cleared)
   local high, low = stamp_words(first)
   local ms = written_ms(first)
   local cleared_ms = cleared ~= '' and written_ms(cleared) or -1
-  -- An add replaces nothing here, and a remove without a timestamp no version number.
+  -- An add replaces nothing here, and a remove without a timestamp no caller's version.
   local high_min = condition == 'absent' and 2^32 or condition == 'current' and $CLOCK_HIGH or 0
 
   for place = 1, #stored do
     local held = stored[place]
     if held then
       if #held < $HEADER_BYTES then break end
-      local mark, held_high, held_low, _, _, _, _, held_ms_high, held_ms_low = split_header(held)
+      local mark, held_high, held_low, held_lifetime, _, _, _, held_ms_high, held_ms_low = split_header(held)
       local held_ms = held_ms_high * 2^32 + held_ms_low
       if mark ~= $MARK_NUMBER or held_ms > ms or held_high < high_min then break end
+      if condition == 'current' and is_callers_lifetime(held_lifetime) then break end
       if not is_sorted then
         local own = ARGV[before + place]
         high, low = stamp_words(own)

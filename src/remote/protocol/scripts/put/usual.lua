@@ -40,7 +40,7 @@ local function put_usual(answers, count, before, by_clock, cleared, options_step
     local held = read_header(key)
     if held ~= '' then
       if #held < $HEADER_BYTES then break end
-      local mark, held_high, held_low, _, _, _, _, held_ms_high, held_ms_low = split_header(held)
+      local mark, held_high, held_low, held_lifetime, _, _, _, held_ms_high, held_ms_low = split_header(held)
       local held_ms = held_ms_high * 2^32 + held_ms_low
       if mark ~= $MARK_NUMBER or held_ms > ms then break end
       if condition == 'absent' and held_low % 2 == 0 then break end
@@ -52,14 +52,14 @@ local function put_usual(answers, count, before, by_clock, cleared, options_step
         local seen_high, seen_low = stamp_words(swapped)
         if seen_high ~= held_high or seen_low ~= held_low then break end
         -- A version number may be that of a placeholder.
-        if held_high < $CLOCK_HIGH or has_tags(held) or is_tombstone(record) then break end
+        if held_high < $CLOCK_HIGH or has_tags(held) or is_tombstone(record) or is_dropped(held) then break end
         -- See `Header::swapping`.
         local kept_ms = math.max(held_ms, ms - $AHEAD_MAX_US / 1000)
         local written = written_bytes_of(kept_ms)
         record = with_written_bytes(record, written)
       end
-      -- With 'current', replacing a user's version number is not usual.
-      if condition == 'current' and held_high < $CLOCK_HIGH then break end
+      -- With 'current', replacing a caller's version is not usual.
+      if condition == 'current' and (held_high < $CLOCK_HIGH or is_callers_lifetime(held_lifetime)) then break end
       if held_high > high or held_high == high and held_low >= low then break end
       held, only = held_ms <= cleared_ms and '' or held, 'XX'
     end

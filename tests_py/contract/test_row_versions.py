@@ -1,0 +1,232 @@
+"""Rows with their own versions: ties, and mixes with `set`, `delete` and `get_or_compute`."""
+
+import logging
+import pickle
+import runpy
+import time
+
+import pytest
+
+from support.helpers import wait_until
+from support.paths import TESTS
+
+DAY_US = 86_400_000_000
+
+# Each turns the time in microseconds into a row's first timestamp.
+SHAPES = {
+    "version": lambda _: 5,
+    "seconds": lambda now: now // 1_000_000,
+    "milliseconds": lambda now: now // 1000,
+    "past-microseconds": lambda now: now - DAY_US,
+    "current-microseconds": lambda now: now - 100_000,
+    "future-microseconds": lambda now: now + DAY_US,
+    "nanoseconds": lambda now: now * 1000,
+}
+
+
+@pytest.fixture(params=SHAPES)
+def first(request):
+    return SHAPES[request.param](time.time_ns() // 1000)
+
+
+def test_the_later_of_two_puts_with_one_timestamp_wins(cache, style, first):
+    for target in (style.of(cache), style.of(cache).namespace("shop")):
+        for change, ttl in enumerate([None, None, 60, 30, None, 90, 90, None]):
+            assert style.run(target.put("row", change, first, ttl=ttl))
+            assert style.run(target.get("row")) == (change, first)
+
+        assert style.run(target.remove("row", first))
+        assert not style.run(target.put("row", "a remove wins the tie", first))
+
+
+def test_a_batch_keeps_the_last_change_of_each_row(cache, style, first):
+    rows = [(f"row:{row}", (row, change), first) for change in range(5) for row in range(70)]
+
+    assert style.run(style.of(cache).put_many(rows)) == []
+    assert cache.get_many(f"row:{row}" for row in range(70)) == {f"row:{row}": ((row, 4), first) for row in range(70)}
+
+
+def test_a_lower_timestamp_changes_nothing_on_a_key_that_has_only_versions(cache, first):
+    cache.put("kept", "new", first)
+    cache.put("gone", "row", first)
+    cache.remove("gone", first + 1)
+
+    for late in (1, first - 1):
+        assert cache.put_many({"kept": "old", "gone": "old"}, late) == ["kept", "gone"]
+        assert cache.remove_many(["kept", "gone"], late) == 0
+    assert (cache.get("kept"), cache.get("gone")) == (("new", first), (None, -1))
+    assert cache.put("gone", "again", first + 2)
+
+
+@pytest.mark.parametrize("how", ["put", "put_many", "remove", "remove_many"])
+@pytest.mark.parametrize("dated_by", ["get_or_compute", "set", "add", "as_of", "incr"])
+def test_a_version_invalidates_a_value_that_the_cache_has_dated(cache, style, dated_by, how):
+    store = {
+        "get_or_compute": lambda: cache.get_or_compute("row", lambda: 1, ttl=60),
+        "set": lambda: cache.set("row", 1),
+        "add": lambda: cache.add("row", 1),
+        "as_of": lambda: cache.put_many([("row", 1, cache.now())]),
+        "incr": lambda: cache.incr("row"),
+    }
+    target = style.of(cache)
+    change = {
+        "put": lambda: not style.run(target.put("row", 7, 7)),
+        "put_many": lambda: style.run(target.put_many([("row", 7, 7)])) == ["row"],
+        "remove": lambda: not style.run(target.remove("row", 7)),
+        "remove_many": lambda: style.run(target.remove_many([("row", 7)])) == 0,
+    }
+
+    store[dated_by]()
+    assert cache.get_value("row") == 1
+    assert change[how]()
+    assert not cache.put("row", 6, 6), "a late version"
+    assert cache.get("row") == (None, -1)
+    assert [cache.get_or_compute("row", lambda row=row: row, ttl=60) for row in (7, "loaded again")] == [7, 7]
+
+
+@pytest.mark.parametrize("before", ["nothing", "delete", "invalidation"])
+def test_a_version_cancels_a_running_computation(cache, first, before):
+    if before == "delete":
+        cache.delete("row")
+    elif before == "invalidation":
+        cache.set("row", "old")
+        cache.remove("row", first)
+
+    def load_outdated_row():
+        cache.put("row", "new", first + 1)
+        return "old"
+
+    cache.get_or_compute("row", load_outdated_row, ttl=60)
+    assert cache.get_value("row") in (None, "new")
+
+
+def test_a_version_invalidates_the_results_that_have_used_its_row(cache):
+    table = {"row": 1}
+
+    def page():
+        return cache.get_or_compute("page", lambda: [cache.get_or_compute("row", lambda: table["row"], ttl=60)], ttl=60)
+
+    assert page() == [1]
+    table["row"] = 2
+    cache.put("row", 2, 2)
+    assert page() == [2]
+
+
+@pytest.mark.parametrize("how", ["delete", "remove_many"])
+def test_a_deleted_version_can_be_put_again_but_no_older_one(cache, style, first, how):
+    target = style.of(cache)
+    for _ in range(40):
+        assert style.run(target.put("row", "tea", first))
+        assert style.run(target.delete("row") if how == "delete" else target.remove_many(["row"]))
+        assert style.run(target.get("row")) == (None, -1)
+
+    assert not cache.put("row", "older", first - 1)
+    assert not cache.touch("row", 60)
+    assert not cache.compare_and_put("row", "swapped", first)
+    assert (len(cache), list(cache), cache.explain("row").reason) == (0, [], "removed")
+
+
+@pytest.mark.filterwarnings("ignore:the snapshot has a timestamp in the future")
+def test_a_restore_does_not_bring_a_deleted_version_back(cache, tmp_path, first):
+    cache.put("row", "tea", first)
+    cache.save(tmp_path / "before")
+    cache.delete("row")
+
+    cache.restore(tmp_path / "before")
+    assert cache.get("row") == (None, -1)
+
+
+def test_a_snapshot_keeps_ties_deletes_and_who_dated_each_value(cache, reopen):
+    for change in range(8):
+        cache.put("tied", change, 5)
+    cache.put("deleted", "tea", 5)
+    cache.delete("deleted")
+    cache.set("set", "old")
+
+    reopened = reopen(cache)
+    assert reopened.get("tied") == (7, 5)
+    assert reopened.put_many([("deleted", "older", 4), ("set", "new", 5)]) == ["deleted", "set"]
+    assert set(reopened) == {"tied"}
+
+
+@pytest.mark.parametrize("is_removed", [False, True])
+def test_a_write_without_a_timestamp_always_takes_effect(cache, style, first, is_removed):
+    keys = ["set", "many:1", "many:2", "tagged", "mapping", "computed", "added", "counted"]
+    cache.put_many(dict.fromkeys(keys, "old"), first)
+    cache.remove_many(keys if is_removed else keys[5:], first)
+    target = style.of(cache)
+
+    assert style.run(target.set("set", 1))
+    assert style.run(target.put_many({"many:1": 1, "many:2": 1})) == []
+    assert style.run(target.set("tagged", 1, tags=["tag"]))
+    cache.mapping()["mapping"] = 1
+    assert style.run(target.get_or_compute("computed", lambda: 1, ttl=60)) == 1
+    assert style.run(target.add("added", 1))
+    assert style.run(target.incr("counted")) == 1
+
+    assert {key: cache.get_value(key) for key in keys} == dict.fromkeys(keys, 1)
+    assert abs(cache.now() - time.time_ns() // 1000) < 60_000_000, "the clock has followed a caller's timestamp"
+
+
+@pytest.mark.parametrize("guard_sets", [False, True])
+def test_remove_many_takes_a_version_for_each_key(make_cache, style, guard_sets):
+    cache = make_cache(guard_sets=guard_sets)
+    for target in (style.of(cache), style.of(cache).namespace("shop")):
+        style.run(target.put_many(dict.fromkeys("abcde", "row"), 5))
+
+        assert style.run(target.remove_many([("a", 3), ("b", 8), "c", ("d", None)], 6)) == 3
+        assert style.run(target.remove_many(iter([("a", 4), "e", ("absent", 2)]))) == 1
+
+        puts = [("b", "late", 7), ("c", "next", 7), ("e", "row", 5), ("absent", "inserted", 3)]
+        assert style.run(target.put_many(puts)) == ["b"]
+        assert style.run(target.get("a")) == ("row", 5)
+
+
+@pytest.mark.parametrize(
+    ("entry", "error"), [(("b", "7"), TypeError), (("b", -1), ValueError), (("b", 1, 2), TypeError)]
+)
+def test_remove_many_stops_at_an_invalid_pair(cache, entry, error):
+    cache.put_many(dict.fromkeys("abc", "row"), 5)
+
+    with pytest.raises(error):
+        cache.remove_many([("a", 6), entry, ("c", 6)])
+    assert set(cache) == {"b", "c"}
+
+
+@pytest.mark.parametrize("is_bulk", [False, True])
+def test_a_clear_rejects_a_reading_of_the_clock_at_any_age(cache, is_bulk):
+    now = cache.now()
+    as_of = type(now)(now - DAY_US)
+    cache.clear()
+
+    assert cache.put_many([("report", "old", as_of)]) if is_bulk else not cache.put("report", "old", as_of)
+    assert "report" not in cache
+
+
+def test_a_reading_of_the_clock_is_stored_and_hashed_as_an_int(cache):
+    now = cache.now()
+    cache.set("job", {"as_of": now})
+    double = cache.memoize(ttl=60)(lambda as_of: 2 * as_of)
+
+    assert type(cache.get_value("job")["as_of"]) is type(pickle.loads(pickle.dumps(now))) is int
+    assert double(now) == 2 * now
+    assert double.key_for(now) == double.key_for(int(now))
+
+
+def test_a_version_after_the_delete_of_an_absent_key_is_rejected_and_logged_once(cache, caplog):
+    cache.remove_many(["a", "b"])
+
+    with caplog.at_level(logging.WARNING):
+        assert cache.put_many({"a": 1, "b": 1}, 5) == ["a", "b"]
+        wait_until(lambda: "pass the row's version to remove" in caplog.text)
+    assert caplog.text.count("pass the row's version to remove") == 1
+
+
+def test_no_row_of_the_example_is_wrong_and_an_event_costs_at_most_one_load(cache, reopen, engine):
+    example = runpy.run_path(str(TESTS.parent / "examples" / "change_stream.py"))
+    workers = [cache if engine.name == "embedded" else reopen(cache) for _ in range(example["WORKERS"])]
+
+    events, loads, wrong = example["run"](workers)
+
+    assert (events, wrong) == (1_200, 0)
+    assert 0 < loads <= example["CHANGES"]
