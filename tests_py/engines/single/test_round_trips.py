@@ -166,7 +166,10 @@ def test_django_writes_and_misses_run_few_python_functions(proxy, key):
         # As in a request, there are no misses or locks of earlier tests.
         rounds = contextvars.Context().run(lambda: [[count(*call) for call in calls] for _ in range(5)])
     assert results == [True, True, 3, True, 0, True] * 5
-    assert max(map(min, zip(*rounds, strict=True))) <= 16
+    *writes, miss, delete = map(min, zip(*rounds, strict=True))
+    assert max(*writes, delete) <= 16
+    # The sequence of a miss is in Python.
+    assert miss <= 32
 
 
 def test_lease_of_a_new_key_is_not_a_key_of_its_own(proxy, cache):
