@@ -16,6 +16,8 @@ use super::write::{Condition, Write};
 pub const TAG: &[u8] = b"dcc:tag:";
 const FUNCTION_PREFIX: &[u8] = b"dcc:tag:dcc:function:";
 const KEY_PREFIX: &[u8] = b"dcc:tag:dcc:key:";
+/// How the names of code stamps start, in version 1. They have no entry: see `core/values/code.rs`.
+pub const CODE: &[u8] = b"dcc:tag:dcc:c1:";
 /// How the generation keys of namespaces start, after the prefix of any outer namespace.
 pub const NAMESPACE: &str = "dcc:namespace:";
 
@@ -53,16 +55,6 @@ pub fn is_function(key: &[u8]) -> bool {
 #[inline]
 pub fn is_hidden(key: &[u8]) -> bool {
     key.starts_with(b"dcc:tag:dcc:") && (is_function(key) || key.starts_with(KEY_PREFIX))
-}
-
-/// Whether a generation key is that of a namespace that contains `key`.
-pub fn is_namespace_of(generation_key: &[u8], key: &[u8]) -> bool {
-    let contains_key = |(start, _)| {
-        let outer_prefix = &generation_key[..start];
-        let name = &generation_key[start + NAMESPACE.len()..];
-        key.starts_with(&[outer_prefix, name, b":"].concat())
-    };
-    std::str::from_utf8(generation_key).is_ok_and(|text| text.match_indices(NAMESPACE).any(contains_key))
 }
 
 /// Whether a write invalidates the results that have used its key, unless it is a fill. An `add` does too: a
@@ -158,6 +150,8 @@ pub enum Dependency<'a> {
     Key(&'a [u8]),
     /// All results of the function that has this key, or of the value's own function.
     Function(Option<&'a [u8]>),
+    /// The code of the function that has this key, or of the value's own function.
+    Code(Option<&'a [u8]>),
     /// A namespace, by its own name.
     Namespace(&'a [u8]),
 }
@@ -171,6 +165,9 @@ impl<'a> Dependency<'a> {
 
         if generation_key.starts_with(FUNCTION_PREFIX) {
             return Some(Self::Function(generation_keys.find_map(key_of)));
+        }
+        if generation_key.starts_with(CODE) {
+            return Some(Self::Code(generation_keys.find_map(key_of)));
         }
         if let Some(key) = key_of(generation_key) {
             return Some(Self::Key(key));
@@ -187,6 +184,10 @@ impl<'a> Dependency<'a> {
     pub fn sentence(self) -> String {
         let text = String::from_utf8_lossy;
         let dependency = match self {
+            Self::Code(key) => {
+                let used = key.map_or_else(String::new, |key| format!(" depends on \"{}\", which", text(key)));
+                return format!("a get misses: the value{used} was computed by other code than this process has");
+            }
             Self::Tag(tag) => format!("the tag \"{}\", which was cleared", text(tag)),
             Self::Key(key) if key.starts_with(BUNDLE) => "many results, one of which was invalidated".to_owned(),
             Self::Key(key) => format!("\"{}\", which was invalidated", text(key)),

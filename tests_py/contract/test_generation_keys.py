@@ -4,8 +4,6 @@ import math
 
 import pytest
 
-from distributed_consistent_cache._core import _CacheInfo
-
 DAY = 86_400
 
 
@@ -47,11 +45,11 @@ def test_prefix_that_only_reads_is_that_of_later_writes_in_a_new_namespace(cache
     assert cache.get_value(f"{prefix}price") == 7
 
 
-def test_result_without_a_ttl_keeps_its_namespace_for_ever_and_its_tag_for_weeks(cache):
+def test_result_without_a_ttl_keeps_its_namespace_and_its_tag_for_ever(cache):
     cache.namespace("shop").get_or_compute("row", int, ttl=60, tags=["rows"])
     cache.namespace("shop").get_or_compute("constant", int, ttl=math.inf, tags=["rows"])
     assert cache.ttl("dcc:namespace:shop") is None
-    assert cache.ttl("dcc:tag:rows") == (pytest.approx(30 * DAY, abs=600) if _CacheInfo.is_on_servers(cache) else None)
+    assert cache.ttl("dcc:tag:rows") is None
 
 
 def test_generation_keys_outlive_the_default_ttl(make_cache):

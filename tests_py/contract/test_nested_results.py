@@ -410,16 +410,20 @@ def test_batch_with_too_many_dependencies_is_stored_in_parts_that_stay_current(c
         assert key not in cache
 
 
-def test_recursion_beyond_its_limit_is_stored(cache):
+def test_invalidation_reaches_the_top_of_a_recursion_beyond_the_limit_of_servers(cache):
+    stock = dict.fromkeys(range(140), 1)
     computed = []
 
     @cache.memoize(ttl=60)
-    def total(number):
-        computed.append(number)
-        return number and number + total(number - 1)
+    def total(name):
+        computed.append(name)
+        return sum(map(total, stock)) if name == "shop" else stock[name]
 
-    assert [total(number) for number in range(140)][-1] == 9730
-    assert computed == list(range(140))
+    assert total("shop") == 140
+    stock[7] = 11
+    total.invalidate(7)
+    assert total("shop") == 150
+    assert computed == ["shop", *range(140), "shop", 7]
 
 
 def test_touch_extends_the_tags_of_a_result(cache):

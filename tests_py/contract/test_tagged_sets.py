@@ -89,3 +89,13 @@ def test_set_replaces_a_value_with_a_version_number(cache):
     cache.put("key", "old", 7)
     assert cache.set("key", "new", tags=["a"])
     assert cache.get_value("key") == "new"
+
+
+def test_incr_refuses_a_value_with_tags_until_they_are_cleared(cache):
+    cache.set("likes", 10, tags=["post"])
+    with pytest.raises(TypeError, match="has tags"):
+        cache.incr("likes")
+    assert cache.get_value("likes") == 10
+
+    cache.clear_tag("post")
+    assert cache.incr("likes") == 1

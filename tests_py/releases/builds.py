@@ -31,10 +31,10 @@ class Worker:
         command = [sys.executable, "-c", "from releases import application; application.serve()"]
         self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment(build))
         self._connecting = {"urls": [server.url for server in servers], "options": options}
-        self._build = build
+        self.build = build
 
     def __enter__(self):
-        assert Path(self("package.__file__")).is_relative_to(self._build)
+        assert Path(self("package.__file__")).is_relative_to(self.build)
         self("connect(urls, options)", **self._connecting)
         return self
 
@@ -48,7 +48,7 @@ class Worker:
         pickle.dump((expression, names), self._process.stdin)
         self._process.stdin.flush()
         value, error = pickle.load(self._process.stdout)
-        assert error is None, f"{expression} failed in {self._build}:\n{error}"
+        assert error is None, f"{expression} failed in {self.build}:\n{error}"
         return value
 
     def sees(self, expression, expected, **names):
@@ -56,4 +56,4 @@ class Worker:
         try:
             wait_until(lambda: self(expression, **names) == expected)
         except AssertionError:
-            assert self(expression, **names) == expected, f"{expression} with {names} in {self._build}"
+            assert self(expression, **names) == expected, f"{expression} with {names} in {self.build}"

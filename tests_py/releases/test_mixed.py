@@ -21,6 +21,8 @@ SITES = {
     "fleet": (3, {"signing_key": SIGNING_KEY}),
 }
 
+MEMOIZED = [kind for name, kind in KINDS.items() if name.startswith("memoize")]
+
 _numbers = itertools.count()
 
 
@@ -31,6 +33,11 @@ def new_key():
 def change(key, value, *workers):
     for worker in workers:
         worker("rows.update({key: value})", key=key, value=value)
+
+
+def is_readable(kind, writer, reader):
+    """Return False for a memoized result in the old release, which cannot check the code that computed it."""
+    return not (kind in MEMOIZED and (writer.build, reader.build) == (NEW, OLD))
 
 
 @pytest.fixture(scope="module", params=SITES)
@@ -82,12 +89,26 @@ def test_an_entry_is_read_and_invalidated_by_the_other_release(workers, name):
         change(key, "cached", writer)
         writer(kind.store, key=key)
         change(key, "changed", writer, other)
-        assert [worker(kind.read, key=key) for worker in (other, writer) * 2] == ["cached"] * 4, invalidation
+        readers = (other, writer) if is_readable(kind, writer, other) else (writer, writer)
+        assert [worker(kind.read, key=key) for worker in readers * 2] == ["cached"] * 4, invalidation
         other(invalidation, key=key)
         for worker in (writer, other):
             worker.sees(kind.read, "changed", key=key, after=invalidation)
         if ".clear(" in invalidation:
             catch_up(writer, other)
+
+
+@pytest.mark.parametrize("kind", MEMOIZED, ids=lambda kind: kind.read)
+def test_old_release_computes_a_memoized_result_once_more_and_both_share_that(site, kind):
+    (old, new), key = site, new_key()
+    change(key, "new", new)
+    new(kind.store, key=key)
+    change(key, "old", old)
+    assert old(kind.read, key=key) == "old"
+
+    change(key, "changed", old, new)
+    catch_up(old, new)
+    assert [worker(kind.read, key=key) for worker in (new, old) * 2] == ["old"] * 4
 
 
 @pytest.mark.parametrize("suffix", ["", "{tag}"])
@@ -273,7 +294,8 @@ def test_each_release_takes_over_the_others_entries_in_an_upgrade_and_a_rollback
                     assert worker(kind.read, key=key) == "changed", kind
                 for key, kind in kept.items():
                     change(key, "changed", worker)
-                    assert worker(kind.read, key=key) == "cached", kind
+                    is_rolled_back = build == OLD and kind in MEMOIZED
+                    assert worker(kind.read, key=key) == ("changed" if is_rolled_back else "cached"), kind
                     worker(kind.invalidations[0], key=key)
                 invalidated, kept = kept, {new_key(): kind for kind in KINDS.values()}
                 for key, kind in kept.items():

@@ -22,6 +22,7 @@ from .._compute.dependencies import disable_inheritance
 from .._core import CacheError, SerializationError, ValueTooLargeError, _StallOps
 from .._drivers.queues import counting
 from .._from_url import local_query
+from .._keys.tenants import Tenancy, use_tenancy
 from .._operations.generations import unreadable_reporters
 from .._runtime.green import holding
 from . import locations as _locations
@@ -155,6 +156,8 @@ class Shared:
         # None until `cache` and `open_async_cache` have created them.
         self.open_cache: Cache[Any] | None = None
         self.async_cache: AsyncCache[Any] | None = None
+        # The results of `cache_for`, each after its owner and its settings.
+        self._tenant_caches: list[tuple[Cache[Any], object, Cache[Any]]] = []
         self._error = CacheError("")
         self._retry_at = 0.0
         self._next_log_at: dict[str, float] = {}
@@ -220,15 +223,34 @@ class Shared:
                     self._retry_at = time.monotonic() + _INTERVAL_SECONDS
                     raise
 
-                if not self._inherits:
-                    disable_inheritance(cache)
-                _core._GuardOps.shorten_tombstones(cache)
-                unreadable_reporters[cache] = self.record_failure
-                track_with_location(cache, self._entries_location())
+                self._configure(cache)
                 with self._lock:
                     self._configure_waiting(cache)
                     self.open_cache = cache
             return self.open_cache
+
+    def _configure(self, cache: Cache[Any]) -> None:
+        if not self._inherits:
+            disable_inheritance(cache)
+        _core._GuardOps.shorten_tombstones(cache)
+        unreadable_reporters[cache] = self.record_failure
+        track_with_location(cache, self._entries_location())
+
+    def cache_for(self, settings: object, tenancy: Tenancy) -> Cache[Any]:
+        """Return the object for this cache on which results are kept apart by tenant. Equal settings share one."""
+        cache = self.cache()
+        with holding(self._creation_lock):
+            for owner, known, alias in self._tenant_caches:
+                if owner is cache and known == settings:
+                    return alias
+
+            alias = _core._ServerOps.alias_of(cache)
+            use_tenancy(alias, tenancy)
+            self._configure(alias)
+            with self._lock:
+                self._configure_waiting(alias)
+            self._tenant_caches.append((cache, settings, alias))
+            return alias
 
     def _entries_location(self) -> Location:
         kind = kind_of(self._location)

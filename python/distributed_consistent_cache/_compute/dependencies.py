@@ -108,12 +108,11 @@ async def _add_call(
         outer.spoil()
 
 
-def warn_over_limit(cache: Cache[Any], key: str, *, is_stored: bool) -> None:
+def warn_over_limit(cache: Cache[Any], key: str) -> None:
     """Log that a result has more dependencies than it can store."""
     if singleflight_of(cache).should_log(TooManyDependencies):
         _LOG.warning(
-            "%s has used more cached results than it can depend on, so %s. "
+            "%s has used more cached results than it can depend on, so it is not stored. "
             "Pass inherit=False, and give such results a common tag or a short TTL. This is logged once",
             quoted(key),
-            "only its own key and tags invalidate it" if is_stored else "it is not stored",
         )

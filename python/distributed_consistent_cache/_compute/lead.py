@@ -71,7 +71,7 @@ async def lead(
             if not (is_leader and fills.is_vacant):
                 return await wait_or_lead(driver, policy, _step_back(fills, singleflight), factory)
 
-        has_plain_tags = is_plain and not (policy.owner_text or policy.tags_by_key)
+        has_plain_tags = is_plain and not (policy.is_variant or policy.tags_by_key)
         if not (has_plain_tags and fills.try_declare(policy.tags)):
             await fills.read_stamps()
         if turn is None and fills.is_nested:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from .._base.hints import missing_ttl
 from .._base.text import quoted, type_name
 from .._core import _seconds
+from .._keys.marks import unmarked
 from .._operations.generation_keys import stored_tag
 from .._operations.generations import Path
 
@@ -105,7 +106,11 @@ class Policy(NamedTuple):
     path: Path = Path()
     # The key prefix of the memoized function.
     function: str | None = None
-    # The part of a closure's key that stands for its objects. Invalidating the key without it invalidates the value.
+    # On servers: the code stamp of that function.
+    code: tuple[str, int] | None = None
+    # Whether the value also depends on its common key: the key without its marks and its `owner_text`.
+    is_variant: bool = False
+    # The part of a closure's key that stands for its objects.
     owner_text: str = ""
     # Called for each stored value whose key had none.
     on_new: Callable[[], None] | None = None
@@ -225,12 +230,12 @@ class Policy(NamedTuple):
         return None if ttl is None else 0.0 if _has_passed(ttl) else seconds_or_zero("ttl", ttl)
 
     def common_key(self, key: str) -> str:
-        """Return the key through which the other closures of a definition invalidate this one's result."""
-        return key.replace(self.owner_text, "", 1)
+        """Return the key through which other callers and closures invalidate this one's result."""
+        return unmarked(key).replace(self.owner_text, "", 1)
 
     def with_common_key(self, key: str) -> list[str]:
-        """Return the keys to remove, to invalidate a call for all closures of its definition."""
-        return [key, self.common_key(key)] if self.owner_text else [key]
+        """Return the keys to remove, to invalidate a call for all callers and closures."""
+        return [key, self.common_key(key)] if self.is_variant else [key]
 
     @property
     def is_page(self) -> bool:

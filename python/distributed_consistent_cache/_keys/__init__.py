@@ -4,7 +4,7 @@
   report(Filter(..))        ->  shop.report(shop.Filter(..))   a dataclass by its fields, a collection by its items
 
 `calls` joins the name of a function (`names`, `source`, `closures`, `opaque`) and the text of its arguments
-(`values`, `libraries`, `replicas`). `key_function` warns of keys that bypass a Django backend's KEY_FUNCTION.
+(`values`, `libraries`, `replicas`). `marks` and `tenants` keep callers apart. `fingerprints` is not part of a key.
 
 Invariant: these keys are stored on servers and in snapshots, so their format must not change.
 """

@@ -52,7 +52,7 @@ def name_of(function: Any) -> str:
         return f"{module}.{function.__qualname__}"
 
     origin = _origin_suffix(_origin(inner), code)
-    if _is_from_file(inner):
+    if is_from_file(inner):
         return f"{module}.{_name_in_file(function, code)}{origin}"
 
     # There is no file in which to look for other functions of this name.
@@ -70,7 +70,7 @@ def name_of_helper(helper: FunctionType, user: Any) -> str:
     """
     inner = inspect.unwrap(helper)
     is_in_same_module = type(inner) is FunctionType and inner.__globals__ is getattr(user, "__globals__", None)
-    if not (is_in_same_module and "<" in user.__qualname__ and _is_from_file(inner)):
+    if not (is_in_same_module and "<" in user.__qualname__ and is_from_file(inner)):
         return name_of(helper)
     return helper.__qualname__ + _namesake_suffix(inner.__code__, inner.__code__.co_filename, helper.__qualname__)
 
@@ -138,7 +138,7 @@ def _origin_suffix(origin: object, code: CodeType) -> str:
     return "" if origin is None else f"~{digest(repr((origin, _stable_text(code))), 8)}"
 
 
-def _is_from_file(function: Any) -> bool:
+def is_from_file(function: Any) -> bool:
     """Return whether a module or a script defined a function, and not a notebook, `exec` or `python -c`."""
     return _script_of(function) is not None or _origin(function) is None
 
@@ -199,6 +199,11 @@ def _globals_read(function: Any) -> list[tuple[str, object]]:
                 found[name] = _stable_text(value)
 
     return sorted(found.items())
+
+
+def bytecode_text(function: Any) -> str:
+    """Return a text for a function without source: its bytecode and defaults, and the globals that it uses."""
+    return repr((_stable_text((function.__code__, function.__defaults__)), _globals_read(function)))
 
 
 def _stable_text(value: Any) -> str:

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 _MAIN_GUARD: Final = re.compile(r"^[ \t]*if\b.*__main__", re.MULTILINE)
 
 
-def _read(filename: str) -> str:
+def read_source(filename: str) -> str:
     """Return the text of a source file, or "" if the program was installed without it."""
     try:
         with tokenize.open(filename) as file:
@@ -29,12 +29,12 @@ def _read(filename: str) -> str:
 @functools.lru_cache(maxsize=1024)
 def has_main_guard(filename: str) -> bool:
     """Return whether a file has `if __name__ == "__main__"`, and so is meant to be both run and imported."""
-    return _MAIN_GUARD.search(_read(filename)) is not None
+    return _MAIN_GUARD.search(read_source(filename)) is not None
 
 
 def definitions(filename: str, qualname: str) -> list[CodeType]:
     """Return the code of each definition of a qualified name in a file."""
-    codes = with_large_stack(lambda: _compile(filename, _read(filename)))
+    codes = with_large_stack(lambda: _compile(filename, read_source(filename)))
     return [code for code in codes if code.co_qualname == qualname]
 
 

@@ -9,6 +9,7 @@ import sys
 from typing import Any, Final
 
 from .._base.text import escape_text
+from .marks import mark, unmarked
 
 # Longer argument lists are replaced by a digest.
 CHARS_MAX: Final = 200
@@ -30,8 +31,10 @@ def digest(data: str | bytes, size: int = 16) -> str:
 
 
 def bounded(text: str) -> str:
-    """Return a short text as it is, and a digest of a long one."""
-    return text if len(text) <= CHARS_MAX else f"#{digest(text)}"
+    """Return a short text as it is, and a digest of a long one. Its marks stay outside that digest, as one."""
+    if len(text) <= CHARS_MAX or len(common := unmarked(text)) <= CHARS_MAX:
+        return text
+    return f"#{digest(common)}{'' if len(common) == len(text) else mark(text)}"
 
 
 def without_hash_tag(text: str) -> str:

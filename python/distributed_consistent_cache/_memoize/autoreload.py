@@ -4,7 +4,7 @@ IPython patches an old function in place: it assigns the `__code__` and the `__d
 of a memoized function is immutable, so it forwards its calls to the new function from then on.
 
 Invariant: an edit does not change the function's name in its keys, so it still shares results and invalidations with
-other processes. As after a restart, only a new `version` discards the old results.
+other processes. As after a restart, its new fingerprint makes the old results miss.
 """
 
 from __future__ import annotations

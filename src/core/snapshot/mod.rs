@@ -45,6 +45,12 @@ const BODY_BYTES: usize = 40;
 /// Begins the extra field that holds the entry limit of a node, in 4 more bytes.
 const NODE_ENTRIES_TAG: [u8; 4] = *b"NENT";
 
+/// Begins the extra field that holds the fingerprints, after their length in 2 bytes. It follows the entry limit.
+const CODE_TAG: [u8; 4] = *b"COD1";
+
+/// The most bytes of fingerprints that fit into a header.
+const CODE_BYTES_MAX: usize = 65_400;
+
 /// The longest body of a header.
 const BODY_BYTES_MAX: usize = u16::MAX as usize;
 
@@ -103,6 +109,8 @@ pub struct Header {
     pub config: Config,
     /// When it was saved, by the cache's own clock: microseconds since 1970.
     pub saved_at_us: u64,
+    /// Which code has computed its memoized results, as `_memoize/saved_code.py` encodes it.
+    pub code: Vec<u8>,
 }
 
 impl Header {
@@ -112,9 +120,13 @@ impl Header {
         let interval_ns = config.interval().map_or(0, |interval| interval.as_nanos() as u64);
         let ttl_ns = config.ttl().map_or(0, |ttl| ttl.as_nanos() as u64);
 
-        let extra_fields = config.entries_of_a_node().map_or(Vec::new(), |entries| {
+        let mut extra_fields = config.entries_of_a_node().map_or(Vec::new(), |entries| {
             [NODE_ENTRIES_TAG, entries.get().to_le_bytes()].concat()
         });
+        if !self.code.is_empty() {
+            let code = &self.code[..self.code.len().min(CODE_BYTES_MAX)];
+            extra_fields.extend([&CODE_TAG[..], &(code.len() as u16).to_le_bytes(), code].concat());
+        }
 
         let mut bytes = MAGIC.to_vec();
         bytes.extend(FORMAT.to_le_bytes());
@@ -188,6 +200,7 @@ impl Header {
         Ok(Self {
             config,
             saved_at_us: read_u64(body, 0),
+            code: decode_code(body).unwrap_or_default().to_vec(),
         })
     }
 }
@@ -223,6 +236,13 @@ pub struct Info {
 fn decode_node_entries(body: &[u8]) -> Option<NonZeroU32> {
     let field = body.get(BODY_BYTES..)?.strip_prefix(&NODE_ENTRIES_TAG)?;
     NonZeroU32::new(u32::from_le_bytes(*field.first_chunk()?))
+}
+
+/// Reads the fingerprints from the body of a header, if it has that field.
+fn decode_code(body: &[u8]) -> Option<&[u8]> {
+    let start = BODY_BYTES + decode_node_entries(body).map_or(0, |_| 8);
+    let (len, code) = body.get(start..)?.strip_prefix(&CODE_TAG)?.split_first_chunk()?;
+    code.get(..usize::from(u16::from_le_bytes(*len)))
 }
 
 /// Reads the configuration from the body of a header.

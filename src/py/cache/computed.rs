@@ -130,14 +130,16 @@ impl Cache {
         };
 
         match key.cast::<PyString>().ok().and_then(|key| key.to_str().ok()) {
-            Some(text) if !is_verified(verify) => read.find(slf, text.as_bytes(), |no_hit| {
-                let found = read.or_nested(slf, key, None, no_hit)?;
-                if found.is_exact_instance_of::<NoHit>() {
-                    compute(found)
-                } else {
-                    Ok(found)
-                }
-            }),
+            Some(text) if !is_verified(verify) && !read.is_unmarked(slf.get()) => {
+                read.find(slf, text.as_bytes(), |no_hit| {
+                    let found = read.or_nested(slf, key, None, no_hit)?;
+                    if found.is_exact_instance_of::<NoHit>() {
+                        compute(found)
+                    } else {
+                        Ok(found)
+                    }
+                })
+            }
             _ => compute(NoHit::object(slf.py(), None, &SeenGenerations::default())?),
         }
     }

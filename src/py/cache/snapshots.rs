@@ -40,8 +40,9 @@ impl Cache {
     /// >>> with Cache.load(path, nodes=7) as another:
     /// ...     another.get("user:1")
     /// ({'name': 'Ada'}, 1)
-    fn save(&self, py: Python<'_>, path: &Bound<'_, PyAny>) -> PyResult<SaveReport> {
-        snapshot::save(py, self.engine()?, path)
+    fn save(slf: &Bound<'_, Self>, path: &Bound<'_, PyAny>) -> PyResult<SaveReport> {
+        let code = slf.run_method("_saved_code", ())?.extract()?;
+        snapshot::save(slf.py(), slf.get().engine()?, path, code)
     }
 
     /// Writes every entry and tombstone of a snapshot to this cache with
@@ -63,9 +64,11 @@ impl Cache {
         let py = slf.py();
         let cache = slf.get();
 
+        // The restore reports a file that cannot be read.
+        let code = snapshot::read_info(py, path).map(|info| info.header.code);
         let restored = snapshot::restore(py, cache.engine()?, &cache.codec, path);
         // A restore that fails may have written some entries.
-        let separated = slf.run_method("_after_restore", ());
+        let separated = slf.run_method("_after_restore", (code.unwrap_or_default(),));
 
         let (report, warned) = restored?;
         if let Some(background) = &cache.background {

@@ -8,6 +8,7 @@
 //! `runner.rs` calls it.
 
 mod claim;
+mod code;
 pub(crate) mod dependencies;
 pub(crate) mod fill;
 mod fills;
@@ -34,6 +35,8 @@ pub(crate) fn add_to(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<runner::Raised>()?;
     module.add_class::<scope::PyScope>()?;
     module.add_class::<tags::TagStamp>()?;
+    module.add_function(wrap_pyfunction!(code::contest_mark, module)?)?;
+    module.add_function(wrap_pyfunction!(code::declare_code, module)?)?;
     module.add_function(wrap_pyfunction!(runner::is_awaitable, module)?)?;
     module.add_function(wrap_pyfunction!(runner::run_sync, module)?)
 }

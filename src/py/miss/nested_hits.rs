@@ -38,7 +38,8 @@ impl ReadThrough<'_> {
         function: Option<&[u8]>,
     ) -> PyResult<Option<Bound<'py, PyAny>>> {
         let py = cache.py();
-        let is_plain = cache.is_exact_instance_of::<Cache>() && Cache::reads_natively(cache);
+        let is_plain =
+            cache.is_exact_instance_of::<Cache>() && Cache::reads_natively(cache) && !self.is_unmarked(cache.get());
         if !is_plain || self.levels.is_some() || !matches!(cache.get().engine()?, Engine::Nodes(_)) {
             return Ok(None);
         }

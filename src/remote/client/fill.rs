@@ -304,7 +304,7 @@ impl<B: Backend> Client<B> {
 
     /// When the fill's value is stored, gives a generation key the TTL `ttl` if it has less than `min_ttl`.
     pub fn extend_generation_key(&self, fill: &mut Fill, key: Key<'_>, min_ttl: Ttl, ttl: Ttl) {
-        let extension = self.extension_for_result(&fill.key, key, min_ttl, ttl);
+        let extension = self.extension_for_result(key, min_ttl, ttl);
         fill.extensions.extend(extension);
     }
 

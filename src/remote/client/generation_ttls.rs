@@ -3,7 +3,7 @@
 //! ```text
 //!   a running computation    holds its generation keys, and the background tick extends them
 //!   a value with a TTL       extends them beyond that TTL when it is stored or touched
-//!   a result without a TTL   gives them an idle TTL, which its reads renew
+//!   a result without a TTL   removes their TTLs, so that they stay until they are evicted
 //! ```
 //!
 //! Invariant: an extension never shortens a TTL, and never restores a generation key that was invalidated.
@@ -17,18 +17,12 @@ use crate::backend::{Backend, Lookup, Shared, WriteKind, WriteOptions};
 use crate::protocol::record::{Header, Record};
 use crate::protocol::transport::Transport;
 use dcc_core::values::ValueCodec;
-use dcc_model::generation_key;
+use dcc_model::generation_key::CODE;
 use dcc_model::key::Key;
 use dcc_model::known::Known;
 use dcc_model::lifetime::{Lifetime, Ttl};
 use dcc_model::value::Value;
 use dcc_model::write::{Condition, Write};
-
-/// The idle TTL for the generation key of an inner result. There are many, and losing one costs few misses.
-const IDLE_TTL_OF_KEYS: Duration = Duration::from_secs(86_400);
-
-/// The idle TTL for a tag, a function or a namespace, which may stand for all results of a weekly job.
-const IDLE_TTL_OF_GROUPS: Duration = Duration::from_secs(30 * 86_400);
 
 /// A held key is extended when it has less than this, so that one renewal may fail.
 const HELD_TTL_MIN: Ttl = Ttl::For(Duration::from_secs(40));
@@ -121,27 +115,13 @@ impl<B: Backend> Client<B> {
         })
     }
 
-    /// [`Client::extension`] for a generation key of the result that is about to be stored under `result_key`.
-    pub fn extension_for_result(
-        &self,
-        result_key: &[u8],
-        key: Key<'_>,
-        min_ttl: Ttl,
-        ttl: Ttl,
-    ) -> Option<TtlExtension> {
-        self.backend.shared().recency.second_touches.note_use(key.bytes());
-
-        // Without its namespace, a value that never expires could be neither read nor deleted.
-        if ttl == Ttl::Forever && !generation_key::is_namespace_of(key.bytes(), result_key) {
-            return self.idle_extension(key);
+    /// [`Client::extension`] for a generation key of a result that is about to be stored. A code stamp has none.
+    pub fn extension_for_result(&self, key: Key<'_>, min_ttl: Ttl, ttl: Ttl) -> Option<TtlExtension> {
+        if key.bytes().starts_with(CODE) {
+            return None;
         }
+        self.backend.shared().recency.second_touches.note_use(key.bytes());
         self.extension(key, min_ttl, ttl)
-    }
-
-    /// The extension for a generation key of a result without a TTL.
-    pub(super) fn idle_extension(&self, key: Key<'_>) -> Option<TtlExtension> {
-        let ttl = idle_ttl(key);
-        self.extension(key, Ttl::For(ttl / 2), Ttl::For(ttl))
     }
 
     /// The extension for a generation key that was read with the lifetime `held`, for a value with the lifetime `needed`.
@@ -150,12 +130,8 @@ impl<B: Backend> Client<B> {
             return None;
         }
 
-        let now_ms = self.backend.now_ms();
-        match needed.remaining(now_ms) {
-            Some(ttl) => self.extension(key, Ttl::For(ttl), Ttl::For(ttl)),
-            None if held.remaining(now_ms)? < idle_ttl(key) / 2 => self.idle_extension(key),
-            None => None,
-        }
+        let ttl = needed.remaining(self.backend.now_ms()).map_or(Ttl::Forever, Ttl::For);
+        self.extension(key, ttl, ttl)
     }
 
     /// Applies extensions. If one fails, its generation key expires early, which costs misses.
@@ -241,12 +217,5 @@ impl<B: Backend> Client<B> {
             self.invalidate(renewal.key);
         }
         expiring.into_iter().map(|key| key.extension).collect()
-    }
-}
-
-fn idle_ttl(key: Key<'_>) -> Duration {
-    match generation_key::key_of(key.bytes()) {
-        Some(_) => IDLE_TTL_OF_KEYS,
-        None => IDLE_TTL_OF_GROUPS,
     }
 }

@@ -33,7 +33,7 @@ impl<B: Backend> Operations for Client<B> {
         tags: &[u8],
         outlast: Outlast<'_>,
     ) -> Result<Written, Error> {
-        let extend = |&key| self.extension_for_result(put.key.bytes(), key, outlast.min_ttl, outlast.ttl);
+        let extend = |&key| self.extension_for_result(key, outlast.min_ttl, outlast.ttl);
         let extensions = outlast.keys.iter().filter_map(extend).collect();
         self.put_tagged(codec, put, tags, extensions).await
     }

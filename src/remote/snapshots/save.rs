@@ -56,7 +56,7 @@ impl Servers {
     /// a key: no file was written, and an existing one is unchanged. [`Error::FileReplaced`]: the file is in place, but
     /// a power loss may undo that.
     pub fn save(&self, path: impl AsRef<Path>) -> Result<SaveReport, Error> {
-        let mut saving = self.begin_save(path)?;
+        let mut saving = self.begin_save(path, Vec::new())?;
         loop {
             if let Some(report) = saving.step()? {
                 return Ok(report);
@@ -68,14 +68,21 @@ impl Servers {
     ///
     /// # Errors
     /// Those of [`Servers::save`].
-    pub fn begin_save(&self, path: impl AsRef<Path>) -> Result<Saving<'_>, Error> {
+    pub fn begin_save(&self, path: impl AsRef<Path>, code: Vec<u8>) -> Result<Saving<'_>, Error> {
         self.check_open()?;
         // This also refreshes the memory figures.
         block_on(self.backend().heartbeat());
 
         let saved_at_us = self.backend().now_ms().saturating_mul(1000);
         let config = self.as_config()?;
-        let output = Output::new(path.as_ref(), &Header { config, saved_at_us })?;
+        let output = Output::new(
+            path.as_ref(),
+            &Header {
+                config,
+                saved_at_us,
+                code,
+            },
+        )?;
 
         Ok(Saving {
             servers: self,

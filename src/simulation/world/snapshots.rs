@@ -110,7 +110,7 @@ impl World<'_> {
         let before = self.newest_versions();
         let began_us = self.network.now_us();
         let failures = self.failures;
-        let mut saving = cluster.begin_save(directory.file())?;
+        let mut saving = cluster.begin_save(directory.file(), Vec::new())?;
         while saving.step()?.is_none() {
             self.run_events(events);
         }

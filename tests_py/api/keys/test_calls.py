@@ -42,7 +42,7 @@ def test_bound_methods_of_two_objects_have_different_keys(memoize: Any) -> None:
     assert [memoize(Client(name).who)() for name in ("Ada", "Bob")] == ["Ada", "Bob"]
 
 
-def test_dataclass_with_state_beyond_its_fields_is_keyed_by_identity(memoize: Any) -> None:
+def test_dataclass_with_state_beyond_its_fields_has_its_own_results(memoize: Any) -> None:
     who = memoize(Client.who)
     assert [who(Client("Ada")), who(Client("Bob"))] == ["Ada", "Bob"]
 

@@ -175,6 +175,16 @@ class OwnMakeKey(Backend):
         return f"{tenant.get()}:{key}"
 
 
+def current_tenant(_key):
+    return tenant.get()
+
+
+def as_tenant(name, call, *args):
+    context = contextvars.Context()
+    context.run(tenant.set, name)
+    return context.run(call, *args)
+
+
 BACKENDS = {
     "KEY_FUNCTION": lambda name: Backend(name, {"KEY_FUNCTION": lambda key, *_: f"{tenant.get()}:{key}"}),
     "hashed": lambda name: Backend(
@@ -182,14 +192,14 @@ BACKENDS = {
     ),
     "make_key": lambda name: OwnMakeKey(name, {}),
 }
-BYPASSES = {
-    "memoize": lambda cache, key: cache.memoize(ttl=60)(label)(key),
-    "memoize with another key": lambda cache, key: cache.memoize(ttl=60, key=str)(label)(key),
-    "memoize in a namespace": lambda cache, key: cache.namespace("shop").memoize(ttl=60)(label)(key),
-    "get_or_compute": lambda cache, key: cache.get_or_compute(key, list, ttl=60),
-    "in a namespace": lambda cache, key: cache.namespace("shop").get_or_compute(key, list, ttl=60),
-    "awaited": lambda cache, key: asyncio.run(AsyncCache(cache).get_or_compute(key, list, ttl=60)),
-    "batch": lambda cache, key: cache.get_or_compute_many([key], dict.fromkeys, ttl=60),
+CALLS = {
+    "memoize": lambda cache, key: cache.memoize(ttl=60)(current_tenant)(key),
+    "memoize with another key": lambda cache, key: cache.memoize(ttl=60, key=str)(current_tenant)(key),
+    "memoize in a namespace": lambda cache, key: cache.namespace("shop").memoize(ttl=60)(current_tenant)(key),
+    "get_or_compute": lambda cache, key: cache.get_or_compute(key, tenant.get, ttl=60),
+    "in a namespace": lambda cache, key: cache.namespace("shop").get_or_compute(key, tenant.get, ttl=60),
+    "awaited": lambda cache, key: asyncio.run(AsyncCache(cache).get_or_compute(key, tenant.get, ttl=60)),
+    "batch": lambda cache, key: cache.get_or_compute_many([key], lambda _: {key: tenant.get()}, ttl=60, tags=list)[key],
 }
 
 
@@ -198,19 +208,31 @@ def backend(request):
     return request.param(uuid.uuid4().hex)
 
 
-@pytest.mark.parametrize("bypass", BYPASSES.values(), ids=BYPASSES)
-def test_bypassing_the_key_function_is_logged_once(backend, bypass, caplog):
-    for key in ("order:1", "order:2"):
-        backend.get(key)
-        bypass(backend.cache, key)
-    (message,) = caplog.messages
-    assert re.search(r"KEY_FUNCTION.*share these results.*make_key", message)
+@pytest.mark.parametrize("call", CALLS.values(), ids=CALLS)
+def test_tenants_have_their_own_results(backend, call, caplog):
+    names = ["north", "south"]
+    assert [as_tenant(name, call, backend.cache, "order:1") for name in names] == names
+    puts = backend.cache.stats().puts
+    assert [as_tenant(name, call, backend.cache, "order:1") for name in names] == names
+    assert (backend.cache.stats().puts, caplog.messages) == (puts, [])
 
 
-@pytest.mark.parametrize("bypass", BYPASSES.values(), ids=BYPASSES)
-def test_nothing_is_logged_without_a_key_function(bypass, caplog):
-    bypass(Backend(uuid.uuid4().hex, {"KEY_PREFIX": "shop"}).cache, "order:1")
-    assert caplog.messages == []
+@pytest.mark.parametrize("call", CALLS.values(), ids=CALLS)
+def test_sites_with_their_own_prefix_or_version_have_their_own_results(call):
+    location = uuid.uuid4().hex
+    sites = {"plain": {}, "shop": {"KEY_PREFIX": "shop"}, "blog": {"KEY_PREFIX": "blog"}, "next": {"VERSION": 2}}
+    caches = {name: Backend(location, params).cache for name, params in sites.items()}
+    assert [as_tenant(name, call, cache, "order:1") for name, cache in caches.items()] == list(sites)
+    assert [as_tenant("none", call, cache, "order:1") for cache in caches.values()] == list(sites)
+
+
+def test_worker_without_the_tenant_invalidates_its_results(backend):
+    order = backend.cache.memoize(ttl=60)(current_tenant)
+    as_tenant("north", order, 7)
+    key = as_tenant("north", order.key_for, 7)
+    assert key in backend.cache
+    as_tenant("public", order.invalidate, 7)
+    assert key not in backend.cache
 
 
 def test_keys_from_make_key_keep_tenants_apart_without_a_warning(backend, caplog):

@@ -52,19 +52,15 @@ def test_generation_keys_of_short_lived_results_expire_soon(site):
     assert all(2 < ttl <= 70 for ttl in site.server_ttls())
 
 
-def test_generation_keys_of_a_result_without_a_ttl_expire(site):
+def test_generation_keys_of_a_result_without_a_ttl_do_not_expire(site):
     site.page(math.inf)
-    assert {round(ttl / DAY) for ttl in site.server_ttls()} == {1, 30}
+    assert set(site.server_ttls()) == {-1}
 
 
-def test_reads_keep_a_result_without_a_ttl_valid(site):
+def test_unread_result_without_a_ttl_stays_valid(site):
     site.page(math.inf)
-    for _ in range(4):
-        site.clock.advance(0.6 * DAY)
-        assert "page" in site.cache
-
-    site.clock.advance(1.1 * DAY)
-    assert "page" not in site.cache
+    site.clock.advance(400 * DAY)
+    assert "page" in site.cache
 
 
 def test_touch_extends_the_generation_keys_of_a_result(site):

@@ -108,7 +108,8 @@ def test_fill_with_new_tags_takes_three_round_trips(proxy, style, ttl, near, con
 
         assert proxy.round_trips(fill) == 3
         assert cache.get(keys[0])[0] == 1
-        assert cache.ttl(f"dcc:tag:{keys[0]}:9") >= (cache.ttl(keys[0]) or 29 * 86_400)
+        tag_ttl = cache.ttl(f"dcc:tag:{keys[0]}:9")
+        assert tag_ttl is None if ttl is None else tag_ttl >= cache.ttl(keys[0])
 
 
 DJANGO_CALLS = {

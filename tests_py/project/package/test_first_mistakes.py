@@ -83,12 +83,11 @@ def items(page: int, size=10):
 
 
 @pytest.mark.parametrize("tag", ["page:{page}", "{page.real}", "page:{page:03}", "{size}:{page!r}"])
-def test_tag_template_warns_with_a_form_that_works(cache, tag):
-    with pytest.warns(RuntimeWarning, match="not a template") as caught:
+def test_tag_template_is_refused_with_a_form_that_works(cache, tag):
+    with pytest.raises(ValueError, match="not a template") as caught:
         cache.memoize(tags=[tag])(items)
-    assert caught[0].filename == __file__
 
-    corrected = cache.memoize(tags=eval(str(caught[0].message).partition("tags=")[2]))(items)
+    corrected = cache.memoize(tags=eval(str(caught.value).partition("tags=")[2]))(items)
     corrected(1)
     assert corrected.key_for(1) in cache
     cache.clear_tag(tag.format(page=1, size=10))

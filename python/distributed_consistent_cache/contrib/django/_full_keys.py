@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from django.core.cache.backends.base import MEMCACHE_MAX_KEY_LENGTH, BaseCache, default_key_func
 
-from ..._keys.key_function import record
+from ..._keys.tenants import record
 from ._overrides import STOCK_METHODS, _Overrides
 
 if TYPE_CHECKING:
@@ -27,7 +27,7 @@ class _FullKeys(_Overrides):
     _plain: tuple[object, object, str] = ("", 1, ":1:")
 
     def make_key(self, key: str, version: int | None = None) -> str:
-        return record(BaseCache.make_key(self, key, version))
+        return record(key, BaseCache.make_key(self, key, version))
 
     def _key_start(self, version: int | None) -> str | None:
         """Return what `make_key` puts before a key, or None if the site's code makes or validates keys."""

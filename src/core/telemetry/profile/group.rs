@@ -125,7 +125,7 @@ impl Names {
         let (kind, name) = match dependency {
             Dependency::Tag(tag) => ("tag", without_ids(tag)),
             Dependency::Namespace(name) => ("namespace", without_ids(name)),
-            Dependency::Function(None) => return None,
+            Dependency::Function(None) | Dependency::Code(_) => return None,
             Dependency::Key(key) | Dependency::Function(Some(key)) => match self.group_of(key, 0)? {
                 group if !group.function.is_empty() => ("function", group.function.into()),
                 group if !group.namespace.is_empty() => ("namespace", group.namespace),

@@ -276,6 +276,9 @@ impl Plan {
         if write_plain(value, text).is_some() {
             return Ok(());
         }
+        if super::text::is_large(value) {
+            return Err(KeyFailure::NeedsPython);
+        }
         text.truncate(start);
         self.write_result(&self.text_of, name, value, text)
     }

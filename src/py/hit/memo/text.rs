@@ -1,7 +1,7 @@
 //! The key text of plain arguments. It equals that of `text_of` in `_keys/values.py`, byte for byte.
 
 use pyo3::prelude::*;
-use pyo3::types::{PyBool, PyBytes, PyFloat, PyInt, PyList, PyString, PyTuple};
+use pyo3::types::{PyBool, PyByteArray, PyBytes, PyFloat, PyInt, PyList, PyString, PyTuple};
 
 use crate::hit::key_text::KeyText;
 
@@ -15,6 +15,20 @@ const DEPTH_MAX: u8 = 4;
 #[inline(always)]
 pub(super) fn write_plain(value: &Bound<'_, PyAny>, text: &mut KeyText) -> Option<()> {
     write_nested(value, text, text.len() + 4 * CHARS_MAX, 0)
+}
+
+/// Whether Python code hashes a value in pieces: `is_large` in `_keys/large.py`.
+#[inline(never)]
+pub(super) fn is_large(value: &Bound<'_, PyAny>) -> bool {
+    let is_large_string = |item: &Bound<'_, PyAny>| {
+        let is_bytes = item.is_exact_instance_of::<PyBytes>() || item.is_exact_instance_of::<PyByteArray>();
+        (is_bytes || item.is_exact_instance_of::<PyString>()) && item.len().is_ok_and(|len| len > 1 << 16)
+    };
+    match (value.cast_exact::<PyList>(), value.cast_exact::<PyTuple>()) {
+        (Ok(list), _) => list.iter().take(32).any(|item| is_large_string(&item)),
+        (_, Ok(tuple)) => tuple.iter().take(32).any(|item| is_large_string(&item)),
+        _ => is_large_string(value),
+    }
 }
 
 /// Escapes the braces from `start` on, which would be a hash tag: `without_hash_tag` in `_keys/text.py`.

@@ -14,6 +14,7 @@ use crate::calls::stats::Counter;
 use crate::engine::Engine;
 use crate::miss::claim::Claim;
 use crate::miss::fill::Fill;
+use crate::miss::scope::{TextStamp, from_text};
 use crate::miss::tags::{TagStamp, known_stamps};
 use crate::runtime::once::intern;
 use crate::runtime::unwinding::Run;
@@ -107,14 +108,19 @@ impl Fills {
         let Some(stamps) = known_stamps(self.cache.bind(py), tags.iter().map(|tag| &**tag))? else {
             return Ok(false);
         };
-        self.declare(vec![Some(stamps); self.keys.len()])?;
+        self.declare(py, vec![Some(stamps); self.keys.len()])?;
         Ok(true)
     }
 
     /// Takes the stamps that each key has before its factory runs. None stands
     /// for a generation key that cannot be stored.
-    fn declare(&self, stamps: Vec<Option<Vec<TagStamp>>>) -> PyResult<()> {
-        let hold = self.cache.get().engine()?.servers().and_then(|servers| {
+    fn declare(&self, py: Python<'_>, stamps: Vec<Option<Vec<TagStamp>>>) -> PyResult<()> {
+        let servers = self.cache.get().engine()?.servers();
+        let code: Option<TextStamp> = match servers {
+            Some(_) => self.policy.bind(py).getattr(intern!(py, "code"))?.extract()?,
+            None => None,
+        };
+        let hold = servers.and_then(|servers| {
             let namespaces = self.path.generation_keys.iter().map(|name| name.as_bytes());
             let tags = stamps.iter().flatten().flatten().map(|stamp| stamp.key.as_bytes());
             let mut names: Vec<_> = namespaces.chain(tags).map(<[u8]>::to_vec).collect();
@@ -127,7 +133,8 @@ impl Fills {
         state.hold = hold;
         for (slot, stamps) in state.slots.iter_mut().zip(stamps) {
             let stamps = stamps.filter(|_| slot.fill.is_some());
-            slot.stamps = stamps.map(|stamps| stamps.iter().map(TagStamp::stamp).collect());
+            let code = code.iter().cloned().map(from_text);
+            slot.stamps = stamps.map(|stamps| code.chain(stamps.iter().map(TagStamp::stamp)).collect());
         }
         Ok(())
     }

@@ -20,7 +20,8 @@ use dcc_model::version::Timestamp;
 
 /// The stamps of a value, in the order that `explain` expects. `None` if two of them disagree.
 fn merged(late: &[TagStamp], own: Vec<Stamp>, inherited: Vec<Stamp>) -> Option<Vec<Stamp>> {
-    if late.is_empty() && own.len() <= 1 && inherited.is_empty() {
+    let are_distinct = own.len() <= 1 || (own.len() == 2 && own[0].0 != own[1].0);
+    if late.is_empty() && are_distinct && inherited.is_empty() {
         return Some(own);
     }
     if late.is_empty() && own.is_empty() {
