@@ -10,7 +10,7 @@ use dcc_core::values::ValueCodec;
 use dcc_embedded::runtime::simulated::Rng;
 use dcc_model::hash::{KeyFingerprint, digest};
 use dcc_model::key::Key;
-use dcc_model::lifetime::Lifetime;
+use dcc_model::lifetime::{CACHE_MARK, CALLER_MARK, Lifetime};
 use dcc_model::value::{Form, Value};
 use dcc_model::version::{Timestamp, Version};
 use dcc_model::write::{Condition, Write};
@@ -44,9 +44,29 @@ fn transport(urls: &[String]) -> RespTransport {
     RespTransport::new(named, "shop:", TIMEOUT, super::requests::settings())
 }
 
+/// Half of the time, this lifetime with one of the marks, or with a count at the end of its range.
+fn with_any_mark(lifetime: Lifetime, chance: &mut Rng) -> Lifetime {
+    let marked = [
+        Some(lifetime.marked_as_by_cache()),
+        Some(lifetime.marked_as_by_caller()),
+        Some(lifetime.marked_as_result()),
+        lifetime.counted(CACHE_MARK - 1),
+        lifetime.marked_as_by_caller().counted(CALLER_MARK - 1),
+    ];
+    let drawn = marked.get(chance.below(10) as usize);
+    drawn.copied().flatten().unwrap_or(lifetime)
+}
+
 /// Versions that nearly tie, near the numbers at which Lua's arithmetic would lose precision.
 fn version(chance: &mut Rng) -> Version {
-    let near = [0_u64, (1 << 32) - 2, (1 << 53) - 2, (1 << 62) - 1, (1 << 63) - 4][chance.below(5) as usize];
+    let near = [
+        0_u64,
+        (1 << 32) - 2,
+        1 << 50,
+        (1 << 53) - 2,
+        (1 << 62) - 1,
+        (1 << 63) - 4,
+    ][chance.below(6) as usize];
     let timestamp = Timestamp::new(near + chance.below(4)).expect("in range");
     if chance.permille(150) {
         return Version::remove(timestamp);
@@ -58,11 +78,11 @@ fn version(chance: &mut Rng) -> Version {
         )
     };
     let lifetime = ends().after(ends()).expect("shortened once at most");
-    Version::put(
-        timestamp,
-        [0, 1, 1 << 31, 1 << 32, 1 << 47, u64::MAX][chance.below(6) as usize],
-    )
-    .with_expiry(lifetime)
+    let lifetime = with_any_mark(lifetime, chance);
+
+    let digest = [0, 1, 1 << 31, 1 << 32, 1 << 47, u64::MAX][chance.below(6) as usize];
+    let put = Version::put(timestamp, digest).with_expiry(lifetime);
+    if chance.permille(100) { put.dropped() } else { put }
 }
 
 pub(crate) fn ask(chance: &mut Rng) -> Request<'static> {
@@ -276,7 +296,10 @@ pub(crate) fn edit(chance: &mut Rng) -> Request<'static> {
                     }
                 }
                 2 | 3 => record.value = vec![b'.'; [3, 13, 96, 97][chance.below(4) as usize]].into(),
-                _ => {}
+                _ if chance.permille(200) => {
+                    record = Record::without_value(Header::new(header.version.dropped(), NOW_MS, Form::Raw));
+                }
+                _ => record.header.version.lifetime = with_any_mark(header.version.lifetime, chance),
             }
             return Request::Put(PutRequest::copy(key, record, None, None));
         }
