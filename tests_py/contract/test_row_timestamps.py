@@ -84,6 +84,7 @@ def test_batch_compares_each_timestamp_only_with_that_of_its_key(cache: Cache[An
     assert [cache.get(key) for key in ("row:3", "row:4")] == [("new", 97), ("stored", 50)]
 
 
+@pytest.mark.filterwarnings("ignore:the snapshot has a timestamp in the future")
 @pytest.mark.parametrize("call", ["put", "remove", "set", "delete", "add", "restore"])
 def test_row_that_is_dated_ahead_does_not_move_the_clock(cache: Cache[Any], tmp_path: Any, call: str) -> None:
     cache.put("row", "ahead", now_us() + 480 * MINUTE_US)

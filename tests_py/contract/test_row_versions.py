@@ -7,6 +7,7 @@ import time
 
 import pytest
 
+from distributed_consistent_cache import CacheError, testing
 from support.helpers import wait_until
 from support.paths import TESTS
 
@@ -222,6 +223,23 @@ def test_a_version_after_the_delete_of_an_absent_key_is_rejected_and_logged_once
     assert caplog.text.count("pass the row's version to remove") == 1
 
 
+def test_no_mix_leaves_an_old_value_after_an_outage(cache):
+    nanoseconds = time.time_ns()
+    cache.put_many(dict.fromkeys(["put", "remove"], "old"))
+    cache.put_many(dict.fromkeys(["set", "delete"], "old"), nanoseconds)
+    cache.put("kept", "newer", 8)
+    calls = [("put", "put", "new", 7), ("remove", "remove", 7), ("set", "set", "new"), ("delete", "delete")]
+
+    with testing.failing(cache):
+        for method, *arguments in [*calls, ("put", "kept", "older", 7)]:
+            with pytest.raises(CacheError):
+                getattr(cache, method)(*arguments)
+
+    assert cache.wait_for_invalidations(60)
+    wait_until(lambda: cache.get("kept") == ("newer", 8))
+    assert {cache.get_value(key) for _, key, *_ in calls} <= {None, "new"}
+
+
 def test_no_row_of_the_example_is_wrong_and_an_event_costs_at_most_one_load(cache, reopen, engine):
     example = runpy.run_path(str(TESTS.parent / "examples" / "change_stream.py"))
     workers = [cache if engine.name == "embedded" else reopen(cache) for _ in range(example["WORKERS"])]
@@ -230,3 +248,14 @@ def test_no_row_of_the_example_is_wrong_and_an_event_costs_at_most_one_load(cach
 
     assert (events, wrong) == (1_200, 0)
     assert 0 < loads <= example["CHANGES"]
+
+
+@pytest.mark.fault
+def test_rejected_versions_do_not_keep_the_tombstone_of_a_delete(make_cache, engine):
+    if engine.name.startswith("embedded"):
+        pytest.skip("tombstones in the process have no TTL")
+    cache = make_cache(remember_removes=1)
+    cache.delete("row")
+
+    wait_until(lambda: cache.put("row", "tea", 5))
+    assert cache.get("row") == ("tea", 5)

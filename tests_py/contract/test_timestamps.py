@@ -59,11 +59,12 @@ def test_a_late_fill_loses_to_a_put_or_remove_during_its_computation(
 
 
 def test_a_clear_with_a_timestamp_keeps_the_later_values_that_the_cache_has_dated(cache: Cache) -> None:
-    cache.put("gone", 1, SECONDS - 1)
-    cache.set("kept", 2)
+    for target in (cache, cache.namespace("shop")):
+        target.put("gone", 1, SECONDS - 1)
+        target.set("kept", 2)
 
-    assert cache.clear(SECONDS) == 1
-    assert list(cache) == ["kept"]
+        assert target.clear(SECONDS) == 1
+        assert list(target) == ["kept"]
 
 
 def test_a_clear_of_older_entries_gives_no_warning(cache: Cache) -> None:

@@ -12,6 +12,7 @@ use super::WarnOnce;
 use dcc_model::error::Error;
 use dcc_model::escape::Quoted;
 use dcc_model::hybrid_clock::is_past_clock_timestamp;
+use dcc_model::lifetime::Lifetime;
 use dcc_model::version::{Kind, Timestamp, Version};
 use dcc_model::write::Write;
 
@@ -41,10 +42,7 @@ pub fn after_loss<'a>(
 
     if known.lifetime.is_by_cache() {
         // The later timestamp also rejects a value that was read from its source since `known` was stored.
-        let latest = Version {
-            timestamp: known.timestamp.max(now()),
-            ..known
-        };
+        let latest = known.max(Version::put(now(), 0).with_expiry(Lifetime::none(true)));
         return Ok(Some(Write::new(lost.key, latest.dropped(), None)));
     }
 

@@ -88,8 +88,7 @@ impl<B: Backend> Client<B> {
                     Invalidation::RemoveResult | Invalidation::RemoveCurrent { .. } | Invalidation::RemoveOther { .. }
                 );
                 if write.by_caller && !is_removed && !generation_key::is_hidden(write.key.bytes()) {
-                    // A result may be older, although its timestamp is higher.
-                    self.retry_later(write.key, Invalidation::RemoveResult, None);
+                    self.invalidate_by_cache_later(write.key);
                 }
                 if deliveries::is_plain_put(write, options) {
                     let is_sent = !is_unsent && !matches!(result, Err(Error::NoLiveNode));
@@ -229,6 +228,13 @@ impl<B: Backend> Client<B> {
         self.invalidate(key);
     }
 
+    /// Follows a failed write with a caller's timestamp. A value that the cache has dated may be older, although its
+    /// timestamp is higher.
+    pub(super) fn invalidate_by_cache_later(&self, key: Key<'_>) {
+        let written_ms = self.written_ms();
+        self.retry_later(key, Invalidation::RemoveByCache { written_ms }, None);
+    }
+
     /// Records a put or remove that a failed bulk call did not send.
     pub fn invalidate_later(&self, key: Key<'_>, timestamp: Timestamp, by_clock: bool, is_put: bool) {
         let invalidation = if is_put {
@@ -237,7 +243,7 @@ impl<B: Backend> Client<B> {
         } else if by_clock {
             self.invalidation_for_unsent_delete(timestamp)
         } else {
-            self.retry_later(key, Invalidation::RemoveResult, None);
+            self.invalidate_by_cache_later(key);
             Invalidation::Remove(timestamp)
         };
         self.retry_later(key, invalidation, None);

@@ -94,7 +94,10 @@ pub(super) fn requirement_of(invalidation: Invalidation, replicas: &[Replica], s
 
     let newest = Replica::newest(replicas);
     let for_newest = invalidation.tombstone(newest, spread_us);
-    if invalidation == Invalidation::RemoveResult {
+    if matches!(
+        invalidation,
+        Invalidation::RemoveResult | Invalidation::RemoveByCache { .. }
+    ) {
         return for_newest.map_or(Requirement::AlreadyMet, Requirement::Tombstone);
     }
 

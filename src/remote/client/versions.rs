@@ -96,13 +96,14 @@ impl<B: Backend> Client<B> {
 
         let mut causes = Vec::new();
         let mut invalidations = Vec::new();
+        let mut since_ms = Vec::new();
         for &(index, write) in lost {
             let replicas = inspected.next().unwrap_or_default();
             let Some(known) =
                 Replica::newest(&replicas).filter(|held| held.version.timestamp >= write.version.timestamp)
             else {
                 if replicas.is_empty() || replicas.iter().any(Replica::is_unknown) {
-                    self.retry_later(write.key, Invalidation::RemoveResult, None);
+                    self.invalidate_by_cache_later(write.key);
                 }
                 continue;
             };
@@ -114,6 +115,9 @@ impl<B: Backend> Client<B> {
                 Ok(Some(invalidation)) => {
                     causes.push((index, write));
                     invalidations.push(invalidation);
+                    // A tombstone keeps its end. Otherwise the puts that it rejects would keep it for ever.
+                    let is_repeat = invalidation.version == known.version;
+                    since_ms.push(if is_repeat { known.written_ms } else { self.written_ms() });
                 }
                 Ok(None) => {}
                 Err(error) => results[index] = Err(error),
@@ -125,6 +129,7 @@ impl<B: Backend> Client<B> {
 
         let options = WriteOptions {
             quorum,
+            since_ms,
             ..WriteOptions::of(WriteKind::DatedRemove)
         };
         let outcomes = self.write_many(&invalidations, &options).await;
@@ -136,7 +141,7 @@ impl<B: Backend> Client<B> {
                 Ok(outcome) if outcome.newest => {}
                 Ok(_) => overtaken.push((index, write)),
                 Err(error) => {
-                    self.retry_later(write.key, Invalidation::RemoveResult, None);
+                    self.invalidate_by_cache_later(write.key);
                     results[index] = Err(error);
                 }
             }

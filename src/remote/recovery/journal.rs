@@ -287,7 +287,10 @@ impl Entries {
         let is_put = |pending: &PendingInvalidation| {
             matches!(
                 pending.invalidation,
-                Invalidation::Put(..) | Invalidation::PutCurrent { .. } | Invalidation::RemoveResult
+                Invalidation::Put(..)
+                    | Invalidation::PutCurrent { .. }
+                    | Invalidation::RemoveResult
+                    | Invalidation::RemoveByCache { .. }
             )
         };
 

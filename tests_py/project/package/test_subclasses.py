@@ -186,3 +186,18 @@ def test_subclass_without_an_override_of_a_call_on_keys_has_every_feature() -> N
     with Own(nodes=1) as cache:
         assert cache.namespace("a").memoize(ttl=60)(lambda: 1)() == 1
         assert asyncio.run(AsyncCache(cache).incr("count")) == 1
+
+
+@pytest.mark.parametrize(
+    ("name", "call"),
+    [
+        ("set", lambda cache: cache.add("key", 1)),
+        ("get_value", lambda cache: cache.get_or_compute("key", int, ttl=60)),
+        ("delete", lambda cache: cache.pop("key")),
+    ],
+)
+def test_a_compound_call_does_not_bypass_an_everyday_method(name, call):
+    subclass = type("Prefixing", (Cache,), {name: lambda *_: None, "__module__": __name__})
+
+    with subclass() as cache, pytest.raises(TypeError, match=f"overrides {name}"):
+        call(cache)
