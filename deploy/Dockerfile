@@ -1,6 +1,6 @@
 # The repair service. Build it in the repository's root, and give each build a new tag:
 #   docker build --file deploy/Dockerfile --tag dccache:1 .
-FROM rust:1.90-slim-trixie AS rust
+FROM rust:1.100-slim-trixie AS rust
 
 FROM python:3.13.7-trixie AS build
 COPY --from=rust /usr/local/cargo /usr/local/cargo

@@ -11,7 +11,7 @@ permissions:
 
 env:
   # Pinned, so that a new version of a tool cannot stop a release. tools/constraints.txt pins the Python tools.
-  RUST: "1.95.0"
+  RUST: "1.100.1"
   MATURIN: v1.17.0
   CARGO_DENY: "0.19.0"
   PYTHONS: |

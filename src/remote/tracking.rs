@@ -34,7 +34,6 @@ use dcc_core::system::deferred_logs::defer_logs;
 use dcc_core::system::lock::{Mutex, RawLock, raw};
 use dcc_core::system::signals::spawn;
 use dcc_core::system::warn_once::warn_once;
-use dcc_model::atomic::UpdateIf;
 use dcc_model::hybrid_clock::steady_now_us;
 use dcc_model::key::Key;
 use dcc_resp::codec::{Commands, List, Reply};
@@ -372,7 +371,7 @@ impl Listener {
             let advance = |tracked_us| (tracked_us > 0 && is_overdue(tracked_us)).then_some(sent_us);
             let advanced = tracker
                 .tracked_us
-                .update_if(Ordering::AcqRel, Ordering::Acquire, advance);
+                .try_update(Ordering::AcqRel, Ordering::Acquire, advance);
             if advanced.is_ok() {
                 on_progress();
             }

@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use parking_lot::lock_api::RawMutex;
+use parking_lot::lock_api::{GuardNoSend, RawMutex};
 
 use crate::system::heap::recycled;
 use crate::system::lock::{Mutex, OnlyThread, RawLock, raw};
@@ -125,14 +125,14 @@ fn lock_all(object: &dyn Forked, deadline: Instant) -> Option<Vec<HeldLock>> {
 
 #[cfg(unix)]
 fn try_lock_for(lock: &RawLock, timeout: Duration) -> bool {
-    if lock.try_lock() {
+    if lock.try_lock().is_some() {
         return true;
     }
 
     let started = Instant::now();
     while started.elapsed() < timeout {
         std::thread::yield_now();
-        if lock.try_lock() {
+        if lock.try_lock().is_some() {
             return true;
         }
     }
@@ -146,7 +146,7 @@ unsafe fn unlock_all(locks: &[HeldLock]) {
     // In reverse, because an earlier lock may be what keeps a later one alive.
     for held in locks.iter().rev() {
         // Safety: `Forked` keeps the address valid, and the caller holds the lock.
-        unsafe { (*held.0).unlock() };
+        unsafe { (*held.0).unlock(GuardNoSend::new()) };
     }
 }
 
@@ -179,8 +179,8 @@ unsafe extern "C" fn in_parent() {
         for locks in objects.iter().filter_map(|object| object.locks.as_ref()) {
             unlock_all(locks);
         }
-        REGISTERED.force_unlock();
-        LOCKED_OBJECTS.force_unlock();
+        REGISTERED.force_unlock(GuardNoSend::new());
+        LOCKED_OBJECTS.force_unlock(GuardNoSend::new());
     }
 
     // Drop with no lock held: this may be the last reference to an object.

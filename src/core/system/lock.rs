@@ -14,7 +14,7 @@ use std::sync::PoisonError;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use parking_lot::lock_api::{self, RawMutex};
+use parking_lot::lock_api::{self, GuardNoSend, RawMutex};
 
 /// Proof that the process has one thread.
 pub struct OnlyThread(());
@@ -78,24 +78,26 @@ unsafe impl RawMutex for RawLock {
         waiters: WaitQueue::new(),
     };
 
-    type GuardMarker = lock_api::GuardNoSend;
+    type Guard = GuardNoSend;
 
     #[inline]
-    fn lock(&self) {
-        if !self.try_lock() {
+    fn lock(&self) -> GuardNoSend {
+        if self.try_lock().is_none() {
             self.wait();
         }
+        GuardNoSend::new()
     }
 
     #[inline]
-    fn try_lock(&self) -> bool {
+    fn try_lock(&self) -> Option<GuardNoSend> {
         self.state
             .compare_exchange(FREE, HELD, Ordering::Acquire, Ordering::Relaxed)
             .is_ok()
+            .then(GuardNoSend::new)
     }
 
     #[inline]
-    unsafe fn unlock(&self) {
+    unsafe fn unlock(&self, _: GuardNoSend) {
         if self.state.swap(FREE, Ordering::Release) == CONTENDED {
             self.waiters.wake_one();
         }
@@ -116,7 +118,7 @@ impl RawLock {
             } else {
                 std::thread::yield_now();
             }
-            if self.try_lock() {
+            if self.try_lock().is_some() {
                 return;
             }
         }
@@ -328,6 +330,6 @@ mod tests {
         unsafe {
             lock.reset();
         }
-        assert!(lock.try_lock());
+        assert!(lock.try_lock().is_some());
     }
 }

@@ -21,7 +21,6 @@ use hashbrown::HashTable;
 
 use crate::system::lock::{Mutex, MutexGuard, RawLock, raw};
 use crate::system::stripes::{self, FREE_THREADED, Striped};
-use dcc_model::atomic::UpdateIf;
 use dcc_model::hash::KeyHash;
 
 /// The bit of the state that means shared mode. Each lower bit is a stripe that has read in this period of it.
@@ -247,7 +246,7 @@ impl<T: Replay + Sync> ReadMostly<T> {
             if is_registered
                 || self
                     .state
-                    .update_if(Ordering::AcqRel, Ordering::Acquire, register)
+                    .try_update(Ordering::AcqRel, Ordering::Acquire, register)
                     .is_ok()
             {
                 return Some(log);

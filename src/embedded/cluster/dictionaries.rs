@@ -15,7 +15,6 @@ use super::Cluster;
 use super::view::{State, View};
 use crate::runtime::{Runtime, Wait};
 use dcc_core::values::layout;
-use dcc_model::atomic::UpdateIf;
 use dcc_model::dictionary::{Dictionary, DictionaryId, DictionaryRegistry};
 use dcc_model::ids::NodeId;
 use dcc_node::protocol::{Reply, Request};
@@ -72,7 +71,7 @@ impl Drop for DictionaryPin<'_> {
         // A forked child resets the count to 0.
         let _ = self
             .count
-            .update_if(Ordering::Release, Ordering::Relaxed, |dictionary_pins| {
+            .try_update(Ordering::Release, Ordering::Relaxed, |dictionary_pins| {
                 dictionary_pins.checked_sub(1)
             });
     }

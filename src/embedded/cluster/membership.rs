@@ -22,7 +22,6 @@ use dcc_core::store::ShouldContinue;
 use dcc_core::system::out_of_memory;
 use dcc_core::telemetry::events::EventKind;
 use dcc_core::telemetry::stats::SyncReport;
-use dcc_model::atomic::UpdateIf;
 use dcc_model::config::check_node_bytes;
 use dcc_model::error::{Error, Need};
 use dcc_model::ids::{NODES_MAX, NodeId, PartitionId};
@@ -495,7 +494,7 @@ impl Drop for PullGuard<'_> {
         // A forked child resets the count to 0.
         let _ = self
             .0
-            .update_if(Ordering::Relaxed, Ordering::Relaxed, |pulling| pulling.checked_sub(1));
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, |pulling| pulling.checked_sub(1));
     }
 }
 

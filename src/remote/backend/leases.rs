@@ -24,7 +24,7 @@ const RENEWALS_MAX: usize = 10_000;
 
 /// The header that a key had on each of its servers when a fill began. The fill is stored only if they are unchanged. A
 /// put, a remove and an eviction all change them.
-pub type Fence = SmallVec<[(NodeId, Header); 2]>;
+pub type Fence = SmallVec<(NodeId, Header), 2>;
 
 /// A longer TTL for a generation key.
 #[derive(Clone, Debug)]

@@ -79,7 +79,7 @@ struct PendingRequest<'a> {
 }
 
 /// For each batch, the indexes of its requests.
-type Indexes = SmallVec<[SmallVec<[usize; 4]>; 1]>;
+type Indexes = SmallVec<SmallVec<usize, 4>, 1>;
 
 /// The state of one call.
 struct Routing<'a> {

@@ -6,7 +6,6 @@
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
 
 use crate::protocol::transport::ServerBatch;
-use dcc_model::atomic::UpdateIf;
 use dcc_model::ids::{NODES_MAX, NodeId};
 use dcc_model::node_set::NodeSet;
 
@@ -100,7 +99,7 @@ impl Latencies {
     /// Whether a recent read may have skipped a slow server. Call it once for each round of `TOUCH`.
     pub(super) fn was_any_slow(&self) -> bool {
         let count_down = |rounds: u32| rounds.checked_sub(1);
-        self.slow_rounds.update_if(Relaxed, Relaxed, count_down).is_ok()
+        self.slow_rounds.try_update(Relaxed, Relaxed, count_down).is_ok()
     }
 }
 

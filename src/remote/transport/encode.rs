@@ -26,7 +26,7 @@ pub(super) const KEYS_PER_PAGE: i64 = 1_000;
 const SERVER_TTL_MS_MAX: u64 = 100 * 366 * 24 * 3600 * 1000;
 
 /// For each command of a pipeline, the requests that it carries. A framework's delete has four requests.
-pub(super) type CommandRanges = SmallVec<[Range<usize>; 4]>;
+pub(super) type CommandRanges = SmallVec<Range<usize>, 4>;
 
 /// Writes the commands of one pipeline.
 pub(super) struct Encoder<'a> {

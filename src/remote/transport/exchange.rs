@@ -59,7 +59,7 @@ pub(super) struct Exchange {
     pub(super) kind: BatchKind,
     responses: Vec<Option<Response>>,
     /// The indexes of the requests in the current pipeline.
-    sent: SmallVec<[usize; 4]>,
+    sent: SmallVec<usize, 4>,
     pipeline: Result<Pipeline, TransportError>,
     /// The most requests in the next pipeline.
     window: usize,

@@ -20,7 +20,6 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use crate::protocol::edit::{Change, Claim, Edited};
 use crate::protocol::record::{Header, Record};
 use crate::protocol::request::{AHEAD_MAX_MS, PutRequest, PutResult, Request, Response};
-use dcc_model::atomic::UpdateIf;
 use dcc_model::hybrid_clock::steady_now_us;
 use dcc_model::write::Condition;
 use dcc_resp::codec::Reply;
@@ -373,7 +372,7 @@ impl Plan {
                     };
                     let _ = profile
                         .scripted_adds
-                        .update_if(Ordering::Relaxed, Ordering::Relaxed, count_down);
+                        .try_update(Ordering::Relaxed, Ordering::Relaxed, count_down);
                 }
                 _ => {}
             }

@@ -46,7 +46,7 @@ pub(super) struct ReadLimits {
     /// `None` if the batch is left as it is.
     counted: Option<CountedReads>,
     /// The most bytes that each request of the current pipeline asks for, by its index. Empty if all are whole.
-    limits: SmallVec<[usize; 2]>,
+    limits: SmallVec<usize, 2>,
     /// The limit that each request has last exceeded, by its index. Empty if none has.
     exceeded: Vec<usize>,
     /// The first request of the current pipeline that was truncated.
@@ -76,7 +76,7 @@ impl ReadLimits {
         load: &ProcessLoad,
         sizes: &LargeKeys,
         batch: &ServerBatch<'_>,
-        sent: &mut SmallVec<[usize; 4]>,
+        sent: &mut SmallVec<usize, 4>,
     ) {
         let requests = &batch.requests[..];
         if self.counted.is_none() {
@@ -104,7 +104,7 @@ impl ReadLimits {
     }
 
     /// Sets the limit of each read.
-    fn estimate(&mut self, sizes: &LargeKeys, requests: &[Request<'_>], sent: &mut SmallVec<[usize; 4]>) -> Estimate {
+    fn estimate(&mut self, sizes: &LargeKeys, requests: &[Request<'_>], sent: &mut SmallVec<usize, 4>) -> Estimate {
         let mut estimate = Estimate::default();
         let Some(CountedReads { load, others, .. }) = &self.counted else {
             return estimate;

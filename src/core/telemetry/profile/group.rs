@@ -40,7 +40,7 @@ const GENERATION_BYTES: usize = 16;
 /// A word of this length is taken for an id, such as a hash.
 const ID_BYTES_MIN: usize = 16;
 
-type Text = SmallVec<[u8; 64]>;
+type Text = SmallVec<u8, 64>;
 
 /// The kind and the name of a dependency.
 pub(super) type Label = (&'static str, Vec<u8>);
@@ -99,7 +99,7 @@ impl Names {
             if !group.namespace.is_empty() {
                 group.namespace.push(b'/');
             }
-            group.namespace.extend_from_slice(&without_ids(name));
+            group.namespace.extend_from_slice_copy(&without_ids(name));
             path_hash = point(&[path_hash, digest(name)]);
             group.generation ^= digest(generation) as u16;
             rest = inner;
@@ -172,7 +172,7 @@ fn is_id(word: &[u8]) -> bool {
 
 /// Replaces each id and each random token with a star, so that `user:7` and `user:8` are one group.
 fn without_ids(name: &[u8]) -> Text {
-    let mut name = Text::from_slice(parsed_part(name));
+    let mut name = Text::from(parsed_part(name));
     if name.len() < tokens::TOKEN_BYTES_MIN && !name.iter().any(u8::is_ascii_digit) {
         return name;
     }
@@ -198,7 +198,7 @@ fn prefix_of(key: &[u8]) -> Text {
     let segments = parsed_part(key).split_inclusive(|&byte| byte == b':');
     for segment in segments {
         if follows_id && let Some(stem) = FRAMEWORK_STEMS.iter().find(|stem| segment.starts_with(stem)) {
-            prefix.extend_from_slice(stem);
+            prefix.extend_from_slice_copy(stem);
             return prefix;
         }
         if !segment.ends_with(b":") {
@@ -210,7 +210,7 @@ fn prefix_of(key: &[u8]) -> Text {
             follows_id = true;
         } else if follows_id {
             follows_id = false;
-            prefix.extend_from_slice(&without_ids(segment));
+            prefix.extend_from_slice_copy(&without_ids(segment));
             end = prefix.len();
         } else {
             break;

@@ -39,7 +39,7 @@ struct History {
     /// Misses in this period.
     misses: u64,
     is_truncated: bool,
-    events: SmallVec<[Event; EVENTS_MAX]>,
+    events: SmallVec<Event, EVENTS_MAX>,
 }
 
 pub(super) struct Trace {

@@ -83,7 +83,7 @@ struct Keyword<'py> {
     value: Bound<'py, PyAny>,
 }
 
-type Keywords<'py> = SmallVec<[Keyword<'py>; 4]>;
+type Keywords<'py> = SmallVec<Keyword<'py>, 4>;
 
 /// The index of an argument that goes to `**kwargs`.
 const EXTRA: usize = usize::MAX;
@@ -252,7 +252,7 @@ impl Plan {
 
     /// Writes the arguments for `**kwargs`, sorted by name.
     fn write_extra(&self, keywords: &Keywords<'_>, text: &mut KeyText, start: usize) -> Result<(), KeyFailure> {
-        let mut extra: SmallVec<[_; 4]> = SmallVec::new();
+        let mut extra: SmallVec<_, 4> = SmallVec::new();
         for keyword in keywords.iter().filter(|keyword| keyword.index == EXTRA) {
             let name = keyword.name.to_str()?;
             if !self.ignore.iter().any(|ignored| ignored == name) {

@@ -59,7 +59,7 @@ impl Fills {
                 .keys
                 .iter()
                 .map(|key| convert::key(key.bind(py)))
-                .collect::<PyResult<SmallVec<[_; 1]>>>()?;
+                .collect::<PyResult<SmallVec<_, 1>>>()?;
             let fills = Fill::on_nodes(py, cluster, &keys)?
                 .into_iter()
                 .map(|fill| Py::new(py, fill));
@@ -141,7 +141,7 @@ impl Fills {
 
     fn __enter__(&self, py: Python<'_>) -> PyResult<()> {
         let engine = self.cache.get().engine()?;
-        let mut hashes = SmallVec::<[_; 1]>::new();
+        let mut hashes = SmallVec::<_, 1>::new();
         for key in &self.keys {
             let key = convert::key(key.bind(py))?;
             hashes.push(key.hash());

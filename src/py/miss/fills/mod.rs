@@ -81,7 +81,7 @@ impl Slot {
 
 #[derive(Default)]
 struct State {
-    slots: SmallVec<[Slot; 1]>,
+    slots: SmallVec<Slot, 1>,
     /// Keeps the generation keys of its tags and namespaces from expiring.
     hold: Option<Hold>,
     /// While the factory runs: when it began, and the token that restores the previous scope.

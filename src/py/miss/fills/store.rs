@@ -168,7 +168,7 @@ impl Fills {
         }
 
         if let Some(user) = &self.user {
-            let stamps: SmallVec<[_; 1]> = self
+            let stamps: SmallVec<_, 1> = self
                 .state
                 .lock()
                 .slots
@@ -184,7 +184,7 @@ impl Fills {
     /// False if that has followers: the caller must then leave their queues.
     fn close(&self, py: Python<'_>) -> PyResult<bool> {
         let mut state = self.state.lock();
-        let slots: SmallVec<[_; 1]> = state.slots.iter_mut().map(std::mem::take).collect();
+        let slots: SmallVec<_, 1> = state.slots.iter_mut().map(std::mem::take).collect();
         let hold = state.hold.take();
         drop(state);
 

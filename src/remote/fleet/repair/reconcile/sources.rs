@@ -181,7 +181,7 @@ impl Reconciliation {
         };
 
         let others = self.present.iter().filter(|&id| id != server);
-        let witnesses: SmallVec<[Witness; 4]> = others.map(|id| self.witness(id, evidence, situation)).collect();
+        let witnesses: SmallVec<Witness, 4> = others.map(|id| self.witness(id, evidence, situation)).collect();
         standing(&holding, &witnesses)
     }
 
