@@ -221,6 +221,7 @@ impl<T: Transport> Backend for SelectedBackend<T> {
         fn transport(&self) -> &T;
         fn roster(&self) -> Roster;
         fn replicas(&self) -> u8;
+        fn write_quorum(&self) -> Quorum;
         fn may_have_two_primaries(&self) -> bool;
         fn decides_on_server(&self) -> bool;
         fn mandate_for(&self, key: Key<'_>) -> Option<Arc<Mandate>>;

@@ -9,6 +9,7 @@ use dcc_model::config::Quorum;
 use dcc_model::lifetime::Ttl;
 use dcc_model::value::Value;
 use dcc_model::write::{Condition, Write};
+use dcc_remote::backend::WritePolicy;
 use dcc_remote::backend::fresh::Requests;
 use dcc_remote::backend::{Backend, Settings};
 use dcc_remote::client::failed_calls::Progress;
@@ -35,7 +36,7 @@ fn majorities_of(count: usize) -> (Direct, FleetClient, FleetClient) {
     let servers = Direct::new(count);
     let [one, other] = [(); 2].map(|()| {
         let settings = Settings {
-            write_quorum: Quorum::Majority,
+            write_policy: WritePolicy::Network,
             ..Settings::default()
         };
         let list = Topology::first(&servers.addresses(), 3, 3_600_000).expect("valid");

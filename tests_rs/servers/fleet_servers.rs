@@ -701,7 +701,7 @@ fn rust_api_works_on_a_server() {
     with_each(&[], |server| {
         let config = Config::new(1, None).expect("valid");
         let options = Options {
-            timeout: TIMEOUT,
+            timeout: Some(TIMEOUT),
             ..Options::default()
         };
         let cache = Cache::connect(&[server.url()], options, &config).expect("connected");

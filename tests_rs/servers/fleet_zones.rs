@@ -8,6 +8,7 @@ use dcc_model::hash::digest;
 use dcc_model::ring::Ring;
 use dcc_model::value::Value;
 use dcc_model::write::{Condition, Write};
+use dcc_remote::backend::WritePolicy;
 use dcc_remote::backend::placement::Placement;
 use dcc_remote::backend::{Backend, Lookup, Settings, WriteOptions};
 use dcc_remote::client::Client;
@@ -78,7 +79,7 @@ impl Zoned {
 
     fn another_client(&self, quorum: Quorum) -> FleetClient {
         let settings = Settings {
-            write_quorum: quorum,
+            write_policy: WritePolicy::Chosen(quorum),
             read_quorum: quorum,
             ..Settings::default()
         };
@@ -469,7 +470,7 @@ fn raising_the_number_of_replicas_needs_force_if_they_would_not_fit_on_noevictio
     let urls: Vec<_> = servers.iter().map(RealServer::url).collect();
     let options = Options {
         replicas: Some(1),
-        timeout: super::requests::LONG,
+        timeout: Some(super::requests::LONG),
         ..Options::default()
     };
 

@@ -11,6 +11,7 @@ use dcc_core::store::Outcome;
 use dcc_core::store::guarded_set::{
     Deletion, GuardedStore, Versions, is_delete_record, is_recent, record_name, record_writes,
 };
+use dcc_model::config::Quorum;
 use dcc_model::error::Error;
 use dcc_model::key::Key;
 use dcc_model::version::{Timestamp, Version};
@@ -37,6 +38,10 @@ impl<B: Backend> GuardedStore for Client<B> {
         (!backend.decides_on_server() && may_have_grown()).then(|| self.record_key_in_slot(key, deletion))
     }
 
+    fn as_stored<'a>(&self, put: Write<'a>) -> Write<'a> {
+        self.dated_if_decision(put)
+    }
+
     async fn write_each(&self, writes: &[Write<'_>]) -> Vec<Result<Outcome, Error>> {
         match *writes {
             [add] if add.only == Condition::IfAbsent => {
@@ -46,7 +51,12 @@ impl<B: Backend> GuardedStore for Client<B> {
                 };
                 vec![Box::pin(self.write_one(add, &options)).await]
             }
-            _ => self.write_all(writes, None).await,
+            _ => {
+                // A set stays a plain write, even if a condition guards it.
+                let is_guarded = writes.iter().any(|write| write.only.seen().is_some());
+                let quorum = Some(self.backend.write_quorum()).filter(|&quorum| is_guarded && quorum == Quorum::One);
+                self.write_all(writes, quorum).await
+            }
         }
     }
 

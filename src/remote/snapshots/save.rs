@@ -116,7 +116,7 @@ impl Servers {
 
         let quorums = |config: Config| {
             config
-                .write_quorum(settings.write_quorum)?
+                .write_quorum(self.backend().write_quorum())?
                 .read_quorum(settings.read_quorum)
         };
         // There may be fewer servers than a quorum needs.

@@ -27,7 +27,7 @@ impl Failure {
 
 pub(super) fn transport_error(why: ConnectionError) -> TransportError {
     match why {
-        ConnectionError::Down(_) => TransportError::Down,
+        ConnectionError::Down(_) | ConnectionError::Stopped(_) => TransportError::Down,
         ConnectionError::Refused(error) => TransportError::Refused(error),
         ConnectionError::Timeout | ConnectionError::Lost(_) => TransportError::Silent,
     }

@@ -18,7 +18,7 @@ impl ReceiveError {
     /// sent. Unless that was a timeout, the server may be up, so they get another try.
     fn on_shared_connection(why: ConnectionError) -> Self {
         match why {
-            ConnectionError::Down(reason) if !why.is_timeout() => Self {
+            ConnectionError::Down(reason) | ConnectionError::Stopped(reason) if !why.is_timeout() => Self {
                 why: ConnectionError::Lost(reason),
                 was_sent: false,
             },

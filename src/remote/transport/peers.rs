@@ -319,7 +319,8 @@ impl Peers {
     /// Counts the servers as down that `other` has failed to reach, so that no call waits for them a second time.
     pub(super) fn copy_failures(&self, other: &Self) {
         for failed in other.peers.load().values() {
-            let Some((_, why @ ConnectionError::Down(_))) = failed.main.health().down else {
+            let Some((_, why @ (ConnectionError::Down(_) | ConnectionError::Stopped(_)))) = failed.main.health().down
+            else {
                 continue;
             };
 

@@ -51,17 +51,25 @@ pub(super) fn first_usable<T: Send + 'static>(
         }
     }
 
-    let best = errors
-        .into_iter()
-        .max_by_key(|error| matches!(error, ConnectionError::Refused(_)));
+    // A server may still run at an address that is silent.
+    let best = errors.into_iter().max_by_key(|error| {
+        let is_stopped = matches!(error, ConnectionError::Stopped(_));
+        (
+            matches!(error, ConnectionError::Refused(_)),
+            error.is_timeout(),
+            is_stopped,
+        )
+    });
     Err(best.unwrap_or_else(|| ConnectionError::Down("the host has no address".into())))
 }
 
 /// The error for a name that was not resolved, or a socket that did not connect.
 pub(super) fn connect_error(error: &io::Error) -> ConnectionError {
-    ConnectionError::Down(match error.kind() {
-        ErrorKind::TimedOut => CONNECT_SILENT.into(),
-        ErrorKind::ConnectionRefused => "connection refused, nothing listens there".into(),
-        _ => error.to_string().into(),
-    })
+    match error.kind() {
+        ErrorKind::TimedOut => ConnectionError::Down(CONNECT_SILENT.into()),
+        ErrorKind::ConnectionRefused => ConnectionError::Stopped("connection refused, nothing listens there".into()),
+        // The file of a Unix socket is gone.
+        ErrorKind::NotFound => ConnectionError::Stopped(error.to_string().into()),
+        _ => ConnectionError::Down(error.to_string().into()),
+    }
 }

@@ -170,8 +170,6 @@ class Backend(KeyValueStoreBackend):
             # A separate prefix protects them from a clear of the app's own cache.
             timeout = _core.urls_timeout(url) or 5.0
             options = {"near": None, "timeout": timeout, "prefix": "celery:", **options}
-            if not _core._Deployment.parse(url).write_quorum:
-                options.setdefault("write_quorum", "all")
 
         if _core.urls_use_network(url):
             location = " ".join(_with_redis_settings(server_url, app.conf) for server_url in _core.split_urls(url))

@@ -35,6 +35,8 @@ if held then
   is_counted_up = is_later or has_value and has_version_number(held)
   if is_counted_up then
     low = held_low - held_low % 2 + 2
+    -- In a fleet, a decision has an odd clock timestamp.
+    if KEYS[2] and low % 4 == 0 and not has_version_number(held) then low = low + 2 end
     high, low = held_high + math.floor(low / 2^32), low % 2^32
   end
 end

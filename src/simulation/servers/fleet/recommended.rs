@@ -11,8 +11,8 @@ use crate::servers::call::{Call, pick, pick_weighted, random_index};
 use crate::servers::decisions::draw_decisions;
 use dcc_core::store::guarded_set::Deletion;
 use dcc_embedded::runtime::simulated::Rng;
-use dcc_model::config::Quorum;
 use dcc_model::error::Error;
+use dcc_remote::backend::WritePolicy;
 use dcc_remote::connect::MAJORITY_TIMEOUT;
 use dcc_remote::fleet::membership::topology::Topology;
 
@@ -57,7 +57,7 @@ impl Plan {
         {
             let mut network = scenario.0.network.borrow_mut();
             network.is_calm = true;
-            network.write_quorum = Quorum::Majority;
+            network.write_policy = WritePolicy::Network;
             network.usual_timeout_us = MAJORITY_TIMEOUT.as_micros() as u64;
             network.nodes.has_one_decider = true;
             network.oracle.timeline.has_minorities = matches!(outlook, Outlook::Partitions | Outlook::BrokenLinks);

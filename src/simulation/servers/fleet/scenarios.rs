@@ -8,10 +8,10 @@ use super::{Fault, Scenario};
 use crate::servers::call::{Call, GENERATION_KEY, GENERATION_TTL_MS};
 use crate::servers::{Decision, Subject};
 use dcc_core::store::guarded_set::Deletion;
-use dcc_model::config::Quorum;
 use dcc_model::key::Key;
 use dcc_model::version::Timestamp;
 use dcc_remote::backend::Backend;
+use dcc_remote::backend::WritePolicy;
 use dcc_remote::protocol::record::Header;
 use dcc_remote::protocol::request::Request;
 use dcc_remote::protocol::transport::{ServerBatch, Transport};
@@ -164,7 +164,7 @@ fn misses_of_a_value_that_is_written_again_fail_no_seed_and_exceed_the_budget() 
 #[test]
 fn set_that_overlaps_a_computation_does_not_raise_on_a_healthy_fleet() {
     let mut scenario = calm_scenario(1, 3).expect("valid");
-    scenario.0.network.borrow_mut().write_quorum = Quorum::Majority;
+    scenario.0.network.borrow_mut().write_policy = WritePolicy::Network;
     for turn in 0..1_000 {
         let key = format!("key {turn}").into_bytes();
         let at_us = 3_000_000 + turn * 6_000;

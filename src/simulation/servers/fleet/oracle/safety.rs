@@ -81,13 +81,7 @@ impl Network<Nodes> {
     }
 
     fn judge_fill(&mut self, span: Span, key: &[u8], fill: &PendingChange, is_stored: bool) {
-        // With majorities, this promise also holds for a client that is cut off.
-        let covered_from_us = if self.oracle.timeline.has_minorities {
-            0
-        } else {
-            self.covered_from_us(span, key)
-        };
-
+        let covered_from_us = self.covered_from_us(span, key);
         let history = &self.oracle.history;
         if let Some(invalidation) = history.invalidation_during(key, fill)
             && is_stored

@@ -95,11 +95,11 @@ impl Network<Nodes> {
     }
 
     /// F2 and F7 bind this call to the writes that began from this time on. If faults overlap at random, those are the writes
-    /// since the last recovery.
+    /// since the last recovery. With majorities, a client that is cut off is bound like any other.
     pub(super) fn covered_from_us(&self, call: Span, key: &[u8]) -> u64 {
         if !self.is_calm {
             Nodes::undisturbed_from_us(self, key)
-        } else if self.is_cut_off(call) {
+        } else if !self.oracle.timeline.has_minorities && self.is_cut_off(call) {
             u64::MAX
         } else {
             0
