@@ -22,7 +22,7 @@ struct Arguments {
     #[arg(long, default_value_t = 0, value_name = "SEED")]
     first_seed: u64,
     /// Run one seed, and show the event log of servers, or the fewest faults with which nodes still fail
-    #[arg(long, value_name = "SEED", conflicts_with_all = ["seeds", "first_seed", "recommended"])]
+    #[arg(long, value_name = "SEED", conflicts_with_all = ["seeds", "first_seed", "defaults"])]
     replay: Option<u64>,
     /// Nodes per cluster, 1 to 16 [default: by seed]
     #[arg(long, conflicts_with = "servers", value_parser = value_parser!(u8).range(1..=16))]
@@ -39,9 +39,9 @@ struct Arguments {
     /// Use the smaller workload of the servers' regression tests
     #[arg(long, requires = "servers")]
     basic: bool,
-    /// Run and count only the seeds of the recommended fleet
+    /// Run and count only the seeds of the default fleet
     #[arg(long, requires = "fleet", conflicts_with_all = ["deployment", "nodes"])]
-    recommended: bool,
+    defaults: bool,
 }
 
 impl Arguments {
@@ -72,8 +72,7 @@ fn main() -> ExitCode {
         lines = details(simulator, seed);
         simulator.run_all(seed..=seed)
     } else {
-        let seeds =
-            (arguments.first_seed..=u64::MAX).filter(|&seed| !arguments.recommended || fleet::is_recommended(seed));
+        let seeds = (arguments.first_seed..=u64::MAX).filter(|&seed| !arguments.defaults || fleet::has_defaults(seed));
         simulator.run_all(seeds.take(arguments.seeds as usize))
     };
 

@@ -6,6 +6,7 @@ import sys
 import threading
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple, Self
+from urllib.parse import urlsplit
 
 from .._base.options import with_database
 from .._base.text import escape_text, wrapped
@@ -72,6 +73,15 @@ def id_of(url: str, members: list[ServerStatus]) -> int | None:
     """Return the id of the member with this URL, however it is spelled."""
     position = Address.parse(url).position_among(members)
     return None if position is None else members[position].id
+
+
+def with_member(urls: list[str], member: ServerStatus) -> list[str]:
+    """Return these URLs, and that of a member which answers. It gets the login and the options of the first."""
+    urls = each_url(urls)
+    if member.state == "down" or any(id_of(url, [member]) is not None for url in urls):
+        return urls
+    url = re.sub(r"(://(?:.*@)?)[^/?]*", lambda match: match[1] + urlsplit(member.url).netloc, urls[0], count=1)
+    return [*urls, url if id_of(url, [member]) is not None else member.url]
 
 
 def as_entry_points(urls: list[str]) -> list[str]:

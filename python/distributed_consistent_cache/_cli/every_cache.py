@@ -1,4 +1,4 @@
-"""`dccache fleet ACTION --all`: runs an action on every cache of the servers.
+"""Runs an action of `dccache fleet` on every cache of the servers.
 
 Ids are those of the selected cache, and are translated by address. That cache comes last, so a command that has stopped
 halfway can be repeated.
@@ -18,7 +18,7 @@ from typing import Any
 from .._core import CacheError, ServerStatus
 from . import readiness
 from .absence import each_url, explain_absence
-from .caches import CacheName, as_entry_points, find_caches, id_of, members_of
+from .caches import CacheName, as_entry_points, find_caches, id_of, members_of, with_member
 from .readiness import Address, Readiness
 from .unused_caches import is_denied, without_unused
 
@@ -49,14 +49,18 @@ def run(
 ) -> int:
     """Call the command for each cache, and return the worst exit code. A change stops at its first failure."""
     selected = CacheName.selected(urls, prefix)
-    found = find_caches(urls)
-    names = sorted(without_unused(found, selected, urls), key=lambda name: name == selected) or [selected]
+    leaver = _leaver(selected, urls, arguments.server) if arguments.action == "remove" else None
+    scanned = urls if leaver is None else with_member(urls, leaver)
+    found = find_caches(scanned)
+    names = sorted(without_unused(found, selected, scanned), key=lambda name: name == selected) or [selected]
+    if leaver is not None and not arguments.force:
+        _check_no_entries(leaver, [name for name in found if name not in names], scanned)
+    if names == [selected] and not arguments.has_typed_all:
+        return command(arguments)
+
     is_change = arguments.action not in {"status", "check", "repair"}
     members = {name: _open(name, urls) for name in names} if is_change else {}
     plan = {name: _translate(arguments, name, members.get(name, []), members.get(selected, [])) for name in names}
-    if arguments.action == "remove" and not arguments.force:
-        for leaver in (member for member in members.get(selected, []) if member.id == arguments.server):
-            _check_no_entries(leaver, [name for name in found if name not in names], urls)
 
     codes = []
     results: list[dict[str, Any]] = []
@@ -101,6 +105,13 @@ def _run_one(
 
 def _is_failure(code: int) -> bool:
     return code in {1, 2}
+
+
+def _leaver(selected: CacheName, urls: list[str], server: int) -> ServerStatus | None:
+    """Return the member with this id. The command itself reports that there is none, or no cache."""
+    with contextlib.suppress(CacheError), selected.observe(urls) as cache:
+        return next((member for member in members_of(cache) if member.id == server), None)
+    return None
 
 
 def _check_no_entries(leaver: ServerStatus, left_out: list[CacheName], urls: list[str]) -> None:

@@ -57,7 +57,8 @@ def _hand_over(name: CacheName, urls: list[str], url: str) -> str:
             if not any(_ServerOps.step_back(cache, server) for _ in range(_TRIES)):
                 return "it does not answer, or is in no fleet"
 
-            quorum = _Deployment.parse(" ".join(urls)).write_quorum or ""
+            quorum = _Deployment.parse(" ".join(urls)).write_quorum
+            quorum = quorum or ("majority" if min(cache.replicas, len(members_of(cache))) > 2 else "one")
             needed = int(quorum) if quorum.isdecimal() else {"majority": cache.replicas // 2 + 1}.get(quorum, 1)
             left = _ServerOps.peek(cache)[0].servers_may_fail or 0
             return "" if left >= needed else "too few live replicas would be left"

@@ -18,7 +18,7 @@ fn each_simulator_runs_the_given_seeds_the_same_way_twice() {
     let simulators = [
         "--nodes 3 --replicas 2",
         "--fleet",
-        "--fleet --recommended",
+        "--fleet --defaults",
         "--deployment",
     ];
     let outputs = simulators.map(|simulator| {

@@ -1,9 +1,9 @@
 //! Runs a seed: chooses the kind of its plan, and adds the calls that all kinds share.
 
+use super::defaults::has_defaults;
 use super::outlines::outline_of;
 use super::partitions;
 use super::plan::{Plan, key_of, severity_of};
-use super::recommended::is_recommended;
 use crate::servers::call::Workload;
 use crate::{Counts, Violation};
 use dcc_embedded::runtime::simulated::Rng;
@@ -33,8 +33,8 @@ impl Plan {
     /// Draws the sizes and all events.
     fn new(seed: u64, workload: Workload) -> Result<Self, Violation> {
         let has_operator = workload.is_calm(seed) || workload == Workload::Full && seed.is_multiple_of(10);
-        let plan = if workload == Workload::Full && is_recommended(seed) {
-            Self::recommended(seed)
+        let plan = if workload == Workload::Full && has_defaults(seed) {
+            Self::with_defaults(seed)
         } else if let Some(outline) = outline_of(seed, workload) {
             Self::outlined(seed, outline)
         } else if partitions::cuts_zones_off(seed, workload) {

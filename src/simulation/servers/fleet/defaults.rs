@@ -1,5 +1,5 @@
-//! The recommended setup of `docs/zones.md` as it ships: three zones, three replicas, majority writes, and the default
-//! timeout. One zone at a time fails or is cut off. Meanwhile servers join and leave, and clients are killed and frozen.
+//! The fleet of `docs/fleet.md` with no option but its zones: three replicas, majority writes, and the default timeout.
+//! One zone at a time fails or is cut off. Meanwhile servers join and leave, and clients are killed and frozen.
 
 use super::fault::Fault;
 use super::nodes::members;
@@ -38,14 +38,14 @@ const OUTLOOKS: &[(u64, Outlook)] = &[
     (3, Outlook::BrokenLinks),
 ];
 
-/// Whether a seed of the full workload runs the recommended setup. A quarter do.
-pub const fn is_recommended(seed: u64) -> bool {
+/// Whether a seed of the full workload runs the default fleet. A quarter do.
+pub const fn has_defaults(seed: u64) -> bool {
     // The factor spreads them evenly over the other kinds, and spares the seeds that tests name.
     (seed as u32).wrapping_mul(0x73A7_A5F9) >> 30 == 3
 }
 
 impl Plan {
-    pub(super) fn recommended(seed: u64) -> Result<Self, Error> {
+    pub(super) fn with_defaults(seed: u64) -> Result<Self, Error> {
         let rng = &mut Rng::new(seed ^ 0x4EC0);
         let outlook = pick_weighted(rng, OUTLOOKS);
         let servers = ZONES * pick(rng, &[1, 1, 1, 2]);
@@ -83,7 +83,7 @@ impl Plan {
             keys: 5 + rng.below(20),
             ends_us,
             operator,
-            steps: Steps::Recommended {
+            steps: Steps::Defaults {
                 resizes: outlook == Outlook::Resizes,
             },
         };
