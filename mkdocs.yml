@@ -51,7 +51,6 @@ nav:
       - servers.md
       - topologies.md
       - fleet.md
-      - zones.md
       - production.md
       - addresses.md
       - failures.md

@@ -62,7 +62,7 @@ def start_fleet(network: Network) -> Connect:
         network.start(port, *DATA_NODE)
 
     urls = ",".join(f"valkey://{HOST}:{port.public}?zone={port.zone}" for port in ports)
-    connect = functools.partial(Cache.from_url, f"{urls}&replicas=3&write_quorum=majority", decode="plain")
+    connect = functools.partial(Cache.from_url, urls, decode="plain")
     with connect(timeout=10) as cache:
         wait_until(lambda: all(server.state == "live" for server in cache.servers()))
         assert all(_core._ServerOps.step_back(cache, server.id) for server in cache.servers() if server.zone != "0")

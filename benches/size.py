@@ -1,4 +1,4 @@
-"""How the maintenance and monitoring calls grow with the number of keys, in the process and on the recommended fleet.
+"""How the maintenance and monitoring calls grow with the number of keys, in the process and on a fleet.
 
 python benches/size.py [--keys SMALL LARGE] [--stalls] [process] [fleet]
 
@@ -119,7 +119,6 @@ def started_fleet(keys: int) -> Iterator[tuple[list[loopback.Server], str]]:
         starting = (loopback.server(str(program()), Path(folder, name), *options) for name in "abcd")
         servers = [stack.enter_context(server) for server in starting]
         url = ",".join(f"{server.url}?zone={zone}" for server, zone in zip(servers, "abc", strict=False))
-        url += "&replicas=3&write_quorum=majority"
 
         with Cache.from_url(url, unsigned=True, near=None, timeout=10) as cache:
             fill(cache, keys)

@@ -79,7 +79,7 @@ spec:
               value: >-
                 valkey://app:$(CACHE_PASSWORD)@cache-0.cache.$(POD_NAMESPACE).svc.cluster.local?zone=a
                 valkey://app:$(CACHE_PASSWORD)@cache-1.cache.$(POD_NAMESPACE).svc.cluster.local?zone=b
-                valkey://app:$(CACHE_PASSWORD)@cache-2.cache.$(POD_NAMESPACE).svc.cluster.local?zone=c&replicas=3&write_quorum=majority
+                valkey://app:$(CACHE_PASSWORD)@cache-2.cache.$(POD_NAMESPACE).svc.cluster.local?zone=c
           ports: [{name: metrics, containerPort: 9120}]
           # The other replicas take over this server's locks and counters.
           lifecycle: {preStop: {exec: {command: [sh, -c, 'dccache fleet step-back "$OWN_SERVER" --all']}}}

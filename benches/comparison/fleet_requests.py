@@ -76,8 +76,7 @@ def _measure(seconds: float) -> Iterator[Result]:
 def _settings(name: str, urls: dict[int, str]) -> dict[str, Any]:
     """Return a side's entry in CACHES. urls: the proxy's URL for each server's port."""
     if name == THIS:
-        recommended = {"replicas": 3, "write_quorum": "majority"}
-        return {"BACKEND": CLASSES[THIS], "LOCATION": " ".join(urls.values()), "OPTIONS": recommended}
+        return {"BACKEND": CLASSES[THIS], "LOCATION": " ".join(urls.values()), "OPTIONS": {"replicas": 3}}
     if name == SHARDED:
         options = {"CLIENT_CLASS": "django_redis.client.ShardClient"}
         return {"BACKEND": CLASSES[REDIS], "LOCATION": list(urls.values()), "OPTIONS": options}

@@ -149,16 +149,14 @@ class Fleet(Remote):
         return cache
 
 
-class RecommendedFleet(Fleet):
+class DefaultFleet(Fleet):
     """The fleet of docs/production.md: three zones, three replicas, and writes to a majority."""
 
-    name = "recommended-fleet"
+    name = "default-fleet"
 
     def connect(self, **arguments: Any) -> Cache[Any]:
         urls = ",".join(f"{server.url}?zone={zone}" for server, zone in zip(self.primaries(), "abc", strict=True))
-        recommended = {"replicas": 3, "write_quorum": "majority"}
-        query = "".join(f"&{name}={value}" for name, value in recommended.items() if name not in arguments)
-        return Cache.connect(urls + query, **arguments)
+        return Cache.connect(urls, **arguments)
 
 
 class Deployment(Remote):
@@ -243,7 +241,7 @@ class AwaitingCluster(Awaiting):
     name, of = "cluster-awaited", Cluster
 
 
-ENGINES: list[Any] = [Embedded, Fleet, RecommendedFleet]
+ENGINES: list[Any] = [Embedded, Fleet, DefaultFleet]
 
 # The tests of what methods do, and not of what else a `Cache` is to Python, or of what becomes of its values.
 AWAITED: list[Any] = [AwaitingEmbedded, AwaitingFleet]

@@ -41,7 +41,7 @@ def pytest_collection_finish() -> None:
     """The `gc.freeze()` in conftest.py follows, which hides every object from later searches."""
     modules = [module for name, module in sys.modules.copy().items() if name.rpartition(".")[2].startswith("test_")]
     owned = {id(value) for module in modules for value in vars(module).values()}
-    _ownerless[:] = [cache for cache in _open_among(gc.get_objects()) if id(cache) not in owned]
+    _ownerless[:] = [cache for cache in open_caches() if id(cache) not in owned]
 
 
 def _drop_logged_exceptions() -> None:

@@ -271,7 +271,7 @@ def test_the_documented_commands_grow_one_server_into_three_zones(start_server, 
     fleet = ZonedServers(start_server, "abc")
     fill(fleet.plain_urls[0])
 
-    for call in commands("zones", "dccache"):
+    for call in commands("fleet", "dccache"):
         here = [
             re.sub(r"valkey://cache-(\d).example", lambda name: fleet.plain_urls[int(name[1]) - 1], word)
             for word in call

@@ -157,6 +157,7 @@ def test_a_page_for_users_has_examples(page: Path) -> None:
 # The pages with blocks other than Python, and the tests that run those. For `make` and `pip`, see
 # test_build_commands.py.
 OTHER_BLOCK_TESTS = {
+    "docs/fleet.md": "operations/commands/test_zone_commands.py",
     "docs/installation.md": "project/docs/test_how_to.py",
     "docs/outages.md": "project/docs/test_outages_page.py",
     "docs/production.md": "operations/deploy/test_production_page.py",
@@ -164,7 +165,6 @@ OTHER_BLOCK_TESTS = {
     "docs/reference/commands.md": "project/docs/test_how_to.py",
     "docs/servers.md": "project/docs/test_fleet_page.py",
     "docs/troubleshooting.md": "project/docs/test_how_to.py",
-    "docs/zones.md": "operations/commands/test_zone_commands.py",
     "tests_py/README.md": "project/docs/test_how_to.py",
 }
 
