@@ -7,9 +7,9 @@ use dcc_model::config::Quorum;
 pub enum WritePolicy {
     /// The caller has chosen this quorum for all writes.
     Chosen(Quorum),
-    /// The default for servers on this host, which no partition can divide. Only decisions need a majority.
+    /// The default for `local://`, whose servers no partition can divide. Only decisions need a majority.
     OneHost,
-    /// The default over a network. With three or more replicas all writes need a majority, and otherwise only decisions.
+    /// The default elsewhere. With three or more replicas all writes need a majority, and otherwise only decisions.
     Network,
 }
 
