@@ -114,6 +114,45 @@ fn writes_raise_and_change_nothing_if_their_client_reaches_only_a_minority() {
 }
 
 #[test]
+fn reader_misses_while_it_is_cut_off_from_a_majority() {
+    let (_servers, minority, majority) = majorities();
+    set(&majority, "session", 1);
+    cut_off(&minority, &[0]);
+    assert_eq!(number(&minority, "session"), Some(1));
+
+    cut_off(&minority, &[0, 1]);
+    cut_off(&majority, &[2]);
+    set(&majority, "session", 2);
+    assert_eq!(number(&minority, "session"), None);
+
+    cut_off(&minority, &[0]);
+    assert_eq!(number(&minority, "session"), Some(2));
+}
+
+#[test]
+fn with_two_replicas_a_set_needs_one_and_a_decision_both() {
+    let servers = Direct::new(2);
+    let settings = Settings {
+        write_policy: WritePolicy::Network,
+        ..Settings::default()
+    };
+    let list = Topology::first(&servers.addresses(), 2, 3_600_000).expect("valid");
+    let client = Rc::new(client_of(|| servers.another_client(), settings, list));
+    block_on(client.sync()).expect("open");
+    cut_off(&client, &[1]);
+
+    let error = Some(Error::Quorum {
+        required: 2,
+        reached: 1,
+    });
+    set(&client, "visits", 1);
+    assert_eq!(incr(&client, "visits").err(), error);
+    assert_eq!(try_write(&client, "job", 1, Condition::IfAbsent).err(), error);
+    assert_eq!(number(&client, "visits"), Some(1));
+    assert_eq!(number(&client, "job"), None);
+}
+
+#[test]
 fn minority_raises_instead_of_refusing_a_lock_that_was_released() {
     let (_servers, minority, majority) = majorities();
     assert!(add(&majority, "job"));

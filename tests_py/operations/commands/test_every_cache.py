@@ -22,8 +22,9 @@ def fill(urls, query="", **options):
         assert cache.put_many(ROWS) == []
 
 
-def run(urls, *words):
-    return dccache("fleet", *words, DCCACHE_SERVERS=",".join(f"{url}&socket_timeout=20" for url in urls))
+def run(urls, *words, **variables):
+    listed = ",".join(f"{url}&socket_timeout=20" for url in urls)
+    return dccache("fleet", *words, DCCACHE_SERVERS=listed, **variables)
 
 
 def members(urls):
@@ -43,12 +44,37 @@ def test_other_caches_are_named_or_covered(fleet):
     fill(fleet.urls, prefix="celery:")
     fill(fleet.urls, SECOND)
 
-    assert '"celery:", "dcc:" in database 2' in run(fleet.urls, "ready").stderr
+    assert '"celery:", "dcc:" in database 2' in run(fleet.urls, "status").stderr
     assert members(fleet.urls).keys() == {(0, "dcc:"), (0, "celery:"), (2, "dcc:")}
 
     fleet.servers[0].ask("DEL", "celery:~ledger")
+    assert run(fleet.urls, "ready", "--prefix", "dcc:").returncode == 0
+    assert run(fleet.urls, "ready").stdout.startswith('not ready: "celery:"')
+    assert run(fleet.urls, "ready", DCCACHE_PREFIX="dcc:").stdout.startswith('not ready: "celery:"')
+
+    assert run(fleet.urls, "repair").returncode == 0
     assert run(fleet.urls, "ready").returncode == 0
-    assert run(fleet.urls, "ready", "--all").stdout.startswith('not ready: "celery:"')
+
+
+def test_remove_moves_every_cache_unless_a_prefix_is_typed(fleet):
+    fill(fleet.urls, prefix="celery:")
+
+    assert run(fleet.urls, "remove", "2").returncode == 0
+    assert members(fleet.urls[:2]) == {(0, "dcc:"): ["a", "b"], (0, "celery:"): ["a", "b"]}
+    assert run(fleet.urls[:2], "remove", "1", "--prefix", "dcc:").returncode == 0
+    assert members(fleet.urls[:1]) == {(0, "dcc:"): ["a"], (0, "celery:"): ["a", "b"]}
+
+
+def test_remove_finds_a_cache_that_only_the_leaving_server_has(fleet):
+    fill(fleet.plain_urls[2:], prefix="blog:")
+
+    done = run(fleet.urls[:1], "remove", "2")
+    assert (done.returncode, '"blog:" may lose entries' in done.stderr) == (1, True)
+    assert members(fleet.urls[:1]) == {(0, "dcc:"): ["a", "b", "c"]}
+
+
+def test_command_on_the_only_cache_prints_its_own_result(fleet):
+    assert "caches" not in json.loads(run(fleet.urls, "repair", "--json").stdout)
 
 
 def test_cache_that_cannot_be_opened_prevents_every_change(fleet):
