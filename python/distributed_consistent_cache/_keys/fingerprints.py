@@ -1,7 +1,8 @@
 """The fingerprint of a function's code: a digest of its syntax tree, and of the statements of its file that it uses.
 
-A statement is used if it binds or fills a name that the function reads, directly or through another such statement. A
-method also uses the members that it reads from `self` or `cls`. Other files are not followed.
+A statement is used if it binds or fills a name that the function reads, directly or through another such statement. It
+also uses the members that it reads: those of `self` or `cls` from the related classes, and others from every class of
+the file. Other files are not followed, except to the functions that it has captured.
 
 Invariant: it depends only on the text of the file, so all workers of one deploy agree, whatever their Python version,
 hash seed or import order. Only without that text are bytecode and the values of globals used.
@@ -17,14 +18,15 @@ import sys
 import time
 import warnings
 import weakref
+from contextlib import suppress
 from traceback import walk_stack
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, Final
 
 from .large_stack import with_large_stack
-from .names import bytecode_text, is_from_file
+from .names import bytecode_text, is_from_file, name_of
 from .source import read_source
-from .syntax import Summary, summary_of
+from .syntax import Summary, filled_by, summary_of
 from .text import digest
 
 if TYPE_CHECKING:
@@ -32,8 +34,6 @@ if TYPE_CHECKING:
 
 _FUNCTIONS: Final = (ast.FunctionDef, ast.AsyncFunctionDef)
 _DEFINITIONS: Final = (*_FUNCTIONS, ast.ClassDef)
-# A statement that calls one of these methods counts as an assignment to its object.
-_FILLS: Final = frozenset({"add", "append", "extend", "insert", "pop", "register", "remove", "setdefault", "update"})
 _IMPORTED_AT: Final = time.time()
 
 # By the `id` of a living code object. Equal code objects may use different constants of their module.
@@ -42,14 +42,32 @@ _known: Final[dict[int, int]] = {}
 
 def fingerprint_of(function: Any) -> int | None:
     """Return the fingerprint, which is even. None for compiled code, and for a notebook's, whose key has its code."""
-    inner = inspect.unwrap(function)
-    inner = inspect.unwrap(getattr(inner, "__func__", inner))
-    if type(inner) is not FunctionType or not is_from_file(inner):
-        return None
+    fingerprints = [_fingerprint_of_one(each) for each in _with_captured(function)]
+    return sum(number * each for number, each in enumerate(fingerprints, 1)) % 2**48 if fingerprints else None
 
-    code = inner.__code__
+
+def captured_names(function: Any) -> str:
+    """Return what tells apart the closures of one definition that have different fingerprints."""
+    return "".join(f" {name_of(each)}" for each in _with_captured(function)[1:])
+
+
+def _with_captured(function: Any) -> list[FunctionType]:
+    """Return a function and those that it has captured, as the wrapper of a decorator without `wraps` has."""
+    found: list[FunctionType] = []
+    function = inspect.unwrap(function)
+    for each in (pending := [getattr(function, "__func__", function)]):
+        if type(inner := inspect.unwrap(each)) is FunctionType and inner not in found and is_from_file(inner):
+            found.append(inner)
+            for cell in inner.__closure__ or ():
+                with suppress(ValueError):
+                    pending += [cell.cell_contents] * (type(cell.cell_contents) is FunctionType)
+    return found
+
+
+def _fingerprint_of_one(function: FunctionType) -> int:
+    code = function.__code__
     if (known := _known.get(id(code))) is None:
-        text = _text_in_source(inner) or bytecode_text(inner)
+        text = _text_in_source(function) or bytecode_text(function)
         known = _known[id(code)] = int(digest(text, 6), 16) & ~1
         weakref.finalize(code, _known.pop, id(code), None).atexit = False
     return known
@@ -85,7 +103,7 @@ class _Scope:
         self.name: str = getattr(node, "name", "")
         # The names of its base classes.
         self.bases = [getattr(getattr(base, "value", base), "id", "") for base in getattr(node, "bases", ())]
-        self.bindings: dict[str, list[Summary]] = {}
+        self.bindings: dict[str, list[Summary]] = {".": [summary_of(node)]} if self.is_class else {}
 
     def bind(self, name: str, summaries: list[Summary]) -> None:
         self.bindings.setdefault(name, []).extend(summaries)
@@ -107,12 +125,19 @@ class FileIndex:
             except (SyntaxError, ValueError, RecursionError):
                 self._functions.clear()
 
+        # By `*name`: the classes that have this member.
+        self._owners: dict[str, list[_Scope]] = {}
+        for scope in self._classes:
+            for name in scope.bindings:
+                self._owners.setdefault(name.replace(".", "*"), []).append(scope)
+        self._relatives = functools.cache(self._related)
+
     def _add(self, root: Any, scope: _Scope) -> None:
         """Add the statements of a scope, each with the conditions under which it runs."""
         pending: list[tuple[Any, list[Any]]] = [(node, []) for node in root.body[::-1]]
         while pending:
             node, conditions = pending.pop()
-            for name, binder in _bound_by(node):
+            for name, binder in (*_bound_by(node), *_filled_through_call(node, scope)):
                 scope.bind(name, [summary_of(part) for part in (*conditions, binder)])
 
             if isinstance(node, (*_FUNCTIONS, ast.Lambda)):
@@ -135,34 +160,47 @@ class FileIndex:
         for name in summary.assigns:
             (scope if name.startswith(".") else scope.chain[0]).bind(name, [summary])
 
-    def _related(self, classes: list[_Scope]) -> list[_Scope]:
-        """Return the subclasses of these classes in the file, and the base classes of all."""
-        found = list(classes)
+    def _related(self, scope: _Scope) -> list[_Scope]:
+        """Return the classes around a scope, their subclasses in the file, and the base classes of all."""
+        found = [outer for outer in scope.chain if outer.is_class]
         for known in found:
             found += [other for other in self._classes if known.name in other.bases and other not in found]
         for known in found:
             found += [other for other in self._classes if other.name in known.bases and other not in found]
-        return found[len(classes) :]
+        return found
 
     def text_of(self, line: int, name: str) -> str | None:
         """Return the text that stands for a function and all that it uses, or None if the file lacks it."""
-        if not (found := self._functions.get((line, name))):
+        if not (pending := list(self._functions.get((line, name), ()))):
             return None
 
-        scopes = found[0][1].chain
-        with_relatives = scopes + self._related([scope for scope in scopes if scope.is_class])
-        lines = [" ".join(summary.digest for summary, _ in found)]
-        seen = {name for summary, _ in found for name in summary.reads}
-        for read in (pending := list(seen)):
-            digests = []
-            for scope in with_relatives if read[0] == "." else scopes:
-                for summary in scope.bindings.get(read, ()):
-                    digests.append(summary.digest)
-                    pending += summary.reads - seen
-                    seen |= summary.reads
+        lines = [" ".join(summary.digest for summary, _ in pending)]
+        looked_up: dict[_Scope, set[str]] = {}
+        used: set[tuple[_Scope, str]] = set()
+        for summary, home in pending:
+            reads = summary.reads - looked_up.setdefault(home, set())
+            looked_up[home] |= reads
+            for read in reads:
+                bound = read.replace("*", ".")
+                scopes = self._relatives(home) if read.startswith(".") else home.chain
+                for scope in scopes if bound == read else self._owners.get(read, ()):
+                    if bound in scope.bindings and (scope, bound) not in used:
+                        used.add((scope, bound))
+                        pending += [(each, scope) for each in scope.bindings[bound]]
+
+        for scope, bound in used:
+            digests = [summary.digest for summary in scope.bindings[bound]]
             # Methods may change places, but assignments may not.
-            lines += [f"{read}: {' '.join(sorted(digests) if read[0] == '.' else digests)}"] if digests else []
+            lines.append(f"{scope.name} {bound}: {' '.join(sorted(digests) if bound[0] == '.' else digests)}")
         return "\n".join(sorted(lines))
+
+
+def _filled_through_call(node: Any, scope: _Scope) -> Iterator[tuple[str, ast.AST]]:
+    """Like `_bound_by`, for a statement of a module whose callee or decorator fills a global, such as a registry."""
+    calls = [node.value] if type(node) is ast.Expr else getattr(node, "decorator_list", ())
+    for call in calls if len(scope.chain) == 1 else ():
+        for callee in list(scope.bindings.get(getattr(getattr(call, "func", call), "id", ""), ())):
+            yield from ((name[1:], node) for name in sorted(callee.reads) if name.startswith("+"))
 
 
 def _bound_by(node: Any) -> Iterator[tuple[str, ast.AST]]:
@@ -181,8 +219,8 @@ def _bound_by(node: Any) -> Iterator[tuple[str, ast.AST]]:
         targets = list(getattr(node, "targets", None) or [getattr(node, "target", None)])
     elif isinstance(node, ast.withitem):
         targets = [node.optional_vars]
-    elif isinstance(node, ast.Expr) and getattr(callee := getattr(node.value, "func", None), "attr", "") in _FILLS:
-        targets = [callee]
+    elif isinstance(node, ast.Expr):
+        targets = [filled_by(node)]
 
     for target in targets:
         if type(target) is ast.Name:

@@ -32,6 +32,8 @@ class Form(NamedTuple):
     """Its own `__dataclass_fields__`, or None. IPython's autoreload replaces those."""
     fields: frozenset[str]
     compared_fields: list[str]
+    extends_plain: bool
+    """Whether it is a subclass of a string or a number, whose attributes `write` leaves out."""
 
 
 # By the `id` of a living class.
@@ -50,6 +52,7 @@ def form_of(cls: type) -> Form:
 
     name = class_name(cls)
     fields = dataclasses.fields(cls) if declared is not None else ()
+    is_complete = issubclass(cls, enum.Enum) or cls.__module__ == "numpy"
     form = known_forms[id(cls)] = Form(
         name,
         write=_writer_of(cls, name),
@@ -57,6 +60,7 @@ def form_of(cls: type) -> Form:
         declared_fields=declared,
         fields=frozenset(field.name for field in fields),
         compared_fields=[field.name for field in fields if field.compare],
+        extends_plain=issubclass(cls, (str, int, float, bytes)) and not is_complete,
     )
     return form
 

@@ -43,7 +43,7 @@ def class_name(cls: type) -> str:
     return f"{module_name(cls.__module__)}.{cls.__qualname__}"
 
 
-def name_of(function: Any) -> str:
+def name_of(function: Any, *, has_version: bool = False) -> str:
     """Return a function's module and qualified name, and what else it takes to tell it from other functions."""
     module = module_name(getattr(function, "__module__", "builtins"))
     inner = inspect.unwrap(function)
@@ -51,7 +51,7 @@ def name_of(function: Any) -> str:
     if code is None:
         return f"{module}.{function.__qualname__}"
 
-    origin = _origin_suffix(_origin(inner), code)
+    origin = _origin_suffix(_origin(inner), None if has_version and is_from_file(inner) else code)
     if is_from_file(inner):
         return f"{module}.{_name_in_file(function, code)}{origin}"
 
@@ -75,7 +75,7 @@ def name_of_helper(helper: FunctionType, user: Any) -> str:
     return helper.__qualname__ + _namesake_suffix(inner.__code__, inner.__code__.co_filename, helper.__qualname__)
 
 
-def other_names_of(function: Any) -> list[str]:
+def other_names_of(function: Any, *, has_version: bool) -> list[str]:
     """Return the names that a script's function has when the file is imported, or a module's when the file is run.
 
     They cannot be one name: two scripts called main.py must stay apart, and a module's name must not depend on its
@@ -89,7 +89,7 @@ def other_names_of(function: Any) -> list[str]:
 
     name = _name_in_file(function, code)
     if _script_of(inner) is None:
-        return [f"{Path(path).stem}.{name}{_origin_suffix(os.path.realpath(path), code)}"]
+        return [f"{Path(path).stem}.{name}{_origin_suffix(os.path.realpath(path), None if has_version else code)}"]
     return [f"{module}.{name}" for module in _import_names(Path(path))]
 
 
@@ -134,7 +134,8 @@ def _position(code: CodeType) -> tuple[int, int]:
     return code.co_firstlineno, next((column for _, _, column, _ in code.co_positions() if column), 0)
 
 
-def _origin_suffix(origin: object, code: CodeType) -> str:
+def _origin_suffix(origin: object, code: CodeType | None) -> str:
+    """code: None for a script's function with a `version`, whose results must stay through edits."""
     return "" if origin is None else f"~{digest(repr((origin, _stable_text(code))), 8)}"
 
 
@@ -229,11 +230,11 @@ def _stable_text(value: Any) -> str:
 _functions_by_name: dict[str, weakref.WeakValueDictionary[int, Any]] = {}
 
 
-def unique_name_of(function: Any) -> str:
+def unique_name_of(function: Any, *, has_version: bool) -> str:
     """Return `name_of(function)`, plus the line number if another live function has that name, as two `def _()` do."""
-    name = name_of(function)
+    name = name_of(function, has_version=has_version)
     code = getattr(inspect.unwrap(function), "__code__", None)
-    if "~" in name:
+    if "~" in name and not (has_version and is_from_file(inspect.unwrap(function))):
         # The name has a digest of the code.
         return name
 

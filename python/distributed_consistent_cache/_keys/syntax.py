@@ -18,10 +18,16 @@ _SCOPES: Final = frozenset(
 )
 # These do not affect a result, or exist only in some versions of Python.
 _IGNORED_FIELDS: Final = frozenset({"ctx", "kind", "returns", "type_comment", "type_params", "is_lazy"})
+# A statement that calls one of these methods counts as an assignment to its object.
+_FILLS: Final = frozenset({"add", "append", "extend", "insert", "pop", "register", "remove", "setdefault", "update"})
 
 
 class Summary(NamedTuple):
-    """What a part of a file is, and which names it shares with the rest. That of a member starts with a dot."""
+    """What a part of a file is, and which names it shares with the rest.
+
+    `name` is a variable, and `+name` one that it only fills. `.name` is a member of `self`, `*name` one of any other
+    object, and `.` alone stands for all of `self`.
+    """
 
     digest: str
     reads: frozenset[str]
@@ -63,21 +69,35 @@ def _summarize(root: Any) -> Summary:
             pending += fields.values()
 
     if type(root) in _SCOPES:
-        read -= bound - assigns
+        read -= {prefix + name for name in bound - assigns for prefix in ("", "+")}
         read.update(name for part in _evaluated_outside(root) for name in summary_of(part).reads)
     return Summary(digest(" ".join(words)), frozenset(read), frozenset(assigns))
 
 
 def _note_names(node: Any, read: set[str], bound: set[str], assigns: set[str]) -> None:
     cls = type(node)
-    if cls is ast.Name:
-        (read if type(node.ctx) is ast.Load else bound).add(node.id)
+    if cls is ast.Name and type(node.ctx) is not ast.Load:
+        bound.add(node.id)
+    elif cls is ast.Name:
+        read.add(getattr(node, "read_as", "." if node.id in {"self", "cls"} else node.id))
     elif cls is ast.Attribute and _is_own_object(node.value):
         (read if type(node.ctx) is ast.Load else assigns).add(f".{node.attr}")
+        node.value.read_as = ""
+    elif cls is ast.Attribute and type(node.ctx) is ast.Load:
+        read.add(f"*{node.attr}")
+    elif type(filled := filled_by(node)) is ast.Name:
+        vars(filled)["read_as"] = f"+{filled.id}"
     elif cls is ast.arg:
         bound.add(node.arg)
     elif cls is ast.Global or cls is ast.Nonlocal:
         assigns.update(node.names)
+
+
+def filled_by(node: Any) -> Any:
+    """Return the object that a node changes in place, such as `a` of `a[1] = 2` or of `a.append(2)`, or None."""
+    if type(node) is ast.Expr and getattr(callee := getattr(node.value, "func", None), "attr", "") in _FILLS:
+        return getattr(callee, "value", None)
+    return node.value if type(node) in {ast.Subscript, ast.Attribute} and type(node.ctx) is ast.Store else None
 
 
 def _is_own_object(node: Any) -> bool:

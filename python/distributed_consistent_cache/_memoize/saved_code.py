@@ -8,10 +8,13 @@ from __future__ import annotations
 
 import re
 import weakref
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from .._core import _CacheInfo, _CacheOps, _declare_code, _DependencyOps, _FillOps, _ScanOps
 from .._keys.text import digest
+
+if TYPE_CHECKING:
+    from .._keys.calls import KeyBuilder
 
 _PART_BYTES: Final = 6
 # Stands for results of several versions of a function. No fingerprint of code is odd.
@@ -39,16 +42,16 @@ def _remove(cache: Any, definitions: list[_Definition]) -> None:
         _DependencyOps.invalidate_dependents(cache, definition.prefix)
 
 
-def define(cache: Any, name: str, prefix: str, fingerprint: int | None) -> tuple[str, int] | None:
+def define(cache: Any, keys: KeyBuilder) -> tuple[str, int] | None:
     """Note the code of a function, so that the results of other code miss. Returns its code stamp, on servers."""
-    if fingerprint is None:
+    if (fingerprint := keys.fingerprint) is None:
         return None
 
     stored = _stored.setdefault(cache, {})
-    identifier = digest(name, _PART_BYTES)
+    identifier = digest(keys.definition, _PART_BYTES)
     # An odd one is that of a `version`, which is in the keys.
     if fingerprint % 2 == 0:
-        definition = _own.setdefault(cache, {})[identifier] = _Definition(name, prefix, fingerprint)
+        definition = _own.setdefault(cache, {})[identifier] = _Definition(keys.own_name, keys.prefix, fingerprint)
         if stored.get(identifier, fingerprint) != fingerprint:
             _remove(cache, [definition])
         stored[identifier] = fingerprint

@@ -35,6 +35,25 @@ def page():
 def batch():
     return cache.get_or_compute_many(["row:1"], lambda keys: {"row:1": basket("tea")}, ttl=3600)["row:1"]
 """
+UNWRAPPED = """
+def logged(function):
+    def wrapper():
+        runs.append(function)
+        return function()
+    return wrapper
+
+@cache.memoize(ttl=3600)
+@logged
+def gross():
+    return PERCENT
+
+@cache.memoize(ttl=3600)
+@logged
+def fee():
+    return 1
+
+print(gross(), fee(), len(runs))
+"""
 LOOP = """
 import sys, shop
 for line in sys.stdin:
@@ -132,3 +151,27 @@ def test_snapshot_keeps_the_fingerprint_of_a_function_that_is_defined_later(rele
     new = release("memory://", 119)
     new(f"Cache.load({first!r}, signing_key=b'k' * 32).save({second!r})")
     assert new(f"Cache.load({second!r}, signing_key=b'k' * 32).memoize(gross.__wrapped__)('tea')") == "119"
+
+
+def run_script(path, source):
+    path.write_text(source)
+    return subprocess.check_output([sys.executable, path, "100"], text=True).strip()
+
+
+def test_edit_below_a_decorator_without_wraps_makes_results_miss(tmp_path, url):
+    source = HEAD.format(url=url, options={"timeout": 30}) + UNWRAPPED
+    found = []
+    for percent in 116, 116, 119:
+        folder = tmp_path / str(len(found))
+        folder.mkdir()
+        (folder / "shop.py").write_text(source.replace("PERCENT", str(percent)))
+        found.append(run_script(folder / "main.py", "import shop"))
+    assert found == ["116 1 2", "116 1 0", "119 1 1"]
+
+
+def test_version_keeps_the_results_of_a_script_through_edits(tmp_path, url):
+    def run(percent, version):
+        source = HEAD.format(url=url, options={"timeout": 30}) + TAX.format(percent=percent, version=version)
+        return run_script(tmp_path / "job.py", source.replace("from head import *", "") + "print(gross('tea'))")
+
+    assert [run(116, 1), run(119, 1), run(119, 2)] == ["116", "116", "119"]

@@ -65,6 +65,50 @@ def define():
 
 RESULT = define()
 '''
+INDIRECT = """
+RULES = {}
+calls = []
+
+def rule(function):
+    RULES[function.__name__] = function
+
+@rule
+def sale(price):
+    return price - 11
+
+def add_rules():
+    RULES.update(coupon=lambda price: price - 12)
+
+add_rules()
+
+class Order:
+    def net(self):
+        return self.count() * 13
+
+    def count(self):
+        return 14
+
+    def label(self):
+        return "order"
+
+class Basket:
+    def total(self):
+        return len(self)
+
+    def __len__(self):
+        return 15
+
+def unrelated():
+    calls.append("unrelated")
+
+unrelated()
+
+def price(order, basket):
+    calls.append(order)
+    return [each(order.net() + basket.total()) for each in RULES.values()]
+
+RESULT = DEFINED(price)
+"""
 EDITS = {
     "body": ("* count *", "/ count *"),
     "default": ("count=1", "count=2"),
@@ -120,8 +164,18 @@ def test_other_edit_keeps_the_fingerprint(load, edit):
     assert load(SOURCE.replace(*edit)).RESULT == load(SOURCE).RESULT
 
 
+@pytest.mark.parametrize("number", ["11", "12", "13", "14", "15"])
+def test_edit_to_a_registered_function_or_a_method_of_an_argument_changes_the_fingerprint(load, number):
+    assert load(INDIRECT.replace(number, "99")).RESULT != load(INDIRECT).RESULT
+
+
+@pytest.mark.parametrize("text", ['"order"', '"unrelated"'])
+def test_edit_to_an_unused_method_or_another_writer_of_a_log_keeps_the_fingerprint(load, text):
+    assert load(INDIRECT.replace(text, '"edited"')).RESULT == load(INDIRECT).RESULT
+
+
 def test_fingerprint_is_the_same_in_every_python_and_release(load):
-    assert load(SOURCE).RESULT == 123570323128726
+    assert load(SOURCE).RESULT == 248891151056858
 
 
 def test_old_code_does_not_get_the_fingerprint_of_its_replaced_file(load, tmp_path):

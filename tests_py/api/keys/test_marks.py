@@ -1,10 +1,13 @@
 """Callers that differ have their own results, and an invalidation reaches them all."""
 
 import dataclasses
+import decimal
 import functools
 import threading
 import tracemalloc
 
+import attrs
+import numpy as np
 import pandas as pd
 import pytest
 
@@ -46,6 +49,35 @@ def test_attributes_of_a_dataclass_split_results_but_not_invalidations(cache, pa
 
     inbox.invalidate(Mail("a"), padding)
     assert (inbox(ada, padding), inbox(bob, padding), inbox.cache_info()) == ("ada", "bob", (1, 4))
+
+
+class Session:
+    __slots__ = ("user",)
+
+
+@dataclasses.dataclass
+class SlottedMail(Session):
+    host: str
+
+
+@attrs.define
+class AttrsMail(Session):
+    host: str
+
+
+class Query(str): ...  # noqa: SLOT000
+
+
+class Money(decimal.Decimal): ...
+
+
+@pytest.mark.parametrize("cls", [SlottedMail, AttrsMail, Query, Money])
+def test_slots_and_attributes_of_a_subclass_split_results(cache, cls):
+    owner = cache.memoize(lambda value: value.user)
+    ada, bob = cls("1"), cls("1")
+    ada.user, bob.user = "ada", "bob"
+    assert [owner(value) for value in (ada, bob, ada)] == ["ada", "bob", "ada"]
+    assert owner.cache_info() == (1, 2)
 
 
 def test_attribute_without_a_key_stands_for_its_object(cache):
@@ -117,6 +149,10 @@ def test_row_with_an_unsaved_change_has_its_own_result(run_program):
         return cache.memoize(lambda: row.discount)
 
     assert (captured(preview)(), captured(stored)()) == (90, 0)
+
+    stored._coupon = 5
+    coupon = cache.memoize(lambda row: getattr(row, "_coupon", 0))
+    assert (coupon(stored), coupon(Product.objects.get())) == (5, 0)
     """)
 
 
@@ -130,6 +166,19 @@ def test_calendars_and_opening_hours_are_part_of_a_key(cache):
     ]
     indexes = [pd.date_range("2024-07-01 10:00", periods=1, freq=offset) for offset in offsets]
     assert len({cache.memoize(echo).key_for(index) for index in indexes}) == 5
+
+
+def test_unused_levels_flags_and_metadata_are_part_of_a_key(cache):
+    sliced = pd.MultiIndex.from_product([["a", "b"], [1]])[:1]
+    values = [
+        sliced,
+        sliced.remove_unused_levels(),
+        pd.Series([1]),
+        pd.Series([1]).set_flags(allows_duplicate_labels=False),
+        *(np.zeros(1, np.dtype(float, metadata={"unit": unit})) for unit in ("m", "km")),
+    ]
+    count = cache.memoize(lambda _: 1)
+    assert (sum(map(count, values * 2)), count.cache_info()) == (12, (6, 6))
 
 
 def test_arrow_dictionaries_and_nanoseconds_are_part_of_a_key(cache):
@@ -175,3 +224,14 @@ def test_large_argument_is_not_copied(cache, wrap):
         assert tracemalloc.get_traced_memory()[1] < 5_000_000
     finally:
         tracemalloc.stop()
+
+
+def test_large_text_in_a_dict_is_not_copied(cache):
+    argument = {"file": "x" * 20_000_000}
+    tracemalloc.start()
+    try:
+        key = cache.memoize(echo).key_for(argument)
+        assert tracemalloc.get_traced_memory()[1] < 5_000_000
+    finally:
+        tracemalloc.stop()
+    assert key == f"{__name__}.echo(*{{'file': #{digest(repr(argument['file']))}}})"
