@@ -21,7 +21,7 @@ import weakref
 from contextlib import suppress
 from traceback import walk_stack
 from types import FunctionType
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from .large_stack import with_large_stack
 from .names import bytecode_text, is_from_file, name_of
@@ -111,6 +111,9 @@ class _Scope:
             self.bind(f".{name}", summaries)
 
 
+_Binding: TypeAlias = tuple[_Scope, str]
+
+
 class FileIndex:
     """The summaries of a file's functions and statements. It keeps no syntax tree."""
 
@@ -131,6 +134,11 @@ class FileIndex:
             for name in scope.bindings:
                 self._owners.setdefault(name.replace(".", "*"), []).append(scope)
         self._relatives = functools.cache(self._related)
+        self._described = functools.cache(self._describe)
+        # The file's first function pays for this, so that the others are fast.
+        for scope in {outer for each in self._classes for outer in each.chain}:
+            for name in scope.bindings:
+                self._described(scope, name)
 
     def _add(self, root: Any, scope: _Scope) -> None:
         """Add the statements of a scope, each with the conditions under which it runs."""
@@ -169,29 +177,35 @@ class FileIndex:
             found += [other for other in self._classes if other.name in known.bases and other not in found]
         return found
 
+    def _used_by(self, summaries: list[Summary], home: _Scope) -> set[_Binding]:
+        """Return the bindings that these parts of a scope read directly."""
+        used: set[_Binding] = set()
+        for read in {read for summary in summaries for read in summary.reads}:
+            name = read.replace("*", ".")
+            scopes = self._relatives(home) if read.startswith(".") else home.chain
+            scopes = scopes if name == read else self._owners.get(read, [])
+            used.update((scope, name) for scope in scopes if name in scope.bindings)
+        return used
+
+    def _describe(self, scope: _Scope, name: str) -> tuple[str, set[_Binding]]:
+        """Return the text of a binding, and the bindings that it reads."""
+        digests = [summary.digest for summary in scope.bindings[name]]
+        # Methods may change places, but assignments may not.
+        text = f"{scope.name} {name}: {' '.join(sorted(digests) if name.startswith('.') else digests)}"
+        return text, self._used_by(scope.bindings[name], scope)
+
     def text_of(self, line: int, name: str) -> str | None:
         """Return the text that stands for a function and all that it uses, or None if the file lacks it."""
-        if not (pending := list(self._functions.get((line, name), ()))):
+        if not (found := self._functions.get((line, name))):
             return None
 
-        lines = [" ".join(summary.digest for summary, _ in pending)]
-        looked_up: dict[_Scope, set[str]] = {}
-        used: set[tuple[_Scope, str]] = set()
-        for summary, home in pending:
-            reads = summary.reads - looked_up.setdefault(home, set())
-            looked_up[home] |= reads
-            for read in reads:
-                bound = read.replace("*", ".")
-                scopes = self._relatives(home) if read.startswith(".") else home.chain
-                for scope in scopes if bound == read else self._owners.get(read, ()):
-                    if bound in scope.bindings and (scope, bound) not in used:
-                        used.add((scope, bound))
-                        pending += [(each, scope) for each in scope.bindings[bound]]
-
-        for scope, bound in used:
-            digests = [summary.digest for summary in scope.bindings[bound]]
-            # Methods may change places, but assignments may not.
-            lines.append(f"{scope.name} {bound}: {' '.join(sorted(digests) if bound[0] == '.' else digests)}")
+        lines = [" ".join(summary.digest for summary, _ in found)]
+        seen = self._used_by([summary for summary, _ in found], found[0][1])
+        for binding in (pending := list(seen)):
+            text, used = self._described(*binding)
+            lines.append(text)
+            pending += used - seen
+            seen |= used
         return "\n".join(sorted(lines))
 
 
