@@ -35,7 +35,8 @@ _stored: Final[weakref.WeakKeyDictionary[Any, dict[str, int]]] = weakref.WeakKey
 
 def _remove(cache: Any, definitions: list[_Definition]) -> None:
     is_result = re.compile(rf"(?:^|:)(?:{'|'.join(re.escape(each.name) for each in definitions)})[(\[]").search
-    for definition in definitions:
+    # Only a reload in the process leaves computations of other code running.
+    for definition in () if _CacheInfo.is_on_servers(cache) else definitions:
         _FillOps.cancel(cache, definition.prefix)
     _CacheOps.remove_many(cache, (key for key in _ScanOps.unfiltered(cache, "") if is_result(key)), cache.now(), None)
     for definition in definitions:
@@ -56,11 +57,12 @@ def define(cache: Any, keys: KeyBuilder) -> tuple[str, int] | None:
             _remove(cache, [definition])
         stored[identifier] = fingerprint
 
+    # Also in the process, where the results from a snapshot of servers keep their stamps.
+    stamp = f"dcc:tag:dcc:c1:{identifier}", fingerprint
+    _declare_code(cache, *stamp)
     if not _CacheInfo.is_on_servers(cache):
         return None
     stored.pop(identifier, None)
-    stamp = f"dcc:tag:dcc:c1:{identifier}", fingerprint
-    _declare_code(cache, *stamp)
     return stamp
 
 

@@ -175,3 +175,20 @@ def test_version_keeps_the_results_of_a_script_through_edits(tmp_path, url):
         return run_script(tmp_path / "job.py", source.replace("from head import *", "") + "print(gross('tea'))")
 
     assert [run(116, 1), run(119, 1), run(119, 2)] == ["116", "116", "119"]
+
+
+@pytest.mark.parametrize("is_from_servers", [True, False])
+@pytest.mark.parametrize("is_defined_later", [True, False])
+def test_snapshot_keeps_fingerprints_between_servers_and_the_process(
+    release, tmp_path, url, is_from_servers, is_defined_later
+):
+    path = str(tmp_path / "results.snapshot")
+    source, target = (url, "memory://") if is_from_servers else ("memory://", url)
+    release(source, 116)(f"basket('tea'), cache.save({path!r})")
+
+    new = release(target, 119)
+    if is_defined_later:
+        new(f"globals().update(other=__import__('head').Cache.from_url({target!r}, signing_key=b'k' * 32))")
+        assert new(f"other.restore({path!r}) and other.memoize(gross.__wrapped__)('tea')") == "119"
+    else:
+        assert new(f"cache.restore({path!r}) and (basket('tea'), gross('tea'))") == "(119, 119)"
