@@ -65,7 +65,7 @@ class AttrsMail(Session):
     host: str
 
 
-class Query(str): ...  # noqa: SLOT000
+class Query(str): ...
 
 
 class Money(decimal.Decimal): ...
