@@ -130,6 +130,18 @@ fn reader_misses_while_it_is_cut_off_from_a_majority() {
 }
 
 #[test]
+fn reader_misses_if_its_own_read_finds_the_majority_silent() {
+    let (_servers, minority, majority) = majorities();
+    set(&majority, "session", 1);
+    cut_off(&majority, &[2]);
+    set(&majority, "session", 2);
+    assert_eq!(states(&minority)[2], State::Behind);
+
+    isolate(&minority);
+    assert_eq!(number(&minority, "session"), None);
+}
+
+#[test]
 fn with_two_replicas_a_set_needs_one_and_a_decision_both() {
     let servers = Direct::new(2);
     let settings = Settings {

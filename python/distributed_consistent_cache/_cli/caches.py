@@ -80,6 +80,8 @@ def with_member(urls: list[str], member: ServerStatus) -> list[str]:
     urls = each_url(urls)
     if member.state == "down" or any(id_of(url, [member]) is not None for url in urls):
         return urls
+    # All URLs must have a zone, or none.
+    urls = [re.sub(r"(?i)(?<=[?&])zone=[^&]*&?", "", url).rstrip("?&") for url in urls]
     url = re.sub(r"(://(?:.*@)?)[^/?]*", lambda match: match[1] + urlsplit(member.url).netloc, urls[0], count=1)
     return [*urls, url if id_of(url, [member]) is not None else member.url]
 

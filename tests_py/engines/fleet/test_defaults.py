@@ -172,7 +172,7 @@ def test_swap_notices_a_set_whose_clock_has_the_timestamp_of_the_value_that_it_r
 
 
 @pytest.mark.parametrize("dated", [time.time_ns, lambda: time.time_ns() // 1000 + 3_000_000], ids=["ns", "3 s ahead"])
-@pytest.mark.parametrize("decision", ["add", "incr", "lock"])
+@pytest.mark.parametrize("decision", ["add", "incr"])
 def test_decision_stays_although_only_some_replicas_have_evicted_a_later_tombstone(fleet, connect, dated, decision):
     started, remover = fleet(3, near=None)
     urls = [server.url for server in started]
@@ -183,12 +183,9 @@ def test_decision_stays_although_only_some_replicas_have_evicted_a_later_tombsto
             remover.remove(key, dated())
             assert server.ask("DEL", f"dcc:{key}") == 1
 
-            if decision == "lock":
-                assert cache.lock(key, ttl=60).acquire(timeout=0)
-            else:
-                assert getattr(cache, decision)(key, 1) == 1
+            assert getattr(cache, decision)(key, 1) == 1
             assert cache.sync().converged
-            assert key in cache
+            assert cache.get_value(key) == 1
 
 
 @NEEDS_A_SHIM

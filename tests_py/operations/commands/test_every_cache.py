@@ -99,7 +99,9 @@ def test_one_url_of_the_production_setup_is_enough(fleet):
 
 
 @pytest.mark.slow
-def test_commands_before_a_restart_say_that_it_would_break_the_majority(fleet):
+def test_commands_before_a_restart_say_that_it_would_break_the_majority(start_server):
+    fleet = ZonedServers(start_server, "abc")
+    fill(fleet.urls, replicas=2)
     urls = [f"{url}&write_quorum=majority" for url in fleet.urls]
     assert "write_quorum" in run(urls, "ready", "--all").stdout
     assert [run(given, "step-back", urls[0], "--all").returncode for given in (fleet.urls, urls)] == [0, 3]

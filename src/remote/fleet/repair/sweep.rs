@@ -50,12 +50,21 @@ impl<T: Transport> Fleet<T> {
         Some((keys, next))
     }
 
+    /// Whether a record is from before the clock stepped back, so that the scrub deletes it for a recent clear.
+    pub(crate) fn awaits_purge(&self, header: Header) -> bool {
+        header.is_before_clock_step(self.time_us()) && self.last_clear().is_some_and(|last| self.is_recent_clear(last))
+    }
+
+    fn is_recent_clear(&self, cleared: Header) -> bool {
+        let age_us = self.time_us().checked_sub(cleared.version.timestamp.get());
+        age_us.is_some_and(|age_us| age_us < RECENT_CLEAR_US)
+    }
+
     async fn sweep(&self, server: NodeId, keys: &[Vec<u8>], cleared: Header) {
         let mut fan_out = FanOut::new(true);
         fan_out.add(server, 0, Request::Sweep(keys.to_vec()));
 
-        let age_us = self.time_us().checked_sub(cleared.version.timestamp.get());
-        if age_us.is_some_and(|age_us| age_us < RECENT_CLEAR_US) {
+        if self.is_recent_clear(cleared) {
             // Purge each key on all its replicas at once, or the scrub would copy a cleared record back from another
             // replica.
             let view = self.view();
