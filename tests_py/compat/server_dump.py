@@ -33,6 +33,8 @@ def running(count):
 def connect(started, **options):
     """Connect so that every replica has a write when it returns, and tombstones last as long as they can."""
     urls = [server.url for server in started]
+    # The fixtures of fleets have two replicas.
+    options.setdefault("replicas", min(2, len(urls)))
     return Cache.connect(urls, write_quorum="all", remember_removes=10 * YEAR, timeout=10, **options)
 
 

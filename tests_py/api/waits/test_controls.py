@@ -34,7 +34,8 @@ def test_method_is_primed_peeked_and_cleared(connect, style, is_in_namespace):
     for invalidate in (price.cache_clear, lambda: cache.clear_tag("tea")):
         assert style.run(price.prime(None, value="tea"))
         assert style.run(price.peek("tea")) is style.run(price("tea")) is None
-        assert 0 < cache.ttl(price.key_for("tea")) <= 60
+        (key,) = (key for key in cache if key.startswith(price.key_for("tea").partition("(")[0]))
+        assert 0 < cache.ttl(key) <= 60
         assert price.cache_info() == (1, 0)
 
         invalidate()

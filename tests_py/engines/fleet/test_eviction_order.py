@@ -40,7 +40,7 @@ class Fleet:
         self._stack = stack
 
     def connect(self, **options):
-        cache = self._stack.enter_context(open_cache(self.urls, **options))
+        cache = self._stack.enter_context(open_cache(self.urls, **{"replicas": 2} | options))
         wait_until(lambda: cache.sync().converged and all(server.state == "live" for server in cache.servers()))
         return cache
 

@@ -177,7 +177,7 @@ def test_stats_of_a_full_in_process_cache_print_an_estimate_but_give_an_exact_ke
         assert estimate == pytest.approx(stats.keys, rel=0.1)
 
 
-@pytest.mark.parametrize("action", ["status", "ready"])
+@pytest.mark.parametrize("action", [["status"], ["ready", "--prefix", "dcc:"]], ids=" ".join)
 def test_probe_does_not_scan_every_key(start_server, connect, action):
     servers = start_server(), start_server()
     with connect([server.url for server in servers], replicas=2) as cache:
@@ -185,7 +185,7 @@ def test_probe_does_not_scan_every_key(start_server, connect, action):
         servers[0].ask("EVAL", "for n = 1, 100000 do redis.call('SET', 'other:' .. n, '') end", 0, seconds=60)
 
     before = calls(servers[0], "scan")
-    command = [sys.executable, "-m", "distributed_consistent_cache", "fleet", action, "--server", servers[0].url]
+    command = [sys.executable, "-m", "distributed_consistent_cache", "fleet", *action, "--server", servers[0].url]
     subprocess.run(command, check=True, capture_output=True, timeout=100)
     assert calls(servers[0], "scan") - before < 50
 

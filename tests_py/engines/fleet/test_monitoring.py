@@ -106,13 +106,13 @@ def test_http_endpoint_reports_the_state_of_each_server(cache: Cache, servers: l
     cache.put_many({f"key {number}": number for number in range(100)})
     with cache.serve() as served:
         stats = get(f"{served.url}api/stats.json")
-        assert (stats["keys"], stats["effective_copies"]) == (100, 2)
+        assert (stats["keys"], stats["effective_copies"]) == (100, 3)
         assert {node["address"] for node in stats["nodes"]} == {server.url for server in servers}
         assert all(node["bytes_max"] == 2**30 > node["bytes_used"] > 0 for node in stats["nodes"])
         ring = get(f"{served.url}api/ring.json")
-        assert sum(node["owned"] for node in ring["nodes"]) == 2 * ring["partitions"]
+        assert sum(node["owned"] for node in ring["nodes"]) == 3 * ring["partitions"]
         explained = get(f"{served.url}api/explain.json?key=key+1")
-        assert (explained["hit"], len(explained["owners"])) == (True, 2)
+        assert (explained["hit"], len(explained["owners"])) == (True, 3)
 
         servers[0].kill()
         down = place(cache, servers[0])

@@ -21,7 +21,7 @@ def servers(start_server):
 
 @pytest.fixture
 def cache(servers, connect):
-    with connect([server.url for server in servers], unsigned=True) as opened:
+    with connect([server.url for server in servers], replicas=2, unsigned=True) as opened:
         opened.sync()
         opened.put_many(dict.fromkeys(KEYS, 1), 1)
         yield opened

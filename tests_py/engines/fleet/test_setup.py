@@ -70,7 +70,7 @@ def test_url_alone_gives_three_replicas_and_a_majority(start_server, connect, ca
         ("", "&replicas=2&replicas=3", {}, "two values"),
         ("", "&replicas=4", {}, "from 1 to 3"),
         ("", "&replicas=0", {}, "from 1 to 100"),
-        ("", "&write_quorum=3", {}, "from 1 to 2"),
+        ("", "&write_quorum=4", {}, "from 1 to 3"),
         ("", "&write_quorum=most", {}, "one, majority, all"),
     ],
 )
@@ -85,10 +85,10 @@ def test_conflicting_or_invalid_query_is_refused(connect, first, last, options, 
 @pytest.mark.parametrize(
     ("zones", "options", "warning"),
     [
-        ("abc", {"write_quorum": "majority"}, "one server makes writes miss"),
-        ("abc", {"read_quorum": 2, "near": None}, "one server makes reads miss"),
+        ("abc", {"replicas": 2, "write_quorum": "majority"}, "one server makes writes miss"),
+        ("abc", {"read_quorum": 3, "near": None}, "one server makes reads miss"),
         ("abc", {"replicas": 1}, "one server loses keys"),
-        ("aab", {"replicas": 3, "write_quorum": "majority"}, "one zone makes writes miss"),
+        ("aab", {}, "one zone makes writes miss"),
         ("aaa", {}, "one zone loses keys"),
         ("aAb", {}, "differ only in case"),
         ("abc", {"replicas": 3, "read_quorum": "majority"}, "turns the near cache off"),

@@ -59,7 +59,7 @@ def test_snapshot_of_servers_is_restored_on_servers_and_on_nodes(connect: Callab
     assert (report.entries, report.removes, report.bytes) == (len(SAMPLES) + 1, 1, path.stat().st_size)
     with Cache.load(path) as nodes:
         check(nodes)
-        assert (len(nodes.nodes()), nodes.replicas) == (3, 2)
+        assert (len(nodes.nodes()), nodes.replicas) == (3, 3)
     other = connect()
     restored = other.restore(path)
     check(other)

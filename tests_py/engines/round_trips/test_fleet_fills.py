@@ -27,7 +27,7 @@ def replicas_of_tag(prefix):
 
 def assert_tag_outlives_a_day(prefix):
     replicas = replicas_of_tag(prefix)
-    assert [server.ask("TTL", name) > DAY_SECONDS for server, name in replicas] == [True, True]
+    assert [server.ask("TTL", name) > DAY_SECONDS for server, name in replicas] == [True] * 3
     assert len({server.ask("GET", name) for server, name in replicas}) == 1
 
 

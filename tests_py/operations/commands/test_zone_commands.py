@@ -97,7 +97,7 @@ def test_status_says_what_may_fail_in_a_fleet_that_survives_no_zone(zones, repli
 
 def test_an_uneven_change_shows_the_loads_and_changes_nothing(start_server, fill):
     fleet = ZonedServers(start_server, "abbb")
-    fill(fleet.plain_urls)
+    fill(fleet.plain_urls, replicas=2)
     labels = ["0=a", "1=b", "2=b", "3=b"]
     before = record(fleet)
 
@@ -131,7 +131,7 @@ def test_the_plan_warns_of_a_dead_server_and_of_too_little_memory(start_server, 
 
 def test_check_warns_of_a_server_that_is_alone_in_its_zone(start_server, fill):
     fleet = ZonedServers(start_server, "abbb")
-    fill(fleet.urls)
+    fill(fleet.urls, replicas=2)
 
     assert "server 0 holds 2.00 times the mean load" in run(fleet, "check").stdout
 

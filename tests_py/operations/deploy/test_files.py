@@ -66,7 +66,7 @@ def test_server_does_not_start_with_the_placeholder_as_its_password(machines, pa
 def test_shell_reads_the_whole_list_of_urls():
     urls = run("sh", "-c", '. ./host.env && printf %s "$DCCACHE_SERVERS"')
     assert urls == host_env("any", "CHANGE_ME")["DCCACHE_SERVERS"]
-    assert urls.endswith("zone=c&replicas=3&write_quorum=majority")
+    assert urls.endswith("cache-3.example?zone=c")
 
 
 def test_pod_is_unready_until_dns_has_expired_and_names_no_namespace():

@@ -217,9 +217,14 @@ def test_long_value_releases_the_gil(name: str) -> None:
 
 def releases(call: Call) -> int:
     """Count how often a call releases the GIL."""
-    before = _count_gil_releases()
-    call()
-    return _count_gil_releases() - before
+    # Dropping an earlier test's cache releases it too.
+    gc.disable()
+    try:
+        before = _count_gil_releases()
+        call()
+        return _count_gil_releases() - before
+    finally:
+        gc.enable()
 
 
 LONG_VALUES: dict[str, object] = {
