@@ -2,3 +2,7 @@
 
 pub mod codec;
 pub mod wire;
+
+// Only a test needs it, and a dependency of tests cannot be optional.
+#[cfg(feature = "second-parser")]
+use redis as _;

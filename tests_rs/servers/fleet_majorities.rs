@@ -142,6 +142,19 @@ fn reader_misses_if_its_own_read_finds_the_majority_silent() {
 }
 
 #[test]
+fn old_value_of_a_lagging_replica_is_a_miss_although_the_others_answer_on_new_connections() {
+    let (servers, reader, writer) = majorities();
+    set(&writer, "session", 1);
+    cut_off(&writer, &[2]);
+    set(&writer, "session", 2);
+    evict_on_majority(&servers, "session");
+    assert_eq!(states(&reader)[2], State::Behind);
+
+    reader.backend.transport().reconnections.set(1);
+    assert_eq!(number(&reader, "session"), None);
+}
+
+#[test]
 fn with_two_replicas_a_set_needs_one_and_a_decision_both() {
     let servers = Direct::new(2);
     let settings = Settings {

@@ -95,8 +95,8 @@ pub(super) fn footer_body(totals: Totals, checksum_chain: u64) -> [u8; FOOTER_BO
         totals.record_bytes,
         checksum_chain,
     ];
-    for (chunk, word) in body.chunks_exact_mut(8).zip(words) {
-        chunk.copy_from_slice(&word.to_le_bytes());
+    for (chunk, word) in body.as_chunks_mut().0.iter_mut().zip(words) {
+        *chunk = word.to_le_bytes();
     }
     body
 }

@@ -26,6 +26,8 @@ pub struct Direct {
     pub now_us: Rc<Cell<u64>>,
     /// The servers that this client cannot reach.
     pub cut_off_from: Rc<RefCell<Vec<usize>>>,
+    /// How often this client has replaced all its connections.
+    pub reconnections: Rc<Cell<u64>>,
     /// This client's links fail after so many more requests, even within a message.
     pub requests_left: Rc<Cell<Option<usize>>>,
     /// Clients take an unreachable server for stalled, not for dead.
@@ -65,6 +67,7 @@ impl Direct {
             members: Rc::default(),
             cut_off_from: Rc::default(),
             requests_left: Rc::default(),
+            reconnections: Rc::default(),
             ..self.clone()
         }
     }
@@ -130,7 +133,7 @@ impl Direct {
             return Err(TransportError::Silent);
         }
         Ok(BatchReply {
-            link: server.run,
+            link: server.run.wrapping_add(self.reconnections.get()),
             took_us: 0,
             responses,
         })

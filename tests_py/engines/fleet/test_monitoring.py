@@ -70,7 +70,7 @@ def test_a_server_that_is_killed_and_restarts_empty_is_reported(cache: Cache, se
     servers[1].start()
     wait_until(lambda: kinds(heard, node) == ["server_down", "server_up", "server_cold", "server_filled"])
     assert {event.node for event in heard} == {node}, "nothing became of the others"
-    assert cache.gauges().effective_copies == 2
+    assert cache.gauges().effective_copies == 3
 
 
 @pytest.mark.fault

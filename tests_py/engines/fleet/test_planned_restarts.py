@@ -16,13 +16,13 @@ pytestmark = pytest.mark.fault
 
 
 class Stopping(Proxy):
-    """Once armed, it ends all connections at the next write of the key `fatal`."""
+    """Once armed, it ends all connections and stops listening at the next write of the key `fatal`."""
 
     is_armed = False
 
     def forward(self, piece):
         if self.is_armed and calls_script(piece, b"fatal"):
-            self.cut()
+            self.__exit__()
         return piece
 
 

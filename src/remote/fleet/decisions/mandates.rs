@@ -140,6 +140,8 @@ impl<T: Transport> Fleet<T> {
     /// A view from which to choose a decider. After a change of members, a new heartbeat must first show the hints that
     /// were stored under the previous membership record.
     pub(crate) async fn view_for_decisions(&self) -> Arc<View> {
+        self.find_stopped_servers().await;
+
         // A holds hints for B. If A decided on an outdated view and was refused, repair could take its record for a
         // write that B has missed, and spread it. So the view is checked first.
         if self.view().has_majorities() && self.view().members().iter().any(|member| member.state == State::Behind) {
