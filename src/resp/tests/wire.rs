@@ -126,7 +126,10 @@ fn killed_server_is_down_at_once_and_its_restart_is_detected() {
         real.restart(|| {
             let began = Instant::now();
             assert!(ask(&server, &[b"PING"], LONG).is_err());
-            assert!(matches!(ask(&server, &[b"PING"], LONG), Err(ConnectionError::Down(_))));
+            assert!(matches!(
+                ask(&server, &[b"PING"], LONG),
+                Err(ConnectionError::Down(_) | ConnectionError::Stopped(_))
+            ));
             assert!(began.elapsed() < LONG / 2, "{:?}", began.elapsed());
         });
         ask_until_there(&server);
@@ -179,7 +182,7 @@ fn killed_connection_gives_errors_and_never_another_callers_reply() {
                                 assert_eq!(answer, word.as_bytes());
                                 answered.fetch_add(1, Ordering::Relaxed);
                             }
-                            Err(ConnectionError::Lost(_) | ConnectionError::Down(_)) => {
+                            Err(ConnectionError::Lost(_) | ConnectionError::Down(_) | ConnectionError::Stopped(_)) => {
                                 lost.fetch_add(1, Ordering::Relaxed);
                             }
                             Err(why) => panic!("{why}"),
@@ -209,7 +212,7 @@ fn killed_connection_gives_errors_and_never_another_callers_reply() {
 pub(crate) fn refused(url: &str) -> (Option<ServerErrorKind>, String) {
     match ask(&server(url), &[b"PING"], LONG) {
         Err(ConnectionError::Refused(why)) => (Some(why.kind), why.to_string()),
-        Err(ConnectionError::Down(why)) => (None, why.to_string()),
+        Err(ConnectionError::Down(why) | ConnectionError::Stopped(why)) => (None, why.to_string()),
         other => panic!("{url}: {other:?}"),
     }
 }
