@@ -1,6 +1,7 @@
 """Finds the caches that share a command's servers. Each database and prefix has its own members and its own repair."""
 
 import contextlib
+import functools
 import re
 import sys
 import threading
@@ -75,10 +76,26 @@ def id_of(url: str, members: list[ServerStatus]) -> int | None:
     return None if position is None else members[position].id
 
 
-def with_member(urls: list[str], member: ServerStatus) -> list[str]:
+def with_all_members(urls: list[str], prefix: str) -> list[str]:
+    """Return these URLs, and those of the fleet's other members that answer.
+
+    A restarted server may have been refilled for one cache only. The other caches can then be opened only elsewhere.
+    """
+    members, is_fleet = _members(urls, prefix)
+    if not members and len(each_url(urls)) == 1:
+        with contextlib.suppress(CacheError):
+            others = (_members(name.urls(urls), name.prefix) for name in find_caches(urls))
+            members, is_fleet = next((other for other in others if other[1]), ([], False))
+    return functools.reduce(_with_member, members, urls) if is_fleet else urls
+
+
+def _with_member(urls: list[str], member: ServerStatus) -> list[str]:
     """Return these URLs, and that of a member which answers. It gets the login and the options of the first."""
     urls = each_url(urls)
-    if member.state == "down" or any(id_of(url, [member]) is not None for url in urls):
+    # A URL may name the member's server with another database.
+    server = Address.parse(member.url)[:2]
+    is_listed = any(Address.parse(url)[:2] == server or id_of(url, [member]) is not None for url in urls)
+    if is_listed or member.state == "down":
         return urls
     # All URLs must have a zone, or none.
     urls = [re.sub(r"(?i)(?<=[?&])zone=[^&]*&?", "", url).rstrip("?&") for url in urls]

@@ -18,7 +18,7 @@ from typing import Any
 from .._core import CacheError, ServerStatus
 from . import readiness
 from .absence import each_url, explain_absence
-from .caches import CacheName, as_entry_points, find_caches, id_of, members_of, with_member
+from .caches import CacheName, as_entry_points, find_caches, id_of, members_of, with_all_members
 from .readiness import Address, Readiness
 from .unused_caches import is_denied, without_unused
 
@@ -26,17 +26,21 @@ from .unused_caches import is_denied, without_unused
 def asker(urls: list[str], prefix: str) -> Callable[[Address | None], Readiness]:
     """Return the question of `fleet ready --all`. A wait scans only at its start, and before it answers "ready"."""
     names: list[CacheName] = []
+    scanned = urls
 
     def judge(server: Address | None) -> Readiness:
         return readiness.combine(
-            {name: readiness.check(name.urls(urls), name.prefix, name.address(server)) for name in names}
+            {name: readiness.check(name.urls(scanned), name.prefix, name.address(server)) for name in names}
         )
 
     def ask(server: Address | None) -> Readiness:
+        nonlocal scanned
         if not (answer := judge(server)).is_ready:
             return answer
+        selected = CacheName.selected(urls, prefix)
         try:
-            names[:] = without_unused(find_caches(urls), CacheName.selected(urls, prefix), urls)
+            scanned = with_all_members(urls, prefix)
+            names[:] = without_unused(find_caches(scanned), selected, scanned)
         except CacheError as error:
             return Readiness(False, str(error))
         return judge(server) if names else readiness.check(urls, prefix, server, is_only_cache=True)
@@ -50,11 +54,11 @@ def run(
     """Call the command for each cache, and return the worst exit code. A change stops at its first failure."""
     selected = CacheName.selected(urls, prefix)
     leaver = _leaver(selected, urls, arguments.server) if arguments.action == "remove" else None
-    scanned = urls if leaver is None else with_member(urls, leaver)
-    found = find_caches(scanned)
-    names = sorted(without_unused(found, selected, scanned), key=lambda name: name == selected) or [selected]
+    urls = with_all_members(urls, prefix)
+    found = find_caches(urls)
+    names = sorted(without_unused(found, selected, urls), key=lambda name: name == selected) or [selected]
     if leaver is not None and not arguments.force:
-        _check_no_entries(leaver, [name for name in found if name not in names], scanned)
+        _check_no_entries(leaver, [name for name in found if name not in names], urls)
     if names == [selected] and not arguments.has_typed_all:
         return command(arguments)
 
@@ -108,10 +112,9 @@ def _is_failure(code: int) -> bool:
 
 
 def _leaver(selected: CacheName, urls: list[str], server: int) -> ServerStatus | None:
-    """Return the member with this id. The command itself reports that there is none, or no cache."""
-    with contextlib.suppress(CacheError), selected.observe(urls) as cache:
+    """Return the member with this id. Raises CacheError if the cache cannot be opened."""
+    with selected.observe(urls) as cache:
         return next((member for member in members_of(cache) if member.id == server), None)
-    return None
 
 
 def _check_no_entries(leaver: ServerStatus, left_out: list[CacheName], urls: list[str]) -> None:

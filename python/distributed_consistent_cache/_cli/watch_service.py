@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from .._core import Cache, CacheError, _ServerOps, look_at_servers
 from .absence import Absence, each_url, explain_absence, is_no_such_cache
-from .caches import CacheName, find_caches
+from .caches import CacheName, find_caches, with_all_members
 from .readiness import Address, Readiness, check, combine, judge_absence, judge_cache
 from .unused_caches import why_unused
 
@@ -137,7 +137,7 @@ class AllServices:
         return dict(self._services.items())
 
     def _new(self, name: CacheName) -> Service:
-        urls = name.urls(self._urls)
+        urls = name.urls(self._urls if name == self._selected else with_all_members(self._urls, self._selected.prefix))
         return Service(urls, name.prefix, name.address(self._server), is_selected=name == self._selected)
 
     def _in_use(self) -> dict[CacheName, Service]:

@@ -56,6 +56,29 @@ def test_other_caches_are_named_or_covered(fleet):
     assert run(fleet.urls, "ready").returncode == 0
 
 
+@pytest.mark.parametrize("selected", ["dcc:", "unused:"])
+def test_ready_and_repair_cover_a_cache_that_their_only_url_has_lost(fleet, selected):
+    fill(fleet.urls, prefix="celery:")
+    restarted = fleet.servers[0]
+    restarted.ask("DEL", *restarted.ask("KEYS", "celery:*"))
+
+    assert run(fleet.urls[:1], "ready", DCCACHE_PREFIX=selected).stdout.startswith('not ready: "celery:"')
+    assert run(fleet.urls[:1], "repair", DCCACHE_PREFIX=selected).returncode == 0
+    assert len(restarted.ask("KEYS", "celery:row*")) == len(ROWS)
+    assert run(fleet.urls[:1], "ready", DCCACHE_PREFIX=selected).returncode == 0
+
+
+def test_repair_service_refills_a_cache_that_its_only_url_has_lost(fleet, stack):
+    fill(fleet.urls, prefix="celery:")
+    restarted = fleet.servers[0]
+    restarted.ask("DEL", *restarted.ask("KEYS", "celery:*"))
+
+    services = AllServices([f"{fleet.urls[0]}&socket_timeout=20"], "dcc:", None)
+    stack.callback(services.close)
+    assert not any(service.is_unused for service in services.poll().values())
+    wait_until(lambda: services.poll() and len(restarted.ask("KEYS", "celery:row*")) == len(ROWS))
+
+
 def test_remove_moves_every_cache_unless_a_prefix_is_typed(fleet):
     fill(fleet.urls, prefix="celery:")
 
@@ -71,6 +94,11 @@ def test_remove_finds_a_cache_that_only_the_leaving_server_has(fleet):
     done = run(fleet.urls[:1], "remove", "2")
     assert (done.returncode, '"blog:" may lose entries' in done.stderr) == (1, True)
     assert members(fleet.urls[:1]) == {(0, "dcc:"): ["a", "b", "c"]}
+
+
+def test_remove_with_a_prefix_that_has_no_cache_names_the_others(fleet):
+    done = run(fleet.urls, "remove", "2", DCCACHE_PREFIX="shop:")
+    assert (done.returncode, 'They have "dcc:"' in " ".join(done.stderr.split())) == (1, True)
 
 
 def test_command_on_the_only_cache_prints_its_own_result(fleet):
