@@ -23,21 +23,22 @@ from .readiness import Address, Readiness
 from .unused_caches import is_denied, without_unused
 
 
-def asker(urls: list[str], prefix: str) -> Callable[[Address | None], Readiness]:
+def asker(urls: list[str], prefix: str, *, names_only_cache: bool = True) -> Callable[[Address | None], Readiness]:
     """Return the question of `fleet ready --all`. A wait scans only at its start, and before it answers "ready"."""
     names: list[CacheName] = []
+    selected = CacheName.selected(urls, prefix)
     scanned = urls
 
     def judge(server: Address | None) -> Readiness:
-        return readiness.combine(
-            {name: readiness.check(name.urls(scanned), name.prefix, name.address(server)) for name in names}
-        )
+        answers = {name: readiness.check(name.urls(scanned), name.prefix, name.address(server)) for name in names}
+        if not names_only_cache and names == [selected]:
+            return answers[selected]
+        return readiness.combine(answers)
 
     def ask(server: Address | None) -> Readiness:
         nonlocal scanned
         if not (answer := judge(server)).is_ready:
             return answer
-        selected = CacheName.selected(urls, prefix)
         try:
             scanned = with_all_members(urls, prefix)
             names[:] = without_unused(find_caches(scanned), selected, scanned)

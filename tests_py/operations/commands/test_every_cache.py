@@ -103,6 +103,7 @@ def test_remove_with_a_prefix_that_has_no_cache_names_the_others(fleet):
 
 def test_command_on_the_only_cache_prints_its_own_result(fleet):
     assert "caches" not in json.loads(run(fleet.urls, "repair", "--json").stdout)
+    assert run(fleet.urls, "ready").stdout == "ready: 3 servers, all live\n"
 
 
 def test_cache_that_cannot_be_opened_prevents_every_change(fleet):

@@ -160,7 +160,7 @@ def test_servers_with_zones_are_judged_alike(three):
 
 @pytest.mark.timing
 def test_change_of_replicas_holds_up_a_restart_but_leaves_each_server_ready(three):
-    fill(urls_of(three))
+    fill(urls_of(three), replicas=2)
     with open_cache(urls_of(three)) as cache:
         cache.change_placement(replicas=3)
 

@@ -189,7 +189,7 @@ def test_a_cluster_is_refused(start_server, connect):
 @pytest.mark.timing
 def test_status_shows_a_change_until_the_keys_have_moved(start_server, fill):
     fleet = ZonedServers(start_server, "abc")
-    with fill(fleet.plain_urls) as cache:
+    with fill(fleet.plain_urls, replicas=2) as cache:
         # The keys move 3 seconds later, and only if a client is left.
         cache.change_placement(zones=dict(enumerate("abc")), replicas=3)
 
@@ -218,7 +218,7 @@ def test_zones_and_replicas_move_the_keys(start_server, fill):
 @pytest.mark.slow
 def test_the_first_server_of_a_new_zone_needs_force_if_it_gets_every_key(start_server, fill):
     fleet = ZonedServers(start_server, "aaab")
-    fill(fleet.urls[:3])
+    fill(fleet.urls[:3], replicas=2)
 
     assert run(fleet, "add", fleet.plain_urls[3]).returncode == 2
     done = run(fleet, "add", fleet.urls[3])
@@ -242,7 +242,7 @@ def urls_on_two_hosts(start_server):
 
 @pytest.mark.slow
 def test_the_advice_about_shared_hosts_ends_as_soon_as_the_zones_are_set(urls_on_two_hosts, connect):
-    cache = connect(urls_on_two_hosts, unsigned=True)
+    cache = connect(urls_on_two_hosts, replicas=2, unsigned=True)
     wait_until_live(cache)
 
     def is_advised():
@@ -256,7 +256,7 @@ def test_the_advice_about_shared_hosts_ends_as_soon_as_the_zones_are_set(urls_on
 @pytest.mark.slow
 def test_by_host_cures_the_warning_about_shared_hosts(urls_on_two_hosts, connect):
     urls = urls_on_two_hosts
-    wait_until_live(connect(urls, unsigned=True))
+    wait_until_live(connect(urls, replicas=2, unsigned=True))
     assert "dccache fleet zones --by-host" in words(dccache("fleet", "status", "--server", urls[0]).stdout)
 
     done = dccache("fleet", "zones", "--by-host", "--json", "--server", urls[0])
