@@ -1,15 +1,16 @@
-//! Finds the servers of a fleet that share a host with all other replicas of some keys. Placement considers only zones,
-//! not hosts.
+//! Finds the servers of a fleet that share a host with too many other replicas of some keys. Placement considers only
+//! zones, not hosts.
 
 use std::collections::BTreeMap;
 
 use crate::backend::{Backend, Roster, ServerState};
 use crate::protocol::member::RebalanceRole;
 use crate::transport::endpoint;
+use dcc_model::config::Quorum;
 use dcc_model::node_set::NodeSet;
 
-/// The servers that hold keys whose replicas are all on one host. None if the whole fleet runs on one host, which is
-/// no accident.
+/// The servers that hold keys whose replicas are all on one host, or a write's majority although there are three
+/// hosts. None if the whole fleet runs on one host, which is no accident.
 pub(crate) fn servers_at_risk(backend: &impl Backend, roster: &Roster) -> NodeSet {
     let mut at_risk = NodeSet::new();
     if roster.replicas < 2 {
@@ -24,18 +25,20 @@ pub(crate) fn servers_at_risk(backend: &impl Backend, roster: &Roster) -> NodeSe
             .or_default()
             .insert(server.id());
     }
-    if hosts.len() < 2
-        || hosts
-            .values()
-            .all(|servers| servers.len() < usize::from(roster.replicas))
-    {
+    let replicas = usize::from(roster.replicas);
+    let needs_majority = hosts.len() > 2 && backend.write_quorum() == Quorum::Majority;
+    let too_many = if needs_majority { replicas / 2 + 1 } else { replicas };
+    if hosts.len() < 2 || hosts.values().all(|servers| servers.len() < too_many) {
         return at_risk;
     }
 
     for partition in 0..roster.partitions {
         let owners: NodeSet = backend.owners_of(partition).into_iter().collect();
-        if hosts.values().any(|&servers| owners.difference(servers).is_empty()) {
-            at_risk = at_risk.union(owners);
+        let on_each_host = hosts
+            .values()
+            .map(|&servers| owners.difference(owners.difference(servers)));
+        for together in on_each_host.filter(|together| together.len() >= too_many.min(owners.len())) {
+            at_risk = at_risk.union(together);
         }
     }
     at_risk

@@ -16,8 +16,8 @@ pub(crate) const VOLATILE_POLICY_ADVICE: &str = "its maxmemory-policy evicts onl
 pub(crate) const CLIENT_LIMIT_ADVICE: &str = "invalidations for a stopped process can pile up until they evict every entry: set \
                                maxmemory-clients, for example to 60%, which still allows the largest value";
 
-pub(crate) const SHARED_HOST_ADVICE: &str = "some of its keys have all their replicas on its host, and are lost if that \
-                                             host fails: run `dccache fleet zones --by-host`";
+pub(crate) const SHARED_HOST_ADVICE: &str = "some of its keys have too many of their replicas on its host, and fail \
+                                             with it: run `dccache fleet zones --by-host`";
 
 pub(crate) const RESTORE_ADVICE: &str = "repair cannot keep its eviction order, so it may evict hot keys early: add \
                                          +restore to the user's ACL rule, and allow DUMP, PTTL and OBJECT";

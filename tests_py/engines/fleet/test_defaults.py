@@ -1,6 +1,7 @@
 """What a fleet does with no option but its URLs."""
 
 import shutil
+import sys
 import time
 
 import pytest
@@ -8,6 +9,7 @@ import pytest
 from distributed_consistent_cache import Cache, CacheError, _local
 from support.connecting import open_local, wait_until_live
 from support.helpers import wait_until
+from support.servers import free_port
 from support.shifted_clock import NEEDS_A_SHIM, ShiftedServer
 from support.zones import wait_until_down
 
@@ -53,11 +55,28 @@ def test_new_fleet_has_three_replicas_if_it_has_three_servers(fleet, servers, re
     assert sum(len(server.ask("KEYS", "dcc:row:*")) for server in started) == replicas * len(KEYS)
 
 
-def test_existing_fleet_keeps_its_two_replicas(fleet, connect):
+def test_existing_fleet_keeps_its_two_replicas_and_names_the_command_for_a_third(fleet, connect, caplog):
     started, _ = fleet(3, replicas=2)
+    assert "fleet replicas" not in caplog.text
+
     cache = connect([server.url for server in started])
     assert cache.sync().converged
     assert cache.replicas == 2
+    wait_until(lambda: "dccache fleet replicas --all 3" in caplog.text)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has the loopback address 127.0.0.2")
+def test_server_is_advised_of_zones_if_its_host_has_a_majority_of_some_keys(start_server, connect):
+    urls = []
+    for host in ("127.0.0.1", "127.0.0.1", "127.0.0.2", "127.0.0.3"):
+        port = free_port()
+        start_server("--port", str(port), "--bind", host)
+        urls.append(f"valkey://{host}:{port}")
+    cache = connect(urls, unsigned=True)
+    wait_until_live(cache)
+
+    advised = {server.url for server in cache.servers() if any("--by-host" in advice for advice in server.advice)}
+    assert advised == set(urls[:2])
 
 
 @pytest.mark.parametrize("servers", [2, 3])
@@ -191,7 +210,7 @@ def test_decision_stays_although_only_some_replicas_have_evicted_a_later_tombsto
 @NEEDS_A_SHIM
 @pytest.mark.fault
 @pytest.mark.parametrize("is_new_client", [False, True])
-@pytest.mark.parametrize("change", ["set", "put_many", "delete", "clear"])
+@pytest.mark.parametrize("change", ["set", "put_many", "delete", "clear", "lock"])
 def test_old_values_do_not_survive_a_write_after_the_clocks_have_stepped_back(
     tmp_path_factory, stack, connect, change, is_new_client
 ):
@@ -203,6 +222,8 @@ def test_old_values_do_not_survive_a_write_after_the_clocks_have_stepped_back(
     cache = connect(urls, near=None)
     wait_until_live(cache)
     assert cache.put_many(dict.fromkeys(KEYS, "old")) == []
+    with cache.lock("job", ttl=60):
+        pass
 
     if is_new_client:
         cache.close()
@@ -212,11 +233,14 @@ def test_old_values_do_not_survive_a_write_after_the_clocks_have_stepped_back(
         cache = connect(urls, near=None)
     wait_until(lambda: cache.now() / 1e6 < time.time() + 10)
 
-    if change == "put_many":
+    if change == "lock":
+        with cache.lock("job", ttl=60, timeout=0):
+            cache.put_many(dict.fromkeys(KEYS, "new"))
+    elif change == "put_many":
         assert cache.put_many(dict.fromkeys(KEYS, "new")) == []
     elif change == "clear":
         cache.clear()
     else:
         assert all(cache.set(key, "new") if change == "set" else cache.delete(key) for key in KEYS)
-    expected = "new" if change in {"set", "put_many"} else None
+    expected = None if change in {"delete", "clear"} else "new"
     assert [cache.get_value(key) for key in KEYS] == [expected] * len(KEYS)

@@ -13,7 +13,7 @@ from support.in_process import dccache
 from support.servers import free_port
 
 LATER_RECORD = b"dcc-fleet 12 \xff in an unknown layout"
-SHARED_HOST = "all their replicas on its host"
+SHARED_HOST = "too many of their replicas on its host"
 
 
 def urls_of(servers):
