@@ -5,12 +5,11 @@ Invariant: a TLS or login setting reaches the URL or raises an error. The URL pa
 
 from __future__ import annotations
 
+import inspect
 import re
 import ssl
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote, urlencode
-
-from .redis_classes import is_missing, is_tls_connection, security_word
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -18,6 +17,29 @@ if TYPE_CHECKING:
 _TLS_OR_LOGIN: Final = re.compile(r"username|password|ssl|ssl_\w+")
 # Objects of redis-py that may log in or start TLS themselves.
 _OPAQUE: Final = ("connection_pool", "credential_provider", "redis_connect_func")
+# The packages whose classes only do what this client does itself. They are judged by name, so they may be absent.
+_STANDARD_PACKAGES: Final = ("django_redis.", "redis.", "valkey.")
+
+
+def path_of(value: Any) -> str:
+    """Return the import path of a class, and "" for anything that is neither a class nor a path."""
+    if inspect.isclass(value):
+        return f"{value.__module__}.{value.__qualname__}"
+    return value if isinstance(value, str) else ""
+
+
+def is_standard(value: Any) -> bool:
+    """Return whether a class, or its import path, belongs to redis-py or django-redis."""
+    return path_of(value).startswith(_STANDARD_PACKAGES)
+
+
+def refuse_own_class(name: str, value: Any) -> None:
+    """Raise ValueError for a class of the site. It is never run, but may log in, choose a database or change keys."""
+    if value is not None and not is_standard(value):
+        raise ValueError(
+            f"the class in {name} would not run, because redis-py is not used: remove it. Put its TLS, login and "
+            "database in the URL or the options"
+        )
 
 
 def is_security_setting(name: str) -> bool:
@@ -33,13 +55,12 @@ def security_query(settings: Mapping[str, Any], source: str) -> dict[str, Any]:
     for name in _OPAQUE:
         if settings.get(name) is not None:
             raise ValueError(f"{name} in {source} is not supported: replace it with username, password and ssl options")
-    if is_missing(settings.get("connection_class")):
-        raise ValueError(f"connection_class in {source} cannot be imported, and may ask for TLS: replace it with ssl")
+    refuse_own_class(f"connection_class of {source}", settings.get("connection_class"))
 
     query = {name: value for name, value in settings.items() if _TLS_OR_LOGIN.fullmatch(name)}
     if "ssl_cert_reqs" in query and not isinstance(query["ssl_cert_reqs"], str):
         query["ssl_cert_reqs"] = ssl.VerifyMode(query["ssl_cert_reqs"] or 0).name
-    if is_tls_connection(settings.get("connection_class")):
+    if path_of(settings.get("connection_class")).endswith("SSLConnection"):
         query["ssl"] = True
 
     # The URL parser refuses OCSP options. Leave out those that are False: that is redis-py's default, and asks nothing.
@@ -48,8 +69,6 @@ def security_query(settings: Mapping[str, Any], source: str) -> dict[str, Any]:
 
 def sentinel_query(settings: Mapping[str, Any], source: str) -> dict[str, Any]:
     """Like `security_query`, for the connections to the Sentinels themselves."""
-    if security_word(settings.get("connection_class")):
-        raise ValueError(f"the code of connection_class in {source} is not run: replace it with ssl options")
     return {f"sentinel_{name}": value for name, value in security_query(settings, source).items()}
 
 

@@ -30,7 +30,7 @@ class RequestHooks:
 
     def add(self, shared: Shared) -> None:
         """Follow the requests for a backend's cache. They are fresh requests, unless its options turn that off."""
-        if shared in self._caches or not shared.is_multiprocess:
+        if shared in self._caches:
             return
 
         with self._lock:

@@ -1,6 +1,6 @@
 """One cache per process for each location in a framework's settings. Used by all integrations.
 
-The cache is created on first use. `Shared.call` turns cache errors into a fallback result, and logs and counts them.
+Settings are checked at once, and servers are first reached by a call. `Shared.call` turns cache errors into a fallback result, and logs and counts them.
 """
 
 from __future__ import annotations
@@ -27,10 +27,11 @@ from .._operations.generations import unreadable_reporters
 from .._runtime.green import holding
 from . import locations as _locations
 from .stalls import CALL_WAITS, Stalls
+from .startup_checks import check_local, check_servers
 from .tracked import track_with_location
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Callable, Iterable, Mapping
 
     from .tracked_locations import Location
 
@@ -116,8 +117,19 @@ class Shared:
     _lock: ClassVar = threading.Lock()
 
     @classmethod
-    def of(cls, location: str | Iterable[str], options: Mapping[str, Any]) -> Shared:
-        """Return the instance for these arguments, creating it on first use."""
+    def of(
+        cls,
+        location: str | Iterable[str],
+        options: Mapping[str, Any],
+        *,
+        shares_memory: bool = False,
+        variant: object = None,
+    ) -> Shared:
+        """Return the instance for these arguments. Raises ValueError or TypeError if they are invalid.
+
+        An in-process cache without a name is private to the caller, unless `shares_memory` is set: some frameworks
+        make a backend for each thread. variant: backends that differ only in this get two objects for one cache.
+        """
         location = location if isinstance(location, str) else list(location)
         options = dict(options)
         # Keep this option only where it has an effect. Backends share a cache only if their options are equal.
@@ -125,16 +137,27 @@ class Shared:
             options["fresh_requests"] = False
         inherits = check_flag("inherit", options.pop("inherit", True))
 
-        with cls._lock:
-            similar = [shared for shared in cls._all if shared._has_cache_for(location, options)]
-            for shared in similar:
-                if shared._location == location and shared._inherits == inherits:
-                    return shared
+        shared = cls(location, options, inherits=inherits, variant=variant)
+        is_unnamed = kind_of(location) == "process" and (not location or "://" in location)
+        if is_unnamed and not shares_memory:
+            shared.cache()
+            return shared
 
-            shared = cls(location, options, inherits=inherits)
+        with cls._lock:
+            similar = [other for other in cls._all if other._has_cache_for(location, options)]
+            for other in similar:
+                if (other._location, other._inherits, other._variant) == (location, inherits, variant):
+                    return other
+
             shared._owner = similar[0] if similar else None
             cls._all.append(shared)
-            return shared
+
+        try:
+            shared._check()
+        except Exception:
+            cls._all.remove(shared)
+            raise
+        return shared
 
     @staticmethod
     def open_caches() -> list[Cache[Any]]:
@@ -144,9 +167,14 @@ class Shared:
         instances = dict.fromkeys(shared for cls in classes for shared in cls._all)
         return [shared.open_cache for shared in instances if shared.open_cache is not None]
 
-    def __init__(self, location: str | list[str], options: dict[str, Any], *, inherits: bool = True) -> None:
+    def __init__(
+        self, location: str | list[str], options: dict[str, Any], *, inherits: bool = True, variant: Any = None
+    ) -> None:
         self._stalls_by_waits: dict[bool, Stalls] = {}
         self._inherits = inherits
+        self._variant = variant
+        # What `prepare_with` was given.
+        self.prepare: Callable[[Cache[Any]], None] | None = None
         # An earlier instance for the same cache. This one uses its connections and its near cache.
         self._owner: Shared | None = None
         self._location = location
@@ -163,6 +191,27 @@ class Shared:
         self._next_log_at: dict[str, float] = {}
         # The number of failed calls, by error type.
         self.failures: Counter[str] = Counter()
+
+    def _check(self) -> None:
+        """Raise for invalid settings at startup, without connecting."""
+        options = self._cache_options()
+        kind = kind_of(self._location)
+        if kind == "process":
+            self.cache()
+        elif kind == "host":
+            check_local(str(self._location), options)
+        else:
+            check_servers(self._location, options)
+            if wants_key(self._location, {name: value for name, value in options.items() if value is not None}):
+                # This raises before it connects.
+                self.cache()
+
+    def prepare_with(self, prepare: Callable[[Cache[Any]], None]) -> None:
+        """Call a function once for each `Cache` object of this instance, before a backend uses it."""
+        with holding(self._creation_lock):
+            if self.prepare is None and self.open_cache is not None:
+                prepare(self.open_cache)
+            self.prepare = prepare
 
     def add_backend(self, *, waits: bool) -> Stalls:
         """Register a backend that uses this cache, and return how it treats a stall.
@@ -232,6 +281,8 @@ class Shared:
     def _configure(self, cache: Cache[Any]) -> None:
         if not self._inherits:
             disable_inheritance(cache)
+        if self.prepare is not None:
+            self.prepare(cache)
         _core._GuardOps.shorten_tombstones(cache)
         unreadable_reporters[cache] = self.record_failure
         track_with_location(cache, self._entries_location())
@@ -261,16 +312,22 @@ class Shared:
         # In-process caches have the same entries only if one is an alias of the other: see `_owner`.
         return frozenset({self._owner or self})
 
+    def _cache_options(self) -> dict[str, Any]:
+        options = dict(self._options)
+        options.pop("fresh_requests", None)
+        if not self.is_multiprocess:
+            # Each prefix has a cache of its own, because `of` compares the options.
+            options.pop("prefix", None)
+        if isinstance(options.get("default_ttl"), int | float | timedelta):
+            options["default_ttl"] = as_ttl(options["default_ttl"])
+        return options
+
     def _create(self) -> Cache[Any]:
         if self._owner is not None:
             return _core._ServerOps.alias_of(self._owner.cache())
 
         location = self._location
-        options = dict(self._options)
-        options.pop("fresh_requests", None)
-        if isinstance(options.get("default_ttl"), int | float | timedelta):
-            options["default_ttl"] = as_ttl(options["default_ttl"])
-
+        options = self._cache_options()
         if not isinstance(location, str) or kind_of(location) == "servers":
             # A process that starts while all servers are down runs without them.
             options.setdefault("connect_timeout", None)
@@ -283,9 +340,9 @@ class Shared:
         check_encoding(location)
         if _LOOKS_LIKE_ADDRESS.search(location):
             # The location is not shown, because it may hold a password.
-            _LOG.warning(
-                "the cache location looks like an address but is no URL, so each process has a private cache: "
-                "write redis://HOST:PORT, unix:///PATH or local:NAME to share it, or a plain name to keep it private"
+            raise ValueError(
+                "the cache location looks like an address but is no URL; no cache was opened. Write redis://HOST:PORT, "
+                "unix:///PATH or local://NAME to share it, or a name without punctuation for a private cache"
             )
         return Cache(**{"nodes": 1, "node_capacity": "64MiB", **options})
 

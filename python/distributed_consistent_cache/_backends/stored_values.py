@@ -72,6 +72,8 @@ class StoredValues:
             entry = self._end_read([key], {}, failed_reads).get(key, _MISS)
         else:
             self._note_hit(key)
+        if entry[1] >= 0:
+            sessions.note_found(key, entry[1])
         return entry[0]
 
     def get_many(self, keys: Collection[str]) -> list[Any]:
@@ -159,9 +161,11 @@ class StoredValues:
         is_page = operation is Entries.set and self._is_page(args[0])
         is_strict = self._raises and not is_page
         needs_answer = not is_page and self._needs_answer(operation)
+        save = sessions.conditional_save(args[0]) if operation is Entries.set else None
         try:
             driver = self._driver(is_page=is_page, raises=is_strict or needs_answer)
-            return run_sync(run_waiting(driver, operation, Entries(driver, self._names, self._guards_sets), args))
+            entries = Entries(driver, self._names, self._guards_sets)
+            return run_sync(run_waiting(driver, save or operation, entries, args))
         except CacheError as error:
             if isinstance(error, SerializationError) and operation in {Entries.add, *_REMOVES}:
                 # A value that cannot be pickled is the caller's mistake.

@@ -1,4 +1,4 @@
-"""The methods that a tracked cache overrides.
+"""The methods that a tracked or followed cache replaces. `_transactions/state.py` tells the two apart.
 
 The native methods have no hook, so `track` changes the class of the cache. Other caches pay nothing.
 The hits of memoized functions and namespaces stay native while the caller's transactions have changed nothing.
@@ -17,17 +17,21 @@ from .._core import Cache, _ComputeOps, _GuardOps, _parse_setting
 from .._entries import OPERATIONS, Entries
 from .._transactions import view, writes
 from .._transactions.own_calls import note_miss
-from .._transactions.state import has_changes, open_for, repeat_at_end, tracked
+from .._transactions.state import entered, has_changes, open_for, repeat_at_end, tracked
 from .._transactions.view import MISS, get_own, is_hidden
 from ..aio import AsyncCache
 from . import tracked_locations as locations
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from .._drivers.driver import Driver
     from .._transactions.state import Lags
 
 # A longer lag would come close to the time for which servers keep a tombstone.
 _LAG_SECONDS_MAX: Final = 600
+# The writes that do not go through `Entries` on a plain `Cache`.
+_FOLLOWED_WRITES: Final = ("add", "clear", "compare_and_put", "incr", "put", "put_many", "remove", "remove_many")
 
 
 def track(cache: Cache[Any] | AsyncCache[Any], lags: Lags, lag: Any) -> None:
@@ -65,6 +69,24 @@ def _track_one(cache: Cache[Any], lags: Lags, lag_us: int) -> None:
 
     tracked[cache] = max(lag_us, tracked.get(cache, 0))
     lags[cache] = lag_us
+
+
+def follow(cache: Cache[Any], lags: Lags) -> None:
+    """Make a cache follow the transactions of a database, without changing its class or its reads."""
+    lags[cache] = 0
+    for name in _FOLLOWED_WRITES:
+        setattr(cache, name, _followed_write(cache, name))
+
+
+def _followed_write(cache: Cache[Any], name: str) -> Callable[..., Any]:
+    in_transaction = Tracked.clear if name == "clear" else blocking(getattr(Entries, name))
+
+    @functools.wraps(getattr(cache, name))
+    def write(*args: Any, **kwargs: Any) -> Any:
+        method = in_transaction if entered() and open_for(cache) else getattr(type(cache), name)
+        return method(cache, *args, **kwargs)
+
+    return write
 
 
 def parse_lag(lag: Any) -> int:
@@ -113,7 +135,7 @@ class Tracked(Cache[Any]):
 
     def clear(self, timestamp: Any = None) -> Any:
         if not writes.is_timestamp(timestamp):
-            return super().clear(timestamp)
+            return Cache.clear(self, timestamp)
 
         async def clear_again(driver: Driver) -> str:
             await driver.in_thread(lambda: Tracked.clear(self, timestamp))
@@ -126,7 +148,7 @@ class Tracked(Cache[Any]):
             repeat_at_end(self, ("clear", timestamp), clear_again, only_if_written=True)
 
         try:
-            return super().clear(timestamp)
+            return Cache.clear(self, timestamp)
         finally:
             view.note_deleted(self, [""], are_prefixes=True)
 

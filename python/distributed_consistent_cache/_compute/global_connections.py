@@ -2,7 +2,8 @@
 
 Such objects outlive every request, so a client or a file among them is fine for a background call. A connection is not:
 its transaction is the caller's, and SQLite refuses other threads. The search follows only the names that the
-application's own code mentions, so it does not see the connections inside a library's pool.
+application's own code mentions, so it does not see the connections inside a library's pool. The same search finds
+a thread-local that holds the caller's tenant.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from collections import deque
 from types import CodeType, FunctionType, MemberDescriptorType, MethodType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from .resources import captured, describe, has_base, is_thread_bound_engine
+from .resources import captured, describe, has_base, is_resource, is_thread_bound_engine, may_hold
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -23,10 +24,8 @@ if TYPE_CHECKING:
 # The methods of a connection or a session, of a cursor, and of asyncpg's connection.
 _CONNECTION_METHODS: Final = (("commit", "rollback"), ("execute", "fetchone"), ("execute", "is_in_transaction"))
 # Classes that give each thread or request its own object, by their package.
-_PER_THREAD: Final = {
-    "_thread": {"_local"},
-    "gevent": {"local"},
-    "eventlet": {"local"},
+_THREAD_LOCALS: Final = {"_thread": {"_local"}, "gevent": {"local"}, "eventlet": {"local"}}
+_PER_THREAD: Final = _THREAD_LOCALS | {
     "asgiref": {"Local"},
     "werkzeug": {"Local", "LocalProxy"},
     "sqlalchemy": {"scoped_session", "async_scoped_session"},
@@ -63,6 +62,8 @@ def describe_connection(factory: Callable[..., Any]) -> str | None:
             continue
         if is_thread_bound_engine(target):
             return describe(name, target)
+        if has_base(target, _THREAD_LOCALS) and _holds_request_state(target):
+            return f"{name}, which holds values for the caller's thread only"
         if has_base(target, _PER_THREAD):
             continue
 
@@ -71,6 +72,11 @@ def describe_connection(factory: Callable[..., Any]) -> str | None:
             return describe(name, target)
         pending.extend(_references(reference, package))
     return None
+
+
+def _holds_request_state(local: object) -> bool:
+    """Return whether a thread-local has a value such as a tenant. A client is not one: each thread opens its own."""
+    return any(value is not None and not may_hold([value], is_resource) for value in list(vars(local).values()))
 
 
 def _is_connection(kind: type) -> bool:

@@ -21,7 +21,8 @@ from .._core import Cache, _Counter
 from .._drivers.event_loop import running_loop
 from .._drivers.queues import next_sequence, singleflight_of
 from .._drivers.runner import Raised, invoke
-from .._transactions.state import has_written
+from .._runtime.django_db import request_thread
+from .._transactions.state import entered, has_written, open_for
 from .dependencies import add_misses
 from .fills import Fills, abandon
 from .outcomes import Outcomes
@@ -55,13 +56,13 @@ async def lead(
     """
     cache = driver.cache
     singleflight = singleflight_of(cache)
-    is_plain = type(cache) is Cache and singleflight.span is None
+    is_plain = type(cache) is Cache and singleflight.span is None and not (entered() and open_for(cache))
     fills = Fills(driver, policy, keys)
     try:
         if turn is not None:
             turn.call.begin_turn(turn, fills)
         else:
-            event_loop = running_loop() if driver.is_task else None
+            event_loop = (running_loop(), request_thread()) if driver.is_task else None
             is_leader = (is_plain or not has_written(cache)) and fills.claim_keys(singleflight.queues, event_loop)
             if begun is not None:
                 fills.adopt([begun])
@@ -81,8 +82,8 @@ async def lead(
         try:
             with fills if is_plain else fills.traced():
                 values = {keys[0]: await invoke(factory)} if isinstance(factory, tuple) else await factory(keys)
-                if is_plain and type(cache) is not Cache:
-                    # The factory has begun to track transactions, so it is unknown which it has read from.
+                if is_plain and (type(cache) is not Cache or (entered() and has_written(cache))):
+                    # The factory has begun a transaction, or to track them. So it is unknown what it has read.
                     fills.scope.spoil()
                 # A task may have to serialize in another thread.
                 if driver.is_task or not (is_plain and fills.try_stage(values, policy.storage_ttl)):

@@ -19,8 +19,8 @@ import threading
 from types import CellType, CodeType, FunctionType
 from typing import TYPE_CHECKING, Any, Final
 
-from .._drivers import django_db
 from .._drivers.runner import Call
+from .._runtime import django_db
 from .refresh import ASGIREF_LOCAL, has_hidden_locals, is_harmless
 from .resources import describe_held, is_callers_resource, is_filled, is_resource, may_hold
 
@@ -47,8 +47,8 @@ class RequestContext:
         if has_hidden_locals():
             self.obstacle = "the request's state cannot be copied from this version of asgiref (3.8 or later is needed)"
             self._locale = _django_locale()
-        if django_db.has_tenant_schema():
-            self.obstacle = "its database connection selects a tenant"
+        if holder := django_db.hidden_tenant():
+            self.obstacle = f"{holder} may keep its tenant in the caller's thread"
 
         self._variables: dict[contextvars.ContextVar[Any], Any] = {}
         for variable, value in contextvars.copy_context().items():

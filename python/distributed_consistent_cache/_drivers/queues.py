@@ -27,6 +27,7 @@ from itertools import count
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from .._core import _Claim, _FactoryScope
+from .._runtime.django_db import is_thread_of_task
 from .abandoned_waits import AbandonedWaits
 from .background_slots import BackgroundSlots, Slot
 from .event_loop import running_loop_or_none
@@ -121,6 +122,10 @@ class Waiter:
         """Return whether this is a task of the current thread's event loop, which a blocking wait would stall."""
         return False
 
+    def needs_this_thread(self) -> bool:
+        """Return whether this is a task whose `sync_to_async` calls, such as Django's queries, run in this thread."""
+        return False
+
     def _leader(self) -> Waiter | None:
         """Return the waiter that computes this waiter's key."""
         return next(iter(self.queue), None)
@@ -129,12 +134,13 @@ class Waiter:
 class _Claimant(Waiter):
     """The waiter of a call that has claimed its key. It never sleeps."""
 
-    __slots__ = ("_loop",)
+    __slots__ = ("_loop", "_thread")
 
     def __init__(self, claim: _Claim) -> None:
         super().__init__()
         self.scope = claim.scope
-        self._loop: AbstractEventLoop | None = claim.event_loop
+        self._loop: AbstractEventLoop | None
+        self._loop, self._thread = claim.event_loop or (None, None)
 
     def wake(self) -> bool:
         return True
@@ -144,6 +150,9 @@ class _Claimant(Waiter):
 
     def is_on_running_loop(self) -> bool:
         return self._loop is not None and running_loop_or_none() is self._loop
+
+    def needs_this_thread(self) -> bool:
+        return self._loop is not None and is_thread_of_task(self._loop, self._thread)
 
 
 class SingleFlight:
@@ -221,8 +230,8 @@ class SingleFlight:
     def would_deadlock(self, waiter: Waiter) -> bool:
         """Return whether a follower's leader cannot finish while the follower waits.
 
-        That is so if the leader needs the event loop that the follower would block. It is also so if the leader waits,
-        directly or not, for a computation that the follower is nested in. A follower inside a log handler
+        That is so if the leader needs the event loop or the thread that the follower would block. It is also so if the
+        leader waits, directly or not, for a computation that the follower is nested in. A follower inside a log handler
         never waits: the leader may be the call that is logging, or may need the handler's lock.
         """
         if any(frame.f_globals is vars(logging) for frame, _ in traceback.walk_stack(sys._getframe())):
@@ -231,7 +240,8 @@ class SingleFlight:
         with _lock:
             leader = waiter._leader()
             ancestors = waiter.ancestors
-            if leader is not None and leader.is_on_running_loop() and not waiter.is_on_running_loop():
+            is_blocking = not waiter.is_on_running_loop()
+            if leader is not None and is_blocking and (leader.is_on_running_loop() or leader.needs_this_thread()):
                 return True
 
             visited: set[_FactoryScope] = set()

@@ -5,6 +5,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from .._base.text import type_name
+from .django_db import close_connections
 from .green import on_new_hub
 from .hub_calls import HubCalls
 from .threads import log_raised, start_thread
@@ -56,6 +57,7 @@ def _refresh(provider: Callable[[], object], slot: "_CredentialSlot", pause: flo
         except BaseException:  # noqa: BLE001 - there is no caller to raise it to
             log_raised("the credentials callable raised; the cache keeps the last credentials and tries again")
             pause = min(pause, _RETRY_SECONDS)
+        close_connections()
 
     while pause is None or slot.wait(_PAUSE_SECONDS, pause):
         calls.run(fetch)

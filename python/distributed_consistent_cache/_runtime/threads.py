@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from .._base.text import escape_text
 from .._core import _park_at_exit
+from .django_db import close_connections
 from .green import on_new_hub, unpatched
 from .hub_calls import HubCalls
 
@@ -61,6 +62,7 @@ def listen(feed: "_Feed") -> None:
             _call_all(feed, event)
         # Hold no references while idle: a callback may keep the cache alive.
         del events, event
+        close_connections()
 
 
 def _call_all(feed: "_Feed", event: "Event") -> None:
@@ -93,6 +95,8 @@ def start_log_thread(has_records: Callable[[], bool], flush: Callable[[], None])
     def flush_between_forks() -> None:
         with _log_lock:
             flush()
+            # A handler may have written to a table.
+            close_connections()
 
     def run() -> None:
         # The locks of eventlet lose a wakeup that comes from another thread, so only its hub may run handlers.

@@ -84,6 +84,7 @@ def note_statement(transaction: Transaction, sql: object, kind: Kind) -> None:
     transaction.enter()
     if kind is Kind.READ:
         note_query()
+        transaction.note_read()
     elif kind is Kind.WRITE:
         transaction.note_write()
     elif kind is Kind.COMMIT:

@@ -5,12 +5,12 @@ session = CachedSession(backend=Cache("local://shop"))
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from requests_cache.backends.base import BaseCache, BaseStorage
 from requests_cache.serializers import dict_serializer
 
-from .._backends.shared import Shared
+from .._backends.shared import Shared, as_ttl
 from .._base.options import parse_options
 from .._core import CacheError
 
@@ -19,13 +19,17 @@ if TYPE_CHECKING:
 
     from .. import _core
 
+# An expired response is kept for revalidation and `stale_if_error`, as long as by the library's Redis backend.
+_EXPIRED_SECONDS: Final = 3600
+
 
 class Cache(BaseCache):
     """A backend for `CachedSession`.
 
     location: "valkey://host,valkey://other" for servers, "local://NAME" for a server shared by the processes of this
-    host, or any other name for an in-process cache of 64 MiB. cache_name: sessions with the same name share their
-    responses. options: arguments of `Cache.connect`, `Cache.local` or `Cache`.
+    host, "memory://" for a private cache of 64 MiB, or a name that the backends of this process share. cache_name:
+    sessions with the same location and name share their responses. options: arguments of `Cache.connect`,
+    `Cache.local` or `Cache`. A response is deleted an hour after it has expired.
 
     While the cache is unavailable, reads miss and writes are dropped. `failures` counts such calls by error type.
 
@@ -66,7 +70,9 @@ class Storage(BaseStorage[str, Any]):
         return self.deserialize(key, value)
 
     def __setitem__(self, key: str, value: Any) -> None:
-        self._call("put", key, self.serialize(value))
+        seconds = getattr(value, "expires_delta", None)
+        ttl = None if seconds is None else as_ttl(max(seconds, 0) + _EXPIRED_SECONDS)
+        self._shared.call("put", key, self.serialize(value), ttl=ttl, namespace=self._name)
 
     def __delitem__(self, key: str) -> None:
         if not self._call("remove", key):

@@ -12,6 +12,7 @@ import functools
 import logging
 import math
 import pkgutil
+import re
 from collections.abc import Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -60,6 +61,8 @@ _WRITE_CONFLICTS_MAX: Final = 2
 _PROGRESS_PAUSE_SECONDS: Final = 0.05
 # The private methods of Celery that this backend overrides, because there are no public hooks.
 _PRIVATE_OVERRIDES: Final = ("_apply_chord_incr", "_set_with_state", "_store_result")
+# Celery hides only the password before a URL's first host: not that of a later host, or one in a query.
+_SHOWN_PASSWORD: Final = re.compile(r"://.*://[^/@]*:[^/@]+@|[?&]\w*password=[^&,]", re.IGNORECASE)
 
 
 @dataclass
@@ -102,6 +105,13 @@ def _earlier_tasks(results: list[Any]) -> list[str]:
     return list(task_ids)
 
 
+def _with_one_login(url: str) -> list[str]:
+    """Return the URL of each server. The first one's login applies to those that have none."""
+    first, *others = _core.split_urls(url)
+    login = re.match(r"[^/]*://([^/]*@)?", first)
+    return [first, *(re.sub(r"://(?![^/]*@)", lambda _: f"://{(login and login[1]) or ''}", other) for other in others)]
+
+
 def _with_redis_settings(url: str, conf: Any) -> str:
     """Add the TLS and login settings of Celery's Redis backend to a URL."""
     settings = {"username": conf.get("redis_username"), "password": conf.get("redis_password")}
@@ -122,7 +132,8 @@ class Backend(KeyValueStoreBackend):
 
     url: "valkey://host,valkey://other" for servers, "local://NAME" for a server shared by the processes of this host,
     or "memory://" for this process only. The app's `cache_backend_options` are arguments of `Cache.connect` or
-    `Cache.local`. On a network, the TLS and login settings of Celery's Redis backend apply too.
+    `Cache.local`. On a network, the TLS and login settings of Celery's Redis backend apply too. The login of the first
+    URL applies to all. A password elsewhere in `url` raises ImproperlyConfigured, because Celery would print it.
 
     If a result cannot be stored or read, the call raises an error once the `retry_policy` in
     `result_backend_transport_options` gives up.
@@ -153,6 +164,12 @@ class Backend(KeyValueStoreBackend):
         for name in _PRIVATE_OVERRIDES:
             require_private(KeyValueStoreBackend, name, "the result backend cannot work, and was not made")
 
+        if _SHOWN_PASSWORD.search(url):
+            raise ImproperlyConfigured(
+                "`celery report` would print a password of the result backend's URL. Give the login only before the "
+                "first host, or in the setting redis_password"
+            )
+
         is_local_fleet = is_local_url(url) and local_query(url).get("nodes") not in {None, 1}
         # Count a chord's members only on a single server. With several, one that dies may lose the latest count.
         # Without `implements_incr`, Celery polls the members' results instead.
@@ -172,12 +189,12 @@ class Backend(KeyValueStoreBackend):
             options = {"near": None, "timeout": timeout, "prefix": "celery:", **options}
 
         if _core.urls_use_network(url):
-            location = " ".join(_with_redis_settings(server_url, app.conf) for server_url in _core.split_urls(url))
+            location = " ".join(_with_redis_settings(server_url, app.conf) for server_url in _with_one_login(url))
             if provider := app.conf.get("redis_backend_credential_provider"):
                 provider = pkgutil.resolve_name(provider)() if isinstance(provider, str) else provider
                 options.setdefault("credentials", credentials_of(provider))
 
-        self._shared = Shared.of(location, options)
+        self._shared = Shared.of(location, options, shares_memory=True)
         self._shared.add_backend(waits=False)
         self._progress = Progress(self._shared)
 

@@ -2,14 +2,36 @@
 
 The override is called inside the computation. The backend's own `add` then hands its value to that computation, which
 stores it. A plain `add` would store no dependencies, so the result would outlive the results that it has used.
+
+A result that was not stored, as in an outage, goes the other way: it is offered to the backend's own `get`, and so
+reaches the caller through the site's override of that. The override may transform the value, or hide it.
 """
 
 from __future__ import annotations
 
+import contextlib
 from contextvars import ContextVar
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
+
+from ..._base.counting import uncounted
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
 
 HANDOVER: Final[ContextVar[Handover | None]] = ContextVar("dcc_handover", default=None)
+# A full key, and what `get` returns if that is absent.
+OFFER: Final[ContextVar[tuple[str, Any] | None]] = ContextVar("dcc_offer", default=None)
+
+
+@contextlib.contextmanager
+def offering(full_key: str, value: Any) -> Iterator[None]:
+    """Return the block of the last read of `get_or_set`. It is not counted, because the first one was."""
+    token = OFFER.set((full_key, value))
+    try:
+        with uncounted():
+            yield
+    finally:
+        OFFER.reset(token)
 
 
 class NothingHandedOverError(Exception):

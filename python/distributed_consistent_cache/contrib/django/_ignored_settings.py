@@ -15,7 +15,7 @@ from django.conf import settings
 from django.core import checks
 from django.core.cache import caches
 
-from ..._backends.redis_classes import is_standard, path_of
+from ..._backends.redis_settings import path_of
 from ..._backends.shared import kind_of
 from ..._base.options import parse_options
 from ._redis_options import IGNORED_OPTIONS, flattened
@@ -48,8 +48,6 @@ def _ignored(location: str | Iterable[str], options: Mapping[str, Any]) -> Itera
     options = flattened(parse_options(options))
     if path_of(options.get("client_class") or "").endswith(".HerdClient"):
         yield True, f"the HerdClient of CLIENT_CLASS is ignored: {_HERD}"
-    if options.get("compressor") and not is_standard(options["compressor"]):
-        yield True, "the class in COMPRESSOR is not run: values are compressed with zstd, and nothing else is done"
 
     for name in sorted(IGNORED_OPTIONS & options.keys()):
         message = f"the option {name.upper()} is ignored"
@@ -62,11 +60,6 @@ def _ignored(location: str | Iterable[str], options: Mapping[str, Any]) -> Itera
             yield bool(options[name]), f"{message}: connections stay open"
         else:
             yield False, f"{message} by the cache, which does not use redis-py. Pool options apply to the raw client"
-
-
-def warn_of_backend_timeout(cls: type) -> None:
-    """Log that the `get_backend_timeout` of a subclass has no effect."""
-    _LOG.warning("%s.get_backend_timeout is never called: change the timeout in `set` and `add`", cls.__qualname__)
 
 
 def log_ignored_settings(entry_name: str, location: str | Iterable[str], options: Mapping[str, Any]) -> None:

@@ -8,7 +8,7 @@ import logging
 import re
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
-from ..._backends.redis_classes import path_of
+from ..._backends.redis_settings import path_of
 from ..._backends.shared import Shared
 from ..._base.options import lower_case
 from ..._core import CacheError, _CacheInfo, _Deployment, _ServerOps

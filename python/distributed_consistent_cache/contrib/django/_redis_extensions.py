@@ -54,17 +54,17 @@ class _RedisExtensions(_FullKeys, _CallRunner):
 
     def expire(self, key: str, timeout: Any, version: int | None = None) -> bool:
         """Set a key's TTL, in seconds or as a timedelta. Returns whether the key is present."""
-        return self.touch(key, timeout, version)
+        return self.touch(key, timeout, version=version)
 
     def pexpire(self, key: str, timeout: Any, version: int | None = None) -> bool:
         """Like `expire`, in milliseconds."""
         is_number = isinstance(timeout, str | bytes | SupportsFloat)
-        return self.touch(key, (seconds_of(timeout) or 0) / 1000 if is_number else timeout, version)
+        return self.touch(key, (seconds_of(timeout) or 0) / 1000 if is_number else timeout, version=version)
 
     def expire_at(self, key: str, when: float | datetime, version: int | None = None) -> bool:
         """Like `expire`, with a datetime or a Unix time in seconds."""
         expires_at = when.timestamp() if isinstance(when, datetime) else when
-        return self.touch(key, expires_at - time.time(), version)
+        return self.touch(key, expires_at - time.time(), version=version)
 
     def pexpire_at(self, key: str, when: float | datetime, version: int | None = None) -> bool:
         """Like `expire_at`, in milliseconds."""

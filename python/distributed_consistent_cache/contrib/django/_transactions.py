@@ -1,8 +1,10 @@
-"""Reports the transactions of Django's database connections to the caches that track them.
+"""Reports the transactions of Django's database connections to the caches that track or follow them.
 
 Statements are seen through an execute wrapper. Django has no hook for a begin or a rollback, and `on_commit` callbacks
 are skipped when an earlier one raises. So four public methods of the connection class are wrapped, and the methods of a
 cursor that run SQL without `execute`.
+
+Until a cache is tracked, a connection has the execute wrapper only in a transaction, so other queries pay nothing.
 """
 
 from __future__ import annotations
@@ -11,8 +13,10 @@ import contextlib
 import functools
 import threading
 import weakref
-from typing import TYPE_CHECKING, Any, Final
+from collections import ChainMap
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from django.conf import settings
 from django.core.signals import request_started
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -20,7 +24,7 @@ from django.db.backends.signals import connection_created
 from django.db.backends.utils import CursorWrapper
 
 from ..._backends import ending
-from ..._backends.tracked import track
+from ..._backends.tracked import follow, track
 from ..._base.foreign import has_private
 from ..._transactions import mysql, own_calls
 from ..._transactions.state import Outcome, Transaction
@@ -32,32 +36,53 @@ if TYPE_CHECKING:
     from ..._transactions.state import Lags
 
 _LAGS: Final[Lags] = weakref.WeakKeyDictionary()
+_FOLLOWING: Final[Lags] = weakref.WeakKeyDictionary()
 _OPEN_TRANSACTIONS: Final[weakref.WeakKeyDictionary[Any, Transaction]] = weakref.WeakKeyDictionary()
 # Attributes of the driver's cursor through which a write can bypass the execute wrapper.
 _RAW_ATTRIBUTES: Final = frozenset(("copy", "copy_expert", "copy_from", "executescript", "stream"))
 _install_lock: Final = threading.Lock()
+# Set once a cache is tracked. That needs the statements outside transactions too.
+_is_tracking: Final = threading.Event()
+
+
+class _CachesOfConnection(ChainMap[Any, int]):
+    """The caches for which a connection is in a transaction. A followed cache ignores that of a `TestCase`."""
+
+    def __init__(self, connection: Any) -> None:
+        # Django adds an atomic block to this list only after it has begun the transaction.
+        self._blocks = connection.atomic_blocks
+
+    @property
+    def maps(self) -> list[Any]:  # type: ignore[override]
+        return [_LAGS] if self._blocks and _is_of_test_case(self._blocks[0]) else [_LAGS, _FOLLOWING]
 
 
 def track_cache(cache: Any, lag: Any) -> None:
-    """Make a `Cache` or an `AsyncCache` follow the transactions of all databases."""
+    """Make a `Cache` or an `AsyncCache` track the transactions of all databases."""
     track(cache, _LAGS, lag)
-    watch_connections()
+    watch_connections(tracks=True)
 
 
-def watch_connections() -> None:
-    """Start to follow transactions, including those that this thread has open."""
+def follow_cache(cache: Any) -> None:
+    """Make a backend's `Cache` follow the transactions of all databases. The backend calls `watch_connections`."""
+    follow(cache, _FOLLOWING)
+
+
+def watch_connections(*, tracks: bool) -> None:
+    """Start to report transactions, including those that this thread has open."""
     with _install_lock:
         _install()
+        if tracks and not _is_tracking.is_set():
+            connection_created.connect(_watch)
+            request_started.connect(own_calls.reset)
+            _is_tracking.set()
 
-    for connection in connections.all(initialized_only=True):
-        is_new = _execute not in connection.execute_wrappers
-        _watch(connection)
-        if (
-            is_new
-            and connection.connection is not None
-            and not connection.autocommit
-            and connection not in _OPEN_TRANSACTIONS
-        ):
+    for connection in connections.all(initialized_only=True) if settings.configured else ():
+        is_in_transaction = connection.connection is not None and not connection.autocommit
+        is_unseen = is_in_transaction and _execute not in connection.execute_wrappers
+        if tracks or is_unseen:
+            _watch(connection)
+        if is_unseen and connection not in _OPEN_TRANSACTIONS:
             transaction = _begin(connection)
             transaction.has_written = _may_have_written(connection)
             transaction.has_unknown_snapshot = True
@@ -77,22 +102,22 @@ def _may_have_written(connection: Any) -> bool:
 
 @functools.cache
 def _install() -> None:
-    connection_created.connect(_watch)
-    request_started.connect(own_calls.reset)
-
     wrappers = {"set_autocommit": _set_autocommit, "commit": _commit, "rollback": _discard, "close": _discard}
     for name, wrapper in wrappers.items():
         setattr(BaseDatabaseWrapper, name, _wrap_method(getattr(BaseDatabaseWrapper, name), wrapper))
 
     CursorWrapper.callproc = _wrap_method(CursorWrapper.callproc, _run_as_write)
-    get_attribute = CursorWrapper.__getattr__
+    for name in _RAW_ATTRIBUTES:
+        setattr(CursorWrapper, name, _RawAttribute(name))
 
-    def get_raw_attribute(cursor: Any, name: str) -> Any:
-        if name in _RAW_ATTRIBUTES:
-            return _run_as_write(cursor, lambda: get_attribute(cursor, name))
-        return get_attribute(cursor, name)
 
-    CursorWrapper.__getattr__ = get_raw_attribute
+class _RawAttribute(NamedTuple):
+    """Counts the use of an attribute of the driver's cursor as a write."""
+
+    name: str
+
+    def __get__(self, cursor: Any, _owner: type) -> Any:
+        return self if cursor is None else _run_as_write(cursor, lambda: cursor.__getattr__(self.name))
 
 
 def _wrap_method(method: Callable[..., Any], wrapper: Callable[..., Any]) -> Callable[..., Any]:
@@ -119,13 +144,14 @@ def _watch_debug_cursors(cursor_class: type) -> None:
 
 
 def _begin(connection: Any) -> Transaction:
-    transaction = _OPEN_TRANSACTIONS[connection] = Transaction(_LAGS, connection)
+    transaction = _OPEN_TRANSACTIONS[connection] = Transaction(_CachesOfConnection(connection), connection)
     transaction.enter()
     return transaction
 
 
 def _end(connection: Any, outcome: Outcome) -> None:
     if (transaction := _OPEN_TRANSACTIONS.pop(connection, None)) is not None:
+        transaction.leave()
         ending.run_now(ending.end(transaction, outcome))
 
 
@@ -138,6 +164,8 @@ def _set_autocommit(connection: Any, call: Callable[[], None]) -> None:
     call()
     if connection.autocommit:
         _end(connection, Outcome.COMMITTED if may_commit else Outcome.UNKNOWN)
+        if not _is_tracking.is_set() and _execute in connection.execute_wrappers:
+            connection.execute_wrappers.remove(_execute)
     elif connection not in _OPEN_TRANSACTIONS:
         _watch(connection)
         _begin(connection)
@@ -170,10 +198,12 @@ def _is_only_in_test_case(connection: Any) -> bool:
 
     The site's own `atomic` is then only a savepoint, although in production it would begin a transaction.
     """
-    blocks = connection.atomic_blocks
-    if not blocks or not has_private(blocks[0], "_from_testcase", "a TestCase counts as a transaction of the site"):
-        return False
-    return all(block._from_testcase for block in blocks)
+    return bool(connection.atomic_blocks) and all(map(_is_of_test_case, connection.atomic_blocks))
+
+
+def _is_of_test_case(block: Any) -> bool:
+    effect = "a TestCase counts as a transaction of the site"
+    return has_private(block, "_from_testcase", effect) and block._from_testcase
 
 
 def _run_as_write(cursor: Any, call: Callable[[], Any]) -> Any:

@@ -1,22 +1,21 @@
 """Turns the CACHE_REDIS_* settings of Flask-Caching into a location. Used by `flask.py`.
 
-Invariant: the settings are used, or a warning names them. They never make an app fail that runs on an in-process cache.
+Invariant: the settings are used, or an error or a warning names them.
 No message shows a value, because that may hold a password.
 """
 
 from __future__ import annotations
 
-import inspect
 import logging
 from typing import TYPE_CHECKING, Any, Final
 
 from ..._backends.redis_settings import with_query
-from ..._backends.shared import wants_key
+from ..._backends.shared import kind_of
 from ..._base.options import is_local_url, spell_out_database
-from ..._core import Cache, split_urls, urls_use_network
+from ..._core import _Deployment, split_urls
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterable, Mapping
 
 _LOG: Final = logging.getLogger("distributed_consistent_cache")
 _PREFIX: Final = "CACHE_REDIS_"
@@ -31,35 +30,37 @@ _KNOWN: Final = {
     "SENTINEL_PASSWORD",
     "URL",
 }
-_PRIVATE: Final = (
-    "so each process has a private cache, and misses the deletes of the others. "
-    'Set CACHE_ARGS to ["redis://HOST:PORT"] to share it, or to ["memory://"] to keep it private'
+_ADVICE: Final = (
+    'no cache was opened. Set CACHE_ARGS to ["redis://HOST:PORT"] to share it, or to ["memory://"] to keep it private'
 )
 
 
-def location_from_redis_settings(
-    config: Mapping[str, Any], options: Mapping[str, Any], *, has_secret_key: bool
-) -> str | list[str]:
-    """Return the location that CACHE_REDIS_* names. If there is no usable one, warn, and return "": a private cache."""
+def location_from_redis_settings(config: Mapping[str, Any]) -> str | list[str]:
+    """Return the location that CACHE_REDIS_* names. Raises ValueError if there is no usable one."""
     settings = _settings(config)
     if not settings:
-        _LOG.warning("CACHE_ARGS names no location, %s", _PRIVATE)
-        return ""
+        raise ValueError(f"CACHE_ARGS names no location; {_ADVICE}")
 
     if isinstance(url := settings.get("URL"), str) and is_local_url(url):
         return url
 
     try:
         urls = _urls(settings)
-        _check(urls, options, has_secret_key=has_secret_key)
     except ValueError as error:
-        _LOG.warning("%s cannot be used (%s), %s", _names(settings), error, _PRIVATE)
-        return ""
+        raise ValueError(f"{_names(settings)} cannot be used, because {error}; {_ADVICE}") from None
     return urls[0] if len(urls) == 1 else urls
 
 
-def warn_if_ignored(config: Mapping[str, Any], location: object) -> None:
-    """Warn about the settings of an app that gives its own location."""
+def check_ignored(config: Mapping[str, Any], location: str | Iterable[str]) -> None:
+    """Warn about the settings of an app that gives its own location. Raises ValueError if they name another database."""
+    if (database := config.get("CACHE_REDIS_DB")) and kind_of(location) == "servers":
+        servers = _Deployment.parse(location if isinstance(location, str) else " ".join(location))
+        if any(str(node.database or 0) != str(database) for node in servers.data_nodes):
+            raise ValueError(
+                "CACHE_REDIS_DB differs from the database in the cache's URL, which may be another app's; no cache was "
+                "opened. Put the database in that URL, and remove the setting"
+            )
+
     ignored = {name: value for name, value in _settings(config).items() if (name, value) != ("URL", location)}
     if ignored:
         _LOG.warning(
@@ -109,17 +110,3 @@ def _urls(settings: Mapping[str, Any]) -> list[str]:
 
 def _address(host: str, port: object) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-
-
-def _check(urls: list[str], options: Mapping[str, Any], *, has_secret_key: bool) -> None:
-    """Raise ValueError if servers would refuse what an in-process cache accepts."""
-    # `urls_use_network` is False if a URL is invalid, or if all URLs are Unix sockets. The appended TCP URL rules out
-    # the second case, so this only checks that the URLs parse.
-    if not urls or not urls_use_network(" ".join([*urls, "redis://localhost"])):
-        raise ValueError("they do not make a valid server URL")
-    if wants_key(urls, options) and not has_secret_key:
-        raise ValueError("the app has no SECRET_KEY to sign values with")
-
-    process_only = inspect.signature(Cache).parameters.keys() - inspect.signature(Cache.connect).parameters.keys()
-    if conflicts := sorted({*process_only, "node_entries"} & options.keys()):
-        raise ValueError(f"the option {conflicts[0]} is for an in-process cache")

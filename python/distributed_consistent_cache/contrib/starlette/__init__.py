@@ -19,7 +19,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
 
-from ..._backends.shared import Shared, check_flag
+from ..._backends.shared import TTL_MAX_SECONDS, Shared, check_flag
 from ..._base.text import quoted
 from ..._compute.bypass import is_bypassed
 from ..._compute.dependencies import recording
@@ -54,7 +54,7 @@ _BODY_BYTES_MAX: Final = 1_048_576
 _COALESCE_ONLY: Final = Policy(
     ttl=lambda _: 0, inherit=False, is_page_fresh=lambda page: Page(*page).is_fresh(time.time())
 )
-_STORE: Final = Policy(ttl=lambda page: max(0.0, Page(*page).usable_until() - time.time()))
+_STORE: Final = Policy(ttl=lambda page: min(max(0.0, Page(*page).usable_until() - time.time()), TTL_MAX_SECONDS))
 
 
 class CacheMiddleware:
@@ -64,11 +64,12 @@ class CacheMiddleware:
     invalidates a result that the app has used from this cache also invalidates the page. An unavailable cache fails no
     request: `failures` counts such calls by error type.
 
-    A request with credentials, such as a token, an API key or a cookie, shares no page with other clients unless the
-    response has `Cache-Control: public`. credential_headers: the names of more headers that identify a client.
+    A request with credentials shares no page with other clients unless the response has `Cache-Control: public`. Each
+    header counts as one, except the usual ones of browsers, proxies and tracers. credential_headers: those among them
+    that your app checks too, such as `X-Forwarded-For`.
 
-    Concurrent misses of a page call the app once. A request with a cookie takes part only if this worker has seen a
-    public page at its URL, and one with other credentials never does.
+    Concurrent misses of a page call the app once. A request with credentials takes part only if this worker has seen a
+    public page at its URL, and one with `Authorization` never does.
 
     fresh_requests: with True, each HTTP request runs in `cache.fresh()`, so it sees every earlier write.
 
@@ -85,7 +86,7 @@ class CacheMiddleware:
     redirect, 401 to 404, 410, 451 or content that cannot be stored.
 
     A response is not stored if it has `private`, `no-store`, `no-cache`, `Set-Cookie` or `Vary: *`, is incomplete, or
-    was invalidated while it was rendered. Requests with `Range` or `no-store` bypass the cache.
+    was invalidated while it was rendered. Requests with a body, `Range` or `no-store` bypass the cache.
 
     Responses of known length are buffered. Streaming responses pass through, and are stored when they end. A hit has no
     `scope["route"]`.
@@ -127,7 +128,7 @@ class CacheMiddleware:
         request = Request(scope, self._credential_headers)
         if request.is_unsafe:
             await self.app(scope, receive, partial(self._send_and_invalidate, request.path, send))
-        elif request.method not in {"GET", "HEAD"} or is_bypassed(self.cache.cache):
+        elif request.method not in {"GET", "HEAD"} or request.has_body or is_bypassed(self.cache.cache):
             await self.app(scope, receive, send)
         elif request.is_cacheable:
             await self._handle_cacheable(request, scope, receive, send)
@@ -458,6 +459,7 @@ class _AppCall:
     async def _on_receive(self) -> Message:
         message = await self._receive()
         self._is_disconnected |= message["type"] == "http.disconnect"
+        self.request.has_body |= bool(message.get("body"))
         return message
 
     async def _on_message(self, message: Message) -> None:

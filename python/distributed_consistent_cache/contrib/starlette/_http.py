@@ -67,6 +67,7 @@ _BODY_HEADERS: Final = {
 _CREDENTIALS: Final = ":credentials"
 _LENGTH: Final = re.compile(r"[0-9]{1,19}")
 _DIRECTIVE: Final = re.compile(r'([^\s,;="]+)(?:\s*=\s*("[^"]*"|[^\s,]*))?')
+_FORWARDED_HOST: Final = re.compile(r"host=([^;,]*)", re.IGNORECASE)
 _ETAG: Final = re.compile(r'"[^"]*"')
 
 
@@ -132,8 +133,8 @@ class Page(NamedTuple):
     stale_at: float
     # The time that If-Modified-Since is compared with.
     modified_at: int
-    # The request headers that the response varies by, with the values that it was made for.
-    varies: dict[str, str]
+    # The request headers that the response varies by, with the values that it was made for. None if absent.
+    varies: dict[str, str | None]
     tags: list[str]
 
     @property
@@ -194,12 +195,25 @@ class Request:
         host = self.headers.get("host") or scope.get("server")
         path = (scope.get("raw_path") or self.path.encode()).decode("latin-1")
         query = scope.get("query_string", b"").decode("latin-1")
-        # Change the "page2:" prefix when the fields of `Page` change: workers of two versions may share a cache. The
-        # parts are quoted because the client chooses them: a host such as "shop/products" must not name another page.
-        # `credential_headers` is in the key, because a worker that does not know one of them, such as an earlier
-        # release, could store one client's page as everyone's.
+        # An app behind a proxy may take its site and its links from these.
+        forwarded = (
+            self.headers.get("x-forwarded-host", host),
+            self.headers.get("x-forwarded-prefix"),
+            _FORWARDED_HOST.findall(self.headers["forwarded"]) if "forwarded" in self.headers else [],
+        )
+
+        # Change the "page3:" prefix with the fields of `Page` or the rules for sharing: workers of two versions may
+        # share a cache. The parts are quoted because the client chooses them: a host such as "shop/products" must not
+        # name another page. `credential_headers` is in the key, because a worker that does not know one of them could
+        # store one client's page as everyone's.
         parts = (scope.get("scheme", "http"), host, path, query, credential_headers)
-        self.key = without_hash_tag(f"page2:{parts!r}")
+        proxied = "" if forwarded == (host, None, []) else repr(forwarded)
+        self.key = without_hash_tag(f"page3:{parts!r}{proxied}")
+
+        # From HTTP/2 on, a body needs no length.
+        is_typed_stream = "content-type" in self.headers and not scope.get("http_version", "1").startswith("1")
+        length = self.headers.get("content-length")
+        self.has_body = ("transfer-encoding" in self.headers or is_typed_stream) if length is None else length != "0"
 
     @property
     def is_unsafe(self) -> bool:
@@ -214,7 +228,7 @@ class Request:
 
     def matches(self, page: Page) -> bool:
         """Return whether a page of this URL matches the request's headers, according to its Vary header."""
-        return all(self.headers.get(name, "") == value for name, value in page.varies.items())
+        return all(self.headers.get(name) == value for name, value in page.varies.items())
 
     def accepts_on_error(self, page: Page, now: float) -> bool:
         """Return whether the client takes a usable page in place of an error. It may set a shorter limit."""
@@ -233,7 +247,7 @@ class Request:
 
     def variant_key(self, page: Page) -> str:
         """Return the key of the variant for this request, given a page of the same URL that does not match."""
-        values = repr([self.headers.get(name, "") for name in page.varies])
+        values = repr([self.headers.get(name) for name in page.varies])
         return f"{self.key} {hashlib.blake2b(values.encode(), digest_size=16).hexdigest()}"
 
     def has_etag_of(self, page: Page) -> bool:
@@ -268,6 +282,8 @@ class Request:
         cache_control = directives(headers)
         varies = {name.lower() for name in _split_list(headers.get("vary", ""))}
 
+        if self.has_body:
+            return None
         if status not in _STATUSES or "set-cookie" in headers or "*" in varies or not _has_plain_framing(headers):
             return None
         if cache_control.keys() & {"no-store", "private", "no-cache"}:
@@ -295,7 +311,7 @@ class Request:
         stored_headers = [
             (bytes(name), bytes(value)) for name, value in raw_headers if name.decode("latin-1").lower() not in unstored
         ]
-        vary_values = {name: self.headers.get(name, "") for name in sorted(varies)}
+        vary_values = {name: self.headers.get(name) for name in sorted(varies)}
         tags = [ALL_PAGES, self.path, *_split_list(headers.get("cache-tag", ""))]
         page = Page(status, stored_headers, b"", made_at, stale_at, modified_at, vary_values, tags)
 

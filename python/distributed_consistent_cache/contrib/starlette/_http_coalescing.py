@@ -3,7 +3,7 @@
 A coalesced request waits for a concurrent one, or makes others wait. That pays only if they can share a response. A
 private one may take any time, as a long poll does.
 
-Invariant: a request with credentials is coalesced only if they are cookies, and the URL is known to be public.
+Invariant: a request with credentials is coalesced only if the URL is known to be public.
 """
 
 from __future__ import annotations
@@ -31,8 +31,9 @@ class Coalescing:
 
     def applies(self, key: str, request: Request) -> bool:
         """Return whether a request may wait for others, and others for it."""
-        # Browsers send their cookies for public pages too. With other credentials, a page is rarely worth waiting for.
-        may_share = not request.credentials or (request.credentials == ("cookie",) and request.key in self._public)
+        # Cookies and unknown headers come with public pages too. With a token, a page is rarely worth waiting for.
+        is_public = request.key in self._public and "authorization" not in request.credentials
+        may_share = not request.credentials or is_public
         return may_share and not self.was_unshared(key, request)
 
     def was_unshared(self, key: str, request: Request) -> bool:

@@ -1,6 +1,6 @@
 """Finds the credentials of an HTTP request, whose response `_http.py` must keep from other clients.
 
-Vendors name their headers freely, so a header counts by the words in its name. A false match costs only cache hits.
+An app may check any header, so each counts as a credential unless it is known to be harmless. That costs only hits.
 """
 
 from __future__ import annotations
@@ -12,20 +12,33 @@ from typing import Any, Final
 
 from ..._base.text import quoted
 
-_CREDENTIAL: Final = re.compile(
+# What anonymous clients send, and what is added on the way. A wildcard must not match a header that identifies a client.
+_HARMLESS: Final = re.compile(
     r"""
-    # Anywhere in the name: Authorization, X-ApiKey, X-Amzn-Oidc-Data, X-Forwarded-Client-Cert.
-    auth | key | token | secret | passw | passcode | passphrase | credential | bearer | jwt | assertion
-    | signature | hmac | cookie | session | user | login | email | principal | identity | oidc | saml | cert
-    | tenant | account | consumer | customer
-    # Whole words: X-Client-Id, SSL-Client-Subject-DN, Remote-Groups.
-    | \b(?: (?:client|app)-?id | ssl-client | dn | subject | uid | sid | roles? | groups? | dpop | otp )\b
-    | \b(?: pass | pwd | pin | access-code | ticket | licen[cs]e | org | organi[sz]ation | eppn | init-data )\b
+    # HTTP itself.
+    :authority | host | connection | proxy-connection | keep-alive | te | upgrade | http2-settings | alt-used | early-data
+    | accept(-charset|-encoding|-language)? | cache-control | pragma | priority | range | content-(length|type)
+    | if-(match|none-match|modified-since|unmodified-since|range) | (x-)?idempotency-key
+    # Browsers.
+    | user-agent | referer | origin | dnt | upgrade-insecure-requests | x-requested-with | purpose | x-moz
+    | sec-(fetch|ch)-.+ | sec-(gpc|purpose|speculation-tags) | service-worker(-navigation-preload)? | save-data
+    | available-dictionary | dictionary-id | device-memory | downlink | dpr | ect | rtt | (viewport-)?width
+    # Proxies and load balancers.
+    | via | forwarded | x-forwarded-(for|host|port|prefix|proto|protocol|scheme|server|ssl) | x-original-forwarded-for
+    | x-real-ip | x-scheme | x-nginx-proxy | x-varnish | x-amzn-(trace-id|tls-version|tls-cipher-suite)
+    | x-envoy-(attempt-count|expected-rq-timeout-ms|external-address)
+    # CDNs.
+    | cdn-loop | true-client-ip | fastly-(client-ip|ff|ssl) | x-timer | x-amz-cf-id
+    | cloudfront-(forwarded-proto|is-\w+-viewer|viewer-(address|asn|country))
+    | cf-(ray|visitor|request-id|ew-via|warp-tag-id|device-type|connecting-(ip|ipv6|o2o)|pseudo-ipv4)
+    | cf-(ip(city|continent|country|latitude|longitude)|region|region-code|metro-code|postal-code|timezone)
+    # Tracers.
+    | x-request-(id|start) | x-correlation-id | traceparent | tracestate | baggage | sentry-trace | newrelic
+    | b3 | x-b3-(traceid|spanid|parentspanid|sampled|flags) | x-cloud-trace-context
+    | x-datadog-(trace-id|parent-id|sampling-priority|origin|tags)
     """,
     re.VERBOSE,
 )
-# Browsers and proxies send these for anonymous clients too.
-_ANONYMOUS: Final = re.compile(r"sec-(fetch|ch)-.*|.*user-agent|(x-)?idempotency-key|:authority")
 _HEADER_NAME: Final = re.compile(r"[-!#$%&'*+.^_`|~0-9A-Za-z]+")
 
 # Stands for a certificate that the ASGI server has received. No header can have this name.
@@ -64,8 +77,4 @@ def credentials_of(scope: Mapping[str, Any], headers: Iterable[str], extra: tupl
 # Cached, because clients of one kind, such as one browser, send the same header names.
 @functools.lru_cache(maxsize=128)
 def _credential_headers(names: tuple[str, ...], extra: tuple[str, ...]) -> tuple[str, ...]:
-    return tuple(sorted(name for name in names if _is_credential(name.replace("_", "-"), extra)))
-
-
-def _is_credential(name: str, extra: tuple[str, ...]) -> bool:
-    return name in extra or (_CREDENTIAL.search(name) is not None and _ANONYMOUS.fullmatch(name) is None)
+    return tuple(sorted(name for name in names if name in extra or not _HARMLESS.fullmatch(name)))

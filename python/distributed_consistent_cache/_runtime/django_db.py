@@ -1,4 +1,4 @@
-"""What computations need to know of Django's database layer. Django is never imported unless the program has done so.
+"""What computations and threads need to know of Django. Django is never imported unless the program has done so.
 
 This works without the Django backend and without `track_transactions`: any cache may be used in a Django site.
 """
@@ -41,19 +41,27 @@ def is_in_transaction() -> bool:
 
 
 def close_connections() -> None:
-    """Close the connections of this thread, which is about to end."""
-    if is_used():
-        _connections().close_all()
+    """Close the connections that the program's code has opened in a thread of ours. A pool gets them back."""
+    # There is no caller to raise an error to.
+    with contextlib.suppress(Exception):
+        if is_used():
+            _connections().close_all()
 
 
-def has_tenant_schema() -> bool:
-    """Return whether a connection of this thread selects a tenant, as in django-tenants. A new one would not."""
-    opened = _connections().all(initialized_only=True) if is_used() else ()
-    return any(getattr(database, "schema_name", "public") != "public" for database in opened)
+def hidden_tenant() -> str | None:
+    """Name what may keep a tenant in the caller's thread or connection, where no background call can get it."""
+    if not is_used():
+        return None
+    if "django_multitenant" in sys.modules:
+        return "django-multitenant"
+
+    databases = sys.modules["django.conf"].settings.DATABASES.values()
+    is_stock = all(entry.get("ENGINE", "django.").startswith("django.") for entry in databases)
+    return None if is_stock else "a database engine that is not Django's own"
 
 
 def may_have_tenants() -> bool:
-    """Return whether the settings have a custom database engine, cache backend or part of the cache keys."""
+    """Return whether the settings have a custom cache backend, or a custom part of the cache keys."""
     if not is_used():
         return False
 
@@ -62,11 +70,11 @@ def may_have_tenants() -> bool:
         is_lazy = not all(isinstance(entry.get(name), str | int | None) for name in ("KEY_PREFIX", "VERSION"))
         if is_lazy or entry.get("KEY_FUNCTION") or not entry.get("BACKEND", "").startswith(_STANDARD_PACKAGES):
             return True
-    return not all(entry.get("ENGINE", "django.").startswith("django.") for entry in settings.DATABASES.values())
+    return False
 
 
 def tenant() -> list[object]:
-    """Return what tells the tenant of this thread from others: whether it has a schema, and a key of each cache."""
+    """Return what tells the tenant of this thread from others: a key of each cache."""
     caches = importlib.import_module("django.core.cache").caches
 
     def sample_key(alias: str) -> object:
@@ -76,7 +84,7 @@ def tenant() -> list[object]:
             return type(error)
 
     # A new backend in the caller's own context would count as state of its request.
-    return [has_tenant_schema(), *contextvars.copy_context().run(list, map(sample_key, caches))]
+    return contextvars.copy_context().run(list, map(sample_key, caches))
 
 
 def is_loop_of_one_call(loop: object) -> bool:
@@ -87,6 +95,18 @@ def is_loop_of_one_call(loop: object) -> bool:
 
     effect = "a background refresh of an async view under WSGI is cancelled when its request ends"
     return has_private(async_to_sync, "loop_thread_executors", effect) and loop in async_to_sync.loop_thread_executors
+
+
+def request_thread() -> object:
+    """Return what selects the thread for the caller's `sync_to_async` calls: its ASGI request, or None for the shared one."""
+    sync_to_async = getattr(sys.modules.get("asgiref.sync"), "SyncToAsync", None)
+    return None if sync_to_async is None else sync_to_async.thread_sensitive_context.get(None)
+
+
+def is_thread_of_task(loop: object, thread: object) -> bool:
+    """Return whether this thread runs the `sync_to_async` calls of a task. thread: that task's `request_thread`."""
+    threadlocal = getattr(getattr(sys.modules.get("asgiref.sync"), "SyncToAsync", None), "threadlocal", None)
+    return getattr(threadlocal, "main_event_loop", None) is loop and request_thread() is thread
 
 
 @contextlib.asynccontextmanager
