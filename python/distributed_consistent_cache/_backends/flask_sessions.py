@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 # In the WSGI environment of a request whose session could not be read.
 _IS_UNREAD: Final = "distributed_consistent_cache.session_is_unread"
-# In that environment too: the timestamp of each key that the interface has found, and whether the session is unmodified.
+# In that environment too: the timestamp of each key that was found, and whether the session is unmodified.
 _FOUND: Final = "distributed_consistent_cache.session_keys"
 _IS_UNMODIFIED: Final = "distributed_consistent_cache.session_is_unmodified"
 

@@ -1,6 +1,7 @@
 """One cache per process for each location in a framework's settings. Used by all integrations.
 
-Settings are checked at once, and servers are first reached by a call. `Shared.call` turns cache errors into a fallback result, and logs and counts them.
+Settings are checked at once, and servers are first reached by a call. `Shared.call` turns cache errors into a fallback
+result, and logs and counts them.
 """
 
 from __future__ import annotations

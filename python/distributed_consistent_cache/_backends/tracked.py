@@ -79,7 +79,7 @@ def follow(cache: Cache[Any], lags: Lags) -> None:
 
 
 def _followed_write(cache: Cache[Any], name: str) -> Callable[..., Any]:
-    in_transaction = Tracked.clear if name == "clear" else blocking(getattr(Entries, name))
+    in_transaction: Any = Tracked.clear if name == "clear" else blocking(getattr(Entries, name))
 
     @functools.wraps(getattr(cache, name))
     def write(*args: Any, **kwargs: Any) -> Any:

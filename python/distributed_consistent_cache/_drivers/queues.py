@@ -140,6 +140,7 @@ class _Claimant(Waiter):
         super().__init__()
         self.scope = claim.scope
         self._loop: AbstractEventLoop | None
+        self._thread: object
         self._loop, self._thread = claim.event_loop or (None, None)
 
     def wake(self) -> bool:

@@ -98,7 +98,7 @@ def is_loop_of_one_call(loop: object) -> bool:
 
 
 def request_thread() -> object:
-    """Return what selects the thread for the caller's `sync_to_async` calls: its ASGI request, or None for the shared one."""
+    """Return what selects the thread of the caller's `sync_to_async` calls: its ASGI request, or None."""
     sync_to_async = getattr(sys.modules.get("asgiref.sync"), "SyncToAsync", None)
     return None if sync_to_async is None else sync_to_async.thread_sensitive_context.get(None)
 

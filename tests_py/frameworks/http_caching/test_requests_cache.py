@@ -4,11 +4,12 @@ import random
 import threading
 import uuid
 from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
-from requests_cache import CachedSession
+from requests_cache import CachedResponse, CachedSession
 
 from distributed_consistent_cache import ManualClock
 from distributed_consistent_cache.contrib.requests_cache import Cache
@@ -91,3 +92,13 @@ def test_a_session_continues_while_the_cache_is_unreachable(site: str) -> None:
     session.cache.clear()
     assert (len(session.cache.responses), list(session.cache.redirects.items())) == (0, [])
     assert session.cache.failures.total() > 0
+
+
+def test_response_is_deleted_an_hour_after_it_has_expired():
+    backend = Cache("memory://")
+    backend.responses["expiring"] = CachedResponse(expires=datetime.now(UTC) + timedelta(seconds=600))
+    backend.responses["lasting"] = CachedResponse()
+
+    responses = backend.cache.namespace("http_cache:responses")
+    assert 3600 < responses.ttl("expiring") <= 4201
+    assert responses.ttl("lasting") is None

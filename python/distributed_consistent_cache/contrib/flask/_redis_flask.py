@@ -52,7 +52,7 @@ def location_from_redis_settings(config: Mapping[str, Any]) -> str | list[str]:
 
 
 def check_ignored(config: Mapping[str, Any], location: str | Iterable[str]) -> None:
-    """Warn about the settings of an app that gives its own location. Raises ValueError if they name another database."""
+    """Warn about the settings of an app that gives its own location. Raises ValueError for another database."""
     if (database := config.get("CACHE_REDIS_DB")) and kind_of(location) == "servers":
         servers = _Deployment.parse(location if isinstance(location, str) else " ".join(location))
         if any(str(node.database or 0) != str(database) for node in servers.data_nodes):

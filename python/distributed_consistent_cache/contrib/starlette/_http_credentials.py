@@ -12,13 +12,13 @@ from typing import Any, Final
 
 from ..._base.text import quoted
 
-# What anonymous clients send, and what is added on the way. A wildcard must not match a header that identifies a client.
+# What anonymous clients send, and what is added on the way. No wildcard may match a header that identifies a client.
 _HARMLESS: Final = re.compile(
     r"""
     # HTTP itself.
-    :authority | host | connection | proxy-connection | keep-alive | te | upgrade | http2-settings | alt-used | early-data
+    :authority | host | connection | proxy-connection | keep-alive | te | upgrade | http2-settings | alt-used
     | accept(-charset|-encoding|-language)? | cache-control | pragma | priority | range | content-(length|type)
-    | if-(match|none-match|modified-since|unmodified-since|range) | (x-)?idempotency-key
+    | if-(match|none-match|modified-since|unmodified-since|range) | (x-)?idempotency-key | early-data
     # Browsers.
     | user-agent | referer | origin | dnt | upgrade-insecure-requests | x-requested-with | purpose | x-moz
     | sec-(fetch|ch)-.+ | sec-(gpc|purpose|speculation-tags) | service-worker(-navigation-preload)? | save-data
