@@ -12,6 +12,7 @@ import math
 import re
 import threading
 import time
+import weakref
 from collections import Counter
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, TypeAlias
@@ -285,7 +286,9 @@ class Shared:
         if self.prepare is not None:
             self.prepare(cache)
         _core._GuardOps.shorten_tombstones(cache)
-        unreadable_reporters[cache] = self.record_failure
+        # This entry refers to the cache, and would keep a private one open.
+        if self.is_multiprocess:
+            unreadable_reporters[cache] = self.record_failure
         track_with_location(cache, self._entries_location())
 
     def cache_for(self, settings: object, tenancy: Tenancy) -> Cache[Any]:
@@ -311,7 +314,7 @@ class Shared:
         if kind == "host":
             return _locations.of_local(str(self._location), self._options)
         # In-process caches have the same entries only if one is an alias of the other: see `_owner`.
-        return frozenset({self._owner or self})
+        return frozenset({weakref.ref(self._owner or self)})
 
     def _cache_options(self) -> dict[str, Any]:
         options = dict(self._options)

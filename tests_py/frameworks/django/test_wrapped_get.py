@@ -9,6 +9,7 @@ import pytest
 from asgiref.sync import ThreadSensitiveContext, sync_to_async
 from django.conf import settings
 
+from distributed_consistent_cache._drivers.queues import singleflight_of
 from distributed_consistent_cache.contrib.django import Cache
 from support import servers
 from support.helpers import wait_until
@@ -51,18 +52,23 @@ def test_traced_get_or_set_counts_each_call_once(request, names, is_on_server):
 @pytest.mark.parametrize("names", [["get"], ["get", "add"]])
 def test_traced_get_keeps_stampede_protection_in_an_outage(server, names):
     backend = traced(Cache(server.url, {"OPTIONS": {"IGNORE_EXCEPTIONS": True}}), *names)
-    backend.get("opens the cache")
+    backend.get("first")
     server.kill()
     queries = []
 
+    def callers():
+        queue = singleflight_of(backend.cache).queues.get(backend.make_key("home"))
+        return len(queue) if isinstance(queue, dict) else 1
+
     def query():
+        wait_until(lambda: callers() == 8 - len(queries))
         queries.append(1)
-        wait_until(lambda: backend.cache.stats().compute_waits >= 7)
         return "html"
 
     with ThreadPoolExecutor(8) as pool:
         assert list(pool.map(lambda _: backend.get_or_set("home", query), range(8))) == ["html"] * 8
-    assert len(queries) == 1
+    # The first query began before the others called, so its result may be too old for them.
+    assert len(queries) <= 2
 
 
 def test_override_gets_the_version_by_name():

@@ -52,7 +52,7 @@ def open_backend(request):
 
     def open_backend(key_prefix="", **options):
         backend = Cache(location, {"KEY_PREFIX": key_prefix, "OPTIONS": shared | options})
-        backend.get("opens the cache")
+        backend.get("first")
         return backend
 
     return open_backend
@@ -94,7 +94,7 @@ def test_commit_repeats_an_invalidation(db, backend, name):
 def test_commit_repeats_the_invalidation_of_a_memoized_result(db, open_backend, way, key_prefix):
     cache = open_backend(key_prefix).cache
     rows = cache.namespace("rows")
-    read = rows.memoize(lambda: Django.run(types.SimpleNamespace(kind="default"), READ), ttl=60, tags=["rows"])
+    read = rows.memoize(lambda: db.run(READ), ttl=60, tags=["rows"], ignore=["db"])
     ways = {"tag": lambda: cache.clear_tag("rows"), "namespace": rows.clear}
 
     assert read() == 0
@@ -201,7 +201,11 @@ def test_commit_keeps_what_the_transaction_has_stored_since_its_delete(db, backe
     assert backend.get_many(keys) == dict.fromkeys(keys, 1)
 
 
-@pytest.mark.parametrize("is_own", [True, False])
+@pytest.mark.parametrize(
+    ("open_backend", "is_own"),
+    [("process", True), ("server", True), ("server", False), ("fleet", True), ("fleet", False)],
+    indirect=["open_backend"],
+)
 def test_commit_leaves_a_released_lock_to_its_next_holder(db, backend, is_own):
     # The backend knows nothing of the second `add`, as of one in another process.
     assert backend.add("lock", {"owner": 1}) if is_own else backend.cache.add(backend.make_key("lock"), "first")

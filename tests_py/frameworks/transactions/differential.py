@@ -39,7 +39,10 @@ def configure(server, database):
     _backend._STALENESS_SECONDS = 0
 
     ours = {"BACKEND": "distributed_consistent_cache.contrib.django.Cache", "LOCATION": server.url}
-    options = [{"guard_sets": False}, {}, {"track_transactions": True}, {"track_transactions": True, "near": None}]
+    # `default_cases.py` covers an alias without the option.
+    ignoring = {"track_transactions": False}
+    options = [ignoring | {"guard_sets": False}, ignoring]
+    options += [{"track_transactions": True}, {"track_transactions": True, "near": None}]
     entries = {
         alias: ours | {"OPTIONS": {"prefix": f"{number}:", "timeout": 60, **options[number]}}
         for number, alias in enumerate(ALIASES)

@@ -36,7 +36,7 @@ from ..._backends.redis_settings import (
     with_query,
 )
 from ..._backends.retries import FailedWrite
-from ..._backends.shared import LOCAL, Shared, as_ttl
+from ..._backends.shared import LOCAL, Shared, as_ttl, kind_of
 from ..._base.foreign import require_private
 from ..._base.options import is_local_url, parse_options, trim
 from ..._core import QuorumError, _StallOps
@@ -188,6 +188,8 @@ class Backend(KeyValueStoreBackend):
             timeout = _core.urls_timeout(url) or 5.0
             options = {"near": None, "timeout": timeout, "prefix": "celery:", **options}
 
+        if kind_of(location) == "servers":
+            location = " ".join(_with_one_login(url))
         if _core.urls_use_network(url):
             location = " ".join(_with_redis_settings(server_url, app.conf) for server_url in _with_one_login(url))
             if provider := app.conf.get("redis_backend_credential_provider"):
