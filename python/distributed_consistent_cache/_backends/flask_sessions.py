@@ -89,9 +89,10 @@ def wrap_session_interface(interface: Any) -> None:
         return _call_marked(request.environ, open_session, app, request)
 
     @functools.wraps(save_session)
-    def save_unless_unread(app: Any, session: Any, response: Any) -> Any:
+    def save_unless_unread(*args: Any, **kwargs: Any) -> Any:
+        session = args[1] if len(args) > 1 else kwargs.get("session")
         environ = request.environ if has_request_context() else {}
         environ[_IS_UNMODIFIED] = not getattr(session, "modified", True)
-        return None if _IS_UNREAD in environ else _call_marked(environ, save_session, app, session, response)
+        return None if _IS_UNREAD in environ else _call_marked(environ, save_session, *args, **kwargs)
 
     attributes.update(_dcc_is_wrapped=True, open_session=open_marked, save_session=save_unless_unread)

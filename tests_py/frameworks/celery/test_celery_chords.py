@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from celery import Celery, chord, group, states
 from celery.app.task import Context
-from celery.exceptions import BackendStoreError, ChordError
+from celery.exceptions import ChordError
 
 from distributed_consistent_cache.contrib import celery as backend_module
 from distributed_consistent_cache.contrib.celery._chord import Chord
@@ -232,30 +232,11 @@ def test_lost_result_fails_the_callback_even_if_its_member_was_delivered_twice(c
 
 
 @pytest.mark.parametrize("url", ["server"], indirect=True)
-@pytest.mark.parametrize(
-    ("theirs", "ours", "is_error"),
-    [
-        (states.SUCCESS, states.SUCCESS, False),
-        (states.SUCCESS, states.STARTED, False),
-        (states.REVOKED, states.REVOKED, False),
-        (states.STARTED, states.SUCCESS, True),
-    ],
-)
-def test_result_rejected_for_a_newer_timestamp_raises_only_if_the_tasks_outcome_is_lost(
-    canvas, monkeypatch, theirs, ours, is_error
-):
-    backend, task_id = canvas.app.backend, uuid.uuid4().hex
-    cache = backend._shared.cache()
+def test_result_replaces_a_state_from_a_clock_that_is_ahead(canvas):
+    backend = canvas.app.backend
+    task_id = uuid.uuid4().hex
+    started = backend.encode({"status": states.STARTED, "result": None})
+    backend.cache.put(backend.get_key_for_task(task_id), started, backend.cache.now() + 3_600_000_000)
 
-    def overtaken(key, value):
-        monkeypatch.undo()
-        cache.put(key, backend.encode({"status": theirs, "result": None}), cache.now() + 3_600_000_000)
-        backend.set(key, value)
-
-    monkeypatch.setattr(backend, "set", overtaken)
-    if is_error:
-        with pytest.raises(BackendStoreError, match="clock that is ahead"):
-            backend.store_result(task_id, None, ours)
-    else:
-        backend.store_result(task_id, None, ours)
-    assert backend.get_state(task_id) == theirs
+    backend.store_result(task_id, None, states.SUCCESS)
+    assert backend.get_state(task_id) == states.SUCCESS

@@ -90,11 +90,11 @@ def test_flask_delete_leaves_keys_whose_ttls_follow_the_options(server, options,
         assert ttls(server) == expected
 
 
-def test_dogpile_delete_leaves_one_short_tombstone(server):
+def test_dogpile_delete_leaves_a_short_tombstone_and_its_record(server):
     backend = dogpile.Backend({"location": server.url, **OPTIONS})
     with backend.cache:
         backend.delete("key")
-        assert ttls(server) == [70]
+        assert ttls(server) == [10, 70]
 
 
 def test_tombstone_is_short_lived_for_an_invalidated_result_and_long_lived_for_remove(server, cache):

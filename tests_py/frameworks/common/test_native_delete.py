@@ -52,12 +52,15 @@ def test_delete_runs_no_script(server, backend):
     assert scripts_on(server, b"doomed") == []
 
 
-def test_delete_of_a_value_with_an_explicit_timestamp_rejects_that_timestamp_but_not_the_next(backend, cache):
+def test_delete_of_a_value_with_an_explicit_timestamp_rejects_only_older_timestamps(backend, cache):
     later = cache.now() + 3_600_000_000
     for key, timestamp in (("numbered", 7), ("postdated", later)):
         assert cache.put(f":1:{key}", "old", timestamp)
         assert backend.delete(key)
-        assert (cache.put(f":1:{key}", "old", timestamp), cache.put(f":1:{key}", "new", timestamp + 1)) == (False, True)
+        assert (cache.put(f":1:{key}", "older", timestamp - 1), cache.put(f":1:{key}", "new", timestamp + 1)) == (
+            False,
+            True,
+        )
 
 
 def test_delete_of_a_cleared_key_returns_false_and_leaves_a_tombstone(backend, cache):

@@ -109,7 +109,9 @@ def test_django_obeys_a_timedelta_and_a_prefix_in_the_process():
     assert Cache("memory://", {"OPTIONS": {"prefix": "pages:"}}).get("key") == 1
 
 
-@pytest.mark.parametrize("url", [f"{URL}?password=hunter2", "redis://:hunter2@127.0.0.1:1,redis://:hunter2@127.0.0.1:2"])
+@pytest.mark.parametrize(
+    "url", [f"{URL}?password=hunter2", "redis://:hunter2@127.0.0.1:1,redis://:hunter2@127.0.0.1:2"]
+)
 def test_celery_refuses_a_password_that_its_report_would_print(url):
     with pytest.raises(CeleryError, match="celery report"):
         Celery("shop", broker="memory://", backend=f"dccache+{url}").backend.get("key")

@@ -98,17 +98,6 @@ def stores(location, options):
         return cache.set("key", 1) and cache.get("key") == 1
 
 
-class Connection(redis.SSLConnection):
-    """A site's class. It says nothing more about SSL or a password."""
-
-    def on_connect(self):
-        super().on_connect()
-
-
-class SiteSSLConnection(redis.SSLConnection):
-    pass
-
-
 class Provider(redis.CredentialProvider):
     def get_credentials(self):
         return (PASSWORD,)
@@ -121,9 +110,6 @@ class Provider(redis.CredentialProvider):
         {"connection_class": redis.SSLConnection},
         {"connection_class": redis.SSLConnection, "ssl": False},
         {"connection_class": "redis.SSLConnection"},
-        {"connection_class": Connection},
-        {"connection_class": SiteSSLConnection},
-        {"connection_class": f"{__name__}.Connection"},
     ],
 )
 @pytest.mark.parametrize(
@@ -175,37 +161,11 @@ def test_pool_arguments_cannot_unset_a_login_or_turn_tls_off():
 
 
 class Pool(redis.ConnectionPool):
-    def __init__(self, **kwargs):
-        super().__init__(**{**kwargs, "connection_class": redis.SSLConnection})
+    """A site's class. A function that it calls might choose TLS, a login or a database."""
 
 
-class TLSPool(redis.ConnectionPool):
+class Connection(redis.SSLConnection):
     pass
-
-
-class InheritingPool(Pool):
-    pass
-
-
-class PoolWithDefault(redis.ConnectionPool):
-    def __init__(self, connection_class=Connection, **kwargs):
-        super().__init__(connection_class, **kwargs)
-
-
-class PinnedConnection(redis.SSLConnection):
-    def __init__(self, **kwargs):
-        super().__init__(ssl_ca_certs="ca.pem", **kwargs)
-
-
-class Factory:
-    def make_connection_params(self, url):
-        return {"url": url.replace("redis://", "rediss://")}
-
-
-class Client(redis.Redis):
-    @classmethod
-    def from_url(cls, url):
-        return super().from_url(url, password=PASSWORD)
 
 
 def with_sentinel(**arguments):
@@ -215,16 +175,13 @@ def with_sentinel(**arguments):
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"CONNECTION_POOL_CLASS": f"{__name__}.Pool"}, "CONNECTION_POOL_CLASS may set up TLS"),
-        ({"pool_class": InheritingPool}, "POOL_CLASS may set up TLS"),
-        ({"pool_class": PoolWithDefault}, "POOL_CLASS may set up TLS"),
-        ({"pool_class": "not_installed.TlsPool"}, "POOL_CLASS may set up TLS"),
-        ({"pool_class": TLSPool}, "POOL_CLASS may set up TLS"),
-        ({"connection_class": "not_installed.Connection"}, "cannot be imported"),
-        ({"connection_class": PinnedConnection}, "CONNECTION_CLASS may set up TLS"),
-        ({"connection_class": functools.partial(redis.SSLConnection)}, "CONNECTION_CLASS may set up TLS"),
-        ({"CONNECTION_FACTORY": f"{__name__}.Factory"}, "mentions 'rediss'"),
-        ({"REDIS_CLIENT_CLASS": f"{__name__}.Client"}, "mentions 'password'"),
+        ({"CONNECTION_POOL_CLASS": f"{__name__}.Pool"}, "CONNECTION_POOL_CLASS would not run"),
+        ({"pool_class": Pool}, "POOL_CLASS would not run"),
+        ({"connection_class": "not_installed.Connection"}, "connection_class of OPTIONS would not run"),
+        ({"connection_class": Connection}, "connection_class of OPTIONS would not run"),
+        ({"connection_class": functools.partial(redis.SSLConnection)}, "connection_class of OPTIONS would not run"),
+        ({"CONNECTION_FACTORY": "shop.Factory"}, "CONNECTION_FACTORY would not run"),
+        ({"REDIS_CLIENT_CLASS": "shop.Client"}, "REDIS_CLIENT_CLASS would not run"),
         ({"ssl": True, "ssl_min_version": ssl.TLSVersion.TLSv1_3}, "ssl_min_version is not supported"),
         ({"ssl": True, "ssl_ciphers": "HIGH"}, "ssl_ciphers is not supported"),
         ({"ssl": True, "ssl_validate_ocsp_stapled": True}, "ssl_validate_ocsp_stapled is not supported"),
@@ -236,7 +193,7 @@ def with_sentinel(**arguments):
         (with_sentinel(ssl=True, ssl_ciphers="HIGH"), "for the Sentinels, the option ssl_ciphers"),
         (with_sentinel(ssl_ca_certs="ca.pem"), "for the Sentinels, it has TLS options"),
         (with_sentinel(credential_provider=Provider()), "credential_provider in SENTINEL_KWARGS"),
-        (with_sentinel(connection_class=PinnedConnection), "connection_class in SENTINEL_KWARGS"),
+        (with_sentinel(connection_class=Connection), "connection_class of SENTINEL_KWARGS"),
     ],
 )
 def test_a_setting_that_cannot_be_applied_is_refused(options, message):
@@ -251,20 +208,14 @@ def test_a_location_cannot_turn_tls_off(location):
 
 
 def test_the_connection_factory_of_the_whole_site_is_checked():
-    site_wide = override_settings(DJANGO_REDIS_CONNECTION_FACTORY=f"{__name__}.Factory")
-    with site_wide, pytest.raises(ValueError, match="CONNECTION_FACTORY may set up TLS"):
+    site_wide = override_settings(DJANGO_REDIS_CONNECTION_FACTORY="shop.Factory")
+    with site_wide, pytest.raises(ValueError, match="CONNECTION_FACTORY would not run"):
         Translation([UNUSED], {})
 
 
-def test_a_class_without_security_settings_is_only_warned_about():
-    class LosslessPool(redis.BlockingConnectionPool):
-        """Works with any password."""
-
-        def release(self, connection):
-            self.author = "the site"
-
-    assert Translation([UNUSED], {"pool_class": LosslessPool}).warnings == [
-        "the option POOL_CLASS is ignored, because redis-py is not used"
+def test_a_parser_class_is_only_warned_about():
+    assert Translation([UNUSED], {"parser_class": "shop.Parser"}).warnings == [
+        "the option PARSER_CLASS is ignored, because redis-py is not used"
     ]
 
 
@@ -296,7 +247,9 @@ def test_celery_uses_the_settings_of_its_sentinels(site, sentinel_tls):
 
 @pytest.mark.parametrize("options", [{"ssl": True}, {"password": "a"}, {"connection_class": redis.SSLConnection}])
 def test_the_other_backends_refuse_the_arguments_of_redis_py(options):
-    of_dogpile = dogpile.Backend({"location": UNUSED, **options})
-    for backend in (cachelib.Cache(UNUSED, **options), requests_cache.Cache(UNUSED, **options), of_dogpile):
+    def of_dogpile(location, **arguments):
+        return dogpile.Backend({"location": location, **arguments})
+
+    for backend in (cachelib.Cache, requests_cache.Cache, of_dogpile):
         with pytest.raises(TypeError, match=next(iter(options))):
-            _ = backend.cache
+            backend(UNUSED, **options)

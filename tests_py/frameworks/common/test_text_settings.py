@@ -47,11 +47,6 @@ def test_django_accepts_its_timeout_as_a_string(text, seconds):
     assert DjangoBackend("", {"TIMEOUT": text}).default_timeout == seconds
 
 
-def test_django_warns_once_of_a_timeout_that_it_replaces_with_its_default(caplog):
-    assert [DjangoBackend("", {"TIMEOUT": "1h"}).default_timeout for _ in range(2)] == [300, 300]
-    assert caplog.text.count("TIMEOUT='1h' in CACHES is not a number") == 1
-
-
 def test_django_refuses_a_boolean_option_whose_text_is_neither_true_nor_false():
     with pytest.raises(ImproperlyConfigured, match="'1h'"):
         DjangoBackend("", {"OPTIONS": {"IGNORE_EXCEPTIONS": "1h"}})

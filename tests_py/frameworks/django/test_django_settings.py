@@ -177,20 +177,28 @@ def test_invalid_settings_are_refused_when_the_backend_is_created(location, opti
 
 
 @pytest.mark.parametrize(
-    ("location", "options", "message"),
+    "location",
     [
-        *((address, {}, "private cache") for address in ("cache:6379", "redis:/cache", "locale:shop", "/run/a.sock")),
-        ("${REDIS_URL}", {}, "private cache"),
-        *((host, {}, "private cache") for host in ("localhost", "cache.example", "app:sesame@cache")),
-        ("client", {"CLIENT_CLASS": "shop.Client"}, "CLIENT_CLASS is ignored"),
-        ("unix:///primary,unix:///replica", {}, "keep only the primary"),
+        "cache:6379",
+        "redis:/cache",
+        "locale:shop",
+        "/run/a.sock",
+        "${REDIS_URL}",
+        "localhost",
+        "cache.example",
+        "app:sesame@cache",
     ],
 )
-def test_settings_that_may_not_do_what_was_meant_are_logged_once(location, options, message, caplog):
+def test_location_that_looks_like_an_address_is_refused(location):
+    with pytest.raises(ImproperlyConfigured, match="is no URL") as raised:
+        Cache(location, {})
+    assert "sesame" not in str(raised.value)
+
+
+def test_several_urls_that_may_be_read_replicas_are_logged_once(caplog):
     for _ in range(2):
-        Cache(location, {"OPTIONS": options})
-    assert [message in logged for logged in caplog.messages] == [True]
-    assert "sesame" not in caplog.text
+        Cache("unix:///primary,unix:///replica", {})
+    assert ["keep only the primary" in logged for logged in caplog.messages] == [True]
 
 
 def test_the_check_command_names_the_entry_and_the_option(tmp_path):

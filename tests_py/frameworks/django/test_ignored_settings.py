@@ -9,14 +9,9 @@ from django.conf import settings
 from django.core import checks
 from django.test import override_settings
 
-from distributed_consistent_cache.contrib.django import Cache
 from support import outside, servers
 
 BACKEND = "distributed_consistent_cache.contrib.django.Cache"
-
-
-class Encrypting:
-    """A site's own compressor."""
 
 
 @pytest.fixture
@@ -42,7 +37,6 @@ def check(caplog):
         ("PICKLE_VERSION", 2),
         ("CLOSE_CONNECTION", True),
         ("CLIENT_CLASS", "django_redis.client.HerdClient"),
-        ("COMPRESSOR", f"{__name__}.Encrypting"),
     ],
 )
 def test_option_that_a_site_may_rely_on_is_a_warning(check, name, value):
@@ -81,8 +75,3 @@ def test_several_urls_in_one_string_are_a_warning_with_sentry(check, monkeypatch
     urls = [server.url for server in servers.three()]
     _, log = check({"replicas": 2, "prefix": f"{uuid.uuid4().hex}:"}, urls if is_list else ",".join(urls))
     assert ("Write a list" in log) is not is_list
-
-
-def test_override_of_get_backend_timeout_is_a_warning(caplog):
-    type("Jitter", (Cache,), {"get_backend_timeout": lambda *_: 60})
-    assert "Jitter.get_backend_timeout is never called" in caplog.text

@@ -95,7 +95,7 @@ def test_sync_code_waits_for_a_task_only_if_that_does_not_need_its_thread(caplog
 
     async def price():
         has_begun.set()
-        while not backend.cache.stats().compute_waits:  # noqa: ASYNC110 - there is no event for it
+        while not backend.cache.stats().compute_waits:
             await asyncio.sleep(0.01)
         return await sync_to_async(lambda: "of the task")()
 

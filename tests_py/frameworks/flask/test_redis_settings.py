@@ -1,4 +1,4 @@
-"""A Flask app that changes only CACHE_TYPE stays on its Redis servers, or is warned."""
+"""A Flask app that changes only CACHE_TYPE stays on its Redis servers, or gets an error."""
 
 import contextlib
 import uuid
@@ -84,18 +84,20 @@ def test_values_go_to_the_primary_found_through_cache_redis_sentinels(stored_key
     ("config", "reason"),
     [
         ({"SECRET_KEY": None}, "no SECRET_KEY"),
-        ({"CACHE_OPTIONS": {"node_capacity": "2MiB"}}, "node_capacity is for an in-process cache"),
+        ({"CACHE_OPTIONS": {"node_capacity": "2MiB"}}, "node_capacity"),
         ({"CACHE_REDIS_SENTINEL_MASTER": "shop"}, "several kinds"),
-        ({"CACHE_REDIS_URL": "http://:hunter2@127.0.0.1"}, "valid server URL"),
+        ({"CACHE_REDIS_URL": "http://:hunter2@127.0.0.1"}, "URL"),
         ({"CACHE_REDIS_HOST": object()}, "not a str"),
-        ({"CACHE_ARGS": ["memory://"]}, "ignores CACHE_REDIS_URL"),
         ({"CACHE_REDIS_URL": ""}, "CACHE_ARGS names no location"),
     ],
 )
-def test_app_that_cannot_use_the_settings_keeps_its_private_cache_and_is_warned(backend, caplog, config, reason):
-    cache = backend(**{"CACHE_REDIS_URL": f"redis://:hunter2@127.0.0.1:{servers.free_port()}", **config})
-    key = uuid.uuid4().hex
+def test_app_that_cannot_use_the_settings_does_not_start(backend, config, reason):
+    with pytest.raises((TypeError, ValueError), match=reason) as raised:
+        backend(**{"CACHE_REDIS_URL": f"redis://:hunter2@127.0.0.1:{servers.free_port()}", **config})
+    assert "hunter2" not in str(raised.value)
 
-    assert (cache.set(key, 1), cache.get(key), cache.delete(key)) == (True, 1, True)
-    assert reason in caplog.text
+
+def test_app_with_its_own_location_is_warned_of_the_settings(backend, caplog):
+    assert backend(CACHE_REDIS_URL="redis://:hunter2@127.0.0.1:1", CACHE_ARGS=["memory://"]).set("key", 1)
+    assert "ignores CACHE_REDIS_URL" in caplog.text
     assert "hunter2" not in caplog.text

@@ -119,11 +119,11 @@ def test_certificate_from_the_asgi_server_is_a_credential():
         assert site.get(name, {}, extensions={"tls": {"client_cert_chain": chain}}) == name
 
 
-@pytest.mark.parametrize("given", [["X-Shop"], "x_shop", "HTTP_X_SHOP"])
-@pytest.mark.parametrize("header", ["X-Shop", "X-API-Key"])
+@pytest.mark.parametrize("given", [["X-Real-IP"], "x_real_ip", "HTTP_X_REAL_IP"])
+@pytest.mark.parametrize("header", ["X-Real-IP", "X-API-Key"])
 def test_new_credential_header_keeps_clients_apart_even_if_pages_were_stored_before_it_was_added(given, header):
     before = Site()
-    before.get("earlier client", {"X-Shop": "0"})
+    before.get("earlier client", {"X-Real-IP": "0"})
     site = Site(cache=before.cache, credential_headers=given)
 
     for name, headers in clients_with(header).items():

@@ -164,7 +164,7 @@ class Backend(KeyValueStoreBackend):
         for name in _PRIVATE_OVERRIDES:
             require_private(KeyValueStoreBackend, name, "the result backend cannot work, and was not made")
 
-        if _SHOWN_PASSWORD.search(url):
+        if _SHOWN_PASSWORD.search(url) and url in str(app.conf.result_backend):
             raise ImproperlyConfigured(
                 "`celery report` would print a password of the result backend's URL. Give the login only before the "
                 "first host, or in the setting redis_password"

@@ -43,6 +43,8 @@ _RAW_ATTRIBUTES: Final = frozenset(("copy", "copy_expert", "copy_from", "execute
 _install_lock: Final = threading.Lock()
 # Set once a cache is tracked. That needs the statements outside transactions too.
 _is_tracking: Final = threading.Event()
+# The threads that may have begun a transaction before the patches. None until those are made.
+_earlier_threads: set[int | None] | None = None
 
 
 class _CachesOfConnection(ChainMap[Any, int]):
@@ -70,8 +72,16 @@ def follow_cache(cache: Any) -> None:
 
 def watch_connections(*, tracks: bool) -> None:
     """Start to report transactions, including those that this thread has open."""
+    global _earlier_threads  # noqa: PLW0603 - set once
+    # Django makes a backend for each thread and each ASGI request, so the usual case is short.
+    if not tracks and _earlier_threads is not None and threading.get_ident() not in _earlier_threads:
+        return
+
     with _install_lock:
-        _install()
+        if _earlier_threads is None:
+            _install()
+            _earlier_threads = {thread.ident for thread in threading.enumerate()}
+        _earlier_threads.discard(threading.get_ident())
         if tracks and not _is_tracking.is_set():
             connection_created.connect(_watch)
             request_started.connect(own_calls.reset)
@@ -100,7 +110,6 @@ def _may_have_written(connection: Any) -> bool:
     return True
 
 
-@functools.cache
 def _install() -> None:
     wrappers = {"set_autocommit": _set_autocommit, "commit": _commit, "rollback": _discard, "close": _discard}
     for name, wrapper in wrappers.items():
