@@ -38,6 +38,9 @@ def check_local(location: str, options: dict[str, Any]) -> None:
 
     merged_options = local_options(location, options)
     nodes = node_count(merged_options.pop("nodes", None))
+    for size in ("memory", "node_capacity"):
+        merged_options.pop(size, None)
+
     try:
         _check_options(merged_options, servers=nodes or 1)
     except ValueError as error:
@@ -63,7 +66,7 @@ def _check_options(options: Mapping[str, Any], servers: int) -> None:
 
     The URLs are invalid on purpose: `connect` checks the options first, and its error about the URLs is ignored.
     """
-    checked = {name: value for name, value in options.items() if name not in {"memory", "node_capacity", "credentials"}}
+    checked = {name: value for name, value in options.items() if name != "credentials"}
     try:
         Cache.connect(["invalid://"] * servers, **checked)
     except ValueError as error:

@@ -16,10 +16,11 @@ from support.connecting import TIMEOUT_SECONDS
 @pytest.fixture(params=["process", "server"])
 def arguments(request):
     if request.param == "process":
-        return {"location": "memory://"}
+        yield {"location": "memory://"}
+        return
     server = servers.Server()
-    request.addfinalizer(server.kill)
-    return {"location": server.url, "unsigned": True, "timeout": TIMEOUT_SECONDS}
+    yield {"location": server.url, "unsigned": True, "timeout": TIMEOUT_SECONDS}
+    server.kill()
 
 
 def elsewhere(function, *args):

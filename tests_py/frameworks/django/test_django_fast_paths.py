@@ -1,6 +1,7 @@
 """The direct calls of the Django backend pickle and unpickle a value once, also where they hand over."""
 
 import asyncio
+import contextvars
 import copy
 import functools
 import os
@@ -81,10 +82,12 @@ def test_storing_a_lazy_queryset_runs_its_failing_sql_once_and_raises_its_error(
 @pytest.mark.parametrize("backend", ["server"], indirect=True)
 @pytest.mark.parametrize("value", [1, "row"])
 def test_add_after_a_miss_runs_at_most_ten_python_files(backend, value):
-    assert backend.get("key") is None
+    # An earlier test may have left an ended transaction in this thread's context.
+    context = contextvars.Context()
+    assert context.run(backend.get, "key") is None
 
     added = []
-    files = {code.co_filename for code in code_called(lambda: added.append(backend.add("key", value)))}
+    files = {code.co_filename for code in code_called(lambda: added.append(context.run(backend.add, "key", value)))}
     assert added == [True]
     assert len(files - {__file__}) <= 10, files
 

@@ -1,6 +1,7 @@
 """`get_or_set` beside a tracer's wrapper of `get`, beside sync code, and `incr` in an outage."""
 
 import asyncio
+import functools
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -31,7 +32,7 @@ def server():
 
 def traced(backend, *names):
     for name in names:
-        setattr(backend, name, lambda *args, _method=getattr(backend, name), **kwargs: _method(*args, **kwargs))
+        setattr(backend, name, functools.partial(getattr(backend, name)))
     return backend
 
 
