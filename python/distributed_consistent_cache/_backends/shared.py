@@ -126,11 +126,13 @@ class Shared:
         *,
         shares_memory: bool = False,
         variant: object = None,
+        is_checked: bool = True,
     ) -> Shared:
         """Return the instance for these arguments. Raises ValueError or TypeError if they are invalid.
 
         An in-process cache without a name is private to the caller, unless `shares_memory` is set: some frameworks
         make a backend for each thread. variant: backends that differ only in this get two objects for one cache.
+        is_checked: if False, the first call raises instead.
         """
         location = location if isinstance(location, str) else list(location)
         options = dict(options)
@@ -155,7 +157,8 @@ class Shared:
             cls._all.append(shared)
 
         try:
-            shared._check()
+            if is_checked:
+                shared._check()
         except Exception:
             cls._all.remove(shared)
             raise

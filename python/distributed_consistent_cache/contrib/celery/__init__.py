@@ -196,7 +196,8 @@ class Backend(KeyValueStoreBackend):
                 provider = pkgutil.resolve_name(provider)() if isinstance(provider, str) else provider
                 options.setdefault("credentials", credentials_of(provider))
 
-        self._shared = Shared.of(location, options, shares_memory=True)
+        # Celery also makes a backend only to show its URL.
+        self._shared = Shared.of(location, options, shares_memory=True, is_checked=False)
         self._shared.add_backend(waits=False)
         self._progress = Progress(self._shared)
 
