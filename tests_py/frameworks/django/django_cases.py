@@ -67,6 +67,12 @@ def classes() -> dict[str, Any]:
     import cache.tests as suite
     import sessions_tests.tests as sessions
     from django.test import TestCase, override_settings
+    from django.utils.module_loading import import_string
+
+    if os.environ.get("WRAPS_GET"):
+        # As Sentry does.
+        backend = import_string(BACKEND)
+        backend.get = lambda self, *args, _get=backend.get, **kwargs: _get(self, *args, **kwargs)
 
     settings = suite.caches_setting_for_tests(
         # This cache is bounded by bytes and not by entries, as Redis and memcached are.

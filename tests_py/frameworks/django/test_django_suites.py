@@ -26,7 +26,9 @@ CASES = "frameworks.django.django_cases"
         pytest.param("server", "after", marks=outside.needs("server")),
     ],
 )
-def test_djangos_own_tests_pass(place, migration):
+@pytest.mark.parametrize("wraps_get", ["", "wrapped"])
+def test_djangos_own_tests_pass(monkeypatch, place, migration, wraps_get):
+    monkeypatch.setenv("WRAPS_GET", wraps_get)
     theirs = released("django", "tests/cache/", "tests/sessions_tests/")
     paths = [str(theirs / "tests"), str(TESTS), os.environ.get("PYTHONPATH", "")]
 

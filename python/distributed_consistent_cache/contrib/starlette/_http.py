@@ -17,6 +17,8 @@ from ._http_date import parse_date
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
+# Part of each key. The prefix "page2:" stays, because the report knows pages by it.
+_KEY_VERSION: Final = 3
 # Every page has this tag, so clearing it invalidates all pages.
 ALL_PAGES: Final = "pages"
 # Statuses that are cacheable if the response has an explicit lifetime.
@@ -202,13 +204,13 @@ class Request:
             _FORWARDED_HOST.findall(self.headers["forwarded"]) if "forwarded" in self.headers else [],
         )
 
-        # Change the "page3:" prefix with the fields of `Page` or the rules for sharing: workers of two versions may
+        # Raise `_KEY_VERSION` with the fields of `Page` or the rules for sharing: workers of two versions may
         # share a cache. The parts are quoted because the client chooses them: a host such as "shop/products" must not
         # name another page. `credential_headers` is in the key, because a worker that does not know one of them could
         # store one client's page as everyone's.
-        parts = (scope.get("scheme", "http"), host, path, query, credential_headers)
+        parts = (scope.get("scheme", "http"), host, path, query, credential_headers, _KEY_VERSION)
         proxied = "" if forwarded == (host, None, []) else repr(forwarded)
-        self.key = without_hash_tag(f"page3:{parts!r}{proxied}")
+        self.key = without_hash_tag(f"page2:{parts!r}{proxied}")
 
         # From HTTP/2 on, a body needs no length.
         is_typed_stream = "content-type" in self.headers and not scope.get("http_version", "1").startswith("1")
