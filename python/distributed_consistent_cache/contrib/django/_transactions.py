@@ -160,7 +160,6 @@ def _begin(connection: Any) -> Transaction:
 
 def _end(connection: Any, outcome: Outcome) -> None:
     if (transaction := _OPEN_TRANSACTIONS.pop(connection, None)) is not None:
-        transaction.leave()
         ending.run_now(ending.end(transaction, outcome))
 
 
