@@ -36,7 +36,7 @@ fn majorities_of(count: usize) -> (Direct, FleetClient, FleetClient) {
     let servers = Direct::new(count);
     let [one, other] = [(); 2].map(|()| {
         let settings = Settings {
-            write_policy: WritePolicy::Network,
+            write_policy: WritePolicy::Chosen(Quorum::Majority),
             ..Settings::default()
         };
         let list = Topology::first(&servers.addresses(), 3, 3_600_000).expect("valid");
@@ -166,10 +166,7 @@ fn with_two_replicas_a_set_needs_one_and_a_decision_both() {
     block_on(client.sync()).expect("open");
     cut_off(&client, &[1]);
 
-    let error = Some(Error::Quorum {
-        required: 2,
-        reached: 1,
-    });
+    let error = Some(Error::NoLiveNode);
     set(&client, "visits", 1);
     assert_eq!(incr(&client, "visits").err(), error);
     assert_eq!(try_write(&client, "job", 1, Condition::IfAbsent).err(), error);

@@ -114,7 +114,7 @@ def test_weak_fleet_setup_is_logged_once_by_the_django_check_or_the_client(
         ("redis://127.0.0.1:1,redis://127.0.0.1:2?password=x", {}, "differ in their use of a login"),
         ("rediss://127.0.0.1:1,rediss://127.0.0.1:2?ssl_cert_reqs=none", {}, "differ in their TLS options"),
         ("redis+sentinel://127.0.0.1:1/shop?write_quorum=majority", {}, "have no effect"),
-        ("unix:///a?zone=a,unix:///b?zone=b", {"CLIENT_CLASS": DEFAULT_CLIENT}, "only the first URL"),
+        ("unix:///a,unix:///b", {"CLIENT_CLASS": DEFAULT_CLIENT}, "only the first URL"),
     ],
 )
 def test_django_backend_warns_of_inconsistent_url_settings_without_connecting(
@@ -151,3 +151,10 @@ def test_denied_prefix_is_named_in_the_advice(start_server, connect):
     fleet = ZonedServers(start_server, "ab", "--user", "default", "on", "nopass", "~shop:*", "+@all")
     with pytest.raises(NoLiveNodeError, match=r"the rule ~celery:\*"):
         connect(fleet.urls, prefix="celery:")
+
+
+def test_urls_with_zones_are_a_fleet_despite_a_leftover_client_class(caplog, prefix):
+    backend = django_backend(zoned(), prefix=prefix, CLIENT_CLASS=DEFAULT_CLIENT)
+    with backend.cache as cache:
+        assert cache.replicas == 3
+    assert "only the first URL" not in caplog.text

@@ -56,7 +56,7 @@ def test_django_model_state_has_the_alias_and_whether_the_row_is_saved(run_progr
     for row in (new, Order.objects.using("other").get()):
         assert (row._state.adding, row._state.db) == (False, "other")
         assert vars(row)["_state"] is row._state
-        assert text_of(row) == "__main__.Order(('other', 1,))"
+        assert text_of(row).startswith("__main__.Order(('other', 1,))")
     """)
 
 

@@ -31,7 +31,7 @@ def test_every_option_of_nodes_takes_text(spell):
 
 @pytest.mark.parametrize("spell", SPELLINGS.values(), ids=SPELLINGS)
 def test_every_option_of_servers_takes_text(spell, start_server):
-    options = defaults_as_text(Cache.connect, spell) | {"timeout": "20"}
+    options = defaults_as_text(Cache.connect, spell) | {"timeout": "20", "write_quorum": spell("majority")}
 
     with Cache.connect(f"\ufeff{start_server().url}\r\n", **options) as cache:
         assert cache.set("key", 1)
