@@ -11,7 +11,7 @@
 //!                       serve.rs: HTTP on one thread    connection_limit.rs, relay.rs
 //! ```
 //!
-//! Invariant: nothing here changes a cache, affects LRU order, or needs Python's GIL.
+//! Invariant: nothing here writes to a cache, or needs Python's GIL.
 
 #![forbid(unsafe_code)]
 

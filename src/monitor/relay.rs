@@ -12,7 +12,7 @@ use hyper::header::{HeaderName, HeaderValue};
 use hyper::{Request, StatusCode};
 use tokio::sync::watch;
 
-use super::routes::{HttpResponse, Routes, refusal, text};
+use super::routes::{HttpResponse, Routes, refusal, route, text};
 use super::serve::{Server, start};
 use dcc_core::system::channel::{Receiver, Sender, channel};
 use dcc_core::system::close_on_fork::CloseOnFork;
@@ -32,7 +32,7 @@ impl Routes for Paths {
         if let Some(refusal) = refusal(request, self.listening_at) {
             return refusal;
         }
-        let Some((waiting, wake)) = self.queues.get(request.uri().path()) else {
+        let Some((waiting, wake)) = self.queues.get(route(request)) else {
             let paths: Vec<_> = self.queues.keys().map(String::as_str).collect();
             return text(
                 StatusCode::NOT_FOUND,

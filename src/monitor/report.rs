@@ -89,7 +89,9 @@ struct StatsJson {
     copies_in_use: Option<f64>,
     unseen_writes: Option<u64>,
     oldest_unseen: Option<u64>,
-    /// How long ago these five were counted, in seconds.
+    /// The age of the oldest unseen write, in seconds. Only in-process nodes measure it.
+    replication_lag: Option<f64>,
+    /// How long ago these six were counted, in seconds.
     counted_ago: Option<f64>,
     latency: ByCall<Latency>,
     /// Statistics of compression and signing.
@@ -100,8 +102,12 @@ struct StatsJson {
     /// Changes when the membership changes.
     epoch: u64,
     replicas: u8,
+    /// The entry limit of each node.
+    node_entries: Option<u32>,
     /// The process that owns the cache: each has its own.
     process: Process,
+    /// When this server started, in Unix seconds. Counters are comparable only while it stays the same.
+    serving_since: f64,
     /// Background work of a cache on servers.
     journal: Option<JournalReport>,
     epochs: Option<EpochCounts>,
@@ -125,6 +131,7 @@ pub(super) fn stats(
     engine: &dyn Observe,
     gauges: Option<(Gauges, Duration)>,
     values: &ValueStats,
+    serving_since: Duration,
 ) -> impl Serialize + use<> {
     let report = engine.statistics();
     let bounds = latency_bounds_ns();
@@ -153,6 +160,7 @@ pub(super) fn stats(
         oldest_unseen: counted
             .and_then(|gauges| gauges.oldest_unseen)
             .map(|oldest| oldest.get()),
+        replication_lag: counted.map(|gauges| gauges.lag.as_secs_f64()),
         counted_ago: ago.map(|ago| ago.as_secs_f64()),
         values: Figures(values.figures()),
         latency: ByCall::new(|call| report.latency[call as usize]),
@@ -160,7 +168,9 @@ pub(super) fn stats(
         latency_below: ByCall::new(|call| engine.counters().latency_below(call, &bounds).0),
         epoch: report.epoch,
         replicas: engine.replicas(),
+        node_entries: engine.entries_max(),
         process: Process::current(),
+        serving_since: serving_since.as_secs_f64(),
         journal: report.fleet.as_ref().map(|fleet| fleet.journal),
         epochs: report.fleet.as_ref().map(|fleet| fleet.epochs),
         fleet: report.fleet,

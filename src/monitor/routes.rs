@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::hash::{BuildHasher, RandomState};
 use std::net::IpAddr;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use http_body_util::Full;
 use hyper::body::{Bytes, Incoming};
@@ -50,6 +50,8 @@ pub(super) struct Router {
     listening_at: Option<IpAddr>,
     /// Held while the gauges are computed.
     gauges_lock: Arc<Semaphore>,
+    /// The Unix time of its creation, by which the dashboard detects a restart.
+    serving_since: Duration,
 }
 
 impl Router {
@@ -61,6 +63,7 @@ impl Router {
             is_metrics_only: false,
             listening_at,
             gauges_lock: Arc::new(Semaphore::new(1)),
+            serving_since: UNIX_EPOCH.elapsed().unwrap_or_default(),
         }
     }
 
@@ -108,7 +111,7 @@ impl Routes for Router {
             return cache_closed();
         };
 
-        match request.uri().path() {
+        match route(request) {
             path if self.is_metrics_only && !matches!(path, "/metrics" | "/healthz") => text(
                 StatusCode::NOT_FOUND,
                 "Not found. With metrics_only, the routes are /metrics and /healthz.\n",
@@ -128,7 +131,8 @@ impl Routes for Router {
             }
             "/api/stats.json" => {
                 let gauges = self.gauges(&engine, STATS_GAUGES_TIMEOUT).await;
-                json(StatusCode::OK, &report::stats(&*engine, gauges, &(self.values)()))
+                let stats = report::stats(&*engine, gauges, &(self.values)(), self.serving_since);
+                json(StatusCode::OK, &stats)
             }
             "/api/ring.json" => json(StatusCode::OK, &engine.ring()),
             "/api/explain.json" => explain(&*engine, request.uri().query().unwrap_or("")),
@@ -139,6 +143,13 @@ impl Routes for Router {
             ),
         }
     }
+}
+
+/// A request's path. A server's URL ends in a slash, so `url + "/metrics"` asks for `//metrics`, which is `/metrics`.
+pub(super) fn route(request: &Request<Incoming>) -> &str {
+    let path = request.uri().path();
+    let is_doubled = path.starts_with("//") && path != "//";
+    if is_doubled { &path[1..] } else { path }
 }
 
 /// The response to a request for another host, or with a method that writes.

@@ -1,7 +1,7 @@
 //! The read-only view of an engine: statistics, the ring, gauges and `explain`. Both engines implement it, and `py/`
 //! and `monitor/` use it. `services.rs` stops the monitoring servers when the cache closes.
 //!
-//! Invariant: nothing here changes a cache or affects LRU order.
+//! Invariant: nothing here changes a cache, except that a server counts `explain` as a use of the key.
 
 pub mod explained;
 pub mod gauge_cache;
@@ -39,7 +39,12 @@ pub trait Observe: Store {
         Vec::new()
     }
 
-    /// A key's state on each owner, what a read would return, and why. Does not affect LRU order.
+    /// The entry limit of each node, if there is one. Servers have none.
+    fn entries_max(&self) -> Option<u32> {
+        None
+    }
+
+    /// A key's state on each owner, what a read would return, and why. Affects LRU order only on servers.
     ///
     /// # Errors
     /// [`Error::Closed`].

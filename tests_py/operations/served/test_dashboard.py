@@ -6,6 +6,7 @@ import functools
 import json
 import os
 import random
+import re
 import threading
 import time
 import urllib.request
@@ -18,14 +19,43 @@ import pytest
 from distributed_consistent_cache import Cache, Server
 from support import servers, topologies
 from support.browser import ARGUMENTS, LAPTOP, PHONE
+from support.helpers import wait_until
 from support.outside import CHROMIUM, needs
-from support.zones import ZonedServers
+from support.zones import ZonedServers, wait_until_down, wait_until_settled
 
 pytestmark = [needs("browser"), pytest.mark.slow]
 
 
 SECONDS = 60_000
 """How long the browser waits for something to be there: a shared machine may be slow."""
+
+STEPPED_CLOCK = """{
+    const start = Date.UTC(2030, 0, 2, 3, 4, 5);
+    let now = 0, asleep = 0, wake = null, rested = () => {};
+    performance.now = () => now - asleep;
+    window.Date = class extends Date {
+        constructor() { super(start + now); }
+        static now() { return start + now; }
+    };
+    // The page waits for its next poll with a promise's own function, and for a response with an arrow function.
+    window.setTimeout = (run, ms) => {
+        if (run.toString().includes("[native code]")) { wake = { run, at: now + ms }; rested(); }
+    };
+    const poll = (run) => new Promise((done) => { rested = done; run(); });
+    window.advance = async (seconds) => {
+        const end = now + 1000 * seconds;
+        while (wake.at <= end) { now = Math.max(now, wake.at); await poll(wake.run); }
+        now = end;
+    };
+    window.suspend = (seconds) => { now += 1000 * seconds; asleep += 1000 * seconds; };
+}"""
+"""A clock that moves only with `advance(seconds)`, which finishes each poll that is due, and with `suspend(seconds)`,
+which stops `performance.now()` as a sleeping computer does. Requests never time out."""
+
+SET_HIDDEN = """hidden => {
+    Object.defineProperty(document, "hidden", { get: () => hidden, configurable: true });
+    document.dispatchEvent(new Event("visibilitychange"));
+}"""
 
 
 @pytest.fixture(scope="module")
@@ -40,8 +70,16 @@ def browser() -> Iterator[Any]:
 
 @pytest.fixture(scope="module")
 def tab(browser: Any) -> Any:
-    """One tab with touch input and one without. Tests share them, because a new tab takes seconds."""
-    return functools.cache(lambda has_touch: browser.new_page(has_touch=has_touch))
+    """One tab of each kind. Tests share them, because a new tab takes seconds."""
+
+    @functools.cache
+    def tab(has_touch: bool, is_stepped: bool) -> Any:
+        page = browser.new_page(has_touch=has_touch, locale="en-GB", timezone_id="UTC")
+        if is_stepped:
+            page.add_init_script(STEPPED_CLOCK)
+        return page
+
+    return tab
 
 
 @pytest.fixture
@@ -61,8 +99,9 @@ def open_page(tab: Any) -> Iterator[Any]:
         viewport: dict[str, int] = LAPTOP,
         color_scheme: str = "light",
         has_touch: bool = False,
+        is_stepped: bool = False,
     ) -> Any:
-        page = tab(has_touch)
+        page = tab(has_touch, is_stepped)
         page.set_default_timeout(SECONDS)
         page.set_viewport_size(viewport)
         page.emulate_media(color_scheme=color_scheme)
@@ -109,6 +148,16 @@ def wait_for_text(page: Any, selector: str, text: str) -> None:
     page.wait_for_function(has, arg=[selector, text])
 
 
+def text(page: Any, selector: str) -> str:
+    return page.locator(selector).text_content()  # type: ignore[no-any-return]
+
+
+def column(page: Any, head: str) -> list[str]:
+    """The cells under this head in the table of nodes."""
+    position = page.locator("#node-heads th").all_text_contents().index(head) + 1
+    return page.locator(f"#nodes td:nth-child({position})").all_text_contents()  # type: ignore[no-any-return]
+
+
 def test_dashboard_loads_and_renders(server: Server, open_page: Any) -> None:
     page = open_page(server)
     assert page.title() == "Cache"
@@ -132,11 +181,181 @@ def test_partition_is_shown_until_it_heals(cache: Cache, server: Server, open_pa
     cache.cut([0, 1], [2, 3, 4])
     wait_for_text(page, "#outage", "The network is partitioned.")
     wait_for_text(page, "#verdict", "network is partitioned")
-    wait_for_text(page, "#nodes tr:first-child", "cut from 2, 3, 4")
+    wait_for_text(page, "#outage", "Nodes 0, 1 cannot reach nodes 2\N{EN DASH}4.")
 
     cache.heal()
     page.wait_for_selector("#outage", state="hidden")
-    assert "cut from" not in page.locator("#nodes").text_content()
+    assert "partitioned" not in page.locator("#verdict").text_content()
+
+
+@pytest.mark.parametrize(
+    ("cuts", "expected"),
+    [
+        ([(range(6), range(6, 12))], "Nodes 0-5 cannot reach nodes 6-11."),
+        ([([0, 2, 3, 4, 11], [7])], "Nodes 0, 2-4, 11 cannot reach node 7."),
+        (
+            [(range(4), range(4, 12)), (range(4, 8), range(8, 12))],
+            "Nodes 0-3 cannot reach nodes 4-11. Nodes 4-7 cannot reach nodes 8-11.",
+        ),
+    ],
+    ids=["halves", "some nodes", "thirds"],
+)
+def test_groups_of_a_partition_are_named_once(cuts: list[Any], expected: str, open_page: Any) -> None:
+    with Cache(12, 3) as cache:
+        for sides in cuts:
+            cache.cut(*sides)
+        page = open_page(cache.serve(), is_stepped=True)
+
+        assert text(page, "#outage").replace("\N{EN DASH}", "-") == f"The network is partitioned. {expected}"
+        assert column(page, "state") == ["live"] * 12
+
+
+def get(cache: Cache, *, hits: int = 0, misses: int = 0) -> None:
+    cache.put("present", 1)
+    for key in ["present"] * hits + ["absent"] * misses:
+        cache.get(key)
+
+
+def advance(page: Any, seconds: int) -> None:
+    page.evaluate("seconds => advance(seconds)", seconds)
+
+
+def hit_rate(page: Any) -> tuple[str, str]:
+    return text(page, "#hit-rate-title"), text(page, "#hit-rate")
+
+
+def test_hit_rate_covers_the_last_sixty_seconds(cache: Cache, server: Server, open_page: Any) -> None:
+    page = open_page(server, is_stepped=True)
+    get(cache, hits=30)
+    advance(page, 1)
+    get(cache, misses=10)
+    advance(page, 9)
+    assert text(page, "#hit-rate") == "75.0 %"
+    assert text(page, "#hit-rate-title") == "Hit rate, last 10 s"
+
+    advance(page, 50)
+    assert hit_rate(page) == ("Hit rate, last minute", "75.0 %")
+    advance(page, 1)
+    assert hit_rate(page) == ("Hit rate, last minute", "0.0 %")
+    advance(page, 1)
+    assert (*hit_rate(page), text(page, "#hit-rate-note")) == ("Hit rate", "51.0 %", "overall, now idle")
+
+
+@pytest.mark.parametrize(("hits", "misses"), [(2000, 10), (5000, 5000)], ids=["fewer misses", "more of all"])
+def test_hit_rate_starts_anew_after_a_restart(hits: int, misses: int, open_page: Any) -> None:
+    with Cache(3, gossip_interval=None) as cache:
+        get(cache, misses=1000)
+        server = cache.serve()
+        page = open_page(server, is_stepped=True)
+        advance(page, 3)
+
+    with Cache(3, gossip_interval=None) as cache, cache.serve(port=server.port):
+        get(cache, hits=hits, misses=misses)
+        advance(page, 1)
+        get(cache, hits=10, misses=30)
+        advance(page, 1)
+
+        assert text(page, "#hit-rate") == "25.0 %"
+
+
+def test_hit_rate_covers_the_last_minute_of_a_hidden_tab(cache: Cache, server: Server, open_page: Any) -> None:
+    page = open_page(server, is_stepped=True)
+    advance(page, 2)
+    page.evaluate(SET_HIDDEN, True)
+    get(cache, hits=590)
+    advance(page, 90)
+    get(cache, hits=100, misses=300)
+    advance(page, 30)
+
+    page.evaluate(SET_HIDDEN, False)
+    page.wait_for_selector("#connection[data-state=live]")
+
+    assert text(page, "#hit-rate") == "25.0 %"
+
+
+def test_hit_rate_leaves_out_the_time_of_a_suspended_tab(cache: Cache, server: Server, open_page: Any) -> None:
+    page = open_page(server, is_stepped=True)
+    advance(page, 2)
+    get(cache, hits=590)
+    page.evaluate("suspend(120)")
+    advance(page, 0)
+    assert text(page, "#hit-rate") == "\N{EN DASH}"
+
+    get(cache, misses=410)
+    advance(page, 1)
+    assert hit_rate(page) == ("Hit rate, last 1 s", "0.0 %")
+
+
+def test_ring_has_three_arcs_after_a_restart_with_three_nodes(open_page: Any) -> None:
+    with Cache(5, 3) as cache:
+        server = cache.serve()
+        page = open_page(server, is_stepped=True)
+        assert page.locator("#arcs > g").count() == 5
+
+    with Cache(3, 3) as cache, cache.serve(port=server.port):
+        advance(page, 1)
+
+        assert page.locator("#arcs > g").count() == 3
+        assert column(page, "share") == ["33.3 %"] * 3
+
+
+def test_nodes_at_their_entry_limit_are_full(open_page: Any) -> None:
+    with Cache(3, 3, node_entries=100) as cache:
+        cache.put_many({f"user:{number}": number for number in range(500)})
+        page = open_page(cache.serve(), is_stepped=True)
+
+        assert text(page, "#memory") == "100.0 %"
+        assert text(page, "#memory-note").startswith("300 of 300 entries, ")
+        assert text(page, "#ring-said").count("100.0 % full") == 3
+        assert page.locator("#nodes .bar > div[data-width='100.0%']").count() == 3
+        assert text(page, "#nodes").count("100 of 100 entries") == 3
+
+        cache.fail_node(0)
+        advance(page, 1)
+        assert text(page, "#memory-note").startswith("200 of 200 entries, ")
+
+
+def test_nodes_far_from_their_entry_limit_show_their_memory(open_page: Any) -> None:
+    with Cache(1, 1, "256KiB", node_entries=1000) as cache:
+        cache.put_many({f"user:{number}": random.Random(number).randbytes(10_000) for number in range(10)})
+        page = open_page(cache.serve(), is_stepped=True)
+
+        stats = cache.stats()
+        assert text(page, "#memory") == f"{100 * stats.bytes_used / stats.bytes_max:.1f} %"
+        assert text(page, "#memory-note").endswith(" of 256 KiB")
+
+
+def test_writes_are_healthy_until_their_replication_is_overdue(open_page: Any) -> None:
+    with Cache(3, 3, write_quorum="one", gossip_interval=None) as cache:
+        server = cache.serve()
+        cache.put_many({f"user:{number}": number for number in range(6)})
+        # The page gets this report later, so a slow browser does not make the writes older.
+        with urllib.request.urlopen(f"{server.url}api/stats.json") as answer:
+            stats = json.load(answer)
+        assert stats["unseen_writes"] == 6
+        page = open_page(server)
+
+        page.route("**/api/stats.json", lambda route: route.fulfill(json=stats))
+        wait_for_text(page, "#verdict[data-good=true]", "Recent writes are replicating")
+        assert "Unreplicated writes6" in text(page, "#gossip")
+
+        page.unroute_all(behavior="wait")
+        wait_for_text(page, "#verdict[data-good=false]", "Some writes are not on every replica after 5 s")
+        cache.sync()
+        wait_for_text(page, "#verdict[data-good=true]", "All replicas are in sync")
+        leave(page)
+
+
+@pytest.mark.timing
+def test_six_writes_a_second_with_a_write_quorum_of_one_are_healthy(open_page: Any) -> None:
+    with Cache(5, 3, write_quorum="one") as cache:
+        page = open_page(cache.serve(), is_stepped=True)
+
+        for number in range(42):
+            time.sleep(1 / 6)
+            cache.put(f"user:{number}", number)
+            advance(page, 1)
+            assert page.locator("#verdict").get_attribute("data-good") == "true", text(page, "#verdict")
 
 
 def test_charts_update_with_traffic(cache: Cache, server: Server, open_page: Any) -> None:
@@ -246,6 +465,25 @@ def test_the_key_explorer_answers(cache: Cache, server: Server, open_page: Any) 
     assert "no answer" in page.locator("#owner-rows").text_content()
 
 
+def test_explanation_shows_its_time_after_its_nodes_fail(cache: Cache, server: Server, open_page: Any) -> None:
+    page = open_page(server, is_stepped=True)
+    explain(page, "user:1")
+    for node in cache.owners("user:1"):
+        cache.fail_node(node)
+    advance(page, 3)
+    assert text(page, "#said").startswith("As of 02/01/2030, 03:04:05: A get finds the value")
+
+    page.click("button")
+    wait_for_text(page, "#said", "As of 02/01/2030, 03:04:08: A get misses")
+
+
+def test_lru_order_is_promised_only_for_nodes(server: Server, open_page: Any, start_server: Any, connect: Any) -> None:
+    assert text(open_page(server, is_stepped=True), "#said").endswith("Does not affect LRU order.")
+
+    page = open_page(connect(start_server().url).serve(), is_stepped=True)
+    assert text(page, "#said").endswith("each replica. A server counts this as a use of the key.")
+
+
 def test_hostile_keys_are_escaped(cache: Cache, server: Server, open_page: Any) -> None:
     page = open_page(server)
     markup = ("<img src=x onerror=document.title=1>", "</script><script>document.title=1</script>")
@@ -312,20 +550,16 @@ def test_dom_is_not_updated_while_nothing_changes(open_page: Any) -> None:
 
 
 @pytest.mark.timing
-def test_polling_pauses_while_the_page_is_hidden(server: Server, open_page: Any) -> None:
+def test_polling_slows_while_the_page_is_hidden(server: Server, open_page: Any) -> None:
     page = open_page(server)
     asked = []
     page.on("request", lambda request: asked.append(request.url))
-    hide = """hidden => {
-        Object.defineProperty(document, "hidden", { get: () => hidden, configurable: true });
-        document.dispatchEvent(new Event("visibilitychange"));
-    }"""
-    page.evaluate(hide, True)
+    page.evaluate(SET_HIDDEN, True)
     page.wait_for_selector("#connection[data-state=paused]")
     asked.clear()
     page.wait_for_timeout(2500)
     assert asked == []
-    page.evaluate(hide, False)
+    page.evaluate(SET_HIDDEN, False)
     page.wait_for_selector("#connection[data-state=live]")
     assert asked
 
@@ -425,6 +659,94 @@ def test_zones_are_shown_with_what_may_fail(open_page: Any, start_server: Any, c
         leave(page)
 
 
+def check_healthy_servers(page: Any, cache: Cache, *, count: int, replicas: int) -> None:
+    """Make some calls, and compare the page with them."""
+    cache.put_many({f"user:{number}": number for number in range(99)})
+    get(cache, hits=30, misses=10)
+    wait_until(lambda: advance(page, 1) or text(page, "#keys") == "100", seconds=30)
+
+    assert text(page, "#hit-rate") == "75.0 %"
+    assert text(page, "#missed") == "10 of 40 gets missed"
+    assert text(page, "#ring-live") == f"{count} of {count}"
+    assert page.locator("#ring path.track").count() == count
+    assert column(page, "state") == ["live"] * count
+    assert sum(map(int, column(page, "entries"))) == 100 * replicas
+    assert text(page, "#memory-note").endswith(f" of {count} GiB")
+    assert page.locator("#verdict").get_attribute("data-good") == "true"
+    assert "A get finds the value" in explain(page, "user:1")
+    assert page.locator("#owner-rows tr").count() == replicas
+    assert overflows(page) == []
+
+
+def test_sentinel_is_shown_as_its_primary_without_passwords(open_page: Any, connect: Any) -> None:
+    sentinels = topologies.shared_sentinels()
+    cache = connect(sentinels.url, prefix="dashboard:", unsigned=True)
+    page = open_page(cache.serve(), is_stepped=True)
+
+    check_healthy_servers(page, cache, count=1, replicas=1)
+    assert text(page, "#summary").startswith("1 server; ")
+    assert sentinels.primary.address in column(page, "address")[0]
+    assert sentinels.PASSWORD not in page.content()
+    assert sentinels.SENTINEL_PASSWORD not in page.content()
+
+
+def test_cluster_is_shown_as_its_primaries_with_their_slots(open_page: Any) -> None:
+    with topologies.Cluster() as cluster, Cache.connect(cluster.url, timeout=5, unsigned=True) as cache:
+        page = open_page(cache.serve(), is_stepped=True)
+
+        check_healthy_servers(page, cache, count=3, replicas=1)
+        assert text(page, "#summary").startswith("3 servers; ")
+        assert column(page, "share") == ["33.3 %"] * 3
+        assert sorted(column(page, "address")) == sorted(node.url for node in cluster.primaries)
+
+
+def test_fleet_keeps_the_arcs_of_a_failed_zone(open_page: Any, start_server: Any, connect: Any) -> None:
+    fleet = ZonedServers(start_server, "aabbcc")
+    cache = connect(fleet.urls, replicas=3)
+    wait_until_settled(cache)
+    served = cache.serve()
+    page = open_page(served, is_stepped=True)
+    check_healthy_servers(page, cache, count=6, replicas=3)
+    assert column(page, "zone") == list("aabbcc")
+    shares = column(page, "share")
+
+    fleet.kill("a")
+    wait_until_down(cache, 2)
+    page = open_page(served, is_stepped=True)
+
+    assert text(page, "#outage") == "2 servers are down."
+    assert "Zone a0 of 2 liveZone b2 of 2 live" in text(page, "#gossip")
+    assert re.findall(r"down, (\S+ %) of the partitions", text(page, "#ring-said")) == shares[:2]
+
+
+def test_capacity_has_no_percentage_if_a_server_has_no_limit(open_page: Any, start_server: Any, connect: Any) -> None:
+    cache = connect([start_server().url, start_server("--maxmemory", "0").url])
+    page = open_page(cache.serve())
+
+    wait_for_text(page, "#memory-note", "no limit")
+    assert text(page, "#memory") == "\N{EN DASH}"
+    leave(page)
+
+
+def overflows(page: Any) -> list[str]:
+    """The elements that reach into the padding of their card or tile, or past the window."""
+    return page.evaluate(  # type: ignore[no-any-return]
+        """() => [...document.querySelectorAll("h1, h2, p, dd, dt, td, th, span, button")].filter((node) => {
+            const frame = node.closest(".tiles > div, .card, body");
+            const right = frame.getBoundingClientRect().right - parseFloat(getComputedStyle(frame).paddingRight);
+            return !node.closest(".wide") && node.getBoundingClientRect().right > right + 1;
+        }).map((node) => node.outerHTML.slice(0, 80))"""
+    )
+
+
+@pytest.mark.parametrize("width", [610, 620, 700, 961, 1000, 1100])
+def test_cards_hold_their_contents_in_a_narrow_window(width: int, server: Server, open_page: Any) -> None:
+    page = open_page(server, viewport=LAPTOP | {"width": width}, is_stepped=True)
+
+    assert overflows(page) == []
+    assert page.evaluate("document.documentElement.scrollWidth") <= width
+
+
 @pytest.mark.parametrize("width", [320, 390, 768])
 def test_dashboard_fits_a_small_screen(width: int, server: Server, open_page: Any) -> None:
     page = open_page(server, viewport=PHONE | {"width": width}, has_touch=True)
@@ -451,7 +773,7 @@ def large(value: Any, name: str = "") -> Any:
     return value * 123_456_789 + 98_765_432_101 if is_count else value
 
 
-@pytest.mark.parametrize("width", [320, 390, 800])
+@pytest.mark.parametrize("width", [320, 390, 620, 800, 1000])
 def test_large_numbers_and_long_names_do_not_overflow(width: int, cache: Cache, server: Server, open_page: Any) -> None:
     cache.fail_node(2)
     page = open_page(server, viewport=PHONE | {"width": width})
@@ -462,13 +784,7 @@ def test_large_numbers_and_long_names_do_not_overflow(width: int, cache: Cache, 
     explain(page, "user:" + "x" * 300)
     page.wait_for_function("() => document.querySelector('#keys').textContent.endsWith('B')")
     assert page.evaluate("document.documentElement.scrollWidth") <= width
-    over = page.evaluate(
-        """() => [...document.querySelectorAll("h1, h2, p, dd, dt, td, th, span, button")].filter((node) => {
-            const right = (node.closest(".card") ?? document.body).getBoundingClientRect().right;
-            return !node.closest(".wide") && node.getBoundingClientRect().right > right + 1;
-        }).map((node) => node.outerHTML.slice(0, 80))"""
-    )
-    assert over == []
+    assert overflows(page) == []
 
 
 def test_integers_keep_their_precision_and_special_characters_are_escaped(

@@ -87,6 +87,18 @@ def test_every_path_answers(path: str, server: Server) -> None:
     assert ask(server, path, "HEAD")[::2] == (200, b"")
 
 
+@pytest.mark.parametrize("path", [path for path in PATHS if path != "/"])
+def test_path_can_be_appended_to_the_url_with_its_slash(path: str, server: Server) -> None:
+    assert server.url.endswith("/")
+    status, headers, _ = ask(server, f"/{path}")
+    assert (status, headers["content-type"]) == (200, PATHS[path])
+
+
+def test_metrics_only_holds_for_a_doubled_slash(cache: Cache) -> None:
+    with cache.serve(metrics_only=True) as server:
+        assert {path for path in PATHS if ask(server, f"/{path}")[0] == 200} == {"/metrics", "/healthz"}
+
+
 def test_stats_route_shows_a_partition_until_it_heals() -> None:
     def cuts() -> list[list[int] | None]:
         return [node.get("cut_from") for node in json.loads(ask(server, "/api/stats.json")[2])["nodes"]]
