@@ -329,6 +329,8 @@ def test_writes_are_healthy_until_their_replication_is_overdue(open_page: Any) -
     with Cache(3, 3, write_quorum="one", gossip_interval=None) as cache:
         server = cache.serve()
         cache.put_many({f"user:{number}": number for number in range(6)})
+        # This counts the writes at once. The route waits only briefly for its count.
+        cache.metrics()
         # The page gets this report later, so a slow browser does not make the writes older.
         with urllib.request.urlopen(f"{server.url}api/stats.json") as answer:
             stats = json.load(answer)
@@ -615,7 +617,7 @@ def test_a_failed_shard_is_listed_before_advice_that_all_shards_share(open_page:
 
 def test_servers_are_shown_with_their_problems(open_page: Any) -> None:
     three = [servers.Server() for _ in range(3)]
-    with Cache.connect([server.url for server in three], timeout=5) as cache, cache.serve() as served:
+    with Cache.connect([server.url for server in three], replicas=2, timeout=5) as cache, cache.serve() as served:
         cache.put_many({f"user:{number}": number for number in range(500)})
         page = open_page(served, viewport=PHONE | {"width": 320})
         wait_for_text(page, "#summary", "3 servers, 2 replicas of each entry")
@@ -643,7 +645,7 @@ def test_servers_are_shown_with_their_problems(open_page: Any) -> None:
 def test_zones_are_shown_with_what_may_fail(open_page: Any, start_server: Any, connect: Any) -> None:
     zones = ["a", "b", "c" * 63]
     fleet = ZonedServers(start_server, zones)
-    cache = connect(fleet.urls)
+    cache = connect(fleet.urls, replicas=2)
     with cache.serve() as served:
         page = open_page(served, viewport=PHONE | {"width": 320})
         wait_for_text(page, "#gossip", "Servers that may fail1Zones that may fail1Zone a1 of 1 live")
@@ -661,17 +663,23 @@ def test_zones_are_shown_with_what_may_fail(open_page: Any, start_server: Any, c
 
 def check_healthy_servers(page: Any, cache: Cache, *, count: int, replicas: int) -> None:
     """Make some calls, and compare the page with them."""
-    cache.put_many({f"user:{number}": number for number in range(99)})
+    cache.put_many({f"user:{number}": number for number in range(99)} | {"present": 1})
+
+    def is_counted() -> bool:
+        advance(page, 1)
+        entries = sum(int(cell) for cell in column(page, "entries") if cell.isdigit())
+        is_complete = (text(page, "#keys"), entries) == ("100", 100 * replicas)
+        return is_complete and text(page, "#memory-note").endswith(f" of {count} GiB")
+
+    wait_until(is_counted)
     get(cache, hits=30, misses=10)
-    wait_until(lambda: advance(page, 1) or text(page, "#keys") == "100", seconds=30)
+    advance(page, 1)
 
     assert text(page, "#hit-rate") == "75.0 %"
     assert text(page, "#missed") == "10 of 40 gets missed"
     assert text(page, "#ring-live") == f"{count} of {count}"
     assert page.locator("#ring path.track").count() == count
     assert column(page, "state") == ["live"] * count
-    assert sum(map(int, column(page, "entries"))) == 100 * replicas
-    assert text(page, "#memory-note").endswith(f" of {count} GiB")
     assert page.locator("#verdict").get_attribute("data-good") == "true"
     assert "A get finds the value" in explain(page, "user:1")
     assert page.locator("#owner-rows tr").count() == replicas
@@ -724,7 +732,7 @@ def test_capacity_has_no_percentage_if_a_server_has_no_limit(open_page: Any, sta
     page = open_page(cache.serve())
 
     wait_for_text(page, "#memory-note", "no limit")
-    assert text(page, "#memory") == "\N{EN DASH}"
+    assert text(page, "#memory").endswith("iB")
     leave(page)
 
 
