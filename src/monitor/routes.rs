@@ -1,6 +1,5 @@
 //! The routes of the monitoring server: the response to each request. Used by `serve.rs`.
 
-use std::borrow::Cow;
 use std::hash::{BuildHasher, RandomState};
 use std::net::IpAddr;
 use std::sync::{Arc, Weak};
@@ -191,13 +190,13 @@ fn is_host_allowed(request: &Request<Incoming>, listening_at: Option<IpAddr>) ->
 fn explain(engine: &dyn Observe, query: &str) -> HttpResponse {
     let key = match parse_key(query) {
         Ok(key) => key,
-        Err(why) => return bad_request(why.to_owned()),
+        Err(why) => return bad_request(why),
     };
 
     match report::explain(engine, &key) {
         Ok(explanation) => json(StatusCode::OK, &explanation),
         Err(Error::Closed) => cache_closed(),
-        Err(error) => bad_request(error.to_string()),
+        Err(error) => bad_request(&error.to_string()),
     }
 }
 
@@ -213,11 +212,7 @@ fn parse_key(query: &str) -> Result<String, &'static str> {
     let encoded = query.split('&').find_map(|pair| pair.strip_prefix("key="));
     let encoded = encoded.ok_or("the key is missing: use /api/explain.json?key=..")?;
 
-    let spaced: Cow<'_, str> = if encoded.contains('+') {
-        encoded.replace('+', " ").into()
-    } else {
-        encoded.into()
-    };
+    let spaced = encoded.replace('+', " ");
     let key = percent_decode_str(&spaced)
         .decode_utf8()
         .map_err(|_| "the key is not in UTF-8")?;
@@ -261,13 +256,8 @@ fn json(status: StatusCode, report: &impl Serialize) -> HttpResponse {
     }
 }
 
-#[derive(Serialize)]
-struct HttpError {
-    error: String,
-}
-
-fn bad_request(error: String) -> HttpResponse {
-    json(StatusCode::BAD_REQUEST, &HttpError { error })
+fn bad_request(error: &str) -> HttpResponse {
+    json(StatusCode::BAD_REQUEST, &serde_json::json!({ "error": error }))
 }
 
 fn cache_closed() -> HttpResponse {

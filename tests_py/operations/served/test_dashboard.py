@@ -37,10 +37,8 @@ STEPPED_CLOCK = """{
         constructor() { super(start + now); }
         static now() { return start + now; }
     };
-    // The page waits for its next poll with a promise's own function, and for a response with an arrow function.
-    window.setTimeout = (run, ms) => {
-        if (run.toString().includes("[native code]")) { wake = { run, at: now + ms }; rested(); }
-    };
+    AbortSignal.timeout = () => new AbortController().signal;
+    window.setTimeout = (run, ms) => { wake = { run, at: now + ms }; rested(); };
     const poll = (run) => new Promise((done) => { rested = done; run(); });
     window.advance = async (seconds) => {
         const end = now + 1000 * seconds;
@@ -521,6 +519,12 @@ def test_lost_connection_is_reported_and_restored(cache: Cache, open_page: Any) 
     with Cache(2, 1) as other, other.serve(port=server.port):
         wait_for_text(page, "#summary", "2 nodes, 1 replica of each entry")
         assert page.locator("#nodes tr").count() == 2
+
+
+def test_request_without_a_response_is_reported_as_a_timeout(server: Server, open_page: Any) -> None:
+    page = open_page(server, may_complain=True)
+    page.route("**/api/stats.json", lambda route: None)
+    wait_for_text(page, "#lost", "Connection lost: the request timed out.")
 
 
 @pytest.mark.timing
