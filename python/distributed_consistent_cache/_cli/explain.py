@@ -21,7 +21,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     http_client.add_arguments(parser, also_servers=True)
     parser.add_argument("--json", action="store_true", help="print one JSON object and nothing else")
     parser.epilog = (
-        "Changes nothing, except that a server counts it as a use of the key. Exit code: 0 if a get would find it, "
+        "Writes nothing, but a server counts it as a use of the key. Exit code: 0 if a get would find it, "
         "3 if not, 1 if no cache answers, 2 for wrong usage, 130 if interrupted."
     )
 
