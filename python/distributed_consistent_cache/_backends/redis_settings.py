@@ -35,7 +35,7 @@ def is_standard(value: Any) -> bool:
 
 def refuse_own_class(name: str, value: Any) -> None:
     """Raise ValueError for a class of the site. It is never run, but may log in, choose a database or change keys."""
-    if value is not None and not is_standard(value):
+    if value and not is_standard(value):
         raise ValueError(
             f"the class in {name} would not run, because redis-py is not used: remove it. Put its TLS, login and "
             "database in the URL or the options"

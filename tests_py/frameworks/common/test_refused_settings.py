@@ -62,6 +62,9 @@ def test_backends_in_one_process_share_only_a_named_location(name, location, is_
     ("config", "message"),
     [
         ({}, "names no location"),
+        ({"CACHE_ARGS": [""]}, "names no location"),
+        ({"CACHE_ARGS": [None]}, "names no location"),
+        ({"CACHE_OPTIONS": {"location": ""}}, "names no location"),
         ({"CACHE_REDIS_URL": f"{URL}?write-quorum=one"}, "URL"),
         ({"CACHE_REDIS_URL": URL, "SECRET_KEY": None}, "SECRET_KEY"),
         ({"CACHE_ARGS": [URL], "CACHE_REDIS_DB": 3}, "CACHE_REDIS_DB"),
@@ -90,6 +93,10 @@ def test_flask_accepts_a_database_that_its_url_has_too():
 def test_django_refuses_what_it_cannot_obey(location, params, message):
     with pytest.raises(ImproperlyConfigured, match=message):
         Cache(location, params)
+
+
+def test_django_takes_an_empty_class_setting_for_none():
+    Cache(URL, {"OPTIONS": {"CLIENT_CLASS": "", "CONNECTION_POOL_CLASS": ""}})
 
 
 def test_django_refuses_a_subclass_whose_timeouts_would_be_skipped():

@@ -33,13 +33,14 @@ _KNOWN: Final = {
 _ADVICE: Final = (
     'no cache was opened. Set CACHE_ARGS to ["redis://HOST:PORT"] to share it, or to ["memory://"] to keep it private'
 )
+_NO_LOCATION: Final = f"CACHE_ARGS names no location; {_ADVICE}"
 
 
 def location_from_redis_settings(config: Mapping[str, Any]) -> str | list[str]:
     """Return the location that CACHE_REDIS_* names. Raises ValueError if there is no usable one."""
     settings = _settings(config)
     if not settings:
-        raise ValueError(f"CACHE_ARGS names no location; {_ADVICE}")
+        raise ValueError(_NO_LOCATION)
 
     if isinstance(url := settings.get("URL"), str) and is_local_url(url):
         return url
@@ -52,7 +53,12 @@ def location_from_redis_settings(config: Mapping[str, Any]) -> str | list[str]:
 
 
 def check_ignored(config: Mapping[str, Any], location: str | Iterable[str]) -> None:
-    """Warn about the settings of an app that gives its own location. Raises ValueError for another database."""
+    """Warn about the settings of an app that gives its own location.
+
+    Raises ValueError for another database, and for an empty location, as from an unset environment variable.
+    """
+    if not location:
+        raise ValueError(_NO_LOCATION)
     if (database := config.get("CACHE_REDIS_DB")) and kind_of(location) == "servers":
         servers = _Deployment.parse(location if isinstance(location, str) else " ".join(location))
         if any(str(node.database or 0) != str(database) for node in servers.data_nodes):
