@@ -29,7 +29,7 @@ class Cache(BaseCache):
     location: "valkey://host,valkey://other" for servers, "local://NAME" for a server shared by the processes of this
     host, "memory://" for a private cache of 64 MiB, or a name that the backends of this process share. cache_name:
     sessions with the same location and name share their responses. options: arguments of `Cache.connect`,
-    `Cache.local` or `Cache`. A response is deleted an hour after it has expired.
+    `Cache.local` or `Cache`. A response is deleted an hour after it has expired, unless you set `default_ttl`.
 
     While the cache is unavailable, reads miss and writes are dropped. `failures` counts such calls by error type.
 
@@ -71,7 +71,8 @@ class Storage(BaseStorage[str, Any]):
 
     def __setitem__(self, key: str, value: Any) -> None:
         seconds = getattr(value, "expires_delta", None)
-        ttl = None if seconds is None else as_ttl(max(seconds, 0) + _EXPIRED_SECONDS)
+        has_default = self._shared._options.get("default_ttl") is not None
+        ttl = None if seconds is None or has_default else as_ttl(max(seconds, 0) + _EXPIRED_SECONDS)
         self._shared.call("put", key, self.serialize(value), ttl=ttl, namespace=self._name)
 
     def __delitem__(self, key: str) -> None:

@@ -102,3 +102,9 @@ def test_response_is_deleted_an_hour_after_it_has_expired():
     responses = backend.cache.namespace("http_cache:responses")
     assert 3600 < responses.ttl("expiring") <= 4201
     assert responses.ttl("lasting") is None
+
+
+def test_default_ttl_keeps_an_expired_response_for_longer():
+    backend = Cache("memory://", default_ttl=86_400)
+    backend.responses["expiring"] = CachedResponse(expires=datetime.now(UTC) + timedelta(seconds=600))
+    assert backend.cache.namespace("http_cache:responses").ttl("expiring") > 80_000
