@@ -1,7 +1,8 @@
 """Applies a transaction's changes to its caches when it ends: repeats invalidations, then stores deferred puts.
 
-Invariant: only keys that the transaction has invalidated are removed, and not those that it has stored since. The one
-exception is the older value of a deferred put that the cache cannot hold, or whose commit is in doubt.
+Invariant: only keys that the transaction has invalidated are removed, and not those that it has stored since. The
+exceptions are uncommitted rows, and the older value of a deferred put that the cache cannot hold, or whose commit is in
+doubt.
 """
 
 from __future__ import annotations
@@ -75,6 +76,8 @@ class Ending:
                 self._stored.append(key)
             elif was_deleted:
                 self._removed.append(key)
+        if outcome is not Outcome.COMMITTED:
+            self._removed += changes.uncommitted.difference(self._removed)
 
         # A timestamp after the last repeated clear, and the prefixes of all of them.
         self._cleared_at = -1

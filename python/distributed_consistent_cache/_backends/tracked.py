@@ -73,7 +73,22 @@ def _track_one(cache: Cache[Any], lags: Lags, lag_us: int) -> None:
 
 def follow(cache: Cache[Any], lags: Lags) -> None:
     """Make a cache follow the transactions of a database, without changing its class or its reads."""
+    native_put = cache.put
+    native_remove = cache.remove
+
+    # `set` and `delete` would call the wrappers of `put` and `remove`, which costs a second Python call.
+    @functools.wraps(cache.set)
+    def set_value(key: str, value: Any, ttl: Any = None, **options: Any) -> Any:
+        if options or entered():
+            return Cache.set(cache, key, value, ttl, **options)
+        return native_put(key, value, ttl=ttl)
+
+    @functools.wraps(cache.delete)
+    def delete(key: str) -> Any:
+        return cache.remove(key) if entered() or type(cache) is not Cache else native_remove(key)
+
     lags[cache] = 0
+    vars(cache).update(set=set_value, delete=delete)
     for name in _FOLLOWED_WRITES:
         setattr(cache, name, _followed_write(cache, name))
 

@@ -11,12 +11,12 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
-import sys
 from collections import deque
 from types import CodeType, FunctionType, MemberDescriptorType, MethodType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from .resources import captured, describe, has_base, is_resource, is_thread_bound_engine, may_hold
+from .resources import captured, describe, has_base, is_thread_bound_engine
+from .thread_locals import LIBRARIES, find_tenant_holder, holds_tenant, is_installed
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -32,7 +32,7 @@ _PER_THREAD: Final = _THREAD_LOCALS | {
 }
 # Attributes that a call uses without naming them.
 _IMPLICIT_NAMES: Final = frozenset({"__call__", "__init__", "__wrapped__"})
-_LIBRARIES: Final = sys.stdlib_module_names | {"distributed_consistent_cache"}
+_OF_THREAD: Final = "{}, which holds values for the caller's thread only"
 _ATOMS: Final = (str, bytes, int, float, bool, type(None))
 
 # A larger container holds data, and not the connections of a program.
@@ -49,7 +49,7 @@ class _Reference(NamedTuple):
 
 
 def describe_connection(factory: Callable[..., Any]) -> str | None:
-    """Name a database connection that a factory may use, or return None."""
+    """Name a database connection or a thread-local that a factory may use, or return None."""
     function = inspect.unwrap(getattr(factory, "func", factory))
     package = str(getattr(function, "__module__", "")).partition(".")[0]
 
@@ -62,8 +62,8 @@ def describe_connection(factory: Callable[..., Any]) -> str | None:
             continue
         if is_thread_bound_engine(target):
             return describe(name, target)
-        if has_base(target, _THREAD_LOCALS) and _holds_request_state(target):
-            return f"{name}, which holds values for the caller's thread only"
+        if has_base(target, _THREAD_LOCALS) and holds_tenant(target):
+            return _OF_THREAD.format(name)
         if has_base(target, _PER_THREAD):
             continue
 
@@ -71,12 +71,9 @@ def describe_connection(factory: Callable[..., Any]) -> str | None:
         if _is_connection(type(target)):
             return describe(name, target)
         pending.extend(_references(reference, package))
-    return None
 
-
-def _holds_request_state(local: object) -> bool:
-    """Return whether a thread-local has a value such as a tenant. A client is not one: each thread opens its own."""
-    return any(value is not None and not may_hold([value], is_resource) for value in list(vars(local).values()))
+    holder = find_tenant_holder(package)
+    return holder and _OF_THREAD.format(holder)
 
 
 def _is_connection(kind: type) -> bool:
@@ -155,8 +152,7 @@ def _is_own_code(function: Any, package: str) -> bool:
         return False
 
     own_package = str(function.__globals__.get("__name__")).partition(".")[0]
-    is_installed = any(folder in function.__code__.co_filename for folder in ("site-packages", "dist-packages"))
-    is_library = is_installed or own_package in _LIBRARIES
+    is_library = is_installed(function.__code__.co_filename) or own_package in LIBRARIES
     return own_package == package or not is_library
 
 

@@ -2,6 +2,7 @@
 
 import contextlib
 import contextvars
+import io
 import sys
 import threading
 import types
@@ -10,10 +11,11 @@ import uuid
 import django
 import pytest
 from asgiref.sync import async_to_sync
+from django.apps import apps
 from django.conf import settings
 from django.core.cache.utils import make_template_fragment_key
 from django.db import connection, connections
-from django.test import TestCase
+from django.test import RequestFactory, TestCase
 
 from distributed_consistent_cache import Cache as PlainCache
 from distributed_consistent_cache import ManualClock
@@ -21,7 +23,7 @@ from distributed_consistent_cache._runtime import threads
 from distributed_consistent_cache.contrib.django import Cache
 from support import servers
 from support.connecting import TIMEOUT_SECONDS
-from support.helpers import wait_until
+from support.helpers import code_called, wait_until
 
 from .databases import READ, WRITE, Django, RollbackError, create_sqlite, django_settings
 
@@ -29,8 +31,16 @@ from .databases import READ, WRITE, Django, RollbackError, create_sqlite, django
 @pytest.fixture(scope="module", autouse=True)
 def _site(tmp_path_factory):
     database = django_settings("sqlite", create_sqlite(tmp_path_factory.mktemp("django") / "db"))
-    settings.configure(SECRET_KEY="of tests", DATABASES={"default": database})
+    settings.configure(
+        SECRET_KEY="of tests", DATABASES={"default": database}, INSTALLED_APPS=["django.contrib.contenttypes"]
+    )
     django.setup()
+
+
+@pytest.fixture
+def account():
+    """Any model instance."""
+    return apps.get_model("contenttypes.ContentType")(id=1)
 
 
 @pytest.fixture
@@ -150,6 +160,30 @@ def test_rolled_back_result_is_not_stored(db, backend, way):
     assert read() == 0
 
 
+STORES = {
+    "set": lambda backend, row: backend.set("row", row),
+    "set after a miss": lambda backend, row: (backend.get("row"), backend.set("row", row)),
+    "aset": lambda backend, row: async_to_sync(backend.aset)("row", row),
+    "add": lambda backend, row: backend.add("row", [row]),
+    "set_many": lambda backend, row: backend.set_many({"row": {"account": row}}),
+}
+
+
+@pytest.mark.parametrize("name", STORES)
+@pytest.mark.parametrize("end", ["commit", "rollback", "savepoint"])
+def test_only_a_rollback_deletes_a_stored_model_instance(db, backend, account, name, end):
+    outer = db.transaction() if end == "savepoint" else contextlib.nullcontext()
+    with outer, db.transaction() if end == "commit" else db.rolled_back():
+        backend.set("before", account)
+        db.run(WRITE)
+        STORES[name](backend, account)
+        backend.set("attempts", [[] for _ in range(2000)])
+        assert backend.has_key("row")
+    assert backend.has_key("row") == (end == "commit")
+    assert backend.has_key("before")
+    assert backend.has_key("attempts")
+
+
 def test_template_fragment_of_uncommitted_rows_is_not_stored(db, backend):
     key = make_template_fragment_key("balance")
     with db.rolled_back():
@@ -244,37 +278,87 @@ def test_alias_can_ignore_transactions_beside_one_that_follows_them(db, open_bac
     assert following.get_many(["private", "stored"]) == {"stored": 1}
 
 
+@pytest.mark.parametrize(("name", "args"), [("set", ("key", 1, 60)), ("delete", ("key",))])
+def test_underlying_cache_takes_no_more_python_calls_outside_a_transaction(open_backend, name, args):
+    def calls(cache):
+        getattr(cache, name)(*args)
+        return len(code_called(lambda: getattr(cache, name)(*args)))
+
+    assert calls(open_backend().cache) == calls(open_backend(track_transactions=False).cache)
+
+
 def test_queries_outside_a_transaction_are_not_wrapped(db, backend):
     with contextlib.suppress(RollbackError), db.transaction():
         raise RollbackError
     assert connection.execute_wrappers == []
 
 
-@pytest.mark.parametrize("holder", ["django-multitenant", "engine", "thread-local"])
-@pytest.mark.parametrize("options", [{"stale": 60, "soft_timeout": 30}, {"refresh_ahead": 0.1}])
+def refreshes_in_caller(factory, options):
+    def refresh():
+        clock = ManualClock()
+        with PlainCache(nodes=1, clock=clock) as cache:
+            cache.get_or_compute("rows", lambda: 0, ttl=10, **options)
+            clock.advance(11 if "stale" in options else 9)
+            return cache.get_or_compute("rows", factory, ttl=10, **options)
+
+    return contextvars.Context().run(refresh) == threading.get_ident()
+
+
+REFRESHES = [{"stale": 60, "soft_timeout": 30}, {"refresh_ahead": 0.1}]
+
+
+@pytest.mark.parametrize("holder", ["django-multitenant", "engine", "thread-local", "request", "large tenant"])
+@pytest.mark.parametrize("options", REFRESHES)
 def test_refresh_stays_in_the_thread_that_has_the_tenant(monkeypatch, holder, options):
-    state = threading.local()
+    # The factory only names the class, as it would a global.
+    class Holder:
+        state = threading.local()
+
     if holder == "django-multitenant":
         monkeypatch.setitem(sys.modules, "django_multitenant", types.ModuleType("django_multitenant"))
     elif holder == "engine":
         monkeypatch.setitem(settings.DATABASES["default"], "ENGINE", "django_tenants.postgresql_backend")
     else:
-        state.tenant = "north"
+        tenants = {"request": RequestFactory().get("/"), "large tenant": [[] for _ in range(2000)]}
+        Holder.state.tenant = tenants.get(holder, "north")
 
     def factory():
-        getattr(state, "tenant", None)
+        getattr(Holder.state, "tenant", None)
         return threading.get_ident()
 
-    def refreshed():
-        with PlainCache(nodes=1, clock=clock) as cache:
-            cache.get_or_compute("rows", lambda: 0, ttl=10, **options)
-            clock.advance(11 if "stale" in options else 9)
-            results.append(cache.get_or_compute("rows", factory, ttl=10, **options))
+    assert refreshes_in_caller(factory, options)
 
-    clock = ManualClock()
-    results = []
-    contextvars.Context().run(refreshed)
-    assert results == [threading.get_ident()]
+
+@pytest.mark.parametrize(
+    ("folder", "holder", "value", "stays"),
+    [
+        ("shop", "module", "name", True),
+        ("shop", "class", "name", True),
+        ("shop", "instance", "name", True),
+        ("shop", "module", "client", False),
+        ("shop", "module", "none", False),
+        ("shop", "module", "request", True),
+        ("site-packages", "module", "request", True),
+        ("site-packages", "module", "row", True),
+        ("site-packages", "module", "name", False),
+    ],
+)
+@pytest.mark.parametrize("options", REFRESHES)
+def test_refresh_heeds_a_thread_local_that_only_a_manager_reads(
+    monkeypatch, account, folder, holder, value, stays, options
+):
+    values = {"name": "north", "client": io.BytesIO(), "request": RequestFactory().get("/"), "row": account}
+    state = threading.local()
+    state.tenant = values.get(value)
+
+    module = types.ModuleType(f"tenants_{uuid.uuid4().hex}")
+    module.__file__ = f"/{folder}/tenants.py"
+    module.Current = type("Current", (), {"__module__": module.__name__})
+    module.current = module.Current()
+    {"module": module, "class": module.Current, "instance": module.current}[holder].state = state
+    monkeypatch.setitem(sys.modules, module.__name__, module)
+
+    assert refreshes_in_caller(lambda: threading.get_ident(), options) == stays  # noqa: PLW0108 - a plain function
 
 
 @pytest.mark.parametrize("source", ["log", "event"])
