@@ -88,6 +88,13 @@ def test_every_call_works_while_one_server_is_stopped(fleet, servers, stopped):
     assert_every_call_works(cache)
 
 
+def test_every_call_works_beside_a_read_only_replica(fleet):
+    started, cache = fleet(2)
+    started[1].ask("REPLICAOF", "127.0.0.1", free_port())
+    wait_until_down(cache, 1)
+    assert_every_call_works(cache)
+
+
 def test_last_of_three_servers_is_read_but_takes_no_write(fleet):
     started, cache = fleet(3, near=None)
     for server in started[:2]:

@@ -195,7 +195,7 @@ def test_keys_are_counted_exactly_or_by_a_fixed_size_sample(cache: Cache) -> Non
         cache.put_many({f"key {number}": number for number in range(first, first + 1000)})
     cache.remove_many(f"key {number}" for number in range(5_000))
     assert cache.stats().keys == len(cache) == 15_000
-    assert cache.gauges().copies == 30_000
+    assert cache.gauges().copies == 45_000
     assert samples(cache, "dcc_keys")[""] == pytest.approx(15_000, rel=0.15)
 
 
@@ -226,7 +226,7 @@ def test_commands_understand_a_cache_on_servers(cache: Cache, servers: list[Serv
         done = run("status", "--url", served.url)
         lines = done.stdout.splitlines()
         assert (done.returncode, done.stderr, lines[0]) == (0, "", "3 servers, all live")
-        assert lines[3] == "100 keys, 2.00 replicas of each; 0 missed writes awaiting repair"
+        assert lines[3] == "100 keys, 3.00 replicas of each; 0 missed writes awaiting repair"
         assert lines[5].startswith(f"process {os.getpid()}")
         servers[1].kill()
         node = place(cache, servers[1])
