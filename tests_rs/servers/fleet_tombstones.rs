@@ -76,6 +76,24 @@ fn fill_that_a_remove_has_cancelled_stays_cancelled_when_a_hint_rebuilds_an_olde
 }
 
 #[test]
+fn cancelled_fill_stays_cancelled_when_a_resync_copies_a_lagging_replicas_older_tombstone() {
+    let (servers, client, other) = fleet(2, 2);
+    servers.servers.borrow_mut()[DECIDER].hints_max = 0;
+    remove(&client, "session", 2).expect("written");
+    let mut fills = block_on(client.begin_fills(&[key("session")])).expect("open");
+
+    cut_off(&other, &[FOLLOWER]);
+    remove(&other, "session", 3).expect("written");
+    expire(&servers, DECIDER);
+    cut_off(&other, &[]);
+    block_on(other.sync()).expect("open");
+    assert!(has_tombstone(&servers, DECIDER));
+
+    block_on(client.backend.heartbeat());
+    assert!(!store(&client, fills.remove(0)));
+}
+
+#[test]
 fn tombstone_has_a_new_write_time_after_each_handoff_that_rebuilds_it() {
     let (servers, client, _) = fleet(3, 3);
     cut_off(&client, &[1, 2]);

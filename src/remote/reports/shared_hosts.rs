@@ -37,7 +37,9 @@ pub(crate) fn servers_at_risk(backend: &impl Backend, roster: &Roster) -> NodeSe
         let on_each_host = hosts
             .values()
             .map(|&servers| owners.difference(owners.difference(servers)));
-        for together in on_each_host.filter(|together| together.len() >= too_many.min(owners.len())) {
+        let is_too_many =
+            |&together: &NodeSet| together == owners || needs_majority && 2 * together.len() > owners.len();
+        for together in on_each_host.filter(is_too_many) {
             at_risk = at_risk.union(together);
         }
     }

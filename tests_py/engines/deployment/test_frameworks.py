@@ -44,7 +44,9 @@ PROGRAMS = {
     """,
     "celery": """
         from celery import Celery
-        app = Celery("shop", broker="memory://", backend=f"dccache+{URL}")
+        url, _, password = URL.partition("?sentinel_password=")
+        app = Celery("shop", broker="memory://", backend=f"dccache+{url}")
+        app.conf.result_backend_transport_options = {"sentinel_kwargs": {"password": password}}
         app.conf.cache_backend_options = OPTIONS
         app.backend.store_result("task", 42, "SUCCESS")
         assert app.backend.get_task_meta("task", cache=False)["result"] == 42

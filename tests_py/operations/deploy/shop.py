@@ -5,6 +5,7 @@ Its state is in a file, so the worker of the next deployment goes on from there.
 """
 
 import json
+import re
 import select
 import sys
 from pathlib import Path
@@ -37,7 +38,8 @@ class Visitor:
     def __init__(self, urls, file):
         self.file = file
         self.state = json.loads(file.read_text()) if file.exists() else {"visits": 0, "rate": 0, "tasks": 0}
-        self.results = Celery(backend=f"dccache+{urls}").backend
+        with_one_login = re.sub(r"(?<=,)(\w+://)[^@/]*@", r"\1", urls)
+        self.results = Celery(backend=f"dccache+{with_one_login}").backend
         self.client = Client()
         self.client.cookies["sessionid"] = self.state.get("session", "")
         self.failed = []

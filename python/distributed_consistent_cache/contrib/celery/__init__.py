@@ -167,7 +167,7 @@ class Backend(KeyValueStoreBackend):
         if _SHOWN_PASSWORD.search(url) and url in str(app.conf.result_backend):
             raise ImproperlyConfigured(
                 "`celery report` would print a password of the result backend's URL. Give the login only before the "
-                "first host, or in the setting redis_password"
+                "first host, or in the setting redis_password. That of Sentinels belongs in sentinel_kwargs"
             )
 
         is_local_fleet = is_local_url(url) and local_query(url).get("nodes") not in {None, 1}

@@ -19,15 +19,17 @@ impl Reconciliation {
         self.admission == Admission::Scrub && self.stray.is_none() && !is_needed
     }
 
-    /// The tombstone to copy. If only a hint has it, it gets a new write time. Suppose that client X begins a fill with
-    /// this tombstone as its fence. Client Y writes the key, and that record expires. If the same header came back, X
-    /// would find the key unchanged, and store a stale result.
+    /// The tombstone to copy. If only a hint or a replica that is not live has it, it gets a new write time. Suppose
+    /// that client X begins a fill with this tombstone as its fence. Client Y writes the key, and that record expires.
+    /// If the same header came back, X would find the key unchanged, and store a stale result.
     pub(super) fn rebuilt_tombstone(&self, mut header: Header, now_ms: u64) -> Record<'static> {
         if self.holders().next().is_none() {
             // Each rebuild gets a new time. It is set back by a heartbeat's age, so that a clear which this client has
             // not heard of yet still covers it.
             let known_ms = now_ms.saturating_sub(HEARTBEAT_AGE_MAX_MS);
             header.written_ms = known_ms.max(header.written_ms + 1);
+        } else if !self.holders().any(|id| self.live.contains(id)) {
+            header.written_ms += 1;
         }
         Record::without_value(header)
     }
