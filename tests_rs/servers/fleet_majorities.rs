@@ -166,10 +166,10 @@ fn with_two_replicas_a_set_needs_one_and_a_decision_both() {
     block_on(client.sync()).expect("open");
     cut_off(&client, &[1]);
 
-    let error = Some(Error::NoLiveNode);
     set(&client, "visits", 1);
-    assert_eq!(incr(&client, "visits").err(), error);
-    assert_eq!(try_write(&client, "job", 1, Condition::IfAbsent).err(), error);
+    assert!(matches!(incr(&client, "visits"), Err(Error::Unreachable { .. })));
+    let added = try_write(&client, "job", 1, Condition::IfAbsent);
+    assert!(matches!(added, Err(Error::Unreachable { .. })), "{added:?}");
     assert_eq!(number(&client, "visits"), Some(1));
     assert_eq!(number(&client, "job"), None);
 }
