@@ -8,6 +8,7 @@
 //!   dcc:namespace:users              a namespace, which `clear` overwrites
 //! ```
 
+use super::error::quote_key;
 use super::hash::KeyHash;
 use super::key::Key;
 use super::write::{Condition, Write};
@@ -182,18 +183,17 @@ impl<'a> Dependency<'a> {
 
     /// Why a value is a miss after this generation key has changed, as a sentence.
     pub fn sentence(self) -> String {
-        let text = String::from_utf8_lossy;
         let dependency = match self {
             Self::Code(key) => {
-                let used = key.map_or_else(String::new, |key| format!(" depends on \"{}\", which", text(key)));
+                let used = key.map_or_else(String::new, |key| format!(" depends on {}, which", quote_key(key)));
                 return format!("a get misses: the value{used} was computed by other code than this process has");
             }
-            Self::Tag(tag) => format!("the tag \"{}\", which was cleared", text(tag)),
+            Self::Tag(tag) => format!("the tag {}, which was cleared", quote_key(tag)),
             Self::Key(key) if key.starts_with(BUNDLE) => "many results, one of which was invalidated".to_owned(),
-            Self::Key(key) => format!("\"{}\", which was invalidated", text(key)),
-            Self::Function(Some(key)) => format!("\"{}\", whose function was invalidated", text(key)),
+            Self::Key(key) => format!("{}, which was invalidated", quote_key(key)),
+            Self::Function(Some(key)) => format!("{}, whose function was invalidated", quote_key(key)),
             Self::Function(None) => "its function, which was invalidated".to_owned(),
-            Self::Namespace(name) => format!("the namespace \"{}\", which was cleared", text(name)),
+            Self::Namespace(name) => format!("the namespace {}, which was cleared", quote_key(name)),
         };
         format!("a get misses: the value depends on {dependency} (or the record of that dependency was evicted)")
     }

@@ -90,17 +90,8 @@ impl MetricsSnapshot {
             }
         };
 
-        let mut report = engine.statistics();
-        for node in &mut report.nodes {
-            node.activity.hits = engine.counters().hits_to_export(Some(node.node), node.activity.hits);
-            node.activity.removes = engine.counters().removes_to_export(node.node, node.activity.removes);
-        }
-        if let Some(near) = &mut report.near {
-            near.hits = engine.counters().hits_to_export(None, near.hits);
-        }
-
         Self {
-            report,
+            report: engine.statistics(),
             replicas: engine.replicas(),
             gauges,
             values,

@@ -6,6 +6,7 @@
 //! Invariant: a forked child continues with its own connections and threads, and closing waits only for pending
 //! invalidations and touches.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -45,8 +46,8 @@ pub struct Servers {
     pub(super) services: Services,
     pub(super) trackers: Trackers,
     pub(super) audits: ArcSwap<Vec<Audit>>,
-    /// How many keys each server had evicted when it was last asked.
-    pub(super) evictions: ArcSwap<Vec<(NodeId, u64)>>,
+    /// The evictions of each server, also of those that have left.
+    pub(super) evictions: ArcSwap<BTreeMap<NodeId, Evictions>>,
     /// How many values each server held at the last count of keys.
     pub(super) entries: ArcSwap<Vec<(NodeId, u64)>>,
     pub(super) publisher: Publisher,
@@ -152,7 +153,7 @@ impl Servers {
     pub fn status(&self) -> Vec<ServerStatus> {
         let roster = self.backend().roster();
         let evictions = self.evictions.load();
-        let evictions_of = |server| evictions.iter().find(|(id, _)| *id == server).map(|&(_, count)| count);
+        let evictions_of = |server| evictions.get(&server).map(|evictions| evictions.reported);
         let at_risk = servers_at_risk(self.backend(), &roster);
 
         let status = |server: &ServerState| ServerStatus {
@@ -262,6 +263,15 @@ pub(super) struct Expectations {
     pub(super) is_application: bool,
     /// The client has asked for a number of replicas other than the default.
     pub(super) has_replicas: bool,
+}
+
+/// How many keys a server has evicted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Evictions {
+    /// Its last answer, which counts from its start.
+    pub(super) reported: u64,
+    /// The sum over its restarts.
+    pub(super) total: u64,
 }
 
 /// What the last check found out about a server.

@@ -8,7 +8,7 @@ import unicodedata
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
-from .._core import ServerStatus, mask_tokens
+from .._core import ServerStatus, _mask_key, mask_tokens
 
 # The width of a standard terminal.
 WIDTH: Final = 80
@@ -34,12 +34,12 @@ def escape_text(text: str, *, keep: str = "") -> str:
 
 
 def quoted(value: object) -> str:
-    """Return the shortened and escaped `repr` of a key or argument, for a message. Random tokens are masked."""
+    """Return the shortened and escaped `repr` of a key or argument, for a message. Keys are masked."""
     shortener = reprlib.Repr()
     shortener.maxstring = shortener.maxother = WIDTH
     shortener.maxlevel = 1
     # A string is masked before it is shortened, which could split a token.
-    masked = mask_tokens(value) if isinstance(value, str) else value
+    masked = _mask_key(value) if isinstance(value, str) else value
     return escape_text(mask_tokens(shortener.repr(masked)))
 
 

@@ -10,6 +10,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from .._base.hints import missing_ttl
+from .._base.iterables import items_of
 from .._base.text import quoted, type_name
 from .._core import _seconds
 from .._keys.marks import unmarked
@@ -44,8 +45,11 @@ system_random: Final = random.SystemRandom()
 
 def parse_tags(tags: Any) -> tuple[str, ...]:
     """Return the stored names of a `tags` argument. Raises TypeError unless it is an iterable of str."""
-    is_iterable = type(tags) is list or (isinstance(tags, Iterable) and not isinstance(tags, (str, bytes)))
-    names: tuple[Any, ...] = tuple(tags) if is_iterable else (None,)
+    names: Any = tags
+    if type(tags) is not list and type(tags) is not tuple:
+        is_iterable = isinstance(tags, Iterable) and not isinstance(tags, (str, bytes))
+        names = items_of("tags", tags) if is_iterable else (None,)
+
     try:
         return tuple(map(stored_tag, names))
     except TypeError:

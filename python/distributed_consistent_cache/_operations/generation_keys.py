@@ -16,6 +16,7 @@ import hashlib
 from typing import TYPE_CHECKING, Any, Final
 
 from .._base.counting import uncounted
+from .._base.iterables import items_of
 from .._base.text import type_name
 from .._core import CacheError, SerializationError, _CacheInfo, _DependencyOps, _EditOps, _GenerationTtls, _TagStamp
 from .._transactions.state import open_for, repeat_at_end, suspended, tracked
@@ -132,7 +133,7 @@ async def invalidate_tags(driver: Driver, tags: Iterable[str]) -> None:
     if isinstance(tags, (str, bytes)):
         raise TypeError("tags must be an iterable of str, not one string; nothing was done. For one, use clear_tag")
 
-    keys = list(dict.fromkeys(map(tag_key, tags)))
+    keys = list(dict.fromkeys(map(tag_key, items_of("tags", tags))))
     for transaction in open_for(driver.cache) if keys else ():
         transaction.changes_of(driver.cache).cleared_tags.update(dict.fromkeys(keys))
 

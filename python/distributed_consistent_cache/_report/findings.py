@@ -25,7 +25,9 @@ _SHARE_OF_SERVER_CAUSES_MIN: Final = 0.02
 _LARGE_VALUE_BYTES: Final = 1 << 20
 
 # How `memoize` names the `self` of a method whose class has no `__cache_key__`. The id is masked.
-_INSTANCE_ID: Final = re.compile(r"\w#<token#")
+# How the masked arguments of a missed call end, if `core/telemetry/profile/missed.rs` has found these in them.
+_WITH_INSTANCE: Final = ", with an instance>)"
+_WITH_TIME: Final = ", with a time>)"
 
 _NOT_LIVE: Final = {
     "behind": "is lagging: it has missed recent writes",
@@ -101,7 +103,7 @@ def _describe(cause: str, group: Mapping[str, Any], keys: list[str]) -> tuple[st
         case "time_in_key":
             text = f"because the key contains the current time{example}"
             return cause, text, "Remove the time from the key, for example with ignore=, and use a TTL."
-        case "new_key" if keys and _INSTANCE_ID.search(keys[0]):
+        case "new_key" if keys and keys[0].endswith(_WITH_INSTANCE):
             action = "Give the class a __cache_key__ method, so that equal instances share their results."
             return "keys_not_reused", f"because results are cached per instance{example}", action
         case "new_key":
@@ -137,6 +139,9 @@ def _describe(cause: str, group: Mapping[str, Any], keys: list[str]) -> tuple[st
 
 def _contains_time(key: str, now: float) -> bool:
     """Return whether a key has a Unix time near `now`, a date of this year with a time, or a time with seconds."""
+    if key.endswith(_WITH_TIME):
+        return True
+
     for digits in re.findall(r"[0-9]{10,19}", key):
         if len(digits) % 3 == 1 and abs(int(digits[:10]) - now) < 86_400:
             return True

@@ -1,4 +1,4 @@
-"""Delivers pending invalidations in processes that end without running `atexit` functions.
+"""Delivers pending invalidations and the last summary in processes that end without running `atexit` functions.
 
   a child of `multiprocessing`    leaves through `os._exit`          the hook that runs before threads are joined
   a worker of its `Pool`          gets SIGTERM when the pool ends    the signal waits while an invalidation is pending

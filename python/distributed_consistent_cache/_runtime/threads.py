@@ -35,6 +35,8 @@ _FORK_SECONDS: Final = 1.0
 # Held while the log thread runs handlers. A child that is forked then would inherit their locks, such as stderr's.
 _log_lock: Any
 _log_calls: HubCalls
+# The signals that the program blocks. Our native threads block all, and so would any process that a handler starts.
+_program_mask: "set[int | signal.Signals] | None" = None
 # `logging` refers to handlers weakly.
 _exit_handlers: Final[list[logging.Handler]] = []
 
@@ -105,8 +107,13 @@ def start_log_thread(has_records: Callable[[], bool], flush: Callable[[], None])
         while has_records():
             _log_calls.run(flush_between_forks, -1 if is_eventlet else _HUB_SECONDS)
 
+    def run_with_signals() -> None:
+        if _program_mask is not None:
+            signal.pthread_sigmask(signal.SIG_SETMASK, _program_mask)
+        run()
+
     try:
-        start_thread("cache-log", run)
+        start_thread("cache-log", run_with_signals)
     except RuntimeError:
         # From Python 3.12 on, no thread starts once the exit has begun.
         run()
@@ -126,6 +133,13 @@ def flush_at_log_shutdown(flush_queue: Callable[[], None]) -> None:
 def log_on_this_hub() -> None:
     """In a monkey-patched program, let this thread's hub run the handlers: they use its locks and sockets."""
     _log_calls.attach()
+    _note_signal_mask()
+
+
+def _note_signal_mask() -> None:
+    global _program_mask  # noqa: PLW0603 - the program may block signals after the import
+    if hasattr(signal, "pthread_sigmask"):
+        _program_mask = signal.pthread_sigmask(signal.SIG_BLOCK, ())
 
 
 def _reset_log() -> None:
@@ -177,6 +191,7 @@ def is_of_signal(error: BaseException, raised_in: "TracebackType | None") -> boo
 
 
 _reset_log()
+_note_signal_mask()
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(
         before=lambda: _log_lock.acquire(timeout=_FORK_SECONDS), after_in_parent=_resume_log, after_in_child=_reset_log

@@ -15,9 +15,15 @@ use super::reader::{Next, Reader};
 use super::{Info, SnapshotError, Totals};
 use crate::system::workers;
 use dcc_model::error::Error;
+use dcc_model::value::{VALUE_BYTES_MAX, Value};
 
 /// The blocks read in one step and decompressed on all cores: a few milliseconds of work.
 const BLOCKS_PER_STEP: usize = 16;
+
+/// A value may decompress to this many bytes, or to this many times the size of its file. Values and blocks are both
+/// compressed, so a few hundred bytes can otherwise hold a gigabyte.
+const UNPACKED_BYTES_MAX: u64 = 32 << 20;
+const EXPANSION_MAX: u64 = 1000;
 
 /// A snapshot that is being verified.
 pub struct Verifier {
@@ -97,6 +103,42 @@ pub fn info(path: impl AsRef<Path>) -> Result<Info, Error> {
     Source::open(path)
         .and_then(|source| source.info())
         .map_err(|fault| fault.at_path(path))
+}
+
+/// Refuses a snapshot with a value that is out of all proportion to the file, unless it has at most `node_bytes`: a
+/// capacity that the caller has chosen, and not the file. Any other fault is left to the restore.
+///
+/// # Errors
+/// [`Error::Snapshot`].
+pub fn check_expansion(
+    path: impl AsRef<Path>,
+    node_bytes: u64,
+    unpacked_bytes: fn(Value<'_>) -> u64,
+) -> Result<(), Error> {
+    let path = path.as_ref();
+    let Ok(Verifier { source, mut reader, .. }) = Verifier::begin(path) else {
+        return Ok(());
+    };
+    let in_proportion = source.length().saturating_mul(EXPANSION_MAX);
+    let bytes_max = in_proportion.max(UNPACKED_BYTES_MAX).max(node_bytes);
+
+    // So only a file of a few megabytes is read.
+    while bytes_max < VALUE_BYTES_MAX as u64
+        && let Ok(Next::Block(stored)) = reader.read_next()
+    {
+        let offset = stored.offset();
+        let Ok(block) = stored.unpack() else { break };
+        let values = block.writes().filter_map(|write| write.ok()?.value);
+
+        if let Some(bytes) = values.map(unpacked_bytes).find(|&bytes| bytes > bytes_max) {
+            let why = format!(
+                "a value decompresses to {bytes} bytes, and the limit for this file is {bytes_max}. If you trust it, \
+                 give the cache a node_capacity of at least the value's size"
+            );
+            return Err(SnapshotError::format(offset, why).at_path(path));
+        }
+    }
+    Ok(())
 }
 
 /// Reads a batch of blocks, and the footer if it is reached.

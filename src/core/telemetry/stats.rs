@@ -148,6 +148,11 @@ macro_rules! activity {
                 }
                 $($(self.$name += other.$name;)*)*
             }
+
+            /// Takes the higher one of each of [`Activity::COUNTERS`].
+            pub(crate) fn raise_to(&mut self, other: &Self) {
+                $($(self.$name = self.$name.max(other.$name);)*)*
+            }
         }
     };
 }

@@ -138,6 +138,12 @@ impl VersionVector {
         above_gaps.map_or(self.upto_of(incarnation), |run| run.to)
     }
 
+    /// How many dots of an open incarnation were seen.
+    pub fn count_of(&self, incarnation: Incarnation) -> u64 {
+        let runs = self.above_gaps().iter().filter(|run| run.incarnation == incarnation);
+        self.upto_of(incarnation) + runs.map(|run| run.to - run.from + 1).sum::<u64>()
+    }
+
     /// Whether this incarnation has ended and all its dots were seen.
     #[inline]
     pub fn is_closed(&self, incarnation: Incarnation) -> bool {

@@ -23,8 +23,8 @@ use dcc_core::system::signals::block_signals;
 use dcc_core::telemetry::events::{self, EventKind, Events, ServerTransition};
 use dcc_embedded::cluster::Cluster;
 use dcc_embedded::runtime::embedded::Embedded;
+use dcc_model::call_keys;
 use dcc_model::ids::NodeId;
-use dcc_model::tokens;
 
 const LOG_TARGET: &str = "distributed_consistent_cache::py::events";
 
@@ -113,7 +113,7 @@ impl Event {
                 ("ring_changed", None)
             }
             EventKind::ValueTooLarge { key, bytes, bytes_max } => {
-                details.set_item("key", tokens::mask(key))?;
+                details.set_item("key", call_keys::mask(key))?;
                 details.set_item("bytes", bytes)?;
                 details.set_item("bytes_max", bytes_max)?;
                 ("value_too_large", None)

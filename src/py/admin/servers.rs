@@ -15,8 +15,8 @@ use crate::runtime::unwinding::Run;
 use crate::views::reports::SyncReport;
 use dcc_core::store::{ShouldContinue, Store};
 use dcc_core::system::block_on::block_on;
+use dcc_model::call_keys;
 use dcc_model::error::Error;
-use dcc_model::tokens;
 use dcc_remote::client::check::Copies;
 use dcc_remote::connect::Purpose;
 use dcc_remote::engine::Servers;
@@ -322,7 +322,7 @@ pub(crate) fn check_servers<'py>(
     for (key, category, servers) in &checked.named {
         let servers: Vec<u32> = servers.iter().map(|&server| server.into()).collect();
         let sample = PyDict::new(py);
-        sample.set_item("key", tokens::mask(&String::from_utf8_lossy(key)))?;
+        sample.set_item("key", call_keys::mask(&String::from_utf8_lossy(key)))?;
         sample.set_item("is", name(*category))?;
         sample.set_item("on", servers)?;
         samples.push(sample);

@@ -13,7 +13,7 @@ use pyo3::types::{PyBool, PyBytes, PyFloat, PyInt, PyList, PySlice, PyString, Py
 
 use crate::runtime::unwinding::Run;
 use dcc_model::escape::Escaped;
-use dcc_model::tokens;
+use dcc_model::{call_keys, tokens};
 
 /// An int with more bits is not printed: that takes quadratic time, and Python refuses it.
 const BITS_MAX: usize = 4096;
@@ -27,12 +27,12 @@ pub(crate) fn shown(value: &Bound<'_, PyAny>) -> String {
     builtin_repr(value, 0).unwrap_or_else(|| describe_type(value))
 }
 
-/// A key of any type, with its random tokens masked.
+/// A key of any type, with its arguments and random tokens masked.
 pub(crate) fn key(key: &Bound<'_, PyAny>) -> String {
     // A string is masked before it is shortened, which could split a token.
     let text = key
         .cast::<PyString>()
-        .map_or_else(|_| shown(key), |key| shown(&mask_tokens(key)));
+        .map_or_else(|_| shown(key), |key| shown(&mask_key(key)));
     tokens::mask(&text).into_owned()
 }
 
@@ -49,6 +49,15 @@ pub(crate) fn mask_tokens<'py>(text: &Bound<'py, PyString>) -> Bound<'py, PyStri
     match tokens::mask(&text.to_string_lossy()) {
         Cow::Borrowed(_) => text.clone(),
         Cow::Owned(masked) => PyString::new(text.py(), &masked),
+    }
+}
+
+/// Mask a key: its random tokens, and the arguments of a memoized call.
+#[pyfunction(name = "_mask_key")]
+pub(crate) fn mask_key<'py>(key: &Bound<'py, PyString>) -> Bound<'py, PyString> {
+    match call_keys::mask(&key.to_string_lossy()) {
+        Cow::Borrowed(_) => key.clone(),
+        Cow::Owned(masked) => PyString::new(key.py(), &masked),
     }
 }
 

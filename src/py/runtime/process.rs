@@ -8,6 +8,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use pyo3::exceptions::PyImportError;
@@ -32,6 +33,9 @@ static LIVE_CACHES: Mutex<Vec<Weak<Background>>> = Mutex::new(Vec::new());
 
 /// The longest that a stuck callback delays the exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The longest that a silent server delays the exit for the last summary.
+const SUMMARY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A number that changes with each fork.
 #[inline]
@@ -153,16 +157,24 @@ pub(crate) fn has_pending() -> bool {
         .any(|servers| servers.client.has_pending())
 }
 
-/// Retries the pending invalidations of all caches, for a few seconds at most.
+/// Retries the pending invalidations of all caches, for a few seconds at most,
+/// and publishes their summaries.
 #[pyfunction(name = "_deliver_pending")]
 pub(crate) fn deliver_pending(py: Python<'_>) {
     let caches = live_caches();
     py.without_gil(|| {
         let mut started_us = None;
+        let mut publishers = Vec::new();
         for cache in caches.iter().filter(|cache| !cache.is_lost()) {
             if let Engine::Servers(servers) = &cache.engine {
                 servers.deliver_pending(*started_us.get_or_insert_with(|| servers.now_us()));
+                publishers.extend(servers.publish_at_exit());
             }
+        }
+
+        let started_at = Instant::now();
+        while started_at.elapsed() < SUMMARY_TIMEOUT && !publishers.iter().all(JoinHandle::is_finished) {
+            std::thread::sleep(Duration::from_millis(1));
         }
     });
     logging::flush_queue();
@@ -178,12 +190,6 @@ fn at_exit(py: Python<'_>) -> PyResult<()> {
     let caches = live_caches();
 
     py.without_gil(|| {
-        for cache in caches.iter().filter(|cache| !cache.is_lost()) {
-            if let Engine::Servers(servers) = &cache.engine {
-                servers.publish_last();
-            }
-        }
-
         let started_at = Instant::now();
         let has_undelivered = || {
             logging::is_in_progress()

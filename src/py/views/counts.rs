@@ -1,5 +1,7 @@
 //! The fields of `Stats` that need a count of all keys. A large cache is counted when the program first reads one, so that
 //! reading a counter costs the same at any size.
+//!
+//! Invariant: only the numbers of keys and entries come from that count. The state of replication is that of the call.
 
 use std::sync::OnceLock;
 
@@ -76,11 +78,21 @@ impl Counts {
         Ok(self.later.get().and_then(Option::as_ref).unwrap_or(&self.first))
     }
 
+    /// The gauges from the time of `stats()`.
+    pub(super) const fn first(&self) -> &Gauges {
+        &self.first.gauges
+    }
+
     /// The best gauges that need no count.
     pub(super) fn known(&self) -> Count {
         match self.later.get().and_then(Option::as_ref) {
             None if self.cache.is_some() => Count::Estimate(self.first.gauges),
-            later => Count::Exact(later.unwrap_or(&self.first).gauges),
+            None => Count::Exact(self.first.gauges),
+            Some(later) => Count::Exact(Gauges {
+                keys: later.gauges.keys,
+                copies: (self.first().effective_copies() * later.gauges.keys as f64).round() as u64,
+                ..self.first.gauges
+            }),
         }
     }
 }

@@ -13,9 +13,9 @@ use std::sync::atomic::Ordering;
 use super::Near;
 use super::scope::Scope;
 use dcc_core::telemetry::near::ScopeReport;
+use dcc_model::call_keys;
 use dcc_model::ids::NodeId;
 use dcc_model::key::Key;
-use dcc_model::tokens;
 
 impl Near {
     /// The keys that are cached.
@@ -137,7 +137,7 @@ impl Near {
             return None;
         }
 
-        let text = |prefix: &[u8]| tokens::mask(&String::from_utf8_lossy(prefix)).into_owned();
+        let text = |prefix: &[u8]| call_keys::mask(&String::from_utf8_lossy(prefix)).into_owned();
         Some(ScopeReport {
             prefixes: scope.prefixes().map(text).collect(),
             hits: cause.hits,

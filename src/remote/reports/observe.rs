@@ -16,8 +16,9 @@ use dcc_core::system::block_on::block_on;
 use dcc_core::telemetry::counters::Call;
 use dcc_core::telemetry::gauges::COUNTED_KEYS_MAX;
 use dcc_core::telemetry::servers::{FleetReport, ServerReport};
-use dcc_core::telemetry::stats::{Gauges, NodeReport, NodeStats, Statistics};
+use dcc_core::telemetry::stats::{Activity, Gauges, NodeReport, NodeStats, Statistics};
 use dcc_model::error::Error;
+use dcc_model::ids::NODES_MAX;
 use dcc_model::key::Key;
 
 /// Scan steps per server for frequent callers such as `/metrics`. The cost does not depend on the number of keys, and
@@ -42,7 +43,27 @@ impl Servers {
         }))
     }
 
-    fn report(&self, status: ServerStatus) -> NodeReport {
+    /// The counters of each server id, also of servers that have left, and last those of the near cache.
+    fn activities(&self, near_hits: u64) -> Vec<Activity> {
+        let evictions = self.evictions.load();
+        let activity = |node| {
+            let counted = NodeStats {
+                evictions: evictions.get(&node).map_or(0, |evictions| evictions.total),
+                ..NodeStats::default()
+            };
+            self.client.counters.activity(node, &counted)
+        };
+        let near = Activity {
+            hits: near_hits,
+            ..Activity::default()
+        };
+
+        let mut activities: Vec<_> = (0..NODES_MAX).map(activity).chain([near]).collect();
+        self.client.counters.keep_rising(&mut activities);
+        activities
+    }
+
+    fn report(&self, status: ServerStatus, activities: &[Activity]) -> NodeReport {
         let is_live = status.is_up();
         let trouble = status.trouble();
         let advice = status.advice();
@@ -54,7 +75,6 @@ impl Servers {
             state,
             health,
             memory,
-            evictions,
             missed,
             ..
         } = status;
@@ -86,17 +106,12 @@ impl Servers {
             holds.entries = entries;
         }
 
-        let stats = NodeStats {
-            evictions: evictions.unwrap_or(0),
-            ..NodeStats::default()
-        };
-        let activity = self.client.counters.activity(node, &stats);
         NodeReport {
             node,
             state: state.name(),
             is_live,
             holds,
-            activity,
+            activity: activities[usize::from(node.min(NODES_MAX - 1))],
             server: Some(server),
         }
     }
@@ -110,7 +125,6 @@ impl Observe for Servers {
     /// Counts this process's calls, each under the server that was asked first.
     fn statistics(&self) -> Statistics {
         let shared = self.backend().shared();
-        let nodes: Vec<_> = self.status().into_iter().map(|status| self.report(status)).collect();
         let roster = self.backend().roster();
         let margins = roster.failure_margins();
         let fleet = FleetReport {
@@ -125,22 +139,26 @@ impl Observe for Servers {
             ..Statistics::default()
         };
 
-        for node in &nodes {
-            report.total.add(&node.activity);
-            report.holds.add_contents(&node.holds);
-        }
-
         let now_us = self.backend().now_us();
         report.near = self.client.near().map(|near| near.report(now_us));
+        let activities = self.activities(report.near.map_or(0, |near| near.hits));
         if let Some(near) = &mut report.near {
+            near.hits = activities[usize::from(NODES_MAX)].hits;
             // An idle client's near cache serves again from its next call on, which is no reason for an alert.
             // Counting the keys for these statistics is such a call.
             near.trusted |= near.hears_all && shared.activity.is_idle_or_waking(now_us);
         }
         report.near_scope = self.near().and_then(|near| near.scope_report(self.now_us()));
-        // Near-cache hits belong to no server.
-        report.total.hits += report.near.map_or(0, |near| near.hits);
-        Statistics { nodes, ..report }
+
+        for activity in &activities {
+            report.total.add(activity);
+        }
+        for status in self.status() {
+            let node = self.report(status, &activities);
+            report.holds.add_contents(&node.holds);
+            report.nodes.push(node);
+        }
+        report
     }
 
     fn ring(&self) -> RingReport {

@@ -6,7 +6,9 @@
 //!
 //! Invariant: an idle process sends nothing, and a failure affects no call.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::thread::JoinHandle;
 
 use super::publisher::{PublishedSummary, Publisher};
 use crate::backend::{Backend, ServerState};
@@ -16,6 +18,8 @@ use crate::protocol::monitoring::{Monitoring, PERIOD_MS, Period};
 use crate::protocol::request::{Request, Response};
 use crate::protocol::slot::slot_of;
 use crate::protocol::transport::{ServerBatch, Transport};
+use dcc_core::system::block_on::block_on;
+use dcc_core::system::signals;
 use dcc_core::telemetry::near::{ScopeReport, Staleness};
 use dcc_core::telemetry::profile::{KeysSummary, Profile};
 use dcc_model::ids::NodeId;
@@ -214,12 +218,25 @@ impl Servers {
             .collect()
     }
 
-    /// Publishes what is left, without waiting for a reply. For closing and for the exit of the process.
-    pub fn publish_last(&self) {
-        if self.client.profile.is_dirty() && !self.backend().shared().is_closed() {
-            let batch = self.new_summary().and_then(|summary| self.batch_of(summary));
-            self.backend().transport().send_no_reply(batch.into_iter().collect());
-        }
+    /// Publishes what is left, without waiting for a reply. For closing.
+    pub(crate) fn publish_last(&self) {
+        self.backend()
+            .transport()
+            .send_no_reply(self.last_batch().into_iter().collect());
+    }
+
+    /// Publishes what is left before the process ends, which would lose a request that is still queued. The returned
+    /// thread ends with the reply, so that the caller can limit its wait.
+    pub fn publish_at_exit(self: &Arc<Self>) -> Option<JoinHandle<()>> {
+        let batch = self.last_batch()?;
+        let servers = Arc::clone(self);
+        let publish = move || drop(block_on(servers.backend().transport().execute(vec![batch])));
+        signals::spawn("cache-summary", publish).ok()
+    }
+
+    fn last_batch(&self) -> Option<ServerBatch<'static>> {
+        let is_due = self.client.profile.is_dirty() && !self.backend().shared().is_closed();
+        self.batch_of(is_due.then(|| self.new_summary())??)
     }
 
     /// Whether a server has used most of its memory.

@@ -19,6 +19,9 @@ const INITIAL_BYTES: usize = 64 * 1024;
 /// A buffer that grew beyond this for a large reply is released afterwards.
 const KEPT_BYTES_MAX: usize = 1024 * 1024;
 
+/// A full buffer grows by at least this part of its contents.
+const GROWTH_DIVISOR: usize = 16;
+
 pub(super) struct Inbox {
     buffer: Vec<u8>,
     start: usize,
@@ -90,7 +93,8 @@ impl Inbox {
         }
 
         if self.buffer.len() - self.end < missing {
-            let len = (buffered + missing).min(self.buffer.len() * 2);
+            // Each item of a long list may lack only a byte, and a read for each would take minutes.
+            let len = (buffered + missing.max(buffered / GROWTH_DIVISOR)).min(self.buffer.len() * 2);
             // Reserve exactly, so that the last step of a large reply is not another doubling.
             self.buffer.reserve_exact(len - self.buffer.len());
             self.buffer.resize(len, 0);

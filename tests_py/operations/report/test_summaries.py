@@ -393,3 +393,18 @@ def test_process_publishes_at_its_exit(server, run_program, report):
         f"cache = Cache.connect({server.url!r}, timeout=20); cache.get('a')"
     )
     poll(lambda: report(server.url)["calls"] == 1, "the summary")
+
+
+def test_short_forked_worker_publishes_its_summary(server, report, run_program):
+    run_program(f"""
+        import multiprocessing
+        from support.connecting import open_cache
+
+        cache = open_cache({server.url!r}, prefix="shop:", unsigned=True, report_interval=120)
+        for _ in range(10):
+            worker = multiprocessing.get_context("fork").Process(target=cache.get, args=["page:1"])
+            worker.start()
+            worker.join()
+    """)
+    poll(lambda: len(stored(server)) == 10, "the summaries of the workers")
+    assert report(server.url)["calls"] == 10

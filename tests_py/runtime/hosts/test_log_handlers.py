@@ -300,3 +300,17 @@ def test_program_that_logs_through_a_queue_survives_100_restarts(run, library):
         print(restart)
     """
     assert run(program, library, seconds=400) == "100\n"
+
+
+def test_handler_of_a_background_record_blocks_only_the_signals_that_the_program_blocks(run, start_server):
+    server = start_server()
+    program = f"""
+        masks = queue.Queue()
+        on_record("the server is down", lambda _: masks.put(signal.pthread_sigmask(signal.SIG_BLOCK, ())))
+        signal.pthread_sigmask(signal.SIG_SETMASK, [signal.SIGUSR1])
+        cache = open_cache({server.url!r})
+        os.kill({server.process.pid}, signal.SIGKILL)
+        print(masks.get(timeout=30) == {{signal.SIGUSR1}})
+    """
+    # A process that the handler starts inherits its mask.
+    assert run(program) == "True\n"

@@ -10,6 +10,7 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
+from ..._base.iterables import items_of
 from ..._base.text import quoted
 
 # What anonymous clients send, and what is added on the way. No wildcard may match a header that identifies a client.
@@ -50,7 +51,7 @@ def parse_header_names(value: object) -> tuple[str, ...]:
     candidates = value if isinstance(value, Iterable) and not isinstance(value, str | bytes) else [value]
     names = set()
 
-    for name in candidates:
+    for name in items_of("credential_headers", candidates):
         if not (isinstance(name, str) and _HEADER_NAME.fullmatch(name.strip())):
             error = ValueError if isinstance(name, str) else TypeError
             raise error(

@@ -58,8 +58,8 @@ macro_rules! each_counter {
             // Counted by a node under its lock, in its `NodeStats`.
             by_nodes {
                 /// Entries evicted by a node, each replica by itself. For a server, all
-                /// keys that it has evicted since it started, of any program.
-                evictions: "Entries evicted; on a server, the total of all applications since it started",
+                /// keys that it has evicted, of any program. A restart does not lower it.
+                evictions: "Entries evicted; on a server, the total of all applications",
                 /// Bytes of these.
                 evicted_bytes: "Bytes of evicted entries",
                 /// Expired replicas whose memory was freed. They do not count as evictions.

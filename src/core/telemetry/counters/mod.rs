@@ -16,6 +16,7 @@
 pub mod declared;
 mod removal_log;
 
+use std::slice;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -102,9 +103,8 @@ pub struct Counters {
     /// The reads that found a value, but were no hit of a caller. Each check of a tag is one, so they are striped.
     hits_undone: Box<Striped<CountPerNode>>,
     hits_rejected: AtomicU64,
-    /// The most hits that were exported for each node, and last for the near cache.
-    hits_exported: Box<[AtomicU64]>,
-    removes_exported: Box<[AtomicU64]>,
+    /// The last result of [`Counters::keep_rising`].
+    shown: Mutex<Vec<Activity>>,
     gossip: GossipCounters,
     samplers: [LatencySampler; Call::ALL.len()],
     removal_log: Arc<RemovalLog>,
@@ -123,8 +123,7 @@ impl Counters {
             nodes: (0..NODES_MAX).map(|_| NodeCounters::default()).collect(),
             hits_undone: Box::new(Striped::from_fn(|| std::array::from_fn(|_| AtomicU64::new(0)))),
             hits_rejected: AtomicU64::new(0),
-            hits_exported: (0..=NODES_MAX).map(|_| AtomicU64::new(0)).collect(),
-            removes_exported: (0..NODES_MAX).map(|_| AtomicU64::new(0)).collect(),
+            shown: Mutex::default(),
             gossip: GossipCounters::default(),
             samplers: [sampler(), sampler(), sampler()],
             removal_log: Arc::new(RemovalLog::new(bytes)),
@@ -138,6 +137,7 @@ impl Counters {
             visit(raw(&sampler.latencies));
         }
         visit(raw(&self.past));
+        visit(raw(&self.shown));
     }
 
     /// The log in which nodes record their removals.
@@ -188,25 +188,9 @@ impl Counters {
         let _ = self.node(node).misses.iter().any(decrement);
     }
 
-    /// The hits to export for a node, or with `None` for the near cache. They never fall: a scrape may have seen a hit just
-    /// before it was undone, and Prometheus would take the lower number for a restart.
-    pub fn hits_to_export(&self, node: Option<NodeId>, hits: u64) -> u64 {
-        let index = node.map_or(NODES_MAX, |node| node.min(NODES_MAX - 1));
-        self.hits_exported[usize::from(index)]
-            .fetch_max(hits, Ordering::Relaxed)
-            .max(hits)
-    }
-
     /// Undoes a remove that was a step of a caller's put.
     pub fn undo_remove(&self, node: NodeId) {
         decrement(&self.node(node).removes);
-    }
-
-    /// The removes to export for a node. They never fall, like [`Counters::hits_to_export`].
-    pub fn removes_to_export(&self, node: NodeId, removes: u64) -> u64 {
-        self.removes_exported[usize::from(node.min(NODES_MAX - 1))]
-            .fetch_max(removes, Ordering::Relaxed)
-            .max(removes)
     }
 
     /// A read that asked several nodes found its value on this one.
@@ -268,12 +252,9 @@ impl Counters {
         self.past.lock().get(usize::from(node)).copied().unwrap_or_default()
     }
 
-    /// A node's counters across restarts, given its current ones. Its hits wrap below 0 if those of another node were
-    /// undone under it.
-    pub fn activity(&self, node: NodeId, current: &NodeStats) -> Activity {
-        let mut counted = self.past(node);
-        counted.add_counters(current);
-
+    /// A node's counters, given those that it has counted itself. Its hits wrap below 0 if those of another node were
+    /// undone under it, until [`Counters::keep_rising`].
+    pub fn activity(&self, node: NodeId, counted: &NodeStats) -> Activity {
         let mut activity = counted.activity();
         self.node(node).add_to(&mut activity);
         for undone in self.hits_undone.all() {
@@ -281,6 +262,25 @@ impl Counters {
             activity.hits = activity.hits.wrapping_sub(undone);
         }
         activity
+    }
+
+    /// Corrects the counters of all nodes, so that none is lower than in an earlier report. That report may have seen
+    /// a count just before it was undone, and a monitoring system would take the fall for a restart.
+    pub fn keep_rising(&self, activities: &mut [Activity]) {
+        let mut shown = self.shown.lock();
+        shown.resize(activities.len(), Activity::default());
+
+        // These may be undone under another node or reason than they were counted.
+        raise_by_total(&mut shown, activities, |activity| slice::from_mut(&mut activity.hits));
+        raise_by_total(&mut shown, activities, |activity| &mut activity.misses);
+        raise_by_total(&mut shown, activities, |activity| {
+            slice::from_mut(&mut activity.removes)
+        });
+
+        for (shown, activity) in shown.iter_mut().zip(activities) {
+            shown.raise_to(activity);
+            *activity = *shown;
+        }
     }
 
     /// Whether the starting call is to be timed, by [`Counters::timed`].
@@ -361,6 +361,23 @@ impl Counters {
     }
 }
 
+/// Raises some shown counts towards the current ones, by no more than their total has risen, and copies them back.
+fn raise_by_total(shown: &mut [Activity], current: &mut [Activity], counts: fn(&mut Activity) -> &mut [u64]) {
+    let total = |activities: &mut [Activity]| -> i64 {
+        let counts = activities.iter_mut().flat_map(counts);
+        counts.map(|count| count.cast_signed()).sum()
+    };
+    let mut rise = (total(current) - total(shown)).max(0);
+
+    let current = current.iter_mut().flat_map(counts);
+    for (shown, current) in shown.iter_mut().flat_map(counts).zip(current) {
+        let share = (current.cast_signed() - shown.cast_signed()).clamp(0, rise);
+        rise -= share;
+        *shown += share.cast_unsigned();
+        *current = *shown;
+    }
+}
+
 /// Subtracts 1 and returns true, unless the counter is 0.
 fn decrement(counter: &AtomicU64) -> bool {
     let mut count = counter.load(Ordering::Relaxed);
@@ -383,10 +400,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn exported_hits_do_not_fall_when_one_is_undone() {
+    fn shown_hits_never_fall_and_keep_their_total() {
         let counters = Counters::new(1 << 20);
-        assert_eq!([5, 4, 6].map(|hits| counters.hits_to_export(Some(0), hits)), [5, 5, 6]);
-        assert_eq!(counters.hits_to_export(None, 1), 1);
+        let show = |hits: [i64; 2]| {
+            let mut activities = hits.map(|hits| Activity {
+                hits: hits.cast_unsigned(),
+                ..Activity::default()
+            });
+            counters.keep_rising(&mut activities);
+            activities.map(|activity| activity.hits)
+        };
+
+        assert_eq!(show([-1, 6]), [0, 5]);
+        assert_eq!(show([-1, 5]), [0, 5]);
+        assert_eq!(show([3, 4]), [2, 5]);
+        assert_eq!(show([3, 6]), [3, 6]);
     }
 
     #[test]

@@ -5,6 +5,7 @@
 //! its own samplers, so only samples write to shared memory.
 
 mod group;
+mod missed;
 mod sampler;
 mod tally;
 mod trace;

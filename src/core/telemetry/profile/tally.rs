@@ -6,10 +6,11 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use super::group::{Group, Label};
+use super::missed;
 use super::trace::{self, Trace, TraceSummary};
 use crate::telemetry::number_map::NumberMap;
 use dcc_model::hash::digest;
-use dcc_model::tokens;
+use dcc_model::{call_keys, tokens};
 
 /// The most groups that are counted, and how many of them may be mere key prefixes. The rest are counted as one.
 const GROUPS_MAX: usize = 512;
@@ -199,10 +200,10 @@ impl Tally {
         self.largest.clear();
     }
 
-    /// Random tokens are masked. Without `shows_keys`, all text but the names of functions is replaced by a hash.
+    /// Keys are masked. Without `shows_keys`, all text but the names of functions is replaced by a hash.
     pub(super) fn summary(&self, shows_keys: bool, now_ms: u64) -> KeysSummary {
         let text = |text: &[u8], hash: u64| match shows_keys || text.is_empty() {
-            true => tokens::mask(&String::from_utf8_lossy(text)).into_owned(),
+            true => call_keys::mask(&String::from_utf8_lossy(text)).into_owned(),
             false => format!("#{:08x}", hash as u32),
         };
 
@@ -230,7 +231,7 @@ impl Tally {
                 prefix: text(&group.prefix, digest(&group.prefix)),
                 counts: group.counts.iter().copied().collect(),
                 missed: if shows_keys {
-                    text(&group.missed, 0)
+                    missed::example(&group.missed, now_ms)
                 } else {
                     String::new()
                 },
