@@ -155,6 +155,23 @@ fn old_value_of_a_lagging_replica_is_a_miss_although_the_others_answer_on_new_co
 }
 
 #[test]
+fn old_value_of_a_lagging_replica_is_a_miss_although_the_others_were_marked_down_during_the_read() {
+    let (servers, reader, writer) = majorities();
+    set(&writer, "session", 1);
+    cut_off(&writer, &[2]);
+    set(&writer, "session", 2);
+    evict_on_majority(&servers, "session");
+    assert_eq!(states(&reader)[2], State::Behind);
+
+    let interrupted = Rc::clone(&reader);
+    servers.after_round_trip(move |_| {
+        cut_off(&interrupted, &[0, 1]);
+        interrupted.backend.transport().cut_off_from.take();
+    });
+    assert_eq!(number(&reader, "session"), None);
+}
+
+#[test]
 fn with_two_replicas_a_set_needs_one_and_a_decision_both() {
     let servers = Direct::new(2);
     let settings = Settings {
