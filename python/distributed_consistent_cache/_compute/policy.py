@@ -45,17 +45,18 @@ system_random: Final = random.SystemRandom()
 
 def parse_tags(tags: Any) -> tuple[str, ...]:
     """Return the stored names of a `tags` argument. Raises TypeError unless it is an iterable of str."""
-    names: Any = tags
+    # An error shows only types, because a tags function may return the arguments of a memoized call.
+    expected = 'but must be strings, such as ("products",); nothing was done'
     if type(tags) is not list and type(tags) is not tuple:
-        is_iterable = isinstance(tags, Iterable) and not isinstance(tags, (str, bytes))
-        names = items_of("tags", tags) if is_iterable else (None,)
+        if not isinstance(tags, Iterable) or isinstance(tags, (str, bytes)):
+            raise TypeError(f"tags is of type {type_name(tags)}, {expected}")
+        tags = items_of("tags", tags)
 
     try:
-        return tuple(map(stored_tag, names))
+        return tuple(map(stored_tag, tags))
     except TypeError:
-        raise TypeError(
-            f'tags is {quoted(tags)}, but must be strings, such as ("products",); nothing was done'
-        ) from None
+        wrong = next((tag for tag in tags if not isinstance(tag, str)), None)
+        raise TypeError(f"tags is a collection with an item of type {type_name(wrong)}, {expected}") from None
 
 
 def seconds_or_zero(name: str, duration: Any) -> float:

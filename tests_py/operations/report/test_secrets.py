@@ -9,6 +9,7 @@ import re
 import threading
 import traceback
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any
 from urllib.request import urlopen
 
@@ -117,6 +118,52 @@ def test_secret_passed_in_every_way_is_in_no_output(
 
     assert re.search(r"unpicklable[^\n]*\(<args#[0-9a-f]{6}>\)' was computed but cannot be stored", caplog.text)
     assert [text for text in (*shown, caplog.text) if SECRET in text] == []
+
+
+@pytest.mark.parametrize(
+    ("tags", "found"),
+    [(lambda pin: pin, "str"), (lambda pin: [pin, 7], "int"), (lambda pin: [pin.encode()], "bytes")],
+)
+def test_error_for_invalid_tags_shows_no_argument(tags: Callable[[str], Any], found: str) -> None:
+    with Cache() as cache, pytest.raises(TypeError) as raised:
+        cache.memoize(ttl=60, tags=tags)(lambda pin: len(pin) + 1)(SECRET)
+
+    assert SECRET not in "".join(traceback.format_exception(raised.value))
+    assert f"of type {found}, but must be strings" in str(raised.value)
+
+
+def test_repr_of_a_memoized_closure_masks_what_it_has_captured() -> None:
+    def make(password: str) -> Callable[[], str]:
+        return lambda: password
+
+    with Cache() as cache:
+        shown = repr(cache.memoize(ttl=60)(make(SECRET)))
+    assert SECRET not in shown
+    assert "make.<locals>.<lambda>" in shown
+
+
+@dataclass
+class Account:
+    password: str
+
+    def __cache_key__(self) -> str:
+        return self.password
+
+    def balance(self) -> int:
+        return len(self.password)
+
+
+def test_refusal_to_memoize_shows_no_bound_argument() -> None:
+    with Cache() as cache:
+        memoize = cache.memoize(ttl=60)
+
+        class Savings(Account):
+            balance = memoize(Account.balance)
+
+        for function in (functools.partial(len, SECRET), memoize(Account(SECRET).balance), Savings(SECRET).balance):
+            with pytest.raises(TypeError, match=r"not partial|balance is already memoized") as raised:
+                memoize(function)
+            assert SECRET not in str(raised.value)
 
 
 def test_explain_and_key_for_show_the_arguments_that_their_caller_passed() -> None:
