@@ -106,7 +106,7 @@ def test_opentelemetry_adds_up_the_caches_of_one_name(monkeypatch: pytest.Monkey
     assert totals == [5, 7, 8]
 
 
-@pytest.mark.parametrize("first", ["", "meter_provider=provider"])
+@pytest.mark.parametrize("first", ["", "meter_provider=provider", "meter_provider=metrics.get_meter_provider()"])
 @pytest.mark.parametrize("last", ["", "meter_provider=provider"])
 def test_caches_from_before_and_after_the_sdk_have_metrics(run_program: RunProgram, first: str, last: str) -> None:
     program = f"""
