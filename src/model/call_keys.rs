@@ -4,6 +4,7 @@
 //!   shop.log_in('ada', 'hunter2')         shop.log_in(<args#1a2b3c>)
 //!   shop.make.<locals>.f[pin=1234](7)     shop.make.<locals>.f(<args#4d5e6f>)     captured values, too
 //!   shop:log_in|ada hunter2               shop:log_in(<args#7a8b9c>)              the form of dogpile.cache
+//!   page2:('http', 'shop', '/a', 'pin=1   page2:('http', 'shop', '/a'(<args#..>)  a page's query string
 //! ```
 //!
 //! Only the form of a key decides, because the process that shows it may not know the function. In doubt it is masked.
@@ -16,6 +17,9 @@ use crate::hash::digest;
 use crate::tokens;
 
 const MASK_START: &str = "(<args#";
+
+/// How `contrib/starlette/_http.py` starts the key of a page. The scheme, host, path and query string follow.
+const PAGE_START: &str = "page2:(";
 
 /// Replaces the arguments with 24 bits of their hash, which tell calls apart, and masks the random tokens of the rest.
 pub fn mask(key: &str) -> Cow<'_, str> {
@@ -41,8 +45,16 @@ fn split(key: &str) -> Option<(&str, &str)> {
         indexes.find(has_content)
     };
 
-    let ends = [first_after('.', &['(', '[']), first_after(':', &['|'])];
+    let ends = [first_after('.', &['(', '[']), first_after(':', &['|']), path_end(key)];
     Some(key.split_at(ends.into_iter().flatten().min()?))
+}
+
+/// Where the path ends in the key of a page, unless the rest is masked already.
+fn path_end(key: &str) -> Option<usize> {
+    let page = key.find(PAGE_START)?;
+    let path = page + key[page..].find('/')?;
+    let end = path + key[path..].find(", ")?;
+    (!key[path..end].contains(MASK_START)).then_some(end)
 }
 
 #[cfg(test)]
@@ -58,6 +70,8 @@ mod tests {
             ("shop (eu):x:caf\u{e9}.f", "(1234)"),
             ("a.b():x:shop.f", "('a:b|c')"),
             ("shop.users:log_in", "|ada (hunter2)"),
+            ("page2:('http', 'shop.example', '/login'", ", 'pin=1234', (), 3)"),
+            ("page2:('http', ('::1', 80), '/'", ", 'pin=12"),
         ] {
             let key = [name, arguments].concat();
             let masked = mask(&key);

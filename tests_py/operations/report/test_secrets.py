@@ -1,5 +1,6 @@
 """A secret that goes in as an argument, a password or a signing key comes out of no log, error, report or metric."""
 
+import asyncio
 import functools
 import json
 import logging
@@ -19,6 +20,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from distributed_consistent_cache import Cache, CacheError, otel
+from distributed_consistent_cache.contrib.starlette import CacheMiddleware
 from operations.report.summaries import close, server_fixture, stored  # noqa: F401 - a fixture
 from support.connecting import Connect
 from support.servers import Server
@@ -164,6 +166,31 @@ def test_refusal_to_memoize_shows_no_bound_argument() -> None:
             with pytest.raises(TypeError, match=r"not partial|balance is already memoized") as raised:
                 memoize(function)
             assert SECRET not in str(raised.value)
+
+
+def test_report_shows_the_path_of_a_page_but_not_its_query_string(
+    server: Server, connect: Connect, dccache: Callable[..., str]
+) -> None:
+    cache = connect(server.url, report_interval=120)
+
+    async def app(_scope: Any, _receive: Any, send: Any) -> None:
+        headers = [(b"cache-control", b"max-age=60"), (b"content-length", b"2")]
+        await send({"type": "http.response.start", "status": 200, "headers": headers})
+        await send({"type": "http.response.body", "body": b"ok"})
+
+    async def visit() -> None:
+        middleware = CacheMiddleware(app, cache=cache)
+        scope = {"type": "http", "method": "GET", "path": "/login", "headers": [(b"host", b"shop.example")]}
+        for _ in range(3):
+            messages: asyncio.Queue[Any] = asyncio.Queue()
+            await middleware(scope | {"query_string": f"password={SECRET}".encode()}, messages.get, messages.put)
+
+    asyncio.run(visit())
+    close(server, cache)
+
+    report = dccache("report", "--server", server.url, "--json")
+    assert "/login" in report
+    assert SECRET not in report + b"".join(stored(server)).decode()
 
 
 def test_explain_and_key_for_show_the_arguments_that_their_caller_passed() -> None:
