@@ -105,14 +105,14 @@ pub fn info(path: impl AsRef<Path>) -> Result<Info, Error> {
         .map_err(|fault| fault.at_path(path))
 }
 
-/// Refuses a snapshot with a value that is out of all proportion to the file, unless it has at most `node_bytes`: a
-/// capacity that the caller has chosen, and not the file. Any other fault is left to the restore.
+/// Refuses a snapshot with a value that is out of all proportion to the file, unless it has at most `allowed_bytes`,
+/// which the caller has chosen, and not the file. Any other fault is left to the restore.
 ///
 /// # Errors
 /// [`Error::Snapshot`].
 pub fn check_expansion(
     path: impl AsRef<Path>,
-    node_bytes: u64,
+    allowed_bytes: u64,
     unpacked_bytes: fn(Value<'_>) -> u64,
 ) -> Result<(), Error> {
     let path = path.as_ref();
@@ -120,7 +120,7 @@ pub fn check_expansion(
         return Ok(());
     };
     let in_proportion = source.length().saturating_mul(EXPANSION_MAX);
-    let bytes_max = in_proportion.max(UNPACKED_BYTES_MAX).max(node_bytes);
+    let bytes_max = in_proportion.max(UNPACKED_BYTES_MAX).max(allowed_bytes);
 
     // So only a file of a few megabytes is read.
     while bytes_max < VALUE_BYTES_MAX as u64

@@ -87,12 +87,21 @@ def test_tiny_snapshot_of_a_huge_value_needs_a_capacity_from_the_caller(tmp_path
 
     with pytest.raises(SnapshotError, match="the limit for this file is 33554432"):
         Cache.load(path)
-    with Cache(nodes=1, node_capacity="8MiB") as cache:
+    with Cache(nodes=1, node_capacity="256KiB") as cache:
         with pytest.raises(SnapshotError, match="node_capacity"):
             cache.restore(path)
         assert len(cache) == 0
 
     with Cache.load(path, node_capacity="64MiB") as cache:
+        assert cache.get_value("zeros") == bytes(40 << 20)
+
+
+def test_cache_restores_its_own_snapshot_of_a_value_beyond_its_capacity(tmp_path: Path) -> None:
+    with Cache(nodes=1) as cache:
+        assert cache.set("zeros", bytes(40 << 20))
+        cache.save(tmp_path / "zeros")
+    with Cache(nodes=1) as cache:
+        cache.restore(tmp_path / "zeros")
         assert cache.get_value("zeros") == bytes(40 << 20)
 
 
