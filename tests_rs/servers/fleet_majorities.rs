@@ -186,7 +186,7 @@ fn with_two_replicas_a_set_needs_one_and_a_decision_both() {
     set(&client, "visits", 1);
     assert!(matches!(incr(&client, "visits"), Err(Error::Unreachable { .. })));
     let added = try_write(&client, "job", 1, Condition::IfAbsent);
-    assert!(matches!(added, Err(Error::Unreachable { .. })), "{added:?}");
+    assert_eq!(added, Err(Error::NoLiveNode));
     assert_eq!(number(&client, "visits"), Some(1));
     assert_eq!(number(&client, "job"), None);
 }
