@@ -30,7 +30,7 @@ CLASSES = {
     "django": (clients.DjangoClient, BOTH, [False]),
     "async_django": (clients.AsyncDjangoClient, BOTH, [False]),
     "cachelib": (clients.CachelibClient, BOTH, BOTH),
-    "dogpile": (clients.DogpileClient, [False], [False]),
+    "dogpile": (clients.DogpileClient, [True], [False]),
 }
 SETUPS = {
     f"{name}-{'guards' if guards else 'plain'}-{'namespace' if namespace else 'root'}": (client, guards, namespace)

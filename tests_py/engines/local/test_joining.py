@@ -21,7 +21,7 @@ def test_quorums_may_use_the_replicas_of_the_running_fleet(query):
 def test_django_asks_for_nodes_because_it_checks_settings_without_connecting():
     settings = pytest.importorskip("distributed_consistent_cache.contrib.django._settings")
 
-    with pytest.raises(settings.ImproperlyConfigured, match="add nodes to LOCATION"):
+    with pytest.raises(settings.ImproperlyConfigured, match="add nodes to the URL"):
         settings.shared_cache("local://shop", {"WRITE_QUORUM": 2})
 
 

@@ -1,7 +1,9 @@
 """A backend's `get_many` reads what this process has key by key, with the results of the general path."""
 
 import asyncio
+import contextlib
 import contextvars
+import gc
 import uuid
 
 import django
@@ -14,6 +16,7 @@ from distributed_consistent_cache.contrib.django import Cache
 from support import servers
 from support.connecting import TIMEOUT_SECONDS
 from support.helpers import functions_called, wait_until
+from support.isolation import own_backends
 
 
 class Unreadable:
@@ -100,3 +103,19 @@ def test_set_after_a_get_many_miss_loses_to_a_delete_unless_a_later_read_hits(ba
 
     backend.set("price", "new")
     assert elsewhere(backend.get, "price") == expected
+
+
+def test_new_backend_does_not_return_the_rejected_value_of_a_dropped_one():
+    if not settings.configured:
+        settings.configure(SECRET_KEY="of tests")
+        django.setup()
+
+    # Python soon gives a new cache the address of a dropped one.
+    for _ in range(30):
+        with contextlib.ExitStack() as stack, own_backends(stack):
+            backend = Cache(uuid.uuid4().hex, {})
+            assert backend.get("price") is None
+            contextvars.Context().run(backend.delete, "price")
+            backend.set("price", "outdated")
+        del backend
+        gc.collect()

@@ -246,7 +246,7 @@ fn quarantine_follows_the_slots_and_not_a_reused_server_number() {
     let observe = |current: Observation| history.observe(&current, at(current.sent_us), false);
     observe(observation(1, 1, 7, 10, None));
     observe(Observation {
-        slots: Vec::from([0..=99]),
+        slots: std::iter::once(0..=99).collect(),
         ..observation(2, 2, 8, 0, None)
     });
 
