@@ -90,9 +90,10 @@ def restarting(servers):
 @pytest.fixture
 def topology(request, start_server):
     """A URL, and the servers that have its data."""
-    if request.param in {"single", "fleet"}:
+    if request.param in {"single", "fleet", "fleet without majorities"}:
         servers = [start_server() for _ in range(1 if request.param == "single" else 3)]
-        yield " ".join(server.url for server in servers), servers
+        query = "?replicas=2&write_quorum=one" * ("without" in request.param)
+        yield " ".join(server.url for server in servers) + query, servers
     else:
         with Cluster() if request.param == "cluster" else Sentinels() as group:
             yield group.url, group.primaries
@@ -139,7 +140,8 @@ def cases(url):
     [
         ("single", stalled, 1),
         ("single", restarting, 1),
-        ("fleet", restarting, 1),
+        # With majorities, an `add` raises if a server that returns takes over from its decider.
+        ("fleet without majorities", restarting, 1),
         *(
             (name, fault, 3)
             for name in ("single", "sentinel", "cluster", "fleet")
