@@ -56,18 +56,24 @@ def test_traced_get_keeps_stampede_protection_in_an_outage(server, names):
     backend.get("first")
     server.kill()
     queries = []
+    has_begun = threading.Event()
 
     def callers():
         queue = singleflight_of(backend.cache).queues.get(backend.make_key("home"))
         return len(queue) if isinstance(queue, dict) else 1
 
     def query():
+        has_begun.set()
         wait_until(lambda: callers() == 8 - len(queries))
         queries.append(1)
         return "html"
 
     with ThreadPoolExecutor(8) as pool:
-        assert list(pool.map(lambda _: backend.get_or_set("home", query), range(8))) == ["html"] * 8
+        calls = [pool.submit(backend.get_or_set, "home", query)]
+        # A caller from before the first query would take its result, and not wait for the second.
+        assert has_begun.wait(60)
+        calls += [pool.submit(backend.get_or_set, "home", query) for _ in range(7)]
+    assert [call.result() for call in calls] == ["html"] * 8
     # The first query began before the others called, so its result may be too old for them.
     assert len(queries) <= 2
 
