@@ -23,7 +23,6 @@ use pyo3::exceptions::{
 };
 use pyo3::panic::PanicException;
 use pyo3::prelude::*;
-use pyo3::sync::PyOnceLock;
 use pyo3::types::{PyDict, PyTuple, PyType};
 use std::path::Path;
 
@@ -31,6 +30,7 @@ use crate::arguments::repr::text_of;
 use crate::engine::Engine;
 use crate::runtime::exit_hooks;
 use crate::runtime::native::WithoutGil;
+use crate::runtime::once::Once;
 use crate::runtime::unwinding::Run;
 use dcc_model::error::{Error, IS_REPLACED};
 use dcc_model::escape::{Escaped, EscapedInFull};
@@ -46,7 +46,7 @@ struct ExceptionClass {
     name: &'static str,
     doc: &'static str,
     also_value_error: bool,
-    class: PyOnceLock<Py<PyType>>,
+    class: Once<Py<PyType>>,
 }
 
 const fn exception(name: &'static str, doc: &'static str, also_value_error: bool) -> ExceptionClass {
@@ -54,7 +54,7 @@ const fn exception(name: &'static str, doc: &'static str, also_value_error: bool
         name,
         doc,
         also_value_error,
-        class: PyOnceLock::new(),
+        class: Once::new(),
     }
 }
 
@@ -163,7 +163,7 @@ impl ExceptionClass {
                 .run((self.name, PyTuple::new(py, bases)?, body))?;
             Ok::<_, PyErr>(class.cast_into::<PyType>()?.unbind())
         };
-        Ok(self.class.get_or_try_init(py, make)?.bind(py))
+        Ok(self.class.get_or_try_init(make)?.bind(py))
     }
 
     fn error(&'static self, py: Python<'_>, message: String) -> PyErr {

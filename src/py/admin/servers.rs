@@ -11,6 +11,7 @@ use crate::cache::Cache;
 use crate::errors::{raise, raise_with_message};
 use crate::runtime::interrupts::{interruptible, with_signals_and_callback};
 use crate::runtime::native::WithoutGil;
+use crate::runtime::once;
 use crate::runtime::unwinding::Run;
 use crate::views::reports::SyncReport;
 use dcc_core::store::{ShouldContinue, Store};
@@ -213,6 +214,7 @@ pub(crate) fn survey_servers<'py>(py: Python<'py>, cache: &Bound<'py, Cache>) ->
 
 /// An estimate for one kind of hidden key.
 #[derive(IntoPyObject)]
+#[pyo3(crate = "once::fork_safe")]
 pub(crate) struct HiddenKeys {
     kind: &'static str,
     keys: u64,

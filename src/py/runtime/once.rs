@@ -2,9 +2,14 @@
 //!
 //! Those release the GIL while they hold their lock. If another thread forks at that moment, the child waits for the lock
 //! for ever. Here the value is made before the lock is taken, so threads may make it twice, and the first one is kept.
+//!
+//! `clippy.toml` keeps them out of this crate, and [`prepare`] initialises those within pyo3.
 
 use std::convert::Infallible;
 use std::sync::OnceLock;
+
+use pyo3::prelude::*;
+use pyo3::types::{PyMapping, PyRange, PyRangeMethods, PySequence};
 
 /// A value that is made at its first use.
 pub(crate) struct Once<T>(OnceLock<T>);
@@ -46,3 +51,30 @@ macro_rules! intern {
 }
 
 pub(crate) use intern;
+
+/// pyo3 with this `intern!`, for the derive macros that look up fields: `#[pyo3(crate = "once::fork_safe")]`.
+pub(crate) mod fork_safe {
+    pub(crate) use super::intern;
+    pub(crate) use pyo3::*;
+}
+
+/// Uses each part of pyo3 that has a lazy static. Some also import a module, which would fail during shutdown.
+pub(crate) fn prepare(py: Python<'_>) -> PyResult<()> {
+    #[pyclass(dict)]
+    struct WithDict;
+
+    #[pyfunction]
+    const fn takes_number(_number: u8) {}
+
+    py.get_type::<PyMapping>();
+    py.get_type::<PySequence>().module()?;
+    Py::new(py, WithDict)?;
+
+    let range = PyRange::new(py, 0, 0)?;
+    range.start().and(range.stop()).and(range.step())?;
+    range.try_iter()?.size_hint();
+
+    // The error of a wrong argument gets a note.
+    let _ = wrap_pyfunction!(takes_number, py)?.call1((range,));
+    Ok(())
+}

@@ -3,13 +3,13 @@
 use hashbrown::HashTable;
 use pyo3::exceptions::PyException;
 use pyo3::prelude::*;
-use pyo3::sync::PyOnceLock;
 use pyo3::types::{
     PyBool, PyBytes, PyCFunction, PyDict, PyFloat, PyFrozenSet, PyInt, PyList, PyModule, PyString, PyTuple, PyType,
 };
 
 use crate::pickle::children::{self, address_hash, is_unshared};
 use crate::pickle::plain::classes;
+use crate::runtime::once::Once;
 use crate::runtime::unwinding::call;
 
 /// The allocator's rounding, and its header for larger objects.
@@ -40,7 +40,7 @@ struct Imports {
     function: Py<PyAny>,
 }
 
-static IMPORTS: PyOnceLock<Imports> = PyOnceLock::new();
+static IMPORTS: Once<Imports> = Once::new();
 
 /// Imports what [`weigh`] needs. An import during a later call could fail at exit, or hang after a fork.
 pub(crate) fn prepare(py: Python<'_>) -> PyResult<()> {
@@ -58,7 +58,7 @@ pub(crate) fn prepare(py: Python<'_>) -> PyResult<()> {
     let with_method = |class: Bound<'_, PyType>| Ok((class.clone().unbind(), class.getattr("__sizeof__")?.unbind()));
     let size_methods = common_types.into_iter().map(with_method).collect::<PyResult<_>>()?;
 
-    IMPORTS.get_or_init(py, || Imports {
+    IMPORTS.get_or_init(|| Imports {
         size_of,
         size_methods,
         referents_of,
@@ -76,7 +76,7 @@ pub(super) fn weigh(value: &Bound<'_, PyAny>, bytes_max: usize, allows_mutable: 
     if !allows_mutable && !is_immutable(value) {
         return Ok(None);
     }
-    let Some(imports) = IMPORTS.get(value.py()) else {
+    let Some(imports) = IMPORTS.get() else {
         return Ok(None);
     };
 

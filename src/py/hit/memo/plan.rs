@@ -11,7 +11,7 @@ use smallvec::SmallVec;
 
 use super::text::{CHARS_MAX, escape_braces, write_plain};
 use crate::hit::key_text::KeyText;
-use crate::runtime::once::intern;
+use crate::runtime::once::{self, intern};
 use crate::runtime::unwinding::{Run, call};
 
 /// The arguments of a call.
@@ -37,6 +37,7 @@ impl<'py> Arguments<'_, 'py> {
 
 /// A parameter other than `*args` and `**kwargs`: `PlannedParameter` in `_keys/calls.py`.
 #[derive(FromPyObject)]
+#[pyo3(crate = "once::fork_safe")]
 struct Parameter {
     name: Py<PyString>,
     label: String,
@@ -46,6 +47,7 @@ struct Parameter {
 
 /// How the keys of one function are built: `KeyPlan` in `_keys/calls.py`, which describes the fields.
 #[derive(FromPyObject)]
+#[pyo3(crate = "once::fork_safe")]
 pub(super) struct Plan {
     prefix: String,
     parameters: Vec<Parameter>,

@@ -23,7 +23,7 @@ use super::claim::Claim;
 use super::fill::Fill;
 use super::scope::{DependencyScope, Kind, PyScope};
 use crate::cache::Cache;
-use crate::runtime::once::{Once, intern};
+use crate::runtime::once::{self, Once, intern};
 use dcc_core::store::dependencies::Stamp;
 use dcc_core::store::fill::Computed;
 use dcc_core::system::lock::Mutex;
@@ -33,6 +33,7 @@ use dcc_remote::client::generation_ttls::Hold;
 
 /// What the steps need of a `Policy` from `_compute/policy.py`, which describes the fields.
 #[derive(FromPyObject)]
+#[pyo3(crate = "once::fork_safe")]
 struct Policy<'py> {
     inherit: bool,
     function: Option<Bound<'py, PyString>>,
@@ -42,6 +43,7 @@ struct Policy<'py> {
 
 /// The namespace of the keys: a `Path` from `_operations/generations.py`.
 #[derive(FromPyObject)]
+#[pyo3(crate = "once::fork_safe")]
 struct Path {
     generation_keys: Vec<PyBackedStr>,
     is_writable: bool,
