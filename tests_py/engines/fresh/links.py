@@ -71,7 +71,7 @@ class LateLinks(contextlib.ExitStack):
     def wait_for_near_cache(self, cache):
         wait_until(lambda: (near := cache.stats().near).trusted and near.hears_all == self.has_tracking)
 
-    def cost(self, request):
+    def cost(self, request, pick=min):
         """The calls and the PINGs of a request: the least of several tries, because background work sends some too."""
         costs = []
         for _ in range(_COST_TRIES):
@@ -79,4 +79,4 @@ class LateLinks(contextlib.ExitStack):
             self.pings.clear()
             request()
             costs.append((len(self.calls), len(self.pings)))
-        return min(costs)
+        return pick(costs)

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import inspect
 import random
+import statistics
 import time
 
 import pytest
@@ -199,11 +200,16 @@ def test_small_request_asks_only_the_owners_among_many_servers(connect):
             with reader.fresh():
                 return {reader.get_value(key) for key in keys}
 
+        def cost_after_a_pause(keys):
+            time.sleep(1)
+            # A request may return before a proxy has seen its PING, so the least count is too low.
+            return links.cost(lambda: request(keys), pick=statistics.mode)
+
         for value in range(3):
             writer.put_many(dict.fromkeys(keys, value))
             assert request(keys) == {value}
-        # On a busy machine, one replica can count as slow for a few heartbeats, and is left out meanwhile.
-        wait_until(lambda: links.cost(lambda: request(keys[:1])) == (1, 2))
+        # Requests take the GIL from the proxies. Replicas then count as slow, and are left out until a quiet heartbeat.
+        wait_until(lambda: cost_after_a_pause(keys[:1]) == (1, 3))
         assert links.cost(lambda: request(keys))[0] <= 3
         # If the listeners' heartbeats fall into a request, they serve as its barriers and save the third call.
         wait_until(lambda: links.cost(lambda: request(keys))[0] == 3)
