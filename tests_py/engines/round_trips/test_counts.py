@@ -55,6 +55,13 @@ def test_round_trips_do_not_grow_with_the_keys_or_tags(caller_for, kind, style, 
     check_batch(caller_for(kind, style, near), name)
 
 
+@outside.needs("server")
+@pytest.mark.parametrize("kind", ["server", "fleet"])
+def test_first_set_in_a_namespace_needs_no_near_cache(caller_for, kind):
+    """The invalidation of its new generation key often keeps that out of the near cache."""
+    check_call(caller_for(kind, "thread", None), "the first `set` in a namespace")
+
+
 @pytest.mark.slow
 @outside.needs("server")
 def test_write_majority_adds_no_round_trip():
