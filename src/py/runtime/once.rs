@@ -3,13 +3,13 @@
 //! Those release the GIL while they hold their lock. If another thread forks at that moment, the child waits for the lock
 //! for ever. Here the value is made before the lock is taken, so threads may make it twice, and the first one is kept.
 //!
-//! `clippy.toml` keeps them out of this crate, and [`prepare`] initialises those within pyo3.
+//! `clippy.toml` and `tests_rs/layers.rs` keep them out of this crate, and [`prepare`] initialises those within pyo3.
 
 use std::convert::Infallible;
 use std::sync::OnceLock;
 
 use pyo3::prelude::*;
-use pyo3::types::{PyMapping, PyRange, PyRangeMethods, PySequence};
+use pyo3::types::{PyIterator, PyMapping, PyRange, PyRangeMethods, PySequence};
 
 /// A value that is made at its first use.
 pub(crate) struct Once<T>(OnceLock<T>);
@@ -66,6 +66,7 @@ pub(crate) fn prepare(py: Python<'_>) -> PyResult<()> {
     #[pyfunction]
     const fn takes_number(_number: u8) {}
 
+    py.get_type::<PyIterator>();
     py.get_type::<PyMapping>();
     py.get_type::<PySequence>().module()?;
     Py::new(py, WithDict)?;
