@@ -12,7 +12,7 @@ permissions:
 env:
   # Pinned, so that a new version of a tool cannot stop a release. tools/constraints.txt pins the Python tools.
   RUST: "1.100.1"
-  MATURIN: v1.17.0
+  MATURIN: v1.17.3
   CARGO_DENY: "0.19.0"
   PYTHONS: |
     3.14t

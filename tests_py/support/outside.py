@@ -37,7 +37,7 @@ PREVIOUS_RELEASE = ROOT / "target/released/5c6c7027/site"
 
 PACKAGES = (
     "gunicorn", "celery", "uvicorn", "mkdocs", "cachetools", "cashews", "diskcache", "django_redis", "flask_caching",
-    "gevent", "eventlet", "PyInstaller", "Cython", "nuitka",
+    "gevent", "eventlet", "PyInstaller", "Cython", "nuitka", "cachebox",
 )  # fmt: skip
 
 
