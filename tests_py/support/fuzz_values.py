@@ -2,19 +2,22 @@
 
     value         -> put: the bytes are those of pickle.dumps
     those bytes   -> get: what pickle.loads gives, sharing included, after the same calls of user code
-    mutated bytes -> get: the same, or an error where pickle.loads raises
+    mutated bytes -> get: the same, or the error that pickle.loads raises
 
-Pickle may look up nothing but the plain classes and those of this module.
+Pickle may look up nothing but the plain classes and those that this module uses.
 """
 
+import collections
 import contextlib
 import dataclasses
+import enum
 import itertools
 import os
 import pickle
 import pickletools
 import random
 import sys
+import uuid
 from collections.abc import Callable
 from typing import Any
 
@@ -70,8 +73,88 @@ class WithHash:
         return 1
 
 
-CLASSES = (*[Plain, Slotted, Frozen] * 4, Mixed, WithSetState, WithNew, WithSetAttr, WithHash)
-ALLOWED = PLAIN | {(cls.__module__, cls.__name__) for cls in CLASSES}
+class WithGetAttr:
+    def __getattr__(self, name: str) -> Any:
+        calls.append(f"__getattr__ {name}")
+        raise AttributeError(name)
+
+
+class WithGetAttribute:
+    def __getattribute__(self, name: str) -> Any:
+        calls.append(f"__getattribute__ {name}")
+        return super().__getattribute__(name)
+
+
+class WithArguments:
+    def __new__(cls, *args: Any, **kwargs: Any) -> "WithArguments":  # noqa: PYI034 - it needs no subclass's type
+        calls.append(f"__new__ {len(args)} {len(kwargs)}")
+        return super().__new__(cls)
+
+    def __getnewargs__(self) -> tuple[Any, ...]:
+        return 1, "two"
+
+
+class WithKeywords(WithArguments):
+    def __getnewargs_ex__(self) -> tuple[Any, ...]:
+        return (1,), {"second": 2}
+
+
+class WithReduce:
+    def __reduce__(self) -> tuple[Any, ...]:
+        return rebuild, (1.5,), vars(self)
+
+    class Nested:
+        pass
+
+
+def rebuild(*args: Any) -> WithReduce:
+    calls.append(f"rebuild {len(args)}")
+    return WithReduce()
+
+
+class Extended(list[Any]):
+    def extend(self, items: Any) -> None:
+        calls.append(f"extend {len(items)}")
+        super().extend(items)
+
+
+class Appended:
+    """It is pickled like a list, and has no `extend`."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Appended, (), vars(self) or None, iter([1, "two"])
+
+    def append(self, item: Any) -> None:
+        calls.append(f"append {type(item).__name__}")
+
+
+class Mapping(dict[Any, Any]):
+    def __setitem__(self, key: Any, value: Any) -> None:
+        calls.append("__setitem__")
+        super().__setitem__(key, value)
+
+
+class Colour(enum.Enum):
+    RED = "red"
+    GREEN = 2
+
+
+Pair = collections.namedtuple("Pair", "first second")  # noqa: PYI024 - the untyped form is the common one
+
+CLASSES = (
+    *[Plain, Slotted, Frozen] * 4, Mixed, WithSetState, WithNew, WithSetAttr, WithHash, WithGetAttr, WithGetAttribute,
+    WithArguments, WithKeywords, WithReduce, WithReduce.Nested, Appended,
+)  # fmt: skip
+LISTS = (list, list, list, Extended, collections.deque)
+DICTS = (dict, dict, dict, Mapping, collections.OrderedDict)
+GLOBALS = (*CLASSES, *LISTS[3:], *DICTS[3:], Colour, Pair, rebuild, uuid.UUID)
+ALLOWED = PLAIN | {(found.__module__, found.__qualname__) for found in GLOBALS}
+
+OBJECT_ATOMS: list[Callable[[random.Random], Any]] = [
+    lambda rng: rng.choice((*Colour, Plain, rebuild)),
+    lambda rng: uuid.UUID(int=rng.getrandbits(128)),
+    lambda rng: rng.choice((set, frozenset))((WithHash(), WithHash(), Colour.RED, rng.randrange(9))),
+]
 
 # What the native writer takes. Most are new objects, which have one reference.
 SIMPLE_ATOMS: list[Callable[[random.Random], Any]] = [
@@ -91,8 +174,10 @@ class Maker:
         self.rng = rng
         self.atoms = SIMPLE_ATOMS + (ATOMS if rng.random() < 0.3 else [])
         self.kinds = [self.make_list, self.make_dict, self.make_tuple, self.make_rows]
-        if rng.random() < 0.5:
-            self.kinds += [self.make_instance] * 4
+        self.has_objects = rng.random() < 0.6
+        if self.has_objects:
+            self.atoms += OBJECT_ATOMS
+            self.kinds += [self.make_instance] * 4 + [self.make_pair]
         self.reusable: list[Any] = []
 
     def keep(self, value: Any) -> Any:
@@ -108,24 +193,29 @@ class Maker:
         return self.rng.choice(self.kinds)(depth - 1)
 
     def make_list(self, depth: int) -> Any:
-        items = self.keep([])
-        items.extend(self.make(depth) for _ in range(self.rng.randrange(5)))
+        items = self.keep(self.rng.choice(LISTS)() if self.has_objects else [])
+        items += [self.make(depth) for _ in range(self.rng.randrange(5))]
         return items
 
     def make_tuple(self, depth: int) -> Any:
         return self.keep(tuple(self.make(depth) for _ in range(self.rng.randrange(6))))
 
+    def make_pair(self, depth: int) -> Any:
+        return self.keep(Pair(self.make(depth), self.make(depth)))
+
     def make_dict(self, depth: int) -> Any:
-        items = self.keep({})
+        items = self.keep(self.rng.choice(DICTS)() if self.has_objects else {})
         for _ in range(self.rng.randrange(5)):
             key = self.rng.choice(SIMPLE_ATOMS)(self.rng)
-            if self.make_instance in self.kinds and self.rng.random() < 0.05:
-                key = (WithHash(),)
+            if self.has_objects and self.rng.random() < 0.1:
+                key = self.rng.choice(((WithHash(),), WithHash(), Colour.RED))
             items[key] = self.make(depth)
         return items
 
     def make_rows(self, depth: int) -> Any:
-        names = [f"column {index}" for index in range(self.rng.randrange(1, 13))]
+        names: list[Any] = [f"column {index}" for index in range(self.rng.randrange(1, 13))]
+        if self.has_objects and self.rng.random() < 0.2:
+            names.append(WithHash())
         rows = []
         for _ in range(self.rng.choice((2, 3, 20)) if depth > 1 else 2):
             if self.rng.random() < 0.2:
@@ -151,13 +241,13 @@ def shape(value: Any) -> list[Any]:
     pending = [value]
     while pending:
         item = pending.pop()
-        if isinstance(item, (list, dict, tuple, set, bytearray, *CLASSES)) and id(item) in positions:
+        if isinstance(item, (*LISTS, dict, tuple, set, bytearray, *CLASSES)) and id(item) in positions:
             found.append(positions[id(item)])
             continue
 
         positions[id(item)] = len(found)
         alive.append(item)
-        if isinstance(item, list | tuple):
+        if isinstance(item, (*LISTS, tuple)):
             children = list(item)
         elif isinstance(item, dict):
             children = [*item, *item.values()]
@@ -165,6 +255,8 @@ def shape(value: Any) -> list[Any]:
             children = sorted(type(key).__name__ for key in item)
         elif isinstance(item, CLASSES):
             children = [getattr(item, name, ...) for name in ("__dict__", *getattr(item, "__slots__", ()))]
+        elif isinstance(item, uuid.UUID):
+            children = [getattr(item, "int", ...)]
         else:
             found.append((type(item), text(item)))
             continue
@@ -174,14 +266,21 @@ def shape(value: Any) -> list[Any]:
     return found
 
 
-def outcome(read: Callable[[], Any], error: type[Exception]) -> tuple[Any, list[str]]:
-    """The shape of what is read, or None for an error, and the calls of user code."""
+def outcome(read: Callable[[], Any]) -> tuple[Any, list[str]]:
+    """The shape of what is read, or the class of its error, and the calls of user code."""
     calls.clear()
     try:
         value = read()
-    except error:
-        return None, calls[:]
-    return shape(value), calls[:]
+    except Exception as error:  # noqa: BLE001 - a mutated pickle can raise anything
+        return type(original(error)), calls[:]
+
+    during_read = calls[:]
+    return shape(value), during_read
+
+
+def original(error: Exception) -> object:
+    """The cache wraps only the errors that concern the value."""
+    return error.__cause__ if isinstance(error, SerializationError) else error
 
 
 def has_bytes_of_pickle(cache: Cache, value: Any, pickled: bytes) -> bool:
@@ -203,8 +302,10 @@ def is_cheap(pickled: bytes) -> bool:
 
 
 def look_up(event: str, arguments: tuple[Any, ...]) -> None:
-    if event == "pickle.find_class" and arguments not in ALLOWED:
-        raise pickle.UnpicklingError(arguments)
+    if event == "pickle.find_class":
+        calls.append(f"find {arguments}")
+        if arguments not in ALLOWED:
+            raise pickle.UnpicklingError(arguments)
 
 
 def check(cache: Cache, rng: random.Random) -> str:
@@ -224,9 +325,9 @@ def check(cache: Cache, rng: random.Random) -> str:
         if not is_cheap(pickled):
             return "malformed"
 
-    expected = outcome(lambda: pickle.loads(pickled), Exception)
-    assert outcome(lambda: get_of(cache, pickled), SerializationError) == expected, pickled[:2000]
-    return kind if expected[0] else "refused"
+    expected = outcome(lambda: pickle.loads(pickled))
+    assert outcome(lambda: get_of(cache, pickled)) == expected, pickled[:2000]
+    return kind if isinstance(expected[0], list) else "refused"
 
 
 def main() -> None:

@@ -42,6 +42,13 @@ pub(crate) unsafe fn pairs<'a, 'py>(dict: &'a Bound<'py, PyDict>) -> impl Iterat
     )
 }
 
+/// The keys and values of a dict that Python code may change meanwhile.
+#[inline]
+pub(crate) fn owned_pairs<'py>(dict: &Bound<'py, PyDict>) -> impl Iterator<Item = [Bound<'py, PyAny>; 2]> {
+    // Safety: each item gets a reference of its own before any other code runs.
+    unsafe { pairs(dict) }.map(|pair| pair.map(|child| Bound::clone(&child)))
+}
+
 /// The item of a list at an index, or `None` if the list has become shorter.
 ///
 /// # Safety

@@ -2,7 +2,7 @@
 //!
 //! * `format` chooses between pickle, plain data only, and the user's serializer.
 //! * `encode` writes atoms itself, plain containers with `records`, and the rest with C pickle (`buffers`).
-//! * `decode` reads atoms itself, plain data and instances without hooks with `plain`, and the rest with C pickle.
+//! * `decode` reads atoms itself, other ordinary pickles with `plain`, and the rest with C pickle (`loads`).
 //! * `buffers` writes large arrays out of band, and `out_of_band` reads them.
 //! * `opcodes` and `objects` have what they all share.
 
@@ -13,6 +13,7 @@ pub(crate) mod decode;
 pub(crate) mod encode;
 pub(crate) mod format;
 pub(crate) mod key_strings;
+mod loads;
 pub(crate) mod objects;
 pub(crate) mod opcodes;
 pub(crate) mod out_of_band;

@@ -2,16 +2,14 @@
 //! bytes are only read.
 
 use super::buffers::{Kind, READ_ONLY, TAG};
-use super::objects::{Copying, byte_array, bytes_object, bytes_of};
+use super::objects::{byte_array, bytes_object};
 use super::plain;
-use crate::runtime::native::serializing;
-use crate::runtime::once::Once;
 use crate::runtime::unwinding::Run;
 use dcc_core::values::borrowed::OwnedValue;
 use pyo3::exceptions::PyValueError;
 use pyo3::ffi;
 use pyo3::prelude::*;
-use pyo3::types::{PyDict, PyMemoryView, PyTuple};
+use pyo3::types::{PyMemoryView, PyTuple};
 use std::ffi::{c_int, c_void};
 
 /// Whether the stored bytes have out-of-band buffers.
@@ -132,25 +130,4 @@ impl ValueBuffer {
             Err(PyErr::fetch(slf.py()))
         }
     }
-}
-
-static LOADS: Once<Py<PyAny>> = Once::new();
-
-/// `pickle.loads` with out-of-band buffers.
-///
-/// # Errors
-/// What pickle raises.
-pub(crate) fn loads<'py>(
-    py: Python<'py>,
-    pickle: &[u8],
-    buffers: Vec<Bound<'py, PyAny>>,
-) -> PyResult<Bound<'py, PyAny>> {
-    let loads = LOADS
-        .get_or_try_init(|| py.import("pickle")?.getattr("loads").map(Bound::unbind))?
-        .bind(py);
-    let options = PyDict::new(py);
-    options.set_item("buffers", buffers)?;
-    serializing(py, || {
-        loads.run_with((bytes_of(py, &[pickle], Copying::Detached)?,), Some(&options))
-    })
 }

@@ -5,14 +5,14 @@
 
 #![expect(unsafe_code, reason = "declares Python's functions as able to unwind")]
 
-use std::ffi::{CStr, c_char, c_int};
+use std::ffi::{CStr, c_char, c_int, c_void};
 use std::hint::black_box;
 use std::ptr::null_mut;
 
 use pyo3::IntoPyObjectExt;
-use pyo3::ffi::{Py_ssize_t, PyObject};
+use pyo3::ffi::{Py_ssize_t, Py_tp_new, PyObject, PyType_GetSlot};
 use pyo3::prelude::*;
-use pyo3::types::{PyDict, PyIterator, PyString, PyTuple};
+use pyo3::types::{PyDict, PyIterator, PySet, PyString, PyTuple, PyType};
 
 // pyo3 also declares most of these, as never unwinding. The optimiser may use either declaration, so they are called
 // through an opaque pointer.
@@ -22,11 +22,17 @@ unsafe extern "C-unwind" {
     fn PyObject_GetIter(object: *mut PyObject) -> *mut PyObject;
     fn PyIter_Next(iterator: *mut PyObject) -> *mut PyObject;
     fn PyIter_Send(iterator: *mut PyObject, value: *mut PyObject, result: *mut *mut PyObject) -> c_int;
+    fn PyObject_GetAttr(object: *mut PyObject, name: *mut PyObject) -> *mut PyObject;
+    fn PyObject_SetAttr(object: *mut PyObject, name: *mut PyObject, value: *mut PyObject) -> c_int;
+    fn PyObject_SetItem(object: *mut PyObject, key: *mut PyObject, value: *mut PyObject) -> c_int;
+    fn PyDict_SetItem(dict: *mut PyObject, key: *mut PyObject, value: *mut PyObject) -> c_int;
+    fn PySet_Add(set: *mut PyObject, key: *mut PyObject) -> c_int;
     fn Py_DecRef(object: *mut PyObject);
     fn PyErr_WarnEx(class: *mut PyObject, text: *const c_char, level: Py_ssize_t) -> c_int;
 }
 
 type Fn1<A, R> = unsafe extern "C-unwind" fn(A) -> R;
+type Fn2<A, B, R> = unsafe extern "C-unwind" fn(A, B) -> R;
 type Fn3<A, B, C, R> = unsafe extern "C-unwind" fn(A, B, C) -> R;
 type CallResult<'py> = PyResult<Bound<'py, PyAny>>;
 
@@ -163,6 +169,85 @@ pub(crate) fn call<'py>(callable: &Bound<'py, PyAny>, argument: Option<&Bound<'_
     }
 }
 
+/// Calls with three arguments, without a tuple.
+#[inline]
+pub(crate) fn call_three<'py>(
+    callable: &Bound<'py, PyAny>,
+    first: &Bound<'_, PyAny>,
+    second: &Bound<'_, PyAny>,
+    third: &Bound<'_, PyAny>,
+) -> CallResult<'py> {
+    let [a, b, c] = [first, second, third].map(Bound::as_ptr);
+    // Safety: as in `call`.
+    unsafe {
+        let result =
+            park_on_unwind(|| PyObject_CallFunctionObjArgs(callable.as_ptr(), a, b, c, null_mut::<PyObject>()));
+        Bound::from_owned_ptr_or_err(callable.py(), result)
+    }
+}
+
+/// `class.__new__(class, *arguments)`, in a third of the time. `None` if it is no class, or cannot have instances.
+#[inline]
+pub(crate) fn call_new<'py>(class: &Bound<'py, PyAny>, arguments: &Bound<'py, PyTuple>) -> Option<CallResult<'py>> {
+    // Safety: since Python 3.10, any class may be asked for a slot. This one is null, or takes its class, a tuple and no
+    // keywords. It returns a new reference, or null with an exception set.
+    unsafe {
+        let slot = PyType_GetSlot(class.cast::<PyType>().ok()?.as_type_ptr(), Py_tp_new);
+        let new = std::mem::transmute::<*mut c_void, Option<Fn3<_, _, *mut PyObject, _>>>(slot)?;
+        let instance = park_on_unwind(|| new(class.as_ptr(), arguments.as_ptr(), null_mut()));
+        Some(Bound::from_owned_ptr_or_err(class.py(), instance))
+    }
+}
+
+/// `getattr(object, name)`.
+#[inline]
+pub(crate) fn attribute<'py>(object: &Bound<'py, PyAny>, name: &Bound<'_, PyString>) -> CallResult<'py> {
+    let get = black_box(PyObject_GetAttr as Fn2<_, _, _>);
+    // Safety: both objects are alive. The result is a new reference, or null with an exception set.
+    unsafe { Bound::from_owned_ptr_or_err(object.py(), park_on_unwind(|| get(object.as_ptr(), name.as_ptr()))) }
+}
+
+/// Where [`store`] puts a value.
+#[derive(Clone, Copy)]
+pub(crate) enum Place {
+    Attribute,
+    Item,
+    /// The object is exactly a `dict`.
+    DictItem,
+}
+
+/// `setattr(object, key, value)` or `object[key] = value`.
+#[inline(always)]
+pub(crate) fn store(
+    place: Place,
+    object: &Bound<'_, PyAny>,
+    key: &Bound<'_, PyAny>,
+    value: &Bound<'_, PyAny>,
+) -> PyResult<()> {
+    let set: Fn3<_, _, _, _> = black_box(match place {
+        Place::Attribute => PyObject_SetAttr,
+        Place::Item => PyObject_SetItem,
+        Place::DictItem => PyDict_SetItem,
+    });
+    // Safety: all three objects are alive, and each of these functions checks their types.
+    let status = unsafe { park_on_unwind(|| set(object.as_ptr(), key.as_ptr(), value.as_ptr())) };
+    check(object.py(), status)
+}
+
+/// `set.add(key)`.
+#[inline]
+pub(crate) fn add(set: &Bound<'_, PySet>, key: &Bound<'_, PyAny>) -> PyResult<()> {
+    let add = black_box(PySet_Add as Fn2<_, _, _>);
+    // Safety: both objects are alive.
+    check(set.py(), unsafe { park_on_unwind(|| add(set.as_ptr(), key.as_ptr())) })
+}
+
+/// A negative status means that an exception is set.
+#[inline(always)]
+fn check(py: Python<'_>, status: c_int) -> PyResult<()> {
+    if status < 0 { Err(PyErr::fetch(py)) } else { Ok(()) }
+}
+
 /// Drops a reference that may be the last one to an object with a finalizer.
 pub(crate) fn release(object: Bound<'_, PyAny>) {
     let release = black_box(Py_DecRef as Fn1<_, ()>);
@@ -174,11 +259,7 @@ pub(crate) fn release(object: Bound<'_, PyAny>) {
 /// `warnings.warn`, attributed to the calling Python code.
 pub(crate) fn warn(class: &Bound<'_, PyAny>, text: &CStr) -> PyResult<()> {
     let warn = black_box(PyErr_WarnEx as Fn3<_, _, Py_ssize_t, _>);
-    // Safety: both are alive, and the text is NUL-terminated. A negative status means that an exception is set.
+    // Safety: both are alive, and the text is NUL-terminated.
     let status = unsafe { park_on_unwind(|| warn(class.as_ptr(), text.as_ptr(), 1)) };
-    if status < 0 {
-        Err(PyErr::fetch(class.py()))
-    } else {
-        Ok(())
-    }
+    check(class.py(), status)
 }

@@ -1,7 +1,4 @@
-"""Instances of classes without unpickling hooks are read natively, with the results and side effects of pickle.
-
-Most are in a list here, because a lone instance may go straight to pickle after another of its class had to.
-"""
+"""Instances are read natively, with the results, errors and side effects of pickle."""
 
 import builtins
 import dataclasses
@@ -196,6 +193,73 @@ def test_hook_that_is_added_later_runs_as_often_as_in_pickle(cache, module, clas
     calls.clear()
     cache.get_value("key")
     assert calls == expected
+
+
+@dataclasses.dataclass
+class Counted:
+    name: str
+
+    def __setstate__(self, state):
+        calls.append(state["name"])
+        vars(self).update(state)
+
+
+class WithKeywords(int):
+    def __new__(cls, *, number):
+        return super().__new__(cls, number)
+
+    def __getnewargs_ex__(self):
+        return (), {"number": int(self)}
+
+
+def test_pickle_continues_at_a_rare_opcode_without_repeating_a_hook(cache):
+    first, shared = User("Ada", ["a"]), ["shared"]
+    value = [
+        first,
+        Counted("before"),
+        shared,
+        User("Bob", (shared, WithKeywords(number=7), vars(first))),
+        Counted("after"),
+    ]
+
+    found = through(cache, value)
+    assert found == value
+    assert found[2] is found[3].tags[0]
+    assert found[3].tags[2]["tags"] is found[0].tags
+    assert calls == ["before", "after"]
+
+
+def test_hook_that_raises_runs_once_and_is_the_cause(cache):
+    cache.put("key", [Counted("first"), Counted("second")])
+    with mock.patch.object(Counted, "__setstate__", side_effect=KeyError("name")) as hook:
+        with pytest.raises(SerializationError) as caught:
+            cache.get("key")
+        assert hook.call_count == 1
+    assert repr(caught.value.__cause__) == "KeyError('name')"
+
+
+def test_ordinary_objects_need_no_unpickler(run_program: RunProgram):
+    program = """
+        import collections, dataclasses, decimal, enum, fractions, pathlib, pickle, uuid
+        from distributed_consistent_cache import Cache
+
+        Status = enum.Enum("Status", "OPEN PAID")
+        Point = collections.namedtuple("Point", "x y")
+        Order = dataclasses.make_dataclass("Order", ["status"], frozen=True, slots=True)
+        Order.__module__ = __name__
+        value = [
+            uuid.UUID(int=7 << 100), {Status.OPEN: Order(Status.PAID)}, Point(1, 2), {"after": 1, "a": "tuple"},
+            collections.OrderedDict(a=1, b=2), collections.defaultdict(list, a=[1]), collections.deque([1, 2]),
+            collections.Counter("abb"), pathlib.PurePosixPath("a/b"), fractions.Fraction(1, 3), {decimal.Decimal(1)},
+            range(3),
+        ]
+
+        pickle.loads = None
+        cache = Cache(1)
+        cache.put("key", value)
+        print(cache.get_value("key") == value)
+    """
+    assert run_program(program) == "True\n"
 
 
 def test_plain_decoding_refuses_an_instance():

@@ -79,6 +79,26 @@ FINALIZERS = {
     """,
 }
 
+# A daemon thread reads a value, and stays in the hook that the argument names.
+READING = """
+class Row:
+    __slots__ = ("name",)
+
+class Table(dict):
+    pass
+
+row = Row()
+row.name = "Ada"
+cache = Cache()
+containers = {"dict": {row: 1}, "set": {row}, "frozenset": frozenset([row])}
+cache.put("key", [Table(first=1), containers[sys.argv[2]]])
+
+hook = sys.argv[1]
+setattr(Table if hook == "__setitem__" else Row, hook, lambda *_: Endless.__del__(None))
+threading.Thread(target=cache.get, args=["key"], daemon=True).start()
+is_inside.wait()
+"""
+
 ORDINARY = """
 import sys
 from distributed_consistent_cache import Cache
@@ -108,6 +128,19 @@ def test_exit_is_clean_while_a_finalizer_runs_under_native_code(python, case, tm
     source = f"{FORCED}{textwrap.dedent(FINALIZERS[case])}\nis_inside.wait()"
 
     done = run_script(python, source, tmp_path / "absent")
+
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.parametrize(
+    ("hook", "container"),
+    [
+        *((hook, "dict") for hook in ("__new__", "__getattr__", "__setstate__", "__setattr__", "__setitem__")),
+        *(("__hash__", container) for container in ("dict", "set", "frozenset")),
+    ],
+)
+def test_exit_is_clean_while_a_read_runs_a_hook_of_its_value(python, hook, container):
+    done = run_script(python, FORCED + READING, hook, container)
 
     assert done.returncode == 0, done.stderr
 

@@ -327,7 +327,7 @@ impl<'py> KeyBudget<'py> {
     }
 
     /// Records the cost that `charge_frozen_keys` returned for a frozenset.
-    pub(crate) fn record_frozenset(&mut self, frozenset: &Bound<'_, PyFrozenSet>, cost: usize) {
+    pub(crate) fn record_frozenset(&mut self, frozenset: &Bound<'_, PyAny>, cost: usize) {
         let address = frozenset.as_ptr() as usize;
         if cost > 0 {
             self.frozen.insert(address, cost);
