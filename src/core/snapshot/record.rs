@@ -36,7 +36,7 @@ pub fn encode(output: &mut Vec<u8>, key: &[u8], version: Version, value: Option<
         None => REMOVED,
         Some(value) => match value.form() {
             Form::Raw => RAW,
-            Form::Unframed => UNFRAMED,
+            Form::Unframed | Form::Deferred => UNFRAMED,
             Form::Packed => PACKED,
         },
     };

@@ -43,7 +43,7 @@ pub const fn unpacked_bytes_max_of(node_bytes_max: u64) -> u64 {
 pub fn unpacked_bytes(stored: Value<'_>) -> u64 {
     match stored.form() {
         Form::Packed => Parts::read(stored.bytes()).map_or(0, |parts| parts.bytes as u64),
-        Form::Raw | Form::Unframed => stored.bytes().len() as u64,
+        Form::Raw | Form::Unframed | Form::Deferred => stored.bytes().len() as u64,
     }
 }
 
@@ -207,7 +207,7 @@ pub fn tags_of(stored: Value<'_>) -> &[u8] {
 pub fn dictionary_of(stored: Value<'_>) -> Option<DictionaryId> {
     match stored.form() {
         Form::Packed => Parts::read(stored.bytes()).ok()?.dictionary,
-        Form::Raw | Form::Unframed => None,
+        Form::Raw | Form::Unframed | Form::Deferred => None,
     }
 }
 

@@ -15,6 +15,8 @@ const ROOM_PERMILLE_MIN: u64 = 62;
 impl<R: Runtime> Cluster<R> {
     /// Tells the members of a view whether the cache is full.
     pub(super) fn share_fullness(&self, view: &View) {
+        self.update_deferral(view);
+
         let is_full = |member: Member| self.with_node(member.peer, |node| node.is_cache_full) == Ok(true);
         if !view.members().any(is_full) {
             self.room_from_outage.store(0, Ordering::Relaxed);

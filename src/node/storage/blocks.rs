@@ -181,8 +181,14 @@ impl Memory {
     /// Frees a slot's payload and leaves it empty.
     #[inline]
     pub(super) fn release(&mut self, slot_id: SlotId) {
-        let payload = std::mem::replace(self.slot_mut(slot_id).payload_mut(), Payload::EMPTY);
-        if let Some(block) = payload.block() {
+        self.swap_payload(slot_id, Payload::EMPTY);
+    }
+
+    /// Gives a slot another payload, and frees the old one.
+    #[inline]
+    fn swap_payload(&mut self, slot_id: SlotId, payload: Payload) {
+        let old = std::mem::replace(self.slot_mut(slot_id).payload_mut(), payload);
+        if let Some(block) = old.block() {
             // Safety: the block belonged to this slot, which no longer refers to it.
             unsafe { self.allocators.free(block) };
             self.bound_free_space();
@@ -226,6 +232,24 @@ impl Memory {
         self.slot_mut(slot_id)
             .label_marker(partition, State::Evicted, has_lifetime);
         self.bound_free_space();
+        true
+    }
+
+    /// Gives a live entry other bytes as its value. Returns false, and changes nothing, if the allocation fails.
+    pub(super) fn set_value(&mut self, slot_id: SlotId, value: &[u8]) -> bool {
+        // The allocation may move the payload.
+        let key = self.key(slot_id).to_vec();
+        let parts = Parts::new(&key, self.version(slot_id).lifetime, value);
+        let Some(block) = self.allocate(&parts) else {
+            return false;
+        };
+
+        let label = self.slot(slot_id).payload().label();
+        // Safety: the block has just been allocated.
+        let payload = unsafe { self.fill(block, slot_id, &parts, label) };
+        self.live_bytes.value = self.live_bytes.value + payload.len() - self.slot(slot_id).payload().len();
+        self.account_payload(self.slot(slot_id).payload_bytes(), payload.bytes_held());
+        self.swap_payload(slot_id, payload);
         true
     }
 

@@ -270,10 +270,11 @@ impl Node {
         was_live
     }
 
-    /// Frees something that goes before any live entry: an expired entry, or a marker above the budget.
+    /// Frees something that goes before any live entry: an expired entry, a marker above the budget, or the gain of a
+    /// deferred compression.
     #[inline]
     pub(super) fn free_spare(&mut self) -> bool {
-        self.reclaim_first() || (self.has_excess_markers() && self.drop_marker())
+        self.reclaim_first() || (self.has_excess_markers() && self.drop_marker()) || self.sweep_slot().is_some()
     }
 
     #[inline]

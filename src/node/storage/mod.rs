@@ -14,6 +14,7 @@ mod allocators;
 mod audit;
 mod backfill;
 mod blocks;
+mod compression;
 mod convergence;
 mod dictionaries;
 mod digest;
@@ -48,6 +49,7 @@ use crate::protocol::recency::UseTime;
 use crate::protocol::version_vector::Incarnation;
 use dcc_core::telemetry::counters::RemovalLog;
 use dcc_core::telemetry::stats::NodeStats;
+use dcc_core::values::ValueCodec;
 use dcc_core::values::borrowed::BorrowedValue;
 use dcc_model::dictionary::Dictionary;
 use dcc_model::ids::PartitionId;
@@ -120,6 +122,9 @@ pub struct Node {
     lent_kib: u32,
     /// The compression dictionaries that stored values may need.
     dictionaries: Vec<Dictionary>,
+    /// It compresses the deferred values. Only the slots below `slots_to_compress` may have one.
+    codec: Option<Arc<ValueCodec>>,
+    slots_to_compress: SlotId,
     /// The log of why keys were dropped. It is outside this node's memory budget.
     removal_log: Option<Arc<RemovalLog>>,
     touches: TouchProgress,
@@ -159,6 +164,8 @@ impl Node {
             has_stamps: false,
             lent_kib: 0,
             dictionaries: Vec::new(),
+            codec: None,
+            slots_to_compress: 0,
             removal_log: None,
             touches: TouchProgress::default(),
             stats: NodeStats::default(),
