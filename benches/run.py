@@ -32,6 +32,7 @@ from comparison import (
     round_trips,
     sweep,
     threads,
+    typical,
     whole_requests,
     writes,
 )
@@ -47,6 +48,7 @@ SUITES: Final = {
         crowd.rows,
         django_backends.rows,
         writes.rows,
+        typical.rows,
         sweep.rows,
         memoization.rows,
         framework_hits.rows,
@@ -72,6 +74,7 @@ def parser() -> argparse.ArgumentParser:
     made.add_argument("--quick", dest="scale", action="store_const", const=0.1, help="the same as --scale 0.1")
     made.add_argument("--markdown", action="store_true", help="print the table in Markdown, without targets")
     made.add_argument("--without", action="append", default=[], metavar="PEER", help="leave out this peer")
+    made.add_argument("--seed", type=int, default=1, help="chooses the shapes of the typical values")
     made.add_argument("--threads", type=int, default=2, help="for `threads`: how many run at once")
     made.add_argument("--builds", nargs=2, type=Path, metavar=("OLD", "NEW"), help="for `instructions`")
     return made
@@ -83,7 +86,7 @@ def main() -> None:
     if (arguments.suite == "instructions") != bool(arguments.builds):
         parser().error("`instructions` needs --builds, and the other suites do not take it")
     results: list[Result] = []
-    with Setup(arguments.scale, arguments.threads, arguments.builds or []) as setup:
+    with Setup(arguments.scale, arguments.threads, arguments.builds or [], arguments.seed) as setup:
         setup.excluded.update(arguments.without)
         if not setup.has_servers:
             print(f"There is no server program, so only in-process rows run. {HOW_TO_INSTALL}", file=sys.stderr)

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 
 import busy
-from comparison import sweep
+from comparison import sweep, typical
 from comparison.django_backends import PEERS, REDIS
 from comparison.report import format_figure
 from comparison.rows import THIS
@@ -48,6 +48,7 @@ def rewrite(page: str, saved: Saved) -> str:
         "requests": _requests(figures),
         "calls": _table("µs", sides_of(CALLS), [THIS, *PEERS]),
         "writes": _writes(figures),
+        "typical": _typical(figures),
         "in-process": _sweep(figures),
         "memoized": _table("memoized, µs", sides_of(MEMOIZED)),
         "servers": _table("load", sides_of(SERVERS), [THIS, "redis-py", "valkey-glide"]),
@@ -88,6 +89,17 @@ def _requests(figures: Figures) -> str:
     }
     rows = {shape.name: {header: ratio(shape.name, label) for header, label in columns.items()} for shape in SHAPES}
     return _table(f"latency relative to {REDIS}", rows)
+
+
+def _typical(figures: Figures) -> str:
+    def cell(call: str, kind: str) -> str:
+        sides = figures[f"{typical.NAME}, `{call}`: {kind}"]
+        if kind == typical.MEAN:
+            return f"**{sides[THIS]:.2f}**"
+        return f"**{sides[THIS] / sides[sweep.CACHEBOX]:.2f}** ({format_figure(sides[THIS])} µs)"
+
+    rows = {kind: {f"`{call}`": cell(call, kind) for call in typical.CALLS} for kind in (*typical.KINDS, typical.MEAN)}
+    return _table("time over that of cachebox with pickle", rows)
 
 
 def _sweep(figures: Figures) -> str:

@@ -137,6 +137,16 @@ def test_the_sweep_measures_each_call_of_a_point():
     assert "three pickles" in rows[0][1]
 
 
+@pytest.mark.slow
+@outside.needs("cachebox")
+def test_typical_values_have_a_line_each_and_a_mean():
+    *kinds, mean = table("peers", "--seed", "2", "typical values, `get`")
+
+    assert len(kinds) == 7
+    assert all("cachebox" in row[1] for row in kinds)
+    assert "geometric mean" in mean[0]
+
+
 def test_a_request_is_timed_from_when_it_was_due():
     samples = Samples()
     # Both requests of the one client are due at once, so the second waits for the first.
