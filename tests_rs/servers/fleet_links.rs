@@ -182,15 +182,32 @@ fn set_raises_if_a_replica_that_its_client_takes_for_down_grants_an_add() {
     assert_raises(&set_beside_an_add(true, |_| {}), "set");
 }
 
+/// Swaps the value of [`KEY`] after 100 ms. Unless the cache dates it, the swap has no add mark, like an older
+/// release's.
+fn swap_later(client: &FleetClient, by_clock: bool) {
+    let seen = read(client, KEY).expect("added").header.version.timestamp;
+    block_on(client.backend.transport().sleep(100));
+
+    let (bytes, form) = codec().counter(key(KEY), 2);
+    let put = Write::put(key(KEY), client.backend.next_timestamp(), Value::stored(&bytes, form));
+    let swap = put.only(Condition::IfNothingSince(seen)).by_clock(by_clock);
+    assert!(block_on(client.write(swap, &Default::default())).is_ok_and(|outcome| outcome.newest));
+}
+
 #[test]
 fn set_raises_if_the_decider_that_missed_it_grants_an_add_whose_value_is_then_swapped() {
     for has_noticed in [false, true] {
-        let written = set_beside_an_add(has_noticed, |adder| {
-            let seen = read(adder, KEY).expect("added").header.version.timestamp;
-            block_on(adder.backend.transport().sleep(100));
-            assert_eq!(try_write(adder, KEY, 2, Condition::IfNothingSince(seen)), Ok(true));
-        });
+        let written = set_beside_an_add(has_noticed, |adder| swap_later(adder, false));
         assert_raises(&written, &format!("noticed: {has_noticed}"));
+    }
+}
+
+#[test]
+fn set_fails_beside_a_swap_with_the_add_mark_as_it_does_beside_the_add() {
+    for has_noticed in [false, true] {
+        let written = set_beside_an_add(has_noticed, |adder| swap_later(adder, true));
+        assert_ne!(written, Ok(true));
+        assert_eq!(written, set_beside_an_add(has_noticed, |_| {}));
     }
 }
 

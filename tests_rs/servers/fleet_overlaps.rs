@@ -25,6 +25,7 @@ use super::fleet_decisions::{
     DECIDER, FOLLOWER, FleetClient, abandon_sum, add, codec, cut_off, fleet, held, incr, number, numbers, set, tick,
     write,
 };
+use super::fleet_majorities::majorities;
 
 const KEY: &str = "visits";
 
@@ -119,6 +120,69 @@ fn put_of_a_new_key_is_not_repeated_if_its_value_was_already_incremented_on_the_
 
     // The same put again, as its own client sees it: the key is new on one replica, and the decider has the sum.
     plant(&servers, FOLLOWER, None);
+    servers.now_us.set(called_us);
+    assert_eq!(send(&writer, called, 100, Condition::Always), Ok(true));
+}
+
+/// Swaps the value of [`KEY`] that server 2 of three holds.
+fn swap(servers: &Direct, client: &FleetClient, number: i64) {
+    let seen = held(servers, 2, KEY).expect("stored").header.version.timestamp;
+    assert!(write(client, KEY, number, Condition::IfNothingSince(seen)));
+}
+
+/// Sends the put of a new key, which is dated just after the `first` write, in the same millisecond. It reaches the
+/// decider after the updates of that first value, and the other replicas before any copy.
+fn put_after_updates(first: impl Fn(&FleetClient), is_incremented: bool) -> Result<bool, Error> {
+    let (servers, writer, other) = majorities();
+    tick(&other);
+    first(&other);
+    let called_us = servers.now_us.get() + 100;
+    servers.now_us.set(called_us);
+    let called = writer.backend.next_timestamp();
+
+    swap(&servers, &other, 2);
+    swap(&servers, &other, 3);
+    if is_incremented {
+        assert_eq!(incr(&other, KEY), Ok(4));
+    }
+    assert_eq!(held(&servers, 0, KEY), held(&servers, 2, KEY));
+
+    plant(&servers, 0, None);
+    plant(&servers, 1, None);
+    servers.now_us.set(called_us);
+    send(&writer, called, 100, Condition::Always)
+}
+
+#[test]
+fn put_is_repeated_if_the_decider_has_swapped_a_value_that_was_added_in_the_same_millisecond() {
+    let by_add = |client: &FleetClient| {
+        let (bytes, form) = codec().counter(key(KEY), 1);
+        let add = Write::put(key(KEY), client.backend.next_timestamp(), Value::stored(&bytes, form));
+        let add = client.marked_if_add(add.only(Condition::IfAbsent).by_clock(true));
+        assert!(block_on(client.write(add, &WriteOptions::default())).is_ok_and(|outcome| outcome.newest));
+    };
+    let by_increment = |client: &FleetClient| {
+        block_on(client.increment(&codec(), key(KEY), 1, Some(Ttl::Forever), None)).expect("created");
+    };
+
+    for is_incremented in [false, true] {
+        assert_eq!(put_after_updates(by_add, is_incremented), Ok(false));
+        assert_eq!(put_after_updates(by_increment, is_incremented), Ok(false));
+    }
+}
+
+#[test]
+fn put_of_a_new_key_is_not_repeated_if_its_value_was_already_swapped_on_the_decider() {
+    let (servers, writer, other) = majorities();
+    let called = begin_call(&writer);
+    let called_us = servers.now_us.get();
+    assert_eq!(send(&other, called, 100, Condition::Always), Ok(true));
+    swap(&servers, &other, 2);
+    swap(&servers, &other, 3);
+
+    // The same put again, as its own client sees it: the key is new on two replicas, and the decider has the swap.
+    plant(&servers, 0, None);
+    plant(&servers, 1, None);
     servers.now_us.set(called_us);
     assert_eq!(send(&writer, called, 100, Condition::Always), Ok(true));
 }

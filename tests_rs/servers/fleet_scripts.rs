@@ -1,9 +1,11 @@
 //! Mandates and the overflow of hints: the Lua scripts behave like the simulator's modelled servers.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use dcc_embedded::runtime::simulated::Rng;
 use dcc_model::generation_key;
+use dcc_model::lifetime::Lifetime;
 use dcc_model::value::Form;
 use dcc_model::version::Version;
 use dcc_model::write::Condition;
@@ -11,7 +13,7 @@ use dcc_remote::protocol::edit::Change;
 use dcc_remote::protocol::mandate::{Mandate, Seniority, StandInRequest};
 use dcc_remote::protocol::member::MemberId;
 use dcc_remote::protocol::record::{Header, Record};
-use dcc_remote::protocol::request::{HINTS_MAX, HintState, PutRequest, Request, Response, ResyncTarget};
+use dcc_remote::protocol::request::{HINTS_MAX, HintState, PutRequest, PutResult, Request, Response, ResyncTarget};
 
 use super::fleet::{at, key};
 use super::fleet_servers::{Compared, ask, edit};
@@ -196,6 +198,62 @@ fn swap_of_a_clock_timestamp_keeps_the_write_time_as_in_the_model() {
             swapped += u32::from(matches!(responses[1], Response::Head(Some(held)) if held.version == version));
         }
         assert!((100..250).contains(&swapped), "{swapped} swaps succeeded");
+    });
+}
+
+#[test]
+fn swap_keeps_the_add_mark_on_a_fleet_and_recognises_its_own_record_as_in_the_model() {
+    let plain = Lifetime::new(1 << 42, Some(Duration::from_secs(60)));
+    let by_cache = plain.marked_as_by_cache();
+    let added = Lifetime::NONE.marked_as_added();
+    // Whether it is a fleet, the lifetimes of the value and of its swap, and whether the swapped value has the mark.
+    let cases = [
+        (true, added, by_cache, true),
+        (true, added, plain, false),
+        (true, added, plain.marked_as_result(), false),
+        (true, added.marked_as_by_caller(), by_cache, false),
+        (true, by_cache, by_cache, false),
+        (false, added, by_cache, false),
+    ];
+
+    with_each(&[], |server| {
+        let both = Compared::new(server);
+        let mandate = Arc::new(Mandate {
+            deadline_us: None,
+            ..Mandate::clone(&mandate(&mut Rng::new(7), 1 << 45))
+        });
+        let mut held_us = 1_600_000_000_000_000;
+
+        // Only a swap that needs a record takes the script's fast path.
+        for needs_record in [true, false] {
+            for (is_fleet, first, second, is_marked) in cases {
+                held_us += 10;
+                let put = |timestamp, lifetime, only| {
+                    let mut record = value_at(timestamp);
+                    record.header.version.lifetime = lifetime;
+                    Request::Put(PutRequest {
+                        only,
+                        needs_record: needs_record && only.is_conditional(),
+                        uses_metadata: is_fleet,
+                        mandate: is_fleet.then(|| Arc::clone(&mandate)),
+                        ..PutRequest::copy(b"key"[..].into(), record, None, None)
+                    })
+                };
+                let if_unchanged = Condition::IfNothingSince(at(held_us));
+                both.send(&[put(held_us, first, Condition::Copy)]);
+                both.send(&[put(held_us + 5, second, if_unchanged)]);
+
+                let repeat = put(held_us + 5, second, if_unchanged.for_retry());
+                let [Response::Put(PutResult::Before(Some(held)))] = both.send(&[repeat])[..] else {
+                    panic!("the repeat of a swap was rejected");
+                };
+                let expected = if is_marked { second.marked_as_added() } else { second };
+                assert_eq!(
+                    (held.version.timestamp, held.version.lifetime),
+                    (at(held_us + 5), expected)
+                );
+            }
+        }
     });
 }
 

@@ -53,8 +53,8 @@ impl CallStart {
     /// Whether a later record leaves a set in doubt, because it may come from an `add`. That `add` found no value, so
     /// the set may never have arrived.
     fn is_doubted_by(self, held: Header, own: OwnWrites) -> bool {
-        // A value that was added and then swapped is no longer marked as added. But it keeps the write time of the
-        // `add`, so any swap of a value from after the put counts too.
+        // A value that was added and then swapped may no longer be marked as added. But it keeps the write time of
+        // the `add`, so any swap of a value from after the put counts too.
         let put_us = own.put.map_or(0, Timestamp::get).max(self.timestamp_us);
         let is_swap = !held.is_remove() && is_dated_back(held) && !may_be_sum(held.version);
         let is_swap_of_later_value = is_swap && held.written_ms > (put_us + OFFSET_JITTER_US) / 1000;

@@ -57,6 +57,8 @@ local function put_usual(answers, count, before, by_clock, cleared, options_step
         local kept_ms = math.max(held_ms, ms - $AHEAD_MAX_US / 1000)
         local written = written_bytes_of(kept_ms)
         record = with_written_bytes(record, written)
+        -- See `Header::keeping_add_mark`.
+        if may_be_added(held) and lacks_add_mark(record) then record = with_add_mark(record) end
       end
       -- With 'current', replacing a caller's version is not usual.
       if condition == 'current' and (held_high < $CLOCK_HIGH or is_callers_lifetime(held_lifetime)) then break end
