@@ -6,7 +6,7 @@ use std::time::Duration;
 use dcc_core::store::operations::IncrementOutcome;
 use dcc_core::store::operations::{AddOptions, Guard};
 use dcc_core::system::block_on::block_on;
-use dcc_core::values::{ValueCodec, counter};
+use dcc_core::values::{ValueCodec, counter, tags};
 use dcc_model::lifetime::{Lifetime, Ttl};
 use dcc_model::value::{Form, Value};
 use dcc_model::write::{Condition, Write};
@@ -387,6 +387,90 @@ fn touch_does_not_spread_an_abandoned_decision() {
             Ok(true)
         );
         assert_eq!(number(&noticing, name), Some(2));
+    }
+}
+
+/// Touches a value that no call removes, with `interruption` after each round trip in turn. The touch must raise at
+/// least once, and never report a miss.
+fn assert_touch_succeeds_or_raises(prepare: fn(&Direct, &FleetClient), interruption: fn(&Direct, &FleetClient)) {
+    let mut raised = 0;
+    for round_trips in 0..6 {
+        let (servers, toucher, other) = fleet(2, 2);
+        set(&other, "visits", 7);
+        prepare(&servers, &toucher);
+
+        interrupt_after(&servers, round_trips, move |servers| interruption(servers, &other));
+        match block_on(toucher.touch(key("visits"), Ttl::For(Duration::from_secs(60)))) {
+            Err(Error::Quorum { .. }) => raised += 1,
+            Err(Error::NoLiveNode) => {}
+            touched => assert_eq!(touched, Ok(true), "after {round_trips} round trips"),
+        }
+    }
+    assert!(raised > 0, "in some orders, no decider can take the touch");
+}
+
+#[test]
+fn touch_reports_no_miss_if_a_restarted_server_takes_over_from_another() {
+    assert_touch_succeeds_or_raises(
+        |servers, toucher| {
+            servers.restart(FOLLOWER, |_| {});
+            servers.restart(DECIDER, |_| {});
+            cut_off(toucher, &[]);
+        },
+        |_, other| {
+            cut_off(other, &[DECIDER]);
+            add(other, "lock");
+        },
+    );
+}
+
+#[test]
+fn touch_reports_no_miss_if_it_loses_to_a_put_and_the_decider_then_dies() {
+    assert_touch_succeeds_or_raises(
+        |_, toucher| cut_off(toucher, &[FOLLOWER]),
+        |servers, other| {
+            set(other, "visits", 8);
+            servers.fail_after(DECIDER, 1);
+        },
+    );
+}
+
+/// Gives "visits" a new value with a tag.
+fn set_tagged(client: &FleetClient) {
+    const TAG: &str = "dcc:tag:counters";
+    if read(client, TAG).is_none() {
+        set(client, TAG, 1);
+    }
+    let generation = read(client, TAG).expect("stored").header.version.timestamp;
+    let tags = tags::write([(TAG.as_bytes(), generation)]);
+
+    tick(client);
+    let value = Value::new(b"1").expect("valid");
+    let put = Write::put(key("visits"), client.backend.next_timestamp(), value).by_clock(true);
+    block_on(client.put(&codec(), put, &tags, None)).expect("written");
+}
+
+#[test]
+fn touch_of_a_tagged_value_reports_no_miss_if_its_request_expires() {
+    assert_touch_succeeds_or_raises(
+        |_, toucher| {
+            set_tagged(toucher);
+            cut_off(toucher, &[FOLLOWER]);
+        },
+        |servers, _| block_on(servers.sleep(1_500)),
+    );
+}
+
+#[test]
+fn touch_succeeds_if_it_loses_to_the_put_of_a_tagged_value() {
+    for round_trips in 0..4 {
+        let (servers, toucher, other) = fleet(2, 2);
+        set(&other, "visits", 7);
+        cut_off(&toucher, &[FOLLOWER]);
+
+        interrupt_after(&servers, round_trips, move |_| set_tagged(&other));
+        let touched = block_on(toucher.touch(key("visits"), Ttl::For(Duration::from_secs(60))));
+        assert_eq!(touched, Ok(true), "after {round_trips} round trips");
     }
 }
 
