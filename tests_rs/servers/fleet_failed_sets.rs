@@ -11,7 +11,7 @@ use dcc_remote::protocol::transport::Transport;
 use dcc_remote::recovery::delivery::{CallKind, FailedCall};
 
 use super::fleet::{key, second};
-use super::fleet_decisions::{cut_off, incr, set, tick};
+use super::fleet_decisions::{cut_off, incr, number, set, tick};
 use super::fleet_majorities::{majorities, try_write};
 
 const KEY: &str = "visits";
@@ -56,4 +56,33 @@ fn failed_set_is_sent_again_if_a_later_delete_has_reached_only_a_minority() {
 #[test]
 fn failed_set_does_not_undo_a_later_delete_that_has_reached_a_majority() {
     assert_eq!(progress_after_a_delete_on(&[0, 1]), Some(vec![Progress::Applied]));
+}
+
+/// A set raises without being sent, and another client then sets the key. The first client may read it in between.
+fn progress_after_a_later_set(is_read: bool) -> Option<Vec<Progress>> {
+    let (_, client, other) = majorities();
+    set(&client, KEY, 1);
+    second(&client);
+    cut_off(&client, &[0, 1, 2]);
+
+    let mut call = FailedCall {
+        kind: CallKind::Set,
+        since_us: client.backend.now_us(),
+        may_have_arrived: false,
+    };
+    assert!(try_write(&client, KEY, 60, Condition::Always).is_err());
+    cut_off(&client, &[]);
+    if is_read {
+        assert_eq!(number(&client, KEY), Some(60));
+    }
+
+    set(&other, KEY, 2);
+    block_on(client.recover());
+    block_on(client.progress_of(&mut call, &[key(KEY)])).expect("answered")
+}
+
+#[test]
+fn unsent_set_is_sent_again_over_a_later_value_only_if_no_read_has_returned_it() {
+    assert_eq!(progress_after_a_later_set(false), Some(vec![Progress::Undone]));
+    assert_eq!(progress_after_a_later_set(true), Some(vec![Progress::Settled]));
 }

@@ -8,6 +8,7 @@ use crate::backend::{Backend, Fetch, Lookup, ReadOutcome, Replica, WriteOptions,
 use crate::protocol::dependency;
 use crate::protocol::record::{Header, Record};
 use crate::protocol::transport::Transport;
+use crate::recovery::failed_puts::Finding;
 use crate::recovery::invalidation::Invalidation;
 use crate::recovery::journal::{PendingInvalidation, RepeatReason};
 use dcc_core::store::tags::stale_value_removal;
@@ -62,7 +63,7 @@ impl<B: Backend> Client<B> {
         let read_us = self.backend.now_us();
         let mut outcomes = read.await;
 
-        self.apply_pending(&pending, &mut outcomes);
+        self.apply_pending(keys, &pending, &mut outcomes);
         if self.is_recovering_since(read_us) {
             Box::pin(self.wait_out_quarantines(keys, &mut outcomes, read_us)).await;
         }
@@ -115,12 +116,18 @@ impl<B: Backend> Client<B> {
     }
 
     /// Replaces each hit that a pending invalidation covers with what the servers will hold after it.
-    fn apply_pending(&self, pending: &[Vec<PendingInvalidation>], outcomes: &mut Outcomes) {
-        for (pending, outcome) in pending.iter().zip(outcomes) {
+    fn apply_pending(&self, keys: &[Key<'_>], pending: &[Vec<PendingInvalidation>], outcomes: &mut Outcomes) {
+        for ((key, pending), outcome) in keys.iter().zip(pending).zip(outcomes) {
             let Some(held) = header_of(outcome).filter(|&held| self.is_covered(pending, held)) else {
                 continue;
             };
+
+            // The reader can build on a failed put's value, as by a swap. A second try of that put would undo the swap.
             let kept = self.overwrite_of(pending, held);
+            if kept.is_some() && pending.iter().any(|pending| pending.reason == RepeatReason::Failed) {
+                let journal = &self.backend.shared().journal;
+                journal.note_retry(key.bytes(), Finding::Stored, None, self.backend.now_us());
+            }
             *outcome = uncached(kept.map_or(Lookup::Miss(Miss::Removed), |record| Lookup::Hit(record.clone())));
         }
     }
@@ -184,7 +191,7 @@ impl<B: Backend> Client<B> {
             read_us = self.backend.now_us();
             let mut reread = self.backend.read_many(&keys, Fetch::Value, None).await;
 
-            self.apply_pending(&pending, &mut reread);
+            self.apply_pending(&keys, &pending, &mut reread);
             for ((index, _), outcome) in hidden.into_iter().zip(reread) {
                 outcomes[index] = outcome;
             }
@@ -220,7 +227,7 @@ impl<B: Backend> Client<B> {
         outcomes: &mut Outcomes,
         read_us: u64,
     ) -> Vec<(usize, Header)> {
-        self.apply_pending(&self.pending_of(keys), outcomes);
+        self.apply_pending(keys, &self.pending_of(keys), outcomes);
 
         let mut hidden = Vec::new();
         for (index, (&key, outcome)) in keys.iter().zip(outcomes).enumerate() {
