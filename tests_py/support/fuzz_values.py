@@ -8,10 +8,8 @@ Pickle may look up nothing but the plain classes and those that this module uses
 """
 
 import collections
-import contextlib
 import dataclasses
 import enum
-import itertools
 import os
 import pickle
 import pickletools
@@ -23,11 +21,10 @@ from typing import Any
 
 from distributed_consistent_cache import Cache, SerializationError
 from support.fuzz_plain_pickles import ATOMS, PLAIN, mutated, text
-from support.raw_pickles import Bytes, get_of
+from support.raw_pickles import Bytes, get_of, is_same_write
 
 # The calls of user code during one read.
 calls: list[str] = []
-timestamps = itertools.count()
 
 
 class Plain:
@@ -150,6 +147,9 @@ DICTS = (dict, dict, dict, Mapping, collections.OrderedDict)
 GLOBALS = (*CLASSES, *LISTS[3:], *DICTS[3:], Colour, Pair, rebuild, uuid.UUID)
 ALLOWED = PLAIN | {(found.__module__, found.__qualname__) for found in GLOBALS}
 
+ATTRIBUTE_NAMES = "abcdefgh"
+CLASS_ATTRIBUTES = {cls: dict(vars(cls)) for cls in CLASSES}
+
 OBJECT_ATOMS: list[Callable[[random.Random], Any]] = [
     lambda rng: rng.choice((*Colour, Plain, rebuild)),
     lambda rng: uuid.UUID(int=rng.getrandbits(128)),
@@ -226,7 +226,7 @@ class Maker:
     def make_instance(self, depth: int) -> Any:
         instance = self.keep(self.rng.choice(CLASSES)())
         has_dict = hasattr(instance, "__dict__")
-        for name in self.rng.sample("abcdefgh" if has_dict else "abc", self.rng.randrange(4)):
+        for name in self.rng.sample(ATTRIBUTE_NAMES if has_dict else "abc", self.rng.randrange(4)):
             object.__setattr__(instance, name, self.make(depth))
         if has_dict and self.rng.random() < 0.1:
             self.keep(instance.__dict__)
@@ -273,9 +273,21 @@ def outcome(read: Callable[[], Any]) -> tuple[Any, list[str]]:
         value = read()
     except Exception as error:  # noqa: BLE001 - a mutated pickle can raise anything
         return type(original(error)), calls[:]
+    finally:
+        restore_classes()
 
     during_read = calls[:]
     return shape(value), during_read
+
+
+def restore_classes() -> None:
+    """A mutated pickle can set the attributes of a class."""
+    for cls, saved in CLASS_ATTRIBUTES.items():
+        for name in ATTRIBUTE_NAMES:
+            if name in saved:
+                setattr(cls, name, saved[name])
+            elif name in vars(cls):
+                delattr(cls, name)
 
 
 def original(error: Exception) -> object:
@@ -283,22 +295,14 @@ def original(error: Exception) -> object:
     return error.__cause__ if isinstance(error, SerializationError) else error
 
 
-def has_bytes_of_pickle(cache: Cache, value: Any, pickled: bytes) -> bool:
-    """Two writes with one timestamp both succeed, in either order, only if their bytes are the same."""
-    for first, second in ((value, Bytes(pickled)), (Bytes(pickled), value)):
-        timestamp = next(timestamps)
-        if not (cache.put("written", first, timestamp) and cache.put("written", second, timestamp)):
-            return False
-    return True
-
-
 def is_cheap(pickled: bytes) -> bool:
     """Pickle allocates whatever a length or a memo index says."""
-    with contextlib.suppress(Exception):
+    try:
         return all(
             not opcode.name.endswith("PUT") or argument < 10_000 for opcode, argument, _ in pickletools.genops(pickled)
         )
-    return False
+    except (ValueError, OverflowError, MemoryError) as error:
+        return str(error).endswith((" unknown", "before seeing STOP")) or isinstance(error, UnicodeDecodeError)
 
 
 def look_up(event: str, arguments: tuple[Any, ...]) -> None:
@@ -317,7 +321,7 @@ def check(cache: Cache, rng: random.Random) -> str:
 
     kind = "as written"
     if rng.random() < 0.5:
-        assert has_bytes_of_pickle(cache, value, pickled)
+        assert is_same_write(value, Bytes(pickled))
     else:
         # Without the frame, whose length would be wrong.
         kind = "mutated"

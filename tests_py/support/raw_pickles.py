@@ -3,12 +3,17 @@
 Import this first in a program of its own: it replaces `pickle.Pickler` before the first put, which looks it up.
 """
 
+import itertools
 import pickle
+from collections.abc import Callable
 from typing import Any
 
 from distributed_consistent_cache import Cache
 
 CPYTHONS_PICKLER = pickle.Pickler
+
+_timestamps = itertools.count()
+_compared: Cache[Any] = Cache(1, node_capacity="64MiB", gossip_interval=None, compression=None)
 
 
 class Bytes:
@@ -47,3 +52,20 @@ def get_of(cache: Cache, pickled: bytes, buffers: tuple[bytes, ...] = ()) -> Any
     value, timestamp = cache.get("raw")
     assert timestamp >= 0
     return value
+
+
+def is_same_write(one: Any, other: Any, put: Callable[..., object] = Cache.put) -> bool:
+    """Whether two values have the same bytes. `put` writes the first of them.
+
+    No call shows the bytes. But of two different values with one timestamp, one sorts first. If that is put last, it
+    wins only by a count, which takes 8 bytes.
+    """
+
+    def bytes_after(*writes: tuple[Callable[..., object], Any]) -> int:
+        timestamp = next(_timestamps)
+        for write, value in writes:
+            write(_compared, "key", value, timestamp)
+        return _compared.stats().nodes[0].bytes_by_kind["values"]
+
+    first, second = (put, one), (Cache.put, other)
+    return bytes_after(first, second) == bytes_after(second) and bytes_after(second, first) == bytes_after(first)

@@ -1,8 +1,4 @@
-"""What is stored is a plain protocol 5 pickle, byte for byte what `pickle.dumps(value, 5)` gives.
-
-The bytes are not shown by any call, but two values of one key and time are the same write exactly when their bytes are
-the same: putting the other one is then True in both orders, and else False in one of them.
-"""
+"""What is stored is a plain protocol 5 pickle, byte for byte what `pickle.dumps(value, 5)` gives."""
 
 import pytest
 
@@ -11,28 +7,10 @@ from support.programs import RunProgram
 # `Pickled(value)` has the bytes of `pickle.dumps(value, 5)` however the cache writes `value` itself.
 PROGRAM = """
 import math, pickle, random, struct
-from support.raw_pickles import Bytes, Cache
+from support.raw_pickles import Bytes, is_same_write
 
 def Pickled(value):
     return Bytes(pickle.dumps(value, 5))
-
-cache = Cache(1, node_capacity="64MiB", gossip_interval=None)
-"""
-
-PROGRAM += """
-def is_same_write(one, other):
-    cache.remove("key", is_same_write.time)
-    is_same_write.time += 1
-    assert cache.put("key", one, is_same_write.time) is True
-    forth = cache.put("key", other, is_same_write.time)
-    cache.remove("key", is_same_write.time)
-    is_same_write.time += 1
-    assert cache.put("key", other, is_same_write.time) is True
-    back = cache.put("key", one, is_same_write.time)
-    assert forth or back
-    return forth and back
-
-is_same_write.time = 0
 
 def check(value):
     assert is_same_write(value, Pickled(value)), repr(value)[:100]
@@ -189,12 +167,8 @@ VALUES = {
     "many": """
         for value in (bytes(188), b"z" * 300, bytes(70000), "t" * 188, "t" * 70000, bytearray(300),
                       "text", b"bytes", 7, 1.5, None, True, "\\u00e9" * 70000, bytes(66000)):
-            is_same_write.time += 1
-            cache.put_many([("key", value)] * 3, is_same_write.time)
-            assert cache.put("key", Pickled(value), is_same_write.time) is True
-            is_same_write.time += 1
-            cache.put("key", Pickled(value), is_same_write.time)
-            assert cache.put_many([("key", value)] * 3, is_same_write.time) == []
+            put_many = lambda cache, key, value, timestamp: cache.put_many([(key, value)] * 3, timestamp)
+            assert is_same_write(value, Pickled(value), put_many), repr(value)[:100]
     """,
 }
 
