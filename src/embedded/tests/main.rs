@@ -4,6 +4,7 @@
 
 mod agreement;
 mod convergence;
+mod deferred_compression;
 mod lock_waits;
 mod metadata_overflow;
 mod node_operations;
