@@ -345,6 +345,9 @@ impl Partition {
 
     /// Remembers that a marker was dropped before every holder had seen it.
     pub(super) fn record_lost(&mut self, dot: Dot, timestamp: Timestamp, written: UseTime) {
+        // An unfinished pull has not recorded its dots. A peer that covers the vector must have seen the marker too.
+        self.vector.see(dot);
+
         let dots = self.vector.seen_through(dot);
         self.join_lost(&LostMarkers {
             dots,
