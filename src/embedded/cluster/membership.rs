@@ -400,6 +400,7 @@ impl<R: Runtime> Cluster<R> {
                 match (homes[usize::from(id)].contains(node), is_first) {
                     (true, true) => Role::Keeper,
                     (true, false) => Role::SpareHome,
+                    (false, false) if view.serving(id).contains(node) => Role::FormerHome,
                     (false, false) => Role::Fallback,
                     (false, true) => Role::LastResort,
                 }

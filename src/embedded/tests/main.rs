@@ -12,5 +12,6 @@ mod recency;
 mod replication;
 mod replication_faults;
 mod resize_quorums;
+mod spare_copies;
 mod unique_dots;
 mod write_times;

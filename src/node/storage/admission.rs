@@ -76,17 +76,21 @@ impl Node {
         by_bytes.min(free_entries * 1000 / entries_max)
     }
 
+    /// The earliest last use of a recent spare copy.
+    pub(super) fn recent_from(&self) -> UseTime {
+        let oldest = self.memory.oldest(State::Live);
+        let earliest = oldest.map_or(UseTime::MIN, |slot_id| self.memory.last_use(slot_id));
+        let now = self.use_clock().0;
+        UseTime(now - now.saturating_sub(earliest.0) / RECENT_DIVISOR)
+    }
+
     /// Frees something for a repaired item of a partition. Except for spare copies that give way to a keeper's entry,
     /// it must have been used before this time. False if there is nothing.
     fn evict_for_repair(&mut self, index: PartitionIndex, used_before: UseTime) -> bool {
         if !self.is_cache_full {
             if self.partitions[index].role != Role::Keeper {
                 // A recent spare copy stays, because its write may count it towards the quorum.
-                let oldest = self.memory.oldest(State::Live);
-                let earliest = oldest.map_or(UseTime::MIN, |slot_id| self.memory.last_use(slot_id));
-                let now = self.use_clock().0;
-                let recent_from = UseTime(now - now.saturating_sub(earliest.0) / RECENT_DIVISOR);
-                return self.evict_spare_copy(used_before.min(recent_from));
+                return self.evict_spare_copy(used_before.min(self.recent_from()));
             }
             if used_before > UseTime::MIN && self.free_spare_copy() {
                 return true;

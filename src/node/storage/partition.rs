@@ -53,7 +53,9 @@ pub enum Role {
     Keeper,
     /// Any other home node. There is one for each node that is down, and is not a home of the partition.
     SpareHome,
-    /// Not a home node: a fallback or a former owner.
+    /// A home node until a resize, which still serves. Reads rely on its recent copies, and on its markers.
+    FormerHome,
+    /// Not a home node: a fallback, or any other former owner.
     Fallback,
     /// The first fallback of a partition whose home nodes are all down.
     LastResort,
@@ -65,7 +67,7 @@ impl Role {
     }
 
     pub(super) const fn is_spare(self) -> bool {
-        matches!(self, Self::SpareHome | Self::Fallback)
+        matches!(self, Self::SpareHome | Self::FormerHome | Self::Fallback)
     }
 }
 

@@ -34,10 +34,14 @@ impl SearchStart {
 }
 
 impl Node {
-    /// Sets the role of each partition that the node holds.
+    /// Sets the role of each partition that the node holds. Only a home node can become a former home.
     pub fn set_roles(&mut self, role_of: impl Fn(PartitionId) -> Role) {
         for partition in &mut self.partitions {
-            partition.role = role_of(partition.id);
+            let was_home = partition.role.is_home() || partition.role == Role::FormerHome;
+            partition.role = match role_of(partition.id) {
+                Role::FormerHome if !was_home => Role::Fallback,
+                role => role,
+            };
         }
         self.spare_search = SearchStart::OLDEST;
     }
@@ -88,7 +92,8 @@ impl Node {
         })
     }
 
-    /// Evicts the least recently used spare copy, if it was used before this time.
+    /// Evicts the least recently used spare copy, if it was used before this time. A former home's recent copy stays:
+    /// if its marker were lost too, reads would distrust the other copies (rule 11).
     pub(super) fn evict_spare_copy(&mut self, used_before: UseTime) -> bool {
         let mut partitions = self.partitions.iter();
         if !partitions.any(|partition| partition.role.is_spare() && partition.tally.live() > 0) {
@@ -100,6 +105,11 @@ impl Node {
         let Some(slot_id) = oldest.filter(|&slot_id| self.memory.last_use(slot_id) < used_before) else {
             return false;
         };
+        let is_former_home = self.partition_of_slot(slot_id).role == Role::FormerHome;
+        if is_former_home && self.memory.last_use(slot_id) >= self.recent_from() {
+            return false;
+        }
+
         self.evict_until_backfill(slot_id);
         true
     }
