@@ -16,6 +16,12 @@ fn small_nodes(nodes: usize, replicas: usize) -> Result<Cluster<Embedded>, Error
     Ok(Cluster::new(config, Embedded::in_virtual_time(1)))
 }
 
+fn copies(cluster: &Cluster<Embedded>, number: u64) -> Result<usize, Error> {
+    let name = number.to_string();
+    let has_value = |&node: &NodeId| matches!(cluster.read_at(node, key(&name), &mut |_, _| {}), Ok(Some(_)));
+    Ok(cluster.owners(key(&name))?.into_iter().filter(has_value).count())
+}
+
 #[test]
 fn recent_puts_hit_while_former_replicas_fill_up_during_a_resize() -> Result<(), Error> {
     let cluster = small_nodes(4, 3)?;
@@ -32,6 +38,25 @@ fn recent_puts_hit_while_former_replicas_fill_up_during_a_resize() -> Result<(),
             let quorum = Some(Quorum::All);
             let answer = cluster.read(key(&name), false, quorum, Wait::Blocking, &mut |_, _| {});
             assert!(answer.found()?.is_some(), "key {recent} misses after put {number}");
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn recovery_replicates_the_newest_keys_if_the_data_has_outgrown_the_cache() -> Result<(), Error> {
+    // Four nodes hold about 500 keys. Three hold one copy of 580, and must evict for 700.
+    for (keys, failed) in [(580, 1), (580, 3), (700, 1), (700, 3)] {
+        let cluster = small_nodes(4, 2)?;
+        cluster.fail_node(failed, false)?;
+        for number in 0..keys {
+            cluster.write(put(&number.to_string(), VALUE, 1 + number), None, None)?;
+        }
+
+        cluster.recover_node(failed)?;
+        cluster.sync();
+        for number in keys - 300..keys {
+            assert_eq!(copies(&cluster, number)?, 2, "key {number} of {keys}, node {failed}");
         }
     }
     Ok(())

@@ -86,7 +86,7 @@ impl Node {
 
     /// Frees something for a repaired item of a partition. Except for spare copies that give way to a keeper's entry,
     /// it must have been used before this time. False if there is nothing.
-    fn evict_for_repair(&mut self, index: PartitionIndex, used_before: UseTime) -> bool {
+    pub(super) fn evict_for_repair(&mut self, index: PartitionIndex, used_before: UseTime) -> bool {
         if !self.is_cache_full {
             if self.partitions[index].role != Role::Keeper {
                 // A recent spare copy stays, because its write may count it towards the quorum.

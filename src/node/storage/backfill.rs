@@ -7,8 +7,11 @@
 //! A pull cannot deliver these entries. For example, a full fallback refuses a value and still counts its dot as seen.
 //! A node that pulls from the fallback joins that version vector, so no other replica sends it the value.
 //!
-//! Invariant: a backfill evicts only spare copies, and only for a keeper's entries. It takes entries only from a peer
-//! that has seen every write that the replica has seen, so it brings back no removed or overwritten value.
+//! A backfill takes free space, with two exceptions. A keeper evicts spare copies. And if the data has outgrown the
+//! cache during an outage, a node that gave up spare copies evicts older entries to get them back.
+//!
+//! Invariant: a backfill takes entries only from a peer that has seen every write that the replica has seen, so it
+//! brings back no removed or overwritten value.
 
 use std::cmp::Reverse;
 
@@ -19,6 +22,7 @@ use super::partition::{Backfill, PartitionIndex};
 use super::payload::Payload;
 use super::slot::{SlotId, State};
 use crate::protocol::item::Items;
+use crate::protocol::recency::UseTime;
 use crate::protocol::version_vector::{Dot, VersionVector};
 use dcc_model::ids::PartitionId;
 use dcc_model::known::Known;
@@ -68,11 +72,11 @@ impl Node {
     /// The request for a peer's offer. `None` if the node is full, or does not hold the partition.
     pub fn backfill_request(&self, id: PartitionId) -> Option<BackfillRequest> {
         let has_room = self.free_bytes() >= self.bytes_max / ROOM_DIVISOR && !self.is_at_entry_limit();
-        let index = self.index_of(id).filter(|&index| has_room || self.is_keeper(index))?;
-        let free_bytes = if self.is_keeper(index) {
+        let index = self.index_of(id)?;
+        let free_bytes = if self.is_keeper(index) || self.may_lack_recent_copies() {
             self.bytes_max
         } else {
-            self.free_bytes()
+            has_room.then(|| self.free_bytes())?
         };
         let mut held: Vec<Dot> = self.live_dots(index).map(|(_, dot)| dot).collect();
         held.sort_unstable();
@@ -140,7 +144,7 @@ impl Node {
             // Check first: an install that does not fit would drop the key's ghost, and other markers.
             let bytes = Payload::bytes_for(item.key.bytes().len() + LIFETIME_BYTES + item.content.value_bytes().len());
             let expires = item.version.lifetime.expires();
-            if !self.make_room_for_backfill(index, bytes, expires) {
+            if !self.make_room_for_backfill(index, bytes, expires, last_use) {
                 state = Backfill::Postponed;
                 continue;
             }
@@ -155,9 +159,16 @@ impl Node {
         (stored, state)
     }
 
-    fn make_room_for_backfill(&mut self, index: PartitionIndex, bytes: usize, expires: bool) -> bool {
+    fn make_room_for_backfill(
+        &mut self,
+        index: PartitionIndex,
+        bytes: usize,
+        expires: bool,
+        last_use: UseTime,
+    ) -> bool {
         while self.is_at_entry_limit() || !self.fits_below(self.bytes_for_repair(index), index, bytes, expires) {
-            if !self.is_keeper(index) {
+            let evicts_older = self.may_lack_recent_copies();
+            if !evicts_older && !self.is_keeper(index) {
                 return false;
             }
             if self.reclaim_first() {
@@ -166,12 +177,28 @@ impl Node {
 
             // An eviction that does not lead to the entry would only cost a copy.
             let limit = self.bytes_for_repair(index);
-            let is_enough = |spare_bytes| self.fits_below(limit + spare_bytes, index, bytes, expires);
-            if !self.spare_bytes_so_far().any(is_enough) || !self.free_spare_copy() {
+            let is_enough = |freed_bytes| self.fits_below(limit + freed_bytes, index, bytes, expires);
+            let has_freed = if evicts_older {
+                self.older_bytes_so_far(last_use).any(is_enough) && self.evict_for_repair(index, last_use)
+            } else {
+                self.spare_bytes_so_far().any(is_enough) && self.free_spare_copy()
+            };
+            if !has_freed {
                 return false;
             }
         }
         true
+    }
+
+    /// The running total of the bytes that evicting the entries used before this time is sure to free, in LRU order.
+    fn older_bytes_so_far(&self, used_before: UseTime) -> impl Iterator<Item = usize> {
+        let is_older = move |&slot_id: &SlotId| self.memory.last_use(slot_id) < used_before;
+        let older = self.memory.oldest_first(State::Live).take_while(is_older);
+
+        older.scan(0, |total, slot_id| {
+            *total += self.bytes_freed_by_evicting(slot_id);
+            Some(*total)
+        })
     }
 
     fn live_dots(&self, index: PartitionIndex) -> impl Iterator<Item = (SlotId, Dot)> + '_ {

@@ -113,6 +113,8 @@ pub struct Node {
     pub is_cache_full: bool,
     /// Where the search for a spare copy resumes.
     spare_search: SearchStart,
+    /// The latest use of a spare copy that it has evicted from a home partition.
+    spare_evicted_upto: UseTime,
     passed_locks: PassedLocks,
     /// It has stored a value with stamps, which the tallies count even if a tag has invalidated it.
     has_stamps: bool,
@@ -155,6 +157,7 @@ impl Node {
             has_overflowed: false,
             is_cache_full: false,
             spare_search: SearchStart::OLDEST,
+            spare_evicted_upto: UseTime::MIN,
             passed_locks: PassedLocks::default(),
             has_stamps: false,
             lent_kib: 0,

@@ -80,16 +80,22 @@ impl Node {
         let slots = spare.flat_map(|partition| partition.table.iter().map(|&slot_id| (partition.role, slot_id)));
 
         slots.scan(0, |total, (role, slot_id)| {
-            let payload_bytes = self.memory.slot(slot_id).payload_bytes();
             if role == Role::Fallback {
-                *total += payload_bytes;
+                *total += self.memory.slot(slot_id).payload_bytes();
             } else if self.memory.state(slot_id) == State::Live {
-                // It may leave a ghost.
-                let ghost_bytes = Payload::bytes_for(self.memory.key(slot_id).len() + LIFETIME_BYTES);
-                *total += payload_bytes.saturating_sub(ghost_bytes);
+                *total += self.bytes_freed_by_evicting(slot_id);
             }
             Some(*total)
         })
+    }
+
+    /// The bytes that evicting an entry is sure to free. An unstable one leaves a ghost.
+    pub(super) fn bytes_freed_by_evicting(&self, slot_id: SlotId) -> usize {
+        let payload_bytes = self.memory.slot(slot_id).payload_bytes();
+        if self.is_slot_stable(slot_id) {
+            return payload_bytes;
+        }
+        payload_bytes.saturating_sub(Payload::bytes_for(self.memory.key(slot_id).len() + LIFETIME_BYTES))
     }
 
     /// Evicts the least recently used spare copy, if it was used before this time. A former home's recent copy stays:
@@ -105,13 +111,22 @@ impl Node {
         let Some(slot_id) = oldest.filter(|&slot_id| self.memory.last_use(slot_id) < used_before) else {
             return false;
         };
-        let is_former_home = self.partition_of_slot(slot_id).role == Role::FormerHome;
-        if is_former_home && self.memory.last_use(slot_id) >= self.recent_from() {
-            return false;
-        }
 
+        let last_use = self.memory.last_use(slot_id);
+        match self.partition_of_slot(slot_id).role {
+            Role::FormerHome if last_use >= self.recent_from() => return false,
+            Role::SpareHome => self.spare_evicted_upto = self.spare_evicted_upto.max(last_use),
+            _ => {}
+        }
         self.evict_until_backfill(slot_id);
         true
+    }
+
+    /// Whether an outage is over, and has cost the node copies that were used later than its oldest entry.
+    pub(super) fn may_lack_recent_copies(&self) -> bool {
+        let is_older = |slot_id| self.memory.last_use(slot_id) < self.spare_evicted_upto;
+        self.memory.oldest(State::Live).is_some_and(is_older)
+            && !self.partitions.iter().any(|partition| partition.role.is_spare())
     }
 
     /// Evicts an entry, which a backfill brings back if space returns.
