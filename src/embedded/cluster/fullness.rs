@@ -15,6 +15,8 @@ const ROOM_PERMILLE_MIN: u64 = 62;
 impl<R: Runtime> Cluster<R> {
     /// Tells the members of a view whether the cache is full.
     pub(super) fn share_fullness(&self, view: &View) {
+        self.share_spare_evictions(view);
+
         let is_full = |member: Member| self.with_node(member.peer, |node| node.is_cache_full) == Ok(true);
         if !view.members().any(is_full) {
             self.room_from_outage.store(0, Ordering::Relaxed);
@@ -25,6 +27,19 @@ impl<R: Runtime> Cluster<R> {
         for member in view.members() {
             // A node that has crashed learns it when it recovers.
             let _ = self.with_node(member.peer, |node| node.is_cache_full = !fits);
+        }
+    }
+
+    /// Tells the members how recent the evicted spare copies were: a pull passes such gaps on (rule 19).
+    fn share_spare_evictions(&self, view: &View) {
+        let evicted_upto = |member: Member| self.with_node(member.peer, |node| node.spare_evicted_upto).ok();
+        let latest = view.members().filter_map(evicted_upto).max().unwrap_or_default();
+
+        for member in view.members() {
+            // A node that has crashed learns it when it recovers.
+            let _ = self.with_node(member.peer, |node| {
+                node.spare_evicted_upto = latest.max(node.spare_evicted_upto)
+            });
         }
     }
 

@@ -61,3 +61,29 @@ fn recovery_replicates_the_newest_keys_if_the_data_has_outgrown_the_cache() -> R
     }
     Ok(())
 }
+
+#[test]
+fn recovering_node_gets_the_newest_keys_that_a_replica_has_evicted_as_spare() -> Result<(), Error> {
+    // One of the three live nodes finds the cache full. Until the next round, the others still evict spare copies.
+    for keys in [700, 750] {
+        for recovering in [0, 1] {
+            let cluster = small_nodes(5, 3)?;
+            cluster.fail_node(0, true)?;
+            cluster.fail_node(1, true)?;
+            for number in 0..keys {
+                cluster.write(put(&number.to_string(), VALUE, 1 + number), None, None)?;
+            }
+
+            cluster.recover_node(recovering)?;
+            cluster.sync();
+            for number in keys - 40..keys {
+                assert_eq!(
+                    copies(&cluster, number)?,
+                    3,
+                    "key {number} of {keys}, node {recovering}"
+                );
+            }
+        }
+    }
+    Ok(())
+}

@@ -8,7 +8,7 @@
 //! A node that pulls from the fallback joins that version vector, so no other replica sends it the value.
 //!
 //! A backfill takes free space, with two exceptions. A keeper evicts spare copies. And if the data has outgrown the
-//! cache during an outage, a node that gave up spare copies evicts older entries to get them back.
+//! cache during an outage, nodes evict older entries for the spare copies that were given up.
 //!
 //! Invariant: a backfill takes entries only from a peer that has seen every write that the replica has seen, so it
 //! brings back no removed or overwritten value.
@@ -126,6 +126,7 @@ impl Node {
 
         let mut stored = 0;
         let mut state = offer.state;
+        let threshold = self.eviction_threshold(index);
         for (item, last_use) in offer.items.with_last_uses() {
             let slot_id = self.memory.find(&self.partitions[index].table, item.key);
             // The version here can be older: a former replica may have offered its outdated value first.
@@ -144,7 +145,8 @@ impl Node {
             // Check first: an install that does not fit would drop the key's ghost, and other markers.
             let bytes = Payload::bytes_for(item.key.bytes().len() + LIFETIME_BYTES + item.content.value_bytes().len());
             let expires = item.version.lifetime.expires();
-            if !self.make_room_for_backfill(index, bytes, expires, last_use) {
+            let evicts_before = if last_use >= threshold { last_use } else { UseTime::MIN };
+            if !self.make_room_for_backfill(index, bytes, expires, evicts_before) {
                 state = Backfill::Postponed;
                 continue;
             }
@@ -164,7 +166,7 @@ impl Node {
         index: PartitionIndex,
         bytes: usize,
         expires: bool,
-        last_use: UseTime,
+        evicts_before: UseTime,
     ) -> bool {
         while self.is_at_entry_limit() || !self.fits_below(self.bytes_for_repair(index), index, bytes, expires) {
             let evicts_older = self.may_lack_recent_copies();
@@ -179,7 +181,7 @@ impl Node {
             let limit = self.bytes_for_repair(index);
             let is_enough = |freed_bytes| self.fits_below(limit + freed_bytes, index, bytes, expires);
             let has_freed = if evicts_older {
-                self.older_bytes_so_far(last_use).any(is_enough) && self.evict_for_repair(index, last_use)
+                self.older_bytes_so_far(evicts_before).any(is_enough) && self.evict_for_repair(index, evicts_before)
             } else {
                 self.spare_bytes_so_far().any(is_enough) && self.free_spare_copy()
             };

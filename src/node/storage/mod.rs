@@ -113,8 +113,8 @@ pub struct Node {
     pub is_cache_full: bool,
     /// Where the search for a spare copy resumes.
     spare_search: SearchStart,
-    /// The latest use of a spare copy that it has evicted from a home partition.
-    spare_evicted_upto: UseTime,
+    /// The latest use of a spare copy that this node or another has evicted from a home partition.
+    pub spare_evicted_upto: UseTime,
     passed_locks: PassedLocks,
     /// It has stored a value with stamps, which the tallies count even if a tag has invalidated it.
     has_stamps: bool,

@@ -122,11 +122,11 @@ impl Node {
         true
     }
 
-    /// Whether an outage is over, and has cost the node copies that were used later than its oldest entry.
+    /// Whether an outage has cost copies that were used later than the oldest entry here, and are no longer spare.
     pub(super) fn may_lack_recent_copies(&self) -> bool {
         let is_older = |slot_id| self.memory.last_use(slot_id) < self.spare_evicted_upto;
-        self.memory.oldest(State::Live).is_some_and(is_older)
-            && !self.partitions.iter().any(|partition| partition.role.is_spare())
+        let has_spare = || self.partitions.iter().any(|partition| partition.role.is_spare());
+        self.memory.oldest(State::Live).is_some_and(is_older) && (self.is_cache_full || !has_spare())
     }
 
     /// Evicts an entry, which a backfill brings back if space returns.
