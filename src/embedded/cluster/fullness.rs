@@ -38,7 +38,7 @@ impl<R: Runtime> Cluster<R> {
         for member in view.members() {
             // A node that has crashed learns it when it recovers.
             let _ = self.with_node(member.peer, |node| {
-                node.spare_evicted_upto = latest.max(node.spare_evicted_upto)
+                node.spare_evicted_upto = latest.max(node.spare_evicted_upto);
             });
         }
     }

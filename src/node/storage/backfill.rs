@@ -168,8 +168,10 @@ impl Node {
         expires: bool,
         evicts_before: UseTime,
     ) -> bool {
+        // Decide once: an eviction may change the answer, and must still lead to the entry.
+        let evicts_older = self.may_lack_recent_copies();
+
         while self.is_at_entry_limit() || !self.fits_below(self.bytes_for_repair(index), index, bytes, expires) {
-            let evicts_older = self.may_lack_recent_copies();
             if !evicts_older && !self.is_keeper(index) {
                 return false;
             }

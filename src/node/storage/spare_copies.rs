@@ -82,7 +82,7 @@ impl Node {
         slots.scan(0, |total, (role, slot_id)| {
             if role == Role::Fallback {
                 *total += self.memory.slot(slot_id).payload_bytes();
-            } else if self.memory.state(slot_id) == State::Live {
+            } else if self.memory.state(slot_id) == State::Live && !self.is_needed_by_reads(slot_id) {
                 *total += self.bytes_freed_by_evicting(slot_id);
             }
             Some(*total)
@@ -98,8 +98,7 @@ impl Node {
         payload_bytes.saturating_sub(Payload::bytes_for(self.memory.key(slot_id).len() + LIFETIME_BYTES))
     }
 
-    /// Evicts the least recently used spare copy, if it was used before this time. A former home's recent copy stays:
-    /// if its marker were lost too, reads would distrust the other copies (rule 11).
+    /// Evicts the least recently used spare copy, if it was used before this time.
     pub(super) fn evict_spare_copy(&mut self, used_before: UseTime) -> bool {
         let mut partitions = self.partitions.iter();
         if !partitions.any(|partition| partition.role.is_spare() && partition.tally.live() > 0) {
@@ -108,18 +107,23 @@ impl Node {
 
         // Repair may have put a copy before the place where the first search resumes.
         let oldest = self.next_spare_copy().or_else(|| self.next_spare_copy());
-        let Some(slot_id) = oldest.filter(|&slot_id| self.memory.last_use(slot_id) < used_before) else {
+        let may_go =
+            |&slot_id: &SlotId| self.memory.last_use(slot_id) < used_before && !self.is_needed_by_reads(slot_id);
+        let Some(slot_id) = oldest.filter(may_go) else {
             return false;
         };
 
-        let last_use = self.memory.last_use(slot_id);
-        match self.partition_of_slot(slot_id).role {
-            Role::FormerHome if last_use >= self.recent_from() => return false,
-            Role::SpareHome => self.spare_evicted_upto = self.spare_evicted_upto.max(last_use),
-            _ => {}
+        if self.partition_of_slot(slot_id).role == Role::SpareHome {
+            self.spare_evicted_upto = self.spare_evicted_upto.max(self.memory.last_use(slot_id));
         }
         self.evict_until_backfill(slot_id);
         true
+    }
+
+    /// Whether an entry is a former home's recent copy. If it went, and then its marker, reads would distrust the other
+    /// copies (rule 11).
+    fn is_needed_by_reads(&self, slot_id: SlotId) -> bool {
+        self.partition_of_slot(slot_id).role == Role::FormerHome && self.memory.last_use(slot_id) >= self.recent_from()
     }
 
     /// Whether an outage has cost copies that were used later than the oldest entry here, and are no longer spare.
