@@ -34,10 +34,14 @@ impl SearchStart {
 }
 
 impl Node {
-    /// Sets the role of each partition that the node holds.
+    /// Sets the role of each partition that the node holds. Only a home node can become a former home.
     pub fn set_roles(&mut self, role_of: impl Fn(PartitionId) -> Role) {
         for partition in &mut self.partitions {
-            partition.role = role_of(partition.id);
+            let was_home = partition.role.is_home() || partition.role == Role::FormerHome;
+            partition.role = match role_of(partition.id) {
+                Role::FormerHome if !was_home => Role::Fallback,
+                role => role,
+            };
         }
         self.spare_search = SearchStart::OLDEST;
     }
@@ -76,16 +80,22 @@ impl Node {
         let slots = spare.flat_map(|partition| partition.table.iter().map(|&slot_id| (partition.role, slot_id)));
 
         slots.scan(0, |total, (role, slot_id)| {
-            let payload_bytes = self.memory.slot(slot_id).payload_bytes();
             if role == Role::Fallback {
-                *total += payload_bytes;
-            } else if self.memory.state(slot_id) == State::Live {
-                // It may leave a ghost.
-                let ghost_bytes = Payload::bytes_for(self.memory.key(slot_id).len() + LIFETIME_BYTES);
-                *total += payload_bytes.saturating_sub(ghost_bytes);
+                *total += self.memory.slot(slot_id).payload_bytes();
+            } else if self.memory.state(slot_id) == State::Live && !self.is_needed_by_reads(slot_id) {
+                *total += self.bytes_freed_by_evicting(slot_id);
             }
             Some(*total)
         })
+    }
+
+    /// The bytes that evicting an entry is sure to free. An unstable one leaves a ghost.
+    pub(super) fn bytes_freed_by_evicting(&self, slot_id: SlotId) -> usize {
+        let payload_bytes = self.memory.slot(slot_id).payload_bytes();
+        if self.is_slot_stable(slot_id) {
+            return payload_bytes;
+        }
+        payload_bytes.saturating_sub(Payload::bytes_for(self.memory.key(slot_id).len() + LIFETIME_BYTES))
     }
 
     /// Evicts the least recently used spare copy, if it was used before this time.
@@ -97,11 +107,30 @@ impl Node {
 
         // Repair may have put a copy before the place where the first search resumes.
         let oldest = self.next_spare_copy().or_else(|| self.next_spare_copy());
-        let Some(slot_id) = oldest.filter(|&slot_id| self.memory.last_use(slot_id) < used_before) else {
+        let may_go =
+            |&slot_id: &SlotId| self.memory.last_use(slot_id) < used_before && !self.is_needed_by_reads(slot_id);
+        let Some(slot_id) = oldest.filter(may_go) else {
             return false;
         };
+
+        if self.partition_of_slot(slot_id).role == Role::SpareHome {
+            self.spare_evicted_upto = self.spare_evicted_upto.max(self.memory.last_use(slot_id));
+        }
         self.evict_until_backfill(slot_id);
         true
+    }
+
+    /// Whether an entry is a former home's recent copy. If it went, and then its marker, reads would distrust the other
+    /// copies (rule 11).
+    fn is_needed_by_reads(&self, slot_id: SlotId) -> bool {
+        self.partition_of_slot(slot_id).role == Role::FormerHome && self.memory.last_use(slot_id) >= self.recent_from()
+    }
+
+    /// Whether an outage has cost copies that were used later than the oldest entry here, and are no longer spare.
+    pub(super) fn may_lack_recent_copies(&self) -> bool {
+        let is_older = |slot_id| self.memory.last_use(slot_id) < self.spare_evicted_upto;
+        let has_spare = || self.partitions.iter().any(|partition| partition.role.is_spare());
+        self.memory.oldest(State::Live).is_some_and(is_older) && (self.is_cache_full || !has_spare())
     }
 
     /// Evicts an entry, which a backfill brings back if space returns.
