@@ -175,7 +175,7 @@ impl Node {
             if !evicts_older && !self.is_keeper(index) {
                 return false;
             }
-            if self.reclaim_first() {
+            if self.reclaim_first() || self.sweep_slot().is_some() {
                 continue;
             }
 
