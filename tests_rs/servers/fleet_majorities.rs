@@ -26,6 +26,7 @@ use distributed_consistent_cache::Error;
 
 use super::fleet::{at, client_of, interrupt_after, key, second};
 use super::fleet_decisions::{FleetClient, add, codec, cut_off, held, incr, number, set, tick};
+use super::fleet_links::repair;
 
 /// Three replicas, and two clients that write to a majority. Server 2 decides at first.
 pub(crate) fn majorities() -> (Direct, FleetClient, FleetClient) {
@@ -169,6 +170,22 @@ fn old_value_of_a_lagging_replica_is_a_miss_although_the_others_were_marked_down
         interrupted.backend.transport().cut_off_from.take();
     });
     assert_eq!(number(&reader, "session"), None);
+}
+
+#[test]
+fn old_value_of_a_lagging_replica_is_a_miss_although_it_catches_up_before_the_read_ends() {
+    let (servers, reader, writer) = majorities();
+    set(&writer, "session", 1);
+    cut_off(&writer, &[2]);
+    set(&writer, "session", 2);
+    evict_on_majority(&servers, "session");
+    assert_eq!(states(&reader)[2], State::Behind);
+
+    // The second round asks the lagging replica.
+    let interrupted = Rc::clone(&reader);
+    interrupt_after(&servers, 1, move |_| repair(&interrupted));
+    assert_eq!(number(&reader, "session"), None);
+    assert_eq!(numbers(&servers, "session"), [None; 3]);
 }
 
 #[test]

@@ -29,7 +29,7 @@ pub(super) struct ReplicaReply {
     pub(super) from: NodeId,
     /// The index that was passed to [`FanOut::add`].
     pub(super) index: usize,
-    /// The server's state on the connection that carried the response.
+    /// The server's state on the connection that carried the response, but no better than when the request was sent.
     pub(super) state: State,
     /// `None` if the server did not respond.
     pub(super) response: Option<Response>,
@@ -77,6 +77,7 @@ impl<T: Transport> Fleet<T> {
     pub(super) async fn execute<'a>(&'a self, fan_out: FanOut<'a>) -> Vec<ReplicaReply> {
         let FanOut { batches, indexes, .. } = fan_out;
         let sent_us = self.transport.now_us();
+        let view_when_sent = self.view();
         let batches = if self.shared.freshness.needs_clear_record() {
             Box::pin(self.execute_and_read_clear(batches)).await
         } else {
@@ -97,9 +98,11 @@ impl<T: Transport> Fleet<T> {
             self.note_reply(from, reply.as_ref(), sent_us);
 
             let view = self.view();
+            // The server may have responded first, and caught up while the round waited for another one.
+            let at_best = view_when_sent.state(from).max(State::Unheard);
             let state = reply
                 .as_ref()
-                .map_or(State::Down, |reply| view.state_on(from, reply.link));
+                .map_or(State::Down, |reply| view.state_on(from, reply.link).min(at_best));
             let responses = reply.map(|reply| reply.responses).unwrap_or_default();
             let mut responses = responses.into_iter().map(|response| view.after_clear(response));
             replies.extend(indexes.into_iter().map(|index| ReplicaReply {
