@@ -97,8 +97,8 @@ def test_the_tables_of_options_have_each_option_with_its_default() -> None:
     assert [option for option in options if repr(option.default) not in defaults[option.name]] == []
 
 
-def test_each_message_on_the_page_of_errors_is_in_the_source() -> None:
-    texts = re.findall(r"^\| `(.+?)` \|", page("errors"), re.MULTILINE)
+def test_each_message_on_the_troubleshooting_page_is_in_the_source() -> None:
+    texts = re.findall(r"^\| `(.+?)` \|", page("troubleshooting").partition("\n## Exceptions\n")[2], re.MULTILINE)
     files = [*ROOT.glob("src/**/*.rs"), *ROOT.glob("python/**/*.py")]
     source = "".join(file.read_text(encoding="utf-8") for file in files if "tests" not in file.relative_to(ROOT).parts)
     # Joins the lines of a long string, in Rust and in Python.

@@ -157,9 +157,9 @@ def test_a_page_for_users_has_examples(page: Path) -> None:
 # The pages with blocks other than Python, and the tests that run those. For `make` and `pip`, see
 # test_build_commands.py.
 OTHER_BLOCK_TESTS = {
+    "docs/failures.md": "project/docs/test_failures_page.py",
     "docs/fleet.md": "operations/commands/test_zone_commands.py",
     "docs/installation.md": "project/docs/test_how_to.py",
-    "docs/outages.md": "project/docs/test_outages_page.py",
     "docs/production.md": "operations/deploy/test_production_page.py",
     "docs/quickstart.md": "project/docs/test_quickstart.py",
     "docs/reference/commands.md": "project/docs/test_how_to.py",

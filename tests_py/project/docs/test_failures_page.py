@@ -1,4 +1,4 @@
-"""The steps in docs/outages.md give the results and the log lines that the page shows."""
+"""The steps in docs/failures.md give the results and the log lines that the page shows."""
 
 import doctest
 import logging
@@ -21,7 +21,7 @@ def is_logged(shown, caplog):
 @outside.needs("server")
 def test_the_steps_of_the_outage_give_what_the_page_shows(tmp_path, caplog, monkeypatch):
     # The test has a cache of its own, a timeout that a busy machine does not reach, and pytest's log handler.
-    text = page("outages").replace("local://shop?", f"local://{tmp_path.name}?timeout={TIMEOUT_SECONDS}&")
+    text = page("failures").replace("local://shop?", f"local://{tmp_path.name}?timeout={TIMEOUT_SECONDS}&")
     monkeypatch.setattr(logging, "basicConfig", lambda **_: None)
     blocks = re.findall(r"^```(\w+)\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
     assert {language for language, _ in blocks} == {"pycon", "text"}
@@ -33,7 +33,7 @@ def test_the_steps_of_the_outage_give_what_the_page_shows(tmp_path, caplog, monk
                 wait_until(lambda block=block: all(is_logged(line, caplog) for line in block.splitlines()))
                 continue
 
-            step = doctest.DocTestParser().get_doctest(block, names, "outages.md", None, 0)
+            step = doctest.DocTestParser().get_doctest(block, names, "failures.md", None, 0)
             report = []
             runner = doctest.DocTestRunner(optionflags=doctest.ELLIPSIS)
             failed, _ = runner.run(step, out=report.append, clear_globs=False)
