@@ -10,7 +10,7 @@ from . import sample_data, server_dump
 from .record import FIXTURES, dump_fixed, save_fixed, signing
 
 CHANGED = "The stored format changed, so released builds may not read it. See docs/compatibility.md."
-# Its signatures do not cover the dictionary, so values that use one cannot be trusted. See CHANGELOG.md.
+# Its signatures do not cover the dictionary, so values that use one cannot be trusted. See docs/compatibility.md.
 WEAKLY_SIGNED = FIXTURES / "2b6655f" / "snapshot-signed-zstd-dict.snapshot"
 # They record the latest clears of tags. Releases up to 0.2.0 neither write nor read them.
 GROUP_KEYS = {f"dcc:dcc:tag:dcc:function:clears:{number}" for number in range(16)}
