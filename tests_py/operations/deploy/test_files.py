@@ -76,8 +76,9 @@ def test_pod_is_unready_until_dns_has_expired_and_names_no_namespace():
 
 def test_page_stays_short():
     """The two rare procedures at its end do not count: a reader who sets up a fleet skips them."""
-    rare = r"(?ms)^## (Add TLS, or change addresses|Retire a prefix)\n.*?(?=^## )"
-    assert len(re.sub(rare, "", page("production")).split()) <= 700
+    usual, rare, _ = page("production").partition("## Add TLS, or change addresses")
+    assert rare
+    assert len(usual.split()) <= 700
 
 
 @pytest.mark.slow
