@@ -46,7 +46,6 @@ def test_the_example_pytest_file_passes(tmp_path: Path) -> None:
         ("installation", None),
         pytest.param("reference/commands", "Local servers", marks=outside.needs("server")),
         pytest.param("reference/commands", "Entries", marks=outside.needs("server")),
-        pytest.param("../tests_py/README", None, marks=pytest.mark.slow),
     ],
 )
 def test_the_documented_commands_succeed(name: str, section: str | None, tmp_path: Path) -> None:

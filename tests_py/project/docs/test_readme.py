@@ -165,7 +165,7 @@ OTHER_BLOCK_TESTS = {
     "docs/reference/commands.md": "project/docs/test_how_to.py",
     "docs/servers.md": "project/docs/test_fleet_page.py",
     "docs/troubleshooting.md": "project/docs/test_how_to.py",
-    "tests_py/README.md": "project/docs/test_how_to.py",
+    "tests_py/README.md": "project/docs/test_build_commands.py",
 }
 
 
