@@ -6,7 +6,6 @@
 //! ```
 //! Invariant: the order is exact. Every use moves its entry, with no sampling and no second chance.
 
-use std::hint::black_box;
 use std::ops::Range;
 
 use super::allocators::SlotPage;
@@ -26,11 +25,10 @@ fn move_to_front<'p>(pages: &'p mut [SlotPage], list: &mut List, slot_id: SlotId
         return slot_in(pages, slot_id);
     }
 
-    // The loads let the processor fetch both neighbours while it waits for the key. Stores alone would do so afterwards.
-    black_box(std::mem::replace(&mut slot_in(pages, newer).older, older));
+    slot_in(pages, newer).older = older;
     match older {
         NONE => list.oldest = newer,
-        older => _ = black_box(std::mem::replace(&mut slot_in(pages, older).newer, newer)),
+        older => slot_in(pages, older).newer = newer,
     }
 
     let front = std::mem::replace(&mut list.newest, slot_id);
