@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dcc_core::store::Store;
 use dcc_core::values::ValueCodec;
 use dcc_embedded::cluster::Cluster;
 use dcc_embedded::runtime::embedded::Embedded;
