@@ -11,6 +11,8 @@ use std::sync::OnceLock;
 use pyo3::prelude::*;
 use pyo3::types::{PyIterator, PyMapping, PyRange, PyRangeMethods, PySequence};
 
+use super::unwinding::Run;
+
 /// A value that is made at its first use.
 pub(crate) struct Once<T>(OnceLock<T>);
 
@@ -73,9 +75,9 @@ pub(crate) fn prepare(py: Python<'_>) -> PyResult<()> {
 
     let range = PyRange::new(py, 0, 0)?;
     range.start().and(range.stop()).and(range.step())?;
-    range.try_iter()?.size_hint();
+    range.iterate()?.0.size_hint();
 
     // The error of a wrong argument gets a note.
-    let _ = wrap_pyfunction!(takes_number, py)?.call1((range,));
+    let _ = wrap_pyfunction!(takes_number, py)?.run((range,));
     Ok(())
 }
