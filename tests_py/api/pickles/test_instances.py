@@ -313,6 +313,19 @@ def test_read_waits_for_a_module_that_is_being_imported(cache, tmp_path, monkeyp
     del sys.modules[name]
 
 
+def test_nested_class_that_is_gone_gives_the_error_of_pickle(cache, monkeypatch):
+    value = Outer.Inner("Ada")
+    pickled = pickle.dumps(value)
+    cache.put("key", value)
+    monkeypatch.delattr(Outer, "Inner")
+
+    with pytest.raises(AttributeError) as expected:
+        pickle.loads(pickled)
+    with pytest.raises(SerializationError) as raised:
+        cache.get("key")
+    assert repr(raised.value.__cause__) == repr(expected.value)
+
+
 def test_audit_hook_can_refuse_a_class(run_program: RunProgram):
     program = """
         import sys
