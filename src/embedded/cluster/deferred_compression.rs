@@ -20,6 +20,14 @@ impl<R: Runtime> Cluster<R> {
         self.update_deferral(&view);
     }
 
+    /// Estimates how many bytes the nodes would free if they needed the room.
+    pub(super) fn deferred_gain(&self) -> u64 {
+        // The cache's own codec would count these values, and end the deferral.
+        let codec = ValueCodec::new(&self.config);
+        let gain = |member: Member| self.with_node(member.peer, |node| node.deferred_gain(&codec)).ok();
+        self.view().members().filter_map(gain).sum::<usize>() as u64
+    }
+
     pub(super) fn share_codec(&self, node: Peer) {
         if let Some(codec) = self.deferring_codec.get() {
             // A node that has crashed gets it when it recovers.

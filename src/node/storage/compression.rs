@@ -16,6 +16,8 @@ use dcc_model::value::Form;
 
 /// A write sweeps up to this many times its own size. So a sweep has ended before the last quarter of a node is used.
 const SWEEP_PACE: usize = 8;
+/// The most values that are compressed for an estimate.
+const SAMPLED_SLOTS: SlotId = 61;
 
 impl Node {
     /// Sets the codec that defers the compression of values.
@@ -28,8 +30,32 @@ impl Node {
         self.memory.bytes_used() < self.bytes_max / 2
     }
 
+    /// Estimates how many bytes the compression of its deferred values would free.
+    pub fn deferred_gain(&self, codec: &ValueCodec) -> usize {
+        let slots = self.slots_to_compress.min(self.memory.len());
+        let step = slots.div_ceil(SAMPLED_SLOTS).max(1) as usize;
+        let sample = (0..slots).step_by(step).map(|slot_id| self.memory.content(slot_id));
+        let gain = |value: &[u8]| Some(value.len() - codec.compress_deferred(value)?.len());
+
+        let deferred = sample.filter(|&content| is_deferred(content));
+        step * deferred
+            .filter_map(|content| gain(content.value_bytes()))
+            .sum::<usize>()
+    }
+
     const fn is_filling_up(&self) -> bool {
-        self.memory.bytes_used() > self.bytes_max - self.bytes_max / 4
+        self.fills_up_with(0)
+    }
+
+    const fn fills_up_with(&self, bytes: usize) -> bool {
+        self.memory.bytes_used() + bytes > self.bytes_max - self.bytes_max / 4
+    }
+
+    /// Packs a deferred value from another node, if it might not fit as it is.
+    pub(super) fn compress_received(&self, content: Content<'_>) -> Option<Vec<u8>> {
+        let value = content.value_bytes();
+        let is_due = is_deferred(content) && self.fills_up_with(value.len());
+        self.codec.as_ref().filter(|_| is_due)?.compress_deferred(value)
     }
 
     /// Does the share of a slot that has just got this content.

@@ -128,6 +128,42 @@ def test_snapshot_of_uncompressed_values_leaves_room_after_a_load(tmp_path):
         assert values(cache) == items
 
 
+@pytest.mark.parametrize("compression", ["lz4", "zstd", None])
+@pytest.mark.parametrize("length", [5000, 60_000])
+def test_snapshot_fits_a_smaller_cache_as_if_its_values_had_been_compressed(tmp_path, compression, length):
+    items = {f"page:{number}": f"{number}{'<td>' * (length // 4)}" for number in range(700_000 // length)}
+    with open_cache() as cache:
+        put_each(cache, items)
+        cache.save(tmp_path / "snapshot")
+        assert cache.stats().values.tried == 0
+
+    with Cache.load(tmp_path / "snapshot", compression=compression, node_capacity="128KiB") as cache:
+        assert values(cache) == items
+
+
+def test_values_that_fit_only_when_compressed_move_to_a_small_node():
+    items = {f"page:{number}": f"{number}{'<td>' * 15_000}" for number in range(20)}
+    with Cache(1, 1, "64MiB") as cache:
+        put_each(cache, items)
+        cache.add_node("64KiB")
+        cache.remove_node(0)
+
+        assert values(cache) == items
+
+
+def test_advice_expects_a_smaller_cache_to_compress():
+    def replay(cache):
+        for number in random.Random(1).choices(range(600), k=6000):
+            if cache.get_value(f"page:{number}") is None:
+                cache.set(f"page:{number}", f"{number}{'<td>' * 1250}")
+        return cache.stats()
+
+    with Cache(1, 1, "4MiB") as large, Cache(1, 1, "1MiB") as quarter:
+        assert replay(large).values.tried == 0
+        assert large.advise().sizes[0].hit_rate == pytest.approx(replay(quarter).hit_rate, abs=0.05)
+        assert large.stats().values.tried == 0
+
+
 def test_deferral_resumes_when_the_cache_has_room_again():
     with open_cache() as cache:
         put_each(cache, pages(210))
