@@ -67,7 +67,8 @@ class Values:
         self._many_fields = self._fields(rng.randint(8, 14))
 
     def _fields(self, count: int) -> dict[str, Callable[[], object]]:
-        makers = [self.number, self._rng.random, partial(self._text, 1), partial(self._text, 4), lambda: None]
+        texts = [partial(self._text, 1), partial(self._text, 4)]
+        makers: list[Callable[[], object]] = [self.number, self._rng.random, *texts, lambda: None]
         return {name: self._rng.choice(makers) for name in self._rng.sample(self._words, count)}
 
     def _text(self, words: int) -> str:

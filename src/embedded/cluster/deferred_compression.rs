@@ -40,7 +40,7 @@ impl<R: Runtime> Cluster<R> {
         if let Some(codec) = self.deferring_codec.get()
             && (codec.is_deferring() || view.members().all(has_room))
         {
-            codec.defer_up_to((view.entry_bytes_max() / DEFERRED_DIVISOR) as usize);
+            codec.defer_below((view.entry_bytes_max() / DEFERRED_DIVISOR) as usize);
         }
     }
 }
