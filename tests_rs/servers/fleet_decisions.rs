@@ -462,6 +462,23 @@ fn touch_of_a_tagged_value_reports_no_miss_if_its_request_expires() {
 }
 
 #[test]
+fn touch_succeeds_if_it_loses_to_another_touch_of_a_tagged_value() {
+    let ttl = |seconds| Ttl::For(Duration::from_secs(seconds));
+    for round_trips in 0..4 {
+        let (servers, toucher, other) = fleet(2, 2);
+        set_tagged(&other);
+        assert_eq!(block_on(other.touch(key("visits"), ttl(30))), Ok(true));
+        cut_off(&toucher, &[FOLLOWER]);
+
+        interrupt_after(&servers, round_trips, move |_| {
+            assert_eq!(block_on(other.touch(key("visits"), ttl(90))), Ok(true));
+        });
+        let touched = block_on(toucher.touch(key("visits"), ttl(60)));
+        assert_eq!(touched, Ok(true), "after {round_trips} round trips");
+    }
+}
+
+#[test]
 fn touch_succeeds_if_it_loses_to_the_put_of_a_tagged_value() {
     for round_trips in 0..4 {
         let (servers, toucher, other) = fleet(2, 2);
