@@ -373,7 +373,7 @@ impl<R: Runtime> Cluster<R> {
             view_number: next.epoch(),
         };
         // New metadata may evict, so the nodes must first know which copies are spare.
-        self.assign_roles(next);
+        self.assign_roles(before, next);
         for node in next.live().iter() {
             // A node that has just failed receives this when it recovers.
             let _ = self.send(next.peer(node), &membership);
@@ -385,11 +385,13 @@ impl<R: Runtime> Cluster<R> {
                 self.assign_partition(before, next, id);
             }
         }
-        self.assign_roles(next);
+        self.assign_roles(before, next);
     }
 
     /// Tells each live node its role in the partitions that it holds (rule 4).
-    fn assign_roles(&self, view: &View) {
+    fn assign_roles(&self, before: Option<&View>, view: &View) {
+        let has_same_state = |old: Member| view.member(old.peer.node).is_none_or(|new| new.state == old.state);
+        let keepers_stay = before.is_some_and(|before| before.members().all(has_same_state));
         let down = view.members().count() - view.live().len();
         let keepers = usize::from(view.replicas()).saturating_sub(down).max(1);
         let homes: Vec<NodeSet> = (0..view.partitions()).map(|id| view.homes(id).collect()).collect();
@@ -406,7 +408,7 @@ impl<R: Runtime> Cluster<R> {
                 }
             };
             // A node that has just failed receives this when it recovers.
-            let _ = self.with_node(view.peer(node), |node| node.set_roles(role_of));
+            let _ = self.with_node(view.peer(node), |node| node.set_roles(role_of, keepers_stay));
         }
     }
 

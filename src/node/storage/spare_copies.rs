@@ -35,11 +35,14 @@ impl SearchStart {
 
 impl Node {
     /// Sets the role of each partition that the node holds. Only a home node can become a former home.
-    pub fn set_roles(&mut self, role_of: impl Fn(PartitionId) -> Role) {
+    ///
+    /// With `keepers_stay`, no keeper's copies become spare: a resize may have chosen a keeper that still lacks them.
+    pub fn set_roles(&mut self, role_of: impl Fn(PartitionId) -> Role, keepers_stay: bool) {
         for partition in &mut self.partitions {
             let was_home = partition.role.is_home() || partition.role == Role::FormerHome;
             partition.role = match role_of(partition.id) {
                 Role::FormerHome if !was_home => Role::Fallback,
+                Role::SpareHome if keepers_stay && partition.role == Role::Keeper => Role::Keeper,
                 role => role,
             };
         }

@@ -52,6 +52,28 @@ def test_locks_outlast_failures_and_resizes_of_a_full_cache(rows_after: int) -> 
         assert [lock.owned() for lock in locks] == [True] * 50
 
 
+def test_locks_outlast_a_removal_during_an_outage() -> None:
+    with Cache(4, 2, "128KiB", gossip_interval=None) as cache:
+        locks = [cache.lock(f"L{number}", TTL) for number in range(30)]
+        assert all(lock.acquire(blocking=False) for lock in locks)
+
+        keys = (f"k{number}" for number in range(1000))
+        steps = [
+            (200, cache.add_node),
+            (0, lambda: cache.remove_node(3)),
+            (400, cache.add_node),
+            (400, lambda: cache.fail_node(0)),
+            (0, lambda: cache.remove_node(3)),
+        ]
+        for writes, change in steps:
+            for _ in range(writes):
+                cache.set(next(keys), ROW[:200])
+            change()
+            cache.sync()
+
+        assert [lock.owned() for lock in locks] == [True] * 30
+
+
 def test_leaked_locks_leave_most_of_the_node_to_entries() -> None:
     with Cache(1, 1) as without_locks, Cache(1, 1) as cache:
         write_rows(without_locks, range(3_000))

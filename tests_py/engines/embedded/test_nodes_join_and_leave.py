@@ -1,5 +1,7 @@
 """Nodes join and leave while the cache is used: data is handed over first, and nothing is lost."""
 
+import random
+
 import pytest
 
 from distributed_consistent_cache import Cache
@@ -110,6 +112,21 @@ def test_failed_node_can_be_removed() -> None:
         assert cache.add_node() == 1
         check(cache)
         assert cache.nodes()[1].state == "live"
+
+
+@pytest.mark.parametrize("down", [[], [0], [0, 1]])
+def test_removal_during_an_outage_keeps_data_that_fits(down: list[int]) -> None:
+    items = {f"k{number}": random.Random(number).randbytes(1000) for number in range(1100)}
+    with Cache(5, gossip_interval=None) as cache:
+        for key, value in items.items():
+            cache.set(key, value)
+        for node in down:
+            cache.fail_node(node)
+            cache.sync()
+
+        cache.remove_node(4)
+        cache.sync()
+        assert {key: cache.get_value(key) for key in items} == items
 
 
 def test_nodes_may_join_and_leave_while_another_is_down() -> None:
