@@ -15,6 +15,7 @@ use super::payload::Payload;
 use super::slot::{NONE, SlotId, State};
 use crate::protocol::recency::UseTime;
 use dcc_model::ids::PartitionId;
+use dcc_model::internal_key::is_lock;
 use dcc_model::lifetime::LIFETIME_BYTES;
 
 /// The last entry that a search of the LRU list has passed over. To begin at the oldest entry each time would take
@@ -66,8 +67,10 @@ impl Node {
             .partitions
             .iter()
             .filter(|partition| partition.role == Role::Fallback);
-        let left = fallbacks.flat_map(|partition| &partition.table).next();
-        let Some(&slot_id) = left else { return false };
+        let mut left = fallbacks.flat_map(|partition| &partition.table);
+        let Some(&slot_id) = left.find(|&&slot_id| !self.is_held_lock(slot_id)) else {
+            return false;
+        };
 
         match self.memory.state(slot_id) {
             State::Live => self.evict_until_backfill(slot_id),
@@ -81,8 +84,9 @@ impl Node {
     pub(super) fn spare_bytes_so_far(&self) -> impl Iterator<Item = usize> {
         let spare = self.partitions.iter().filter(|partition| partition.role.is_spare());
         let slots = spare.flat_map(|partition| partition.table.iter().map(|&slot_id| (partition.role, slot_id)));
+        let unlocked = slots.filter(|&(_, slot_id)| !self.is_held_lock(slot_id));
 
-        slots.scan(0, |total, (role, slot_id)| {
+        unlocked.scan(0, |total, (role, slot_id)| {
             if role == Role::Fallback {
                 *total += self.memory.slot(slot_id).payload_bytes();
             } else if self.memory.state(slot_id) == State::Live && !self.is_needed_by_reads(slot_id) {
@@ -123,6 +127,11 @@ impl Node {
         true
     }
 
+    /// A lock is never spare: it is idle while it is held, so a full node would not take it back.
+    fn is_held_lock(&self, slot_id: SlotId) -> bool {
+        self.memory.state(slot_id) == State::Live && is_lock(self.memory.key(slot_id))
+    }
+
     /// Whether an entry is a former home's recent copy. If it went, and then its marker, reads would distrust the other
     /// copies (rule 11).
     fn is_needed_by_reads(&self, slot_id: SlotId) -> bool {
@@ -151,7 +160,7 @@ impl Node {
         let first = is_in_place.then_some(start.slot_id).or(self.memory.oldest(State::Live));
 
         let found = std::iter::successors(first, |&slot_id| self.memory.next_newer(slot_id))
-            .find(|&slot_id| self.partition_of_slot(slot_id).role.is_spare());
+            .find(|&slot_id| self.partition_of_slot(slot_id).role.is_spare() && !self.is_held_lock(slot_id));
 
         let passed = found.and_then(|slot_id| self.memory.next_older(slot_id));
         self.spare_search = passed.map_or(SearchStart::OLDEST, |slot_id| SearchStart {

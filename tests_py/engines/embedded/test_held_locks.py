@@ -74,6 +74,20 @@ def test_locks_outlast_a_removal_during_an_outage() -> None:
         assert [lock.owned() for lock in locks] == [True] * 30
 
 
+def test_locks_outlast_the_replacement_of_the_last_live_node() -> None:
+    with Cache(3, 3, gossip_interval=None) as cache:
+        locks = hold(cache, 50)
+        write_rows(cache, range(500))
+        cache.fail_node(0)
+        cache.fail_node(2)
+        cache.add_node()
+        cache.sync()
+        write_rows(cache, range(500, 1_500))
+        cache.remove_node(1)
+
+        assert [lock.owned() for lock in locks] == [True] * 50
+
+
 def test_leaked_locks_leave_most_of_the_node_to_entries() -> None:
     with Cache(1, 1) as without_locks, Cache(1, 1) as cache:
         write_rows(without_locks, range(3_000))
