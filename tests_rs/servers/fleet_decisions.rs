@@ -461,21 +461,25 @@ fn touch_of_a_tagged_value_reports_no_miss_if_its_request_expires() {
     );
 }
 
+/// Has `other` extend and shorten the TTL of "visits" after each round trip.
+fn keep_touching(servers: &Direct, other: FleetClient) {
+    servers.after_round_trip(move |servers| {
+        for seconds in [90, 80, 70] {
+            let touched = block_on(other.touch(key("visits"), Ttl::For(Duration::from_secs(seconds))));
+            assert_eq!(touched, Ok(true));
+        }
+        keep_touching(servers, other);
+    });
+}
+
 #[test]
 fn touch_succeeds_if_it_loses_to_another_touch_of_a_tagged_value() {
-    let ttl = |seconds| Ttl::For(Duration::from_secs(seconds));
-    for round_trips in 0..4 {
-        let (servers, toucher, other) = fleet(2, 2);
-        set_tagged(&other);
-        assert_eq!(block_on(other.touch(key("visits"), ttl(30))), Ok(true));
-        cut_off(&toucher, &[FOLLOWER]);
+    let (servers, toucher, other) = fleet(2, 2);
+    set_tagged(&other);
 
-        interrupt_after(&servers, round_trips, move |_| {
-            assert_eq!(block_on(other.touch(key("visits"), ttl(90))), Ok(true));
-        });
-        let touched = block_on(toucher.touch(key("visits"), ttl(60)));
-        assert_eq!(touched, Ok(true), "after {round_trips} round trips");
-    }
+    keep_touching(&servers, other);
+    let touched = block_on(toucher.touch(key("visits"), Ttl::For(Duration::from_secs(60))));
+    assert_eq!(touched, Ok(true));
 }
 
 #[test]
