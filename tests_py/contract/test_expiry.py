@@ -15,6 +15,8 @@ from support.helpers import wait_until
 
 CENTURY = 100 * 365 * 24 * 3600
 SHORT = 0.05
+# Clocks count whole milliseconds.
+SHORTEST_LIFE = SHORT - 0.002
 
 
 @pytest.fixture
@@ -26,10 +28,10 @@ def test_value_is_a_hit_until_it_expires(cache: Cache) -> None:
     began = time.monotonic()
     assert cache.put("key", "value", timestamp=1, ttl=SHORT)
     found, taken = cache.get("key"), time.monotonic() - began
-    assert found == ("value", 1) or taken >= SHORT, f"gone after {taken:.3f} s"
+    assert found == ("value", 1) or taken >= SHORTEST_LIFE, f"gone after {taken:.3f} s"
     assert cache.put("stays", "value", timestamp=1)
     wait_until(lambda: cache.get("key") == (None, -1))
-    assert time.monotonic() - began >= SHORT - 0.002, "clocks count whole milliseconds, and it was gone before"
+    assert time.monotonic() - began >= SHORTEST_LIFE
     assert "key" not in cache
     assert (len(cache), list(cache)) == (1, ["stays"])
     assert cache.get_many(["key", "stays"]) == {"stays": ("value", 1)}
