@@ -163,7 +163,9 @@ def test_django_writes_and_misses_run_few_python_functions(proxy, key):
     def count(method, *arguments):
         return len(functions_called(lambda: results.append(getattr(backend, method)(key, *arguments))))
 
-    with backend.cache:
+    # The tenants of another backend cost this one nothing.
+    other = Backend(proxy.url, {"KEY_PREFIX": "tenant", "OPTIONS": {"timeout": TIMEOUT_SECONDS}})
+    with backend.cache, other.cache:
         # As in a request, there are no misses or locks of earlier tests.
         rounds = contextvars.Context().run(lambda: [[count(*call) for call in calls] for _ in range(5)])
     assert results == [True, True, 3, True, 0, True] * 5
