@@ -9,6 +9,7 @@ use dcc_core::system::block_on::block_on;
 use dcc_core::values::{ValueCodec, counter, tags};
 use dcc_model::lifetime::{Lifetime, Ttl};
 use dcc_model::value::{Form, Value};
+use dcc_model::version::Timestamp;
 use dcc_model::write::{Condition, Write};
 use dcc_remote::backend::{Backend, Lookup, WriteOptions};
 use dcc_remote::client::Client;
@@ -311,30 +312,46 @@ fn add_raises_instead_of_failing_if_another_client_has_incremented_its_value() {
     assert!(matches!(added, Err(Error::Quorum { .. })), "{added:?}");
 }
 
+/// Once an undo has removed the value 10 from the former decider, copies it to the new one as a repair would. `then`
+/// gets its timestamp.
+fn bring_back(servers: &Direct, mut decision: Option<Record<'static>>, then: impl FnOnce(Timestamp) + 'static) {
+    servers.after_round_trip(move |servers| {
+        if numbers(servers, "visits")[DECIDER] == Some(10) {
+            decision = held(servers, DECIDER, "visits");
+        } else if let Some(decision) = decision {
+            let timestamp = decision.header.version.timestamp;
+            let copy = PutRequest::copy(b"visits".into(), decision, None, None);
+            servers.servers.borrow_mut()[FOLLOWER].answer(Request::Put(copy), servers.now_us());
+            return then(timestamp);
+        }
+        bring_back(servers, decision, then);
+    });
+}
+
+#[test]
+fn undone_increment_of_a_new_counter_counts_once_although_a_repair_brings_it_back() {
+    let (servers, noticing, unaware) = fleet(2, 2);
+    servers.servers.borrow_mut()[FOLLOWER].hints_max = 0;
+    cut_off(&noticing, &[DECIDER]);
+    assert!(add(&noticing, "other"));
+
+    bring_back(&servers, None, |_| {});
+    let sum = block_on(unaware.increment(&codec(), key("visits"), 10, Some(Ttl::Forever), None));
+    assert!(matches!(sum, Err(Error::Quorum { .. })), "{sum:?}");
+    assert_eq!(number(&unaware, "visits"), Some(10));
+}
+
 #[test]
 fn undone_swap_raises_instead_of_returning_false_if_another_client_has_already_swapped_its_value() {
-    /// Once the undo has removed the value 10 from the former decider, copies it to the new one, and swaps it there.
-    fn bring_back(servers: &Direct, other: FleetClient, mut decision: Option<Record<'static>>) {
-        servers.after_round_trip(move |servers| {
-            if numbers(servers, "visits")[DECIDER] == Some(10) {
-                decision = held(servers, DECIDER, "visits");
-            } else if let Some(decision) = decision {
-                let seen = decision.header.version.timestamp;
-                let copy = PutRequest::copy(b"visits".into(), decision, None, None);
-                servers.servers.borrow_mut()[FOLLOWER].answer(Request::Put(copy), servers.now_us());
-                return assert!(write(&other, "visits", 11, Condition::IfNothingSince(seen)));
-            }
-            bring_back(servers, other, decision);
-        });
-    }
-
     let (servers, noticing, unaware) = fleet(2, 2);
     set(&noticing, "visits", 0);
     let seen = read(&unaware, "visits").expect("stored").header.version.timestamp;
     cut_off(&noticing, &[DECIDER]);
     assert!(add(&noticing, "other"));
 
-    bring_back(&servers, noticing, None);
+    bring_back(&servers, None, move |copied| {
+        assert!(write(&noticing, "visits", 11, Condition::IfNothingSince(copied)));
+    });
     tick(&unaware);
     let (bytes, form) = codec().counter(key("visits"), 10);
     let timestamp = unaware.backend.next_timestamp();
