@@ -58,8 +58,8 @@ impl<R: Runtime> Cluster<R> {
         }
 
         let id = member.peer.node;
-        // The caller's reads count, whichever node answered them.
-        self.flush_touches_of(member.peer, UseTime::MAX, &mut || true);
+        // The others need this node's reads. It needs theirs too, because its recovery repeats only later ones.
+        self.flush_touches(UseTime::MAX, &mut || true);
         let next = self.view_with(Member {
             state,
             is_outgrown: false,

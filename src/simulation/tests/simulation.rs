@@ -82,7 +82,8 @@ fn restoring_a_key_that_all_nodes_have_just_forgotten_is_no_violation() {
 
 #[test]
 fn full_cache_loses_no_recently_used_key_when_nodes_fail_one_at_a_time() {
-    for seed in 0..10 {
+    // In the last, a node becomes unreachable before another has reported its reads.
+    for seed in (0..10).chain([134_001_400]) {
         let loss = full_cache::run(seed).expect("no violation");
         assert!(loss.recent_keys > 600 && loss.lost_keys == 0, "seed {seed}: {loss:?}");
     }
