@@ -12,7 +12,7 @@ use dcc_core::telemetry::stats::RestoreReport;
 use dcc_core::values::{ValueCodec, layout};
 use dcc_model::dictionary::Dictionary;
 use dcc_model::error::Error;
-use dcc_model::generation_key::{KEY_BYTES_MAX, key_of};
+use dcc_model::generation_key::key_of;
 use dcc_model::key::Key;
 use dcc_model::value::{Form, Value};
 use dcc_model::version::{Timestamp, Version};
@@ -139,10 +139,9 @@ impl Target for RestoreTarget<'_> {
 
         let mut ready = Vec::with_capacity(writes.len());
         for (write, repacked) in writes.iter().zip(&repacked) {
-            // Its name may have the slot of another prefix, and a read cannot check that for a shortened key.
-            let is_shortened = key_of(write.key.bytes()).is_some_and(|used| used.len() > KEY_BYTES_MAX);
             match repacked {
-                _ if is_shortened => report(RestoreOutcome::Superseded),
+                // A key's generation key would validate outer results, although that key may have changed since.
+                _ if key_of(write.key.bytes()).is_some() => report(RestoreOutcome::Superseded),
                 None => ready.push(*write),
                 Some(Some((bytes, form))) => ready.push(Write {
                     value: Some(Value::stored(bytes, *form)),

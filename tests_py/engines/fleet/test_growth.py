@@ -159,6 +159,23 @@ def test_page_is_still_invalidated_after_a_snapshot_moves_it_between_a_server_an
     shop.assert_current(target)
 
 
+@pytest.mark.parametrize("count", [1, 3])
+def test_restore_brings_back_no_page_whose_price_was_deleted(
+    count: int, start_server: StartServer, connect: Connect, tmp_path: Path
+) -> None:
+    def page(cache: Cache[Any], price: str) -> Any:
+        return cache.get_or_compute("page", lambda: cache.get_or_compute("price", lambda: price, ttl=600), ttl=600)
+
+    source, target = (connect([start_server().url for _ in range(count)], near=None) for _ in range(2))
+    assert page(source, "old") == page(source, "other") == "old"
+    source.save(tmp_path / "snapshot")
+
+    target.delete("price")
+    target.restore(tmp_path / "snapshot")
+
+    assert page(target, "new") == "new"
+
+
 def test_set_after_a_miss_loses_to_a_delete_made_before_a_second_server_was_added(
     start_server: StartServer, connect: Connect
 ) -> None:
