@@ -194,3 +194,10 @@ def test_large_integers_beside_nulls_have_different_keys(key_for, holder):
 )
 def test_data_that_loses_nothing_has_the_key_of_earlier_releases(key_for, make, key):
     assert digest(key_for(make()).partition("(")[2], 4) == key
+
+
+def test_arrow_union_is_refused(key_for):
+    union = pa.UnionArray.from_sparse(pa.array([0, 1], pa.int8()), [pa.array([1, 2]), pa.array(["a", "b"])])
+    for array in union, pa.StructArray.from_arrays([union], ["field"]):
+        with pytest.raises(TypeError, match="Arrow type sparse_union"):
+            key_for(in_pandas(array))
