@@ -22,9 +22,7 @@ impl<R: Runtime> Cluster<R> {
 
     /// Estimates how many bytes the nodes would free if they needed the room.
     pub(super) fn deferred_gain(&self) -> u64 {
-        // The cache's own codec would count these values, and end the deferral.
-        let codec = ValueCodec::new(&self.config);
-        let gain = |member: Member| self.with_node(member.peer, |node| node.deferred_gain(&codec)).ok();
+        let gain = |member: Member| self.with_node(member.peer, |node| node.deferred_gain()).ok();
         self.view().members().filter_map(gain).sum::<usize>() as u64
     }
 

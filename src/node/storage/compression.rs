@@ -11,7 +11,7 @@ use std::sync::Arc;
 use super::Node;
 use super::slot::SlotId;
 use crate::protocol::item::Content;
-use dcc_core::values::ValueCodec;
+use dcc_core::values::{ValueCodec, pack_deferred};
 use dcc_model::value::Form;
 
 /// A write sweeps up to this many times its own size. So a sweep has ended before the last quarter of a node is used.
@@ -31,11 +31,11 @@ impl Node {
     }
 
     /// Estimates how many bytes the compression of its deferred values would free.
-    pub fn deferred_gain(&self, codec: &ValueCodec) -> usize {
+    pub fn deferred_gain(&self) -> usize {
         let slots = self.slots_to_compress.min(self.memory.len());
         let step = slots.div_ceil(SAMPLED_SLOTS).max(1) as usize;
         let sample = (0..slots).step_by(step).map(|slot_id| self.memory.content(slot_id));
-        let gain = |value: &[u8]| Some(value.len() - codec.compress_deferred(value)?.len());
+        let gain = |value: &[u8]| Some(value.len() - pack_deferred(value)?.len());
 
         let deferred = sample.filter(|&content| is_deferred(content));
         step * deferred
