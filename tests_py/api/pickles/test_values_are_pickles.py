@@ -35,6 +35,19 @@ VALUES = {
         for _ in range(2000):
             check(rng.getrandbits(rng.randrange(1, 80)) * rng.choice((1, -1)))
     """,
+    "text that is not UTF-8 is an error, and not replaced": r"""
+        from distributed_consistent_cache import Cache, SerializationError
+        from support.raw_pickles import get_of
+
+        cache = Cache(1)
+        for text in "\ufffd", "a\ufffd" * 300, "\ufffd\ud800":
+            assert get_of(cache, pickle.dumps(text, 5)) == text
+        for text in "a#", "\xe9#" * 300:
+            try:
+                raise AssertionError(get_of(cache, pickle.dumps(text, 5).replace(b"#", b"\xff")))
+            except SerializationError:
+                pass
+    """,
     "float": """
         for value in (0.0, -0.0, 1.5, math.inf, -math.inf, math.nan, 5e-324, 1e308):
             check(value)

@@ -94,7 +94,7 @@ fn walk(
 ) -> PyResult<Option<Weight>> {
     let mut weight = Weight {
         bytes: 0,
-        is_immutable: true,
+        is_immutable: is_immutable(value),
     };
 
     let mut queue = Queue {
@@ -105,10 +105,6 @@ fn walk(
     queue.pending.push(value.clone());
 
     while let Some(object) = queue.pending.pop() {
-        weight.is_immutable = weight.is_immutable && is_immutable(&object);
-        if !weight.is_immutable && !allows_mutable {
-            return Ok(None);
-        }
         let Some(bytes) = own_bytes(imports, &object)? else {
             continue;
         };
@@ -117,7 +113,14 @@ fn walk(
         if weight.bytes > bytes_max {
             return Ok(None);
         }
+
+        // A mutable child ends the walk before its siblings are weighed.
+        let earlier = queue.pending.len();
         queue.add_children(imports, &object)?;
+        weight.is_immutable = weight.is_immutable && queue.pending[earlier..].iter().all(is_immutable);
+        if !weight.is_immutable && !allows_mutable {
+            return Ok(None);
+        }
     }
     Ok(Some(weight))
 }
