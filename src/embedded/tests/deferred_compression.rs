@@ -15,7 +15,7 @@ use dcc_model::value::Value;
 use dcc_model::write::Write;
 use proptest::prelude::*;
 
-use crate::replication_faults::{at, key};
+use crate::single_node::{at, key};
 
 const NODE_BYTES: u64 = 256 << 10;
 

@@ -3,6 +3,7 @@
 #![allow(clippy::disallowed_methods, reason = "only the product must survive a fork")]
 
 mod agreement;
+mod audits;
 mod convergence;
 mod deferred_compression;
 mod lock_waits;
@@ -10,9 +11,11 @@ mod metadata_overflow;
 mod node_operations;
 mod operations;
 mod recency;
+mod repair_evictions;
 mod replication;
 mod replication_faults;
 mod resize_quorums;
+mod single_node;
 mod spare_copies;
 mod unique_dots;
 mod write_times;

@@ -15,7 +15,7 @@ use dcc_model::value::Value;
 use dcc_model::version::Timestamp;
 use dcc_model::write::{Condition, Write};
 
-use crate::replication_faults::{at, key};
+use crate::single_node::{at, key};
 
 const MINUTE: Duration = Duration::from_secs(60);
 

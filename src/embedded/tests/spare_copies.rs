@@ -7,7 +7,7 @@ use dcc_model::config::{Config, Quorum};
 use dcc_model::error::Error;
 use dcc_model::ids::NodeId;
 
-use crate::replication_faults::{key, put};
+use crate::single_node::{key, put};
 
 const VALUE: &[u8] = &[0; 150];
 

@@ -15,7 +15,7 @@ use dcc_model::write::{Condition, Write};
 use dcc_node::protocol::recency::WriteTime;
 use dcc_node::protocol::{Reply, Request, WriteReply};
 
-use crate::replication_faults::{at, key, put};
+use crate::single_node::{at, key, put};
 
 type Nodes = Cluster<Embedded>;
 
