@@ -2,6 +2,7 @@
 //! ```text
 //!   memory     heap: a node's own allocator    shared: large values, read without the node's lock
 //!              mapped: large allocations by mmap    out_of_memory: the reserve, and fallible allocation
+//!              prefetch: loads that do not wait
 //!   threads    lock: fork-safe locks    workers: the pool for bulk work    block_on: futures without a runtime
 //!              signals: blocked in the cache's threads    stack: a spare stack for small threads    parker: one wait
 //!              stripes: per-thread state    read_mostly: parallel reads of an LRU cache
@@ -21,6 +22,7 @@ pub mod lock;
 mod mapped;
 pub mod out_of_memory;
 pub mod parker;
+pub mod prefetch;
 pub mod read_mostly;
 pub mod shared;
 pub mod short_call;

@@ -254,7 +254,7 @@ impl Node {
             if was_tallied {
                 partition.tally.remove(dot);
             }
-            self.log_reason(slot_id, State::Live);
+            self.log_reason(slot_id, KeyHash::of(self.memory.key(slot_id)), State::Live);
             self.trim_markers();
         } else {
             self.drop_unstable(slot_id);
@@ -334,8 +334,7 @@ impl Node {
         let timestamp = self.memory.version(slot_id).timestamp;
         self.record_lost(index, dot, timestamp, self.memory.written(slot_id));
 
-        self.log_removal(slot_id);
-        self.remove(slot_id);
+        self.drop_slot(slot_id);
     }
 
     /// Records the loss of a write's marker (rule 6).
@@ -361,21 +360,21 @@ impl Node {
         let index = self.index_of_slot(slot_id);
         let partition = &mut self.partitions[index];
         partition.record_dropped(partition.decode_dot(self.memory.dot(slot_id)));
-        self.log_removal(slot_id);
-        self.remove(slot_id);
+        self.drop_slot(slot_id);
     }
 
-    /// Logs why a key is about to be dropped without a trace, so that a later miss can be explained.
+    /// Drops a key without a trace, and logs why, so that a later miss can be explained.
     #[inline]
-    pub(super) fn log_removal(&self, slot_id: SlotId) {
-        self.log_reason(slot_id, self.memory.state(slot_id));
+    fn drop_slot(&mut self, slot_id: SlotId) {
+        let hash = KeyHash::of(self.memory.key(slot_id));
+        self.log_reason(slot_id, hash, self.memory.state(slot_id));
+        self.remove(slot_id, hash);
     }
 
     /// Logs why a slot that was in this state loses its contents. A ghost keeps the reason for which it became one.
     #[inline]
-    fn log_reason(&self, slot_id: SlotId, state: State) {
+    fn log_reason(&self, slot_id: SlotId, hash: KeyHash, state: State) {
         if let Some(removal_log) = &self.removal_log {
-            let hash = KeyHash::of(self.memory.key(slot_id));
             let reason = match state {
                 State::Removed => RemovalReason::Removed,
                 _ if self.memory.version(slot_id).lifetime.is_expired(self.now_ms()) => RemovalReason::Expired,

@@ -10,6 +10,7 @@ use super::partition::{Backfill, Partition};
 use super::{NOT_HELD, Node};
 use crate::protocol::version_vector::{Incarnation, VersionVector};
 use crate::protocol::{Peer, Reply};
+use dcc_model::hash::KeyHash;
 use dcc_model::ids::PartitionId;
 
 /// The last dot counters of the partitions that an incarnation has released.
@@ -129,7 +130,7 @@ impl Node {
         }
 
         while let Some(slot_id) = self.partitions[index].table.iter().next().copied() {
-            self.remove(slot_id);
+            self.remove(slot_id, KeyHash::of(self.memory.key(slot_id)));
         }
 
         let partition = self.partitions.swap_remove(index);

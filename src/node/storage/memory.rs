@@ -238,9 +238,9 @@ impl Memory {
 
     /// Removes an entry. `close_gap` then moves the last slot into the hole, so every `SlotId` except `slot_id` and the
     /// last one stays valid.
-    pub(super) fn remove(&mut self, table: &mut Table, slot_id: SlotId) {
+    pub(super) fn remove(&mut self, table: &mut Table, hash: KeyHash, slot_id: SlotId) {
         self.unlink(slot_id);
-        self.remove_from_table(table, slot_id);
+        Self::remove_from_table(table, hash, slot_id);
         self.account_payload(self.slot(slot_id).payload_bytes(), 0);
         self.release(slot_id);
         self.shrink_table(table);

@@ -11,6 +11,7 @@
 
 use std::ptr::NonNull;
 
+use dcc_core::system::prefetch::{LINE_BYTES, prefetch};
 use dcc_core::system::shared::{HEAD_BYTES, LargeValueHeap};
 use dcc_core::values::borrowed::SharedValue;
 use dcc_model::key::KEY_BYTES_MAX;
@@ -19,6 +20,9 @@ use dcc_model::value::{Form, Value};
 
 /// From this size of key plus value, a reader takes a counted reference instead of copying under the node's lock.
 pub(super) const SHARED_FROM_BYTES: usize = 16 * 1024;
+
+/// Beyond this, the processor has noticed that a copy reads in sequence.
+const PREFETCHED_BYTES_MAX: usize = 1024;
 
 const KEY_BITS: u32 = 17;
 const KEY_MASK: u32 = (1 << KEY_BITS) - 1;
@@ -158,6 +162,15 @@ impl Payload {
         #[expect(unsafe_code, reason = "the length is in the block's header")]
         unsafe {
             LargeValueHeap::len_of(self.bytes)
+        }
+    }
+
+    /// Requests the cache lines that follow its first.
+    #[inline(always)]
+    pub(super) fn prefetch(&self) {
+        let len = ((self.lengths >> KEY_BITS) as usize).min(PREFETCHED_BYTES_MAX);
+        for offset in (LINE_BYTES..len).step_by(LINE_BYTES) {
+            prefetch(self.bytes.as_ptr().wrapping_add(offset));
         }
     }
 

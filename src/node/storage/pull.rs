@@ -282,7 +282,7 @@ impl Node {
             let found = self.memory.find(&self.partitions[index].table, key);
             if let Some(slot_id) = found {
                 lost.written = lost.written.max(self.latest_time_of(self.memory.written(slot_id)));
-                self.remove(slot_id);
+                self.remove(slot_id, key.hash());
                 self.log_dropped(key);
             }
         }

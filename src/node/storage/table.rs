@@ -6,6 +6,7 @@
 use super::allocators::Table;
 use super::memory::Memory;
 use super::slot::SlotId;
+use dcc_core::system::prefetch::prefetch;
 use dcc_model::hash::KeyHash;
 use dcc_model::key::Key;
 
@@ -28,9 +29,9 @@ impl Memory {
 
     /// Removes the index of a slot.
     #[inline]
-    pub(super) fn remove_from_table(&self, table: &mut Table, slot_id: SlotId) {
-        let hash = spread(KeyHash::of(self.slot(slot_id).key()));
-        if let Ok(found) = table.find_entry(hash, |&other| other == slot_id) {
+    pub(super) fn remove_from_table(table: &mut Table, hash: KeyHash, slot_id: SlotId) {
+        prefetch_bucket(table, hash);
+        if let Ok(found) = table.find_entry(spread(hash), |&other| other == slot_id) {
             found.remove();
         }
     }
@@ -89,9 +90,13 @@ impl Memory {
     #[inline(always)]
     pub(super) fn find(&self, table: &Table, key: Key<'_>) -> Option<SlotId> {
         let bytes = key.bytes();
-        table
-            .find(spread(key.hash()), move |&slot_id| self.slot(slot_id).key() == bytes)
-            .copied()
+        prefetch_bucket(table, key.hash());
+        let has_key = move |&slot_id: &SlotId| {
+            let slot = self.slot(slot_id);
+            slot.prefetch_value();
+            slot.key() == bytes
+        };
+        table.find(spread(key.hash()), has_key).copied()
     }
 
     /// Makes room for one more key. False when a larger table cannot be allocated.
@@ -150,6 +155,13 @@ impl Memory {
         *table = rebuilt;
         self.account(before, table.allocation_size());
     }
+}
+
+/// Loads a key's bucket while its tag is still on its way. A lookup alone would wait for one, and then for the other.
+#[inline(always)]
+fn prefetch_bucket(table: &Table, hash: KeyHash) {
+    let index = spread(hash) as usize & table.num_buckets().wrapping_sub(1);
+    table.get_bucket(index).inspect(|&bucket| prefetch(bucket));
 }
 
 /// The table picks a bucket by the low bits and filters by the top 7, but within a partition all hashes have the same

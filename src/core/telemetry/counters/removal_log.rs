@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::declared::ON;
+use crate::system::prefetch::prefetch;
 use dcc_model::hash::KeyHash;
 
 /// Why a key's entry is gone.
@@ -65,6 +66,12 @@ impl RemovalLog {
 
         let newest = u64::from(tag | reason as u16);
         bucket.store(word & !moved | (word << MARK_BITS | newest) & moved, Ordering::Relaxed);
+    }
+
+    /// Starts to load what [`Self::reason`] reads.
+    #[inline]
+    pub fn prefetch(&self, hash: KeyHash) {
+        prefetch(self.bucket(hash).0);
     }
 
     /// Why a key was dropped, if that was recent.
