@@ -14,7 +14,7 @@ from distributed_consistent_cache import Cache, CacheError
 
 QUERY_SECONDS = 0.02
 TTL_SECONDS = 300
-# The default of this cache on one server. The fleet and plain Redis get the same.
+# For plain Redis. It is this cache's default on one server.
 TIMEOUT_SECONDS = 0.25
 
 # The server dies on purpose, so its warnings would only hide the results.
