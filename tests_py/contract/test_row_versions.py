@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from distributed_consistent_cache import CacheError, testing
+from distributed_consistent_cache import Cache, CacheError, testing
 from support.helpers import wait_until
 from support.paths import TESTS
 
@@ -135,6 +135,21 @@ def test_a_restore_does_not_bring_a_deleted_version_back(cache, tmp_path, first)
 
     cache.restore(tmp_path / "before")
     assert cache.get("row") == (None, -1)
+
+
+@pytest.mark.parametrize(("change", "expected"), [("set", "new"), ("delete", "loaded again")])
+def test_a_restored_write_invalidates_the_results_that_have_used_its_row(cache, tmp_path, change, expected):
+    def page(row):
+        return cache.get_or_compute("page", lambda: cache.get_or_compute("row", lambda: row, ttl=600), ttl=600)
+
+    assert page("old") == page("unused") == "old"
+    with Cache(1) as other:
+        later = cache.now() + 1
+        other.put("row", "new", later) if change == "set" else other.remove("row", later)
+        other.save(tmp_path / "snapshot")
+
+    cache.restore(tmp_path / "snapshot")
+    assert page("loaded again") == expected
 
 
 def test_a_snapshot_keeps_ties_deletes_and_who_dated_each_value(cache, reopen):

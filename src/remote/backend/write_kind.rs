@@ -94,7 +94,7 @@ impl WriteKind {
             Self::RepeatedRemove  => row(Never,       Usual,      SETS_TTL | INVALIDATES),
             Self::Rewrite         => row(Never,       Usual,      SETS_TTL | IS_REPEAT | FOLLOWS_READ),
             Self::Bookkeeping     => row(Never,       Internal,   SETS_TTL | IS_REPEAT),
-            Self::Restore         => row(Never,       Configured, IS_REPEAT),
+            Self::Restore         => row(Never,       Configured, IS_REPEAT | INVALIDATES),
             Self::Copy            => row(Never,       Configured, IS_REPEAT | FOLLOWS_READ),
             Self::Increment       => row(Never,       Configured, IS_REPEAT | FOLLOWS_READ | INVALIDATES),
         }
