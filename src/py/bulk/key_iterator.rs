@@ -17,6 +17,7 @@ use crate::cache::Cache;
 use crate::engine::Engine;
 use crate::errors::raise;
 use crate::runners::green::{hub_sleep, wait_and_catch, wait_for};
+use crate::runtime::interrupts::check_signals;
 use crate::runtime::native::WithoutGil;
 use crate::runtime::unwinding::Run;
 use dcc_core::store::Keys;
@@ -204,7 +205,7 @@ impl KeyIterator {
                 state.keys_since_yield = 0;
                 drop(state);
                 py.without_gil(|| {});
-                py.check_signals()?;
+                check_signals(py)?;
                 continue;
             }
             if state.read_ahead == 0
@@ -232,7 +233,7 @@ impl KeyIterator {
             if !has_more {
                 self.__clear__();
             }
-            py.check_signals()?;
+            check_signals(py)?;
         }
     }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
 
+use super::logging;
 use super::native::WithoutGil;
 use super::unwinding::Run;
 use crate::runners::green::{hub_sleep, outside, wait_and_catch};
@@ -16,6 +17,11 @@ use dcc_core::system::{signals, stack};
 
 /// A greenlet checks this often whether its thread has connected. A connection over loopback takes about as long.
 const CONNECT_POLL_SECONDS: f64 = 0.002;
+
+/// Runs signal handlers, and raises the exception of one. That may have run earlier, inside a log handler.
+pub(crate) fn check_signals(py: Python<'_>) -> PyResult<()> {
+    logging::take_raised().map_or_else(|| py.check_signals(), Err)
+}
 
 /// Runs a long operation without the GIL. Each time it polls its callback, signal handlers run, and an exception from
 /// one stops it.
@@ -38,7 +44,7 @@ fn poll(raised: &mut Option<PyErr>, watch: impl FnOnce(Python<'_>) -> PyResult<(
     }
 
     // During shutdown the GIL is unavailable, and no more signals are handled.
-    *raised = Python::try_attach(|py| py.check_signals().and_then(|()| watch(py)).err()).flatten();
+    *raised = Python::try_attach(|py| check_signals(py).and_then(|()| watch(py)).err()).flatten();
     raised.is_none()
 }
 

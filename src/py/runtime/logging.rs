@@ -10,6 +10,7 @@
 use std::collections::VecDeque;
 use std::ffi::{c_int, c_void};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::thread::{self, ThreadId};
 use std::time::Duration;
 
 use pyo3::exceptions::PyKeyboardInterrupt;
@@ -35,8 +36,8 @@ static QUEUE: Mutex<VecDeque<BackgroundRecord>> = Mutex::new(VecDeque::new());
 static HAS_RECORDS: AtomicBool = AtomicBool::new(false);
 /// Whether the log thread runs, is being started, or must never start.
 static HAS_LOG_THREAD: AtomicBool = AtomicBool::new(false);
-/// Exceptions that signal handlers raised during logging.
-static RAISED: Mutex<Vec<PyErr>> = Mutex::new(Vec::new());
+/// Exceptions that signal handlers raised during logging, and their thread.
+static RAISED: Mutex<Vec<(ThreadId, PyErr)>> = Mutex::new(Vec::new());
 
 /// How many threads are in Python's logging.
 static LOGGING_THREADS: AtomicUsize = AtomicUsize::new(0);
@@ -127,16 +128,22 @@ fn handle_exception(py: Python<'_>, raised: PyErr) {
         return raised.write_unraisable(py, None);
     }
 
-    RAISED.lock().push(raised);
+    RAISED.lock().push((thread::current().id(), raised));
     if !interpreter::call_soon(raise_pending) {
         // The process is exiting. Dropping an exception may run Python code, so no lock is held for it.
         let _discarded = std::mem::take(&mut *RAISED.lock());
     }
 }
 
+/// An exception that a signal handler has raised while this thread was logging.
+pub(super) fn take_raised() -> Option<PyErr> {
+    let raised = RAISED.lock().pop_if(|(id, _)| *id == thread::current().id());
+    raised.map(|(_, error)| error)
+}
+
 /// Called by the main thread, with the GIL.
 extern "C" fn raise_pending(_: *mut c_void) -> c_int {
-    let Some(raised) = RAISED.lock().pop() else { return 0 };
+    let Some(raised) = take_raised() else { return 0 };
     Python::attach(|py| raised.restore(py));
     -1
 }
