@@ -109,7 +109,8 @@ def test_closing_or_dropping_a_cache_ends_its_thread() -> None:
     # Threads of closed caches may still be ending, so only new ones are counted.
     before = threads()
     caches = [Cache(gossip_interval=interval) for interval in (0.001, 0.1, 3600) for _ in range(5)]
-    assert len(threads() - before) == 15
+    # A thread of the log, or of another test's cache, may come and go meanwhile.
+    wait_until(lambda: len(threads() - before) == 15)
     for cache in caches[::2]:
         cache.close()
     del cache

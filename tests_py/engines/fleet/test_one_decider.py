@@ -49,10 +49,13 @@ def test_counters_locks_and_reads_stay_consistent_between_clients_during_a_resiz
 
 
 @pytest.mark.timing
-def test_client_that_has_not_noticed_a_stall_sees_the_locks_increments_and_sets_made_during_it(start_server, connect):
-    servers, urls = start_fleet(start_server, 2)
-    noticing = connect(urls, timeout=0.3)
-    unaware = connect(urls)
+@pytest.mark.parametrize(("count", "options"), [(3, {}), (2, {"write_quorum": "one"})])
+def test_client_that_has_not_noticed_a_stall_sees_the_locks_increments_and_sets_made_during_it(
+    count, options, start_server, connect
+):
+    servers, urls = start_fleet(start_server, count)
+    noticing = connect(urls, timeout=0.3, **options)
+    unaware = connect(urls, **options)
 
     for lap, server in enumerate(servers):
         wait_until_live(noticing)

@@ -19,7 +19,7 @@ def restart_in_stall(start_server, connect):
     """A cache with a counter at 50, of whose replicas one has restarted empty. Also the other, which stalls, and a
     context that holds a lock."""
     restarted, stalled = start_server(), start_server()
-    cache = connect([restarted.url, stalled.url], replicas=2, timeout=2)
+    cache = connect([restarted.url, stalled.url], replicas=2, write_quorum="one", timeout=2)
     wait_until_live(cache)
     cache.incr("logins", 50)
     holder = contextvars.Context()

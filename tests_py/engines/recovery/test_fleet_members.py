@@ -75,7 +75,7 @@ def test_new_client_reads_no_removed_server_after_the_membership_record_was_evic
 @pytest.mark.timing
 def test_concurrent_increments_return_distinct_numbers_after_a_member_was_paused(start, run_threads):
     site = start(2)
-    clients = [site.connect(timeout=0.5) for _ in range(3)]
+    clients = [site.connect(write_quorum="one", timeout=0.5) for _ in range(3)]
     for paused in site.servers:
         paused.stop()
         for client in clients:

@@ -149,6 +149,14 @@ def zone_fails(zones: str, replicas: int, settings: Settings, *, is_labelled: bo
         for server in run.fleet.of("b"):
             server.stop()
         time.sleep(FAULT_SECONDS)
+
+        if replicas == 2:
+            # The counter's final value needs both.
+            run.load.ask("finish")
+            run.count_lost_keys()
+            for server in run.fleet.of("b"):
+                server.resume()
+            run.wait_until_in_sync()
         return run.report()
 
 
@@ -171,9 +179,9 @@ def growth(settings: Settings) -> Report:
 
 
 def death_during_change(settings: Settings) -> Report:
-    """A zone dies while a third replica is added. Once that has ended, two zones die."""
+    """A zone dies while a third replica is added. Once that has ended, two zones die, and writes need no majority."""
     with Run(settings, "aabbcc") as run:
-        run.start(run.fleet.urls)
+        run.start(run.fleet.urls, replicas=2, write_quorum="one")
         with Cache.connect(run.fleet.urls, timeout=TIMEOUT) as operator:
             operator.change_placement(replicas=3)
         # The keys begin to move after 3 seconds.
@@ -191,11 +199,11 @@ def death_during_change(settings: Settings) -> Report:
 def full(settings: Settings) -> Report:
     """A full fleet gets zones and a third replica, and then a zone dies."""
     with Run(settings, "aabbcc", *FULL_OPTIONS) as run:
-        with Cache.connect(run.fleet.plain_urls, timeout=20, compression=None) as cache:
+        with Cache.connect(run.fleet.plain_urls, replicas=2, timeout=20, compression=None) as cache:
             cache.put_many((f"old-{number}", bytes(20_000)) for number in range(1500))
         assert all(b"evicted_keys:0" not in server.ask("INFO", "stats") for server in run.fleet.servers)
 
-        run.start(run.fleet.plain_urls, filler_bytes=20_000)
+        run.start(run.fleet.plain_urls, replicas=2, filler_bytes=20_000)
         run.command("zones", *(f"{number}={zone}" for number, zone in enumerate(run.fleet.zones)))
         run.kill_and_restart("a")
         run.command("replicas", "3")

@@ -79,8 +79,9 @@ def next_value(log: Log, key: str) -> Iterator[tuple[str, int]]:
 
 
 class SharedValues(Values):
-    """All clients put and remove all keys, mostly with timestamps, on a fleet.
+    """All clients put and remove all keys, on a fleet. Four keys in five get timestamps, and the others the clock's.
 
+    No key mixes both, because the highest timestamp then need not win: see `src/simulation/mixed_rows.rs`.
     A rank is twice the timestamp, and one more for a remove, which beats the puts of its time.
     """
 
@@ -121,7 +122,8 @@ class SharedValues(Values):
             ended = time.monotonic()
 
     def _write(self, action: str, keys: list[str], chance: random.Random) -> None:
-        by_clock, quorum = chance.random() < 0.2, chance.choice(self._quorums)
+        by_clock, quorum = keys[0].endswith(("0", "5")), chance.choice(self._quorums)
+        keys = [key for key in keys if key.endswith(("0", "5")) == by_clock]
         # One put in ten is late, with what its writer read seconds ago.
         age = chance.uniform(0, 5) if action == "put" and chance.random() < 0.1 else 0
         seconds = time.monotonic() + EPOCH_OFFSET - (self.CLOCK_SECONDS if by_clock else age)

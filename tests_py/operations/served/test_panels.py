@@ -94,7 +94,7 @@ def true_counts(before, after, kind):
     counts["Memory by kind", "all"] = after[0].bytes_used
     counts["Servers by state", "live"] = nodes
     if kind == "fleet":
-        counts |= {("Failures tolerated", "servers"): 1, ("Failures tolerated", "zones"): 1}
+        counts |= {("Failures tolerated", "servers"): 2, ("Failures tolerated", "zones"): 2}
         counts |= {("Live servers by zone", zone): 1 for zone in "abc"}
     return counts
 
@@ -201,5 +201,5 @@ def assert_panels_show_an_outage(prometheus, fleet):
     assert take_panel(values, "Live nodes") == {"live": 2, "total": 3}
     assert take_panel(values, "Replication lag") == {"nodes down": 1, "unreplicated writes": missed}
     assert take_panel(values, "Servers by state") == {"live": 2, "down": 1, "behind": 0, "cold": 0, "unheard": 0}
-    assert take_panel(values, "Failures tolerated") == {"servers": 0, "zones": 0}
+    assert take_panel(values, "Failures tolerated") == {"servers": 1, "zones": 1}
     assert take_panel(values, "Live servers by zone") == {"a": 0, "b": 1, "c": 1}
