@@ -3,8 +3,7 @@
 import os
 from typing import Any
 
-import pytest
-from dogpile.cache import register_backend
+from dogpile.cache import CacheRegion, register_backend
 from dogpile.testing.fixtures import _GenericBackendTestSuite, _GenericMutexTestSuite, _GenericSerializerTestSuite
 
 BACKEND = "distributed_consistent_cache"
@@ -17,13 +16,18 @@ class TestBackend(_GenericBackendTestSuite):
     backend = BACKEND
     config_args: dict[str, Any] = {"arguments": {"location": LOCATION}}  # noqa: RUF012 - as dogpile has it
 
+    def test_argument_dictionary_unmodified(self):
+        """Dogpile's version adds unknown arguments, which this backend refuses."""
+        arguments = {"location": LOCATION, "lock_timeout": 5}
+        CacheRegion().configure(BACKEND, arguments=arguments)
+        assert arguments == {"location": LOCATION, "lock_timeout": 5}
+
 
 class TestSerializer(_GenericSerializerTestSuite, TestBackend):
     # They take ten seconds, and have nothing to do with it.
     test_threaded_get_multi = test_threaded_dogpile = None
 
 
-@pytest.mark.skipif(not LOCATION.startswith("local:"), reason="nodes in this process have dogpile's own lock")
 class TestMutex(_GenericMutexTestSuite):
     backend = BACKEND
     config_args = TestBackend.config_args

@@ -29,9 +29,8 @@ def region(location: str, **how: Any) -> CacheRegion:
 def test_dogpiles_own_tests_pass(place: str) -> None:
     cases = Path(__file__).with_name("dogpile_cases.py")
     ran, left_out = passed(place, [], "-o", "markers=time_intensive", cases)
-    assert ran + left_out >= 54
-    # Those of a backend's lock: nodes in this process have none.
-    assert left_out == (0 if place else 5)
+    assert ran >= 54
+    assert left_out == 0
 
 
 @pytest.mark.fault
