@@ -15,6 +15,8 @@ from distributed_consistent_cache.contrib.starlette import CacheMiddleware
 
 # Hop-by-hop headers of a request. Those of a response reach the middleware, which must not store them.
 CONNECTION = {"connection", "keep-alive", "transfer-encoding", "host"}
+# The tests' client labels each request with these. The middleware would take them for credentials.
+LABELS = {b"test-id", b"test-name", b"req-num"}
 # The tests' server says so when it is asked as if for the first time. uvicorn knows no such status.
 NOT_CONDITIONAL = 999
 
@@ -27,7 +29,7 @@ async def proxy(scope: Any, receive: Any, send: Any) -> None:
     if scope["type"] != "http":
         return
     request = Request(scope, receive)
-    headers = [(name, value) for name, value in request.headers.items() if name not in CONNECTION]
+    headers = [(name, value) for name, value in request.headers.items() if name not in CONNECTION] + scope["labels"]
     path = scope["raw_path"].decode() + (f"?{request.url.query}" if request.url.query else "")
     found = await CLIENT.request(request.method, path, headers=headers, content=await request.body())
     answer = Response(found.content, 500 if found.status_code == NOT_CONDITIONAL else found.status_code)
@@ -38,4 +40,10 @@ async def proxy(scope: Any, receive: Any, send: Any) -> None:
     await answer(scope, receive, send)
 
 
-application = CacheMiddleware(proxy, Cache(nodes=1, node_capacity="64MiB"))
+cached = CacheMiddleware(proxy, Cache(nodes=1, node_capacity="64MiB"))
+
+
+async def application(scope: Any, receive: Any, send: Any) -> None:
+    headers = scope.get("headers", [])
+    labels = [header for header in headers if header[0] in LABELS]
+    await cached(scope | {"headers": [one for one in headers if one not in labels], "labels": labels}, receive, send)
