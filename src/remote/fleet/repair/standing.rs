@@ -206,10 +206,9 @@ pub(crate) fn standing(holding: &Holding, witnesses: &[Witness]) -> Standing {
         && (place != Place::Outsider && holding.state <= State::Behind && holding.may_have_missed)
         && any(&|other| other.is_informed() && other.has_never_had(header));
 
-    // The decider may be about to refuse it. One that evicts may also have had it, but then so has a third owner.
-    let may_have_had = |other: &Witness| other.is_evicting && (witnesses.len() == 1 || any(&|third| third.has(header)));
-    let has_not_taken =
-        |other: &Witness| other.is_below(header) || is_value && other.held.is_none() && !may_have_had(other);
+    // The decider may be about to refuse it. If that one had evicted it instead, a third owner would have it too.
+    let is_alone = is_value && witnesses.len() > 1 && !any(&|other| other.has(header));
+    let has_not_taken = |other: &Witness| other.is_below(header) || is_alone;
     let is_undecided = !is_known && any(&|other| other.is_decider && other.is_informed() && has_not_taken(other));
 
     match age {

@@ -51,7 +51,6 @@ fn repair_judges_each_record_as_current_in_flight_unconfirmed_superseded_or_left
     let hinted = |witness| Witness { is_hinted: true, ..witness };
     let older = with(value(4));
     let silent = Witness { state: State::Down, ..empty };
-    let evicted = Witness { is_evicting: true, ..empty };
     let evicting = Witness { state: State::Behind, is_evicting: true, ..empty };
 
     // Two clients try to take a lock. The decider has the granted token, which has the lower timestamp but was written
@@ -69,9 +68,7 @@ fn repair_judges_each_record_as_current_in_flight_unconfirmed_superseded_or_left
         ("a dead client has left a put on one owner", live, older, Current),
         ("a put is on its way to the decider", aged(live, Age::Recent), older, InFlight),
         ("the decider has missed a recent write", aged(live, Age::Recent), hinted(older), Current),
-        ("a new counter that the decider may refuse", aged(live, Age::Recent), empty, InFlight),
-        ("the same, after its client has died", aged(live, Age::Watched), empty, Current),
-        ("a recent value that the decider may have evicted", aged(live, Age::Recent), evicted, Current),
+        ("a recent value that the other lacks", aged(cold, Age::Recent), empty, Current),
         ("a value from a snapshot", cold, empty, Leftover),
         ("a value from a snapshot, against a replayed delete", cold, with(tombstone(4)), Leftover),
         ("a tombstone from a snapshot", Holding { header: tombstone(5), ..cold }, empty, Current),
@@ -108,8 +105,9 @@ fn repair_judges_each_record_as_current_in_flight_unconfirmed_superseded_or_left
 
     // An acknowledged write has reached a second of three owners.
     let third = |witness| Witness { is_decider: false, ..witness };
-    for (other, expected) in [(evicted, InFlight), (silent, InFlight), (with(value(5)), Current)] {
-        assert_eq!(standing(&aged(live, Age::Recent), &[evicted, third(other)]), expected);
+    for (other, expected) in [(empty, InFlight), (silent, InFlight), (with(value(5)), Current)] {
+        assert_eq!(standing(&aged(live, Age::Recent), &[empty, third(other)]), expected);
+        assert_eq!(standing(&aged(live, Age::Watched), &[empty, third(other)]), Current);
     }
 
     for holding in [live, intact, lagging, cold, sum, add] {
