@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from distributed_consistent_cache import Cache, CacheError, testing
+from distributed_consistent_cache import CacheError, testing
 from support.helpers import wait_until
 from support.paths import TESTS
 
@@ -138,12 +138,12 @@ def test_a_restore_does_not_bring_a_deleted_version_back(cache, tmp_path, first)
 
 
 @pytest.mark.parametrize(("change", "expected"), [("set", "new"), ("delete", "loaded again")])
-def test_a_restored_write_invalidates_the_results_that_have_used_its_row(cache, tmp_path, change, expected):
+def test_a_restored_write_invalidates_the_results_that_have_used_its_row(cache, make_cache, tmp_path, change, expected):
     def page(row):
         return cache.get_or_compute("page", lambda: cache.get_or_compute("row", lambda: row, ttl=600), ttl=600)
 
     assert page("old") == page("unused") == "old"
-    with Cache(1) as other:
+    with make_cache() as other:
         later = cache.now() + 1
         other.put("row", "new", later) if change == "set" else other.remove("row", later)
         other.save(tmp_path / "snapshot")
