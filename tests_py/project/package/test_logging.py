@@ -149,6 +149,7 @@ def test_a_handler_may_use_the_cache(run_threads: RunThreads) -> None:
     assert handler.texts[0] == "node 1 failed"
     assert len(handler.texts) == 8
     assert cache.get("logged")[0].startswith("sync finished")
+    cache.close()
 
 
 class Raising(logging.Handler):
@@ -174,6 +175,7 @@ def raising_calls(tmp_path: Path, error: BaseException) -> None:
             time.sleep(0)
     finally:
         logging.getLogger(NAME).removeHandler(handler)
+        cache.close()
 
 
 def test_ctrl_c_while_something_is_logged_is_a_keyboard_interrupt(
