@@ -262,6 +262,28 @@ def test_ordinary_objects_need_no_unpickler(run_program: RunProgram):
     assert run_program(program) == "True\n"
 
 
+def test_truncated_pickle_gives_the_error_of_pickle(run_program: RunProgram):
+    run_program("""
+        from support.raw_pickles import get_of
+        import pickle, uuid
+        from distributed_consistent_cache import Cache, SerializationError
+
+        def error_of(read, *args):
+            try:
+                read(*args)
+            except SerializationError as error:
+                return repr(error.__cause__)
+            except Exception as error:
+                return repr(error)
+
+        cache = Cache()
+        framed = pickle.dumps([uuid.UUID(int=7), b"", "", b"text"], 5)
+        for whole in (framed, framed[:2] + framed[11:]):
+            for end in range(3, len(whole)):
+                assert error_of(get_of, cache, whole[:end]) == error_of(pickle.loads, whole[:end]), whole[:end]
+    """)
+
+
 def test_plain_decoding_refuses_an_instance():
     with Cache(1, decode="plain") as cache:
         for value in (User("Ada"), [Slotted("Ada")], {"empty": Empty()}):
