@@ -143,7 +143,9 @@ pub(super) fn take_raised() -> Option<PyErr> {
 
 /// Called by the main thread, with the GIL.
 extern "C" fn raise_pending(_: *mut c_void) -> c_int {
-    let Some(raised) = take_raised() else { return 0 };
+    let Some((_, raised)) = RAISED.lock().pop() else {
+        return 0;
+    };
     Python::attach(|py| raised.restore(py));
     -1
 }
