@@ -58,7 +58,7 @@ CACHALOT, AXES, REST_FRAMEWORK = [
     ),
     Application(
         "djangorestframework",
-        ("djangorestframework==3.18.3", "pytest-django", "dj-database-url"),
+        ("djangorestframework==3.18.4", "pytest-django", "dj-database-url"),
         "",
         "-m pytest -p frameworks.django.applications_cases -p no:cacheprovider tests/test_throttling.py",
         29,
