@@ -185,7 +185,8 @@ fn threads_that_overfill_nodes_with_row_versions_meet_their_quorum_and_keep_rece
 
     thread::scope(|scope| {
         for thread in 0..4 {
-            let (barrier, load) = (&barrier, &load);
+            let barrier = &barrier;
+            let load = &load;
             scope.spawn(move || {
                 let failed = load(thread, 0..5_000);
                 barrier.wait();
