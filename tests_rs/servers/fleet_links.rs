@@ -1,9 +1,11 @@
 //! Calls that overlap while single links fail and heal (rules 6, 13, 22 and 29), on modelled servers.
 
+use std::cell::Cell;
 use std::rc::Rc;
 
 use dcc_core::system::block_on::block_on;
 use dcc_model::value::Value;
+use dcc_model::version::Timestamp;
 use dcc_model::write::{Condition, Write};
 use dcc_remote::backend::{Backend, WriteOptions};
 use dcc_remote::client::fill::Fill;
@@ -15,7 +17,7 @@ use dcc_simulation::servers::direct::Direct;
 use distributed_consistent_cache::Error;
 
 use super::fills::try_store;
-use super::fleet::{interrupt_after, key};
+use super::fleet::{interrupt_after, key, second};
 use super::fleet_decisions::{FleetClient, add, codec, cut_off, fleet, held, incr, number, read, set, tick};
 use super::fleet_majorities::{majorities, make_lag, numbers, states, try_write};
 
@@ -406,4 +408,45 @@ fn abandoned_sum_of_a_cold_replica_does_not_replace_the_counter() {
             "read: {is_read}, hints: {has_hints}"
         );
     }
+}
+
+/// Makes an `add` with this timestamp of the client's clock, and returns whether it was granted.
+fn add_at(client: &FleetClient, number: i64, timestamp: Timestamp) -> bool {
+    let (bytes, form) = codec().counter(key(KEY), number);
+    let mut add = Write::put(key(KEY), timestamp, Value::stored(&bytes, form)).only(Condition::IfAbsent);
+    add.version.lifetime = add.version.lifetime.marked_as_added();
+
+    let written = block_on(client.write(add.by_clock(true), &WriteOptions::default()));
+    written.expect("answered").newest
+}
+
+#[test]
+fn repair_does_not_copy_a_refused_add_over_one_that_is_granted_meanwhile() {
+    let mut outcomes = Vec::new();
+    for round_trips in 0..8 {
+        let (servers, repairing, rival) = majorities();
+        let early = rival.backend.next_timestamp();
+        tick(&repairing);
+        assert!(add_at(&repairing, 10, repairing.backend.next_timestamp()));
+
+        // Only server 0, which does not decide, is left with that attempt.
+        drop_record(&servers, 1);
+        drop_record(&servers, 2);
+        block_on(servers.sleep(1_100));
+
+        let is_granted = Rc::new(Cell::new(false));
+        let outcome = Rc::clone(&is_granted);
+        let listening = Rc::clone(&repairing);
+        interrupt_after(&servers, round_trips, move |_| {
+            outcome.set(add_at(&rival, 1, early));
+            block_on(listening.backend.heartbeat());
+        });
+        block_on(repairing.backend.fleet.repair(true));
+        second(&repairing);
+
+        let expected = Some(if is_granted.get() { 1 } else { 10 });
+        assert_eq!(numbers(&servers, KEY), [expected; 3], "after {round_trips} round trips");
+        outcomes.push(is_granted.get());
+    }
+    assert!(outcomes.contains(&true) && outcomes.contains(&false), "{outcomes:?}");
 }

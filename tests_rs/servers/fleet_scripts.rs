@@ -62,6 +62,8 @@ fn mandates_are_refused_and_stored_as_in_the_model() {
                     if put.only == Condition::Copy && !put.is_hint_only && step % 3 == 0 {
                         let held = both.send(&[Request::Head(put.key.clone())]);
                         put.leftover = if let Response::Head(held) = held[0] { held } else { None };
+                    } else if put.only == Condition::Copy && !put.is_hint_only {
+                        put.seen = Some(put.record.header);
                     }
                     put.needs_record |= put.only.seen().is_some() && chance.permille(500);
                     if put.record.header.is_remove() && put.only == Condition::Always {
@@ -115,7 +117,7 @@ fn value_at(timestamp: u64) -> Record<'static> {
 }
 
 #[test]
-fn swap_and_discard_under_a_mandate_apply_only_to_the_exact_version() {
+fn swap_copy_and_discard_under_a_mandate_apply_only_to_the_exact_version() {
     with_each(&[], |server| {
         let both = Compared::new(server);
         let mandate = Arc::new(Mandate {
@@ -140,8 +142,22 @@ fn swap_and_discard_under_a_mandate_apply_only_to_the_exact_version() {
                 ..put(5)
             })
         };
+        let copy_seen = |seen| {
+            Request::Put(PutRequest {
+                seen: Some(value_at(seen).header),
+                mandate: Some(Arc::clone(&mandate)),
+                ..put(9)
+            })
+        };
 
         let steps = [
+            (copy_seen(9), Some(9)),
+            (discard(9), None),
+            (Request::Put(put(7)), Some(7)),
+            (copy_seen(9), Some(7)),
+            (copy_seen(6), Some(7)),
+            (copy_seen(7), Some(9)),
+            (discard(9), None),
             (Request::Put(put(7)), Some(7)),
             (copy_over(8), Some(7)),
             (copy_over(6), Some(7)),

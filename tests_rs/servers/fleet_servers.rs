@@ -218,6 +218,7 @@ pub(crate) fn ask(chance: &mut Rng) -> Request<'static> {
                 needs_record: only.seen().is_some() && header.written_ms.is_multiple_of(2),
                 fence: None,
                 leftover: None,
+                seen: None,
                 deadline_us: None,
                 removes_current: header.is_remove()
                     && only == Condition::Always

@@ -6,6 +6,7 @@
 //!               `sources.rs` leaves out the records that do not count
 //!   Read        one server that has it
 //!   Put         owners that have an older version, a leftover or none; they rank it for eviction as its source does
+//!               `deciders.rs` sends a value to the key's decider first
 //!   Discard     a leftover that no value replaces; and a server that has the key but does not own it
 //! ```
 //!
@@ -14,6 +15,7 @@
 //! another replica has since replaced the source as the decider, or if it arrives so late that a newer write may have
 //! been stored and have expired.
 
+mod deciders;
 mod dependents;
 mod parts;
 mod sources;
@@ -117,6 +119,8 @@ struct Reconciliation {
     bytes: Option<u64>,
     /// The server from which `record` was read.
     read_from: Option<NodeId>,
+    /// The decider, if it was sent `record` before the others.
+    sent_first: Option<NodeId>,
     /// The record's place in the eviction order, on the holder that ranks it highest.
     usage: Option<(UsageMetric, u64)>,
     result: ReconcileOutcome,
@@ -221,7 +225,7 @@ impl Reconciliation {
             .headers
             .iter()
             .any(|&(id, held)| self.wants_copy(id, held, newest, view))
-            && newest.server_ttl_ms(now_ms, view.topology.tombstone_ms) != Some(0)
+            && self.server_ttl_ms(view, now_ms) != Some(0)
             && !self.is_superseded;
 
         is_wanted.then(|| self.best_holder(view, now_ms))?
@@ -240,6 +244,36 @@ impl Reconciliation {
             .min_by_key(|&id| (Some(id) != decider, !self.live.contains(id)))
     }
 
+    /// The request that copies the newest record to a server.
+    fn copy_to(
+        &self,
+        id: NodeId,
+        record: &Record<'static>,
+        view: &View,
+        now_ms: u64,
+        limit: TimeLimit,
+    ) -> PutRequest<'static> {
+        let limit = Some(limit.for_bytes(record.value.len()));
+        let source = self.read_from.or_else(|| self.best_holder(view, now_ms));
+        let mandate = view.mandate_of(source.unwrap_or(id));
+        let server_ttl_ms = self.server_ttl_ms(view, now_ms);
+        PutRequest {
+            mandate: mandate.map(|mandate| view.limited(mandate, id, limit)),
+            leftover: self.leftover_on(id),
+            ..PutRequest::copy(
+                Cow::Owned(self.key.clone()),
+                record.clone(),
+                server_ttl_ms,
+                view.cleared,
+            )
+        }
+    }
+
+    /// The server-side TTL of the newest record.
+    fn server_ttl_ms(&self, view: &View, now_ms: u64) -> Option<u64> {
+        self.newest?.server_ttl_ms(now_ms, view.topology.tombstone_ms)
+    }
+
     /// Queues a put or a delete for each server that needs one, and marks the others as done.
     fn queue_repairs(&mut self, index: usize, view: &View, now_ms: u64, limit: TimeLimit, fan_out: &mut FanOut<'_>) {
         let Some(newest) = self.newest else {
@@ -248,11 +282,10 @@ impl Reconciliation {
             return;
         };
 
-        let server_ttl_ms = newest.server_ttl_ms(now_ms, view.topology.tombstone_ms);
+        let server_ttl_ms = self.server_ttl_ms(view, now_ms);
         let is_deleted = self.is_superseded;
         let is_settled = self.is_settled();
         let record = self.record.take().filter(|_| server_ttl_ms != Some(0) && !is_deleted);
-        let source = self.read_from.or_else(|| self.best_holder(view, now_ms));
         // The caller has seen this write on a server, but no hint confirms it. If it is gone now, it may have been a
         // decision that was undone, so older records must stay.
         let may_be_undone = self.missed.is_some() && self.found_on.is_none() && server_ttl_ms != Some(0);
@@ -265,16 +298,10 @@ impl Reconciliation {
             let leftover = self.leftover_on(id);
 
             match &record {
+                _ if self.sent_first == Some(id) => {}
                 _ if is_deleted && held.is_some() => fan_out.add(id, index, Request::DeleteUpTo(key, newest)),
                 Some(record) if self.wants_copy(id, held, newest, view) => {
-                    let limit = Some(limit.for_bytes(record.value.len()));
-                    let mandate = view.mandate_of(source.unwrap_or(id));
-                    let copy = PutRequest {
-                        mandate: mandate.map(|mandate| view.limited(mandate, id, limit)),
-                        leftover,
-                        ..PutRequest::copy(key, record.clone(), server_ttl_ms, view.cleared)
-                    };
-                    fan_out.add(id, index, Request::Put(copy));
+                    fan_out.add(id, index, Request::Put(self.copy_to(id, record, view, now_ms, limit)));
                 }
                 _ if leftover.is_some() || !is_settled && !is_newest => _ = self.result.lacking.insert(id),
                 _ if is_older && may_be_undone => _ = self.result.lacking.insert(id),
@@ -396,6 +423,7 @@ impl<T: Transport> Fleet<T> {
                 record: None,
                 bytes: None,
                 read_from: None,
+                sent_first: None,
                 usage: None,
                 result: ReconcileOutcome::default(),
             });
@@ -486,6 +514,7 @@ impl<T: Transport> Fleet<T> {
     async fn copy(&self, items: &mut [Reconciliation], view: &View, tries: u32) {
         let limit = copy_limit(self.now_us()).after(tries);
         self.fetch(items, view).await;
+        let mut replies = self.copy_to_deciders(items, view, limit).await;
 
         let now_ms = self.now_ms();
         let mut fan_out = FanOut::new(true);
@@ -493,7 +522,7 @@ impl<T: Transport> Fleet<T> {
             item.queue_repairs(index, view, now_ms, limit, &mut fan_out);
         }
 
-        let replies = self.execute(fan_out).await;
+        replies.extend(self.execute(fan_out).await);
         let replicas = replies.chunk_by(|one, other| (one.from, one.index) == (other.from, other.index));
         self.shared.counts.add_repairs(items.len(), replicas.count());
         for reply in &replies {

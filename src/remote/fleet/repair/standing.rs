@@ -89,6 +89,8 @@ pub(crate) struct Witness {
     /// `Down` if it has not answered.
     pub(crate) state: State,
     pub(crate) held: Option<Header>,
+    /// See [`is_recent`].
+    pub(crate) holds_recent: bool,
     pub(crate) is_decider: bool,
     /// The record's server has a hint which says that this owner has missed the record.
     pub(crate) is_hinted: bool,
@@ -206,16 +208,15 @@ pub(crate) fn standing(holding: &Holding, witnesses: &[Witness]) -> Standing {
         && (place != Place::Outsider && holding.state <= State::Behind && holding.may_have_missed)
         && any(&|other| other.is_informed() && other.has_never_had(header));
 
-    // The decider may be about to refuse it. If that one had evicted it instead, a third owner would have it too.
-    let is_alone = is_value && witnesses.len() > 1 && !any(&|other| other.has(header));
-    let has_not_taken = |other: &Witness| other.is_below(header) || is_alone;
-    let is_undecided = !is_known && any(&|other| other.is_decider && other.is_informed() && has_not_taken(other));
+    // The decider may be about to refuse it, or may just have granted a rival's call.
+    let is_open = |other: &Witness| other.is_below(header) && (age == Age::Recent || other.holds_recent);
+    let is_undecided = !is_known && any(&|other| other.is_decider && other.is_informed() && is_open(other));
 
-    match age {
-        Age::Watched if is_rival => return Standing::Leftover,
-        Age::Settled if is_rival => return Standing::InFlight,
-        Age::Recent if is_rival || is_undecided => return Standing::InFlight,
-        _ => {}
+    if is_rival && age == Age::Watched {
+        return Standing::Leftover;
+    }
+    if is_rival || is_undecided {
+        return Standing::InFlight;
     }
 
     // A was away for long, and has a value that B lacks. B has lost no data, so the key may have been deleted, and B's

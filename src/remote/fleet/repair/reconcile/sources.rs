@@ -95,7 +95,7 @@ impl Reconciliation {
     }
 
     fn witness(&self, owner: NodeId, evidence: &Evidence, situation: &Situation<'_>) -> Witness {
-        let Situation { view, current, .. } = *situation;
+        let Situation { view, current, now_ms } = *situation;
         let held = self.records().find(|&(id, _)| id == owner).map(|(_, held)| held);
 
         // That an owner lacks the record is evidence only if that owner is still in sync.
@@ -144,6 +144,7 @@ impl Reconciliation {
         Witness {
             state,
             held,
+            holds_recent: held.is_some_and(|held| is_recent(held, now_ms)),
             is_decider: lacks_it && (decides_in(view) || decides_in(current)),
             is_hinted: evidence.hinted.contains(owner) && !is_outvoted,
             is_stale: lacks_it && view.may_be_stale(owner),

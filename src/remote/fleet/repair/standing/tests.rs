@@ -42,6 +42,7 @@ fn repair_judges_each_record_as_current_in_flight_unconfirmed_superseded_or_left
     let empty = Witness {
         state: State::Live,
         held: None,
+        holds_recent: false,
         is_decider: true,
         is_hinted: false,
         is_stale: false,
@@ -67,6 +68,7 @@ fn repair_judges_each_record_as_current_in_flight_unconfirmed_superseded_or_left
         ("the other has missed it", lagging, hinted(empty), Current),
         ("a dead client has left a put on one owner", live, older, Current),
         ("a put is on its way to the decider", aged(live, Age::Recent), older, InFlight),
+        ("the decider has just granted a rival's call", live, Witness { holds_recent: true, ..older }, InFlight),
         ("the decider has missed a recent write", aged(live, Age::Recent), hinted(older), Current),
         ("a recent value that the other lacks", aged(cold, Age::Recent), empty, Current),
         ("a value from a snapshot", cold, empty, Leftover),
@@ -101,13 +103,6 @@ fn repair_judges_each_record_as_current_in_flight_unconfirmed_superseded_or_left
     ];
     for (case, holding, witness, expected) in table {
         assert_eq!(standing(&holding, &[witness]), expected, "{case}");
-    }
-
-    // An acknowledged write has reached a second of three owners.
-    let third = |witness| Witness { is_decider: false, ..witness };
-    for (other, expected) in [(empty, InFlight), (silent, InFlight), (with(value(5)), Current)] {
-        assert_eq!(standing(&aged(live, Age::Recent), &[empty, third(other)]), expected);
-        assert_eq!(standing(&aged(live, Age::Watched), &[empty, third(other)]), Current);
     }
 
     for holding in [live, intact, lagging, cold, sum, add] {
