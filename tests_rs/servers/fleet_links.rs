@@ -420,33 +420,44 @@ fn add_at(client: &FleetClient, number: i64, timestamp: Timestamp) -> bool {
     written.expect("answered").newest
 }
 
-#[test]
-fn repair_does_not_copy_a_refused_add_over_one_that_is_granted_meanwhile() {
+/// Leaves a refused `add` on one replica, and has a rival's arrive after each round trip of `repair`.
+fn assert_granted_add_survives(repair: fn(&FleetClient)) {
     let mut outcomes = Vec::new();
     for round_trips in 0..8 {
-        let (servers, repairing, rival) = majorities();
-        let early = rival.backend.next_timestamp();
-        tick(&repairing);
-        assert!(add_at(&repairing, 10, repairing.backend.next_timestamp()));
+        for holder in [0, 1] {
+            let (servers, repairing, rival) = majorities();
+            let early = rival.backend.next_timestamp();
+            tick(&repairing);
+            assert!(add_at(&repairing, 10, repairing.backend.next_timestamp()));
+            drop_record(&servers, 1 - holder);
+            drop_record(&servers, 2);
+            block_on(servers.sleep(1_100));
 
-        // Only server 0, which does not decide, is left with that attempt.
-        drop_record(&servers, 1);
-        drop_record(&servers, 2);
-        block_on(servers.sleep(1_100));
+            let is_granted = Rc::new(Cell::new(false));
+            let outcome = Rc::clone(&is_granted);
+            let listening = Rc::clone(&repairing);
+            interrupt_after(&servers, round_trips, move |_| {
+                outcome.set(add_at(&rival, 1, early));
+                block_on(listening.backend.heartbeat());
+            });
+            repair(&repairing);
+            block_on(repairing.backend.fleet.repair(true));
+            second(&repairing);
 
-        let is_granted = Rc::new(Cell::new(false));
-        let outcome = Rc::clone(&is_granted);
-        let listening = Rc::clone(&repairing);
-        interrupt_after(&servers, round_trips, move |_| {
-            outcome.set(add_at(&rival, 1, early));
-            block_on(listening.backend.heartbeat());
-        });
-        block_on(repairing.backend.fleet.repair(true));
-        second(&repairing);
-
-        let expected = Some(if is_granted.get() { 1 } else { 10 });
-        assert_eq!(numbers(&servers, KEY), [expected; 3], "after {round_trips} round trips");
-        outcomes.push(is_granted.get());
+            let expected = Some(if is_granted.get() { 1 } else { 10 });
+            assert_eq!(numbers(&servers, KEY), [expected; 3], "after {round_trips} round trips");
+            outcomes.push(is_granted.get());
+        }
     }
     assert!(outcomes.contains(&true) && outcomes.contains(&false), "{outcomes:?}");
+}
+
+#[test]
+fn repair_does_not_copy_a_refused_add_over_one_that_is_granted_meanwhile() {
+    assert_granted_add_survives(|_| {});
+}
+
+#[test]
+fn read_does_not_copy_a_refused_add_over_one_that_is_granted_meanwhile() {
+    assert_granted_add_survives(|client| drop(read(client, KEY)));
 }

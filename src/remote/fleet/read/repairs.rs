@@ -10,6 +10,7 @@ use crate::fleet::decisions::mandates::copy_limit;
 use crate::fleet::repair::reconcile::Admission;
 use crate::fleet::repair::standing::is_recent;
 use crate::fleet::view::View;
+use crate::fleet::write::order::may_be_update;
 use crate::protocol::record::{Header, OFFSET_JITTER_US};
 use crate::protocol::request::{PutRequest, Request};
 use crate::protocol::transport::Transport;
@@ -60,13 +61,21 @@ impl<T: Transport> Fleet<T> {
                 continue;
             }
 
+            // A value that the decider lacks may be a refused decision. It must not replace the one that has won.
+            let is_on_decider = view
+                .decider(read.key.hash())
+                .is_some_and(|id| read.holders.contains(id));
+            let may_be_refused = !is_on_decider && !newest.header.is_remove();
+            let may_be_decision = newest.header.may_be_added() || may_be_update(newest.header);
+
             for server in read.live.difference(read.holders).iter() {
                 // If the decider holds an older record, this recent one may be a conditional write that is about to be
                 // undone. So it is not copied to the decider.
                 let decider = view
                     .decider(read.key.hash())
                     .filter(|_| is_recent(newest.header, now_ms));
-                if decider == Some(server) && read.live_with_record.contains(server) {
+                let has_record = read.live_with_record.contains(server);
+                if has_record && (decider == Some(server) || may_be_refused && may_be_decision) {
                     continue;
                 }
 
@@ -79,6 +88,7 @@ impl<T: Transport> Fleet<T> {
                 let mandate = sources.find_map(|source| view.mandate_of(source));
                 let copy = PutRequest {
                     mandate: mandate.map(|mandate| view.limited(mandate, server, Some(limit))),
+                    seen: (may_be_refused && !has_record).then_some(newest.header),
                     ..PutRequest::copy(key, newest.clone(), server_ttl_ms, view.cleared)
                 };
                 fan_out.add(server, 0, Request::Put(copy));

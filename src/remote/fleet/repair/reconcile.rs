@@ -6,16 +6,14 @@
 //!               `sources.rs` leaves out the records that do not count
 //!   Read        one server that has it
 //!   Put         owners that have an older version, a leftover or none; they rank it for eviction as its source does
-//!               `deciders.rs` sends a value to the key's decider first
 //!   Discard     a leftover that no value replaces; and a server that has the key but does not own it
 //! ```
 //!
 //! Invariant: safe with concurrent writes, because each write and delete is conditional on the version. A copy also
 //! carries a deadline and the mandate of its source, the server that it was read from. So a server refuses it if
 //! another replica has since replaced the source as the decider, or if it arrives so late that a newer write may have
-//! been stored and have expired.
+//! been stored and have expired. A value that the decider lacks replaces only the record that was read on its server.
 
-mod deciders;
 mod dependents;
 mod parts;
 mod sources;
@@ -119,8 +117,6 @@ struct Reconciliation {
     bytes: Option<u64>,
     /// The server from which `record` was read.
     read_from: Option<NodeId>,
-    /// The decider, if it was sent `record` before the others.
-    sent_first: Option<NodeId>,
     /// The record's place in the eviction order, on the holder that ranks it highest.
     usage: Option<(UsageMetric, u64)>,
     result: ReconcileOutcome,
@@ -225,7 +221,7 @@ impl Reconciliation {
             .headers
             .iter()
             .any(|&(id, held)| self.wants_copy(id, held, newest, view))
-            && self.server_ttl_ms(view, now_ms) != Some(0)
+            && newest.server_ttl_ms(now_ms, view.topology.tombstone_ms) != Some(0)
             && !self.is_superseded;
 
         is_wanted.then(|| self.best_holder(view, now_ms))?
@@ -244,36 +240,6 @@ impl Reconciliation {
             .min_by_key(|&id| (Some(id) != decider, !self.live.contains(id)))
     }
 
-    /// The request that copies the newest record to a server.
-    fn copy_to(
-        &self,
-        id: NodeId,
-        record: &Record<'static>,
-        view: &View,
-        now_ms: u64,
-        limit: TimeLimit,
-    ) -> PutRequest<'static> {
-        let limit = Some(limit.for_bytes(record.value.len()));
-        let source = self.read_from.or_else(|| self.best_holder(view, now_ms));
-        let mandate = view.mandate_of(source.unwrap_or(id));
-        let server_ttl_ms = self.server_ttl_ms(view, now_ms);
-        PutRequest {
-            mandate: mandate.map(|mandate| view.limited(mandate, id, limit)),
-            leftover: self.leftover_on(id),
-            ..PutRequest::copy(
-                Cow::Owned(self.key.clone()),
-                record.clone(),
-                server_ttl_ms,
-                view.cleared,
-            )
-        }
-    }
-
-    /// The server-side TTL of the newest record.
-    fn server_ttl_ms(&self, view: &View, now_ms: u64) -> Option<u64> {
-        self.newest?.server_ttl_ms(now_ms, view.topology.tombstone_ms)
-    }
-
     /// Queues a put or a delete for each server that needs one, and marks the others as done.
     fn queue_repairs(&mut self, index: usize, view: &View, now_ms: u64, limit: TimeLimit, fan_out: &mut FanOut<'_>) {
         let Some(newest) = self.newest else {
@@ -282,13 +248,18 @@ impl Reconciliation {
             return;
         };
 
-        let server_ttl_ms = self.server_ttl_ms(view, now_ms);
+        let server_ttl_ms = newest.server_ttl_ms(now_ms, view.topology.tombstone_ms);
         let is_deleted = self.is_superseded;
         let is_settled = self.is_settled();
         let record = self.record.take().filter(|_| server_ttl_ms != Some(0) && !is_deleted);
+        let source = self.read_from.or_else(|| self.best_holder(view, now_ms));
         // The caller has seen this write on a server, but no hint confirms it. If it is gone now, it may have been a
         // decision that was undone, so older records must stay.
         let may_be_undone = self.missed.is_some() && self.found_on.is_none() && server_ttl_ms != Some(0);
+        // X's refused `add` is on A, and the decider B has no record. B may grant Y's `add`, with a lower timestamp,
+        // before the copy arrives.
+        let decider = view.coordinator(self.present.iter());
+        let may_be_refused = !newest.is_remove() && self.holders().all(|id| Some(id) != decider);
 
         for &(id, held) in &self.headers {
             // A server without a record may have the placeholder of a fill, which the missed write must cancel.
@@ -298,10 +269,17 @@ impl Reconciliation {
             let leftover = self.leftover_on(id);
 
             match &record {
-                _ if self.sent_first == Some(id) => {}
                 _ if is_deleted && held.is_some() => fan_out.add(id, index, Request::DeleteUpTo(key, newest)),
                 Some(record) if self.wants_copy(id, held, newest, view) => {
-                    fan_out.add(id, index, Request::Put(self.copy_to(id, record, view, now_ms, limit)));
+                    let limit = Some(limit.for_bytes(record.value.len()));
+                    let mandate = view.mandate_of(source.unwrap_or(id));
+                    let copy = PutRequest {
+                        mandate: mandate.map(|mandate| view.limited(mandate, id, limit)),
+                        leftover,
+                        seen: may_be_refused.then(|| held.unwrap_or(record.header)),
+                        ..PutRequest::copy(key, record.clone(), server_ttl_ms, view.cleared)
+                    };
+                    fan_out.add(id, index, Request::Put(copy));
                 }
                 _ if leftover.is_some() || !is_settled && !is_newest => _ = self.result.lacking.insert(id),
                 _ if is_older && may_be_undone => _ = self.result.lacking.insert(id),
@@ -423,7 +401,6 @@ impl<T: Transport> Fleet<T> {
                 record: None,
                 bytes: None,
                 read_from: None,
-                sent_first: None,
                 usage: None,
                 result: ReconcileOutcome::default(),
             });
@@ -514,7 +491,6 @@ impl<T: Transport> Fleet<T> {
     async fn copy(&self, items: &mut [Reconciliation], view: &View, tries: u32) {
         let limit = copy_limit(self.now_us()).after(tries);
         self.fetch(items, view).await;
-        let mut replies = self.copy_to_deciders(items, view, limit).await;
 
         let now_ms = self.now_ms();
         let mut fan_out = FanOut::new(true);
@@ -522,7 +498,7 @@ impl<T: Transport> Fleet<T> {
             item.queue_repairs(index, view, now_ms, limit, &mut fan_out);
         }
 
-        replies.extend(self.execute(fan_out).await);
+        let replies = self.execute(fan_out).await;
         let replicas = replies.chunk_by(|one, other| (one.from, one.index) == (other.from, other.index));
         self.shared.counts.add_repairs(items.len(), replicas.count());
         for reply in &replies {
