@@ -63,7 +63,7 @@ fn mandates_are_refused_and_stored_as_in_the_model() {
                         let held = both.send(&[Request::Head(put.key.clone())]);
                         put.leftover = if let Response::Head(held) = held[0] { held } else { None };
                     } else if put.only == Condition::Copy && !put.is_hint_only {
-                        put.seen = Some(put.record.header);
+                        put.seen = Some(Box::new(put.record.header));
                     }
                     put.needs_record |= put.only.seen().is_some() && chance.permille(500);
                     if put.record.header.is_remove() && put.only == Condition::Always {
@@ -144,7 +144,7 @@ fn swap_copy_and_discard_under_a_mandate_apply_only_to_the_exact_version() {
         };
         let copy_seen = |seen| {
             Request::Put(PutRequest {
-                seen: Some(value_at(seen).header),
+                seen: Some(Box::new(value_at(seen).header)),
                 mandate: Some(Arc::clone(&mandate)),
                 ..put(9)
             })

@@ -88,7 +88,7 @@ impl<T: Transport> Fleet<T> {
                 let mandate = sources.find_map(|source| view.mandate_of(source));
                 let copy = PutRequest {
                     mandate: mandate.map(|mandate| view.limited(mandate, server, Some(limit))),
-                    seen: (may_be_refused && !has_record).then_some(newest.header),
+                    seen: (may_be_refused && !has_record).then(|| Box::new(newest.header)),
                     ..PutRequest::copy(key, newest.clone(), server_ttl_ms, view.cleared)
                 };
                 fan_out.add(server, 0, Request::Put(copy));
