@@ -410,35 +410,53 @@ fn abandoned_sum_of_a_cold_replica_does_not_replace_the_counter() {
     }
 }
 
-/// Makes an `add` with this timestamp of the client's clock, and returns whether it was granted.
+/// Makes or repeats an `add` with this timestamp of the client's clock, and returns whether it was granted.
 fn add_at(client: &FleetClient, number: i64, timestamp: Timestamp) -> bool {
     let (bytes, form) = codec().counter(key(KEY), number);
-    let mut add = Write::put(key(KEY), timestamp, Value::stored(&bytes, form)).only(Condition::IfAbsent);
+    let mut add = Write::put(key(KEY), timestamp, Value::stored(&bytes, form)).only(Condition::IfAbsentAgain);
     add.version.lifetime = add.version.lifetime.marked_as_added();
 
     let written = block_on(client.write(add.by_clock(true), &WriteOptions::default()));
     written.expect("answered").newest
 }
 
-/// Leaves a refused `add` on one replica, and has a rival's arrive after each round trip of `repair`.
+/// Returns the record of a client's `add`, and leaves it on no server.
+fn record_of_add(servers: &Direct, client: &FleetClient, number: i64) -> Record<'static> {
+    tick(client);
+    assert!(add_at(client, number, client.backend.next_timestamp()));
+    let record = held(servers, 2, KEY).expect("stored");
+    (0..3).for_each(|server| drop_record(servers, server));
+    record
+}
+
+/// Leaves a refused `add` on one replica. A rival's older one reaches the other two after each round trip of `repair`,
+/// and its call ends one round trip later.
 fn assert_granted_add_survives(repair: fn(&FleetClient)) {
     let mut outcomes = Vec::new();
     for round_trips in 0..8 {
         for holder in [0, 1] {
             let (servers, repairing, rival) = majorities();
-            let early = rival.backend.next_timestamp();
-            tick(&repairing);
-            assert!(add_at(&repairing, 10, repairing.backend.next_timestamp()));
-            drop_record(&servers, 1 - holder);
-            drop_record(&servers, 2);
+            let mut late = record_of_add(&servers, &rival, 1);
+            deliver(&servers, holder, record_of_add(&servers, &repairing, 10));
             block_on(servers.sleep(1_100));
 
             let is_granted = Rc::new(Cell::new(false));
             let outcome = Rc::clone(&is_granted);
             let listening = Rc::clone(&repairing);
-            interrupt_after(&servers, round_trips, move |_| {
-                outcome.set(add_at(&rival, 1, early));
-                block_on(listening.backend.heartbeat());
+            interrupt_after(&servers, round_trips, move |servers| {
+                if held(servers, 2, KEY).is_some() {
+                    return;
+                }
+
+                outcome.set(true);
+                late.header.written_ms = servers.now_us() / 1000;
+                let timestamp = late.header.version.timestamp;
+                deliver(servers, 2, late.clone());
+                deliver(servers, 1 - holder, late);
+                servers.after_round_trip(move |_| {
+                    assert!(add_at(&rival, 1, timestamp), "after {round_trips} round trips");
+                    block_on(listening.backend.heartbeat());
+                });
             });
             repair(&repairing);
             block_on(repairing.backend.fleet.repair(true));
