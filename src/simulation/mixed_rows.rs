@@ -4,7 +4,7 @@
 //!
 //! | | |
 //! |---|---|
-//! | V1 | A read returns the row's current value or a miss: never a value that a later write has lost to. |
+//! | V1 | A read returns the row's current value or a miss: never a value that a later write has lost to. After a `delete`, it misses. |
 //! | V2 | A `set`, an undisturbed fill, and a put on a key that has only versions are stored. So the later tie wins. |
 
 use std::sync::Arc;
@@ -168,6 +168,7 @@ impl Row {
     pub(crate) fn check(&self, read: Option<&[u8]>, at_us: u64) -> Result<(), Violation> {
         let invariant = match read {
             Some(value) if value != [self.value] => "V1",
+            Some(_) if self.history.last() == Some(&Step::Delete) => "V1",
             None if self.must_hit => "V2",
             _ => return Ok(()),
         };

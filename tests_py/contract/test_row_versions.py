@@ -219,6 +219,31 @@ def test_a_clear_rejects_a_reading_of_the_clock_at_any_age(cache, is_bulk):
     assert "report" not in cache
 
 
+# Each changes the row, and has the value that is left.
+CHANGES = {
+    "delete": (lambda cache, _: cache.delete("row"), None),
+    "remove": (lambda cache, first: cache.remove("row", first), None),
+    "remove_many": (lambda cache, _: cache.remove_many(["row"]) is not None, None),
+    "pop": (lambda cache, _: cache.pop("row"), None),
+    "compare_and_remove": (lambda cache, first: cache.compare_and_remove("row", first), None),
+    "compare_and_put": (lambda cache, first: cache.compare_and_put("row", 8, first), 8),
+    "incr": (lambda cache, _: cache.incr("row"), 8),
+    "set": (lambda cache, _: cache.set("row", 8), 8),
+    "touch": (lambda cache, _: cache.touch("row", 600), 7),
+}
+
+
+def test_a_row_from_before_a_clear_can_be_put_and_changed_after_it(cache):
+    first = cache.now() - DAY_US
+    outcomes = {}
+    for name, (change, _) in CHANGES.items():
+        cache.clear()
+        assert cache.put("row", 7, first)
+        outcomes[name] = (bool(change(cache, first)), cache.get("row", read_quorum="all")[0])
+
+    assert outcomes == {name: (True, left) for name, (_, left) in CHANGES.items()}
+
+
 def test_a_reading_of_the_clock_is_stored_and_hashed_as_an_int(cache):
     now = cache.now()
     cache.set("job", {"as_of": now})
