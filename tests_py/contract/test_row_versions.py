@@ -244,6 +244,27 @@ def test_a_row_from_before_a_clear_can_be_put_and_changed_after_it(cache):
     assert outcomes == {name: (True, left) for name, (_, left) in CHANGES.items()}
 
 
+def test_a_recent_row_that_was_restored_after_a_clear_can_be_deleted(cache, tmp_path):
+    cache.put("row", 7, time.time_ns() // 1000 - 300_000_000)
+    cache.save(tmp_path / "rows")
+    cache.clear()
+    assert cache.restore(tmp_path / "rows").applied == 1
+
+    assert cache.delete("row")
+    assert cache.get("row", read_quorum="all") == (None, -1)
+
+
+def test_a_swap_raises_in_an_outage_after_a_clear(cache):
+    cache.clear()
+    cache.put("row", 7, 5)
+
+    with testing.failing(cache):
+        with pytest.raises(CacheError):
+            cache.compare_and_put("row", 8, 5)
+        with pytest.raises(CacheError):
+            cache.compare_and_remove("row", 5)
+
+
 def test_a_reading_of_the_clock_is_stored_and_hashed_as_an_int(cache):
     now = cache.now()
     cache.set("job", {"as_of": now})
@@ -278,6 +299,20 @@ def test_no_mix_leaves_an_old_value_after_an_outage(cache):
     assert cache.wait_for_invalidations(60)
     wait_until(lambda: cache.get("kept") == ("newer", 8))
     assert {cache.get_value(key) for _, key, *_ in calls} <= {None, "new"}
+
+
+def test_a_failed_put_leaves_no_earlier_value_with_its_timestamp(cache):
+    rows = [f"row:{row}" for row in range(12)]
+    for ties in range(3):
+        cache.put_many({row: (row, ties) for row in rows[4 * ties :]}, 5)
+
+    with testing.failing(cache):
+        for row in rows:
+            with pytest.raises(CacheError):
+                cache.put(row, "new", 5)
+
+    assert cache.wait_for_invalidations(60)
+    assert {cache.get(row, read_quorum="all")[0] for row in rows} <= {None, "new"}
 
 
 def test_no_row_of_the_example_is_wrong_and_an_event_costs_at_most_one_load(cache, reopen, engine):

@@ -1,9 +1,11 @@
 //! Decides what the replicas of a key need for an invalidation to hold. `recovery.rs` asks before it repeats one.
 
+use std::sync::Arc;
+
 use crate::backend::{Replica, ReplicaContent};
 use crate::protocol::record::Header;
 use crate::recovery::invalidation::Invalidation;
-use crate::recovery::journal::{PendingInvalidation, RepeatReason};
+use crate::recovery::journal::{PendingInvalidation, RepeatReason, UNDATED};
 use dcc_model::version::{Timestamp, Version};
 
 /// What the replicas of a key need for an invalidation to hold.
@@ -63,6 +65,28 @@ pub(super) fn replaced_by(pending: &PendingInvalidation, replicas: &[Replica], n
     // The others may hold any older value, even those that have not answered.
     own.version.timestamp = Timestamp::default();
     Some(own)
+}
+
+/// A failed put, counted so that it wins its tie with an earlier value. `None` if it need not change.
+pub(super) fn over_earlier_tie(pending: &PendingInvalidation, replicas: &[Replica]) -> Option<PendingInvalidation> {
+    let Invalidation::Put(put) = pending.invalidation else {
+        return None;
+    };
+    let held = Replica::newest(replicas)?;
+
+    let is_failed = pending.reason == RepeatReason::Failed && pending.written_ms != UNDATED && !put.is_dropped();
+    let is_earlier = held.written_ms <= pending.written_ms && !held.version.is_dropped();
+    let would_lose = held.version.ties_with(put) && held.version.digest != put.digest && held.version > put;
+    let version = put
+        .over(held.version)
+        .filter(|_| is_failed && is_earlier && would_lose)?;
+
+    let mut raised = pending.clone();
+    raised.invalidation = Invalidation::Put(version);
+    if let Some(kept) = &mut raised.kept {
+        Arc::make_mut(kept).header.version = version;
+    }
+    Some(raised)
 }
 
 /// What a swap's remove needs if a quorum has, or may have, an older value than it has read. That read was then of a

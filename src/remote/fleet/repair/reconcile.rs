@@ -276,7 +276,7 @@ impl Reconciliation {
                     let copy = PutRequest {
                         mandate: mandate.map(|mandate| view.limited(mandate, id, limit)),
                         leftover,
-                        seen: may_be_refused.then(|| Box::new(held.unwrap_or(record.header))),
+                        seen: (may_be_refused && leftover.is_none()).then(|| Box::new(held.unwrap_or(record.header))),
                         ..PutRequest::copy(key, record.clone(), server_ttl_ms, view.cleared)
                     };
                     fan_out.add(id, index, Request::Put(copy));

@@ -63,8 +63,6 @@ impl<'a> PendingWrite<'a> {
         let is_changed = version != self.write.version;
         self.write.version = version;
         self.write.by_clock &= !is_changed;
-        // That record has passed the last clear, so its tombstone must pass too.
-        self.write.by_caller |= is_changed;
         is_changed
     }
 
@@ -187,7 +185,6 @@ impl<T: Transport> Fleet<T> {
         if matches!(delete.setback, Some(Setback::MissedClear)) {
             delete.write.version.timestamp = self.next_timestamp();
             delete.write.by_clock = true;
-            delete.write.by_caller = false;
             return delete.advance(options);
         }
         if delete.has_missed_decider() {

@@ -23,5 +23,5 @@ local function late_from_us() return math.max($CLOCK_FROM_US, ARGV[3] == 'caller
 
 -- Whether a clock may have made a header's timestamp before a clear. A clear from a wrong clock must not block writers.
 local function is_late(header, marker, now_us)
-  return not is_newer(header, marker) and timestamp_us(header) >= late_from_us() and not is_ahead(marker, now_us)
+  return not is_newer(header, marker) and timestamp_us(header) >= late_from_us() and not is_ahead(marker, now_us) and not is_dropped(header)
 end
