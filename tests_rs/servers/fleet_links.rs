@@ -17,7 +17,7 @@ use dcc_simulation::servers::direct::Direct;
 use distributed_consistent_cache::Error;
 
 use super::fills::try_store;
-use super::fleet::{interrupt_after, key, second};
+use super::fleet::{at, interrupt_after, key, second};
 use super::fleet_decisions::{FleetClient, add, codec, cut_off, fleet, held, incr, number, read, set, tick};
 use super::fleet_majorities::{majorities, make_lag, numbers, states, try_write};
 
@@ -478,4 +478,31 @@ fn repair_does_not_copy_a_refused_add_over_one_that_is_granted_meanwhile() {
 #[test]
 fn read_does_not_copy_a_refused_add_over_one_that_is_granted_meanwhile() {
     assert_granted_add_survives(|client| drop(read(client, KEY)));
+}
+
+#[test]
+fn refused_sum_on_a_live_former_decider_does_not_replace_an_acknowledged_one() {
+    let (servers, client, other) = majorities();
+    set(&client, KEY, 0);
+    assert_eq!(incr(&client, KEY), Ok(1));
+    let mut refused = held(&servers, 2, KEY).expect("stored");
+
+    // `other` moves the role to server 1, and leaves no hint. So all servers stay live, and server 2 is not told.
+    cut_off(&other, &[2]);
+    let failing = Rc::clone(&other);
+    servers.after_round_trip(move |_| break_links(&failing, &[0, 1, 2]));
+    assert!(incr(&other, KEY).is_err());
+    assert_eq!(numbers(&servers, KEY), [Some(1), Some(2), Some(1)]);
+    assert_eq!(states(&client), [State::Live; 3]);
+
+    // A third client still decides on server 2, between the next sum and its copy.
+    servers.after_round_trip(move |servers| {
+        let sum = held(servers, 1, KEY).expect("stored").header.version.timestamp;
+        refused.header.version.timestamp = at(sum.get() + 100);
+        deliver(servers, 2, refused);
+    });
+    assert_eq!(incr(&client, KEY), Ok(3));
+
+    repair(&client);
+    assert_eq!(numbers(&servers, KEY), [Some(3); 3]);
 }
