@@ -10,6 +10,7 @@
 //! all its threads on one OS thread, so a second thread that waited for it would block them all. For the same reason
 //! `sync` is not called: its workers are real threads.
 
+use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -45,6 +46,11 @@ const STACK_BYTES: usize = 1 << 19;
 
 /// The limit on gossip rounds until convergence.
 const ROUNDS_MAX: u32 = 32;
+
+shuttle::thread_local! {
+    /// How often this thread yields after each read, so that whole calls of another fit in there.
+    static STALL: Cell<u32> = Cell::new(0);
+}
 
 /// Nodes behind shuttle's locks.
 struct Interleaved {
@@ -97,7 +103,9 @@ impl Runtime for Interleaved {
         wait: Wait,
         visit: &mut (impl Visitor + ?Sized),
     ) -> Result<Read, ReadError> {
-        Ok(node_of(&mut self.lock(to, wait)?).get(key, promote, visit))
+        let read = node_of(&mut self.lock(to, wait)?).get(key, promote, visit);
+        (0..STALL.with(Cell::get)).for_each(|_| shuttle::thread::yield_now());
+        Ok(read)
     }
 
     fn visit(&self, to: Peer, wait: Wait, visit: &mut dyn FnMut(&mut Node)) -> Result<(), ReadError> {
@@ -531,6 +539,27 @@ fn increments_keep_the_ttl_of_a_concurrent_touch() {
         let ttl = cluster.remaining_ttl(contended());
         assert!(matches!(ttl, Ok(RemainingTtl::ExpiresIn(_))), "{ttl:?}");
         assert_eq!(increment(cluster, 0, None), 2 * CALLS);
+    });
+}
+
+#[test]
+fn touch_does_not_put_a_cleared_value_over_a_lower_version() {
+    let reload = |cluster: &Nodes| {
+        for version in [5, 1] {
+            cluster.clear().expect("open");
+            let timestamp = Timestamp::new(version).expect("small");
+            let put = Write::put(contended(), timestamp, Value::new(b"row").expect("valid"));
+            cluster.write(put, None, None).expect("written");
+        }
+    };
+    let touches = |cluster: &Nodes| {
+        STALL.with(|stall| stall.set(40));
+        for _ in 0..CALLS {
+            _ = cluster.touch(contended(), Ttl::For(Duration::from_secs(60)));
+        }
+    };
+    interleave(20, 500, &[reload, touches], |cluster| {
+        assert_eq!(read_byte(cluster).map(|(_, timestamp)| timestamp.get()), Some(1));
     });
 }
 
