@@ -136,7 +136,7 @@ impl<T: Transport> Deployment<T> {
             let report = &mut reports[index];
             let position = answers.iter().position(|answer| answer.address == report.address);
             let answer = position.map(|position| answers.swap_remove(position));
-            match answer.filter(|answer| answer.link != 0 && (report.link == 0 || answer.link == report.link)) {
+            match answer.filter(|answer| answer.link != 0 && (report.link == 0 || report.is_same_process(answer))) {
                 Some(answer) => {
                     report.link = answer.link;
                     report.hello = report.hello.or(answer.hello);

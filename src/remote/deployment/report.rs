@@ -93,6 +93,13 @@ impl HeartbeatReport {
         report
     }
 
+    /// Whether one server process gave both answers. Their links may differ: a task's changes once the shared
+    /// connection is open.
+    pub(super) fn is_same_process(&self, other: &Self) -> bool {
+        let run = |report: &Self| report.hello.map(|hello| hello.run).filter(|&run| run != 0);
+        self.link == other.link || run(self).is_some_and(|own| run(other) == Some(own))
+    }
+
     /// Whether it answered as a node of any cluster that has slots.
     pub(super) fn is_cluster_node(&self) -> bool {
         self.hello.is_some_and(|hello| hello.is_cluster) && self.unavailable != Some(Problem::NoSlots)
