@@ -224,7 +224,6 @@ impl<T: Transport> Backend for SelectedBackend<T> {
         fn write_quorum(&self) -> Quorum;
         fn may_have_two_primaries(&self) -> bool;
         fn decides_on_server(&self) -> bool;
-        fn mandate_for(&self, key: Key<'_>) -> Option<Arc<Mandate>>;
         fn partition_of(&self, key: Key<'_>) -> PartitionId;
         fn slot_of(&self, key: Key<'_>) -> PartitionId;
         fn owners_of(&self, partition: PartitionId) -> Vec<NodeId>;
@@ -253,6 +252,7 @@ impl<T: Transport> Backend for SelectedBackend<T> {
         async fn renew(&self, renewals: &[Renewal<'_>]) -> Vec<bool>;
         async fn read_and_claim(&self, keys: &[Key<'_>], lease: LeaseRequest<'_>) -> Option<(Reads, LeaseOutcome)>;
         async fn touch_by_script(&self, key: Key<'_>, lifetime: Lifetime) -> Option<bool>;
+        async fn mandate_for_rewrite(&self, key: Key<'_>) -> Option<Arc<Mandate>>;
         async fn touch_on_coordinator(&self, key: Key<'_>, lifetime: Lifetime) -> Result<bool, Error>;
         async fn read_and_write<'a>(
             &self,

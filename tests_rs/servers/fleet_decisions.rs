@@ -411,7 +411,7 @@ fn touch_does_not_spread_an_abandoned_decision() {
 /// least once, and never report a miss.
 fn assert_touch_succeeds_or_raises(prepare: fn(&Direct, &FleetClient), interruption: fn(&Direct, &FleetClient)) {
     let mut raised = 0;
-    for round_trips in 0..6 {
+    for round_trips in 0..7 {
         let (servers, toucher, other) = fleet(2, 2);
         set(&other, "visits", 7);
         prepare(&servers, &toucher);
@@ -501,7 +501,7 @@ fn touch_succeeds_if_it_loses_to_another_touch_of_a_tagged_value() {
 
 #[test]
 fn touch_succeeds_if_it_loses_to_the_put_of_a_tagged_value() {
-    for round_trips in 0..4 {
+    for round_trips in 0..5 {
         let (servers, toucher, other) = fleet(2, 2);
         set(&other, "visits", 7);
         cut_off(&toucher, &[FOLLOWER]);
@@ -659,7 +659,7 @@ fn repair_by_a_frozen_client_restores_no_removed_value_after_its_tombstone_has_e
 
 #[test]
 fn touch_of_a_frozen_client_does_not_land_after_a_later_write_has_expired() {
-    for round_trips in 0..3 {
+    for round_trips in 0..4 {
         let (servers, frozen, other) = fleet(2, 2);
         put(&other, "price", "old", 1).expect("written");
         // A replica that is not live makes the touch write the whole value.

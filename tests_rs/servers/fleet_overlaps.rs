@@ -756,3 +756,27 @@ fn swapped_value_is_cleared_if_a_clear_comes_between_its_decision_and_its_copy()
     block_on(swapper.write(swap, &WriteOptions::default())).expect("answered");
     assert!(matches!(block_on(swapper.read(key(KEY))), Ok(Lookup::Miss(_))));
 }
+
+#[test]
+fn touch_does_not_copy_a_value_from_a_lagging_replica_after_its_successor_has_expired() {
+    for lagging in [0, 1, 2] {
+        let (servers, writer, unaware) = majorities();
+        set(&writer, KEY, 1);
+        cut_off(&writer, &[lagging]);
+        set(&writer, KEY, 2);
+        let others = || (0..3).filter(|&server| server != lagging);
+        for server in others() {
+            let header = held(&servers, server, KEY).expect("stored").header;
+            let expire = Request::DeleteUpTo(KEY.as_bytes().into(), header);
+            servers.servers.borrow_mut()[server].answer(expire, servers.now_us());
+        }
+
+        let touched = block_on(unaware.touch(key(KEY), Ttl::For(Duration::from_secs(60))));
+        assert_eq!(touched, Ok(false), "server {lagging} lags");
+        assert!(others().all(|server| held(&servers, server, KEY).is_none()));
+
+        cut_off(&writer, &[]);
+        block_on(writer.sync()).expect("open");
+        assert_eq!(number(&writer, KEY), None, "server {lagging} lags");
+    }
+}
