@@ -3,6 +3,7 @@
 pub(crate) mod connect;
 pub(crate) mod convert;
 pub(crate) mod credentials;
+mod numbers;
 pub(crate) mod repr;
 pub(crate) mod settings;
 pub(crate) mod stamp;
