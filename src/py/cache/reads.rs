@@ -1,17 +1,17 @@
 //! The methods of `Cache` that read one key.
 
-use pyo3::IntoPyObjectExt;
 use pyo3::prelude::*;
-use pyo3::types::PyTuple;
+use pyo3::types::{PyDict, PyTuple};
+use pyo3::{IntoPyObjectExt, ffi};
 
-use super::{Cache, overrides};
+use super::Cache;
 use crate::arguments::convert;
 use crate::arguments::timestamps::seconds_left;
 use crate::calls::caller::{CacheOps, Reply};
 use crate::engine::Engine;
 use crate::errors::raise;
 use crate::hit::lookup::{Lookup, Options, Reader};
-use crate::runtime::once::intern;
+use crate::runtime::once::{Once, intern};
 use crate::runtime::unwinding::Run;
 use dcc_core::values::borrowed::BorrowedValue;
 use dcc_core::values::layout::tags_of;
@@ -21,6 +21,33 @@ use dcc_model::key::Key;
 use dcc_model::known::Read;
 use dcc_model::lifetime::RemainingTtl;
 
+/// `Cache.get`, before a program can replace it.
+static NATIVE_GET: Once<Py<PyAny>> = Once::new();
+
+pub(super) fn remember_native_get(py: Python<'_>) -> PyResult<()> {
+    let get = py.get_type::<Cache>().getattr("get")?;
+    NATIVE_GET.get_or_init(|| get.unbind());
+    Ok(())
+}
+
+/// Whether `cache.get` is the native method. A subclass may override it, and a test may patch the class or the instance.
+#[inline(always)]
+fn has_native_get(cache: &Bound<'_, Cache>) -> bool {
+    let py = cache.py();
+    let name = intern!(py, "get");
+    let of_class = cache.get_type().getattr(name);
+    if !of_class.is_ok_and(|method| NATIVE_GET.get().is_some_and(|native| method.is(native))) {
+        return false;
+    }
+
+    // Safety: the object is alive. The call returns a new reference, or null with an exception set.
+    #[expect(unsafe_code, reason = "looking `__dict__` up by name costs a tenth of a hit")]
+    let attributes =
+        unsafe { Bound::from_owned_ptr_or_err(py, ffi::PyObject_GenericGetDict(cache.as_ptr(), std::ptr::null_mut())) };
+    let lacks_get = |dict: &Bound<'_, PyDict>| dict.is_empty() || matches!(dict.contains(name), Ok(false));
+    attributes.is_ok_and(|attributes| attributes.cast_exact().is_ok_and(lacks_get))
+}
+
 /// `get_value` for a cache that has another `get`, or whose guarded sets must learn of the read.
 #[inline(never)]
 fn get_value_through_get<'py>(
@@ -29,7 +56,7 @@ fn get_value_through_get<'py>(
     default: Option<&Bound<'py, PyAny>>,
 ) -> PyResult<Bound<'py, PyAny>> {
     let py = cache.py();
-    let found = if overrides::GET.is_used_by(cache) {
+    let found = if has_native_get(cache) {
         Cache::get(cache, key, default, None, None)?.into_any()
     } else {
         cache.getattr(intern!(py, "get"))?.run((key, default))?
@@ -102,7 +129,7 @@ impl Cache {
     ) -> PyResult<Bound<'py, PyAny>> {
         let py = slf.py();
         let cache = slf.get();
-        if cache.guards_sets || !overrides::GET.is_used_by(slf) {
+        if cache.guards_sets || !has_native_get(slf) {
             return get_value_through_get(slf, key, default);
         }
 
