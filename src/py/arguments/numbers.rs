@@ -65,16 +65,23 @@ fn number<'py>(value: &Bound<'py, PyAny>) -> PyResult<Option<(f64, Bound<'py, Py
 pub(super) fn seconds<'py>(value: &Bound<'py, PyAny>) -> PyResult<Option<(f64, Bound<'py, PyAny>)>> {
     static TIMEDELTA: Once<Py<PyAny>> = Once::new();
 
+    let py = value.py();
+    let total_seconds = |class: &Bound<'py, PyAny>, item: &Bound<'py, PyAny>| {
+        let seconds = class.getattr(intern!(py, "total_seconds"))?.run((item,))?;
+        Ok(Some((seconds.extract()?, seconds)))
+    };
+
     // Finding out that a `timedelta` is no number would take longer than a put.
-    let is_timedelta = TIMEDELTA.get().is_some_and(|class| value.get_type().is(class));
-    if !is_timedelta && let Some(number) = number(value)? {
+    if let Some(class) = TIMEDELTA.get().filter(|&class| value.get_type().is(class)) {
+        return total_seconds(class.bind(py), value);
+    }
+    if let Some(number) = number(value)? {
         return Ok(Some(number));
     }
 
-    let py = value.py();
-    let import = || py.import("datetime")?.getattr("timedelta").map(Bound::unbind);
-    let class = TIMEDELTA.get_or_try_init(import)?.bind(py);
-    let item = if !is_timedelta && is_numpy_type(value, &["timedelta64"]) {
+    let class = py.import("datetime")?.getattr("timedelta")?;
+    TIMEDELTA.get_or_init(|| class.clone().unbind());
+    let item = if is_numpy_type(value, &["timedelta64"]) {
         // Without a unit, the number has no meaning.
         if value.getattr("dtype")?.getattr("name")?.eq("timedelta64")? {
             return Ok(None);
@@ -85,12 +92,10 @@ pub(super) fn seconds<'py>(value: &Bound<'py, PyAny>) -> PyResult<Option<(f64, B
     } else {
         value.clone()
     };
-    if !item.is_instance(class)? {
+    if !item.is_instance(&class)? {
         return Ok(None);
     }
-
-    let seconds = class.getattr(intern!(py, "total_seconds"))?.run((item,))?;
-    Ok(Some((seconds.extract()?, seconds)))
+    total_seconds(&class, &item)
 }
 
 /// Whether a value converts to a number but is not one: a `bool`, numpy text, or a value that numpy converts with a warning or
