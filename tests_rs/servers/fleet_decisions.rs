@@ -468,6 +468,17 @@ fn set_tagged(client: &FleetClient) {
 }
 
 #[test]
+fn touch_reports_no_miss_if_it_loses_to_a_tagged_put_and_the_decider_dies_before_its_last_read() {
+    assert_touch_succeeds_or_raises(
+        |_, toucher| cut_off(toucher, &[FOLLOWER]),
+        |servers, other| {
+            set_tagged(other);
+            servers.fail_after(DECIDER, 2);
+        },
+    );
+}
+
+#[test]
 fn touch_of_a_tagged_value_reports_no_miss_if_its_request_expires() {
     assert_touch_succeeds_or_raises(
         |_, toucher| {

@@ -4,8 +4,8 @@
 //! stall, and would read the old value from A. So the first read after a lock also asks every server for hints that the
 //! view lacks.
 //!
-//! Three writes use the same check: an `add` with one replica, whose key a stand-in may have deleted; a put that was
-//! overtaken (`write/overtaken.rs`); and a contended swap (`write/decisions.rs`).
+//! Four writes use the same check: an `add` with one replica, whose key a stand-in may have deleted; a put that was
+//! overtaken (`write/overtaken.rs`); a contended swap (`write/decisions.rs`); and a `touch` that rewrites its value.
 //!
 //! Invariant: between a lock and that check, no value is returned from the servers or from the near cache.
 
