@@ -254,6 +254,58 @@ def test_a_recent_row_that_was_restored_after_a_clear_can_be_deleted(cache, tmp_
     assert cache.get("row", read_quorum="all") == (None, -1)
 
 
+# Each offers a row's newer version, and returns whether it was rejected.
+NEWER_VERSIONS = {
+    "put": lambda cache, key, changed: not cache.put(key, "new", changed),
+    "put_many": lambda cache, key, changed: cache.put_many([(key, "new", changed)]) == [key],
+    "remove": lambda cache, key, changed: not cache.remove(key, changed),
+    "remove_many": lambda cache, key, changed: not cache.remove_many([(key, changed)]),
+}
+
+
+@pytest.mark.parametrize("call", NEWER_VERSIONS)
+def test_a_version_that_a_clear_rejects_leaves_no_older_one(cache, call):
+    changed = time.time_ns() // 1000 - 60_000_000
+    cache.clear()
+    assert cache.put("in order", "old", changed - DAY_US)
+
+    assert NEWER_VERSIONS[call](cache, "in order", changed)
+    assert NEWER_VERSIONS[call](cache, "overtaken", changed)
+    assert not cache.put("overtaken", "old", changed - DAY_US)
+    assert cache.get_many(["in order", "overtaken"], read_quorum="all") == {}
+
+    assert cache.put("in order", "newest", int(cache.now()))
+    assert cache.get_or_compute("overtaken", lambda: "loaded", ttl=60) == cache.get_value("overtaken") == "loaded"
+
+
+@pytest.mark.parametrize("later_us", [0, 1])
+@pytest.mark.parametrize("call", NEWER_VERSIONS)
+def test_a_version_that_a_clear_rejects_leaves_no_restored_one(cache, tmp_path, call, later_us):
+    changed = time.time_ns() // 1000 - 300_000_000
+    cache.put("row", "old", changed)
+    cache.save(tmp_path / "rows")
+    cache.clear()
+    assert cache.restore(tmp_path / "rows").applied == 1
+
+    assert NEWER_VERSIONS[call](cache, "row", changed + later_us)
+    assert cache.get("row", read_quorum="all") == (None, -1)
+
+
+def test_a_failed_write_that_a_clear_rejects_leaves_no_older_version_after_the_outage(cache):
+    changed = time.time_ns() // 1000 - 60_000_000
+    cache.clear()
+    cache.put_many(dict.fromkeys(["put", "remove"], "old"), changed - DAY_US)
+
+    with testing.failing(cache):
+        with pytest.raises(CacheError):
+            cache.put("put", "new", changed)
+        with pytest.raises(CacheError):
+            cache.remove("remove", changed)
+
+    assert cache.wait_for_invalidations(60)
+    assert "old" not in [cache.get(key, read_quorum="all")[0] for key in ("put", "remove")]
+
+
 def test_a_swap_raises_in_an_outage_after_a_clear(cache):
     cache.clear()
     cache.put("row", 7, 5)

@@ -34,7 +34,7 @@ pub struct Explanation {
 }
 
 impl Explanation {
-    /// Names the last clear as the cause of a miss that has left no record, if it is or may be that.
+    /// Names the last clear as the cause of a miss, if it is or may be that.
     #[must_use]
     pub fn after_clear(
         mut self,
@@ -44,15 +44,14 @@ impl Explanation {
         now_us: u64,
     ) -> Self {
         let has_no_record = self.reason == Some(Miss::NeverSeen.name());
-        let Some(cleared) = cleared.filter(|_| has_no_record) else {
-            return self;
-        };
+        let Some(cleared) = cleared else { return self };
 
-        if rejections.contains(key, cleared) {
+        // A rejected version leaves a drop.
+        if (has_no_record || self.reason == Some(Miss::Removed.name())) && rejections.contains(key, cleared) {
             self.reason = Some("cleared");
             self.sentence =
                 "a get misses: its write was rejected, because the timestamp was from before the last clear".to_owned();
-        } else if may_be_late(cleared, || now_us) {
+        } else if has_no_record && may_be_late(cleared, || now_us) {
             // Only the process that made a write knows that it was rejected.
             self.sentence += ". A recent clear may also have removed it, or rejected its timestamp";
         }

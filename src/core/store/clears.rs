@@ -11,7 +11,8 @@ use dcc_model::escape::Quoted;
 use dcc_model::hash;
 use dcc_model::hybrid_clock::{LATE_MAX_US, is_past_clock_timestamp};
 use dcc_model::key::Key;
-use dcc_model::version::Timestamp;
+use dcc_model::lifetime::Lifetime;
+use dcc_model::version::{Timestamp, Version};
 
 const LOG_TARGET: &str = "distributed_consistent_cache::store::clears";
 
@@ -22,6 +23,17 @@ const REJECTIONS_MAX: usize = 1_000;
 #[inline]
 pub fn may_be_late(timestamp: Timestamp, now_us: impl FnOnce() -> u64) -> bool {
     is_past_clock_timestamp(timestamp) && timestamp.get() >= now_us().saturating_sub(LATE_MAX_US)
+}
+
+/// The drop that stands in for a caller's write with the timestamp `tried`, if the clear at `cleared` may reject that.
+/// The row's older versions can still pass the clear, so one of them would otherwise stay. `None` if the key's newest
+/// version, `known`, already rejects them.
+pub fn drop_for_rejected(tried: Timestamp, known: Option<Version>, cleared: Option<Timestamp>) -> Option<Version> {
+    let is_rejected = cleared.is_some_and(|cleared| tried <= cleared && may_be_late(tried, || cleared.get()));
+    let is_covered = known.is_some_and(|known| (known.timestamp, known.is_removal()) > (tried, false));
+
+    let own = Version::put(tried, 0).with_expiry(Lifetime::NONE.marked_as_by_caller());
+    (is_rejected && !is_covered).then(|| known.map_or(own, |known| known.max(own)).dropped())
 }
 
 /// The latest keys of this process whose writes a clear has rejected.
@@ -52,7 +64,7 @@ impl ClearRejections {
             let name = String::from_utf8_lossy(key.bytes());
             log::warn!(target: LOG_TARGET,
                 "the write of {} was rejected, because its timestamp {timestamp} is from before the last clear, so its value may be \
-                 outdated; nothing changed. A timestamp that is not from cache.now() is accepted once it is ten minutes old. \
+                 outdated; it was not stored. A timestamp that is not from cache.now() is accepted once it is ten minutes old. \
                  This is logged once",
                 Quoted(&name)
             );

@@ -9,10 +9,11 @@ use super::{Client, single};
 use crate::backend::{Backend, Replica, WriteKind, WriteOptions};
 use crate::protocol::record::is_in_clock_range;
 use crate::recovery::invalidation::Invalidation;
-use dcc_core::store::clears::may_be_late;
+use dcc_core::store::clears::{self, may_be_late};
 use dcc_core::store::{Outcome, TRIES_MAX, versions};
 use dcc_model::config::Quorum;
 use dcc_model::error::Error;
+use dcc_model::version::{Timestamp, Version};
 use dcc_model::write::{Condition, Write};
 
 /// Replaces each put of a batch by the last with its key and timestamp. Otherwise the retry of an earlier one would win.
@@ -58,8 +59,8 @@ impl<B: Backend> Client<B> {
         single(results)
     }
 
-    /// Invalidates the values to which callers' writes have lost, if the cache has dated them. If that fails, its error
-    /// replaces the write's result.
+    /// Invalidates the values to which callers' writes have lost, if the cache has dated them, and the older versions of
+    /// the writes that a clear has rejected. If that fails, its error replaces the write's result.
     pub(super) async fn invalidate_for(
         &self,
         writes: &[Write<'_>],
@@ -99,17 +100,19 @@ impl<B: Backend> Client<B> {
         let mut since_ms = Vec::new();
         for &(index, write) in lost {
             let replicas = inspected.next().unwrap_or_default();
-            let Some(known) =
-                Replica::newest(&replicas).filter(|held| held.version.timestamp >= write.version.timestamp)
-            else {
-                if replicas.is_empty() || replicas.iter().any(Replica::is_unknown) {
-                    self.invalidate_by_cache_later(write.key);
-                }
-                continue;
-            };
-            if only_values && known.is_remove() {
+            let known = Replica::newest(&replicas).filter(|held| held.version.timestamp >= write.version.timestamp);
+            if known.is_none() && (replicas.is_empty() || replicas.iter().any(Replica::is_unknown)) {
+                self.invalidate_by_cache_later(write.key);
+            }
+            if let Some(drop) = self.drop_for_rejected(write.version.timestamp, &replicas) {
+                causes.push((index, write));
+                invalidations.push(Write::new(write.key, drop, None));
+                since_ms.push(self.written_ms());
                 continue;
             }
+            let Some(known) = known.filter(|known| !(only_values && known.is_remove())) else {
+                continue;
+            };
 
             match versions::after_loss(&write, known.version, || backend.next_timestamp(), &self.warned) {
                 Ok(Some(invalidation)) => {
@@ -147,6 +150,13 @@ impl<B: Backend> Client<B> {
             }
         }
         overtaken
+    }
+
+    /// [`clears::drop_for_rejected`] for a key with these replicas.
+    pub(super) fn drop_for_rejected(&self, tried: Timestamp, replicas: &[Replica]) -> Option<Version> {
+        let known = Replica::newest(replicas).map(|held| held.version);
+        let cleared = self.backend.last_clear().map(|cleared| cleared.version.timestamp);
+        clears::drop_for_rejected(tried, known, cleared)
     }
 
     /// Records a rejected write with a given timestamp, if the last clear was the cause.
