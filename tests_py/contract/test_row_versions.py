@@ -254,44 +254,70 @@ def test_a_recent_row_that_was_restored_after_a_clear_can_be_deleted(cache, tmp_
     assert cache.get("row", read_quorum="all") == (None, -1)
 
 
-# Each offers a row's newer version, and returns whether it was rejected.
+# Each offers a row's newer version, and returns whether the call's result is right: a clear rejects only a put.
 NEWER_VERSIONS = {
-    "put": lambda cache, key, changed: not cache.put(key, "new", changed),
-    "put_many": lambda cache, key, changed: cache.put_many([(key, "new", changed)]) == [key],
-    "remove": lambda cache, key, changed: not cache.remove(key, changed),
-    "remove_many": lambda cache, key, changed: not cache.remove_many([(key, changed)]),
+    "put": lambda cache, changed: not cache.put("row", "new", changed),
+    "put_many": lambda cache, changed: cache.put_many([("row", "new", changed)]) == ["row"],
+    "remove": lambda cache, changed: cache.remove("row", changed),
+    "remove_many": lambda cache, changed: cache.remove_many([("row", changed)]) == 1,
 }
 
 
 @pytest.mark.parametrize("call", NEWER_VERSIONS)
-def test_a_version_that_a_clear_rejects_leaves_no_older_one(cache, call):
+def test_a_version_from_just_before_a_clear_leaves_no_older_one(cache, call):
     changed = time.time_ns() // 1000 - 60_000_000
     cache.clear()
-    assert cache.put("in order", "old", changed - DAY_US)
+    assert cache.put("row", "old", changed - DAY_US)
 
-    assert NEWER_VERSIONS[call](cache, "in order", changed)
-    assert NEWER_VERSIONS[call](cache, "overtaken", changed)
-    assert not cache.put("overtaken", "old", changed - DAY_US)
-    assert cache.get_many(["in order", "overtaken"], read_quorum="all") == {}
+    assert NEWER_VERSIONS[call](cache, changed)
+    assert cache.get("row", read_quorum="all") == (None, -1)
+    assert cache.get_or_compute("row", lambda: "loaded", ttl=60) == cache.get_value("row") == "loaded"
 
-    assert cache.put("in order", "newest", int(cache.now()))
-    assert cache.get_or_compute("overtaken", lambda: "loaded", ttl=60) == cache.get_value("overtaken") == "loaded"
+
+@pytest.mark.parametrize("call", NEWER_VERSIONS)
+def test_a_version_from_just_before_a_clear_rejects_an_older_one_that_arrives_later(cache, call):
+    changed = time.time_ns() // 1000 - 60_000_000
+    cache.clear()
+    NEWER_VERSIONS[call](cache, changed)
+
+    assert not cache.put("row", "old", changed - DAY_US)
+    assert cache.get("row", read_quorum="all") == (None, -1)
+    assert cache.put("row", "newest", int(cache.now()))
 
 
 @pytest.mark.parametrize("later_us", [0, 1])
 @pytest.mark.parametrize("call", NEWER_VERSIONS)
-def test_a_version_that_a_clear_rejects_leaves_no_restored_one(cache, tmp_path, call, later_us):
+def test_a_version_from_just_before_a_clear_leaves_no_restored_one(cache, tmp_path, call, later_us):
     changed = time.time_ns() // 1000 - 300_000_000
     cache.put("row", "old", changed)
     cache.save(tmp_path / "rows")
     cache.clear()
     assert cache.restore(tmp_path / "rows").applied == 1
 
-    assert NEWER_VERSIONS[call](cache, "row", changed + later_us)
+    assert NEWER_VERSIONS[call](cache, changed + later_us)
     assert cache.get("row", read_quorum="all") == (None, -1)
 
 
-def test_a_failed_write_that_a_clear_rejects_leaves_no_older_version_after_the_outage(cache):
+def test_a_remove_from_just_before_a_clear_still_wins_its_tie_once_the_put_is_accepted(cache):
+    changed = time.time_ns() // 1000 - 599_500_000
+    cache.clear()
+    cache.remove("row", changed)
+    wait_until(lambda: cache.put("other row", "accepted", changed))
+
+    assert not cache.put("row", "removed", changed)
+
+
+def test_explain_names_the_clear_for_a_rejected_version_until_the_next_write(cache):
+    cache.clear()
+    assert not cache.put("row", "late", time.time_ns() // 1000 - 60_000_000)
+    assert cache.explain("row").reason == "cleared"
+
+    cache.set("row", "new")
+    cache.delete("row")
+    assert cache.explain("row").reason == "removed"
+
+
+def test_a_failed_write_from_just_before_a_clear_leaves_no_older_version_after_the_outage(cache):
     changed = time.time_ns() // 1000 - 60_000_000
     cache.clear()
     cache.put_many(dict.fromkeys(["put", "remove"], "old"), changed - DAY_US)

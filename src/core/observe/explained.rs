@@ -46,8 +46,10 @@ impl Explanation {
         let has_no_record = self.reason == Some(Miss::NeverSeen.name());
         let Some(cleared) = cleared else { return self };
 
-        // A rejected version leaves a drop.
-        if (has_no_record || self.reason == Some(Miss::Removed.name())) && rejections.contains(key, cleared) {
+        // A rejected put leaves a drop with its own timestamp.
+        let is_earlier = |owner: &OwnerReport| owner.timestamp <= Some(cleared.get());
+        let may_be_drop = self.reason == Some(Miss::Removed.name()) && self.owners.iter().all(is_earlier);
+        if (has_no_record || may_be_drop) && rejections.contains(key, cleared) {
             self.reason = Some("cleared");
             self.sentence =
                 "a get misses: its write was rejected, because the timestamp was from before the last clear".to_owned();

@@ -19,15 +19,16 @@ const LOG_TARGET: &str = "distributed_consistent_cache::store::clears";
 /// `explain` knows so many of the latest rejections. They take 8 bytes each.
 const REJECTIONS_MAX: usize = 1_000;
 
-/// Whether a caller's timestamp may be the time at which its value was read. A clear since then rejects the write.
+/// Whether a caller's timestamp may be the time at which its value was read. A clear since then rejects the put. It
+/// rejects no remove with a caller's timestamp, because that stores no value.
 #[inline]
 pub fn may_be_late(timestamp: Timestamp, now_us: impl FnOnce() -> u64) -> bool {
     is_past_clock_timestamp(timestamp) && timestamp.get() >= now_us().saturating_sub(LATE_MAX_US)
 }
 
-/// The drop that stands in for a caller's write with the timestamp `tried`, if the clear at `cleared` may reject that.
-/// The row's older versions can still pass the clear, so one of them would otherwise stay. `None` if the key's newest
-/// version, `known`, already rejects them.
+/// The drop that stands in for a caller's lost put with the timestamp `tried`, if the clear at `cleared` may have
+/// rejected that. The row's older versions can still pass the clear, so one of them would otherwise stay. `None` if the
+/// key's newest version, `known`, already rejects them.
 pub fn drop_for_rejected(tried: Timestamp, known: Option<Version>, cleared: Option<Timestamp>) -> Option<Version> {
     let is_rejected = cleared.is_some_and(|cleared| tried <= cleared && may_be_late(tried, || cleared.get()));
     let is_covered = known.is_some_and(|known| (known.timestamp, known.is_removal()) > (tried, false));

@@ -4,7 +4,8 @@
 //! version 1, and a change stream puts version 2. That put sorts below the clock's timestamp, so it *invalidates* the
 //! result instead: the next read loads the row again. Its drop then rejects a late version 1 too.
 //!
-//! Invariant: this changes nothing on a key whose writes all have a caller's timestamps.
+//! Invariant: this changes nothing on a key whose writes all have a caller's timestamps. [`super::clears`] has the
+//! rule for a put that a clear rejects.
 
 use std::sync::atomic::Ordering::Relaxed;
 

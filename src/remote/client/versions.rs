@@ -9,11 +9,10 @@ use super::{Client, single};
 use crate::backend::{Backend, Replica, WriteKind, WriteOptions};
 use crate::protocol::record::is_in_clock_range;
 use crate::recovery::invalidation::Invalidation;
-use dcc_core::store::clears::{self, may_be_late};
+use dcc_core::store::clears::{drop_for_rejected, may_be_late};
 use dcc_core::store::{Outcome, TRIES_MAX, versions};
 use dcc_model::config::Quorum;
 use dcc_model::error::Error;
-use dcc_model::version::{Timestamp, Version};
 use dcc_model::write::{Condition, Write};
 
 /// Replaces each put of a batch by the last with its key and timestamp. Otherwise the retry of an earlier one would win.
@@ -95,16 +94,19 @@ impl<B: Backend> Client<B> {
         let keys: Vec<_> = lost.iter().map(|(_, write)| write.key).collect();
         let mut inspected = self.inspect_winners(&keys).await.into_iter();
 
+        let cleared = backend.last_clear().map(|cleared| cleared.version.timestamp);
+
         let mut causes = Vec::new();
         let mut invalidations = Vec::new();
         let mut since_ms = Vec::new();
         for &(index, write) in lost {
             let replicas = inspected.next().unwrap_or_default();
-            let known = Replica::newest(&replicas).filter(|held| held.version.timestamp >= write.version.timestamp);
+            let newest = Replica::newest(&replicas);
+            let known = newest.filter(|held| held.version.timestamp >= write.version.timestamp);
             if known.is_none() && (replicas.is_empty() || replicas.iter().any(Replica::is_unknown)) {
                 self.invalidate_by_cache_later(write.key);
             }
-            if let Some(drop) = self.drop_for_rejected(write.version.timestamp, &replicas) {
+            if let Some(drop) = drop_for_rejected(write.version.timestamp, newest.map(|held| held.version), cleared) {
                 causes.push((index, write));
                 invalidations.push(Write::new(write.key, drop, None));
                 since_ms.push(self.written_ms());
@@ -152,13 +154,6 @@ impl<B: Backend> Client<B> {
         overtaken
     }
 
-    /// [`clears::drop_for_rejected`] for a key with these replicas.
-    pub(super) fn drop_for_rejected(&self, tried: Timestamp, replicas: &[Replica]) -> Option<Version> {
-        let known = Replica::newest(replicas).map(|held| held.version);
-        let cleared = self.backend.last_clear().map(|cleared| cleared.version.timestamp);
-        clears::drop_for_rejected(tried, known, cleared)
-    }
-
     /// Records a rejected write with a given timestamp, if the last clear was the cause.
     #[cold]
     pub(super) fn note_if_before_clear(&self, rejected: &Write<'_>) {
@@ -167,7 +162,7 @@ impl<B: Backend> Client<B> {
         let cleared = backend.last_clear().map(|cleared| cleared.version.timestamp);
 
         if let Some(cleared) = cleared.filter(|&cleared| cleared >= timestamp && !backend.is_ahead(cleared))
-            && (!rejected.by_caller || may_be_late(timestamp, || backend.now_ms() * 1000))
+            && (!rejected.by_caller || rejected.value.is_some() && may_be_late(timestamp, || backend.now_ms() * 1000))
         {
             backend.shared().clear_rejections.note(rejected.key, timestamp, cleared);
         }

@@ -23,5 +23,6 @@ local function late_from_us() return math.max($CLOCK_FROM_US, ARGV[3] == 'caller
 
 -- Whether a clock may have made a header's timestamp before a clear. A clear from a wrong clock must not block writers.
 local function is_late(header, marker, now_us)
-  return not is_newer(header, marker) and timestamp_us(header) >= late_from_us() and not is_ahead(marker, now_us) and not is_dropped(header)
+  if is_newer(header, marker) or timestamp_us(header) < late_from_us() or is_ahead(marker, now_us) then return false end
+  return not (is_dropped(header) or ARGV[3] == 'caller' and has_remove_stamp(header))
 end
