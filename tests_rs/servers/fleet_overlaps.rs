@@ -25,7 +25,7 @@ use super::fleet_decisions::{
     DECIDER, FOLLOWER, FleetClient, abandon_sum, add, codec, cut_off, fleet, held, incr, number, numbers, set, tick,
     write,
 };
-use super::fleet_majorities::majorities;
+use super::fleet_majorities::{majorities, try_write};
 
 const KEY: &str = "visits";
 
@@ -757,6 +757,40 @@ fn swapped_value_is_cleared_if_a_clear_comes_between_its_decision_and_its_copy()
     assert!(matches!(block_on(swapper.read(key(KEY))), Ok(Lookup::Miss(_))));
 }
 
+/// Has a server forget the key's record, as it does soon after an expiry.
+fn expire(servers: &Direct, server: usize) {
+    let header = held(servers, server, KEY).expect("stored").header;
+    let request = Request::DeleteUpTo(KEY.as_bytes().into(), header);
+    servers.servers.borrow_mut()[server].answer(request, servers.now_us());
+}
+
+#[test]
+fn put_raises_if_it_has_expired_and_a_repair_has_brought_the_old_value_back_before_its_hint_is_stored() {
+    let mut raised = 0;
+    for round_trips in 0..3 {
+        let (servers, writer, repairer) = majorities();
+        set(&writer, KEY, 1);
+        writer.backend.transport().cut_off_from.replace(vec![1]);
+
+        interrupt_after(&servers, round_trips, move |servers| {
+            if super::fleet_majorities::numbers(servers, KEY) == [Some(2), Some(1), Some(2)] {
+                [0, 2].into_iter().for_each(|server| expire(servers, server));
+                block_on(repairer.sync()).expect("open");
+            }
+        });
+        let written = try_write(&writer, KEY, 2, Condition::Always);
+        assert!(matches!(written, Ok(true) | Err(Error::Quorum { .. })));
+        raised += u32::from(written.is_err());
+
+        cut_off(&writer, &[]);
+        block_on(writer.recover());
+        block_on(writer.sync()).expect("open");
+        let left = super::fleet_majorities::numbers(&servers, KEY);
+        assert!(!left.contains(&Some(1)), "{left:?} after {round_trips} round trips");
+    }
+    assert!(raised > 0, "in one order, the repair comes before the hint");
+}
+
 #[test]
 fn touch_does_not_copy_a_value_from_a_lagging_replica_after_its_successor_has_expired() {
     for lagging in [0, 1, 2] {
@@ -765,11 +799,7 @@ fn touch_does_not_copy_a_value_from_a_lagging_replica_after_its_successor_has_ex
         cut_off(&writer, &[lagging]);
         set(&writer, KEY, 2);
         let others = || (0..3).filter(|&server| server != lagging);
-        for server in others() {
-            let header = held(&servers, server, KEY).expect("stored").header;
-            let expire = Request::DeleteUpTo(KEY.as_bytes().into(), header);
-            servers.servers.borrow_mut()[server].answer(expire, servers.now_us());
-        }
+        others().for_each(|server| expire(&servers, server));
 
         let touched = block_on(unaware.touch(key(KEY), Ttl::For(Duration::from_secs(60))));
         assert_eq!(touched, Ok(false), "server {lagging} lags");

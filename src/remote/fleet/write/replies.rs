@@ -1,10 +1,11 @@
 //! Records what each server has answered to a round of a write.
 
-use super::{PendingWrite, Setback, Silence};
+use super::{Order, PendingWrite, Setback, Silence, Stage};
 use crate::backend::{foreign_key, writes};
 use crate::fleet::batch::{ReplicaReply, newest};
 use crate::fleet::view::View;
 use crate::protocol::member::State;
+use crate::protocol::record::Header;
 use crate::protocol::request::{PutResult, Response};
 use dcc_model::ids::NodeId;
 
@@ -16,6 +17,10 @@ impl PendingWrite<'_> {
         }
 
         match reply.response {
+            // The journal retries it, and so removes that value.
+            Some(Response::Put(PutResult::Before(Some(held)))) if self.is_undone_by(held, reply.from) => {
+                self.result = Some(Err(writes::unacknowledged()));
+            }
             Some(Response::Put(PutResult::Before(before))) => {
                 self.on_compared(reply.from, before);
                 self.seen.has_live_coordinator |= self.coordinator == Some(reply.from) && reply.state == State::Live;
@@ -56,6 +61,14 @@ impl PendingWrite<'_> {
                 self.note_missed(reply.from);
             }
         }
+    }
+
+    /// Whether an owner that has accepted this put holds an older value again. While the client was paused, the put has
+    /// expired or was evicted, and a repair has copied the value of an owner for which no hint was stored yet.
+    fn is_undone_by(&self, held: Header, server: NodeId) -> bool {
+        let is_older_value = !held.is_miss_at(self.now_ms) && held.version.timestamp < self.write.version.timestamp;
+        let is_plain_put = self.order == Order::Version && self.write.value.is_some();
+        self.stage == Stage::Hint && self.accepted.contains(server) && is_plain_put && is_older_value
     }
 
     pub(super) fn note_missed(&mut self, server: NodeId) {
