@@ -465,16 +465,20 @@ def test_the_key_explorer_answers(cache: Cache, server: Server, open_page: Any) 
     assert "no answer" in page.locator("#owner-rows").text_content()
 
 
-def test_explanation_shows_its_time_after_its_nodes_fail(cache: Cache, server: Server, open_page: Any) -> None:
-    page = open_page(server, is_stepped=True)
-    explain(page, "user:1")
-    for node in cache.owners("user:1"):
-        cache.fail_node(node)
-    advance(page, 3)
-    assert text(page, "#said").startswith("As of 02/01/2030, 03:04:05: A get finds the value")
+def test_explanation_shows_its_time_after_its_nodes_fail(open_page: Any) -> None:
+    # A gossip round between two failures would copy the key to a node that stays up.
+    with Cache(5, 3, gossip_interval=None) as cache:
+        cache.put("user:1", "Ada")
+        page = open_page(cache.serve(), is_stepped=True)
+        explain(page, "user:1")
+        for node in cache.owners("user:1"):
+            cache.fail_node(node)
+        advance(page, 3)
+        assert text(page, "#said").startswith("As of 02/01/2030, 03:04:05: A get finds the value")
 
-    page.click("button")
-    wait_for_text(page, "#said", "As of 02/01/2030, 03:04:08: A get misses")
+        page.click("button")
+        wait_for_text(page, "#said", "As of 02/01/2030, 03:04:08: A get misses")
+        leave(page)
 
 
 def test_lru_order_is_promised_only_for_nodes(server: Server, open_page: Any, start_server: Any, connect: Any) -> None:
