@@ -166,6 +166,44 @@ def test_call_succeeds_or_raises_memory_error_when_memory_is_low(call, options, 
     assert rest == ["1", "True", "2", "1"]
 
 
+# Each child has a little more room, so that another allocation is the first to fail.
+SWEEP = """
+import dataclasses, os, resource
+from distributed_consistent_cache import Cache
+@dataclasses.dataclass
+class Row:
+    number: int
+    text: str
+class Items(list):
+    pass
+cache = Cache(nodes=1, node_capacity="4GB", gossip_interval=None)
+value = [{item} for n in range(100_000)]
+cache.put("large", value)
+for room in range(500, 5000, 50):
+    if os.fork() == 0:
+        pages = int(open("/proc/self/statm").read().split()[0])
+        resource.setrlimit(resource.RLIMIT_AS, (pages * resource.getpagesize() + (room << 10), resource.RLIM_INFINITY))
+        ended = b"done "
+        try:
+            cache.get("large")
+        except MemoryError:
+            ended = b"MemoryError "
+        os.write(1, ended)
+        os._exit(0)
+    assert os.wait()[1] == 0
+"""
+
+
+@pytest.mark.parametrize(
+    "item", ["str(n)", "{str(n): (n, n / 3)}", "Row(n, str(n))", "bytearray(40)", "Items([n] * 20)", "{n}"]
+)
+def test_read_raises_memory_error_whichever_object_cannot_be_allocated(item):
+    code = SWEEP.format(item=item)
+    run = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=300, check=False)
+    assert run.returncode == 0, run.stderr[-2000:]
+    assert "MemoryError" in run.stdout
+
+
 def resident_bytes():
     return int(Path("/proc/self/statm").read_text().split()[1]) * resource.getpagesize()
 
