@@ -332,6 +332,24 @@ def test_a_failed_write_from_just_before_a_clear_leaves_no_older_version_after_t
     assert "old" not in [cache.get(key, read_quorum="all")[0] for key in ("put", "remove")]
 
 
+@pytest.mark.parametrize("call", ["put", "remove"])
+def test_a_failed_write_from_just_before_a_clear_keeps_its_version_if_a_computation_runs(engine, cache, call):
+    if engine.name.startswith("embedded") and call == "put":
+        pytest.skip("in the process, a failed put of an absent key leaves no record")
+    changed = time.time_ns() // 1000 - 60_000_000
+    cache.clear()
+
+    def load_during_the_write():
+        with testing.failing(cache), pytest.raises(CacheError):
+            NEWER_VERSIONS[call](cache, changed)
+        assert cache.wait_for_invalidations(60)
+        return "loaded"
+
+    assert cache.get_or_compute("row", load_during_the_write, ttl=60) == "loaded"
+    assert not cache.put("row", "old", changed - DAY_US)
+    assert cache.get("row", read_quorum="all") == (None, -1)
+
+
 def test_a_swap_raises_in_an_outage_after_a_clear(cache):
     cache.clear()
     cache.put("row", 7, 5)
