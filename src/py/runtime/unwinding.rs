@@ -94,7 +94,9 @@ impl<'py> Run<'py> for Bound<'py, PyAny> {
     }
 
     fn run_method(&self, name: &str, args: impl IntoPyObject<'py, Target = PyTuple>) -> CallResult<'py> {
-        self.getattr(name)?.run(args)
+        // pyo3 panics if it has no memory to convert a `&str`.
+        self.getattr(PyString::from_bytes(self.py(), name.as_bytes())?)?
+            .run(args)
     }
 
     fn iterate(&self) -> PyResult<Items<'py>> {

@@ -168,7 +168,7 @@ def test_call_succeeds_or_raises_memory_error_when_memory_is_low(call, options, 
 
 # Each child has a little more room, so that another allocation is the first to fail.
 SWEEP = """
-import dataclasses, os, resource
+import dataclasses, decimal, os, resource
 from distributed_consistent_cache import Cache
 @dataclasses.dataclass
 class Row:
@@ -176,7 +176,7 @@ class Row:
     text: str
 class Items(list):
     pass
-cache = Cache(nodes=1, node_capacity="4GB", gossip_interval=None)
+cache = Cache(nodes=1, node_capacity="4GB", gossip_interval=None, {options})
 value = [{item} for n in range(100_000)]
 cache.put("large", value)
 for room in range(500, 5000, 50):
@@ -194,14 +194,22 @@ for room in range(500, 5000, 50):
 """
 
 
+def sweep(item, options=""):
+    code = SWEEP.format(item=item, options=options)
+    run = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=300, check=False)
+    assert run.returncode == 0, run.stderr[-2000:]
+    return run.stdout.split()
+
+
 @pytest.mark.parametrize(
     "item", ["str(n)", "{str(n): (n, n / 3)}", "Row(n, str(n))", "bytearray(40)", "Items([n] * 20)", "{n}"]
 )
 def test_read_raises_memory_error_whichever_object_cannot_be_allocated(item):
-    code = SWEEP.format(item=item)
-    run = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=300, check=False)
-    assert run.returncode == 0, run.stderr[-2000:]
-    assert "MemoryError" in run.stdout
+    assert "MemoryError" in sweep(item)
+
+
+def test_plain_data_is_not_called_corrupt_when_memory_runs_out():
+    assert "MemoryError" in sweep("decimal.Decimal(n)", 'decode="plain"')
 
 
 def resident_bytes():

@@ -88,7 +88,10 @@ pub(crate) fn find<'py>(py: Python<'py>, module: &str, name: &str) -> Option<Bou
 }
 
 /// Calls a plain class. Returns `None` for any other callable, and for arguments that pickle would not write.
-pub(crate) fn call<'py>(callable: &Bound<'py, PyAny>, arguments: &Bound<'py, PyTuple>) -> Option<Bound<'py, PyAny>> {
+pub(crate) fn call<'py>(
+    callable: &Bound<'py, PyAny>,
+    arguments: &Bound<'py, PyTuple>,
+) -> Option<PyResult<Bound<'py, PyAny>>> {
     let kind = PLAIN_CLASSES
         .iter()
         .find(|plain| plain.class.get().is_some_and(|class| class.is(callable)))?
@@ -128,12 +131,7 @@ pub(crate) fn call<'py>(callable: &Bound<'py, PyAny>, arguments: &Bound<'py, PyT
         }
     };
 
-    // Any remaining error, such as a timezone of more than a day, is left for pickle to raise.
-    if is_written_by_pickle {
-        callable.run(arguments).ok()
-    } else {
-        None
-    }
+    is_written_by_pickle.then(|| callable.run(arguments))
 }
 
 /// Whether an object is of exactly one of these classes, which are all immutable.
