@@ -389,6 +389,11 @@ pub(crate) fn is_unreadable(py: Python<'_>, error: &PyErr) -> bool {
 /// Whether an error during pickling or unpickling is about the value. Those are the errors of the pickle module and the types
 /// that it raises, from any source. Others only interrupted the pickling: a time limit, Ctrl-C, or a lack of memory.
 fn is_about_the_value(py: Python<'_>, error: &PyErr) -> bool {
+    // Looking up pickle's class needs memory too.
+    if error.is_instance_of::<PyMemoryError>(py) {
+        return false;
+    }
+
     // Pickle raises it for a value that changes meanwhile. Python code raises it for any reason, and then it has a traceback.
     let is_raised_by_pickle =
         || error.get_type(py).is(py.get_type::<PyRuntimeError>()) && error.traceback(py).is_none();

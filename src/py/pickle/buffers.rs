@@ -16,14 +16,14 @@ use crate::runtime::native::serializing;
 use dcc_core::system::lock::Mutex;
 use dcc_core::system::stripes::{FREE_THREADED, Padded, STRIPES, Striped};
 use pyo3::buffer::{PyBuffer, PyUntypedBuffer};
-use pyo3::exceptions::{PyBufferError, PyMemoryError, PyValueError};
-use pyo3::ffi;
+use pyo3::exceptions::{PyBufferError, PyValueError};
 use pyo3::prelude::*;
 use pyo3::sync::critical_section::with_critical_section;
-use pyo3::types::{PyBytes, PyDict, PyList, PyMemoryView};
+use pyo3::types::{PyBytes, PyList, PyMemoryView, PyString, PyTuple};
+use pyo3::{IntoPyObjectExt, ffi};
 
 use super::byte_arrays::ByteArrayCopies;
-use super::objects::LARGE_BYTES;
+use super::objects::{LARGE_BYTES, list_object, no_memory, tuple_object};
 use crate::errors::raise;
 use crate::runtime::unwinding::{Run, call};
 use dcc_core::system::out_of_memory;
@@ -127,9 +127,7 @@ impl CollectedBuffers {
     fn join(mut self, pickle: &[u8]) -> PyResult<Vec<u8>> {
         let additional = pickle.len() + 8 * self.lengths.len() + COUNTS_BYTES;
         // This is the last part, so do not double the capacity.
-        self.bytes
-            .try_reserve_exact(additional)
-            .map_err(|_| PyMemoryError::new_err(()))?;
+        self.bytes.try_reserve_exact(additional).map_err(|_| no_memory())?;
         self.bytes.extend_from_slice(pickle);
         for length in &self.lengths {
             self.bytes.extend_from_slice(&length.to_le_bytes());
@@ -266,12 +264,12 @@ impl Pickler {
         }
     }
 
+    /// This runs after each failed value, so also when memory has run out. pyo3's conversions would then panic.
     #[cold]
     fn new(py: Python<'_>) -> PyResult<Self> {
-        let written = PyList::empty(py);
+        let name = |name: &str| PyString::from_bytes(py, name.as_bytes());
+        let written = list_object(py).ok_or_else(no_memory)?;
         let buffer_callback = Bound::new(py, BufferCallback(Mutex::default()))?;
-        let file = py.import("types")?.getattr("SimpleNamespace")?;
-        let options = PyDict::new(py);
 
         // Safety: the definition is constant and lives for ever, though Python asks for a pointer that could be written
         // through; the function takes over no reference, and the answer is a new one or null with an exception set.
@@ -282,23 +280,27 @@ impl Pickler {
             Bound::from_owned_ptr_or_err(py, function)?
         };
 
-        options.set_item("write", write)?;
-        let file = file.run_with((), Some(&options))?;
+        let file = py.import(name("types")?)?.run_method("SimpleNamespace", ())?;
+        file.setattr(name("write")?, write)?;
+        let protocol = 5.into_bound_py_any(py)?;
+        let fix_imports = true.into_bound_py_any(py)?;
+        let arguments = [&file, &protocol, &fix_imports, buffer_callback.as_any()];
+        let arguments = tuple_object(py, arguments.into_iter()).ok_or_else(no_memory)?;
         let pickler = py
-            .import("pickle")?
-            .getattr("Pickler")?
-            .run((file, 5, true, &buffer_callback))?;
+            .import(name("pickle")?)?
+            .run_method("Pickler", arguments.cast_into::<PyTuple>()?)?;
         let copies = FREE_THREADED
             .then(|| Py::new(py, ByteArrayCopies::default()))
             .transpose()?;
         if let Some(copies) = &copies {
-            pickler.setattr("persistent_id", copies.getattr(py, "persistent_id")?)?;
+            let hook = name("persistent_id")?;
+            pickler.setattr(&hook, copies.getattr(py, &hook)?)?;
         }
 
         Ok(Self {
             copies,
-            dump: pickler.getattr("dump")?.unbind(),
-            clear_memo: pickler.getattr("clear_memo")?.unbind(),
+            dump: pickler.getattr(name("dump")?)?.unbind(),
+            clear_memo: pickler.getattr(name("clear_memo")?)?.unbind(),
             written: written.unbind(),
             buffer_callback: buffer_callback.unbind(),
         })
@@ -388,7 +390,7 @@ fn with_owner_locked<T>(buffer: &Bound<'_, PyAny>, copy: impl FnOnce() -> PyResu
 }
 
 fn reserve(bytes: &mut Vec<u8>, additional: usize) -> PyResult<()> {
-    bytes.try_reserve(additional).map_err(|_| PyMemoryError::new_err(()))
+    bytes.try_reserve(additional).map_err(|_| no_memory())
 }
 
 /// Copies all of an object's buffer to the end of `bytes`. While it is copied the object can be neither resized nor freed.

@@ -123,12 +123,16 @@ TIGHT = [
 ]
 
 
+def printed_by(code):
+    run = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=300, check=False)
+    assert run.returncode == 0, f"exit code {run.returncode}: {run.stderr[-2000:]}"
+    return run.stdout.split()
+
+
 def limited(call, options="compression=None", nodes=1, replicas=1, room=60):
     prepare, call = CALLS[call]
     code = LIMITED.format(nodes=nodes, replicas=replicas, options=options, prepare=prepare, room=room, call=call)
-    run = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=300, check=False)
-    assert run.returncode == 0, f"exit code {run.returncode}: {run.stderr[-2000:]}"
-    ended, *rest = run.stdout.split()
+    ended, *rest = printed_by(code)
     return ended, rest
 
 
@@ -195,10 +199,7 @@ for room in range(500, 5000, 50):
 
 
 def sweep(item, options=""):
-    code = SWEEP.format(item=item, options=options)
-    run = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=300, check=False)
-    assert run.returncode == 0, run.stderr[-2000:]
-    return run.stdout.split()
+    return printed_by(SWEEP.format(item=item, options=options))
 
 
 @pytest.mark.parametrize(
@@ -210,6 +211,52 @@ def test_read_raises_memory_error_whichever_object_cannot_be_allocated(item):
 
 def test_plain_data_is_not_called_corrupt_when_memory_runs_out():
     assert "MemoryError" in sweep("decimal.Decimal(n)", 'decode="plain"')
+
+
+# Objects of each size take all memory that is left. A failed put discards its pickler, so the next needs a new one.
+NO_MEMORY_LEFT = """
+import decimal, os, resource
+from distributed_consistent_cache import Cache
+cache = Cache(nodes=1, gossip_interval=None)
+value = {value}
+cache.put("kept", value)
+makers = [lambda size=size: bytes(size) for size in (100_000, 4000, *range(600, 1, -8))]
+makers += [lambda: [None], lambda: {{1: 2}}, lambda: (value,) * 4, lambda: (value,) * 2, object]
+slots = iter(list(range(200_000)))
+held = [None] * 200_000
+
+def fill(make):
+    try:
+        for slot in slots:
+            held[slot] = make()
+    except MemoryError:
+        pass
+
+def put():
+    for make in makers:
+        fill(make)
+    try:
+        cache.put("other", value)
+    except MemoryError:
+        return b"MemoryError "
+    return b"done "
+
+pages = int(open("/proc/self/statm").read().split()[0])
+resource.setrlimit(resource.RLIMIT_AS, (pages * resource.getpagesize(), resource.RLIM_INFINITY))
+for _ in (1, 2, 3):
+    try:
+        os.write(1, put())
+    except MemoryError:
+        pass
+del held
+resource.setrlimit(resource.RLIMIT_AS, (resource.RLIM_INFINITY, resource.RLIM_INFINITY))
+print(cache.put("other", value), cache.get("kept")[0] == value)
+"""
+
+
+@pytest.mark.parametrize("value", ["[decimal.Decimal(1), range(3)]", "{frozenset([1]): [2j] * 300}"])
+def test_each_put_raises_memory_error_when_no_memory_is_left(value):
+    assert printed_by(NO_MEMORY_LEFT.format(value=value)) == ["MemoryError"] * 3 + ["True", "True"]
 
 
 def resident_bytes():

@@ -17,6 +17,7 @@ use pyo3::types::{PyBool, PyBytes, PyDict, PyFloat, PyFrozenSet, PyInt, PySet, P
 
 use super::classes;
 use super::probes::ProbeModel;
+use crate::pickle::objects::{dict_object, no_memory};
 use crate::runtime::unwinding::Run;
 use dcc_core::system::stack;
 
@@ -156,7 +157,10 @@ impl<'py> KeyBudget<'py> {
             return Ok(Some(interned.clone()));
         }
 
-        let texts = self.interned_texts.get_or_insert_with(|| PyDict::new(key.py()));
+        let texts = match &mut self.interned_texts {
+            Some(texts) => texts,
+            none => none.insert(dict_object(key.py()).ok_or_else(no_memory)?.cast_into()?),
+        };
         let interned = match texts.get_item(key)? {
             Some(interned) => interned,
             None => {
