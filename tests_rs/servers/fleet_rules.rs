@@ -6,14 +6,15 @@ use std::time::Duration;
 use dcc_core::system::block_on::block_on;
 use dcc_model::lifetime::RemainingTtl;
 use dcc_model::lifetime::{Lifetime, Ttl};
-use dcc_model::value::Value;
+use dcc_model::value::{Form, Value};
+use dcc_model::version::Version;
 use dcc_model::write::Write;
 use dcc_remote::backend::{Backend, Settings, WriteOptions};
 use dcc_remote::client::Client;
 use dcc_remote::near;
 use dcc_remote::protocol::member::State;
-use dcc_remote::protocol::record::Header;
-use dcc_remote::protocol::request::{LeaseKind, Request};
+use dcc_remote::protocol::record::{Header, Record};
+use dcc_remote::protocol::request::{LeaseKind, PutRequest, Request};
 use dcc_remote::protocol::transport::Transport;
 use dcc_remote::selection::SelectedBackend;
 use dcc_simulation::servers::Call;
@@ -532,4 +533,27 @@ fn simulator_reports_no_violation_if_the_hint_of_a_lost_newer_put_deletes_an_old
 
     assert_eq!(scenario.settle().err(), None);
     assert!(scenario.values(&["key".to_owned()].into()).is_empty());
+}
+
+/// A failed put has reached one server late, and its retry has left a tombstone on the other.
+#[test]
+fn one_sync_copies_the_value_of_a_server_that_was_lagging_when_it_began() {
+    for (servers, client, lagging) in either() {
+        let other = 1 - lagging;
+        let value = held(&servers, lagging);
+        evict(&servers, other);
+        let tombstone = Record {
+            header: Header::new(Version::remove(at(4)), client.backend.now_ms(), Form::Raw),
+            value: Vec::new().into(),
+        };
+        let copy = PutRequest::copy(b"key".into(), tombstone, Some(60_000), None);
+        tell(&servers, other, Request::Put(copy));
+        while_down(&servers, lagging, || put(&client, "missed", "value", 1)).expect("one is up");
+        block_on(servers.sleep(5_000));
+        block_on(client.backend.heartbeat());
+        assert_eq!(client.backend.fleet.view().state(lagging as u8), State::Behind);
+
+        assert!(block_on(client.backend.sync()).complete);
+        assert_eq!([0, 1].map(|server| held(&servers, server)), [value; 2]);
+    }
 }

@@ -209,6 +209,10 @@ impl<T: Transport> Fleet<T> {
         };
 
         self.note_scanning();
+        // Learn which servers have caught up. The scan would otherwise leave their records unconfirmed (rule 13).
+        if full && view.members().iter().any(|member| member.state == State::Behind) {
+            self.heartbeat().await;
+        }
 
         // The *suspects* are the servers that need a resync. On other servers, only the keys that a suspect owns
         // matter, and the generation keys of those keys.
