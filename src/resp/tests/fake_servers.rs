@@ -113,6 +113,50 @@ fn fragmented_replies_are_reassembled_and_malformed_ones_close_the_connection() 
     }
 }
 
+/// On Linux, a write to a Unix socket fails at once if its peer has stopped reading.
+#[test]
+#[cfg(target_os = "linux")]
+fn unsent_commands_survive_three_connections_that_close_after_their_handshake() {
+    use std::os::unix::net::UnixListener;
+
+    let increment = |closed: usize| {
+        let path = std::env::temp_dir().join(format!("dcc-closing-{}-{closed}", std::process::id()));
+        let listener = UnixListener::bind(&path).expect("a socket");
+        std::thread::spawn(move || {
+            for (number, stream) in listener.incoming().enumerate() {
+                let mut stream = stream.expect("a connection");
+                let mut received = vec![0; 65_536];
+                let len = stream.read(&mut received).expect("a handshake");
+                if number < closed {
+                    stream.shutdown(std::net::Shutdown::Read).expect("a shutdown");
+                }
+
+                // Only HELLO and PING succeed. A later handshake leaves out some of the other commands.
+                let count = String::from_utf8_lossy(&received[..len]).matches('*').count();
+                let errors = "-ERR no\r\n".repeat(count - 2);
+                let greeting = format!("%2\r\n+server\r\n+valkey\r\n+version\r\n+9.1.2\r\n{errors}+PONG\r\n");
+                stream.write_all(greeting.as_bytes()).expect("the greeting");
+                while stream.read(&mut received).is_ok_and(|len| len > 0) {
+                    stream.write_all(b":1\r\n").expect("a reply");
+                }
+            }
+        });
+
+        let answer = ask(
+            &server(&format!("unix://{}", path.display())),
+            &[b"INCR", b"counter"],
+            LONG,
+        );
+        std::fs::remove_file(path).expect("the socket's file");
+        answer
+    };
+
+    for closed in 1..=3 {
+        assert_eq!(increment(closed), Ok(b"Number(1)".to_vec()), "{closed}");
+    }
+    assert!(matches!(increment(4), Err(ConnectionError::Down(_))));
+}
+
 #[test]
 fn unusable_server_gives_a_specific_error_with_advice() {
     for (said, kind, advice) in [
