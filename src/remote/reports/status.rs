@@ -141,7 +141,10 @@ impl ServerStatus {
             None if self.state <= State::Unheard => {
                 let error = self.errors().next().map(ServerError::to_string);
                 let why = error.or_else(|| self.problem.as_ref().map(Problem::to_string));
-                why.unwrap_or_else(|| "it has not answered yet".to_owned())
+                why.unwrap_or_else(|| match self.state {
+                    State::Down => "it did not answer the last request".to_owned(),
+                    _ => "it has not answered yet".to_owned(),
+                })
             }
             None => String::new(),
         }

@@ -83,6 +83,25 @@ def test_first_increments_of_threads_work_after_an_idle_connection_was_closed(st
 
 
 @pytest.mark.fault
+def test_server_that_closes_the_connection_at_each_heartbeat_is_not_called_unheard(start_server, stack, connect):
+    class ClosingProxy(Proxy):
+        closes = False
+
+        def forward(self, piece):
+            if self.closes and b"\r\nTIME\r\n" in piece and b"SETNAME" not in piece:
+                raise ConnectionResetError
+            return piece
+
+    proxy = stack.enter_context(ClosingProxy(start_server().socket))
+    cache = connect(f"redis://{HOST}:{proxy.port}", near=None)
+    cache.set("session", "signed in")
+
+    proxy.closes = True
+    wait_until(lambda: cache.servers()[0].state == "down")
+    assert cache.servers()[0].trouble == "it did not answer the last request"
+
+
+@pytest.mark.fault
 def test_a_log_filter_that_uses_the_cache_does_not_wait_for_its_own_connection_attempt(start_server, stack, connect):
     """Filters that limit the rate of messages keep their counts in the cache."""
     server = start_server()
