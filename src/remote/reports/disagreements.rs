@@ -85,9 +85,11 @@ impl Servers {
         let fleet = self.backend().fleet().filter(|_| self.is_fleet())?;
         let asked = fleet.given_replicas();
         let found = roster.next_replicas;
+        let is_shortfall = found == 2 && self.wants_third_replica(roster);
+        let is_too_few = found < asked && !is_shortfall;
         let is_too_many = found > asked && self.expectations.has_replicas && roster.revision > 1;
 
-        ((found < asked || is_too_many) && self.expectations.is_application).then(|| {
+        ((is_too_few || is_too_many) && self.expectations.is_application).then(|| {
             format!(
                 "the existing fleet with this prefix keeps its replicas={found} (asked for: {asked}). Pass \
                  replicas={found}, or run `dccache fleet replicas {asked}`"

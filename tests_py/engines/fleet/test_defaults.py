@@ -63,6 +63,16 @@ def test_existing_fleet_keeps_its_two_replicas_and_names_the_command_for_a_third
     assert cache.sync().converged
     assert cache.replicas == 2
     wait_until(lambda: "dccache fleet replicas --all 3" in caplog.text)
+    # That setting would end the warning, and leave the locks as they are.
+    assert "replicas=2" not in caplog.text
+
+
+def test_existing_fleet_in_two_zones_is_told_that_it_keeps_two_replicas(start_server, connect, caplog):
+    urls = [f"{start_server().url}?zone={zone}" for zone in "aab"]
+    connect(urls, replicas=2).close()
+
+    connect(urls)
+    wait_until(lambda: "keeps its replicas=2" in caplog.text)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has the loopback address 127.0.0.2")
