@@ -8,7 +8,7 @@
 //!
 //! Invariant: `loads` gets what `dumps` returned, byte for byte and with the same type.
 
-use pyo3::exceptions::{PyMemoryError, PyTypeError, PyValueError};
+use pyo3::exceptions::{PyTypeError, PyValueError};
 use pyo3::prelude::*;
 use pyo3::types::{PyByteArray, PyBytes, PyString};
 use pyo3::{PyTraverseError, PyVisit};
@@ -16,7 +16,7 @@ use pyo3::{PyTraverseError, PyVisit};
 use super::buffers;
 use super::decode::{FetchedValue, Unpacker, decode_atom};
 use super::encode::{Encoded, encode, encode_once};
-use super::objects::{TAG_MAX, byte_array, bytes_object};
+use super::objects::{TAG_MAX, byte_array, bytes_object, no_memory};
 use super::opcodes as op;
 use super::serialized_once::SerializedOnce;
 use crate::arguments::convert;
@@ -309,7 +309,7 @@ fn take_dumped(py: Python<'_>, codec: &ValueCodec, read: Read, borrowed: Borrowe
 /// What `dumps` returned, as it was stored.
 fn restore_dumped<'py>(py: Python<'py>, stored: &[u8]) -> PyResult<Bound<'py, PyAny>> {
     match stored {
-        [BYTES, bytes @ ..] => bytes_object(py, bytes).ok_or_else(|| PyMemoryError::new_err(())),
+        [BYTES, bytes @ ..] => bytes_object(py, bytes).ok_or_else(no_memory),
         [BYTE_ARRAY, bytes @ ..] => byte_array(py, bytes),
         [TEXT, text @ ..] => PyString::from_bytes(py, text).map(Bound::into_any),
         _ => Err(PyValueError::new_err("it was not written by a serializer")),

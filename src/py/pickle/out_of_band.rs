@@ -2,7 +2,7 @@
 //! bytes are only read.
 
 use super::buffers::{Kind, READ_ONLY, TAG};
-use super::objects::{byte_array, bytes_object};
+use super::objects::{byte_array, bytes_object, no_memory};
 use super::plain;
 use crate::runtime::unwinding::Run;
 use dcc_core::values::borrowed::OwnedValue;
@@ -59,7 +59,7 @@ impl<'a> Parts<'a> {
 
     fn objects<'py>(&self, py: Python<'py>) -> PyResult<Vec<Bound<'py, PyAny>>> {
         let object = |buffer: &StoredBuffer<'_>| match buffer.is_read_only {
-            true => bytes_object(py, buffer.bytes).ok_or_else(|| pyo3::exceptions::PyMemoryError::new_err(())),
+            true => bytes_object(py, buffer.bytes).ok_or_else(no_memory),
             false => byte_array(py, buffer.bytes),
         };
         self.buffers.iter().map(object).collect()
