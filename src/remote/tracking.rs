@@ -52,6 +52,10 @@ const HANDOVER_PAUSE: Duration = Duration::from_millis(10);
 const REFUSED_PAUSE: Duration = Duration::from_secs(10);
 const REFUSED_PAUSE_MAX: Duration = Duration::from_secs(300);
 
+/// The longest silence on a server that closes idle connections. Its `timeout` can be much shorter than the silence that
+/// it has ended, because each invalidation starts it again. An active client's `PING`s come a little more often.
+const SILENCE_AFTER_TIMEOUT_US: u64 = 1_250_000;
+
 /// Called whenever a listener advances or fails. Returns false once the cache is closed.
 type OnProgress = Arc<dyn Fn() -> bool + Send + Sync>;
 
@@ -225,7 +229,7 @@ struct Listener {
     barriers: Arc<Barriers>,
     on_progress: OnProgress,
     activity: Arc<Activity>,
-    /// Half the time after which the server has closed a connection without `PING`s, as its `timeout` does.
+    /// How long it may go without a `PING`. Unlimited until the server has closed an idle connection.
     silence_max_us: Cell<u64>,
 }
 
@@ -345,7 +349,7 @@ impl Listener {
             if let Err(error) = self.server.listen(Instant::now() + step) {
                 // A server's `timeout` counts whole seconds.
                 if self.activity.is_idle() && silent_us() > 1_000_000 {
-                    self.silence_max_us.set(silent_us() / 2);
+                    self.silence_max_us.set(SILENCE_AFTER_TIMEOUT_US.min(silent_us() / 2));
                 }
                 return Err(error);
             }

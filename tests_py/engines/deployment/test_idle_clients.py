@@ -98,10 +98,15 @@ def test_idle_writer_replays_a_delete_that_a_failover_has_lost(connect):
         assert connect(service.url).get("session")[0] is None
 
 
-def test_short_server_timeout_costs_the_near_cache_only_once(node, connect):
+@pytest.mark.parametrize("pushes", [0, 16])
+def test_short_server_timeout_costs_the_near_cache_only_once(node, connect, pushes):
     node.ask("CONFIG", "SET", "timeout", 2)
-    cache = connect(node.url)
+    cache = connect(node.url, prefix="shop:")
     cache.put("key", 1)
+    # Each invalidation starts the server's timeout again.
+    for _ in range(pushes):
+        node.ask("SET", "shop:other", 1)
+        time.sleep(0.5)
     wait_until(lambda: calls([node], "client|tracking") == 2)
     wait_until(lambda: cache.stats().near.hears_all and is_near_hit(cache, "key"))
     emptied = cache.stats().near.emptied
