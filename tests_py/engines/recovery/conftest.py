@@ -4,13 +4,22 @@ import contextlib
 import re
 import signal
 import socket
+import time
 from pathlib import Path
 
 import pytest
 
+from compat.server_dump import METADATA_KEY
 from support import servers
 from support.connecting import open_cache, wait_until_live
+from support.helpers import run_background_ticks, wait_until
 from support.styles import style_fixture  # noqa: F401 - a fixture
+
+CHECKPOINTS = [f"checkpoint{field}" for field in range(4)]
+
+
+def stored_checkpoints(server):
+    return set(server.ask("HMGET", METADATA_KEY, *CHECKPOINTS)) - {None}
 
 
 class Site:
@@ -62,14 +71,32 @@ class Site:
         for server in self.servers:
             server.start(saved=True)
 
-    def restart_without_checkpoints(self):
-        """The servers restart with all their data, but cannot prove that, so clients replay their whole journals."""
+    def wait_for_checkpoint(self, cache):
+        """Waits until the client has seen a checkpoint after its writes so far. It may write one key after that."""
+        run_background_ticks(cache)
+        # A write follows any checkpoint that is still on its way.
+        cache.put("after the checkpoint", 1)
+        before = {server: stored_checkpoints(server) for server in self.servers}
+
+        def has_new_checkpoints():
+            cache.put("after the checkpoint", 1)
+            return all(stored_checkpoints(server) - known for server, known in before.items())
+
+        wait_until(has_new_checkpoints)
+        run_background_ticks(cache)
+
+    def restart_with_unknown_checkpoints(self):
+        """The servers restart with all their data, but cannot prove that, so clients replay their whole journals.
+
+        They have only checkpoints that no client has seen. Lower ones, or none, would look like a restored backup.
+        """
+        later_us = int(time.time() + 3600) * 1_000_000
         self.ask("ACL", "SETUSER", "admin", "on", ">secret", "~*", "+@all")
         # The clients are locked out first, or a heartbeat could store another checkpoint. A restart resets the ACL.
         self._as_admin(
             ("ACL", "SETUSER", "default", "off"),
             ("CLIENT", "KILL", "USER", "default"),
-            ("HDEL", "dcc:~ledger", *(f"checkpoint{number}" for number in range(4))),
+            *(("HSET", METADATA_KEY, field, later_us + index) for index, field in enumerate(CHECKPOINTS)),
             ("SAVE",),
         )
         with self.down():

@@ -105,7 +105,7 @@ def test_replay_of_writes_from_before_a_clear_spares_later_values_with_lower_tim
     operator.clear()
     assert operator.put_many({"put": "restored", "removed": "restored"}, first) == []
 
-    site.restart_without_checkpoints()
+    site.restart_with_unknown_checkpoints()
     wait_until(lambda: worker.stats().journal["replays"] >= 2)
     assert worker.wait_for_invalidations(60)
     wait_until(lambda: len(operator.get_many(["put", "removed"])) == 2)
@@ -137,7 +137,8 @@ def test_failed_write_with_an_explicit_timestamp_is_retried_only_if_it_came_afte
 
     site.ask("ACL", "SETUSER", "worker", "on")
     assert worker.wait_for_invalidations(60)
-    assert operator.get_value("row") == ("restored" if is_before_clear else None)
+    # The retry needs only a majority, and the operator may not know yet that the third replica lags.
+    assert operator.get("row", read_quorum="all")[0] == ("restored" if is_before_clear else None)
 
 
 @pytest.mark.parametrize("first", [1, month_ago_us()], ids=["version", "time"])

@@ -11,26 +11,6 @@ from support.helpers import run_background_ticks, wait_until
 from support.topologies import Cluster
 
 APPEND_ONLY = ("--appendonly", "yes", "--appendfsync", "no")
-CHECKPOINTS = [f"checkpoint{field}" for field in range(4)]
-
-
-def stored_checkpoints(server):
-    return set(server.ask("HMGET", METADATA_KEY, *CHECKPOINTS)) - {None}
-
-
-def wait_for_checkpoint(site, cache):
-    """Waits until the client has seen a checkpoint after its writes so far. It may write one key after that."""
-    run_background_ticks(cache)
-    # A write follows any checkpoint that is still on its way.
-    cache.put("after the checkpoint", 1)
-    before = {server: stored_checkpoints(server) for server in site.servers}
-
-    def has_new_checkpoints():
-        cache.put("after the checkpoint", 1)
-        return all(stored_checkpoints(server) - known for server, known in before.items())
-
-    wait_until(has_new_checkpoints)
-    run_background_ticks(cache)
 
 
 def wait_for_recovery(cache):
@@ -64,7 +44,7 @@ def test_lossless_restart_replays_no_old_write_and_keeps_nested_results(start, s
     cache.put("session", "kept")
     cache.remove_many(["settings", *map(str, range(100))])
     wait_until(lambda: computed_pages(cache) == 0)
-    wait_for_checkpoint(site, cache)
+    site.wait_for_checkpoint(cache)
 
     with site.down():
         pass
@@ -80,10 +60,10 @@ def test_restart_from_a_snapshot_replays_only_later_writes_and_reports_its_epoch
     cache = site.connect(near=None)
     cache.put_many({"session": "kept", "row": "old"})
     cache.remove_many(map(str, range(100)))
-    wait_for_checkpoint(site, cache)
+    site.wait_for_checkpoint(cache)
     site.ask("SAVE")
     cache.remove("row")
-    wait_for_checkpoint(site, cache)
+    site.wait_for_checkpoint(cache)
 
     with site.down():
         pass
@@ -111,7 +91,7 @@ def test_restored_append_only_file_begins_an_epoch(start, tmp_path, caplog, has_
         writer.close()
         run_background_ticks(reader)
     else:
-        wait_for_checkpoint(site, writer)
+        site.wait_for_checkpoint(writer)
     with site.down():
         shutil.copytree(tmp_path / "backup", folder, dirs_exist_ok=True)
     wait_for_recovery(reader)

@@ -122,7 +122,8 @@ def test_restart_with_an_append_only_file_keeps_counters_and_results(start, size
         cache.incr(f"counter:{number}", ttl=600)
     cache.put("session", "kept")
     cache.get_or_compute("price", lambda: "kept", ttl=600)
-    site.restart_without_checkpoints()
+    site.wait_for_checkpoint(cache)
+    site.restart_with_unknown_checkpoints()
     wait_until(lambda: cache.stats().journal["replays"] > 0 and cache.stats().journal["pending"] == 0)
     wait_until_live(cache)
     assert [cache.get_value(f"counter:{number}") for number in range(20)] == list(range(1, 21))
@@ -178,7 +179,7 @@ def test_stored_value_is_no_miss_during_the_quarantine(start, style):
     # The wait is not a request's, so it must end long before this timeout, which is beyond the hang guard.
     cache = site.connect(near=None, timeout=600)
     cache.put("session", "kept")
-    site.restart_without_checkpoints()
+    site.restart_with_unknown_checkpoints()
     wait_until(lambda: cache.stats().journal["replays"] > 0)
     assert style.run(style.of(cache).get_value("session")) == "kept"
 
