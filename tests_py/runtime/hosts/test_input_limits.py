@@ -109,12 +109,14 @@ def test_unfinished_reply_of_five_million_items_is_read_in_few_steps(
     run_program: RunProgram, start_server: Callable[..., Server], socket_folder: Path
 ) -> None:
     server = start_server()
+    floods = [b"*5000001\r\n" + b":1\r\n" * 5_000_000]
 
     def pump(source: socket.socket, sink: socket.socket) -> None:
         with contextlib.suppress(OSError):
             while data := source.recv(1 << 16):
-                if b"flood" in data:
-                    source.sendall(b"*5000001\r\n" + b":1\r\n" * 5_000_000)
+                if b"flood" in data and floods:
+                    source.sendall(floods.pop())
+                    source.shutdown(socket.SHUT_WR)
                     return
                 sink.sendall(data)
 
@@ -125,11 +127,12 @@ def test_unfinished_reply_of_five_million_items_is_read_in_few_steps(
                 for pair in (ends, ends[::-1]):
                     threading.Thread(target=pump, args=pair, daemon=True).start()
 
+    # Reads cost system time: about 0.1 s for few, and many seconds for one per item. User time depends on the build.
     program = f"""
-        cache = Cache.connect("unix://{socket_folder}/proxy", timeout=2, connect_timeout=60, near=None)
+        cache = Cache.connect("unix://{socket_folder}/proxy", timeout=20, connect_timeout=60, near=None)
         cap(300)
-        before = resource.getrusage(resource.RUSAGE_SELF)
-        print(cache.get("flood"), sum(resource.getrusage(resource.RUSAGE_SELF)[:2]) - sum(before[:2]) < 2)
+        before = resource.getrusage(resource.RUSAGE_SELF).ru_stime
+        print(cache.get("flood"), resource.getrusage(resource.RUSAGE_SELF).ru_stime - before < 2)
     """
     with socket.create_server(f"{socket_folder}/proxy", family=socket.AF_UNIX) as listener:
         acceptor = threading.Thread(target=accept, args=(listener,))
@@ -137,6 +140,7 @@ def test_unfinished_reply_of_five_million_items_is_read_in_few_steps(
         try:
             silent = "import logging; logging.disable()\n"
             assert run_program(START + silent + textwrap.dedent(program)) == "(None, -1) True\n"
+            assert not floods
         finally:
             listener.shutdown(socket.SHUT_RDWR)
             acceptor.join()
