@@ -2,7 +2,8 @@
 
 use dcc_core::system::block_on::block_on;
 use dcc_model::value::Form;
-use dcc_model::write::{Condition, Write};
+use dcc_model::version::{Timestamp, Version};
+use dcc_model::write::Condition;
 use dcc_remote::backend::Backend;
 use dcc_remote::client::failed_calls::Progress;
 use dcc_remote::protocol::record::{Header, Record};
@@ -16,8 +17,13 @@ use super::fleet_majorities::{majorities, try_write};
 
 const KEY: &str = "visits";
 
-/// A set raises, an increment continues the value before it, and a later delete reaches these servers.
-fn progress_after_a_delete_on(holders: &[usize]) -> Option<Vec<Progress>> {
+const fn put(timestamp: Timestamp) -> Version {
+    Version::put(timestamp, u64::MAX >> 17)
+}
+
+/// A set raises, an increment continues the value before it, and a later write reaches `holders`. The set's client
+/// then reaches every server but `silent`.
+fn progress_after(later: fn(Timestamp) -> Version, holders: &[usize], silent: &[usize]) -> Option<Vec<Progress>> {
     let (servers, client, other) = majorities();
     set(&client, KEY, 1);
     second(&client);
@@ -29,33 +35,54 @@ fn progress_after_a_delete_on(holders: &[usize]) -> Option<Vec<Progress>> {
     };
     client.backend.transport().cut_off_from.replace(vec![0, 1, 2]);
     assert!(try_write(&client, KEY, 60, Condition::Always).is_err());
+    // This read gives the set an effect. Without one, no later value would settle it.
+    cut_off(&client, &[]);
+    assert_eq!(number(&client, KEY), Some(60));
+    cut_off(&client, &[0, 1, 2]);
     assert_eq!(incr(&other, KEY), Ok(2));
 
     tick(&other);
-    let version = Write::remove(key(KEY), other.backend.next_timestamp()).version;
-    let tombstone = Record {
+    let version = later(other.backend.next_timestamp());
+    let record = Record {
         header: Header::new(version, version.timestamp.get() / 1000, Form::Raw),
         value: Vec::new().into(),
     };
     for &holder in holders {
-        let copy = PutRequest::copy(KEY.as_bytes().into(), tombstone.clone(), None, None);
+        let copy = PutRequest::copy(KEY.as_bytes().into(), record.clone(), None, None);
         servers.servers.borrow_mut()[holder].answer(Request::Put(copy), servers.now_us());
     }
 
     second(&client);
-    cut_off(&client, &[]);
+    cut_off(&client, silent);
     block_on(client.recover());
     block_on(client.progress_of(&mut call, &[key(KEY)])).expect("answered")
 }
 
 #[test]
 fn failed_set_is_sent_again_if_a_later_delete_has_reached_only_a_minority() {
-    assert_eq!(progress_after_a_delete_on(&[0]), Some(vec![Progress::Undone]));
+    assert_eq!(progress_after(Version::remove, &[0], &[]), Some(vec![Progress::Undone]));
 }
 
 #[test]
-fn failed_set_does_not_undo_a_later_delete_that_has_reached_a_majority() {
-    assert_eq!(progress_after_a_delete_on(&[0, 1]), Some(vec![Progress::Applied]));
+fn failed_set_is_sent_again_if_a_later_set_has_reached_only_a_minority() {
+    assert_eq!(progress_after(put, &[0], &[]), Some(vec![Progress::Undone]));
+}
+
+#[test]
+fn failed_set_is_sent_again_if_a_live_replica_lacks_the_later_write_and_the_third_is_silent() {
+    for later in [put, Version::remove] {
+        assert_eq!(progress_after(later, &[0], &[2]), Some(vec![Progress::Undone]));
+    }
+}
+
+#[test]
+fn failed_set_does_not_undo_a_later_write_that_has_reached_a_majority() {
+    let progress = |later: fn(_) -> _, silent: &[usize]| progress_after(later, &[0, 1], silent).expect("retried");
+
+    assert_eq!(progress(Version::remove, &[]), [Progress::Applied]);
+    assert_eq!(progress(Version::remove, &[2]), [Progress::Settled]);
+    assert_eq!(progress(put, &[]), [Progress::Settled]);
+    assert_eq!(progress(put, &[2]), [Progress::Settled]);
 }
 
 /// A set raises without being sent, and another client then sets the key. The first client may read it in between.

@@ -228,18 +228,24 @@ impl<B: Backend> Client<B> {
         Ok(records.into_iter().zip(own_writes).map(settlement_of).collect())
     }
 
-    /// The newest record that can settle a failed put. A tombstone cannot while a write quorum has older records.
+    /// The newest record that can settle a failed put. One cannot while a write quorum has older records.
     ///
-    /// A's `set` raises. B is cut off, and its delete raises too, but leaves a tombstone on one replica. Repair may
-    /// discard that. If it had settled the set, A would be told of success, and the key would keep its old value.
+    /// A's `set` raises. B is cut off, and its write raises too, but leaves a record on one replica. Repair may discard
+    /// that. If it had settled the set, A would be told of success, and the key would keep its old value.
     pub(super) fn settling_record(&self, replicas: &[Replica]) -> Option<Header> {
         let newest = Replica::newest(replicas)?;
-        let headers = replicas.iter().filter_map(Replica::header);
-        let older = headers.filter(|held| held.version < newest.version);
+        let is_older = |replica: &&Replica| replica.header().is_some_and(|held| held.version < newest.version);
+        let older = replicas.iter().filter(is_older);
+
+        // A live replica has missed no acknowledged write. If it lacks the record, the silent ones may lack it too.
+        let is_unacknowledged = older.clone().any(|replica| replica.state == State::Live);
+        let silent = replicas
+            .iter()
+            .filter(|replica| is_unacknowledged && replica.is_unknown());
 
         match self.quorum_above_one() {
-            Some(quorum) if newest.is_remove() && older.clone().count() >= quorum => {
-                older.max_by_key(|held| held.version)
+            Some(quorum) if older.clone().count() + silent.count() >= quorum => {
+                older.filter_map(Replica::header).max_by_key(|held| held.version)
             }
             _ => Some(newest),
         }
