@@ -9,6 +9,7 @@ use dcc_remote::client::failed_calls::Progress;
 use dcc_remote::protocol::record::{Header, Record};
 use dcc_remote::protocol::request::{PutRequest, Request};
 use dcc_remote::protocol::transport::Transport;
+use dcc_remote::recovery::delivery::CallKind::{Set, YieldingSet};
 use dcc_remote::recovery::delivery::{CallKind, FailedCall};
 
 use super::fleet::{key, second};
@@ -21,15 +22,18 @@ const fn put(timestamp: Timestamp) -> Version {
     Version::put(timestamp, u64::MAX >> 17)
 }
 
-/// A set raises, an increment continues the value before it, and a later write reaches `holders`. The set's client
-/// then reaches every server but `silent`.
-fn progress_after(later: fn(Timestamp) -> Version, holders: &[usize], silent: &[usize]) -> Option<Vec<Progress>> {
+/// A write by its version, and the servers that it reaches.
+type LaterWrite<'a> = (fn(Timestamp) -> Version, &'a [usize]);
+
+/// A set raises, an increment continues the value before it, and later writes arrive. The set's client then reaches
+/// every server but `silent`.
+fn progress_after(kind: CallKind, later: &[LaterWrite<'_>], silent: &[usize]) -> Progress {
     let (servers, client, other) = majorities();
     set(&client, KEY, 1);
     second(&client);
 
     let mut call = FailedCall {
-        kind: CallKind::Set,
+        kind,
         since_us: client.backend.now_us(),
         may_have_arrived: true,
     };
@@ -41,48 +45,68 @@ fn progress_after(later: fn(Timestamp) -> Version, holders: &[usize], silent: &[
     cut_off(&client, &[0, 1, 2]);
     assert_eq!(incr(&other, KEY), Ok(2));
 
-    tick(&other);
-    let version = later(other.backend.next_timestamp());
-    let record = Record {
-        header: Header::new(version, version.timestamp.get() / 1000, Form::Raw),
-        value: Vec::new().into(),
-    };
-    for &holder in holders {
-        let copy = PutRequest::copy(KEY.as_bytes().into(), record.clone(), None, None);
-        servers.servers.borrow_mut()[holder].answer(Request::Put(copy), servers.now_us());
+    for &(version_at, holders) in later {
+        tick(&other);
+        let version = version_at(other.backend.next_timestamp());
+        let record = Record {
+            header: Header::new(version, version.timestamp.get() / 1000, Form::Raw),
+            value: Vec::new().into(),
+        };
+        for &holder in holders {
+            let copy = PutRequest::copy(KEY.as_bytes().into(), record.clone(), None, None);
+            servers.servers.borrow_mut()[holder].answer(Request::Put(copy), servers.now_us());
+        }
     }
 
     second(&client);
     cut_off(&client, silent);
     block_on(client.recover());
-    block_on(client.progress_of(&mut call, &[key(KEY)])).expect("answered")
+    let progress = block_on(client.progress_of(&mut call, &[key(KEY)]));
+    progress.expect("answered").expect("retried")[0]
 }
 
 #[test]
 fn failed_set_is_sent_again_if_a_later_delete_has_reached_only_a_minority() {
-    assert_eq!(progress_after(Version::remove, &[0], &[]), Some(vec![Progress::Undone]));
+    assert_eq!(progress_after(Set, &[(Version::remove, &[0])], &[]), Progress::Undone);
 }
 
 #[test]
 fn failed_set_is_sent_again_if_a_later_set_has_reached_only_a_minority() {
-    assert_eq!(progress_after(put, &[0], &[]), Some(vec![Progress::Undone]));
+    assert_eq!(progress_after(Set, &[(put, &[0])], &[]), Progress::Undone);
+}
+
+#[test]
+fn failed_set_is_settled_if_two_later_sets_have_replaced_the_old_value_on_a_majority() {
+    assert_eq!(progress_after(Set, &[(put, &[0]), (put, &[1])], &[]), Progress::Settled);
 }
 
 #[test]
 fn failed_set_is_sent_again_if_a_live_replica_lacks_the_later_write_and_the_third_is_silent() {
-    for later in [put, Version::remove] {
-        assert_eq!(progress_after(later, &[0], &[2]), Some(vec![Progress::Undone]));
-    }
+    assert_eq!(progress_after(Set, &[(put, &[0])], &[2]), Progress::Undone);
+    assert_eq!(progress_after(Set, &[(Version::remove, &[0])], &[2]), Progress::Undone);
 }
 
 #[test]
 fn failed_set_does_not_undo_a_later_write_that_has_reached_a_majority() {
-    let progress = |later: fn(_) -> _, silent: &[usize]| progress_after(later, &[0, 1], silent).expect("retried");
+    assert_eq!(
+        progress_after(Set, &[(Version::remove, &[0, 1])], &[]),
+        Progress::Applied
+    );
+    assert_eq!(
+        progress_after(Set, &[(Version::remove, &[0, 1])], &[2]),
+        Progress::Settled
+    );
+    assert_eq!(progress_after(Set, &[(put, &[0, 1])], &[]), Progress::Settled);
+    assert_eq!(progress_after(Set, &[(put, &[0, 1])], &[2]), Progress::Settled);
+}
 
-    assert_eq!(progress(Version::remove, &[]), [Progress::Applied]);
-    assert_eq!(progress(Version::remove, &[2]), [Progress::Settled]);
-    assert_eq!(progress(put, &[]), [Progress::Settled]);
-    assert_eq!(progress(put, &[2]), [Progress::Settled]);
+#[test]
+fn failed_state_of_a_task_yields_to_a_later_state_that_only_a_minority_has() {
+    assert_eq!(progress_after(YieldingSet, &[(put, &[0])], &[]), Progress::Settled);
+    assert_eq!(
+        progress_after(YieldingSet, &[(Version::remove, &[0])], &[]),
+        Progress::Undone
+    );
 }
 
 /// A set raises without being sent, and another client then sets the key. The first client may read it in between.
@@ -93,7 +117,7 @@ fn progress_after_a_later_set(is_read: bool) -> Option<Vec<Progress>> {
     cut_off(&client, &[0, 1, 2]);
 
     let mut call = FailedCall {
-        kind: CallKind::Set,
+        kind: Set,
         since_us: client.backend.now_us(),
         may_have_arrived: false,
     };

@@ -14,6 +14,8 @@
 //!   a delete or a clear                   settled                           settled
 //! ```
 //!
+//! On a fleet, a record that has missed its write quorum does not count.
+//!
 //! A sum is the result of an increment, and a swap that of a compare-and-set. Both keep the write time of the value
 //! that they change, which shows whether that value is from before the call. Two examples with `add`:
 //!
@@ -205,7 +207,10 @@ impl<B: Backend> Client<B> {
                 if own_writes[records.len()].may_have_effect && replicas.iter().all(is_silent) {
                     return Err(Error::NoLiveNode);
                 }
-                records.push(self.settling_record(&replicas));
+                // The writer of a later value may still be retrying it, and would then yield in turn.
+                let yielded_to =
+                    Replica::newest(&replicas).filter(|held| call.kind == CallKind::YieldingSet && !held.is_remove());
+                records.push(yielded_to.or_else(|| self.settling_record(&replicas)));
             }
         }
 
@@ -228,27 +233,16 @@ impl<B: Backend> Client<B> {
         Ok(records.into_iter().zip(own_writes).map(settlement_of).collect())
     }
 
-    /// The newest record that can settle a failed put. One cannot while a write quorum has older records.
+    /// The newest record that can settle a failed put. One that no write quorum has accepted cannot.
     ///
     /// A's `set` raises. B is cut off, and its write raises too, but leaves a record on one replica. Repair may discard
     /// that. If it had settled the set, A would be told of success, and the key would keep its old value.
     pub(super) fn settling_record(&self, replicas: &[Replica]) -> Option<Header> {
-        let newest = Replica::newest(replicas)?;
-        let is_older = |replica: &&Replica| replica.header().is_some_and(|held| held.version < newest.version);
-        let older = replicas.iter().filter(is_older);
-
-        // A live replica has missed no acknowledged write. If it lacks the record, the silent ones may lack it too.
-        let is_unacknowledged = older.clone().any(|replica| replica.state == State::Live);
-        let silent = replicas
-            .iter()
-            .filter(|replica| is_unacknowledged && replica.is_unknown());
-
-        match self.quorum_above_one() {
-            Some(quorum) if older.clone().count() + silent.count() >= quorum => {
-                older.filter_map(Replica::header).max_by_key(|held| held.version)
-            }
-            _ => Some(newest),
-        }
+        let quorum = self.quorum_above_one().unwrap_or(1);
+        let headers = replicas.iter().filter_map(Replica::header);
+        headers
+            .filter(|&held| !is_unacknowledged(held, replicas, quorum))
+            .max_by_key(|held| held.version)
     }
 
     /// Tells the journal what a retry has found on these replicas, before it writes a value or this tombstone.
@@ -304,6 +298,17 @@ impl<B: Backend> Client<B> {
         backend.shared().request_heartbeat();
         backend.shared().journal.needs_clear() || backend.is_spreading_clear()
     }
+}
+
+/// Whether these replicas show that fewer than a quorum have accepted a record. A replica that is silent, or has no
+/// record, shows nothing. A live one has missed no acknowledged write, so its older record is enough.
+fn is_unacknowledged(record: Header, replicas: &[Replica], quorum: usize) -> bool {
+    let is_older = |replica: &&Replica| replica.header().is_some_and(|held| held.version < record.version);
+    let mut older = replicas.iter().filter(is_older);
+    let older_count = older.clone().count();
+    let reached = replicas.iter().filter_map(Replica::header).count() - older_count;
+
+    reached < quorum && (older_count >= quorum || older.any(|replica| replica.state == State::Live))
 }
 
 /// Whether a write stores a value that does not depend on the key's earlier one.
@@ -392,5 +397,33 @@ mod tests {
         let sum = |written_ms| Header::new(Version::put(at(900_000), 1), written_ms, Form::Raw);
         assert!(start.is_settled_by(sum(MS), own));
         assert!(!start.is_settled_by(sum(MS - 1), own));
+    }
+
+    #[test]
+    fn record_is_unacknowledged_only_if_it_lacks_a_quorum_and_older_records_show_it() {
+        let [old, new] = [1, 2].map(|number| {
+            let timestamp = Timestamp::new(number).expect("small");
+            Header::new(Version::put(timestamp, 1), 0, Form::Raw)
+        });
+        let replica = |state, content| Replica {
+            server: 0,
+            state,
+            content,
+        };
+        let [lagging_old, lagging_new] = [old, new].map(|held| replica(State::Behind, ReplicaContent::Record(held)));
+        let [live_old, live_new] = [old, new].map(|held| replica(State::Live, ReplicaContent::Record(held)));
+        let evicted = replica(State::Live, ReplicaContent::Missing);
+        let silent = replica(State::Down, ReplicaContent::NoAnswer);
+
+        assert!(is_unacknowledged(new, &[lagging_new, lagging_old, lagging_old], 2));
+        assert!(is_unacknowledged(new, &[lagging_new, live_old, evicted], 2));
+        assert!(!is_unacknowledged(new, &[live_new, lagging_old, silent], 2));
+        assert!(!is_unacknowledged(new, &[live_new, evicted, evicted], 2));
+        // A rebalance adds a fourth server.
+        assert!(!is_unacknowledged(
+            new,
+            &[live_new, live_new, lagging_old, lagging_old],
+            2
+        ));
     }
 }
